@@ -68,12 +68,12 @@ pub fn merged(base: &str, texts: &[&str]) -> Result<String, Unmerged> {
 }
 
 /// Applies the edits to the base. The edits in `gone` must not overlap, and must be sorted by position.
-fn apply(base: &str, gone: &[Edit<'_>], mut put: OrderedMap<usize, Vec<&str>>) -> String {
+fn apply(base: &str, gone: &[Edit<'_>], put: OrderedMap<usize, Vec<&str>>) -> String {
+    let mut put = put.into_iter().peekable();
     let (mut text, mut at) = (String::with_capacity(base.len()), 0);
     // If something was inserted where other text was replaced, the insertion comes first.
     let mut until = |to: usize, text: &mut String, at: &mut usize| {
-        let later = put.split_off(&(to + 1));
-        for (place, pieces) in std::mem::replace(&mut put, later) {
+        while let Some((place, pieces)) = put.next_if(|(place, _)| *place <= to) {
             if place > *at {
                 text.push_str(&base[*at..place]);
                 *at = place;

@@ -174,14 +174,6 @@ impl<K: Ord, V> OrderedMap<K, V> {
         self.find(key).ok().map(|(chunk, at)| &mut self.chunks[chunk][at].1)
     }
 
-    pub fn get_key_value<Q: Ord + ?Sized>(&self, key: &Q) -> Option<(&K, &V)>
-    where
-        K: Borrow<Q>,
-    {
-        let (key, value) = self.find(key).ok().map(|(chunk, at)| &self.chunks[chunk][at])?;
-        Some((key, value))
-    }
-
     pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
     where
         K: Borrow<Q>,
@@ -259,26 +251,6 @@ impl<K: Ord, V> OrderedMap<K, V> {
     pub fn append(&mut self, other: &mut Self) {
         self.extend(std::mem::take(other));
     }
-
-    /// Removes the entries from `key` on, and returns them.
-    pub fn split_off<Q: Ord + ?Sized>(&mut self, key: &Q) -> Self
-    where
-        K: Borrow<Q>,
-    {
-        let (chunk, at) = self.find(key).unwrap_or_else(|place| place);
-        let Some(split) = self.chunks.get_mut(chunk) else { return Self::new() };
-        let upper = split.split_off(at);
-        let mut chunks = self.chunks.split_off(chunk + 1);
-        if !upper.is_empty() {
-            chunks.insert(0, upper);
-        }
-        if at == 0 {
-            self.chunks.pop();
-        }
-        let len = chunks.iter().map(Vec::len).sum();
-        self.len -= len;
-        Self { chunks, len }
-    }
 }
 
 #[derive(Debug)]
@@ -301,10 +273,6 @@ pub struct VacantEntry<'a, K, V> {
 }
 
 impl<'a, K, V> OccupiedEntry<'a, K, V> {
-    pub fn get_mut(&mut self) -> &mut V {
-        &mut self.map.chunks[self.place.0][self.place.1].1
-    }
-
     pub fn into_mut(self) -> &'a mut V {
         &mut self.map.chunks[self.place.0][self.place.1].1
     }
@@ -333,13 +301,6 @@ impl<'a, K, V> Entry<'a, K, V> {
         V: Default,
     {
         self.or_insert_with(V::default)
-    }
-
-    pub fn and_modify(mut self, change: impl FnOnce(&mut V)) -> Self {
-        if let Self::Occupied(entry) = &mut self {
-            change(entry.get_mut());
-        }
-        self
     }
 }
 

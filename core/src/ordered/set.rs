@@ -66,21 +66,7 @@ impl<T: Ord> OrderedSet<T> {
     where
         T: Borrow<Q>,
     {
-        self.take(item).is_some()
-    }
-
-    pub fn take<Q: Ord + ?Sized>(&mut self, item: &Q) -> Option<T>
-    where
-        T: Borrow<Q>,
-    {
-        self.0.remove_entry(item).map(|(item, ())| item)
-    }
-
-    pub fn get<Q: Ord + ?Sized>(&self, item: &Q) -> Option<&T>
-    where
-        T: Borrow<Q>,
-    {
-        self.0.get_key_value(item).map(|(item, ())| item)
+        self.0.remove(item).is_some()
     }
 
     pub fn contains<Q: Ord + ?Sized>(&self, item: &Q) -> bool

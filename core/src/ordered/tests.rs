@@ -16,7 +16,6 @@ enum Action {
     PopFirst,
     Update(u16),
     Retain(u16),
-    SplitOff(u16),
 }
 
 fn action() -> impl Strategy<Value = Action> {
@@ -27,7 +26,6 @@ fn action() -> impl Strategy<Value = Action> {
         1 => Just(Action::PopFirst),
         2 => (0..2_000u16).prop_map(Action::Update),
         1 => (2..5u16).prop_map(Action::Retain),
-        1 => (1_000..2_000u16).prop_map(Action::SplitOff),
     ]
 }
 
@@ -45,15 +43,12 @@ proptest! {
                 Action::Remove(key) => prop_assert_eq!(map.remove(&key), model.remove(&key)),
                 Action::PopFirst => prop_assert_eq!(map.pop_first(), model.pop_first()),
                 Action::Update(key) => {
-                    *map.entry(key).and_modify(|n| *n += 1).or_default() += 2;
-                    *model.entry(key).and_modify(|n| *n += 1).or_default() += 2;
+                    *map.entry(key).or_default() += 2;
+                    *model.entry(key).or_default() += 2;
                 }
                 Action::Retain(every) => {
                     map.retain(|key, _| key % every == 0);
                     model.retain(|key, _| key % every == 0);
-                }
-                Action::SplitOff(key) => {
-                    prop_assert!(map.split_off(&key).iter().eq(model.split_off(&key).iter()));
                 }
             }
             prop_assert_eq!(map.len(), model.len());

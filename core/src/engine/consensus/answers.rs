@@ -13,7 +13,7 @@ use crate::engine::io::Now;
 /// The first voter checks its accepted values after this time. Each further voter waits this much longer, µs.
 const LOOK_US: u64 = 2_000_000;
 /// Most documents to check at once. The decided fields of any further document are published at its next quorum read.
-const LOOKED_AFTER_MAX: usize = 4_096;
+const PUBLISH_CHECKS_MAX: usize = 4_096;
 
 impl Consensus {
     pub(super) fn on_question(
@@ -100,7 +100,7 @@ impl Consensus {
     }
 
     fn look_after_guard(&mut self, name: &str, guard: &Guard, now: Now) {
-        if !guard.fields.is_empty() && self.publish_checks.len() < LOOKED_AFTER_MAX {
+        if !guard.fields.is_empty() && self.publish_checks.len() < PUBLISH_CHECKS_MAX {
             let due_us = self.next_look_us(now);
             self.publish_checks.entry(name.to_owned()).or_insert(due_us);
         }
