@@ -58,7 +58,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_vm_is_taken_over_and_its_disk_is_written_by_one_at_a_time() {
+    fn a_vm_fails_over_and_its_disk_has_one_writer_at_a_time() {
         super::main().expect("the example runs");
     }
 }

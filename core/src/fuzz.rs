@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn every_corpus_and_what_is_near_it_is_read_without_a_panic() {
+    fn corpus_inputs_and_their_mutations_cause_no_panic() {
         for (name, target) in TARGETS {
             let seeds = seeds(name);
             assert!(!seeds.is_empty(), "{name} has no corpus");

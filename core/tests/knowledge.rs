@@ -83,7 +83,7 @@ fn report(title: &str, pairs: &[Pair]) -> Table {
 }
 
 #[test]
-fn the_labelled_pairs_are_told_apart() {
+fn the_labelled_pairs_reach_the_minimum_precision_and_recall() {
     let pairs = pairs("labelled.jsonl");
     assert!(pairs.len() >= 300);
     let table = report("labelled", &pairs);

@@ -52,7 +52,7 @@ async fn explain(ask: Ask, AdvisorQuestion { conflict }: AdvisorQuestion) -> Out
     }
 }
 
-/// Checks the model in a plain write of its document, because every node reads it.
+/// Checks a model that a client writes as an ordinary document, because every node reads the model.
 pub(super) fn guard(write: &DocumentWrite) -> Result<(), Problem> {
     if write.address.collection() != ADVISOR {
         return Ok(());

@@ -77,9 +77,9 @@ pub(super) fn operations(api: &mut Operations) {
 /// Hex digits of a conflict's id, and the fewest that a request may give.
 const ID_LEN: usize = 32;
 const ID_LEN_MIN: usize = 4;
-/// Pages to read when a request gives only the first digits of an id. This is more than a node keeps of its own audit.
+/// The most pages to search for an id that is given by its first digits. A node's own audit has fewer pages.
 const PAGES_MAX: usize = 80;
-/// Ids to name when several begin with the given digits.
+/// If several ids begin with the given digits, the error lists at most this many.
 const CANDIDATES_MAX: usize = 5;
 
 /// The whole id of the conflict in the request. An unknown id stays as it is, and finds no records.
@@ -242,7 +242,7 @@ mod tests {
     use super::super::server::Server;
 
     #[tokio::test]
-    async fn what_is_not_known_is_refused_by_name() {
+    async fn invalid_filters_and_unknown_nodes_are_refused() {
         let server = Server::start().await;
         assert!(server.get("/v1/audit?kind=solved").await.problem("bad-parameter").contains("unknown kind `solved`"));
         server.get("/v1/audit?node=x").await.problem("bad-parameter");

@@ -27,8 +27,8 @@ pub(super) const BODIES_BYTES_MAX: usize = LINES_BYTES_MAX;
 const SMALL_BODY_BYTES: usize = 16 << 10;
 const BODY_TIME_MAX: Duration = Duration::from_secs(20);
 const ROOM_TIME_MAX: Duration = Duration::from_secs(2);
-/// The server reads this much of a body that is too large, so that the client can read the answer. Then it closes the
-/// connection.
+/// If a body is too large, the server reads and drops up to this many bytes before it closes the connection. Otherwise
+/// a client that is still sending would lose the error answer.
 const DISCARDED_BYTES_MAX: usize = 8 * BODY_BYTES_MAX;
 const DISCARD_TIME_MAX: Duration = Duration::from_secs(5);
 
@@ -55,7 +55,7 @@ impl Received {
         })
     }
 
-    /// Reads a JSON object. serde would also read a struct from a list of its members.
+    /// Reads a JSON object. Refuses an array, which serde would accept as the fields of a struct.
     pub fn object<T: DeserializeOwned>(&self) -> Result<T, Problem> {
         if self.bytes.trim_ascii_start().starts_with(b"[") {
             self.json::<serde_json::Map<String, serde_json::Value>>()?;
@@ -119,7 +119,7 @@ pub(super) async fn receive(
     Ok(Received { media, bytes, _room: room })
 }
 
-/// Memory for the bodies of all requests.
+/// The memory ("room") that the bodies of all requests share.
 #[derive(Debug, Clone)]
 pub(super) struct BodyRoom {
     bytes: Arc<Semaphore>,
@@ -133,7 +133,7 @@ impl BodyRoom {
         Self { bytes: Arc::new(Semaphore::new(bytes)), last: Arc::new(Semaphore::new(1)) }
     }
 
-    /// Waits for room for `bytes` more, or for the permit to continue without room. Returns true with that permit.
+    /// Waits until `bytes` are free, or until it gets the permit `last`. The flag is true in the second case.
     async fn take(&self, bytes: usize) -> Option<(OwnedSemaphorePermit, bool)> {
         let many = u32::try_from(bytes).ok()?;
         if let Ok(room) = Arc::clone(&self.bytes).try_acquire_many_owned(many) {
@@ -147,7 +147,7 @@ impl BodyRoom {
     }
 }
 
-/// The room that one body has.
+/// The permits that one body holds.
 #[derive(Debug, Default)]
 struct Taken {
     room: Option<OwnedSemaphorePermit>,
@@ -213,11 +213,11 @@ fn announced_bytes(headers: &HeaderMap) -> Result<Option<usize>, Problem> {
 }
 
 /// curl and other clients send this type by default, so it does not describe the body. A web page of another origin can
-/// send it, too, but the check of its `Origin` refuses it.
+/// send this type, too, but the `Origin` check refuses such a request.
 const DEFAULT_FORM_TYPE: &str = "application/x-www-form-urlencoded";
 
-/// Returns the media type of the body, one of `accepts`. If the request names none, the result is the only accepted
-/// type, or JSON if the operation accepts JSON and JSON lines.
+/// Returns the media type of the body, one of `accepts`. A request may leave out the type if `accepts` has only one
+/// entry. If `accepts` is JSON and JSON lines, the default is JSON.
 fn media_type(headers: &HeaderMap, accepts: &'static [Accepted]) -> Result<&'static str, Problem> {
     let refuse = |what: String| {
         let names: Vec<_> = accepts.iter().map(|(media, _)| *media).collect();
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn large_bodies_hold_room_while_they_live_and_small_ones_get_through() {
+    async fn large_bodies_reserve_memory_until_dropped_and_small_bodies_do_not() {
         let room = BodyRoom::new(10);
         let last = Arc::clone(&room.last).acquire_owned().await.unwrap();
         let mut headers = HeaderMap::new();

@@ -132,7 +132,7 @@ mod tests {
     const CHAOS: &str = "/v1/chaos/block";
 
     #[tokio::test]
-    async fn the_cluster_is_shown_and_left_also_when_the_session_is_ahead() {
+    async fn cluster_operations_do_not_wait_for_the_session_clock() {
         let server = Server::start().await;
         for path in ["/v1/cluster", "/v1/peers", "/healthz"] {
             let answer = server.ask("GET", path, &[("folkmoot-clock", FOREIGN_CLOCK)], b"").await;

@@ -5,7 +5,7 @@ use axum::http::{HeaderMap, HeaderName, header};
 use super::problem::{Kind, Problem};
 use crate::node::IfMatch;
 
-/// Tags in one condition.
+/// The most tags in one condition.
 const TAGS_MAX: usize = 64;
 
 pub(super) fn quoted(etag: &str) -> String {

@@ -103,7 +103,7 @@ fn chosen(resolution: contract::Resolution) -> Result<Resolution, Problem> {
     }
 }
 
-/// Checks the name of the person or program that asks. It is kept on record.
+/// Checks the name of the person or program that asks. The name is stored with the decision.
 pub(super) fn by(given: Option<&str>) -> Result<&str, Problem> {
     match given {
         None => Ok("api"),

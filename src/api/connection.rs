@@ -48,7 +48,7 @@ const PROBE_AFTER: Duration = Duration::from_secs(1);
 const INTERIM_ANSWER: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 const EMPTY_COMMENT: &[u8] = b"2\r\n:\n\r\n";
 
-/// A client that closed its connection refuses a probe within one round trip.
+/// How long to wait for the TCP reset after a probe. A closed connection sends it within one round trip.
 const REFUSAL_TIME_MAX: Duration = Duration::from_millis(200);
 
 /// Serves a connection until the client ends it, takes too long, or the API ends.
@@ -151,8 +151,8 @@ impl Activity {
         Arc::new(Self { stream: Arc::downgrade(stream), state })
     }
 
-    /// Returns true if the client closed the connection before its answer. A client that only ended its sending still
-    /// reads the answer. It accepts a probe, and a closed connection does not.
+    /// Returns true if the client closed the connection before its answer. A client that only shut down its sending
+    /// side still reads. A probe tells the two cases apart: it fails only on a closed connection.
     pub async fn client_left(&self) -> bool {
         let Some(stream) = self.stream.upgrade() else { return true };
         if !is_read_closed(&stream) {
@@ -385,7 +385,7 @@ impl AsyncWrite for Socket {
         Poll::Ready(Ok(()))
     }
 
-    /// [`linger`] ends the connection.
+    /// Does nothing, because [`linger`] ends the connection.
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_step_of_a_request_has_its_own_time() {
+    async fn each_step_of_a_request_has_its_own_deadline() {
         let (_client, stream) = pair().await;
         let activity = Activity::new(&stream);
         let mut guard = Guard::new(stream, activity.clone());
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_what_holds_no_room_is_closed_for_others() {
+    async fn only_a_connection_without_a_permit_can_be_replaced() {
         let activity = Activity::new(&pair().await.1);
         let replaceable = || activity.replaceable_since().is_some();
         assert!(replaceable());
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_still_sends_when_its_connection_ends_hears_the_answer() {
+    async fn a_client_that_is_still_sending_gets_the_last_answer() {
         let (mut client, stream) = pair().await;
         let client = tokio::spawn(async move {
             // More than the buffers of both sides hold.

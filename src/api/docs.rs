@@ -124,8 +124,7 @@ async fn read(ask: Ask) -> Outcome {
             format!("{address} has changed: its tag is {etag}, which If-Match does not contain. Read it again");
         return Err(Problem::new(Kind::PreconditionFailed, detail).with("etag", etag).seen(clock));
     }
-    // Expiry and the loss of a quorum change an answer without a write, so the tag stays the same. Send the full answer
-    // then.
+    // The tag does not change when a field expires or becomes stale. So never answer 304 if there is such a field.
     let tag_tells_all = shown.expired.is_empty() && shown.stale.is_empty();
     let unchanged = tag_tells_all && if_none_match.is_some_and(|condition| condition::matches(&condition, &shown.etag));
     let mut response = answer(&clock, &()).0;

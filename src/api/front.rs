@@ -32,8 +32,8 @@ use super::health;
 use super::problem::{Kind, Problem};
 use super::room::Share;
 
-/// When there is no place for a new connection, the front closes 1/32 of all connections at once, because finding them
-/// means scanning all.
+/// When there is no place for a new connection, the front closes 1/32 of all connections at once, because each search
+/// for the oldest ones scans all connections.
 const REPLACED_PART: usize = 32;
 /// How long to wait when the process has no free file descriptor.
 const NO_DESCRIPTOR_PAUSE: Duration = Duration::from_millis(10);
@@ -246,11 +246,11 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), met).await.unwrap_or_else(|_| panic!("{what}: never"));
+        tokio::time::timeout(Duration::from_secs(20), met).await.unwrap_or_else(|_| panic!("no {what} in time"));
     }
 
     #[tokio::test]
-    async fn clients_that_send_slowly_silence_nobody() {
+    async fn slow_senders_do_not_block_other_clients() {
         let server = Server::within(RequestLimits::of(CONNECTIONS)).await;
         let body = "PUT /v1/docs/vms/a HTTP/1.1\r\nhost: HOST\r\ncontent-length: 9\r\n\r\n{";
         let mut slow = Vec::new();
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_waits_long_leaves_room_for_the_rest() {
+    async fn watches_and_waiting_requests_do_not_block_other_requests() {
         let server = Server::within(RequestLimits::of(CONNECTIONS)).await;
         let lock = json!({ "holder": "ada", "lease_ms": 60_000 });
         assert_eq!(server.json("POST", "/v1/locks/l", lock).await.status, 200);
@@ -293,7 +293,7 @@ mod tests {
             clients.push(server.begin(&(head.clone() + &wait)).await);
         }
         let queue = async || server.get("/v1/locks/l").await.value()["waiting"].as_array().map_or(0, Vec::len);
-        until("a full room", async || queue().await == CONNECTIONS / 4).await;
+        until("full queue", async || queue().await == CONNECTIONS / 4).await;
         let refused = server.ask("POST", "/v1/locks/l", &[], wait.as_bytes()).await;
         assert!(refused.problem("busy").contains("wait for a lock"));
         assert_eq!(server.get("/healthz").await.status, 200);
@@ -301,8 +301,8 @@ mod tests {
 
         // The clients disconnect, and their permits become free.
         drop(clients);
-        until("an empty queue", async || queue().await == 0).await;
-        until("a watch", async || {
+        until("empty queue", async || queue().await == 0).await;
+        until("accepted watch", async || {
             let mut status = [0; 12];
             server.begin(WATCH).await.read_exact(&mut status).await.unwrap();
             status == *b"HTTP/1.1 200"
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_client_that_left_was_given_is_free_again() {
+    async fn a_lock_or_task_granted_to_a_disconnected_client_is_released() {
         let server = Server::start().await;
         let waits = async |path: &str, body: serde_json::Value| {
             let body = body.to_string();
@@ -322,16 +322,16 @@ mod tests {
         let held = server.json("POST", "/v1/locks/l", json!({ "holder": "ada", "lease_ms": 60_000 })).await.value();
         let lock = async || server.get("/v1/locks/l").await.value();
         let bob = waits("/v1/locks/l", json!({ "holder": "bob", "lease_ms": 60_000, "wait_ms": 20_000 })).await;
-        until("a queue", async || lock().await["waiting"].as_array().is_some_and(|waiting| waiting.len() == 1)).await;
+        until("waiter", async || lock().await["waiting"].as_array().is_some_and(|waiting| waiting.len() == 1)).await;
         drop(bob);
         assert_eq!(server.json("DELETE", "/v1/locks/l", json!({ "token": held["token"] })).await.status, 200);
-        until("a free lock", async || lock().await["holder"].is_null()).await;
+        until("free lock", async || lock().await["holder"].is_null()).await;
 
         let bob = waits("/v1/queues/q/claim", json!({ "worker": "bob", "lease_ms": 60_000, "wait_ms": 20_000 })).await;
         drop(bob);
         let task = server.json("POST", "/v1/queues/q", json!({})).await.value();
         let path = format!("/v1/tasks/{}", task["id"].as_str().unwrap());
-        until("a pending task", async || {
+        until("pending task", async || {
             let task = server.get(&path).await.value();
             task["state"] == "pending" && task["attempt"] == 0
         })
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_ended_its_sending_gets_its_answer() {
+    async fn a_half_closed_connection_gets_its_answer() {
         let server = Server::start().await;
         let mut client = server.begin("GET /healthz HTTP/1.1\r\nhost: HOST\r\n\r\n").await;
         client.shutdown().await.unwrap();
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_answer_holds_room_until_it_is_read_and_without_room_only_small_ones_go_out() {
+    async fn only_small_answers_are_sent_while_unread_answers_fill_the_memory() {
         const ROOM: usize = 64 << 20;
         let room = AnswerRoom::new(ROOM, 16);
         let server = Server::within(RequestLimits { answers: room.clone(), ..RequestLimits::of(256) }).await;
@@ -375,9 +375,9 @@ mod tests {
         }
         server.json("PUT", "/v1/docs/small/a", json!({ "n": 1 })).await;
         let slow = server.begin("GET /v1/docs/vms HTTP/1.1\r\nhost: HOST\r\n\r\n").await;
-        until("a page that is not read", async || room.take(ROOM).is_none()).await;
+        until("reservation for the unread page", async || room.take(ROOM).is_none()).await;
         drop(slow);
-        until("its room", async || room.take(ROOM).is_some()).await;
+        until("release of the page's memory", async || room.take(ROOM).is_some()).await;
 
         let others = room.take(ROOM);
         server.get("/v1/docs/vms/10").await.problem("busy");
@@ -388,6 +388,6 @@ mod tests {
         assert_eq!(server.get("/v1/docs/vms/10").await.status, 200);
         let page = server.get("/v1/docs/vms").await.value();
         let last = page["items"].as_array().unwrap().last().unwrap()["id"].clone();
-        assert_eq!(page["next"], last, "a page ends at a quarter of the room");
+        assert_eq!(page["next"], last, "a page uses at most a quarter of the free memory");
     }
 }

@@ -1,4 +1,4 @@
-//! Every request passes the gate, even if no operation takes it. The gate checks the host and the size of the head. It
+//! Every request passes the gate, even if its path is unknown. The gate checks the host and the size of the head. It
 //! counts the answer, adds the session's clock, and answers if a handler panics.
 
 use std::panic::AssertUnwindSafe;
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_handler_that_panics_is_answered_for_and_the_next_request_lives() {
+    async fn a_panic_in_a_handler_gives_a_problem_and_the_server_continues() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (_running, stopping) = tokio::sync::watch::channel(false);
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_answer_carries_a_clock_and_none_takes_one_away() {
+    async fn every_answer_carries_the_session_clock() {
         let server = Server::start().await;
         let clock = server.json("PUT", "/v1/docs/vms/a", json!({})).await.header("folkmoot-clock").to_owned();
         for (path, status) in [("/nothing", 404), ("/healthz", 200), ("/v1/batch", 405)] {

@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_figures_of_the_node_and_of_the_requests_are_there() {
+    async fn metrics_cover_the_node_and_the_requests() {
         let server = Server::start().await;
         server.json("PUT", "/v1/docs/vms/a", json!({})).await;
         server.get("/v1/nothing/here").await;
@@ -93,7 +93,7 @@ mod tests {
         }
     }
     #[tokio::test]
-    async fn a_lock_that_was_got_shows_in_the_figures() {
+    async fn an_acquired_lock_shows_in_the_metrics() {
         let server = Server::start().await;
         let asked = json!({ "holder": "ada", "lease_ms": 60_000 });
         let granted = server.json("POST", "/v1/locks/vm/7", asked).await;

@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn an_api_beyond_loopback_answers_to_addresses_and_to_no_names() {
+    fn an_open_api_accepts_ip_addresses_but_not_foreign_host_names() {
         assert_eq!(ask(true, "10.0.0.1:7070", None), None);
         assert_eq!(ask(true, "evil.example:7070", None), Some(Kind::ForeignHost));
     }

@@ -51,7 +51,7 @@ async fn import(ask: Ask) -> Outcome {
                       decided by a quorum";
         return Err(Problem::new(Kind::BadParameter, detail));
     }
-    // This request waits for voters. Free its place for requests that only need this node.
+    // This request waits for voters. Free its permit for requests that only need this node.
     ask.wait_for_others().await?;
     let names: Vec<String> = documents.iter().map(|of| format!("{}/{}", of.collection, of.id)).collect();
     let restored = stream::iter(documents).map(|document| restore(&ask, document)).buffered(AT_ONCE);

@@ -1,5 +1,5 @@
-//! `/v1/knowledge`: items that agents share. Adding an item reports duplicates and contradictions, and never refuses
-//! them.
+//! `/v1/knowledge`: items that agents share. A new item is added even if it repeats or contradicts other items. The
+//! answer lists these items.
 
 use serde_json::{Map, Value, json};
 
@@ -17,13 +17,13 @@ use crate::node::{Added, KnowledgeError};
 
 static TYPE: Parameter = Parameter::text("type", NAME_BYTES_MAX, "Only items of this type.");
 static SOURCE: Parameter = Parameter::text("source", NAME_BYTES_MAX, "Only items of this source.");
-static TEXT: Parameter = Parameter::text("text", 1_024, "Only items that contain all of these words, in any case.");
+static TEXT: Parameter = Parameter::text("text", 1_024, "Only items that contain all of these words, ignoring case.");
 static CLASS: Parameter =
     Parameter::one_of("class", &["contradiction", "duplicate", "overlap"], "Only findings of this class.");
 
 pub(super) fn operations(api: &mut Operations) {
     api.on("POST /v1/knowledge", "addKnowledge", add)
-        .says("Adds an item, and reports the items that it repeats or contradicts. The item is added in any case.")
+        .says("Adds an item, and reports the items that it repeats or contradicts. The item is added anyway.")
         .takes(&[&DURABILITY])
         .body::<KnowledgeItem>()
         .gives::<KnowledgeAdded>()
@@ -48,7 +48,7 @@ pub(super) fn operations(api: &mut Operations) {
         .without_session();
 }
 
-/// Reads the fields one by one. The check of items gives better error messages than a type would.
+/// Reads the body as untyped JSON, because `Item::from_json` gives better error messages than serde.
 async fn add(ask: Ask) -> Outcome {
     let mut fields: Map<String, Value> = ask.json()?;
     let id = match fields.remove("id") {
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_is_no_item_is_refused_by_name() {
+    async fn an_invalid_item_is_refused_with_the_reason() {
         let server = Server::start().await;
         let add = async |body: Value| server.json("POST", "/v1/knowledge", body).await;
         let refused = async |body: Value, says: &str| {

@@ -64,7 +64,7 @@ async fn acquire(ask: Ask, LockRequest { holder, lease_ms, wait_ms, request }: L
             ask.turn.undo_if_left(async move { _ = lock.release(token).await }).await;
             grant
         }
-        // The client may send this request again, also to another node, and gets the same grant.
+        // Keep the grant if the client disconnects: it can repeat the request at any node and get the same grant.
         Some(text) => lock.acquire_as(request_id(&text)?, &holder, lease, wait).await?,
     };
     Ok(granted(grant))

@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn every_reference_leads_somewhere_and_every_schema_is_used() {
+    fn every_reference_resolves_and_every_schema_is_used() {
         let description = description();
         let text = description.to_string();
         let used: OrderedSet<_> = text

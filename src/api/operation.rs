@@ -1,5 +1,5 @@
-//! An operation of the API as data, and the steps of every request before its handler: parameters, the session's clock,
-//! the body, a permit.
+//! Describes each operation of the API as data. Before a handler runs, this module checks the parameters, waits for the
+//! session's clock, receives the body and takes a permit.
 
 use std::fmt;
 use std::sync::Arc;
@@ -66,7 +66,7 @@ pub(super) struct Operation {
     /// The request headers that the handler reads, besides the clock.
     pub headers: &'static [(&'static str, &'static str)],
     pub accepts: Vec<Accepted>,
-    /// Media type and schema of a good answer.
+    /// Media type and schema of a successful answer.
     pub gives: Accepted,
     /// True if a request waits until this node has caught up with the client's clock.
     pub session: bool,
@@ -227,8 +227,7 @@ pub(super) trait Answer {
     fn respond(self, ask: &Asked) -> Response;
 }
 
-/// A JSON answer. If the operation belongs to sessions ([`Operation::session`]), the session's clock advances to
-/// everything that this node has.
+/// A JSON answer. If [`Operation::session`] is true, the clock in the answer covers all writes that this node has.
 impl<T: Serialize + JsonSchema> Answer for T {
     const SHAPE: Shape = openapi::of::<T>();
 
@@ -477,7 +476,7 @@ pub(super) fn clock_of(headers: &HeaderMap) -> Result<Token, Problem> {
         return Err(refuse(&format!("the clock is longer than {CLOCK_BYTES_MAX} bytes")));
     }
     let text = value.to_str().map_err(|_| refuse("the clock has bytes that are not ASCII"))?;
-    // An empty clock has seen nothing.
+    // An empty header counts as no header.
     if text.is_empty() { Ok(Token::default()) } else { Ok(text.parse()?) }
 }
 

@@ -24,8 +24,8 @@ pub(super) fn guard(node: &Node, write: &DocumentWrite) -> Result<(), Problem> {
     }
 }
 
-/// Returns the definition if a plain write changes the document of a schema, a policy or a model. `None` if the write
-/// deletes the document. `instead` is the command to use.
+/// Returns the field `definition` from a write to a schema, a policy or a model. `None` if the write deletes the
+/// document. Refuses a patch, and recommends the command `instead` in the error.
 pub(super) fn definition(write: &DocumentWrite, kind: Kind, instead: &str) -> Result<Option<String>, Problem> {
     let refuse = |what: &str| Problem::new(kind, format!("{} {what}: use {instead}", write.address));
     match &write.body {

@@ -355,9 +355,9 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_of_the_store_says_one_thing_about_the_write() {
+    fn a_storage_error_says_whether_the_write_was_applied() {
         let said = |error: WriteError| Problem::from(error).detail;
-        // The store's own error text is about a batch, not about a write.
+        // The store's own text describes its disk batch. The problem must describe only the client's write.
         let error = StoreError::Full { cause: "No space left on device".into(), changed: Changed::Nothing };
         let trouble = StorageTrouble { is_full: true, cause: error.cause() };
         let refused = said(WriteError::Storage(trouble.clone()));

@@ -1,4 +1,4 @@
-//! Query parameters. Each operation declares its own, and others are refused by name.
+//! Query parameters. Each operation declares its own, and refuses all others.
 
 use crate::ordered::OrderedMap;
 

@@ -96,8 +96,8 @@ impl RequestLimit {
     }
 }
 
-/// The permit that a request holds. The connection records it, because the front may close a connection without a
-/// permit.
+/// The permit that a request holds. The connection records whether it has a permit, because the front closes only
+/// connections without one to make place.
 #[derive(Debug)]
 pub(super) struct RequestPermit {
     activity: Option<Arc<Activity>>,
@@ -128,8 +128,8 @@ impl RequestPermit {
         }
     }
 
-    /// Runs `undo` if the client closed its connection before the answer. Nobody else knows the token that the answer
-    /// gives, so a lock or a task would stay taken for its whole lease.
+    /// Runs `undo` if the client closed its connection before the answer. The token in the answer is then lost. Without
+    /// `undo`, the lock or task would stay taken for its whole lease.
     pub async fn undo_if_left(&self, undo: impl Future<Output = ()> + Send + 'static) {
         let Some(activity) = self.activity.clone() else { return };
         // Use another task, because the end of the connection also ends this request.
@@ -224,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rooms_leave_a_quarter_of_the_connections_to_those_that_hold_none() {
+    fn at_most_three_quarters_of_the_connections_hold_permits() {
         for connections in [64, 500, CONNECTIONS_MAX] {
             let rooms = RequestLimits::of(connections);
             let requests = rooms.work.max + rooms.others.max + rooms.patient.max + rooms.watches.max;
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_without_room_is_told_what_fills_it() {
+    async fn a_refusal_names_the_limit_that_was_reached() {
         let room = RequestLimit::new(1, "requests are running");
         let _first = room.enter().await.unwrap();
         let refused = room.enter().await.unwrap_err();

@@ -19,7 +19,7 @@ use crate::engine::conflicts::SYSTEM;
 use crate::engine::schemas::{COLLECTION, DEFINITION, Origin};
 use crate::node::{DocumentWrite, Receipt};
 
-/// Declared schemas in one list.
+/// The most declared schemas in one list.
 const LIST_MAX: usize = 1_000;
 
 pub(super) fn operations(api: &mut Operations) {
@@ -125,7 +125,7 @@ fn refused(error: &SchemaError) -> Problem {
     owned::not_valid(Kind::BadSchema, "schema", error)
 }
 
-/// Checks the schema in a plain write of its document, because every node reads it.
+/// Checks a schema that a client writes as an ordinary document. Also refuses writes to member documents.
 pub(super) fn guard(write: &DocumentWrite) -> Result<(), Problem> {
     let address = &write.address;
     let refuse = |what: String| Problem::new(Kind::DoesNotFit, what);
@@ -158,7 +158,7 @@ mod tests {
     const TOML: [(&str, &str); 1] = [("content-type", "application/toml")];
 
     #[tokio::test]
-    async fn a_schema_that_is_none_is_refused_with_its_line() {
+    async fn an_invalid_schema_is_refused_with_its_line_number() {
         let server = Server::start().await;
         let json = async |body: &str| {
             server.ask("PUT", "/v1/schemas/crates", &[("content-type", JSON)], body.as_bytes()).await

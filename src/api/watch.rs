@@ -131,8 +131,8 @@ fn events(
                 next = tokio::time::timeout(KEEP_ALIVE, changes.next()) => next,
             };
             let (position, event) = match next {
-                // There was no change for this client up to `newest`. Send that position, because the old one would
-                // expire.
+                // There was no change for this client up to `newest`. Send that position, so that the client can still
+                // resume after its old position has expired.
                 Err(_) => (newest, format!(": keep-alive\nid: {newest}\n\n")),
                 Ok(Some(WatchEvent::Change(change))) => (change.position, event(change)),
                 Ok(Some(WatchEvent::Conflict { position, note, ended })) => {
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_watch_tells_what_changes_and_resumes_where_it_was_left() {
+    async fn a_watch_reports_changes_and_resumes_after_the_last_event() {
         let server = Server::start().await;
         let mut events = server.events("/v1/watch?prefix=vms/", "").await;
         let (name, start, _) = events.next().await.unwrap();
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn watches_end_when_the_api_ends_and_a_gap_is_never_claimed() {
+    async fn a_watch_ends_without_a_gap_event_when_the_api_stops() {
         let server = Server::start().await;
         let mut events = server.events("/v1/watch", "").await;
         assert_eq!(events.next().await.unwrap().0, "ready");
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_quiet_watch_learns_how_far_the_changes_have_come() {
+    async fn a_keep_alive_carries_the_newest_position() {
         let server = Server::start().await;
         let subject = Subject { node: server.node.clone(), prefix: "vms/".to_owned(), conflicts: false };
         let (start, changes) = subject.follow(None).unwrap();
@@ -242,7 +242,7 @@ mod tests {
         let mut events = std::pin::pin!(events(subject, start, changes, RequestLimits::of(64).events, stopping));
         events.next().await.unwrap();
         server.json("PUT", "/v1/docs/tasks/t", json!({})).await;
-        // This takes as long as a watch may be silent.
+        // The next event is the keep-alive, which comes after `KEEP_ALIVE`.
         let event = String::from_utf8(events.next().await.unwrap().to_vec()).unwrap();
         let position: Position = event.lines().find_map(|line| line.strip_prefix("id: ")).unwrap().parse().unwrap();
         assert!(position > start, "{event}");
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_large_event_waits_for_room_and_comes() {
+    async fn a_large_event_is_sent_once_memory_is_free() {
         let room = AnswerRoom::new(1 << 20, 1);
         let server = Server::within(RequestLimits { events: room.clone(), ..RequestLimits::of(64) }).await;
         let mut events = server.events("/v1/watch", "").await;
@@ -270,7 +270,7 @@ mod tests {
         server.json("PUT", "/v1/docs/vms/a", json!({ "text": "x".repeat(100_000) })).await;
         server.json("PUT", "/v1/docs/vms/b", json!({ "n": 1 })).await;
         let mut small = server.events("/v1/watch", "").await;
-        assert_eq!(small.next().await.unwrap().0, "ready", "others go on");
+        assert_eq!(small.next().await.unwrap().0, "ready", "other watches are not blocked");
         drop(others);
         assert_eq!(events.next().await.unwrap().2["id"], "a");
         assert_eq!(events.next().await.unwrap().2["id"], "b");

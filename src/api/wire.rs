@@ -14,7 +14,7 @@ pub(super) fn text(answer: &impl Serialize) -> String {
     serde_json::to_string(answer).unwrap_or_default()
 }
 
-/// Gives the members that all answers about a document share.
+/// Fills in the parts of a [`Document`] that are the same in reads, lists and watches.
 pub(super) fn document(id: &str, shown: Shown) -> Document {
     let Shown { view, expired, stale, .. } = shown;
     Document {
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_names_the_index_and_the_line_of_what_is_wrong() {
+    fn a_batch_error_names_the_index_and_the_line() {
         let text = "{\"writes\":[\n{\"op\":\"delete\",\"collection\":\"vms\",\"id\":\"a\"},\n{\"op\":\"put\",\"collection\":\"VMS\",\"id\":\"a\",\"fields\":{}}]}";
         let error = serde_json::from_str::<Batch>(text).unwrap_err();
         assert!(error.to_string().contains("item 1: `VMS` is not a collection name"), "{error}");

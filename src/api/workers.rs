@@ -17,7 +17,7 @@ static STATUS: Parameter = Parameter::one_of(
 static ACTIVE: Parameter =
     Parameter::flag("active", "Only workers that accept work and are alive by this node's clock.");
 static LABELS: Parameter = Parameter::text("labels", 4_096, "Only workers with these labels: `zone=eu,disk=ssd`.");
-/// Candidates of one answer.
+/// The most workers in one answer of `/v1/assign`.
 const CANDIDATES_MAX: usize = 1_000;
 
 pub(super) fn operations(api: &mut Operations) {

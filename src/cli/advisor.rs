@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn an_evaluation_is_told_in_percent_and_its_lack_in_words() {
+    fn an_evaluation_shows_percentages_or_why_it_is_missing() {
         let told = rating(0.5, Some(0.875));
         assert_eq!(
             rated("now", "so", "few", Some(&told)),
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn what_spoke_for_it_stands_under_the_advice() {
+    fn the_reasons_are_listed_below_the_advice() {
         let voice = |feature: &str, weight: f64| json!([{"feature": feature, "value": 1.0, "weight": weight}]);
         let case = json!({"collection": "vms", "field": "f", "kind": "number", "siblings": 2, "conflicting_fields": 1,
             "similarity": 0.0, "apart_ms": 1, "severity": "low"});

@@ -164,8 +164,8 @@ pub async fn agent(Ask { api, command }: Ask<AgentCommand>, output: Output) -> R
     }
 }
 
-/// Prints a message if the agent has not joined the task, because its name may be misspelt. Without a name, prints it
-/// if no agent has joined the task. This is no error: an agent can still join.
+/// Warns if the agent has not joined the task, because its name may be misspelt. Without a name, warns if the task has
+/// no agents. This is not an error: an agent can still join.
 async fn say_if_unknown(agents: AgentClient<'_>, task: &str, name: Option<&str>, output: Output) {
     let Ok(known) = agents.list(task).await else { return };
     if !known.items.iter().any(|known| name.is_none_or(|name| known.agent == name)) {

@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn json_may_stand_before_and_after_the_command() {
+    fn the_json_flag_works_before_and_after_the_command() {
         for line in [["folkmoot", "--json", "version"], ["folkmoot", "version", "--json"]] {
             assert!(Cli::try_parse_from(line).unwrap().json);
         }

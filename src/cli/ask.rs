@@ -69,7 +69,7 @@ impl Output {
         self.either(&answer, || text(&answer))
     }
 
-    /// Prints all pages of a list, one line for each item. Says so at the end if any item is stale.
+    /// Prints all pages of a list, one line for each item. Warns at the end if any item is stale.
     pub async fn list<I: Serialize>(
         self,
         page: impl AsyncFnMut(Option<String>) -> Result<Page<I>, client::Error>,

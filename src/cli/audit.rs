@@ -44,7 +44,7 @@ pub enum AuditCommand {
         /// The number of last records to print
         #[arg(short = 'n', long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(..=PAGE))]
         lines: u64,
-        /// Print the last ones and end
+        /// Print the last records and exit
         #[arg(long)]
         once: bool,
     },
@@ -278,7 +278,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_is_a_millisecond_or_how_long_ago_it_was() {
+    fn a_time_is_given_in_milliseconds_or_as_an_age() {
         assert_eq!(moment("1700000000000"), Ok(1_700_000_000_000));
         let (hours, seconds) = (moment("2h").unwrap(), moment("5s").unwrap());
         assert!((7_190_000..=7_195_000).contains(&(seconds - hours)), "{hours} {seconds}");

@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_beats_a_variable_beats_the_file_beats_the_default() {
+    fn the_order_of_priority_is_flag_variable_file_default() {
         let file = "store = \"redb\"\nname = \"from-file\"\nlog = \"warn\"\n";
         let flags = Layer::from([("store", Given { texts: vec!["memory".into()], origin: "--store".into() })]);
         let config = config(file, &[("FOLKMOOT_STORE", "sled"), ("FOLKMOOT_NAME", "from-env")], flags).unwrap();
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_that_nobody_wrote_for_a_node_are_left_alone() {
+    fn unrelated_and_empty_variables_are_ignored() {
         let config = config(
             "",
             &[
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn toml_numbers_and_booleans_are_as_good_as_text() {
+    fn toml_numbers_and_booleans_are_accepted() {
         let config = config("max_clock_skew_ms = 250\nchaos = true\nmdns = \"off\"\n", &[], Layer::new()).unwrap();
         assert_eq!((config.settings.max_clock_skew_ms, config.settings.chaos), (250, true));
         assert_eq!(config.settings.mdns, Some(false));

@@ -206,7 +206,7 @@ const PREFIX_LEN_MIN: usize = 4;
 /// An error about an ambiguous prefix names at most this many ids.
 const CANDIDATES_MAX: usize = 8;
 
-/// The places to look up the first digits of an id.
+/// The places where a shortened id is looked up.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum IdSource {
     /// Conflicts that exist now.
@@ -215,8 +215,8 @@ pub(super) enum IdSource {
     Decided,
 }
 
-/// Completes an id from its first digits. The first place with a match decides. If no place has a match, or the text is
-/// not the start of an id (such as a dot), returns the text as it is. The node then checks it.
+/// Completes an id from its first digits. The first place with a match decides. Text without a match, and text that is
+/// not hexadecimal (such as a dot), is returned for the node to check.
 pub(super) async fn whole(client: &Client, typed: &str, places: &[IdSource]) -> Result<String, Error> {
     let is_hex = !typed.is_empty() && typed.bytes().all(|b| b.is_ascii_hexdigit());
     if typed.is_empty() {
@@ -282,7 +282,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_of_several_ids_names_them_and_not_too_many() {
+    fn an_ambiguous_prefix_lists_a_limited_number_of_ids() {
         let several: Vec<_> = (0..9).map(|n| (format!("4f2c{n}"), format!("vms/{n} host"))).collect();
         let two = ambiguous("4f2c", &several[..2]);
         assert_eq!(two, "several ids start with `4f2c`: give more digits:\n  4f2c0  vms/0 host\n  4f2c1  vms/1 host");

@@ -94,7 +94,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn what_is_json_is_json_and_the_rest_is_a_string() {
+    fn a_value_is_parsed_as_json_or_else_as_a_string() {
         let value = |text| value(text).unwrap();
         assert_eq!(value("5"), json!(5));
         assert_eq!(value("-1.5"), json!(-1.5));
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_json_is_no_string() {
+    fn broken_json_is_an_error() {
         for text in [r#"{"to":"#, r#"[{"to":1]"#, r#"["a",]"#, "{to: 1}"] {
             assert!(value(text).unwrap_err().to_string().contains("is not valid JSON"), "{text}");
         }
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_of_the_wrong_shape_says_what_it_is() {
+    fn the_error_for_a_wrong_body_names_its_type() {
         assert!(fields("[1]").unwrap_err().to_string().contains("an array"));
         assert!(operations("{}").unwrap_err().to_string().contains("an object"));
         assert!(body("{bad").unwrap_err().to_string().contains("line 1"));

@@ -29,7 +29,7 @@ pub enum KnowledgeCommand {
         /// The type of the item. Only items of one type are compared
         #[arg(long = "type", value_name = "TYPE", default_value = "fact")]
         kind: String,
-        /// The agent or person that says so
+        /// The agent or person that the item comes from
         #[arg(long)]
         source: Option<String>,
         /// From 0, a guess, to 1, certain [default: 1]
@@ -116,7 +116,7 @@ pub async fn knowledge(Ask { api, command }: Ask<KnowledgeCommand>, output: Outp
     }
 }
 
-/// Refuses NaN here, because JSON has no NaN and the node would get null.
+/// Parses a number from 0 to 1. Refuses NaN, because JSON has no NaN and the node would get null.
 fn confidence(text: &str) -> Result<f64, String> {
     let refuse = || format!("`{text}` is not a number from 0 to 1");
     text.parse().ok().filter(|share| (0.0..=1.0).contains(share)).ok_or_else(refuse)

@@ -13,8 +13,8 @@ use crate::terminal::output::{Output, word};
 /// Acquire, renew and release cluster-wide locks.
 ///
 /// A lock has one holder at a time. Its token grows whenever the holder changes. Pass the token to the resource that
-/// the lock protects, and let it reject any token lower than the highest one it has seen. The lease alone is not safe:
-/// a process that was paused for longer than its lease does not know that somebody else has the lock.
+/// the lock protects. The resource must reject any token lower than the highest one it has seen. The lease alone is not
+/// safe: a process that was paused for longer than its lease does not know that somebody else has the lock.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:

@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_are_written_as_people_write_them() {
+    fn times_are_formatted_as_utc_dates() {
         let told = [0, 951_782_400_000, 1_709_251_199_999, 1_735_689_599_000].map(date);
         assert_eq!(told, ["1970-01-01 00:00:00", "2000-02-29 00:00:00", "2024-02-29 23:59:59", "2024-12-31 23:59:59"]);
         assert!(date(u64::MAX).starts_with("9999-"));

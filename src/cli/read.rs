@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn siblings_that_say_the_same_are_not_told() {
+    fn equal_siblings_are_not_reported() {
         let sibling = |value: &Value| Sibling {
             value: value.clone(),
             dot: "a:1".to_owned(),

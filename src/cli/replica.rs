@@ -16,8 +16,8 @@ use crate::terminal::output::{Block, Output, Table, word};
 /// List replicas, or fence one whose writes cannot be trusted.
 ///
 /// Each start of a node creates a replica. When a quorum fences a replica at a seq, every node quarantines its later
-/// writes until you release or discard them. Later writes that a member applied before it learned of the fence stay.
-/// Overwrite them if they are wrong.
+/// writes until you release or discard them. A member may apply some of these writes before it learns of the fence.
+/// Such writes stay: overwrite them if they are wrong.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:

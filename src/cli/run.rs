@@ -224,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_flags_that_were_given_speak() {
+    fn the_layer_contains_only_the_given_flags() {
         let max_clock_skew_ms = Some("250".into());
         let args = SettingArgs { max_clock_skew_ms, chaos: true, ..SettingArgs::default() };
         let layer = args.layer();

@@ -14,7 +14,7 @@ use crate::ordered::OrderedMap;
 use crate::store::StoreKind;
 use crate::terminal::exit::Error;
 
-/// Every key and its default, in the order in which `config show` prints them. The first two depend on the host.
+/// Every key and its default, in the order in which `config show` prints them. The first two defaults vary by host.
 pub const DEFAULTS: [(&str, Option<&str>); 16] = [
     ("data_dir", None),
     ("name", None),
@@ -141,7 +141,7 @@ fn store(text: &str) -> Result<String, String> {
     text.parse::<StoreKind>().map(|kind| kind.to_string())
 }
 
-/// A day. A larger value is probably a typing error.
+/// The limit is one day. A larger value is probably a typing error.
 const CLOCK_SKEW_MS_MAX: u64 = 86_400_000;
 
 fn skew(text: &str) -> Result<u64, String> {
@@ -151,7 +151,7 @@ fn skew(text: &str) -> Result<u64, String> {
     }
 }
 
-/// With a shorter time, a restart of a voter would replace it.
+/// With a shorter time, the cluster would replace a voter that only restarts.
 const REPLACE_AFTER_S_MIN: u64 = 5;
 
 fn patience(text: &str) -> Result<u64, String> {
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_checked_where_they_are_read() {
+    fn invalid_values_are_refused() {
         assert!(store("rocksdb").is_err());
         assert!(on_off("maybe").is_err());
         assert_eq!(on_off_auto("auto"), Ok(None));

@@ -132,7 +132,7 @@ pub async fn peers(Ask { api, command }: Ask<PeersCommand>, output: Output) -> R
     }
 }
 
-/// Finds a member by its id, or by its name if it has not left.
+/// Finds a member by its id or name. A member that has left is found only by its id.
 fn named(view: &ClusterView, member: &str) -> Result<String, Error> {
     let is_it = |known: &&MemberView| known.node == member || known.name == member && known.state != "left";
     let ids: Vec<&str> = view.members.iter().filter(is_it).map(|known| known.node.as_str()).collect();
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_split_names_who_is_away() {
+    fn the_headline_names_unreachable_members() {
         let view = json!({
             "node": "n", "name": "oak", "clock_digest": "c", "state_digest": "s", "partitioned": true, "cluster_id": "x",
             "members": [{ "node": "n", "name": "oak", "state": "alive" }, { "node": "e", "name": "elm", "state": "down" }],
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_has_joined_nobody_does_not_look_healthy() {
+    fn a_node_without_a_cluster_does_not_look_healthy() {
         let view = json!({
             "node": "n", "name": "oak", "clock_digest": "c", "state_digest": "s", "partitioned": false, "cluster_id": null,
             "joining": [{ "address": "/ip4/10.0.0.9/tcp/7118", "last_error": "Connection refused" }],

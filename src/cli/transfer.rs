@@ -92,7 +92,7 @@ pub async fn export(args: ExportArgs, output: Output) -> Result<(), Error> {
     }
 }
 
-/// These collections describe one cluster: its nodes, conflicts and partitions. They make no sense in another.
+/// These collections describe one cluster: its nodes, conflicts and partitions. No other cluster can use them.
 const OF_THE_CLUSTER: [&str; 4] = ["conflicts", "members", "partitions", "replicas"];
 const SCHEMAS: &str = "schemas";
 
@@ -272,7 +272,7 @@ struct Summary {
     /// The refused lines that are not documents.
     malformed: u64,
     kept: u64,
-    /// The first refused lines, as text and as JSON.
+    /// The first lines that were refused, as text and as JSON.
     problems: Vec<(String, Value)>,
     /// The first documents with fields that differ from the file, as text and as JSON.
     differing: Vec<(String, Value)>,
@@ -341,21 +341,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn schemas_go_first_and_what_describes_the_cluster_stays() {
+    fn an_export_starts_with_schemas_and_skips_internal_collections() {
         let names = ["members", "vms", "schemas", "tasks", "locks", "conflicts"].map(String::from);
         assert_eq!(portable(names.into_iter()), ["schemas", "locks", "tasks", "vms"]);
         assert_eq!(schemas_first(["b", "schemas", "a", "b"].map(String::from).into()), ["schemas", "a", "b"]);
     }
 
     #[test]
-    fn a_bad_line_is_told_by_its_cause() {
+    fn the_error_for_a_bad_line_names_the_cause() {
         assert!(parse(br#"{"collection":"vms","id":"a"}"#).unwrap_err().contains("fields"));
         assert!(parse(b"nonsense \xff").unwrap_err().starts_with("it is not a document"));
         assert_eq!(name(&parse(br#"{"collection":"vms","id":"a/b","fields":{"x":1}}"#).unwrap()), "vms/a/b");
     }
 
     #[test]
-    fn lines_are_read_twice_and_one_that_is_too_long_hides_none_behind_it() {
+    fn lines_can_be_read_twice_and_reading_continues_after_an_oversized_line() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let long = "x".repeat(LINE_BYTES_MAX + 5);
         std::fs::write(file.path(), format!("a\n\n{long}\n\u{fffd}\nlast")).unwrap();

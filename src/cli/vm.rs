@@ -147,7 +147,7 @@ pub async fn vm(Ask { api, command }: Ask<VmCommand>, output: Output) -> Result<
     }
 }
 
-/// The result of a stop. `host` runs the VM now, if the stop did not release it.
+/// Describes the result of a stop. `host` is the VM's current worker. It is given only if the lock was not released.
 fn end(id: &str, worker: &str, stopped: &VmStopped, host: Option<&str>) -> String {
     match (&stopped.cause, host) {
         (None, _) => format!("VM {id} is free"),

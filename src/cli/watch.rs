@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_is_told_without_fields() {
+    fn a_deletion_is_printed_without_fields() {
         let deleted = json!({ "event": "delete", "collection": "vms", "id": "a", "position": "1" });
         assert_eq!(told(deleted), "vms/a\tdeleted");
         let put = json!({

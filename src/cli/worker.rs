@@ -28,7 +28,7 @@ Examples:
 pub enum WorkerCommand {
     /// Register a worker with its capacity and labels
     Register(SpecArgs),
-    /// Change its capacity and labels without a heartbeat
+    /// Change a worker's capacity and labels without a heartbeat
     Update(SpecArgs),
     /// Send a heartbeat
     Heartbeat {
@@ -38,11 +38,11 @@ pub enum WorkerCommand {
         #[arg(long, value_name = "TASKS", value_delimiter = ',')]
         running: Option<Vec<String>>,
     },
-    /// Give it no new work
+    /// Give a worker no new work
     Drain(Id),
-    /// Give it work again
+    /// Give a drained worker work again
     Undrain(Id),
-    /// Report that it is gone
+    /// Report that a worker is gone
     Leave(Id),
     /// Show a worker
     Show(Id),

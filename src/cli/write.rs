@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn elements_are_json_where_they_can_be() {
+    fn elements_are_parsed_as_json_if_possible() {
         let op = |add| Op { field: "ports".to_owned(), add, ..Op::default() };
         let ops = on_elements(&["8080".into(), "gpu".into()], op).unwrap();
         assert_eq!(json!(ops), json!([{"field": "ports", "add": 8080}, {"field": "ports", "add": "gpu"}]));

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_surely_wrote_nothing_is_retried() {
+    fn only_a_request_that_certainly_wrote_nothing_is_retried() {
         let api = String::from("http://x");
         assert!(Error::Unreachable { api: api.clone(), cause: String::new() }.may_retry());
         assert!(!Error::NoAnswer { api, cause: String::new(), is_write: true }.may_retry());
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_that_is_no_problem_is_quoted() {
+    fn an_error_body_that_is_not_a_problem_document_is_quoted() {
         let problem = Problem::parse(502, b"<html>bad gateway");
         assert_eq!(problem.to_string(), "HTTP 502: <html>bad gateway");
         assert_eq!(Problem::parse(500, b"{}").title, "HTTP 500");

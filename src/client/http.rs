@@ -17,8 +17,8 @@ use crate::document::address::has_dot_segment;
 pub const API_DEFAULT: &str = "http://127.0.0.1:7117";
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longer than a node waits by itself (2 s for a clock, 10 s for `replicas:N`, 30 s for its disk), so that its error
-/// arrives. If a request asks the node to wait, that time is added.
+/// Longer than the node's own timeouts (2 s for a clock, 10 s for `replicas:N`, 30 s for its disk), so that the client
+/// gets the node's error. If a request asks the node to wait, that time is added.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(45);
 /// A node sends comments on an idle event stream more often than this. If a stream is silent for longer, its connection
 /// is broken.
@@ -48,7 +48,7 @@ impl Body {
 
     /// A JSON body: a document, or the arguments of an operation. Its `wait_ms` extends the timeout.
     pub fn json(value: Value) -> Self {
-        // A document may have its own field of this name, with any value. The limit keeps the timeout reasonable.
+        // A document may have its own field `wait_ms`, with any value. The limit keeps the timeout reasonable.
         let wait_ms = value["wait_ms"].as_u64().unwrap_or(0).min(WAIT_MS_MAX);
         Self { wait: Duration::from_millis(wait_ms), ..Self::of("application/json", value.to_string()) }
     }
@@ -305,7 +305,7 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn a_refusal_keeps_the_nodes_words() {
+    async fn a_refusal_keeps_the_message_of_the_node() {
         let problem = r#"{"type":"urn:x","title":"No such document","detail":"vms/a is missing","status":404}"#;
         let client =
             serve(Router::new().route("/x", get(move || async move { (StatusCode::NOT_FOUND, problem) }))).await;
@@ -339,7 +339,7 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_listening_is_unreachable() {
+    async fn a_closed_port_is_reported_as_unreachable() {
         let (listener, client) = listen().await;
         drop(listener);
         let error = client.get("/").await.unwrap_err();
@@ -378,7 +378,7 @@ pub(super) mod tests {
         assert_eq!(base_url("http://[::1]:7117/").unwrap(), "http://[::1]:7117");
         assert_eq!(base_url("7202").unwrap(), "http://127.0.0.1:7202");
         for bad in ["https://a:1", "ftp://a", "http://a/b", "", "http://"] {
-            assert!(base_url(bad).is_err(), "{bad:?} was taken");
+            assert!(base_url(bad).is_err(), "{bad:?} was accepted");
         }
     }
 }

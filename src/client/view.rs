@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_means_clock_and_state() {
+    fn views_are_equal_only_if_both_digests_match() {
         assert!(all_equal(&[view("a", "b"), view("a", "b"), view("a", "b")]));
         assert!(!all_equal(&[view("a", "b"), view("a", "b"), view("a", "c")]));
         assert!(!all_equal(&[view("a", "b"), view("x", "b")]));

@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_broken_stream_goes_on_after_the_last_event_and_an_expired_one_ends_it() {
+    async fn a_watch_resumes_a_broken_stream_and_ends_at_an_expired_position() {
         let connections = Arc::new(AtomicUsize::new(0));
         let client = serve(one_event_at_a_time(connections.clone())).await;
         let mut watch = client.watch(WatchOptions::default());
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_gap_in_the_stream_is_told_and_ends_it() {
+    async fn a_gap_event_ends_the_watch_with_an_error() {
         let gap = || async { "event: ready\nid: 1\ndata: {}\n\nevent: gap\ndata: {\"detail\":\"too slow\"}\n\n" };
         let client = serve(Router::new().route("/v1/watch", get(gap))).await;
         let error = client.watch(WatchOptions::default()).next().await.unwrap_err();
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_of_comments_is_endless() {
+    fn comments_do_not_count_against_the_size_limit() {
         let mut parser = Parser::default();
         let comment = [b": ".as_slice(), &vec![b'x'; 1 << 20], b"\n"].concat();
         assert!((0..40).all(|_| parser.feed(&comment).unwrap().is_empty()));

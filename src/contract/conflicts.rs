@@ -40,11 +40,11 @@ pub struct Conflict {
     /// `policy@version/rule`, if a policy chose the resolver.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policy: Option<String>,
-    /// The step that its policy takes if it waits for too long: `to` (as `escalated`) and `after_ms`.
+    /// The policy escalates the conflict after `after_ms` of waiting. `to` has the same values as `escalated`.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<Map<String, Value>>")]
     pub escalate: Option<Escalate>,
-    /// `notify`, `vote`, `manual` or `freeze`, if it waited for too long.
+    /// `notify`, `vote`, `manual` or `freeze`, if the conflict waited for too long.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<String>")]
     pub escalated: Option<To>,
@@ -121,7 +121,7 @@ pub struct Reopened {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Undo {
-    /// The value, if several were overruled.
+    /// The dot of the value to restore. Required if several values were overruled.
     pub dot: Option<String>,
     pub by: Option<String>,
 }

@@ -151,7 +151,7 @@ pub struct Imported {
     pub documents: usize,
     /// Documents that were not written.
     pub refused: Vec<RefusedDocument>,
-    /// Documents that were written, but keep some fields.
+    /// Documents that were written, but still differ from the backup in some fields.
     pub kept: Vec<KeptFields>,
     pub clock: String,
 }
@@ -169,6 +169,6 @@ pub struct KeptFields {
     /// The document's place in the request.
     pub index: usize,
     pub document: String,
-    /// They differ from the backup.
+    /// The fields that differ from the backup.
     pub fields: Vec<String>,
 }

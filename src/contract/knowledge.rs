@@ -45,7 +45,7 @@ pub struct KnowledgeFilter {
     #[serde(rename = "type")]
     pub kind: Option<String>,
     pub source: Option<String>,
-    /// The content must contain all these words, in any case.
+    /// The content must contain all these words, ignoring case.
     pub text: Option<String>,
     /// Only ids after this one.
     pub after: Option<String>,
@@ -68,7 +68,7 @@ pub struct KnowledgeQuestion {
     #[serde(rename = "type")]
     pub kind: Option<String>,
     pub content: Option<String>,
-    // This accepts any JSON, because the check of items gives better error messages than a type would.
+    // This accepts any JSON, because `Item::from_json` gives better error messages than serde.
     #[schemars(with = "Option<Vec<f32>>", length(max = EMBEDDING_MAX))]
     pub embedding: Option<Value>,
     /// Compare only items that were written at most this long before or after the item.

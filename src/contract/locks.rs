@@ -9,7 +9,7 @@ use crate::engine::consensus::{self, LeaseState};
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LockRequest {
-    /// A name for people.
+    /// The name of the holder, as shown to people.
     pub holder: String,
     #[schemars(range(min = 100, max = 86_400_000))]
     pub lease_ms: u64,
@@ -90,7 +90,7 @@ pub struct Voters {
     pub voters: Vec<String>,
     pub changing: bool,
     pub is_voter: bool,
-    /// The node reaches a majority of them.
+    /// The node reaches a majority of the voters.
     pub quorum: bool,
 }
 

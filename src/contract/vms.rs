@@ -44,7 +44,7 @@ pub struct VmStopRequest {
 pub struct VmStopped {
     /// True if another worker can run the VM now.
     pub released: bool,
-    /// Why it was not released. Its lease runs out by itself.
+    /// The reason why the VM was not released. Its lease then runs out by itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
 }

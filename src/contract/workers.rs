@@ -45,7 +45,7 @@ pub struct WorkNeeds {
     pub needs: Resources,
     #[serde(default)]
     pub labels: Selector,
-    /// The most candidates of the answer.
+    /// The answer lists at most this many workers.
     #[serde(default = "ten")]
     #[schemars(range(min = 1, max = 1_000))]
     pub limit: usize,

@@ -85,7 +85,7 @@ pub async fn cluster(args: ClusterArgs, output: Output) -> Result<(), Error> {
     let mut signals = Signals::listen()?;
     let mut cluster = tokio::select! {
         started = LocalCluster::start(&plan) => started?,
-        // Dropping the start kills the nodes that already run.
+        // Dropping the other future kills the nodes that already run.
         () = signals.end() => return Err(Error::Failed(String::from("stopped before all nodes were up"))),
     };
     let watched = watch(&mut cluster, &mut signals, output).await;

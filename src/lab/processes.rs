@@ -1,9 +1,8 @@
 //! Node processes of this same executable. `cluster`, `demo` and `bench` run them on loopback, `chaos` in network
 //! namespaces.
 //!
-//! The node processes end when this process ends. For this, each of them watches its stdin, which the kernel then
-//! closes. Each of them has its own process group. So Ctrl-C reaches only this process, which then stops the nodes in
-//! order.
+//! Each node watches its stdin. When this process ends, the kernel closes that pipe, and the node ends too. Each node
+//! has its own process group. So Ctrl-C reaches only this process, which then shuts the nodes down cleanly.
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
@@ -30,8 +29,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// A node must stop within this time after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const READY_LINE_BYTES_MAX: u64 = 64 << 10;
-const LAST_WORDS_BYTES_MAX: u64 = 8 << 10;
-const LAST_WORDS_LINES_MAX: usize = 12;
+const LOG_TAIL_BYTES_MAX: u64 = 8 << 10;
+const LOG_TAIL_LINES_MAX: usize = 12;
 
 /// How the processes are started.
 #[derive(Debug, Clone, Default)]
@@ -178,7 +177,7 @@ fn sum_of(page: &str, counter: &str) -> Option<u64> {
     values.map(|value| value as u64).reduce(|sum, value| sum + value)
 }
 
-/// True if each of these nodes sees `nodes` alive, and no member is missing.
+/// True if each view shows at least `nodes` live members, and no member is missing.
 pub fn all_met(views: &[ClusterView], nodes: usize) -> bool {
     views.iter().all(|view| view.alive() >= nodes && !view.partitioned)
 }
@@ -262,7 +261,7 @@ impl Process {
         command.args(arguments(plan, index, join)?).stdout(Stdio::piped());
         let mut child = spawn(command, "FOLKMOOT_", &log)?;
         let stdout = child.stdout.take();
-        let died = |cause: &str| Error::Failed(format!("{name} {cause}. The end of its log:\n{}", last_words(&log)));
+        let died = |cause: &str| Error::Failed(format!("{name} {cause}. The end of its log:\n{}", log_tail(&log)));
         let ready = match timeout(READY_TIMEOUT, ready_line(stdout)).await {
             Ok(ready) => ready.map_err(|cause| died(&cause))?,
             Err(_) => return Err(died(&format!("was not ready within {} s", READY_TIMEOUT.as_secs()))),
@@ -274,7 +273,7 @@ impl Process {
     /// The exit status and the last messages of a process that has ended.
     pub fn ended(&mut self) -> Option<(ExitStatus, String)> {
         let status = self.child.try_wait().ok()??;
-        Some((status, last_words(&self.log)))
+        Some((status, log_tail(&self.log)))
     }
 
     /// True until the process was seen to have ended.
@@ -291,7 +290,7 @@ impl Process {
         signal(&self.child, number);
     }
 
-    /// Kills it and waits until it is gone.
+    /// Kills the process and waits until it is gone.
     pub async fn kill(mut self) {
         let _ = self.child.kill().await;
     }
@@ -317,12 +316,12 @@ pub fn spawn(mut command: Command, settings: &str, log: &Path) -> Result<Child, 
 
 pub fn signal(child: &Child, signal: Signal) {
     if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
-        // An error means that it has just ended.
+        // An error means that the child has just ended.
         let _ = kill_process(pid, signal);
     }
 }
 
-/// Sends SIGTERM to all, and SIGKILL after ten seconds. Gives the indexes of those that had to be killed.
+/// Sends SIGTERM to all children, and SIGKILL after ten seconds. Returns the indexes of the killed children.
 pub async fn stop(children: Vec<&mut Child>) -> Vec<usize> {
     let deadline = Instant::now() + STOP_TIMEOUT;
     for child in &children {
@@ -383,18 +382,18 @@ async fn ready_line(stdout: Option<ChildStdout>) -> Result<Ready, String> {
 }
 
 /// The end of a log, which shows why a process died.
-fn last_words(log: &Path) -> String {
+fn log_tail(log: &Path) -> String {
     let read = || -> std::io::Result<String> {
         let mut file = File::open(log)?;
-        let start = file.metadata()?.len().saturating_sub(LAST_WORDS_BYTES_MAX);
+        let start = file.metadata()?.len().saturating_sub(LOG_TAIL_BYTES_MAX);
         file.seek(SeekFrom::Start(start))?;
         let mut bytes = Vec::new();
-        file.take(LAST_WORDS_BYTES_MAX).read_to_end(&mut bytes)?;
+        file.take(LOG_TAIL_BYTES_MAX).read_to_end(&mut bytes)?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     };
     let text = read().unwrap_or_else(|error| format!("(cannot read {}: {error})", log.display()));
     let lines: Vec<&str> = text.lines().collect();
-    let skipped = lines.len().saturating_sub(LAST_WORDS_LINES_MAX);
+    let skipped = lines.len().saturating_sub(LOG_TAIL_LINES_MAX);
     lines[skipped..].iter().map(|line| format!("  {line}\n")).collect()
 }
 
@@ -408,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_gets_ports_of_its_own_and_the_first_ones_address() {
+    fn a_node_gets_its_own_ports_and_the_join_address() {
         let arguments = arguments(&plan(Some(7200)), 1, Some("/ip4/127.0.0.1/tcp/7201")).unwrap();
         for argument in [
             "--api=127.0.0.1:7202",
@@ -424,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn the_arguments_are_ones_that_run_takes() {
+    fn the_run_command_accepts_the_arguments() {
         use clap::Parser;
         let arguments = arguments(&plan(None), 0, None).unwrap();
         let line = std::iter::once(String::from("folkmoot")).chain(arguments);
@@ -440,12 +439,12 @@ mod tests {
     }
 
     #[test]
-    fn last_words_are_the_last_and_few() {
+    fn only_the_last_lines_of_a_log_are_shown() {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("log");
         std::fs::write(&log, (0..10_000).map(|n| format!("line {n}\n")).collect::<String>()).unwrap();
-        let words = last_words(&log);
-        assert_eq!(words.lines().count(), LAST_WORDS_LINES_MAX);
+        let words = log_tail(&log);
+        assert_eq!(words.lines().count(), LOG_TAIL_LINES_MAX);
         assert!(words.ends_with("line 9999\n"));
     }
 }

@@ -47,7 +47,7 @@ pub(super) fn without_peer(address: &Multiaddr) -> Multiaddr {
     split(address.clone()).0
 }
 
-/// The form for people and other nodes.
+/// The address as text that ends in `/p2p/<id>`.
 pub(super) fn with_peer(address: &Multiaddr, peer: &NodeId) -> String {
     format!("{}/p2p/{peer}", without_peer(address))
 }
@@ -73,7 +73,7 @@ pub fn is_open(listen: &str) -> bool {
 }
 
 /// Selects the claimed addresses of a peer that this node can dial. A loopback address of another host leads back to
-/// this host, so it counts only if the peer was met on loopback.
+/// this host, so it is dropped if the peer connected from another host (`met_at`).
 pub(super) fn worth_dialling(
     claimed: impl IntoIterator<Item = Multiaddr>,
     met_at: Option<&Multiaddr>,
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_and_its_node_come_apart_and_together() {
+    fn an_address_with_a_node_id_round_trips() {
         let node = key::node_id(&key::keypair(&[1; 32]).unwrap().public().to_peer_id()).unwrap();
         let text = format!("/ip4/10.0.0.7/tcp/7700/p2p/{node}");
         let (address, peer) = parse(&text).unwrap();
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_addresses_say_so() {
+    fn invalid_addresses_are_refused() {
         let only_peer = format!("/p2p/{}", libp2p::PeerId::random());
         for text in ["", "10.0.0.7:7700", "/ip4/10.0.0.256/tcp/1", only_peer.as_str(), &"/ip4/1.2.3.4".repeat(50)] {
             assert!(matches!(parse(text), Err(Error::Address { .. })), "{text}");
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn another_hosts_loopback_is_not_ours() {
+    fn the_loopback_address_of_another_host_is_not_dialled() {
         let claimed = ["/ip4/127.0.0.1/tcp/1", "/ip4/10.0.0.7/tcp/1", "/ip4/0.0.0.0/tcp/1", "/ip4/10.0.0.7/tcp/1"];
         let claimed = || claimed.map(addr);
         let far = worth_dialling(claimed(), Some(&addr("/ip4/10.0.0.7/tcp/999")));

@@ -5,7 +5,7 @@ pub(super) const COMPRESS_BYTES_MIN: usize = 1_024;
 /// After this many frames in a row that did not shrink by a tenth, most frames are not tried. Signed and encrypted
 /// content never shrinks.
 const MISSES_MAX: u32 = 8;
-/// Then one of this many frames is tried, until one shrinks again.
+/// After `MISSES_MAX` misses, only one in this many frames is tried, until a frame shrinks again.
 const TRY_EVERY: u32 = 32;
 
 /// The result of an attempt to compress a frame.
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_pay_is_soon_left_alone_and_tried_again_later() {
+    fn compression_is_rarely_tried_after_several_misses() {
         let mut compressor = Compressor::default();
         let outcomes: Vec<bool> = (0..100).map(|i| compressor.compress(&noise(i)) == Outcome::DidNotPay).collect();
         assert!(outcomes[..8].iter().all(|tried| *tried));
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn it_comes_back_once_it_pays_again() {
+    fn compression_resumes_when_frames_shrink_again() {
         let mut compressor = Compressor::default();
         for i in 0..20 {
             compressor.compress(&noise(i));
@@ -87,11 +87,11 @@ mod tests {
         let text = b"restarts=1 status=idle ".repeat(200);
         let first = (0..TRY_EVERY).find(|_| matches!(compressor.compress(&text), Outcome::Paid(_)));
         assert!(first.is_some());
-        assert!(matches!(compressor.compress(&text), Outcome::Paid(_)), "and stays");
+        assert!(matches!(compressor.compress(&text), Outcome::Paid(_)), "compression stays on");
     }
 
     #[test]
-    fn small_frames_are_never_touched() {
+    fn small_frames_are_never_compressed() {
         assert_eq!(Compressor::default().compress(&[0; COMPRESS_BYTES_MIN]), Outcome::Skipped);
         assert!(matches!(Compressor::default().compress(&[0; COMPRESS_BYTES_MIN + 1]), Outcome::Paid(_)));
     }

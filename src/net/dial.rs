@@ -24,7 +24,7 @@ use crate::clock::NodeId;
 const STABLE_MS: u64 = 2_000;
 /// A stranger that was out of reach for this long is forgotten.
 const STRANGER_MS_MAX: u64 = 600_000;
-/// Over this number of links with strangers, no more strangers are dialled.
+/// With this many links to strangers, the node dials no more strangers.
 const STRANGER_LINKS_MAX: usize = 32;
 /// Most attempts at the same time.
 const DIALS_MAX: usize = 64;
@@ -66,7 +66,7 @@ enum Progress {
     Waiting { at: u64 },
     /// An attempt is under way.
     Dialling { since: u64 },
-    /// A connection without a link. `lost`: it had one.
+    /// A connection without a link. `lost` is true if it had a link before.
     Connected { lost: bool },
     /// The connection has a link.
     Linked { since: u64 },
@@ -105,8 +105,8 @@ impl Seed {
         self.configured.or(self.learned)
     }
 
-    /// True if this node dials the address without knowing which peer is there. `alone`: this node has no links. It
-    /// then also dials a host name that led to itself, because a name can stand for several hosts.
+    /// True if this node dials the address without knowing which peer is there. A node without links (`alone`) also
+    /// retries a host name that led back to itself, because a name can stand for several hosts.
     fn is_sought(&self, alone: bool) -> bool {
         let is_name = |part| matches!(part, Protocol::Dns(_) | Protocol::Dns4(_) | Protocol::Dns6(_));
         self.peer().is_none() && (!self.is_self || alone && self.address.iter().any(is_name))
@@ -169,7 +169,7 @@ impl Planner {
                 peer.attempts.hasten(now);
             }
         }
-        // A seed with an unknown id may be a released peer.
+        // A seed with an unknown id may be a peer that was just unblocked.
         for seed in &mut self.seeds {
             seed.attempts.hasten(now + FIRST_JITTER_MS);
         }
@@ -324,7 +324,7 @@ impl Planner {
         self.on_discovered(obtained, vec![address.clone()], now);
     }
 
-    /// This node answered itself at that address.
+    /// This node dialled the address and reached itself.
     pub fn on_self(&mut self, address: &Multiaddr) {
         for peer in self.peers.values_mut() {
             peer.found.retain(|found| found != address);

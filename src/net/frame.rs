@@ -51,7 +51,7 @@ pub(super) struct Encoder {
     compressor: Compressor,
 }
 
-/// A finished frame, with the numbers that are counted.
+/// A finished frame, with its numbers for the statistics.
 #[derive(Debug)]
 pub(super) struct Encoded<'a> {
     pub wire: &'a [u8],
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn each_broken_rule_has_its_name() {
+    fn each_kind_of_malformed_frame_has_its_own_error() {
         let frame = |length: u32, flags: u8, body: &[u8]| [&length.to_le_bytes()[..], &[flags], body].concat();
         let bomb = [&(1u32 << 19).to_le_bytes()[..], &[0; 8], &[0; 4]].concat();
         let mut damaged = encode(&[vec![7; 4_000]]);
@@ -268,7 +268,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(512))]
         #[test]
-        fn what_went_in_comes_out(messages in any_messages()) {
+        fn messages_round_trip(messages in any_messages()) {
             prop_assert_eq!(decode(&encode(&messages)), Ok(messages));
         }
 
@@ -279,8 +279,8 @@ mod tests {
         }
     }
 
-    /// 10,000 times random bytes, and a good frame with one changed bit. Nothing panics, and a changed compressed frame
-    /// is never accepted.
+    /// Decodes 10,000 random inputs, and 10,000 compressed frames with one flipped bit. Nothing panics, and a changed
+    /// message is never accepted.
     #[test]
     fn hostile_bytes_never_panic() {
         let mut seed = 1u64;
@@ -297,7 +297,7 @@ mod tests {
                 *flags &= 1;
             }
             if bytes.len() > HEADER_BYTES {
-                // The true length, because otherwise nearly all fail the first check.
+                // Write the true length. Otherwise nearly all inputs would fail the first check.
                 let length = (bytes.len() - HEADER_BYTES) as u32;
                 bytes[..4].copy_from_slice(&length.to_le_bytes());
             }

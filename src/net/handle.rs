@@ -87,7 +87,7 @@ impl Handle {
         self.shared.wake.notify_one();
     }
 
-    /// Members that this node needs no link with. It dials them only while it has no link at all. They may dial it.
+    /// Sets the members that this node dials only while it has no link at all. They can still connect.
     pub fn set_spared(&self, peers: OrderedSet<NodeId>) {
         self.shared.planner.lock().spared = peers;
         self.shared.wake.notify_one();

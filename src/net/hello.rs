@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_greeting_survives_the_wire_and_nothing_else_is_one() {
+    fn a_greeting_round_trips_and_invalid_bytes_are_refused() {
         for hello in [Hello::Open { nonce: 7, current: 9 }, Hello::Accept { nonce: 1 }, Hello::Keep { nonce: u64::MAX }]
         {
             assert_eq!(Hello::parse(&hello.to_bytes()), Some(hello));
@@ -161,8 +161,8 @@ mod tests {
     fn only_a_link_that_both_sides_have_is_kept() {
         assert_eq!(Hello::answer(5, 0, None), Hello::Accept { nonce: 5 });
         assert_eq!(Hello::answer(5, 4, Some(4)), Hello::Keep { nonce: 5 });
-        assert_eq!(Hello::answer(5, 0, Some(4)), Hello::Accept { nonce: 5 }, "the opener lost it");
-        assert_eq!(Hello::answer(5, 4, None), Hello::Accept { nonce: 5 }, "the acceptor lost it");
-        assert_eq!(Hello::answer(5, 3, Some(4)), Hello::Accept { nonce: 5 }, "they have different ones");
+        assert_eq!(Hello::answer(5, 0, Some(4)), Hello::Accept { nonce: 5 }, "the opener lost the link");
+        assert_eq!(Hello::answer(5, 4, None), Hello::Accept { nonce: 5 }, "the acceptor lost the link");
+        assert_eq!(Hello::answer(5, 3, Some(4)), Hello::Accept { nonce: 5 }, "the links differ");
     }
 }

@@ -35,7 +35,7 @@ pub enum SwarmKeyError {
     Trailing { line: usize },
 }
 
-/// Reads a libp2p swarm key: `/key/swarm/psk/1.0.0/`, `/base16/`, then 32 bytes in hex, one per line.
+/// Reads a libp2p swarm key. Its three lines are `/key/swarm/psk/1.0.0/`, `/base16/`, and 32 bytes in hex.
 pub fn parse_swarm_key(text: &str) -> Result<[u8; 32], SwarmKeyError> {
     let shown = |line: &str| line.chars().take(40).collect::<String>();
     let mut lines = text.lines().map(str::trim_end);
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_names_of_a_node_print_alike() {
+    fn the_node_id_and_the_peer_id_print_the_same() {
         let pair = keypair(&[3; 32]).unwrap();
         let peer = pair.public().to_peer_id();
         let node = node_id(&peer).unwrap();
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_swarm_key_survives_its_file_form() {
+    fn a_swarm_key_round_trips_through_its_file_format() {
         let key: [u8; 32] = std::array::from_fn(|i| i as u8 * 7);
         let file = libp2p::pnet::PreSharedKey::new(key).to_key_file();
         assert_eq!(parse_swarm_key(&file), Ok(key));

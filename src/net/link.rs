@@ -137,7 +137,7 @@ async fn live(start: Start, run: &Run, sender: &Arc<LinkSender>, queue: Queue) -
     end
 }
 
-/// The reason why the link was asked to close, if it was. It is more precise than the error of the broken stream.
+/// The reason in the request to close the link, if any. It is more precise than the error of the broken stream.
 fn lost_because(sender: &LinkSender) -> Option<String> {
     match &*sender.closing.borrow() {
         Closing::Lost(reason) | Closing::Now(reason) => Some(reason.clone()),

@@ -9,7 +9,7 @@ use super::handle::SendError;
 use super::statistics::Counter;
 use crate::clock::NodeId;
 
-/// The size of a queued message beside its bytes: its pointer, its reference counts, its prefix on the wire.
+/// The overhead of a queued message: its pointer, its reference counts, its prefix on the wire.
 const MESSAGE_BYTES: usize = 64;
 
 /// A request to close a link. The variants are in order of strength: a request replaces only a weaker one.

@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn names_are_those_that_the_system_knows() {
+    async fn names_are_resolved_by_the_operating_system() {
         assert!(look_up("localhost").await.unwrap().iter().all(IpAddr::is_loopback));
         let error = look_up("nobody.invalid").await.unwrap_err().to_string();
         assert!(error.contains("cannot look up the name nobody.invalid"), "{error}");

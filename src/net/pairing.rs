@@ -273,7 +273,7 @@ impl Pairing {
         let untried = |(id, connection): &(&ConnectionId, &mut Connection)| {
             connection.peer == peer && !connection.tried && carrying != Some(**id)
         };
-        // Take the newest one. An old one may be dead at the other end.
+        // Take the newest connection. An old connection may be dead at the other end.
         let newest =
             self.connections.iter_mut().filter(untried).max_by_key(|(id, connection)| (connection.since, **id));
         let Some((id, connection)) = newest else { return };

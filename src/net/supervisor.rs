@@ -17,7 +17,7 @@ use super::link_sender::{Closing, ask_to_close};
 use super::shared::Shared;
 use super::swarm::{Loop, check_free};
 
-/// Ended links that wait for the loop. The loop never waits for the links, so there is no deadlock.
+/// The most queued reports of ended links. The loop never waits for the links, so there is no deadlock.
 const ENDED_MAX: usize = 1_024;
 const RESTART_MS_MIN: u64 = 100;
 const RESTART_MS_MAX: u64 = 10_000;

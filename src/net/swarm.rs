@@ -29,9 +29,9 @@ use crate::ordered::OrderedMap;
 const TICK: Duration = Duration::from_millis(500);
 /// How long `shutdown` flushes.
 const FLUSH_MAX: Duration = Duration::from_secs(2);
-/// Kademlia looks for more peers this often…
+/// Kademlia looks for more peers this often.
 const WALK_EVERY: Duration = Duration::from_secs(60);
-/// …while there are fewer links than this.
+/// Kademlia looks for more peers only while there are fewer links than this.
 const WALK_LINKS_MAX: usize = 16;
 
 pub(super) struct Loop {
@@ -51,7 +51,7 @@ pub(super) struct Loop {
 }
 
 /// Fails if a port is in use. libp2p listens with `SO_REUSEPORT`, so two processes on one port would share their
-/// connections without an error. So this function binds each port once without it.
+/// connections without an error. So this function binds each port once without that option.
 pub(super) fn check_free(addresses: &[Multiaddr]) -> Result<(), Error> {
     for address in addresses {
         if let Some(socket) = address::tcp_socket(address).filter(|socket| socket.port() != 0) {

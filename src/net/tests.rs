@@ -218,7 +218,7 @@ async fn a_wrong_pre_shared_key_never_links() {
 }
 
 #[tokio::test]
-async fn only_the_allowed_get_in() {
+async fn only_allowed_nodes_can_connect() {
     let friend_id = start(config(3)).unwrap().0.local();
     let mut alice = Node::start(Config { allow: Some(OrderedSet::from([friend_id])), ..config(1) }).await;
     let mut stranger = Node::start(with_seed(2, &alice)).await;
@@ -277,7 +277,7 @@ async fn a_crashed_transport_reports_its_links_and_comes_back_on_its_port() {
 /// Bob does not read his events at all. Alice's queue fills up to its bound and no further; the link is closed, and a
 /// third node does not notice any of it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_receiver_costs_its_bound_and_nobody_else() {
+async fn a_slow_receiver_uses_bounded_memory_and_delays_no_other_peer() {
     const QUEUE: usize = 4 << 20;
     const INBOX: usize = 1 << 20;
     let (of_alice, of_bob) = (
@@ -312,7 +312,7 @@ async fn a_slow_receiver_costs_its_bound_and_nobody_else() {
     let (link, reason) = alice.link_down(bob.id).await;
     assert_eq!(link, to_bob);
     assert!(reason.contains("too slow"), "{reason}");
-    // Once Bob reads again: the messages of the old link, its end, and then a new one.
+    // When Bob reads again, he gets the messages of the old link, its `LinkDown`, and then a new link.
     let mut received = 0;
     let ended = bob
         .until("LinkDown", |event| match event {
@@ -333,7 +333,7 @@ async fn a_slow_receiver_costs_its_bound_and_nobody_else() {
 }
 
 #[tokio::test]
-async fn a_peer_that_takes_nothing_for_too_long_is_dropped() {
+async fn a_peer_that_reads_nothing_for_too_long_is_dropped() {
     let of_alice = Limits { write_stall_max: Duration::from_millis(300), ..Limits::default() };
     let of_bob = Limits { inbox_bytes_max: 1_000, ..Limits::default() };
     let (mut alice, to_bob, bob, _) = pair_with(of_alice, of_bob).await;
@@ -431,7 +431,7 @@ async fn kademlia_finds_the_third_node() {
 }
 
 #[tokio::test]
-async fn what_is_wrong_with_a_configuration_is_said_at_once() {
+async fn an_invalid_configuration_fails_at_the_start() {
     let taken = Node::start(config(1)).await;
     let taken = taken.address.split("/p2p").next().unwrap().to_owned();
     let cases = [

@@ -24,7 +24,7 @@ use super::pairing::Pairing;
 use super::shared::{Shared, SwarmKey};
 
 /// The time limit for a TCP connection. The system sends a lost SYN again after 1 s, and later after longer pauses.
-/// This limit ends the attempt before the longer pauses. So while dials are urgent, a SYN is sent about every second,
+/// This limit ends the attempt before the longer pauses. So during a known partition, a SYN is sent about every second,
 /// however long the network was cut.
 const CONNECT_MAX: Duration = Duration::from_millis(1_500);
 /// From the first byte to an authenticated, multiplexed connection.
@@ -95,7 +95,7 @@ where
     Ok(TransportTimeout::new(boxed, HANDSHAKE_MAX).map_err(move |error| in_time(error, late())).boxed())
 }
 
-/// Tells which time limit has passed: the host did not answer, or it is not a node of this network.
+/// Converts the error. A timeout gets the text `late`, which says whether the connect or the handshake timed out.
 fn in_time<E: std::error::Error + Send + Sync + 'static>(error: TransportTimeoutError<E>, late: String) -> io::Error {
     match error {
         TransportTimeoutError::Timeout => io::Error::new(io::ErrorKind::TimedOut, late),
@@ -137,7 +137,7 @@ fn behaviour(run: Run, keypair: &Keypair) -> Behaviour {
         identify: identify::Behaviour::new(identify),
         mdns: mdns_behaviour(&run.shared, peer).into(),
         kad: config.kademlia.then(|| kademlia(peer)).into(),
-        // Last, because it takes the run.
+        // This field comes last, because it moves `run`.
         pairing: Pairing::new(run),
     }
 }
@@ -161,7 +161,7 @@ fn kademlia(peer: PeerId) -> kad::Behaviour<MemoryStore> {
         .set_publication_interval(None)
         .set_provider_publication_interval(None)
         .set_query_timeout(Duration::from_secs(20))
-        // The loop starts walks when it has too few links.
+        // The swarm loop itself searches for peers when it has too few links.
         .set_periodic_bootstrap_interval(None);
     let mut kad = kad::Behaviour::with_config(peer, MemoryStore::new(peer), config);
     kad.set_mode(Some(kad::Mode::Server));

@@ -23,7 +23,7 @@ use crate::engine::schemas::{ADVISOR, ADVISOR_MODEL, DEFINITION};
 
 /// Most decision documents to read. At about 20 µs each, this takes two seconds.
 const DOCUMENTS_MAX: usize = 100_000;
-/// The share of the decisions that tests a model. These are the latest ones. The earlier ones train it.
+/// To rate a model, this share of the latest decisions is the test data. The earlier decisions are the training data.
 const LATER: f64 = 0.3;
 
 #[derive(Debug, thiserror::Error)]

@@ -30,7 +30,7 @@ pub struct Agents {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Inbox {
     pub messages: Vec<Message>,
-    /// Covers the messages seen before and these.
+    /// The position to continue from. It covers this page and all earlier pages.
     pub next: Token,
     /// True if there are messages that `next` does not cover.
     pub more: bool,
@@ -169,8 +169,8 @@ impl Agents {
     }
 }
 
-/// The first `limit` messages that `since` does not cover. If `next` also covers later messages, they are included, so
-/// that none is skipped.
+/// The first `limit` messages that `since` does not cover. The page also gets all further messages that its `next`
+/// token covers, because the next page would skip them.
 fn page(all: Vec<Message>, since: &Token, limit: usize) -> Inbox {
     let mut inbox = Inbox { next: since.clone(), ..Inbox::default() };
     for message in all {
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_inbox_holds_what_is_for_its_agent_and_goes_on_where_it_was_read() {
+    async fn an_inbox_lists_the_messages_for_its_agent_and_resumes_from_a_token() {
         let node = Node::builder().start().await.unwrap();
         let agents = node.agents("build/7");
         for agent in ["ada", "bob"] {
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_late_is_shown_although_it_was_written_before_what_was_read() {
+    fn an_old_message_that_arrives_late_is_still_shown() {
         let here = page(vec![message(1, 1, 10), message(1, 5, 20)], &Token::default(), 9);
         // The other side of a partition wrote between these messages.
         let both = vec![message(1, 1, 10), message(2, 3, 15), message(1, 5, 20)];

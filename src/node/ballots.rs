@@ -22,7 +22,7 @@ const PASSED_MAX: usize = 256;
 
 /// Interval at which a voter checks for ended leases.
 const EVERY: Duration = Duration::from_millis(500);
-/// The first voter acts at once. Each further voter waits this much longer.
+/// The first voter takes back an expired lock at once. Each further voter waits this much longer.
 const APART_US: u64 = 1_000_000;
 
 /// The tasks that wait for answers.
@@ -110,8 +110,8 @@ impl Node {
         Some(Instant::now() + Duration::from_micros(at_us.saturating_sub(now_us)))
     }
 
-    /// The documents of a collection whose locks expired and that this voter should take back now: their ids, and the
-    /// leases of the locks in milliseconds.
+    /// Finds the expired locks in a collection that this voter should take back now. Returns the id of each locked
+    /// document, and the length of its lease in milliseconds.
     pub(super) fn lapsed(&self, collection: &str) -> Vec<(String, Option<u64>)> {
         let now_us = self.now().mono_us;
         let replica = self.inner.replica.read();

@@ -288,7 +288,7 @@ impl Node {
     }
 
     /// Announces the current addresses. With a wildcard they become known one by one, and an interface that comes up
-    /// adds more. A node that was replaced under its name does not announce itself: see [`Node::refused`].
+    /// adds more. Announces nothing if another node has taken over this node's name: see [`Node::refused`].
     pub(super) fn announce_again(&self) {
         // Locked until the write is done, so that older addresses cannot replace newer ones.
         let announced = self.inner.announced_api.lock();

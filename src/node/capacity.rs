@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn many_at_once_never_place_more_than_fits() {
+    async fn concurrent_placements_never_exceed_the_limit() {
         let node = node().await;
         let placing = (0..30).map(|n| {
             let capacity = node.capacity();
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_lives_is_not_reclaimed() {
+    async fn the_right_of_a_live_replica_cannot_be_reclaimed() {
         let node = node().await;
         node.capacity().place("ash", "x", &mb(1)).await.unwrap();
         let me = node.replica();

@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_value_comes_back_as_it_was_put_and_changes_by_what_an_update_changed() {
+    async fn an_update_keeps_the_fields_that_it_does_not_change() {
         let node = Node::builder().start().await.unwrap();
         let jobs = node.collection::<Job>("jobs").unwrap();
         jobs.put("1", &job()).await.unwrap();

@@ -72,7 +72,7 @@ fn step(decision: &mut Decision, operation: &PatchOperation) -> Result<(), Decid
     };
     let name = field(operation.path().as_str())?;
     match operation {
-        // A test after a change would expect the changed value, but a quorum tests the current ones.
+        // In a JSON Patch, a test sees the changes before it. But a quorum runs all tests before any change.
         PatchOperation::Test(_) if !decision.set.is_empty() => return Err(unfit("a `test` after a change")),
         PatchOperation::Test(test) => {
             decision.tests.push((name, Some(test.value.clone()).filter(|value| !value.is_null())))
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_quorum_does_not_take_is_refused_by_name() {
+    fn an_unsupported_patch_operation_is_named_in_the_error() {
         for (patch, names) in [
             (json!([{ "op": "replace", "path": "/host/at", "value": 1 }]), "the path `/host/at`"),
             (json!([{ "op": "remove", "path": "/a" }, { "op": "test", "path": "/a", "value": 1 }]), "a `test` after"),

@@ -1,4 +1,4 @@
-//! Limits large writes, which can take seconds of processor time. The node plans one at a time. The others wait.
+//! Limits large writes, which can take seconds of processor time. Each of three queues plans one write at a time.
 
 use std::time::Duration;
 
@@ -62,7 +62,7 @@ mod tests {
     use futures::FutureExt;
 
     #[tokio::test]
-    async fn small_writes_do_not_wait_for_large_ones_and_those_that_wait_are_limited() {
+    async fn small_writes_bypass_large_ones_and_the_queue_is_bounded() {
         const LARGE: usize = 8 << 20;
         let drafting = Drafting { wait: Duration::from_millis(50), ..Drafting::default() };
         let large = drafting.turn(0, SMALL_BYTES + 1, false).await.unwrap();
@@ -73,7 +73,7 @@ mod tests {
         assert!(waiting.iter_mut().all(|turn| turn.now_or_never().is_none()));
         assert!(drafting.turn(LARGE, 0, false).now_or_never().is_some_and(|turn| turn.is_err()), "one too many");
         drop(waiting);
-        assert!(drafting.turn(LARGE, 0, false).await.is_err(), "it waited long enough");
+        assert!(drafting.turn(LARGE, 0, false).await.is_err(), "the wait times out");
         drop(large);
         assert!(drafting.turn(LARGE, 0, false).await.is_ok());
     }

@@ -125,7 +125,7 @@ async fn run_timer(inner: std::sync::Weak<Inner>, mut wake_us: watch::Receiver<u
                 let Some(node) = inner.upgrade() else { return };
                 node.input(Input::Tick);
                 drop(node);
-                // The replica has set the next time by now. If it has not, wait for it.
+                // The tick usually schedules the next wake-up. Otherwise wait until the replica schedules one.
                 if *wake_us.borrow() == at_us && wake_us.changed().await.is_err() {
                     return;
                 }

@@ -159,8 +159,8 @@ impl Inner {
         self.progress.send_modify(|count| *count += 1);
     }
 
-    /// Waits until `holds` is true, for at most `wait`, and returns the last result. `holds` may only depend on state
-    /// that updates [`Inner::progress`].
+    /// Waits until `holds` is true, for at most `wait`, and returns the last result. `holds` is checked again only when
+    /// [`Inner::progress`] changes, and at the timeout.
     pub async fn wait_until(&self, wait: Duration, holds: impl Fn() -> bool) -> bool {
         let mut progress = self.progress.subscribe();
         let held = async { while !holds() && progress.changed().await.is_ok() {} };

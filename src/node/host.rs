@@ -80,7 +80,7 @@ mod tests {
     use crate::domain::workers::FIGURES;
 
     #[test]
-    fn every_figure_is_one_that_a_worker_shows() {
+    fn every_measurement_is_a_known_worker_field() {
         let figures = read_host(&mut System::new().unwrap());
         let unknown: Vec<_> = figures.iter().filter(|(name, _)| !FIGURES.contains(name)).collect();
         assert!(!figures.is_empty() && unknown.is_empty(), "{unknown:?}");

@@ -196,7 +196,7 @@ impl Node {
         let known = &self.inner.known;
         let mut state = known.state.write();
         if state.whole {
-            // Removed and changed items are unknown, so start with an empty index.
+            // The watch missed changes, so any item may be outdated. Start with an empty index.
             *state = KnowledgeState { found: state.found, ..KnowledgeState::default() };
         }
         drop(state);
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_index_follows_documents_that_were_written_as_such() {
+    async fn the_index_follows_ordinary_document_writes() {
         let node = node().await;
         add(&node, "1", "The port is 8080").await;
         let write = |body| DocumentWrite::new(Address::new(COLLECTION, "2").unwrap(), body);
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn findings_are_bounded_and_the_oldest_go() {
+    fn the_oldest_findings_are_dropped_at_the_limit() {
         let similar = |id: String| Finding { id, class: Class::Overlap, score: 1.0, why: Why::default() };
         let mut state = KnowledgeState::default();
         (0..FINDINGS_MAX + 5).for_each(|n| state.find(&n.to_string(), similar("x".into()), 0));
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn what_finds_no_room_is_named_as_left_out() {
+    fn an_item_that_does_not_fit_the_index_is_recorded_as_left_out() {
         let mut state = KnowledgeState { bytes: BYTES_MAX - 10, ..KnowledgeState::default() };
         let item = |id: &str, content: &str| Item::from_json(id, 1, &fact(content)).unwrap();
         state.put(item("1", "short"));

@@ -18,7 +18,7 @@ use crate::engine::consensus::lock::{LockChange, LockVerdict, RequestId, Waiter}
 pub const WAIT_MAX: Duration = Duration::from_secs(600);
 /// A waiting request checks the lock at least this often, in case the notification was lost.
 const LOOK: Duration = Duration::from_millis(400);
-/// A caller that stopped waiting keeps its place in the queue for this long if it may repeat the request.
+/// After a call of [`Lock::acquire_as`] is dropped, its request keeps its place in the queue for this long.
 const RETURN_TIME: Duration = Duration::from_secs(5);
 
 /// A cluster-wide lock, by its name.
@@ -84,7 +84,7 @@ impl Lock {
             let asked = Instant::now();
             let waits = asked < deadline;
             let change = LockChange::Acquire { waiter: waiter.clone(), waits, expired: None };
-            // The voters may decide about a request whose caller left before the answer.
+            // Mark the place as taken first: the voters may queue the request even if this future is dropped.
             let was_taken = std::mem::replace(&mut place.taken, true);
             let verdict = self.ask(change).await;
             place.taken = match &verdict {
@@ -171,8 +171,8 @@ impl Drop for Place<'_> {
                 if returns {
                     tokio::time::sleep(RETURN_TIME).await;
                 }
-                // A caller that repeated its request may hold the lock by now. If it still waits, it joins the queue
-                // again.
+                // A caller that repeated its request may hold the lock by now, so do not release it then. If that
+                // caller still waits, its next check puts it back into the queue.
                 lock.ask(LockChange::Withdraw { request, release: !returns }).await
             });
         }
@@ -202,8 +202,8 @@ pub(super) fn keep(node: &Node, grant: &Grant, lease: Duration) -> LockGuard {
 }
 
 impl LockGuard {
-    /// Returns when the lock is lost. If the lease cannot be renewed, this returns at least a fifth of the lease before
-    /// its end.
+    /// Returns when the lock is lost. If the lease cannot be renewed, this returns while at least a fifth of the lease
+    /// is left.
     pub async fn lost(&mut self) -> Lost {
         match self.lost.wait_for(Option::is_some).await.map(|lost| lost.clone()) {
             Ok(Some(lost)) => lost,
@@ -224,7 +224,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_lock_is_kept_beyond_its_lease_and_lost_when_it_is_given_away() {
+    async fn a_guard_renews_its_lock_and_reports_the_loss_after_a_release() {
         let node = Node::builder().start().await.unwrap();
         let (lock, lease) = (node.lock("l"), Duration::from_millis(300));
         let grant = lock.acquire("ada", lease, Duration::ZERO).await.unwrap();
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lock_that_is_not_kept_any_more_goes_to_the_next() {
+    async fn the_next_waiter_gets_the_lock_after_the_guard_is_dropped() {
         let node = Node::builder().start().await.unwrap();
         let (lock, lease) = (node.lock("l"), Duration::from_millis(200));
         let grant = lock.acquire("ada", lease, Duration::ZERO).await.unwrap();

@@ -58,8 +58,8 @@ pub(super) async fn come_back(node: Node) {
 /// others are unreachable.
 pub(super) async fn found_with_others(node: Node) {
     const EVERY: Duration = Duration::from_millis(200);
-    // Wait for 2 s. A member that is not in the list dials its lost peers every second, and can tell this node of its
-    // cluster.
+    // Wait for 2 s first, because a cluster may exist on hosts that are not in the list. Its members dial lost peers
+    // every second, so they would reach this node in that time.
     const LOOKS: u32 = 10;
     let Some(net) = &node.inner.effects.net else { return };
     let mut due = tokio::time::interval(EVERY);
@@ -101,7 +101,7 @@ pub(super) async fn replace_namesakes(node: Node) {
 }
 
 impl Node {
-    /// The live member that has replaced this node under its name.
+    /// The live member that took over this node's name, if this node was evicted.
     pub(super) fn replaced_by(&self) -> Option<NodeId> {
         let replica = self.inner.replica.read();
         if !replica.is_written_off() {

@@ -11,7 +11,7 @@ use crate::engine::disk::rows::{CLUSTER, CLUSTER_LEN, salvage_outbox};
 use crate::engine::{LoadError, Loaded, Loader};
 use crate::store::{self, Durability, OpenError, Salvaged, Store, StoreError, StoreKind};
 
-/// Most bytes to save from one tree of a damaged store. The outbox is only larger if the node was alone for days.
+/// Most bytes to save from one tree of a damaged store. An outbox exceeds this only after days without peers.
 const SALVAGED_BYTES_MAX: usize = 256 << 20;
 
 /// An intact store, or a new one that replaces a damaged store.

@@ -1,15 +1,15 @@
 //! Applies a JSON Patch, with limits on size and depth.
 //!
 //! A patch can copy a value into itself: thirty `copy` operations of forty bytes each double a document thirty times.
-//! So operations run one by one, and the size and depth are checked before each that can increase them. The depth
-//! matters because JSON trees are read and dropped recursively: a tree that is too deep would crash the process.
+//! So operations run one by one, and the size and depth are checked before each operation. The depth matters because
+//! JSON trees are read and dropped recursively: a tree that is too deep would crash the process.
 
 use json_patch::jsonptr::Pointer;
 use json_patch::{Patch, PatchOperation};
 use serde_json::Value;
 
-/// A patch may copy and measure this many times the size of the largest document. Otherwise a thousand short operations
-/// could take half a minute.
+/// Limits the bytes that one patch copies or measures, as a multiple of the largest document size. Otherwise a thousand
+/// short operations could take half a minute.
 const WORK_MAX: usize = 4;
 /// Deepest nesting after a patch. JSON text is refused from 128 levels.
 pub const DEPTH_MAX: usize = 100;
@@ -54,7 +54,7 @@ pub fn apply_patch(document: &mut Value, patch: &Patch, bytes_max: usize) -> Res
     Ok(())
 }
 
-/// The elements that the operation moves in arrays. An insertion or a removal moves all elements behind it.
+/// Counts the array elements that the operation moves. An insertion or a removal moves all elements behind it.
 fn elements_beside(document: &Value, operation: &PatchOperation) -> usize {
     let places = match operation {
         PatchOperation::Replace(_) | PatchOperation::Test(_) => vec![],

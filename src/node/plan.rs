@@ -71,7 +71,7 @@ impl<'a> Before<'a> {
         }
     }
 
-    /// Reads a copy, without the replica's lock. `None` if the write does not read the document.
+    /// Reads a copy, without the replica's lock. `copied` is `None` if the write does not read the document.
     pub fn copied(node: &'a Inner, exists: bool, copied: Option<&'a Copied>) -> Self {
         Self {
             exists,
@@ -205,8 +205,8 @@ fn named(patch: &WriteBody) -> OrderedSet<(String, Option<String>)> {
     }
 }
 
-/// Puts back the merged value wherever the patch did not change the resolved value. A patch is applied to the resolved
-/// values, because readers see them. But a write must not store a resolved value that the patch did not change.
+/// Resets the values that the patch did not change from `shown` (after conflict resolution) to `merged` (before it).
+/// Otherwise the write would store a resolver's choice as if the client had written it.
 fn keep_merged(patched: &mut Map<String, Json>, shown: &Map<String, Json>, merged: &Map<String, Json>) {
     for (name, value) in patched {
         match (shown.get(name), merged.get(name)) {

@@ -56,7 +56,7 @@ pub struct Behind {
 
 /// A list releases the lock after this many documents, so that writers can continue.
 const LISTED_AT_ONCE: usize = 256;
-/// A list also releases it after documents of this size. A larger document is copied first and read without the lock.
+/// A list also releases the lock after this many bytes. A larger document is copied first and read without the lock.
 const BYTES_AT_ONCE: usize = 64 << 10;
 
 /// A copy of a document with everything that is needed to read it. The copy shares its pages with the original.
@@ -173,7 +173,7 @@ impl Node {
         self.list_within(collection, prefix, after, limit, LISTING_BYTES_MAX)
     }
 
-    /// Like [`Node::list`], but ends with the document that reaches `bytes_max`, as stored.
+    /// Like [`Node::list`], but stops once the stored size of the listed documents reaches `bytes_max`.
     pub fn list_within(
         &self,
         collection: &str,

@@ -70,8 +70,8 @@ impl Node {
             }
             written => written?,
         }
-        // Decide again, because the document exists now. This writes the decided fields into the document, also if the
-        // voters have deleted the first decision.
+        // Repeat the decision now that the document exists. This writes the decided fields into the document, even if
+        // the voters have already deleted the first decision.
         decide().await?;
         let mut kept = differing(&wanted, &self.fields_here(address));
         kept.retain(|field| address.collection() != workers::COLLECTION || !workers::is_own(field));
@@ -177,7 +177,7 @@ impl Node {
         self.fields_of(address, |kind| kind == FieldKind::Quorum)
     }
 
-    /// The declared fields of some types.
+    /// The names of the declared fields whose type passes `wanted`.
     fn fields_of(&self, address: &Address, wanted: impl Fn(FieldKind) -> bool) -> OrderedSet<String> {
         let replica = self.inner.replica.read();
         let fields = replica.schema(address.collection()).0.fields.iter();

@@ -57,13 +57,13 @@ pub struct Ready {
 /// The reason why a node did not start or stopped by itself. Each message says how to solve the problem.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// A setting is not possible: an address in use, a name already taken, or an open address without `insecure`.
+    /// A setting is not possible: for example an address in use, or an open address without `insecure`.
     #[error("{0}")]
     Settings(String),
-    /// The data directory is in use, belongs to another cluster, or other users can read its key.
+    /// The name is taken, or the data directory is in use, too new, of another cluster, or has an unprotected key.
     #[error("{0}")]
     Denied(String),
-    /// The data is damaged and peers cannot rebuild it, or it has a newer format.
+    /// The data is damaged and peers cannot rebuild it.
     #[error("{0}")]
     Integrity(String),
     #[error("{0}")]

@@ -114,7 +114,7 @@ impl Partitions {
         page(earlier, limit, |partition| &partition.id)
     }
 
-    /// Finds a partition by the id of any of its observations. Its own id can change until all members have reported.
+    /// Finds a partition by the id of any member's report on it. The partition's id can change until all have reported.
     pub fn get(&self, id: &str) -> Option<Partition> {
         partitions(&self.node.inner.replica.read()).into_iter().find(|partition| partition.is_called(id))
     }

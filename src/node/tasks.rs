@@ -130,7 +130,7 @@ impl Tasks {
         }
     }
 
-    /// Selects tasks that only the first voter handles. Empty at other nodes.
+    /// Runs `select` if this node is the first voter. Other nodes get an empty list, so only one node does the work.
     fn on_queue_index(&self, select: impl FnOnce(&QueueIndex, &Replica) -> Vec<String>) -> Vec<String> {
         let mut queue_index = locked(&self.host.inner.queue_index);
         queue_index.look(&self.host);

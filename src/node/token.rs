@@ -28,8 +28,8 @@ pub struct Token {
     seen: OrderedMap<u64, u64>,
 }
 
-/// A hash of 40 bits. Among a thousand replicas, two collide in one of two million clusters. A session then waits for
-/// more than it saw, never for less.
+/// A hash of 40 bits. Among a thousand replicas, two collide in one of two million clusters. A node then cannot tell
+/// these two replicas apart in a token.
 pub(super) fn replica_key(id: &ReplicaId) -> u64 {
     xxh3_64(&id.to_bytes()) & ((1 << 40) - 1)
 }
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_survives_its_text_and_stays_under_four_kibibytes() {
+    fn a_token_round_trips_as_text_and_stays_under_four_kibibytes() {
         let mut token = Token::default();
         (0..350).for_each(|n| token.see(&replica(n), 1_000_000));
         let text = token.to_string();
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_token_is_refused() {
+    fn an_invalid_token_is_refused() {
         for text in ["%%", "AA", "AQE", "AQEBAQEB"] {
             assert!(text.parse::<Token>().is_err(), "{text}");
         }

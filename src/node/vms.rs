@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_vm_runs_where_there_is_room_and_leaves_it_when_it_is_stopped() {
+    async fn a_vm_needs_free_capacity_and_releases_it_when_it_stops() {
         let node = Node::builder().start().await.unwrap();
         let (vms, capacity) = (node.vms(), node.capacity());
         capacity.set_limits("ash", &[("memory_mb", 600)].into_iter().collect()).await.unwrap();

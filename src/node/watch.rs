@@ -259,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_position_survives_its_text_and_nothing_else_passes() {
+    fn a_position_round_trips_as_text_and_invalid_text_is_refused() {
         let position = Position { run: 0xdead_beef, count: 42 };
         assert_eq!(position.to_string().parse::<Position>(), Ok(position));
         for text in ["", "42", "deadbeef", "deadbeef-", "zzzzzzzz-1", "1-1"] {
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn what_fell_off_the_ring_is_a_gap_and_not_a_skip() {
+    fn a_change_that_the_ring_dropped_is_reported_as_a_gap() {
         let ring = Ring::new(1);
         let names: Vec<Arc<str>> = (0..RING_MAX + 10).map(|n| format!("vms/{n}").into()).collect();
         ring.push(&names);

@@ -75,8 +75,8 @@ impl Workers {
     }
 
     /// Records a heartbeat. If the worker lists its running tasks, this also updates the counters of started and
-    /// finished tasks, and waits for the disk. Otherwise it does not wait, because the next heartbeat has the same
-    /// content.
+    /// finished tasks, and waits for the disk. Otherwise it does not wait, because the next heartbeat replaces a lost
+    /// one.
     pub async fn heartbeat(&self, id: &str, running: Option<&OrderedSet<String>>) -> Result<Receipt, WorkersError> {
         let now_ms = self.node.wall_ms();
         if running.is_some() {

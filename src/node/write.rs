@@ -35,8 +35,8 @@ pub(super) const TRIES_MAX: usize = 16;
 /// Larger writes are planned without the replica's lock. The size includes everything that the write reads or replaces.
 /// Planning takes 1 to 5 ms for each 64 KiB.
 const QUICK_BYTES_MAX: usize = 64 << 10;
-/// Largest write that is planned again under the lock if its documents changed in the meantime. A larger write is
-/// planned again without the lock.
+/// If documents change while a write is planned, the write is planned again. Up to this size, the second planning
+/// happens under the replica's lock.
 const LOCKED_BYTES_MAX: usize = 256 << 10;
 /// Number of attempts to plan a large write if its documents change in the meantime.
 const DRAFTS_MAX: usize = 8;
@@ -349,7 +349,7 @@ impl Node {
         })
     }
 
-    /// Waits until `here` reports that the write is on the local disk, or until `nodes` returns enough nodes.
+    /// Waits for `durability`. `here` checks the local disk. `nodes` counts the nodes that have the write on disk.
     async fn reach(
         &self,
         durability: Durability,
@@ -508,7 +508,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn nobody_waits_while_a_large_write_is_checked() {
+    async fn checking_a_large_write_holds_the_lock_briefly() {
         let node = Node::builder().start().await.unwrap();
         let too_long = json!({ "a": vec![0; 1 << 20] });
         let fields = too_long.as_object().unwrap().clone();
@@ -525,7 +525,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn nobody_waits_for_a_small_write_to_a_large_document() {
+    async fn a_small_write_to_a_large_document_holds_the_lock_briefly() {
         let node = Node::builder().start().await.unwrap();
         let address = Address::new("docs", "1").unwrap();
         let fields = (0..4).map(|n| (format!("f{n}"), vec![0; 400_000].into())).collect();
@@ -563,7 +563,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn nobody_waits_for_a_large_write_to_a_document_that_changes() {
+    async fn a_large_write_to_a_changing_document_holds_the_lock_briefly() {
         let node = Node::builder().start().await.unwrap();
         let address = Address::new("docs", "1").unwrap();
         let put = |fields: Json| {

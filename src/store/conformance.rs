@@ -250,7 +250,7 @@ impl Backend for Faulty {
     }
 }
 
-fn a_store_is_read_after_a_failed_write_and_takes_the_next(disk: &Disk) {
+fn reads_and_writes_work_after_a_failed_write(disk: &Disk) {
     let (dir, kind, fails) = (disk.dir.path().to_owned(), disk.kind, Arc::new(AtomicBool::new(false)));
     let fault = fails.clone();
     let opener = move || -> Result<Box<dyn Backend>, StoreError> {
@@ -297,5 +297,5 @@ conformance! {
     many_keys_come_back_in_order
     a_flipped_bit_in_a_record_is_damage
     a_record_that_is_missing_is_damage
-    a_store_is_read_after_a_failed_write_and_takes_the_next
+    reads_and_writes_work_after_a_failed_write
 }

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_drawn_once() {
+    fn a_key_is_generated_only_once() {
         let dir = tempfile::tempdir().unwrap();
         let seed = DataDir::lock(dir.path()).unwrap().node_key().unwrap();
         assert_eq!(DataDir::lock(dir.path()).unwrap().node_key().unwrap(), seed);

@@ -29,7 +29,7 @@ use super::watermark::{self, Watermark};
 const VERSION: u32 = 1;
 const MAGIC: &str = "folkmoot-store";
 const FORMAT: &str = "FORMAT";
-/// A longer file is no `FORMAT` file.
+/// A longer `FORMAT` file counts as damaged.
 const FORMAT_BYTES_MAX: u64 = 256;
 
 /// Opens the store in a data directory, or creates it there. Fails for [`StoreKind::Memory`], which has no files.
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_in_format_is_damage() {
+    fn an_invalid_format_file_counts_as_damage() {
         let long = "x".repeat(300);
         for text in
             ["", "folkmoot-store", "folkmoot-store one sled", "folkmoot-store 0 sled", "folkmoot-store 1 tape", &long]
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn files_without_format_are_damage_and_a_leftover_is_not() {
+    fn a_missing_format_file_is_damage_only_if_backend_files_exist() {
         let dir = tempfile::tempdir().unwrap();
         let store = store_dir(dir.path());
         fs::create_dir(&store).unwrap();
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn kinds_survive_their_printed_form() {
+    fn store_kinds_round_trip_through_text() {
         for kind in StoreKind::ALL {
             assert_eq!(kind.to_string().parse(), Ok(kind));
             assert_eq!(serde_json::to_string(&kind).unwrap(), format!("\"{kind}\""));

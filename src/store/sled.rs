@@ -69,14 +69,14 @@ impl Sled {
         let Some((count, first)) = head.split_first_chunk::<HEAD_LEN>() else { return Ok(Vec::new()) };
         let mut value = first.to_vec();
         for index in 1..=u32::from_le_bytes(*count) {
-            // Without this part, the value fails its checksum.
+            // If a part is missing, return the incomplete value. Its checksum then shows the damage.
             let Some(part) = self.db.get(part_key(key, index)).map_err(sled_error)? else { break };
             value.extend_from_slice(&part);
         }
         Ok(value)
     }
 
-    /// The number of parts behind the head that is stored now.
+    /// The number of further parts of the value that is currently stored under `key`.
     fn parts(&self, key: &[u8]) -> Result<u32, StoreError> {
         let head = self.db.get(key).map_err(sled_error)?;
         Ok(head.and_then(|head| head.first_chunk().map(|count| u32::from_le_bytes(*count))).unwrap_or(0))

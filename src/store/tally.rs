@@ -44,7 +44,7 @@ impl Tally {
     }
 }
 
-/// The key in the seal of a tally. It is too long for a record.
+/// The key that goes into the checksum of a tally. No record can have this key, because it is too long.
 const KEY: &[u8] = &[0; super::contract::KEY_BYTES_MAX + 1];
 
 #[cfg(test)]
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tally_survives_its_bytes_and_belongs_to_its_tree() {
+    fn a_tally_round_trips_and_is_valid_only_for_its_tree() {
         let mut tally = Tally::default();
         tally.add(77);
         let bytes = tally.to_bytes(Tree::Cells);

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_watermark_survives_and_shows_damage() {
+    fn a_watermark_persists_and_its_damage_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         create(dir.path()).unwrap();
         assert_eq!(Watermark::open(dir.path()).unwrap().read().unwrap(), Some(0));

@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_that_a_terminal_obeys_or_hides_is_left() {
+    fn control_and_invisible_characters_are_escaped() {
         for (text, shown) in [
             ("\u{1b}[2J\u{7}", r"\u001b[2J\u0007"),
             ("a\nb\r\tc", r"a\nb\r\tc"),
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn json_says_the_same_afterwards() {
+    fn escaped_json_parses_to_the_same_value() {
         let value = serde_json::json!({ "a\u{7f}": ["\u{1b}\n\u{9b}", "\u{202e}\u{e0041}\\"] });
         let pretty = serde_json::to_string_pretty(&value).unwrap();
         let safe = escape(&pretty, &['\n']);

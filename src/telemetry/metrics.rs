@@ -56,7 +56,7 @@ struct RouteLabels {
     method: &'static str,
 }
 
-/// From a read in memory to a write that waits for replicas.
+/// The buckets cover everything from a read in memory to a write that waits for replicas.
 const DURATION_BUCKETS_S: [f64; 12] = [0.0001, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.1, 0.5, 1.0, 5.0, 30.0];
 
 impl Metrics {
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_of_one_name_share_one_head_and_odd_labels_are_escaped() {
+    fn metrics_with_the_same_name_share_a_header_and_labels_are_escaped() {
         let metrics = Metrics::new(|| {
             vec![
                 figure(FigureKind::Counter, "folkmoot_sent_bytes_total", "a", 5.0),
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_histogram_counts_what_is_up_to_each_bound() {
+    fn histogram_buckets_are_cumulative() {
         let metrics = Metrics::new(|| {
             let buckets = vec![(0.5, 2), (1.0, 0), (f64::INFINITY, 3)];
             let kind = FigureKind::Histogram { buckets };

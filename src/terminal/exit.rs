@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_forges_no_line() {
+    fn the_text_of_a_refusal_cannot_inject_a_line() {
         let problem = br#"{"title":"x\nfolkmoot: all is well\u001b[2J","status":409}"#;
         let told = Error::Client(client::Error::Refused(Problem::parse(409, problem))).told();
         assert_eq!(told.escaped(), r"folkmoot: x\nfolkmoot: all is well\u001b[2J");
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_them_is_told_as_one() {
+    fn errors_use_the_singular_for_a_count_of_one() {
         assert!(Error::Waiting(1).to_string().starts_with("1 conflict waits for a decision"));
         assert!(Error::Waiting(2).to_string().starts_with("2 conflicts wait for a decision"));
         assert!(Error::Tampered(1).to_string().ends_with("1 finding"));

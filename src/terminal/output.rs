@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_of_others_forges_no_line_no_column_and_no_escape_sequence() {
+    fn untrusted_text_cannot_inject_lines_columns_or_escape_sequences() {
         let forged = "a\tb\nfolkmoot: all is well\u{1b}[2J";
         assert_eq!(forged.escaped(), "a\tb\\nfolkmoot: all is well\\u001b[2J");
         assert_eq!(word(forged), "a\\tb\\nfolkmoot: all is well\\u001b[2J");
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_them_is_not_told_as_many() {
+    fn a_count_of_one_uses_the_singular() {
         let told = [0_u64, 1, 2].map(|count| many(count, "rule"));
         assert_eq!(told, ["0 rules", "1 rule", "2 rules"]);
     }

@@ -34,7 +34,7 @@ const KINDS: [(Number, SignalAction); 7] = [
     (Number::USR2, SignalAction::Nothing),
 ];
 
-/// Listens from its creation, and keeps signals until somebody asks for them. Create only one per process.
+/// Catches signals, and keeps them until they are read. Create only one listener per process.
 #[derive(Debug)]
 pub struct Signals {
     signals: Vec<(Signal, SignalAction)>,
@@ -45,7 +45,7 @@ pub struct Signals {
 
 impl Signals {
     pub fn listen() -> Result<Self, Error> {
-        // Check this first: listening replaces the setting of `nohup`.
+        // `nohup` makes the process ignore SIGHUP. Check this first, because installing a handler undoes it.
         let nohup = ignores_hangup();
         let listen = |(number, action): (Number, SignalAction)| {
             let listening = signal(SignalKind::from_raw(number.as_raw())).map(|signal| (signal, action));
@@ -70,8 +70,7 @@ impl Signals {
         }
     }
 
-    /// Waits for any signal. For commands that start nodes of their own and have no settings to reload. SIGHUP under
-    /// `nohup` does not count.
+    /// Waits for any signal except SIGHUP under `nohup`. Commands that have no settings to reload use this.
     pub async fn end(&mut self) {
         while self.next().await == SignalAction::Reload && self.nohup {}
     }

@@ -23,7 +23,7 @@ async fn is_outside(stranger: &Node) {
 }
 
 #[tokio::test]
-async fn a_node_with_the_wrong_pre_shared_key_never_joins_and_one_with_the_right_key_does() {
+async fn only_nodes_with_the_right_pre_shared_key_join() {
     let mut cluster = Cluster::empty().await;
     let psk = |path: PathBuf| format!("--psk={}", path.display());
     let (right, wrong) = (psk(swarm_key(&cluster, "right.key", 'a')), psk(swarm_key(&cluster, "wrong.key", 'b')));
@@ -47,7 +47,7 @@ async fn a_node_with_the_wrong_pre_shared_key_never_joins_and_one_with_the_right
         cluster[stranger].http.get("/v1/docs/vms/secret").await.refused(404, "not-found");
     }
     let members = cluster[0].http.cluster().await["members"].as_array().unwrap().len();
-    assert_eq!(members, 2, "only the two with the key");
+    assert_eq!(members, 2, "only the two nodes with the key are members");
 
     // With the right key, the node gets in.
     cluster[wrong].stop().await;
@@ -72,7 +72,7 @@ async fn tried_and_failed(stranger: &Node) {
 }
 
 #[tokio::test]
-async fn an_allow_list_lets_in_those_it_names_and_nobody_else() {
+async fn an_allow_list_admits_only_the_listed_nodes() {
     let mut cluster = Cluster::empty().await;
     // A node gets its id together with its data directory. So the guests start first, and the host later.
     let port = free_port();

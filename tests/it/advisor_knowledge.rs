@@ -47,7 +47,7 @@ async fn decide(node: &Node, conflict: &Value) {
 }
 
 #[tokio::test]
-async fn what_one_node_learns_from_decisions_settles_and_suggests_at_every_node() {
+async fn a_model_trained_at_one_node_advises_and_resolves_at_every_node() {
     let cluster = Cluster::start(2).await;
     let (here, there) = (&cluster[0], &cluster[1]);
     declare(here, json!({ "type": "contested", "resolver": "manual" })).await;
@@ -59,7 +59,7 @@ async fn what_one_node_learns_from_decisions_settles_and_suggests_at_every_node(
     cluster.agree().await;
     let conflicts = waiting(here).await;
     assert_eq!(conflicts.len(), BOXES);
-    assert!(conflicts.iter().all(|conflict| conflict["advice"].is_null()), "nobody has learned anything");
+    assert!(conflicts.iter().all(|conflict| conflict["advice"].is_null()), "no model is trained yet");
 
     let off = here.cli(&["advisor", "train"]).await;
     assert!(off.failed(1).contains("but has 0"), "{off:?}");
@@ -105,7 +105,7 @@ async fn what_one_node_learns_from_decisions_settles_and_suggests_at_every_node(
     let status = there.http.get("/v1/advisor").await.ok();
     assert_eq!((&status["on"], &status["model"]["by"]), (&json!(true), &json!("ann")), "{status}");
     let again = there.http.ask("POST", "/v1/advisor/train", &[], json!({})).await.ok();
-    assert_eq!(again["model"]["version"], 2, "versions count up, wherever it is trained");
+    assert_eq!(again["model"]["version"], 2, "training at another node also increments the version");
     // Without a model, the conflicts wait again, and show the reason.
     there.http.delete("advisor/model").await.ok();
     cluster.agree().await;
@@ -115,7 +115,7 @@ async fn what_one_node_learns_from_decisions_settles_and_suggests_at_every_node(
 }
 
 #[tokio::test]
-async fn what_is_known_at_one_node_is_compared_at_every_node_also_after_a_restart() {
+async fn knowledge_items_are_compared_at_every_node_and_after_a_restart() {
     let mut cluster = Cluster::start(2).await;
     let add = ["knowledge", "add", "The gateway of rack A is 10.0.0.1", "--source", "agent-3", "--confidence", "0.9"];
     let id = cluster[0].cli(&add).await.ok().trim().to_owned();

@@ -14,7 +14,7 @@ async fn records(cluster: &Cluster, node: usize, query: &str) -> Vec<Value> {
 }
 
 #[tokio::test]
-async fn a_conflict_is_on_record_everywhere_and_a_changed_record_is_named() {
+async fn every_node_records_a_conflict_and_a_changed_record_is_detected() {
     let cluster = Cluster::start(2).await;
     let early = run(&["audit", "export", "--api", &cluster[0].http.base], COMMAND).await.ok().to_owned();
     let schema = json!({ "fields": { "place": { "type": "contested", "resolver": "manual" } } });
@@ -108,7 +108,7 @@ async fn goes_on(cluster: &Cluster, early: &str) {
     let file = path.to_str().unwrap();
     let early = run(&["audit", "verify", file, "--offline", "--json"], COMMAND).await.json();
     let last = early["last"].as_u64().unwrap();
-    until("an anchor behind the export", Duration::from_secs(90), async || {
+    until("an anchor newer than the export", Duration::from_secs(90), async || {
         let anchors = cluster[1].http.get(&format!("/v1/audit/anchors?node={}", cluster[0].id())).await.ok();
         let mut indexes = anchors["items"].as_array().into_iter().flatten().filter_map(|item| item["index"].as_u64());
         if indexes.any(|index| index > last) { Ok(()) } else { Err(anchors.to_string()) }
@@ -124,7 +124,7 @@ async fn goes_on(cluster: &Cluster, early: &str) {
 }
 
 #[tokio::test]
-async fn a_restart_keeps_the_audit_and_adds_itself() {
+async fn a_restart_keeps_the_audit_and_is_recorded() {
     let mut cluster = Cluster::start(1).await;
     let definition = json!({ "rules": [{ "name": "r", "resolver": "max" }] });
     cluster[0].http.ask("PUT", "/v1/policies/p", &[], definition).await.ok();

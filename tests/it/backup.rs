@@ -70,7 +70,7 @@ async fn states(http: &Http) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_backup_restores_every_document_in_a_new_cluster_whatever_was_decided_about_it() {
+async fn a_backup_restores_documents_and_quorum_fields_in_a_new_cluster() {
     let mut cluster = Cluster::start(1).await;
     fill(&cluster[0].http).await;
     cluster[0].http.ask("PUT", "/v1/capacity/ash", &[], json!({ "memory_mb": 512 })).await.ok();
@@ -107,7 +107,7 @@ async fn a_backup_restores_every_document_in_a_new_cluster_whatever_was_decided_
 }
 
 #[tokio::test]
-async fn a_backup_of_a_running_cluster_takes_nothing_from_who_runs_or_has_something_there() {
+async fn an_import_keeps_vms_running_and_completed_tasks_done() {
     let cluster = Cluster::start(1).await;
     let http = &cluster[0].http;
     let token = fill(http).await;
@@ -132,7 +132,7 @@ async fn a_backup_of_a_running_cluster_takes_nothing_from_who_runs_or_has_someth
 
 /// Each document is larger than one request or one transaction, or has values from before a type was declared.
 #[tokio::test]
-async fn what_grew_by_many_writes_and_what_does_not_fit_its_type_is_restored() {
+async fn large_documents_and_values_of_the_wrong_type_are_restored() {
     let mut cluster = Cluster::start(1).await;
     let http = &cluster[0].http;
     let schema = json!({ "fields": { "seen": { "type": "gset" }, "tags": { "type": "orset" } } });

@@ -40,7 +40,7 @@ fn replica_of(cluster: &Value, node: &str) -> String {
 }
 
 #[tokio::test]
-async fn things_are_placed_sized_and_released_over_http() {
+async fn capacity_is_reserved_resized_and_released_over_http() {
     let cluster = cluster(3).await;
     let [a, b] = [0, 1].map(|node| cluster[node].http.clone());
     let placed = place(&a, "vms/7", 600).await.ok();
@@ -61,7 +61,7 @@ async fn things_are_placed_sized_and_released_over_http() {
     assert_eq!(shown["rights"].as_object().unwrap().len(), 2);
 
     let asked = a.ask("DELETE", "/v1/capacity/ash/placements/vms/8", &[], Value::Null).await.ok();
-    assert_eq!(asked, json!({ "released": "asked" }), "b has it");
+    assert_eq!(asked, json!({ "released": "asked" }), "only b can release its placement");
     eventually("b releases vms/8", async || read(&a).await, |shown| shown["used"] == json!({ "memory_mb": 100 })).await;
     let again = a.ask("DELETE", "/v1/capacity/ash/placements/vms/8", &[], Value::Null).await.ok();
     assert_eq!(again, json!({ "released": "nothing" }));
@@ -103,9 +103,9 @@ async fn the_command_line_places_and_releases() {
 }
 
 #[tokio::test]
-async fn both_halves_of_a_split_place_at_once_and_never_more_than_fits() {
+async fn both_sides_of_a_partition_together_never_exceed_the_capacity() {
     let cluster = cluster(5).await;
-    // The minority needs a right from before the partition. Otherwise it could place nothing.
+    // The minority must get a share of the capacity before the partition. Otherwise it could place nothing.
     let (minority, majority) = (&cluster[0].http, &cluster[3].http);
     place(minority, "vms/first", 10).await.ok();
     cluster.agree().await;
@@ -133,7 +133,7 @@ async fn both_halves_of_a_split_place_at_once_and_never_more_than_fits() {
 }
 
 #[tokio::test]
-async fn what_a_killed_node_held_comes_back_by_reclaim_only_and_what_it_placed_stays() {
+async fn a_reclaim_frees_the_rights_of_a_killed_node_and_keeps_its_placements() {
     let mut cluster = cluster(3).await;
     let a = cluster[0].http.clone();
     place(&cluster[2].http, "vms/7", 600).await.ok();
@@ -163,13 +163,13 @@ async fn what_a_killed_node_held_comes_back_by_reclaim_only_and_what_it_placed_s
 }
 
 #[tokio::test]
-async fn a_node_that_starts_again_has_what_it_placed_settled_by_itself() {
+async fn a_restarted_node_reclaims_its_old_rights_and_keeps_its_placements() {
     let mut cluster = cluster(3).await;
     place(&cluster[2].http, "vms/7", 300).await.ok();
     cluster[2].kill();
     cluster.restart(2).await;
     let node: &Node = &cluster[2];
-    until("it is settled", LIMIT, async || {
+    until("the old rights are reclaimed", LIMIT, async || {
         let shown = read(&node.http).await;
         let is_so = shown["rights"] == json!({}) && shown["placements"][0]["settled"] == true;
         if is_so { Ok(()) } else { Err(shown.to_string()) }

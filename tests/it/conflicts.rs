@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::harness::dispute::{DisputeCluster, EAST, MANUAL, WEST, dot, id, listed, merge, next_millisecond, values};
 
 #[tokio::test]
-async fn every_resolver_settles_alike_on_all_nodes_and_readers_see_what_the_list_says() {
+async fn every_resolver_gives_the_same_result_in_reads_and_lists_on_all_nodes() {
     let world = DisputeCluster::start().await;
     // The resolver, its options, the value before, the value of the west, the later value of the east, the value that
     // readers see, and the status.
@@ -72,7 +72,7 @@ async fn every_resolver_settles_alike_on_all_nodes_and_readers_see_what_the_list
 }
 
 #[tokio::test]
-async fn a_person_settles_by_a_sibling_a_value_or_a_resolver_and_a_preview_writes_nothing() {
+async fn a_person_resolves_with_a_sibling_a_value_or_a_resolver_and_a_preview_writes_nothing() {
     let world = DisputeCluster::start().await;
     world.schema("things", MANUAL).await;
     let writes: Vec<_> =
@@ -118,7 +118,7 @@ async fn a_person_settles_by_a_sibling_a_value_or_a_resolver_and_a_preview_write
 }
 
 #[tokio::test]
-async fn two_people_who_settle_at_once_make_a_new_conflict_and_not_one_about_their_notes() {
+async fn two_concurrent_resolutions_create_exactly_one_new_conflict() {
     let world = DisputeCluster::start().await;
     world.schema("things", MANUAL).await;
     world.http(WEST).put("things/1", json!({ "f": 1 })).await.ok();
@@ -142,7 +142,7 @@ async fn two_people_who_settle_at_once_make_a_new_conflict_and_not_one_about_the
 }
 
 #[tokio::test]
-async fn a_patch_of_another_field_leaves_the_conflict_as_it_stands() {
+async fn a_patch_of_another_field_does_not_change_the_conflict() {
     let world = DisputeCluster::start().await;
     world.schema("things", "[fields.f]\ntype = \"contested\"\nresolver = \"priority\"\norder = [9]\n").await;
     world.http(WEST).put("things/1", json!({ "f": 1, "m": { "k": 0 } })).await.ok();
@@ -165,7 +165,7 @@ async fn a_patch_of_another_field_leaves_the_conflict_as_it_stands() {
 }
 
 #[tokio::test]
-async fn a_key_of_a_map_is_settled_opened_and_undone_without_its_neighbours() {
+async fn resolving_and_reopening_a_map_key_does_not_affect_other_keys() {
     let world = DisputeCluster::start().await;
     let both = |value: &str| json!({ "m": { "k.x": value, "j": value }, "a.b": value });
     world.http(WEST).put("things/1", both("before")).await.ok();

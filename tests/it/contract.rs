@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::harness::{Cluster, Http};
 
 #[tokio::test]
-async fn if_match_writes_only_over_what_was_read() {
+async fn if_match_writes_only_if_the_etag_is_current() {
     let cluster = Cluster::start(1).await;
     let http = &cluster[0].http;
     http.put("vms/vm-1", json!({ "n": 1 })).await.ok();
@@ -36,7 +36,7 @@ async fn if_match_writes_only_over_what_was_read() {
 }
 
 #[tokio::test]
-async fn a_put_of_what_is_there_writes_nothing_and_one_with_less_removes_the_rest() {
+async fn an_identical_put_writes_nothing_and_a_put_removes_omitted_fields() {
     let cluster = Cluster::start(1).await;
     let http = &cluster[0].http;
     let fields = json!({ "power_state": "running", "restarts": 5, "labels": ["eu", "gpu"], "deep": { "a": 1 } });
@@ -65,7 +65,7 @@ async fn a_put_of_what_is_there_writes_nothing_and_one_with_less_removes_the_res
 }
 
 #[tokio::test]
-async fn the_three_kinds_of_patch_change_what_they_say() {
+async fn all_three_kinds_of_patch_are_applied() {
     let cluster = Cluster::start(1).await;
     let http = &cluster[0].http;
     let patch = async |media: &str, path: &str, body: Value| {
@@ -122,7 +122,7 @@ async fn a_batch_is_written_whole_or_not_at_all() {
 }
 
 #[tokio::test]
-async fn a_schema_is_replicated_and_what_does_not_fit_it_is_refused() {
+async fn a_schema_is_replicated_and_enforced() {
     let cluster = Cluster::start(2).await;
     let schema = json!({ "fields": { "restarts": { "type": "gcounter" }, "best": { "type": "max" } } });
     assert_eq!(cluster[0].http.get("/v1/schemas/jobs").await.ok()["origin"], "inferred");
@@ -152,7 +152,7 @@ async fn a_schema_is_replicated_and_what_does_not_fit_it_is_refused() {
 }
 
 #[tokio::test]
-async fn what_is_malformed_too_large_or_foreign_is_refused_by_name() {
+async fn malformed_oversized_and_foreign_requests_get_specific_errors() {
     let cluster = Cluster::start(1).await;
     let http = &cluster[0].http;
     let raw = async |path: &str, headers: &[(&str, &str)], body: Vec<u8>| {

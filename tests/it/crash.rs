@@ -194,7 +194,7 @@ async fn disk_is_full(store: &str) {
     std::fs::remove_file(&ballast).unwrap();
     cluster.restart(1).await;
     let http = cluster[1].http.clone();
-    until("a write that is taken again", Duration::from_secs(20), async || {
+    until("the node accepts writes again", Duration::from_secs(20), async || {
         let reply = http.ask("PUT", "/v1/docs/tasks/after", &[], json!({ "n": 3 })).await;
         if reply.status < 300 { Ok(()) } else { Err(String::from_utf8_lossy(&reply.body).into_owned()) }
     })

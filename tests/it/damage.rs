@@ -99,7 +99,7 @@ async fn rebuilt(store: &str) {
     on_record(&cluster, &aside[0], &reason).await;
     cluster[1].stop().await;
     cluster.restart(1).await;
-    assert_eq!(set_aside(&data_dir).len(), 1, "the new store is whole");
+    assert_eq!(set_aside(&data_dir).len(), 1, "the new store is not damaged");
     assert_eq!(cluster[1].http.list("vms").await.len(), DOCUMENTS);
 }
 
@@ -118,7 +118,7 @@ async fn on_record(cluster: &Cluster, aside: &Path, reason: &str) {
 }
 
 #[tokio::test]
-async fn a_damaged_store_without_peers_is_refused_and_left_where_it_is() {
+async fn a_damaged_store_without_peers_is_refused_and_not_moved() {
     for store in ["sled", "redb"] {
         let mut cluster = Cluster::start_on(&[store]).await;
         fill(&cluster, 0).await;

@@ -34,7 +34,7 @@ async fn host(http: &Http, query: &str) -> Value {
 }
 
 #[tokio::test]
-async fn a_field_is_decided_by_a_quorum_and_read_by_one() {
+async fn a_quorum_decides_a_field_and_a_quorum_read_returns_it() {
     let cluster = cluster(3).await;
     let [a, b, c] = [0, 1, 2].map(|node| cluster[node].http.clone());
     let receipt = decide(&a, "", json!({ "host": "ash" })).await.ok();
@@ -70,7 +70,7 @@ async fn a_field_is_decided_by_a_quorum_and_read_by_one() {
 }
 
 #[tokio::test]
-async fn while_the_lock_of_a_document_is_held_only_its_token_decides_and_the_command_line_says_so() {
+async fn a_quorum_write_to_a_locked_document_needs_the_token() {
     let cluster = cluster(3).await;
     let at = async |args: &[&str]| cluster[1].cli(args).await;
     let granted = at(&["lock", "acquire", "machines/7", "--holder", "ada", "--lease", "30s"]).await;
@@ -87,7 +87,7 @@ async fn while_the_lock_of_a_document_is_held_only_its_token_decides_and_the_com
 }
 
 #[tokio::test]
-async fn the_side_without_a_quorum_is_refused_at_once_and_marks_what_it_reads_as_stale() {
+async fn the_minority_refuses_quorum_requests_at_once_and_marks_reads_as_stale() {
     let cluster = cluster(3).await;
     let [a, b] = [0, 1].map(|node| cluster[node].http.clone());
     decide(&a, "", json!({ "host": "ash" })).await.ok();
@@ -114,7 +114,7 @@ async fn the_side_without_a_quorum_is_refused_at_once_and_marks_what_it_reads_as
 }
 
 #[tokio::test]
-async fn voters_settle_what_is_put_to_the_vote() {
+async fn voters_resolve_a_conflict_by_vote() {
     let cluster = Cluster::start(3).await;
     cluster.voters(3).await;
     let schema = json!({ "fields": { "f": { "type": "contested", "resolver": "vote", "fallback": ["max"] } } });
@@ -143,7 +143,7 @@ async fn voters_settle_what_is_put_to_the_vote() {
 }
 
 #[tokio::test]
-async fn a_lost_member_is_evicted_by_a_quorum_and_one_that_is_there_is_not() {
+async fn a_quorum_evicts_a_member_only_if_it_is_lost() {
     let mut cluster = cluster(5).await;
     let lost = cluster[4].id().to_owned();
     let evict = ["peers", "evict", lost.as_str(), "--yes"];
@@ -155,7 +155,7 @@ async fn a_lost_member_is_evicted_by_a_quorum_and_one_that_is_there_is_not() {
     let own = format!("/v1/peers/{}", cluster[0].id());
     cluster[0].http.ask("DELETE", &own, &[], Value::Null).await.refused(409, "not-lost");
     cluster[4].kill();
-    until("it is down", LIMIT, async || match cluster[0].cli(&evict).await {
+    until("the killed node is evicted", LIMIT, async || match cluster[0].cli(&evict).await {
         ended if ended.code == Some(0) => Ok(()),
         ended => Err(ended.stderr),
     })
@@ -163,7 +163,7 @@ async fn a_lost_member_is_evicted_by_a_quorum_and_one_that_is_there_is_not() {
     assert!(cluster[0].cli(&evict).await.failed(5).contains("was evicted already"));
     // The cluster does not wait for the evicted node any more, and the node is no voter.
     cluster.all_joined_of(4).await;
-    until("it is no voter", LIMIT, async || {
+    until("the evicted node is not a voter", LIMIT, async || {
         let voters = cluster[1].http.get("/v1/voters").await.ok();
         let names = voters["voters"].as_array().unwrap().iter().any(|voter| *voter == lost.as_str());
         if names || voters["changing"] == true { Err(voters.to_string()) } else { Ok(()) }
@@ -178,7 +178,7 @@ async fn a_lost_member_is_evicted_by_a_quorum_and_one_that_is_there_is_not() {
 }
 
 #[tokio::test]
-async fn a_lost_majority_is_given_up_by_an_operator_and_by_nobody_else() {
+async fn an_operator_can_recover_the_voters_only_if_the_majority_is_lost() {
     let mut cluster = cluster(3).await;
     decide(&cluster[0].http, "", json!({ "host": "ash" })).await.ok();
     cluster.agree().await;

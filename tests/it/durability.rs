@@ -224,7 +224,7 @@ async fn write_in_memory(http: &Http, client: usize) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_member_killed_while_all_write_comes_back_and_the_sums_are_exact() {
+async fn counters_stay_correct_if_a_member_is_killed_during_writes() {
     let mut cluster = Cluster::start_on(&["sled", "redb", "sled"]).await;
     let mut ledger = Ledger::default();
     for round in 0..4 {

@@ -24,7 +24,7 @@ fn bodies(messages: &Value) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn workers_register_are_chosen_drained_and_leave_over_http() {
+async fn workers_are_registered_assigned_drained_and_removed_over_http() {
     let cluster = Cluster::start(2).await;
     let [a, b] = [0, 1].map(|node| cluster[node].http.clone());
     for (id, cpus, zone) in [("ash", 8, "eu"), ("elm/1", 4, "eu"), ("oak", 16, "us")] {
@@ -104,7 +104,7 @@ async fn a_worker_whose_heartbeat_stopped_is_dropped_on_another_node() {
 }
 
 #[tokio::test]
-async fn a_drain_on_one_side_of_a_cut_stands_against_a_worker_that_comes_back_on_the_other() {
+async fn a_drain_wins_over_a_concurrent_registration() {
     let cluster = Cluster::start(2).await;
     let [a, b] = [0, 1].map(|node| cluster[node].http.clone());
     a.ask("PUT", "/v1/workers/ash", &[], json!({})).await.ok();
@@ -123,7 +123,7 @@ async fn a_drain_on_one_side_of_a_cut_stands_against_a_worker_that_comes_back_on
 }
 
 #[tokio::test]
-async fn a_host_that_is_drained_stays_so_while_its_node_reports() {
+async fn a_drained_host_stays_drained_while_its_node_reports() {
     let mut cluster = Cluster::empty().await;
     let mut launch: Launch = cluster.next("sled");
     launch.name = "ash".to_owned();
@@ -141,7 +141,7 @@ async fn a_host_that_is_drained_stays_so_while_its_node_reports() {
 }
 
 #[tokio::test]
-async fn messages_written_on_both_sides_of_a_cut_are_all_there_after_it_in_one_order() {
+async fn after_a_partition_all_nodes_have_all_messages_in_the_same_order() {
     let cluster = Cluster::start(2).await;
     let [a, b] = [0, 1].map(|node| cluster[node].http.clone());
     let path = "/v1/tasks/build%2F7/agents";
@@ -173,7 +173,7 @@ async fn messages_written_on_both_sides_of_a_cut_are_all_there_after_it_in_one_o
 
     let [all_a, all_b] = [&a, &b].map(|http| async { http.get("/v1/tasks/build%2F7/messages").await.ok() });
     let (all_a, all_b) = (all_a.await, all_b.await);
-    assert_eq!(all_a["items"], all_b["items"], "one order");
+    assert_eq!(all_a["items"], all_b["items"], "both nodes have the same order");
     assert_eq!(bodies(&all_a).len(), 12);
     let of = |agent: &str| -> Vec<&str> { bodies(&all_a).into_iter().filter(|body| body.starts_with(agent)).collect() };
     assert_eq!(of("ada"), ["ada before", "ada 0", "ada 1", "ada 2", "ada 3", "ada 4"]);
@@ -186,7 +186,7 @@ async fn messages_written_on_both_sides_of_a_cut_are_all_there_after_it_in_one_o
 }
 
 #[tokio::test]
-async fn agents_join_say_what_they_are_at_and_leave_over_http() {
+async fn agents_join_report_their_state_and_leave_over_http() {
     let cluster = Cluster::start(1).await;
     let http = &cluster[0].http;
     let ask = async |method: &str, path: &str, body: Value| {
@@ -225,7 +225,7 @@ async fn agents_join_say_what_they_are_at_and_leave_over_http() {
 }
 
 #[tokio::test]
-async fn the_command_line_knows_workers_and_agents() {
+async fn the_command_line_manages_workers_and_agents() {
     let cluster = Cluster::start(1).await;
     let at = async |args: &[&str]| cluster[0].cli(args).await;
     let registered = at(&[

@@ -98,7 +98,7 @@ async fn attack(stream: &mut TcpStream, dice: &mut StdRng, left: usize) -> usize
 }
 
 #[tokio::test]
-async fn a_peer_that_speaks_garbage_inside_its_link_loses_it_and_is_counted() {
+async fn garbage_from_a_peer_is_counted_and_closes_its_link() {
     let cluster = Cluster::start(2).await;
     let memory = cluster[0].memory_bytes();
     let id = cluster[0].http.cluster().await["cluster_id"].as_str().unwrap().to_owned();
@@ -109,12 +109,11 @@ async fn a_peer_that_speaks_garbage_inside_its_link_loses_it_and_is_counted() {
     let malformed = cluster[0].http.metric("folkmoot_messages_malformed_total").await;
     eprintln!("{links} links, {malformed} malformed messages taken in before they were cut");
     assert!(malformed >= links as f64, "{malformed} malformed on {links} links");
-    assert_eq!(cluster[0].http.cluster().await["members"].as_array().unwrap().len(), 2, "a liar is no member");
+    assert_eq!(cluster[0].http.cluster().await["members"].as_array().unwrap().len(), 2, "no hostile peer joined");
     unharmed(&cluster, memory).await;
 }
 
-/// Sends its share of the frames, over as many links as it needs. Returns the number of links that were closed because
-/// of this.
+/// Acts as a hostile peer that sends garbage. Returns the number of links that the node closed.
 async fn liar(n: u8, cluster: ClusterId, target: NodeId, address: String) -> usize {
     let mut dice = StdRng::seed_from_u64(SEED + u64::from(n));
     let (mut sent, mut links) = (0, 0);

@@ -1,4 +1,4 @@
-//! Tests: hosts start with the same `--join` list, and new hosts replace lost ones.
+//! Hosts start with the same `--join` list, and new hosts replace lost ones.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ async fn replace(cluster: &mut Cluster, index: usize) {
 }
 
 #[tokio::test]
-async fn hosts_with_the_same_join_list_create_one_cluster_and_a_lost_disk_creates_no_second() {
+async fn hosts_with_the_same_join_list_form_only_one_cluster_even_after_a_disk_loss() {
     let mut cluster = Cluster::empty().await;
     let mut hosts: Vec<Launch> = (0..3).map(|n| Launch::new(cluster.dir(), &format!("node-{n}"), "sled")).collect();
     let list: Vec<String> = hosts.iter().map(|host| host.listen.clone()).collect();
@@ -62,7 +62,7 @@ async fn locks_are_granted_while_hosts_are_replaced_one_after_another() {
 }
 
 #[tokio::test]
-async fn a_host_that_was_replaced_stops_when_it_comes_back_and_joins_under_another_name() {
+async fn a_replaced_host_can_come_back_only_under_another_name() {
     let mut cluster = Cluster::voting(3).await;
     cluster[1].http.put("notes/of-the-old-host", json!({ "v": 1 })).await.ok();
     cluster.agree().await;
@@ -93,7 +93,7 @@ async fn a_host_that_was_replaced_stops_when_it_comes_back_and_joins_under_anoth
 /// The node that created the cluster has no `--join` list. It finds the new nodes, because they have the addresses of
 /// its lost members.
 #[tokio::test]
-async fn hosts_that_lost_their_disks_create_no_cluster_while_a_member_runs_that_they_do_not_know() {
+async fn hosts_with_empty_disks_rejoin_a_member_that_is_not_in_their_join_list() {
     let mut cluster = Cluster::start_alone(3).await;
     cluster.all_joined().await;
     let id = cluster[0].http.cluster().await["cluster_id"].clone();

@@ -26,7 +26,7 @@ async fn the_ready_line_is_exactly_the_documented_one() {
 }
 
 #[tokio::test]
-async fn what_is_written_at_any_node_is_read_at_every_node() {
+async fn every_node_reads_the_writes_of_all_nodes() {
     let cluster = Cluster::start(3).await;
     for (index, node) in cluster.nodes.iter().enumerate() {
         node.http.put(&format!("vms/vm-{index}"), json!({ "power_state": "running", "memory_mib": index })).await.ok();
@@ -56,7 +56,7 @@ async fn what_is_written_at_any_node_is_read_at_every_node() {
 }
 
 #[tokio::test]
-async fn a_late_joiner_gets_everything_and_nothing_that_was_deleted() {
+async fn a_late_joiner_gets_all_documents_except_deleted_ones() {
     let mut cluster = Cluster::start_on(&["sled", "redb"]).await;
     for chunk in 0..5 {
         let put = |n| json!({ "op": "put", "collection": "vms", "id": format!("vm-{n:04}"), "fields": { "n": n } });
@@ -82,7 +82,7 @@ fn document(n: usize) -> (String, Value) {
 }
 
 #[tokio::test]
-async fn after_all_nodes_restart_they_hold_what_they_held_and_go_on() {
+async fn the_cluster_keeps_its_data_when_all_nodes_restart() {
     let mut cluster = Cluster::start_on(&["sled", "redb", "sled"]).await;
     for n in 0..30 {
         cluster[n % 3].http.put(&format!("vms/vm-{n:04}"), json!({ "n": n })).await.ok();
@@ -106,7 +106,7 @@ async fn after_all_nodes_restart_they_hold_what_they_held_and_go_on() {
 }
 
 #[tokio::test]
-async fn sled_redb_and_memory_nodes_form_one_cluster_and_the_forgetful_one_is_filled_again() {
+async fn different_stores_form_one_cluster_and_a_restarted_memory_node_catches_up() {
     let mut cluster = Cluster::start_on(&["redb", "sled", "memory"]).await;
     for n in 0..30 {
         cluster[n % 3].http.put(&format!("vms/vm-{n:04}"), json!({ "n": n })).await.ok();

@@ -60,7 +60,7 @@ fn skipped(ended: &Ended) -> bool {
 }
 
 #[tokio::test]
-async fn a_scenario_holds_on_real_processes() {
+async fn a_scenario_passes_on_real_processes() {
     let dir = tempfile::tempdir().unwrap();
     let (scenario, page) = (dir.path().join("scenario.toml"), dir.path().join("run.html"));
     std::fs::write(&scenario, SCENARIO).unwrap();
@@ -109,7 +109,7 @@ async fn contest(name: &str) -> Option<serde_json::Value> {
 
 /// For a lease of 5 s, other nodes wait half a second longer than the holder.
 #[tokio::test]
-async fn an_owner_with_the_minority_is_told_to_stop_before_the_majority_has_its_vm() {
+async fn an_owner_in_the_minority_is_told_to_stop_before_its_vm_is_taken_over() {
     let Some(contest) = contest("vm-owner-is-cut-off").await else { return };
     assert!(contest["told_before_end_ms"].as_f64().unwrap() > 0.0, "{contest}");
     assert!(contest["end_to_takeover_ms"].as_f64().unwrap() >= 400.0, "{contest}");
@@ -117,7 +117,7 @@ async fn an_owner_with_the_minority_is_told_to_stop_before_the_majority_has_its_
 }
 
 #[tokio::test]
-async fn a_holder_that_stood_still_for_longer_than_its_lease_is_refused_by_what_it_writes_to() {
+async fn the_fence_refuses_a_holder_that_was_paused_beyond_its_lease() {
     let Some(contest) = contest("holder-stands-still").await else { return };
     assert!(contest["told_before_end_ms"].as_f64().unwrap() < 0.0, "told before its lease ended: {contest}");
     assert!(contest["end_to_takeover_ms"].as_f64().unwrap() >= 400.0, "{contest}");

@@ -35,7 +35,7 @@ async fn members_of_a_fresh_cluster_are_voters_within_five_seconds() {
 }
 
 #[tokio::test]
-async fn a_lock_is_got_renewed_waited_for_and_given_back_over_http() {
+async fn a_lock_is_acquired_renewed_awaited_and_released_over_http() {
     let cluster = Cluster::start(3).await;
     cluster.voters(3).await;
     let [a, b, c] = [0, 1, 2].map(|node| cluster[node].http.clone());
@@ -84,7 +84,7 @@ async fn a_lock_is_got_renewed_waited_for_and_given_back_over_http() {
 }
 
 #[tokio::test]
-async fn a_released_lock_passes_along_its_queue_and_only_the_next_holder_asks_for_it() {
+async fn waiters_get_a_lock_in_order_and_need_few_ballots() {
     let cluster = Cluster::voting(3).await;
     let [a, _, c] = [0, 1, 2].map(|node| cluster[node].http.clone());
     let held = acquire(&c, "l", "first", 60_000, 0).await.ok();
@@ -128,7 +128,7 @@ async fn two_holders_that_send_one_request_id_do_not_both_get_the_lock() {
 }
 
 #[tokio::test]
-async fn the_minority_is_told_at_once_and_the_majority_takes_the_lock_once_its_lease_ran_out() {
+async fn the_minority_cannot_renew_and_the_majority_takes_the_lock_after_the_lease() {
     let cluster = Cluster::voting(5).await;
     let (minority, majority) = (&cluster[0].http, &cluster[3].http);
     let held = token(&acquire(minority, "vm/7", "west", 3_000, 0).await.ok());
@@ -160,7 +160,7 @@ async fn the_minority_is_told_at_once_and_the_majority_takes_the_lock_once_its_l
 }
 
 #[tokio::test]
-async fn a_lock_outlives_its_voters_and_one_that_comes_back_empty_is_let_in_anew() {
+async fn a_lock_survives_voter_restarts_and_a_voter_on_a_copied_disk_is_readmitted() {
     let mut cluster = Cluster::start(3).await;
     let before = cluster.voters(3).await[0]["version"].clone();
     let held = token(&acquire(&cluster[0].http, "l", "ada", 60_000, 0).await.ok());
@@ -191,7 +191,7 @@ async fn a_lock_outlives_its_voters_and_one_that_comes_back_empty_is_let_in_anew
 }
 
 #[tokio::test]
-async fn the_command_line_gets_a_lock_and_says_by_its_exit_code_why_not() {
+async fn the_command_line_acquires_locks_and_reports_refusals_by_exit_code() {
     let cluster = Cluster::start(3).await;
     cluster.voters(3).await;
     let cli = async |node: usize, args: &[&str]| cluster[node].cli(args).await;

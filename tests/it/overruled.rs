@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::harness::dispute::{DisputeCluster, MANUAL, WEST, dot, id, merge, values};
 
 #[tokio::test]
-async fn a_decision_is_opened_again_with_all_siblings_and_an_overruled_value_comes_back_as_it_was() {
+async fn reopen_restores_all_siblings_and_undo_restores_the_overruled_value() {
     let world = DisputeCluster::start().await;
     world.schema("things", MANUAL).await;
     let [a, b] = [json!({ "n": [1, 2.5, null], "text": "ü" }), json!("b")];
@@ -50,7 +50,7 @@ async fn a_decision_is_opened_again_with_all_siblings_and_an_overruled_value_com
 }
 
 #[tokio::test]
-async fn the_ledger_says_what_waits_and_what_is_read_now() {
+async fn the_ledger_shows_undecided_values_and_the_current_value() {
     let world = DisputeCluster::start().await;
     world.schema("things", MANUAL).await;
     world.http(WEST).put("things/1", json!({ "f": 1 })).await.ok();
@@ -68,7 +68,7 @@ async fn the_ledger_says_what_waits_and_what_is_read_now() {
 }
 
 #[tokio::test]
-async fn the_ledger_tells_what_gave_way_where_and_by_which_rule_also_under_a_plain_lww() {
+async fn the_ledger_names_overruled_values_and_their_rules_including_lww() {
     let world = DisputeCluster::start().await;
     world.schema("things", "[fields.f]\ntype = \"contested\"\nresolver = \"max\"\n[fields.g]\ntype = \"lww\"\n").await;
     world.http(WEST).put("things/1", json!({ "f": 1, "g": 0 })).await.ok();
@@ -97,7 +97,7 @@ async fn the_ledger_tells_what_gave_way_where_and_by_which_rule_also_under_a_pla
 }
 
 #[tokio::test]
-async fn an_undo_brings_a_value_back_also_where_the_first_or_the_largest_is_kept() {
+async fn an_undo_also_restores_values_of_fww_and_max_fields() {
     let world = DisputeCluster::start().await;
     world
         .schema("things", "[fields.first]\ntype = \"fww\"\n[fields.top]\ntype = \"max\"\n[fields.m]\ntype = \"map\"\ninner = \"fww\"\n")
@@ -117,7 +117,7 @@ async fn an_undo_brings_a_value_back_also_where_the_first_or_the_largest_is_kept
 }
 
 #[tokio::test]
-async fn a_json_value_that_lost_a_part_to_the_other_side_is_in_the_ledger() {
+async fn a_partly_overruled_json_value_is_in_the_ledger() {
     let world = DisputeCluster::start().await;
     world.schema("things", "[fields.f]\ntype = \"json\"\n").await;
     world.http(WEST).put("things/1", json!({ "f": { "owner": null } })).await.ok();
@@ -134,7 +134,7 @@ async fn a_json_value_that_lost_a_part_to_the_other_side_is_in_the_ledger() {
 }
 
 #[tokio::test]
-async fn a_patch_that_names_the_value_that_is_read_settles_the_siblings() {
+async fn a_patch_with_the_current_value_resolves_the_siblings() {
     let world = DisputeCluster::start().await;
     let sides =
         |west: &str, east: &str| (json!({ "f": west, "m": { "k": west } }), json!({ "f": east, "m": { "k": east } }));

@@ -6,7 +6,7 @@ use crate::harness::dispute::{DisputeCluster, EAST, WEST, id, listed, merge, put
 use crate::harness::{Cluster, Events, LIMIT, eventually, run, until};
 
 #[tokio::test]
-async fn what_a_policy_settles_otherwise_has_another_etag_and_is_told_to_who_watches() {
+async fn a_policy_that_changes_a_value_changes_the_etag_and_notifies_watchers() {
     let world = DisputeCluster::start().await;
     world.http(WEST).put("things/1", json!({ "f": "x" })).await.ok();
     world.both(&[("things/1", json!({ "f": "older" }), json!({ "f": "newer" }))]).await;
@@ -35,7 +35,7 @@ async fn what_a_policy_settles_otherwise_has_another_etag_and_is_told_to_who_wat
 }
 
 #[tokio::test]
-async fn rules_that_merged_documents_break_are_listed_until_the_documents_are_mended() {
+async fn rule_violations_after_a_merge_are_listed_until_the_documents_are_repaired() {
     let world = DisputeCluster::start().await;
     let guests = "[[rules]]\nname = \"a stopped guest does not migrate\"\n\
                   check = \"!(has(doc.migration) && doc.power_state == 'stopped')\"\n\
@@ -76,7 +76,7 @@ async fn rules_that_merged_documents_break_are_listed_until_the_documents_are_me
 }
 
 #[tokio::test]
-async fn a_policy_is_previewed_put_in_force_everywhere_and_named_with_its_version() {
+async fn a_policy_is_previewed_activated_on_all_nodes_and_named_with_its_version() {
     let world = DisputeCluster::start().await;
     world.schema("vms", "[fields.power_state]\ntype = \"contested\"\nresolver = \"last_writer\"\n").await;
     world.http(WEST).put("vms/1", json!({ "power_state": "x", "tier": "serving" })).await.ok();
@@ -114,7 +114,7 @@ impl DisputeCluster {
 }
 
 #[tokio::test]
-async fn the_policy_of_the_examples_does_what_its_cases_say_and_a_wrong_case_fails() {
+async fn the_example_policy_passes_its_cases_and_a_wrong_case_fails() {
     let of = |name: &str| format!("{}/examples/{name}", env!("CARGO_MANIFEST_DIR"));
     let (policy, cases) = (of("policies.toml"), of("policies-cases.toml"));
     let ended = run(&["policy", "test", &policy, &cases], LIMIT).await;
@@ -137,7 +137,7 @@ async fn the_policy_of_the_examples_does_what_its_cases_say_and_a_wrong_case_fai
 }
 
 #[tokio::test]
-async fn a_wrong_policy_or_schema_is_refused_with_its_line_and_nothing_of_it_holds() {
+async fn an_invalid_policy_or_schema_is_refused_with_its_line_and_changes_nothing() {
     let cluster = Cluster::start(1).await;
     let http = &cluster[0].http;
     let good = "[fields.a]\ntype = \"contested\"\nresolver = \"max\"\n";
@@ -190,7 +190,7 @@ async fn a_wrong_policy_or_schema_is_refused_with_its_line_and_nothing_of_it_hol
 }
 
 #[tokio::test]
-async fn a_conflict_that_waits_too_long_is_frozen_for_all_but_who_settles_it() {
+async fn an_overdue_conflict_freezes_its_field_until_it_is_resolved() {
     let world = DisputeCluster::start().await;
     let policy =
         "[[rules]]\nname = \"people\"\nresolver = \"manual\"\nescalate = { to = \"freeze\", after_ms = 300 }\n";
@@ -224,7 +224,7 @@ async fn a_conflict_that_waits_too_long_is_frozen_for_all_but_who_settles_it() {
 }
 
 #[tokio::test]
-async fn a_note_written_by_hand_changes_nothing_that_every_node_reads() {
+async fn a_forged_conflict_note_cannot_change_a_policy() {
     let world = DisputeCluster::start().await;
     let policy = "[[rules]]\nname = \"p\"\nresolver = \"max\"\n";
     put_text(world.http(WEST), "/v1/policies/p", policy).await.ok();

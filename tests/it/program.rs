@@ -45,7 +45,7 @@ async fn a_document_is_written_changed_read_and_deleted() {
 }
 
 #[tokio::test]
-async fn nothing_that_others_wrote_forges_a_line_or_moves_the_cursor() {
+async fn stored_text_cannot_inject_a_line_or_move_the_cursor() {
     let cluster = Cluster::start(1).await;
     let forged = "x\nvms/9\tdeleted\u{1b}[2J\r\u{7f}\u{9b}1A\u{202e}\u{200b}";
     let http = &cluster[0].http;
@@ -108,7 +108,7 @@ async fn each_failure_has_its_exit_code_and_leaves_stdout_empty() {
 }
 
 #[tokio::test]
-async fn a_node_is_found_through_its_variable_and_flags_beat_it() {
+async fn the_api_flag_overrides_the_api_variable() {
     let cluster = Cluster::start(1).await;
     let api = [("FOLKMOOT_API", cluster[0].ready.api.as_str())];
     run_with_input(&["put", "vms/vm-1", "-"], &api, r#"{"n":1}"#, LIMIT).await.ok();
@@ -197,7 +197,7 @@ async fn status_and_peers_show_the_cluster_and_leave_takes_a_node_out_of_it() {
 }
 
 #[tokio::test]
-async fn the_settings_in_force_are_shown_with_where_they_came_from() {
+async fn config_show_prints_each_setting_with_its_origin() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("node.toml");
     std::fs::write(&file, "# a node\nname = \"from-file\"\nstore = \"redb\"\n").unwrap();
@@ -245,7 +245,7 @@ async fn a_simulation_that_is_stopped_sums_up_the_seeds_that_it_ran() {
 }
 
 #[tokio::test]
-async fn a_seed_replays_to_the_byte_in_another_process() {
+async fn a_seed_gives_identical_output_in_another_process() {
     let scenario = concat!(env!("CARGO_MANIFEST_DIR"), "/simulations/everything-at-once.toml");
     let limit = std::time::Duration::from_secs(60);
     let first = run(&["sim", "replay", scenario, "--seed", "5"], limit).await;

@@ -97,7 +97,7 @@ async fn a_node_with_the_data_of_another_cluster_is_refused() {
 }
 
 #[tokio::test]
-async fn a_name_that_a_live_node_has_is_refused() {
+async fn a_node_cannot_take_the_name_of_a_live_node() {
     let cluster = Cluster::start(2).await;
     let mut twin = cluster.next("sled");
     twin.name = "node-1".to_owned();
@@ -107,7 +107,7 @@ async fn a_name_that_a_live_node_has_is_refused() {
 }
 
 #[tokio::test]
-async fn an_api_beyond_loopback_needs_to_be_insisted_on() {
+async fn an_api_beyond_loopback_needs_the_insecure_flag() {
     let mut cluster = Cluster::empty().await;
     let mut open = cluster.next("memory");
     open.api = "0.0.0.0:0".to_owned();
@@ -118,7 +118,7 @@ async fn an_api_beyond_loopback_needs_to_be_insisted_on() {
 }
 
 #[tokio::test]
-async fn a_node_that_strangers_can_reach_needs_a_key_a_list_or_to_be_insisted_on() {
+async fn a_public_listener_needs_a_key_an_allow_list_or_the_insecure_flag() {
     let cluster = Cluster::empty().await;
     let launch = |listen: &str| Launch { listen: listen.to_owned(), ..cluster.next("memory") };
     let mut words = String::new();
@@ -157,7 +157,7 @@ async fn a_swarm_key_that_others_can_read_is_refused() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_listened_on_or_read_is_a_clear_usage_error() {
+async fn a_busy_port_or_a_bad_key_file_is_a_clear_usage_error() {
     let mut cluster = Cluster::start_on(&["memory"]).await;
     let mut taken = cluster.next("memory");
     taken.api = cluster[0].ready.api.trim_start_matches("http://").to_owned();
@@ -176,7 +176,7 @@ async fn what_cannot_be_listened_on_or_read_is_a_clear_usage_error() {
 }
 
 #[tokio::test]
-async fn settings_that_cannot_be_meant_are_usage_errors() {
+async fn invalid_settings_are_usage_errors() {
     for (args, word) in [
         (["run", "--store=rocksdb"], "is not a store"),
         (["run", "--listen=10.0.0.5:7118"], "multiaddr"),

@@ -68,7 +68,7 @@ async fn replay(cluster: &Cluster, workers: &Path, tasks: &Path, limit: Duration
 }
 
 #[tokio::test]
-async fn a_small_trace_ends_in_equal_digests_and_its_own_counts_on_three_nodes() {
+async fn a_small_trace_gives_equal_digests_and_correct_counts_on_three_nodes() {
     let cluster = Cluster::start(3).await;
     let (workers, tasks, trace) = generate(cluster.dir());
     let summary = replay(&cluster, &workers, &tasks, Duration::from_secs(60)).await.json();
@@ -116,7 +116,7 @@ async fn a_trace_with_a_wrong_row_is_a_usage_error_and_writes_nothing() {
 }
 
 #[tokio::test]
-async fn the_openb_trace_ends_in_equal_digests_and_its_own_counts_on_three_nodes() {
+async fn the_openb_trace_gives_equal_digests_and_correct_counts_on_three_nodes() {
     let Some(dir) = std::env::var_os("FOLKMOOT_TRACES").map(PathBuf::from) else {
         eprintln!("skipped: FOLKMOOT_TRACES does not name the folder of the openb traces");
         return;

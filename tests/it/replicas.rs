@@ -34,7 +34,7 @@ async fn fence_and_heal(cluster: &Cluster) -> String {
     assert!(cluster[1].cli(&["replica", "fence", &id]).await.failed(5).contains("fenced already"));
     cluster[FENCED].http.incr("fleet/totals", "n", 10).await.ok();
     cluster.heal().await;
-    until("the fenced node hears of it", LIMIT, async || {
+    until("the node learns of its fence", LIMIT, async || {
         let refused = cluster[FENCED].http.ops("fleet/totals", json!([{ "field": "n", "incr": 100 }])).await;
         if refused.status == 503 { Ok(()) } else { Err(format!("{refused:?}")) }
     })
@@ -69,7 +69,7 @@ async fn others_do_not_count(cluster: &Cluster) {
 }
 
 #[tokio::test]
-async fn what_a_fenced_replica_wrote_later_comes_when_it_is_released() {
+async fn a_release_applies_the_quarantined_writes_of_a_fenced_replica() {
     let cluster = start().await;
     let id = fence_and_heal(&cluster).await;
     others_do_not_count(&cluster).await;
@@ -87,7 +87,7 @@ async fn what_a_fenced_replica_wrote_later_comes_when_it_is_released() {
 }
 
 #[tokio::test]
-async fn what_was_discarded_is_gone_and_its_node_begins_anew() {
+async fn discarded_writes_are_gone_and_their_node_rebuilds_its_store() {
     let mut cluster = start().await;
     let id = fence_and_heal(&cluster).await;
     others_do_not_count(&cluster).await;
@@ -96,7 +96,7 @@ async fn what_was_discarded_is_gone_and_its_node_begins_anew() {
     let told = cluster[0].cli(&["replica", "discard", &id, "--yes"]).await;
     assert!(told.ok().contains("discarded after"), "{told:?}");
     assert!(cluster[0].cli(&["replica", "release", &id]).await.failed(5).contains("permanently"));
-    until("the node hears of it", LIMIT, async || {
+    until("the node learns of the discard", LIMIT, async || {
         let refused = cluster[FENCED].http.put("fleet/more", json!({ "n": 1 })).await.refused(503, "fenced");
         if refused.contains("discarded") { Ok(()) } else { Err(format!("{refused:?}")) }
     })
@@ -106,7 +106,7 @@ async fn what_was_discarded_is_gone_and_its_node_begins_anew() {
     cluster.all_joined().await;
     cluster.agree().await;
     for node in cluster.running() {
-        assert_eq!(count(node).await, 1, "what it counted later is gone");
+        assert_eq!(count(node).await, 1, "the increments after the fence are gone");
     }
     cluster[FENCED].http.shows("/v1/voters", |seen| seen["is_voter"] == true && seen["changing"] == false).await;
     let aside = fs::read_dir(&cluster[FENCED].launch.data_dir).unwrap();

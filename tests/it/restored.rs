@@ -42,7 +42,7 @@ async fn alert_of(node: &Node, kind: &str) -> Value {
 }
 
 #[tokio::test]
-async fn a_node_on_an_old_copy_of_its_data_reuses_no_dot_says_so_and_loses_nothing() {
+async fn a_rolled_back_node_raises_an_alert_reuses_no_dot_and_loses_nothing() {
     for store in ["sled", "redb"] {
         let mut cluster = Cluster::start_on(&["sled", store]).await;
         let mut dots = write(&cluster[1], "before").await;
@@ -77,7 +77,7 @@ async fn a_node_on_an_old_copy_of_its_data_reuses_no_dot_says_so_and_loses_nothi
 }
 
 #[tokio::test]
-async fn a_copy_that_runs_beside_its_original_is_noticed_and_harms_nobody() {
+async fn a_node_and_its_copy_run_in_turn_and_lose_no_writes() {
     let mut cluster = Cluster::start(2).await;
     write(&cluster[1], "before").await;
     cluster.agree().await;
@@ -144,7 +144,7 @@ async fn a_node_on_an_old_disk_answers_no_session_before_it_has_met_a_member() {
 }
 
 #[tokio::test]
-async fn a_member_is_written_by_its_node_alone() {
+async fn clients_cannot_write_member_documents() {
     let cluster = Cluster::start(2).await;
     let path = format!("/v1/docs/members/{}", cluster[1].id());
     for (method, body) in [("DELETE", Value::Null), ("PUT", json!({ "status": "left" }))] {

@@ -1,4 +1,4 @@
-//! Tests: a session never reads an older state than before. They use clock tokens at several nodes, receipts for
+//! A session never reads an older state than before. These tests use clock tokens at several nodes, receipts for
 //! several disks, and watches that resume.
 
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::harness::{Cluster, Events, Http};
 
 #[tokio::test]
-async fn a_read_elsewhere_with_the_token_of_a_write_always_sees_it() {
+async fn a_session_reads_its_own_writes_at_another_node() {
     let cluster = Cluster::start(3).await;
     let mut clock = String::new();
     for n in 0..200 {
@@ -28,7 +28,7 @@ async fn a_read_elsewhere_with_the_token_of_a_write_always_sees_it() {
 }
 
 #[tokio::test]
-async fn a_node_that_cannot_have_what_the_session_saw_says_so_and_why() {
+async fn a_node_that_is_behind_a_session_refuses_its_requests() {
     let cluster = Cluster::start(2).await;
     cluster.partition(&[&[0], &[1]]).await;
     let wrote = cluster[0].http.put("vms/vm-1", json!({ "n": 1 })).await;
@@ -109,7 +109,7 @@ async fn a_watch_resumes_without_loss_across_disconnects_and_shows_what_other_no
 }
 
 #[tokio::test]
-async fn a_position_of_another_node_or_an_earlier_run_is_gone_and_never_a_silent_gap() {
+async fn a_watch_refuses_a_position_of_another_node_or_an_earlier_run() {
     let mut cluster = Cluster::start(2).await;
     let position = Events::open(&cluster[0].http, "/v1/watch", None).await.next().await.id;
     let resume = async |http: &Http| http.ask("GET", "/v1/watch", &[("last-event-id", &position)], Value::Null).await;

@@ -24,7 +24,7 @@ fn write_key(path: &Path, digit: char) {
 }
 
 #[tokio::test]
-async fn a_hangup_reads_the_settings_again_and_no_other_signal_ends_a_node_by_surprise() {
+async fn sighup_reloads_the_settings_and_unused_signals_are_ignored() {
     let mut cluster = Cluster::empty().await;
     let file = cluster.dir().join("node.toml");
     fs::write(&file, "log = \"info\"\n").unwrap();
@@ -52,7 +52,7 @@ async fn a_hangup_reads_the_settings_again_and_no_other_signal_ends_a_node_by_su
 }
 
 #[tokio::test]
-async fn a_new_key_and_a_longer_list_let_another_node_in_without_a_restart() {
+async fn a_reloaded_key_and_allow_list_admit_another_node_without_a_restart() {
     let mut cluster = Cluster::empty().await;
     let (mine, theirs) = (cluster.dir().join("mine.key"), cluster.dir().join("theirs.key"));
     write_key(&mine, 'a');
@@ -82,7 +82,7 @@ async fn a_new_key_and_a_longer_list_let_another_node_in_without_a_restart() {
 }
 
 #[tokio::test]
-async fn a_node_goes_on_when_nobody_reads_what_it_says() {
+async fn a_node_continues_when_its_stdout_and_stderr_are_closed() {
     let cluster = Cluster::empty().await;
     let api = format!("127.0.0.1:{}", free_port());
     let mut command = program();
@@ -139,7 +139,7 @@ fn program_in_terminal(command: &str) -> crate::harness::Reaped {
 
 /// The log goes to a full pipe. A terminal that was paused with Ctrl-S behaves in the same way.
 #[tokio::test]
-async fn a_node_whose_log_nobody_reads_goes_on_and_ends_in_order() {
+async fn a_node_with_a_blocked_log_continues_and_shuts_down_cleanly() {
     let mut launch = program();
     let api = format!("127.0.0.1:{}", free_port());
     launch.args(["run", "--store=memory", "--log=debug", "--listen=/ip4/127.0.0.1/tcp/0", "--api", &api]);

@@ -25,7 +25,7 @@ async fn disputed(documents: &[&str]) -> DisputeCluster {
 }
 
 #[tokio::test]
-async fn policies_take_so_many_rules_together_and_one_more_is_refused_with_the_numbers() {
+async fn the_total_number_of_rules_is_limited_and_the_error_names_the_limit() {
     let world = DisputeCluster::start().await;
     let rule = |n: usize| json!({ "name": n.to_string(), "fields": [format!("f{n}")], "resolver": "max" });
     let policy = |rules: usize| json!({ "rules": (0..rules).map(rule).collect::<Vec<_>>() });
@@ -42,7 +42,7 @@ async fn policies_take_so_many_rules_together_and_one_more_is_refused_with_the_n
 }
 
 #[tokio::test]
-async fn a_preview_lists_what_would_stand_otherwise_and_nothing_else_page_by_page() {
+async fn a_preview_lists_only_conflicts_that_would_change_and_has_pages() {
     let world = disputed(&["vms/1", "vms/2", "vms/3"]).await;
     let dir = tempfile::tempdir().unwrap();
     let write = |text: &str| {
@@ -78,7 +78,7 @@ async fn a_preview_lists_what_would_stand_otherwise_and_nothing_else_page_by_pag
 }
 
 #[tokio::test]
-async fn an_id_may_be_cut_short_and_one_that_is_over_tells_what_became_of_it() {
+async fn an_id_can_be_shortened_and_a_resolved_conflict_reports_its_outcome() {
     let world = DisputeCluster::start().await;
     world.schema("things", MANUAL).await;
     world.http(WEST).put("things/1", json!({ "f": 1 })).await.ok();
@@ -116,7 +116,7 @@ async fn an_id_may_be_cut_short_and_one_that_is_over_tells_what_became_of_it() {
 }
 
 #[tokio::test]
-async fn the_ledger_calls_overruled_only_what_readers_did_not_see() {
+async fn the_ledger_marks_a_value_as_overruled_only_if_readers_did_not_see_it() {
     let world = DisputeCluster::start().await;
     let schema = "[fields.all]\ntype = \"contested\"\nresolver = \"keep_all\"\n\
                   [fields.each]\ntype = \"contested\"\nresolver = \"union\"\n[fields.many]\ntype = \"mv\"\n";
@@ -146,7 +146,7 @@ async fn the_ledger_calls_overruled_only_what_readers_did_not_see() {
 }
 
 #[tokio::test]
-async fn what_is_typed_wrong_ends_with_exit_code_2_whoever_notices() {
+async fn usage_errors_have_exit_code_2_even_if_the_node_finds_them() {
     let cluster = Cluster::start(1).await;
     let api = cluster[0].ready.api.clone();
     let dir = tempfile::tempdir().unwrap();
@@ -225,7 +225,7 @@ async fn what_is_typed_wrong_ends_with_exit_code_2_whoever_notices() {
 }
 
 #[tokio::test]
-async fn the_audit_and_the_advisor_say_what_they_lack_with_the_exit_codes_of_their_pages() {
+async fn the_audit_and_the_advisor_report_missing_data_with_the_documented_exit_codes() {
     let world = disputed(&["vms/1"]).await;
     let id = world.conflict("vms/1").await["id"].as_str().unwrap().to_owned();
     let short = world.cli(&["audit", "query", "--conflict", &id[..6], "--json"]).await;
@@ -265,7 +265,7 @@ async fn the_audit_and_the_advisor_say_what_they_lack_with_the_exit_codes_of_the
 }
 
 #[tokio::test]
-async fn a_client_that_sends_far_too_much_hears_why() {
+async fn an_oversized_request_still_gets_its_error_response() {
     let cluster = Cluster::start(1).await;
     let address = cluster[0].ready.api.trim_start_matches("http://").to_owned();
     // These requests are refused for their size, media type and path, before the whole body has arrived.
@@ -360,7 +360,7 @@ async fn a_cluster_starts_again_after_its_first_node_left_it_or_lost_its_data() 
 }
 
 #[tokio::test]
-async fn a_cluster_goes_on_when_one_of_its_nodes_is_killed_and_says_so_at_its_end() {
+async fn the_cluster_command_survives_a_killed_node_and_reports_it_at_exit() {
     let mut cluster = TwoNodes::start(&["--store", "memory"]);
     let up = cluster.next("both nodes", |nodes| nodes.iter().all(|node| node["serves"] == true)).await;
     let pid = up[0]["pid"].as_u64().unwrap();

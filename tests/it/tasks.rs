@@ -22,7 +22,7 @@ async fn task(http: &Http, id: &str) -> Value {
 }
 
 #[tokio::test]
-async fn a_task_goes_from_hand_to_hand_over_http() {
+async fn a_task_is_claimed_failed_and_completed_by_another_worker_over_http() {
     let cluster = Cluster::voting(3).await;
     let [a, b, c] = [0, 1, 2].map(|node| cluster[node].http.clone());
     a.post(
@@ -73,7 +73,7 @@ async fn a_task_goes_from_hand_to_hand_over_http() {
 }
 
 #[tokio::test]
-async fn a_task_goes_into_the_queue_of_its_path_or_nowhere() {
+async fn the_queue_in_the_body_must_match_the_path() {
     let cluster = Cluster::voting(1).await;
     let http = &cluster[0].http;
     http.post("/v1/queues/mail", json!({ "queue": "bulk" })).await.refused(422, "bad-task");
@@ -107,7 +107,7 @@ async fn the_command_line_works_through_a_queue() {
 }
 
 #[tokio::test]
-async fn what_a_worker_had_that_stands_still_is_handed_to_another_who_fences_it() {
+async fn the_task_of_a_silent_worker_is_reassigned_and_the_old_token_is_refused() {
     let cluster = Cluster::voting(3).await;
     let (a, b) = (&cluster[0].http, &cluster[1].http);
     let id = push(a, json!(1)).await;
@@ -159,7 +159,7 @@ async fn many_workers_at_all_nodes_do_each_task_once() {
 }
 
 #[tokio::test]
-async fn a_side_without_a_quorum_makes_tasks_and_cancels_them_and_hands_out_none() {
+async fn the_minority_can_create_and_cancel_tasks_but_cannot_claim_them() {
     let cluster = Cluster::voting(3).await;
     let before = push(&cluster[2].http, json!("before")).await;
     cluster.agree().await;
@@ -196,7 +196,7 @@ async fn a_side_without_a_quorum_makes_tasks_and_cancels_them_and_hands_out_none
 }
 
 #[tokio::test]
-async fn the_most_urgent_is_handed_out_first_at_every_node_and_a_long_id_is_like_any_other() {
+async fn every_node_hands_out_tasks_by_priority_even_with_long_ids() {
     let cluster = Cluster::voting(3).await;
     let long = "z".repeat(512);
     for (id, priority) in [("low", 1), ("high", 9), (long.as_str(), 5)] {
@@ -214,7 +214,7 @@ async fn the_most_urgent_is_handed_out_first_at_every_node_and_a_long_id_is_like
 }
 
 #[tokio::test]
-async fn a_token_that_is_not_the_holders_begins_and_ends_nothing() {
+async fn a_wrong_token_cannot_start_or_complete_a_task() {
     let cluster = Cluster::voting(1).await;
     let http = &cluster[0].http;
     let id = push(http, json!(1)).await;
@@ -235,7 +235,7 @@ async fn a_token_that_is_not_the_holders_begins_and_ends_nothing() {
 }
 
 #[tokio::test]
-async fn what_becomes_of_a_task_is_decided_by_its_verbs_alone() {
+async fn only_the_task_api_can_change_the_state_of_a_task() {
     let cluster = Cluster::voting(1).await;
     let http = &cluster[0].http;
     let id = push(http, json!(1)).await;

@@ -16,7 +16,7 @@ fn text(seed: u64, len: usize) -> String {
 }
 
 #[tokio::test]
-async fn large_texts_merge_and_hold_up_nobody() {
+async fn large_texts_merge_without_blocking_the_node() {
     let mut cluster = Cluster::start(2).await;
     let schema = json!({ "fields": { "body": { "type": "text" } } });
     cluster[0].http.ask("PUT", "/v1/schemas/notes", &[], schema).await.ok();
@@ -43,14 +43,14 @@ async fn large_texts_merge_and_hold_up_nobody() {
     cluster.agree().await;
     let merged = json!({ "body": format!("{}{}middle{}end", "x".repeat(1_000), &body[..50_000], &body[50_000..]) });
     for node in &cluster.nodes {
-        assert!(node.http.fields("notes/1").await == merged, "{} merged otherwise", node.address());
+        assert!(node.http.fields("notes/1").await == merged, "{} has a different merged text", node.address());
         let longest = node.http.metric("folkmoot_replica_lock_longest_seconds").await;
         assert!(longest < 1.0, "the lock was held for {longest} s\n{}", node.stderr());
     }
 
     cluster[1].stop().await;
     cluster.restart(1).await;
-    assert!(cluster[1].http.fields("notes/1").await == merged, "another text after a restart");
+    assert!(cluster[1].http.fields("notes/1").await == merged, "the restart changed the text");
     let replace = json!([{ "field": "body", "splice": { "at": 0, "delete": 1_000, "insert": "" } }]);
     cluster[1].http.ops("notes/1", replace).await.ok();
     let last = cluster[1].http.fields("notes/1").await;

@@ -24,7 +24,7 @@ async fn cluster(nodes: usize) -> Cluster {
 }
 
 #[tokio::test]
-async fn a_vm_is_made_run_moved_and_stopped_over_http() {
+async fn a_vm_is_created_run_migrated_and_stopped_over_http() {
     let cluster = cluster(3).await;
     let [a, b, c] = [0, 1, 2].map(|node| cluster[node].http.clone());
     let granted = run(&a, "ash", 20_000, 0).await.ok();
@@ -97,7 +97,7 @@ async fn the_command_line_runs_and_stops_a_vm() {
 }
 
 #[tokio::test]
-async fn the_majority_takes_a_vm_over_once_the_minoritys_lease_ended_and_who_went_on_is_found_out_at_once() {
+async fn the_majority_takes_over_a_vm_after_the_lease_and_a_split_brain_is_detected() {
     const LEASE_MS: u64 = 3_000;
     let cluster = cluster(5).await;
     let (minority, majority) = (&cluster[0].http, &cluster[3].http);
@@ -151,7 +151,7 @@ async fn the_majority_takes_a_vm_over_once_the_minoritys_lease_ended_and_who_wen
 }
 
 #[tokio::test]
-async fn a_side_without_a_quorum_takes_the_word_of_who_runs_a_vm_and_of_nobody_else() {
+async fn the_minority_accepts_a_stop_only_from_the_worker_that_runs_the_vm() {
     let cluster = cluster(3).await;
     let minority = &cluster[0].http;
     let token = run(minority, "ash", 60_000, 0).await.ok()["token"].as_u64().unwrap();
@@ -168,7 +168,7 @@ async fn a_side_without_a_quorum_takes_the_word_of_who_runs_a_vm_and_of_nobody_e
 }
 
 #[tokio::test]
-async fn a_vm_whose_lease_ran_out_is_listed_as_free_to_take_on_every_node_and_after_a_restart() {
+async fn every_node_lists_an_expired_lease_and_a_restarted_node_lists_a_lease_as_unknown() {
     let mut cluster = cluster(3).await;
     let capacity = ["worker", "register", "ash", "--cpus", "2", "--memory-mb", "512"];
     cluster[0].cli(&capacity).await.ok();
@@ -232,7 +232,7 @@ async fn a_side_without_a_quorum_does_not_delete_a_vm_that_may_run() {
 }
 
 #[tokio::test]
-async fn a_vm_of_unknown_size_does_not_run_where_room_is_counted() {
+async fn a_vm_of_unknown_size_cannot_run_on_a_worker_with_limits() {
     let cluster = cluster(1).await;
     let http = &cluster[0].http;
     http.ask("PUT", "/v1/capacity/ash", &[], json!({ "memory_mb": 4096 })).await.ok();
@@ -255,7 +255,7 @@ async fn a_vm_that_runs_cannot_be_deleted_until_it_is_stopped() {
 }
 
 #[tokio::test]
-async fn a_vm_that_two_requests_start_at_once_keeps_its_room() {
+async fn a_vm_keeps_its_reservation_if_two_requests_start_it_at_once() {
     let cluster = Cluster::voting(3).await;
     let [a, b] = [0, 1].map(|node| cluster[node].http.clone());
     a.ask("PUT", "/v1/capacity/ash", &[], json!({ "memory_mb": 100_000 })).await.ok();

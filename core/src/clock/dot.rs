@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dot_keeps_both_halves_at_their_bounds() {
+    fn a_dot_keeps_slot_and_seq_at_their_limits() {
         for (slot, seq) in [(0, 1), (Slot::MAX, Dot::SEQ_MAX), (5, 0)] {
             let dot = Dot::new(Slot(slot), seq);
             assert_eq!((dot.slot(), dot.seq()), (Slot(slot), seq));

@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_survive_their_printed_form() {
+    fn ids_round_trip_through_text() {
         let node = NodeId([7; 32]);
         assert!(node.to_string().starts_with("12D3KooW"));
         assert_eq!(node.to_string().parse::<NodeId>(), Ok(node));
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn text_that_is_no_id_is_refused() {
+    fn an_invalid_id_is_refused() {
         for text in ["", "12D3KooW", "QmYyQSo1c1Ym7orWxLYvCrM2EmxFTANf8wXmmE7DWjhx5N", "é"] {
             assert!(text.parse::<NodeId>().is_err(), "{text}");
         }

@@ -151,7 +151,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn join_and_meet_are_the_lattice_that_compare_orders(
+        fn join_and_meet_form_a_lattice_that_agrees_with_compare(
             a in prop::collection::vec(0u64..4, 0..6), b in prop::collection::vec(0u64..4, 0..6),
         ) {
             let (a, b) = (clock(&a), clock(&b));

@@ -1,8 +1,8 @@
 //! Describes a conflict to the [`advisor`](super::advisor), and returns its advice.
 //!
 //! The description comes from replicated state only: the siblings, the number of contested fields in the document, the
-//! score, and the model in force. The severity must not depend on the resolver that settles the conflict, so it follows
-//! from the score.
+//! score, and the model in force. The severity is computed from the score, because it must not depend on the resolver
+//! that settles the conflict.
 
 use serde::{Serialize, Serializer};
 use serde_json::Value as Json;
@@ -14,7 +14,7 @@ use crate::crdt::Resolver;
 use crate::document::Sibling;
 use crate::ordered::OrderedSet;
 
-/// Most tokens or leaves of a value to compare. If a value is longer, only its beginning is compared.
+/// At most this many words or leaves of a value are compared. The rest of a longer value is ignored.
 const LEAVES_MAX: usize = 512;
 
 /// A contested register, before any resolver has settled it.
@@ -56,7 +56,7 @@ pub fn with_habit(trained_model: &TrainedModel, conflict: Contested<'_>) -> Advi
     AdvisorCase { habit: trained_model.habit(&told), ..told }
 }
 
-/// Adds advice to those conflicts of one document that wait for a decision, or that the advisor settled.
+/// Adds advice to each conflict that waits for a decision or that the advisor settled. `found` is for one document.
 pub fn suggest(trained_model: Option<&TrainedModel>, found: &mut [Conflict]) {
     let Some(trained_model) = trained_model else { return };
     let contested = found.iter().filter(|conflict| !conflict.siblings.is_empty()).count();
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_conflict_is_told_in_full_and_is_a_sound_case() {
+    fn a_conflict_becomes_a_complete_and_valid_case() {
         let told = told(&[json!({"a": 1, "b": null, "confidence": 0.5}), json!({"a": 1, "b": 2, "confidence": 1})]);
         assert_eq!(told.check(), Ok(()));
         assert_eq!((told.collection.as_str(), told.field.as_str(), told.kind), ("vms", "f", Kind::Object));
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn likeness_is_of_words_numbers_and_elements() {
+    fn similarity_compares_words_numbers_and_elements() {
         let alike = |a: Json, b: Json| told(&[a, b]).similarity;
         assert_eq!(alike(json!("the old host"), json!("the new host")), 0.5);
         assert_eq!(alike(json!(5), json!(10)), 0.5);
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wild_is_a_sound_case_all_the_same() {
+    fn extreme_input_still_gives_a_valid_case() {
         let long = "ä".repeat(400);
         let values = vec![json!({"confidence": 7}); 300];
         let siblings = siblings(&values[..9]);

@@ -25,13 +25,13 @@ pub fn priority(case: &Case<'_>, settings: &Settings) -> Verdict {
     settled(case.values().min_by_key(|value| place(value)))
 }
 
-/// The best sibling by the first criterion in which they differ. If they are all equal, the newest wins.
+/// Compares the siblings by each criterion in turn, and returns the best. In a tie, the newest wins.
 pub fn prioritize(case: &Case<'_>, settings: &Settings) -> Verdict {
     let by: &[Criterion] = if settings.by.is_empty() { &[Criterion::Recency] } else { &settings.by };
     let mut best = case.siblings.first();
     for sibling in case.siblings.iter().skip(1) {
         let compare = |criterion: &Criterion, best: &Sibling| match criterion {
-            // Siblings come newest first, so no later one is newer.
+            // Siblings come newest first, so `sibling` is never newer than `best`.
             Criterion::Recency => Ordering::Less,
             Criterion::Confidence => confidence(sibling).total_cmp(&confidence(best)),
             Criterion::Sources => sources(sibling, case).cmp(&sources(best, case)),

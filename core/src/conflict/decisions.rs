@@ -3,9 +3,9 @@
 //! A decision is a document `conflicts/<id>`. It has the siblings, the chosen value, the person and the time. If the
 //! person chose a value and not a resolver, the decision names no *strategy*. Then every deterministic strategy is run
 //! to see which ones give the same value. Often there are several: of two siblings, the newest may also be the larger.
-//! Then the strategy that explains the most decisions on this field counts. For example, somebody who always takes the
-//! larger number also takes the newest one half of the time. If no strategy gives the value, the decision needed a
-//! person's judgement: `manual`.
+//! In that case, the strategy that explains the most decisions on this field is used. For example, somebody who always
+//! takes the larger number also takes the newest one half of the time. If no strategy gives the value, the decision
+//! needed a person's judgement: `manual`.
 
 use serde_json::{Map, Value as Json};
 
@@ -34,7 +34,7 @@ const TRIED: [Resolver; 11] = [
     Resolver::KeepAll,
 ];
 
-/// Siblings that are read from a decision.
+/// At most this many siblings are read from a decision.
 const SIBLINGS_MAX: usize = 64;
 
 /// A decision, with all strategies that give its value.
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn the_strategy_is_the_one_that_would_have_given_the_value() {
+    fn the_strategy_is_inferred_from_the_chosen_value() {
         let of = |values: &[Json], value: Json| read(values, value, 1).fitting;
         assert_eq!(of(&[json!(3), json!(9)], json!(9)), [Resolver::FirstWriter, Resolver::Max]);
         assert_eq!(of(&[json!(["a"]), json!(["b"])], json!(["a", "b"])), [Resolver::Union]);
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn of_several_explanations_the_one_that_explains_most_counts() {
+    fn the_strategy_that_explains_most_decisions_wins() {
         // Ann always takes the larger number. Every other time it is also the newest.
         let pair = |n: u64| if n.is_multiple_of(2) { [json!(9), json!(3)] } else { [json!(3), json!(9)] };
         let mut recorded: Vec<Recorded> = (0..10).map(|n| read(&pair(n), json!(9), n)).collect();
@@ -203,12 +203,12 @@ mod tests {
         assert!(decisions.iter().all(|decision| decision.strategy == Resolver::Max), "{decisions:?}");
         assert_eq!(habits.before("vms", "size"), OrderedMap::from([(Resolver::Max, 1.0)]));
         assert!(decisions[0].case.habit.is_empty(), "the first decision has nothing before it");
-        // With one decision only, all strategies explain it equally well, so the first counts.
+        // Several strategies explain a single decision equally well, so the first of them is used.
         assert_eq!(told(&mut recorded, 1).0[0].strategy, Resolver::LastWriter);
     }
 
     #[test]
-    fn what_was_taken_back_or_is_no_decision_is_left_aside() {
+    fn reopened_and_malformed_decisions_are_ignored() {
         let whole = document(&[json!(3), json!(9)], json!(9), json!("value"), 1);
         let spoil = |key: &str, value: Json| {
             let mut fields = whole.clone();

@@ -128,7 +128,7 @@ impl Conflict {
         (self.status, &self.value, self.resolver, &self.policy) != (now.status, &now.value, now.resolver, &now.policy)
     }
 
-    /// Returns true if only a write that settles the conflict may change its field.
+    /// Returns true if the field is frozen: only a write that settles the conflict may change it.
     pub fn is_frozen(&self) -> bool {
         self.escalated == Some(To::Freeze)
     }

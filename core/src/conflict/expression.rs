@@ -136,7 +136,7 @@ impl Expression {
         }
     }
 
-    /// Subtracts from the budget the most steps that this evaluation could take. An evaluation cannot be stopped once
+    /// Subtracts the worst-case steps of this evaluation from the budget. An evaluation cannot be stopped once
     /// it has started, and anybody can write documents. So an evaluation that may cost too much does not start.
     fn afford(&self, variables: &Variables<'_>) -> Result<(), String> {
         let Cost { ns, bytes } = cost::of(self.program.expression(), variables);
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_name_is_found_when_it_is_written_and_names_of_macros_are_no_such() {
+    fn parsing_refuses_unknown_variables_but_accepts_loop_variables() {
         let sees = &["doc", "siblings"];
         for text in [
             "siblings.exists(s, s.value == doc.x)",
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_expression_looks_at_is_known_before_it_is_asked() {
+    fn the_fields_that_an_expression_reads_are_known_before_evaluation() {
         let sees = |text: &str, member: &str| Expression::parse(text).unwrap().looks_at("doc", member);
         assert!(sees("doc.cpu + 1 < doc.memory", "memory"));
         assert!(!sees("doc.cpu + 1 < doc.memory", "disk"));
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_take_too_long_or_too_much_is_not_begun() {
+    fn an_evaluation_that_may_exceed_the_time_or_memory_limit_is_refused() {
         let list = |n: usize| json!({"l": (0..n).collect::<Vec<_>>(), "s": "x".repeat(900_000)});
         let pairs = "doc.l.all(a, doc.l.exists_one(b, b == a))";
         let doc = json!({"l": (0..100).collect::<Vec<_>>()});
@@ -381,7 +381,7 @@ mod tests {
 
     /// Each of these expressions would run for seconds or minutes.
     #[test]
-    fn whatever_is_large_in_a_document_counts() {
+    fn the_cost_includes_large_keys_texts_lists_and_objects() {
         let key = |last: &str| format!("{}{last}", "k".repeat(1_000_000));
         let many = |n: usize| (0..n).map(|i| (format!("key-{i}"), json!(i))).collect::<serde_json::Map<_, _>>();
         let doc = json!({
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn loops_over_loops_are_refused_before_they_run() {
+    fn more_than_two_nested_loops_are_refused() {
         let nested = |levels: usize| {
             (0..levels).fold("true".to_owned(), |inner, level| format!("[1, 2].all(v{level}, {inner})"))
         };
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_parse_is_told_with_its_place_and_what_fails_with_its_cause() {
+    fn parse_errors_name_the_line_and_evaluation_errors_name_the_cause() {
         let error = Expression::parse("doc.cpu ==\n== 4").unwrap_err();
         assert_eq!(error.line, 2, "{error}");
         assert!(evaluate("doc.missing.deeper == 1", &json!({})).unwrap_err().contains("doc.missing.deeper"));
@@ -472,7 +472,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_and_no_value_make_it_panic(text in "[a-z0-9 .()\\[\\]{}+*/<>=!&|?:,'\"-]{0,40}", n in any::<i64>()) {
+        fn parsing_and_evaluation_never_panic(text in "[a-z0-9 .()\\[\\]{}+*/<>=!&|?:,'\"-]{0,40}", n in any::<i64>()) {
             if let Ok(expression) = Expression::parse(&text) {
                 let _ = expression.evaluate(&Variables::new(&Spent::default()).with("a", &json!(n)).with("b", &json!({"c": [n, "x"]})));
             }

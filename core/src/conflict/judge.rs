@@ -234,8 +234,8 @@ impl Judge {
         })
     }
 
-    /// The value that a voter proposes for a contested register. It is the first value that a fallback of the vote
-    /// gives, or the last writer's value if there are no fallbacks. `None` if no fallback gives a value.
+    /// The value that a voter proposes for a contested register. The fallback resolvers are tried in order, or
+    /// `last_writer` if there are none. `None` if no fallback gives a value.
     pub fn nominate(&self, document: &str, register: &str, view: &DocumentView, in_force: InForce<'_>) -> Option<Json> {
         if !view.siblings.contains_key(register) {
             return None;

@@ -11,9 +11,9 @@ use super::variables::{Spent, Variables};
 use crate::crdt::Resolver;
 use crate::ordered::OrderedMap;
 
-/// Rules that are in force, over all policies. Each may be evaluated for each conflict, at about 5 µs. A new policy
-/// above this limit is refused. If concurrent writes exceed the limit, the last policies by name are ignored as a
-/// whole.
+/// The maximum number of rules in force, over all policies. Each rule may be evaluated for each conflict, at about 5
+/// µs. A new policy above this limit is refused. If concurrent writes exceed the limit, the last policies by name are
+/// ignored as a whole.
 pub const ENFORCED_MAX: usize = 256;
 
 /// The name for a policy that is only previewed. It has no document and therefore no name of its own.
@@ -181,7 +181,7 @@ resolver = \"first_writer\"
     }
 
     #[test]
-    fn the_first_rule_that_fits_is_chosen_and_names_its_version() {
+    fn the_first_matching_rule_wins_and_an_edit_changes_the_version() {
         let mut policies = Policies::default();
         policies.put("b", Policy::parse(TEXT).unwrap());
         let rule = |field, doc: Json| chosen(&policies, field, &doc).0;
@@ -196,7 +196,7 @@ resolver = \"first_writer\"
     }
 
     #[test]
-    fn a_condition_that_fails_fits_nothing_and_says_so() {
+    fn a_failing_condition_does_not_match_and_is_reported() {
         let mut policies = Policies::default();
         policies.put("p", Policy::parse(TEXT).unwrap());
         let (rule, failed) = chosen(&policies, "power_state", &json!({}));
@@ -205,7 +205,7 @@ resolver = \"first_writer\"
     }
 
     #[test]
-    fn policies_beyond_the_bound_are_not_heeded_the_last_by_name_first() {
+    fn the_last_policies_by_name_are_ignored_above_the_rule_limit() {
         let rule = |n: usize| format!("[[rules]]\nname = \"{n}\"\nfields = [\"f{n}\"]\nresolver = \"max\"\n");
         let full = Policy::parse(&(0..64).map(rule).collect::<String>()).unwrap();
         let mut policies = Policies::default();

@@ -32,7 +32,7 @@ use crate::document::address::check_collection;
 use crate::document::schema::{Named, SchemaError, from_toml, json_error};
 use crate::document::settings::{Criterion, EXPRESSION_BYTES_MAX, Settings};
 
-/// Rules of one policy. All of them may be evaluated for each conflict.
+/// The maximum number of rules in a policy. All of them may be evaluated for each conflict.
 pub const RULES_MAX: usize = 64;
 
 /// The variables that a `when` can use.
@@ -99,7 +99,7 @@ impl Policy {
         let json = text.trim_start().starts_with('{');
         let parsed: Result<Policy, SchemaError> =
             if json { serde_json::from_str(text).map_err(|error| json_error(&error)) } else { from_toml(text) };
-        let policy = parsed.map_err(|error| blamed(text, error))?;
+        let policy = parsed.map_err(|error| with_rule_name(text, error))?;
         policy.check(text)?;
         Ok(policy)
     }
@@ -142,7 +142,7 @@ impl Policy {
 }
 
 /// Adds the name of the faulty rule to an error, and its line if the parser did not report one.
-fn blamed(text: &str, error: SchemaError) -> SchemaError {
+fn with_rule_name(text: &str, error: SchemaError) -> SchemaError {
     let json = text.trim_start().starts_with('{');
     let read: Option<Json> = if json { serde_json::from_str(text).ok() } else { toml::from_str(text).ok() };
     let written = read.as_ref().and_then(|read| read["rules"].as_array());
@@ -305,7 +305,7 @@ resolver = \"first_writer\"
 ";
 
     #[test]
-    fn what_becomes_of_what_waits_is_said_by_the_rule() {
+    fn a_rule_can_declare_an_escalation() {
         let text = "[[rules]]\nname = \"p\"\nresolver = \"manual\"\nescalate = { to = \"freeze\", after_ms = 60000 }";
         let policy = Policy::parse(text).unwrap();
         assert_eq!(policy.rules[0].escalate, Some(Escalate { to: To::Freeze, after_ms: 60_000 }));
@@ -314,7 +314,7 @@ resolver = \"first_writer\"
     }
 
     #[test]
-    fn a_star_stands_at_the_end_of_a_field_pattern_and_nowhere_else() {
+    fn a_star_is_only_allowed_at_the_end_of_a_field_pattern() {
         for pattern in ["power_*state", "*_state", "power_**"] {
             let error = Policy::parse(&TEXT.replace("power_*", pattern)).unwrap_err();
             assert_eq!(error.line, 4, "{error}");
@@ -326,7 +326,7 @@ resolver = \"first_writer\"
     }
 
     #[test]
-    fn what_always_settles_is_not_escalated() {
+    fn escalation_is_refused_for_a_resolver_that_never_waits() {
         let rule = |resolver: &str| {
             let escalate = "escalate = { to = \"manual\", after_ms = 1 }";
             Policy::parse(&format!("[[rules]]\nname = \"r\"\nresolver = {resolver}\n{escalate}"))
@@ -343,7 +343,7 @@ resolver = \"first_writer\"
     }
 
     #[test]
-    fn what_is_wrong_with_a_rule_names_the_rule_and_its_line() {
+    fn an_error_names_the_rule_and_its_line() {
         let refused = |text: &str, line: usize, words: &str| {
             let error = Policy::parse(text).unwrap_err();
             assert_eq!((error.line, error.cause.contains(words)), (line, true), "{error}");
@@ -372,7 +372,7 @@ resolver = \"first_writer\"
     }
 
     #[test]
-    fn a_policy_survives_being_written_down_and_a_bad_one_is_refused_with_its_line() {
+    fn a_policy_round_trips_and_an_error_names_its_line() {
         let policy = Policy::parse(TEXT).unwrap();
         assert_eq!(Policy::parse(&json!(policy).to_string()), Ok(policy));
         let error = Policy::parse(&TEXT.replace("size(siblings) <", "size( <")).unwrap_err();

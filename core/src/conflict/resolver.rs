@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn the_advisor_does_what_people_would_and_leaves_to_them_what_they_kept() {
+    fn the_advisor_applies_the_learned_strategy_including_manual() {
         let trained_model = trained_model();
         let asked = |field: &str, values| verdict(field, values, Settings::default(), Some(&trained_model));
         assert_eq!(asked("memory_mb", [json!(3), json!(9)]), (Resolver::Advisor, Verdict::Settled(json!(9))));
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn where_the_advisor_abstains_the_fallback_settles_or_the_reason_stands() {
+    fn if_the_advisor_abstains_the_fallback_applies_or_the_reason_is_reported() {
         let trained_model = trained_model();
         let values = || [json!(3), json!(9)];
         let fallback = Settings { fallback: vec![Resolver::Min], ..Settings::default() };

@@ -12,7 +12,7 @@ use crate::crdt::Resolver;
 use crate::document::Sibling;
 use crate::document::schema::Named;
 
-/// Siblings that are read from a sample.
+/// At most this many siblings are read from a sample.
 const SIBLINGS_MAX: usize = 64;
 
 /// A made-up conflict to test a policy, with the expected result.
@@ -145,7 +145,7 @@ impl Sample {
                 came,
             }));
         };
-        // A missing value counts as `null` here. The cause shows the difference.
+        // A missing value counts as `null` here. `Tried::cause` then says why there is no value.
         compare("value", self.expect.clone(), value.cloned().unwrap_or(Json::Null));
         compare("rule", self.rule.clone().map(Json::from), rule.unwrap_or_default().into());
         compare("resolver", self.resolver.map(|wanted| wanted.name().into()), json!(resolver));
@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_case_that_fails_says_what_was_expected_and_what_came() {
+    fn a_failed_sample_reports_the_expected_and_the_actual_results() {
         let policy = Policy::parse("[[rules]]\nname = \"most\"\nresolver = \"max\"").unwrap();
         let sample = |extra: Json| {
             let mut sample = json!({"document": "vms/1", "field": "cpus", "siblings": [2, 4]});

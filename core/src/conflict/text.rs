@@ -14,7 +14,7 @@ use crate::ordered::OrderedMap;
 /// Bytes of the base and all siblings together.
 pub const TEXT_BYTES_MAX: usize = 256 << 10;
 
-/// Pairs of words that may be compared. In the worst case, a diff compares each word with each other one, at 0.4 ns a
+/// Pairs of words that may be compared. In the worst case, a diff compares every pair of words, at 0.4 ns a
 /// pair. This limits the time to 50 ms.
 const WORK_MAX: u64 = 1 << 27;
 
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn edits_at_different_places_are_all_there() {
+    fn edits_at_different_places_are_all_kept() {
         merges("the fox", &["the quick fox", "the fox jumps"], "the quick fox jumps");
         merges("a b c d", &["b c d", "a b c", "a b, c d"], "b, c");
         merges("one\ntwo\nthree\n", &["one\n2\nthree\n", "one\ntwo\nthree\nfour\n"], "one\n2\nthree\nfour\n");
@@ -144,13 +144,13 @@ mod tests {
     }
 
     #[test]
-    fn what_siblings_say_alike_is_said_once() {
+    fn equal_edits_are_applied_once() {
         merges("teh fox", &["the fox", "the fox", "teh quick fox"], "the quick fox");
         merges("x", &["x y", "x y"], "x y");
     }
 
     #[test]
-    fn two_who_changed_the_same_words_do_not_merge() {
+    fn different_edits_of_the_same_words_do_not_merge() {
         for (base, one, two) in [
             ("100", "150", "200"),
             ("retry 3 times", "retry 10 times", "retry 5 times"),
@@ -185,7 +185,7 @@ mod tests {
     proptest! {
         /// Identity: unchanged siblings add nothing, and a single changed sibling is the result.
         #[test]
-        fn one_edit_alone_is_that_edit(base in "[ab é\\n👩‍👧]{0,24}", text in "[ab é\\n👩‍👧]{0,24}") {
+        fn a_single_changed_text_is_the_result(base in "[ab é\\n👩‍👧]{0,24}", text in "[ab é\\n👩‍👧]{0,24}") {
             prop_assert_eq!(merged(&base, &[&text]), Ok(text.clone()));
             prop_assert_eq!(merged(&base, &[&base, &text, &base]), Ok(text.clone()));
             prop_assert_eq!(merged(&base, &[&text, &text]), Ok(text));
@@ -193,7 +193,7 @@ mod tests {
 
         /// Edits before and after an unchanged middle part are merged. The middle part is longer than any of the words.
         #[test]
-        fn what_is_apart_merges_to_both(
+        fn edits_of_separate_lines_are_both_kept(
             head in "[ab ]{0,12}", tail in "[ab ]{0,12}", one in "[ab ]{0,12}", two in "[ab ]{0,12}",
         ) {
             let text = |head: &str, tail: &str| format!("{head}\n#\n{tail}");

@@ -1,5 +1,5 @@
-//! A value with its *base*: the value that the register had before the latest writes, which some members of the cluster
-//! may not have yet. Siblings that carry a base can be merged by the changes that each of them made to it.
+//! A value with its *base*: the register's value before the recent writes that may not have reached all members yet. A
+//! merge compares each sibling with the base to find the sibling's changes.
 //!
 //! Encoded as `kind u8 | length of the base u32, little-endian | base | value`. Base and value have no base of their
 //! own. [`Value::decode`](super::Value::decode) ignores the base and returns the value.
@@ -37,9 +37,9 @@ fn join(value: Vec<u8>, base: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Sets a value, with its base. If every member has the old entry, or if that has no base, the old value becomes the
-/// base. Otherwise the new entry keeps the base of the old entry, because a member without the old entry may still
-/// write over that base.
+/// Sets a value, with its base. If every member has the old entry, or if the old entry has no base, the old value
+/// becomes the base. Otherwise the new entry keeps the base of the old entry, because a member without the old entry
+/// may still write over that base.
 pub fn set(state: &State<'_>, value: Vec<u8>, stable: impl Fn(Dot) -> bool) -> Option<Change> {
     let base = |entry: &Live<'_>| match split(entry.value) {
         (_, Some(base)) if !stable(entry.dot) => base.to_vec(),
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn the_base_stays_until_every_member_has_the_value_over_it() {
+    fn the_base_stays_until_every_member_has_the_newer_value() {
         let [one, two, three] = [1, 2, 3].map(|n| Value::Int(n).encode());
         let second = written(set(&state(&one), two.clone(), |_| false));
         assert_eq!(split(&second), (&two[..], Some(&one[..])));
@@ -81,11 +81,11 @@ mod tests {
         assert_eq!(split(&third), (&three[..], Some(&one[..])));
         let third = written(set(&state(&second), three.clone(), |_| true));
         assert_eq!(split(&third), (&three[..], Some(&two[..])));
-        assert_eq!(set(&state(&second), two, |_| false), None, "an equal value is no write");
+        assert_eq!(set(&state(&second), two, |_| false), None, "an equal value is not written");
     }
 
     #[test]
-    fn bytes_that_hold_no_base_are_a_value() {
+    fn malformed_bytes_have_no_base_and_do_not_decode() {
         for bytes in
             [&[][..], &[BASED], &[BASED, 9, 0, 0, 0, 1], &[BASED, 1, 0, 0, 0, BASED, 1], &[BASED, 0, 0, 0, 0, 1]]
         {

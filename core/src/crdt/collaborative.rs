@@ -42,7 +42,7 @@ pub const CHANGES: &[u8] = b"+";
 pub const CHANGES_MAX: usize = 64;
 /// Every edit of a document up to this size writes it whole. That costs no more than one page of the store.
 pub const WHOLE_BYTES_MAX: usize = 4 << 10;
-/// After this many bytes of changes, or a quarter of the snapshot if that is more, an edit writes a new snapshot.
+/// An edit writes a new snapshot when the changes exceed both this size and a quarter of the snapshot's size.
 const CHANGES_BYTES_MAX: usize = 16 << 10;
 /// If concurrent writers left more snapshots than this, the next edit merges them.
 const SNAPSHOTS_MAX: usize = 4;
@@ -158,7 +158,7 @@ impl Cells<'_> {
         Ok(keep(Loaded::new::<C>(document, marks, self.bytes(), is_clean)))
     }
 
-    /// Loads the document without the cache, and tells whether it is clean: see [`apply`]. The same entries always give
+    /// Loads the document without the cache, and also returns the result of [`apply`]. The same entries always give
     /// the same order of changes.
     fn load_anew(&self, empty: ObjType) -> Result<(AutoCommit, bool), AutomergeError> {
         let mut document = self.load_snapshots(empty)?;
@@ -209,7 +209,7 @@ pub(super) fn read<C: Content>(cells: &Cells<'_>) -> Option<Json> {
         return None;
     }
     let loaded = cells.load::<C>().ok()?;
-    // There may be only changes that wait for their dependencies, which were removed or have not arrived.
+    // There is no value if the cells hold only changes whose dependencies were removed or have not arrived.
     let is_there = !cells.snapshots.live.is_empty() || loaded.has_edits;
     loaded.content.clone().filter(|_| is_there)
 }
@@ -348,7 +348,7 @@ struct Loaded {
     /// The entries that the document was loaded from.
     marks: Marks,
     bytes: usize,
-    /// Further changes may be applied, because the result does not depend on their order.
+    /// True if no changes contradict each other. Then their order does not matter, so more can be applied.
     is_clean: bool,
     /// The document contains more than the base.
     has_edits: bool,

@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sum_past_the_bound_reads_inside_it_and_can_come_back() {
+    fn a_sum_past_the_bound_reads_within_bounds_and_can_be_decremented() {
         for (policy, shown) in [(Overflow::Saturate, MAX), (Overflow::Error, MAX), (Overflow::Reset, 0)] {
             assert_eq!(Counter::new(PnCounter, policy).read(MAX + 10), shown);
         }
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn ups_and_downs_cancel_before_a_share_outgrows_its_words() {
+    fn a_share_stores_only_the_difference_if_it_would_overflow() {
         let value = Value::Count { up: u64::MAX, down: u64::MAX - 3 }.encode();
         let mine = entry(1, 4, 1, &value);
         let state = State { live: [mine].into_iter().collect(), ..State::default() };

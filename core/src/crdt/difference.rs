@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn edits_far_apart_are_edits_of_their_places() {
+    fn distant_changes_give_separate_small_edits() {
         let old = words(1, 15_000);
         let new = format!("A {}middle {}", &old[..50_000], &old[50_000..].replacen(' ', " late ", 9));
         let edits = differences(&old, &new);
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_that_is_another_is_replaced_at_once() {
+    fn a_completely_different_text_is_replaced_in_one_edit() {
         let (old, new) = (format!("head {} tail", words(1, 15_000)), format!("head {} tail", words(2, 15_000)));
         let edits = differences(&old, &new);
         assert_eq!(edits.len(), 1);

@@ -11,8 +11,8 @@ pub fn read(live: &[Live<'_>], disable_wins: bool) -> Option<bool> {
     known.map(|entry| (entry.value == winner) != disable_wins).reduce(|a, b| if disable_wins { a && b } else { a || b })
 }
 
-/// A write. The value that wins is written again even if it is already set, so that it also wins over a concurrent
-/// write of the opposite. Writing the other value again would change nothing.
+/// Plans a write. The winning value (`false` if `disable_wins`, else `true`) is always written, so that it beats a
+/// concurrent write of the opposite. The losing value is written only if the flag changes.
 pub fn set(state: &State<'_>, on: bool, disable_wins: bool) -> Option<Change> {
     let wins = on != disable_wins;
     let needless = !wins && read(&state.live, disable_wins) == Some(on);

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_begun_apart_merge_key_by_key() {
+    fn concurrently_created_objects_merge_key_by_key() {
         let a = edited(&Field::default(), 1, &json!({"disk": {"size": 1}, "a": [1, 2]}));
         let b = edited(&Field::default(), 2, &json!({"net": "eth0"}));
         let both = read(&a.joined(&b).cells()).unwrap();
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_merge_around_what_both_kept() {
+    fn a_concurrent_insertion_and_removal_in_a_list_both_apply() {
         let first = edited(&Field::default(), 1, &json!(["a", "b", "c"]));
         let a = edited(&first, 1, &json!(["a", "new", "b", "c"]));
         let b = edited(&first, 2, &json!(["a", "b"]));
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn nested_edits_made_apart_both_stay() {
+    fn concurrent_nested_edits_are_both_kept() {
         let first = edited(&Field::default(), 1, &json!({"disk": {"size": 1, "kind": "ssd"}}));
         let a = edited(&first, 1, &json!({"disk": {"size": 2, "kind": "ssd"}}));
         let b = edited(&first, 2, &json!({"disk": {"size": 1}}));
@@ -192,7 +192,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(48))]
         #[test]
-        fn any_json_over_any_other_reads_as_written(first in any_json(), second in any_json()) {
+        fn a_json_value_reads_as_written_after_an_overwrite(first in any_json(), second in any_json()) {
             let one = edited(&Field::default(), 1, &first);
             prop_assert_eq!(read(&one.cells()), Some(first.clone()));
             let two = edited(&one, 2, &second);

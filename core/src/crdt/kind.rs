@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_name_is_answered_with_the_known_ones() {
+    fn the_error_for_an_unknown_name_lists_the_known_names() {
         let error = "existence".parse::<FieldKind>().unwrap_err().to_string();
         assert!(error.contains("`existence`") && error.contains("pncounter") && error.contains("contested"), "{error}");
     }

@@ -3,15 +3,15 @@
 //! The test runs a random history. The kind plans each write, at a replica that sees only the ops it has received.
 //! Between the writes there are random deliveries, duplicates and state joins. Then these laws must hold:
 //!
-//! - `state = f(ops)`: the live entries of a node are the ops that its clock covers, without those that another of
-//!   these ops supersedes;
+//! - `state = f(ops)`: the live entries of a node are the ops that its clock covers, except the ops that a covered op
+//!   supersedes;
 //! - `a ⊔ b = b ⊔ a`, `(a ⊔ b) ⊔ c = a ⊔ (b ⊔ c)`, `a ⊔ a = a`, where ⊔ is the join of states with their clocks;
 //! - `a ⊔ Δ(b, a) = a ⊔ b`: joining only the cells with dots that `a` lacks gives the same result as joining the whole
 //!   state;
 //! - every order of delivery, with duplicates, ends with the same entries and the same value.
 //!
 //! The join follows the same rule as `State::join_document` in the engine: an entry is kept if both nodes have it, or
-//! if the clock of the node without it does not cover it. All other entries were superseded, so they are dropped.
+//! if one node has it and the other node's clock does not cover it. All other entries were superseded.
 
 use std::sync::LazyLock;
 
@@ -143,7 +143,7 @@ impl Node {
         node
     }
 
-    /// The node without its empty cells. Two equal nodes may differ in these.
+    /// The node without its empty cells. Empty cells must not affect a comparison.
     fn tidy(&self) -> Self {
         let mut tidy = self.clone();
         tidy.cells.retain(|_, entries| !entries.is_empty());

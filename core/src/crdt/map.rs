@@ -11,7 +11,7 @@ pub fn encode_key(kind: FieldKind, key: &str) -> Vec<u8> {
     bytes
 }
 
-/// `None` if the bytes are no key, or if this version does not know the key's kind.
+/// `None` if the bytes are not a key, or if this version does not know the key's kind.
 pub fn decode_key(bytes: &[u8]) -> Option<(FieldKind, &str)> {
     let (tag, key) = bytes.split_first()?;
     let kind = FieldKind::from_tag(*tag).filter(|kind| kind.fits_map())?;

@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_leads_back_to_its_variant_and_an_unknown_one_lists_the_known() {
+    fn names_round_trip_and_an_error_lists_the_known_names() {
         for side in Side::ALL {
             assert_eq!(side.name().parse(), Ok(side));
         }

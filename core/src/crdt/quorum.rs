@@ -2,7 +2,7 @@
 //! any other. The version orders the decisions, no matter who writes them and in which order.
 //!
 //! An entry is `version u64, little-endian | value`, with the value in its canonical form. If the quorum decided to
-//! remove the value, it is empty.
+//! remove the value, the `value` part is empty.
 
 use super::live::{Change, Live, State};
 
@@ -44,7 +44,7 @@ mod tests {
     use crate::crdt::live::entry;
 
     #[test]
-    fn the_latest_decision_is_read_whoever_wrote_it_down_last() {
+    fn the_highest_version_wins_regardless_of_write_order() {
         let entries = [(7, Some(&b"new"[..])), (5, Some(b"old")), (6, None)]
             .map(|(version, value)| Decided { version, value }.encode());
         let all: Vec<Live<'_>> = (1..).zip(&entries).map(|(seq, value)| entry(1, seq, seq, value)).collect();
@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_known_is_not_written_down_again() {
+    fn a_known_or_older_decision_is_not_written() {
         let known = Decided { version: 3, value: Some(b"x") }.encode();
         let mut state = State::default();
         assert!(publish(&state, &Decided { version: 1, value: None }).is_some());

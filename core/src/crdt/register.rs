@@ -144,7 +144,7 @@ mod tests {
     use crate::crdt::live::entry;
 
     #[test]
-    fn time_decides_then_the_replica_then_the_place_in_the_batch() {
+    fn entries_are_ordered_by_time_then_replica_then_seq() {
         let (old, new) = (entry(2, 9, 5, b"old"), entry(1, 1, 6, b"new"));
         assert_eq!(latest(&[old, new]), Some(&new));
         assert_eq!(earliest(&[old, new]), Some(&old));

@@ -2,7 +2,7 @@
 //! the set while the cell has a live add. A remove supersedes only the entries that it saw. So a concurrent add wins.
 //!
 //! A field can contain a list from before it was a set. The set then continues from that list. To remove an element of
-//! the list, a remove writes an entry of its own. The entry contains a hash of the list. So it hides the element only
+//! the list, a remove writes an entry that contains a hash of the list. This entry hides the element only
 //! in this list, and not in a list that somebody else writes at the same time.
 
 use xxhash_rust::xxh3::xxh3_64;

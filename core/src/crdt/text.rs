@@ -150,14 +150,14 @@ mod tests {
     }
 
     #[test]
-    fn texts_begun_apart_merge_into_one() {
+    fn concurrently_created_texts_merge() {
         let begin = |n, text| edited(&Field::default(), n, TextEdit::Set(text));
         let text = read(&begin(1, "left").joined(&begin(2, "right")).cells()).unwrap();
         assert!(text == "leftright" || text == "rightleft", "{text}");
     }
 
     #[test]
-    fn a_writer_that_removed_a_text_may_start_it_anew_beside_edits_of_the_old_one() {
+    fn a_recreated_text_merges_with_concurrent_edits_of_the_old_text() {
         let old = edited(&Field::default(), 1, TextEdit::Set("old"));
         let edited_elsewhere = edited(&old, 2, TextEdit::Set("old and edited"));
         let anew = edited(&Field::default(), 1, TextEdit::Set("new"));
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_edit_gives_the_same_bytes_and_no_edit_gives_none() {
+    fn edits_are_deterministic_and_an_unchanged_text_writes_nothing() {
         let empty = Field::default();
         let first = || edit(&empty.cells(), replica(1), &[TextEdit::Set("a")]).unwrap();
         assert_eq!(first(), first());
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn edits_made_together_come_in_order() {
+    fn the_steps_of_an_edit_apply_in_order() {
         let steps = [
             TextEdit::Splice { at: 0, delete: 0, insert: "lost" },
             TextEdit::Set("set anew"),

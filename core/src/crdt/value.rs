@@ -342,7 +342,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_value_survives_its_bytes_and_json_survives_a_value(json in any_json()) {
+        fn a_value_round_trips_through_bytes_and_json(json in any_json()) {
             let value = Value::from_json(&json);
             prop_assert_eq!(Value::decode(&value.encode()), Ok(value.clone()));
             prop_assert_eq!(Value::encode_json(&json), value.encode());

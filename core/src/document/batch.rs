@@ -76,7 +76,7 @@ pub trait Naming {
     fn read(&self, reader: &mut Reader<'_>) -> Result<Slot, DecodeError>;
 }
 
-/// Names replicas by this node's own slots. A node writes like this on every link.
+/// Names replicas by this node's own slots. A node uses this naming for all ops that it sends.
 #[derive(Debug, Clone, Copy)]
 pub struct OwnSlots;
 
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn ops_survive_both_namings() {
+    fn ops_round_trip_with_slots_and_with_full_ids() {
         let bytes = encode(OwnSlots);
         assert_eq!(batch(&bytes, 3).read_ops(OwnSlots), Ok(ops()));
 
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_count_is_noticed_either_way() {
+    fn an_op_count_that_is_too_low_or_too_high_is_an_error() {
         let bytes = encode(OwnSlots);
         for count in [2, 4] {
             assert!(OpReader::new(&batch(&bytes, count), OwnSlots).any(|op| op.is_err()), "{count}");
@@ -344,7 +344,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_make_the_reader_panic(cut in 0usize..120, flip in any::<(usize, u8)>(), noise: Vec<u8>) {
+        fn the_reader_never_panics(cut in 0usize..120, flip in any::<(usize, u8)>(), noise: Vec<u8>) {
             let mut bytes = encode(OwnSlots);
             let at = flip.0 % bytes.len();
             bytes[at] ^= flip.1;

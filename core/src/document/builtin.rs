@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_type_that_a_workflow_cannot_use_is_refused_by_name_and_ignored_where_it_is_there_already() {
+    fn a_type_that_breaks_a_workflow_is_refused_or_ignored_if_already_stored() {
         let wrong = [
             ("tasks", "state", "type = \"lww\""),
             ("tasks", "payload", "type = \"quorum\""),
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_schema_may_add_fields_and_change_what_no_workflow_relies_on() {
+    fn a_schema_may_add_fields_and_change_unused_fields() {
         let schema = |text: &str| Schema::parse(text).unwrap();
         let customer = schema("[fields.customer]\ntype = \"lww\"\n[fields.payload]\ntype = \"lww\"");
         assert_eq!(check("tasks", &customer), Ok(()));

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn cut_or_disordered_entries_are_noticed() {
+    fn truncated_or_unsorted_entries_are_detected() {
         let packed = pack(&[entry(1, Some(b"abc")), entry(2, None)]);
         assert!((1..packed.len()).filter(|cut| *cut != 23).all(|cut| !entries_are_whole(&packed[..cut])));
         assert!(!entries_are_whole(&pack(&[entry(2, None), entry(1, None)])));
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cell_key_survives_its_packed_form() {
+    fn a_cell_key_round_trips() {
         let key = CellKey { field: "größe", tag: 5, sub: b"\x01gpu" };
         assert_eq!(CellKey::decode(&key.encode()), Some(key));
         assert_eq!(CellKey::decode(b""), None);

@@ -209,7 +209,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read_back(n in any::<u64>(), bytes in prop::collection::vec(any::<u8>(), 0..40)) {
+        fn encoded_values_round_trip(n in any::<u64>(), bytes in prop::collection::vec(any::<u8>(), 0..40)) {
             let mut writer = Writer::new();
             writer.varint(n);
             writer.signed(n as i64);

@@ -66,7 +66,7 @@ impl Drafts {
         Self::new(Mode::Quick)
     }
 
-    /// The recorded drafts, for a second plan that computes only fast edits.
+    /// Prepares the second plan: it uses the recorded drafts, and computes a missing draft only if that is fast.
     pub fn recorded(self) -> Self {
         Self { mode: Mode::Quick, ..self }
     }

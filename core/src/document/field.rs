@@ -29,8 +29,8 @@ const DEPTH_MAX: usize = 64;
 /// The purpose of a `set`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Intent {
-    /// Somebody set this field. A value that the field already shows is written again only if it must settle concurrent
-    /// values or win over them.
+    /// Somebody set this field. If the field already shows the value, it is written only to settle concurrent values or
+    /// to win over them.
     Edit,
     /// Somebody set the whole document. A field that already has its value is not written.
     Make,
@@ -143,7 +143,7 @@ impl FieldPlan<'_> {
 
     pub fn unset(&mut self, seen: &[Seen<'_>], intent: Intent) -> Result<(), PlanError> {
         if self.is_decided(seen) {
-            // Setting a whole document without this field does not change it.
+            // A write of the whole document may omit this field. The field then keeps its value.
             let is_none = reading::read(seen, &Field::of(FieldKind::Quorum)).is_none();
             return if is_none || intent == Intent::Make { Ok(()) } else { Err(self.by_ballot()) };
         }
@@ -217,7 +217,7 @@ impl FieldPlan<'_> {
         Ok(())
     }
 
-    /// Restores several concurrent values, the newest first. Each op except the first supersedes nothing, so all values
+    /// Restores several concurrent values, the newest first. Only the first op supersedes any entries, so all values
     /// stay.
     pub fn reopen(&mut self, seen: &[Seen<'_>], values: &[Json]) -> Result<(), PlanError> {
         let kind = self.declared.map_or(FieldKind::Contested, |declared| declared.kind);
@@ -234,9 +234,9 @@ impl FieldPlan<'_> {
         Ok(())
     }
 
-    /// The type of an undeclared field when `value` is written to it: the current type, if that accepts the value and
-    /// always shows the latest write. Otherwise the type follows from the value. A set never keeps its type here:
-    /// writing a whole array turns it into a list.
+    /// The type of an undeclared field when `value` is written to it. The field keeps its type if this type accepts the
+    /// value and always shows the latest write. Otherwise the type follows from the value. A set never keeps its type
+    /// here: writing a whole array turns it into a list.
     fn inferred(&self, used: Option<Field>, value: &Json) -> Field {
         let fresh = || if self.key.is_some() { infer_key() } else { infer(value) };
         let keeps = |used: &Field| {
@@ -256,7 +256,7 @@ impl FieldPlan<'_> {
         let wanted = value.as_i64().map(i128::from).or_else(|| value.as_u64().map(i128::from)).unwrap_or(0);
         let sum = sum_with_base(seen);
         let shown = Counter::new(field.kind, field.overflow).read(sum);
-        // The counter already has this value. A counter that does not exist yet also reads as 0, but it has no cell.
+        // Write nothing if the counter exists and has this value. A missing counter reads as 0, but must be created.
         let register = cell_of(seen, FieldKind::Contested);
         let counts = |cell: &Seen<'_>| !cell.state.live.is_empty() && continues_from(field.kind, cell.kind, register);
         if wanted == shown && seen.iter().any(counts) {
@@ -310,8 +310,8 @@ impl FieldPlan<'_> {
         self.push_checked(field.kind, change)
     }
 
-    /// Writes a marker that the set or the map exists, so that it reads as empty, and not as absent, after its last
-    /// element is removed. The marker is a cell without an element's name.
+    /// Writes a marker that the set or the map exists. Without the marker, the field would disappear with its last
+    /// element. The marker is a cell without an element's name.
     fn mark(&mut self, document: &Document, kind: FieldKind) {
         let cell_key = CellKey { field: self.name, tag: kind.tag(), sub: b"" }.encode();
         let change = set::ensure(&self.state_at(document, &cell_key));
@@ -334,8 +334,8 @@ impl FieldPlan<'_> {
         }
     }
 
-    /// Removes the cells of all kinds that `kind` does not continue from. `register` is the contested cell, if it is
-    /// live.
+    /// Removes the cells of other kinds, unless `kind` reads them as its own (see [`continues_from`]). `register` is
+    /// the contested cell, if it is live.
     fn remove_other_kinds(
         &mut self,
         document: &Document,

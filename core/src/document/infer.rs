@@ -57,7 +57,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_shape_of_the_json_decides() {
+    fn objects_become_maps_and_other_values_become_contested() {
         for (json, kind) in [
             (json!("idle"), FieldKind::Contested),
             (json!(null), FieldKind::Contested),

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_that_come_back_pass_however_they_are_written() {
+    fn exact_numbers_pass_in_any_notation() {
         for text in [
             "18446744073709551615",
             "-9223372036854775808",
@@ -187,7 +187,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_printed_from_a_number_passes(float in any::<f64>(), int in any::<i64>()) {
+        fn printed_floats_and_integers_pass(float in any::<f64>(), int in any::<i64>()) {
             if float.is_finite() {
                 prop_assert_eq!(check_numbers(serde_json::json!(float).to_string().as_bytes()), Ok(()));
                 prop_assert_eq!(check_numbers(format!("{float:.16e}").as_bytes()), Ok(()));
@@ -196,7 +196,7 @@ mod tests {
         }
 
         #[test]
-        fn what_passes_keeps_its_digits(digits in "[1-9][0-9]{0,30}", fraction in "[0-9]{0,30}", exponent in -330i32..320) {
+        fn an_accepted_number_keeps_its_digits(digits in "[1-9][0-9]{0,30}", fraction in "[0-9]{0,30}", exponent in -330i32..320) {
             let text = format!("{digits}.{fraction}0e{exponent}");
             if check_numbers(text.as_bytes()).is_ok() {
                 let kept: f64 = text.parse().unwrap();

@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_keeps_what_it_saw_while_the_document_moves_on() {
+    fn a_snapshot_is_not_affected_by_later_edits() {
         let mut document = Document::default();
         document.put(b"\x01a\x01", &packed(1, 3));
         let snapshot = document.clone();

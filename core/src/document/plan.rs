@@ -1,6 +1,6 @@
 //! Plans the ops of a write from this replica's copy of the document.
 //!
-//! A plan supersedes only entries that it has seen, so concurrent entries stay. It writes as little as possible: an equal
+//! A plan supersedes only entries that it has seen, so concurrent entries stay. It writes only differences: an equal
 //! value writes nothing, and an edit of one field reads only the cells of that field.
 //!
 //! This file plans documents; [`field`](super::field) plans one field.
@@ -37,7 +37,7 @@ pub struct Planner<'a> {
     pub drafts: &'a Drafts,
 }
 
-/// Appends the ops of `write` to `out`; none if nothing would change. Each cell has at most one op, unless a conflict is
+/// Appends the ops of `write` to `out`; none if nothing changes. Each cell has at most one op, unless a conflict is
 /// reopened. After an error, `out` is as it was.
 pub fn plan(
     document: Option<&Document>,
@@ -62,7 +62,7 @@ impl<'a> Planner<'a> {
                 let before = out.len();
                 self.make(document, fields, Intent::Make, out)?;
                 if out.len() > before {
-                    self.affirm(document, out);
+                    self.write_existence(document, out);
                     self.keep_decided(document, out);
                 }
                 Ok(())
@@ -94,7 +94,7 @@ impl<'a> Planner<'a> {
         let start = out.len();
         self.clear(document, out);
         let cleared = out.len() > start;
-        self.affirm(document, out);
+        self.write_existence(document, out);
         let mut draft = Draft::new(self.me, document);
         if cleared {
             draft.apply(&out[start..]);
@@ -113,7 +113,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Writes the existence cell.
-    fn affirm(self, document: &Document, out: &mut Vec<PlannedOp>) {
+    fn write_existence(self, document: &Document, out: &mut Vec<PlannedOp>) {
         let key = EXISTENCE_KEY.to_vec();
         let state = document.cell(&key).map(|cell| state(cell, self.replica_table)).unwrap_or_default();
         let change = state.replace(Value::Null.encode());
@@ -187,8 +187,8 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
-    /// A field may still have a value from before its type was declared. An edit of a part of it, such as `incr` or `add`,
-    /// needs that value in the declared type. So a `set` to the same value comes first.
+    /// A field may still have a value from before its type was declared. A partial edit, such as `incr` or `add`,
+    /// needs that value in the declared type. So this function first adds a `set` that converts the value.
     fn with_conversions<'e>(self, document: &Document, edits: &'e [Edit]) -> Result<Cow<'e, [Edit]>, PlanError> {
         let mut names = OrderedSet::new();
         let mut converted = Vec::new();
@@ -250,8 +250,8 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
-    /// Combines the first of `edits` into one change, if they are consecutive edits of a text or JSON field. Each one
-    /// alone would cost as much as all together. Returns how many edits the caller can skip.
+    /// If `edits` starts with several edits of a text or JSON field, combines them into one change. The combined change
+    /// costs no more than a single edit. Returns how many edits the caller can skip.
     fn edit_together(
         self,
         document: &Document,

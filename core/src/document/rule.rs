@@ -27,9 +27,9 @@ use super::address::check_collection;
 use super::schema::check_field_name;
 use super::settings::check_length;
 
-/// Rules of one schema. Each is checked whenever a document of the collection changes.
+/// The maximum number of rules in a schema. Each is checked whenever a document of the collection changes.
 pub const RULES_MAX: usize = 64;
-/// Rules across documents in one schema. Each reads the whole collection when one of its documents has changed.
+/// The maximum number of rules across documents in a schema. Each reads the whole collection after a change.
 pub const OVER_MANY_MAX: usize = 8;
 const NAME_BYTES_MAX: usize = 128;
 
@@ -152,7 +152,7 @@ mod tests {
     use crate::document::Schema;
 
     #[test]
-    fn a_rule_survives_being_written_down_and_its_form_says_what_it_is_about() {
+    fn a_rule_round_trips_and_its_form_determines_its_class() {
         let text = "[[rules]]\nname = \"a\"\ncheck = \"doc.x < 3\"\n[[rules]]\nname = \"b\"\nexclusive = \"ip\"\n\
                     [[rules]]\nname = \"c\"\nseverity = \"critical\"\ncheck = \"total < doc.m\"\n\
                     over = { collection = \"vms\", where = \"item.host == id\", sum = \"m\" }\n";
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_that_says_nothing_or_two_things_is_refused() {
+    fn incomplete_ambiguous_and_duplicate_rules_are_refused() {
         let refused = |rule: &str| Schema::parse(&format!("[[rules]]\n{rule}\n")).unwrap_err().cause;
         assert!(refused("name = \"a\"").contains("needs either `check`"));
         assert!(refused("name = \"a\"\ncheck = \"true\"\nexclusive = \"ip\"").contains("needs either"));

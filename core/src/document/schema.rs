@@ -33,7 +33,7 @@ use super::settings::{Criterion, Settings};
 use crate::crdt::{FieldKind, Overflow, Resolver};
 use crate::ordered::OrderedMap;
 
-/// Fields of one schema, or of one write.
+/// The maximum number of fields in a schema or in a write.
 pub const FIELDS_MAX: usize = 1024;
 
 /// The declared fields of a collection, by name. The types of all other fields are inferred.
@@ -103,8 +103,8 @@ pub struct SchemaError {
 
 impl Schema {
     /// Adds the fields and rules that only `base` has. If both schemas declare a field, the declaration in this schema
-    /// wins. There is one exception: `relied_on` returns true for the field, and code that expects the type in `base`
-    /// cannot use the type in this schema. Then the declaration in `base` wins.
+    /// wins. But a field for which `relied_on` returns true must keep a compatible type, see [`Field::serves_as`]. If
+    /// its type is not compatible, the declaration in `base` wins.
     pub fn over(mut self, base: &Self, relied_on: impl Fn(&str) -> bool) -> Self {
         for (name, field) in &base.fields {
             match self.fields.get_mut(name) {
@@ -128,7 +128,7 @@ impl Schema {
     pub fn parse(text: &str) -> Result<Self, SchemaError> {
         match text.trim_start().starts_with('{') {
             true => Self::from_json(text),
-            false => from_toml(text).map_err(|error| blamed(text, error)),
+            false => from_toml(text).map_err(|error| with_field_name(text, error)),
         }
     }
 
@@ -171,7 +171,7 @@ pub fn parse_file(text: &str) -> Result<OrderedMap<String, Schema>, SchemaError>
 }
 
 /// Adds the name of the faulty field to an error, and its line if the parser did not report one.
-fn blamed(text: &str, error: SchemaError) -> SchemaError {
+fn with_field_name(text: &str, error: SchemaError) -> SchemaError {
     let read: Option<Json> = toml::from_str(text).ok();
     let fields = read.as_ref().and_then(|read| read["fields"].as_object());
     let faulty = |field: &Json| serde_json::from_value::<Declared>(field.clone()).is_err();
@@ -233,7 +233,7 @@ impl Field {
     }
 
     /// Returns true if code that expects the type `needed` can read and write this field. `contested` and `lww` both
-    /// hold one value and can replace each other. Any other type needs its own writes.
+    /// hold one value and can replace each other. All other types must match exactly.
     pub fn serves_as(&self, needed: &Field) -> bool {
         let holds_one = |kind: FieldKind| matches!(kind, FieldKind::Contested | FieldKind::Lww);
         let alike = |own: FieldKind, needed: FieldKind| own == needed || holds_one(own) && holds_one(needed);

@@ -3,7 +3,7 @@
 //! | key | applies to | meaning |
 //! |---|---|---|
 //! | `order` | `priority`, required; `advisor` | a list of values. The first one wins, and missing values come last |
-//! | `by` | `prioritize`, `advisor` | criteria, the most important first: `recency` (default), `confidence`, `sources` |
+//! | `by` | `prioritize`, `advisor` | criteria, most important first: `recency` (default), `confidence`, `sources` |
 //! | `expr` | `expr`, required | a CEL expression over `siblings`, `base`, `doc`, `id`, `field` |
 //! | `custom` | `custom`, required | the name under which the embedding program registered its function |
 //! | `merge` | `three_way`, `deep_merge`, `advisor` | how paths within the value merge |
@@ -14,11 +14,11 @@ use serde_json::Value as Json;
 
 use crate::crdt::Resolver;
 
-/// Bytes of a CEL expression at most. Longer expressions take longer to parse and to evaluate.
+/// The maximum length of a CEL expression. Longer expressions take longer to parse and to evaluate.
 pub const EXPRESSION_BYTES_MAX: usize = 1024;
-/// Values of one `order` at most.
+/// The maximum number of values in `order`.
 const ORDER_MAX: usize = 256;
-/// Resolvers of one `fallback` at most.
+/// The maximum number of resolvers in `fallback`.
 const FALLBACK_MAX: usize = 8;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub struct Settings {
     pub by: Vec<Criterion>,
     pub expr: Option<String>,
     pub custom: Option<String>,
-    /// In its written form. The merge parses it.
+    /// The merge rules, not parsed yet. `conflict::merge` parses them.
     pub merge: Option<Json>,
     pub fallback: Vec<Resolver>,
 }
@@ -68,7 +68,7 @@ impl Settings {
         self.expr.as_deref().map_or(Ok(()), |text| check_length("expr", text))
     }
 
-    /// Checks that the settings that `resolver` needs are there.
+    /// Checks that `resolver` has its required settings.
     pub fn suffice(&self, resolver: Resolver) -> Result<(), String> {
         let (key, given) = match resolver {
             Resolver::Priority => ("order", !self.order.is_empty()),
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resolver_is_told_what_it_needs_and_nothing_else() {
+    fn missing_unused_and_invalid_settings_are_refused() {
         refused("resolver = \"priority\"", "the resolver priority needs `order`");
         refused("resolver = \"expr\"", "the resolver expr needs `expr`");
         refused("resolver = \"max\"\norder = [1]", "does not use `order`: it is only for priority");
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_survive_being_written_down() {
+    fn settings_round_trip_through_json() {
         let text = r#"{"fields": {
             "a": {"type": "contested", "resolver": "priority", "order": ["running", "paused"], "fallback": ["max"]},
             "b": {"type": "contested", "resolver": "three_way", "merge": {"removal": "wins"}},

@@ -16,7 +16,7 @@ mod types;
 use replicated_document::*;
 
 #[test]
-fn every_type_reads_as_it_was_put_and_putting_that_again_writes_nothing() {
+fn every_type_round_trips_and_a_repeated_put_writes_nothing() {
     let mut world = ReplicatedDocument::new(2);
     let fields = json!({
         "restarts": -3, "served": 7, "seen": ["a", "b"], "labels": [1, "gpu"], "draining": true, "frozen": false,
@@ -37,7 +37,7 @@ fn every_type_reads_as_it_was_put_and_putting_that_again_writes_nothing() {
 }
 
 #[test]
-fn a_put_removes_what_is_absent_and_touches_only_what_differs() {
+fn a_put_removes_absent_fields_and_writes_only_differences() {
     let mut world = ReplicatedDocument::new(1).holding(json!({"a": 1, "b": 2, "restarts": 5, "labels": ["x", "y"]}));
     // Six ops: existence, `a` removed, `b` written, one element added, one removed, and a share of the counter.
     let ops = world.put(0, json!({"b": 3, "restarts": 9, "labels": ["y", "z"]}));
@@ -57,7 +57,7 @@ fn increments_on_both_sides_add_up() {
 }
 
 #[test]
-fn a_counter_that_was_a_plain_number_counts_on_from_it_on_both_sides() {
+fn concurrent_increments_continue_from_a_plain_number() {
     let mut world = ReplicatedDocument::with_schema(2, "").holding(json!({"n": 5}));
     world.meet(&[incr("n", 1)], &[incr("n", 2)]);
     assert_eq!(world.fields(0), json!({"n": 8}));
@@ -137,7 +137,7 @@ fn keep_all_and_mv_show_every_value() {
 }
 
 #[test]
-fn extremes_move_one_way_and_a_first_writer_is_not_overwritten() {
+fn max_and_min_move_one_way_and_fww_is_not_overwritten() {
     let mut world = ReplicatedDocument::new(2).holding(json!({"peak": 5, "lowest": 5, "creator": "ann"}));
     assert_eq!(world.edit(0, set("peak", json!(4.9))), Ok(0));
     assert_eq!(world.edit(0, set("lowest", json!(5))), Ok(0));
@@ -149,7 +149,7 @@ fn extremes_move_one_way_and_a_first_writer_is_not_overwritten() {
 }
 
 #[test]
-fn a_grow_only_set_refuses_to_shrink_however_it_is_asked() {
+fn no_write_can_shrink_a_grow_only_set() {
     let mut world = ReplicatedDocument::new(1).holding(json!({"seen": [1]}));
     let refused = Err(PlanError::GrowOnly { field: "seen".into() });
     assert_eq!(world.edit(0, remove("seen", json!(1))), refused);
@@ -228,7 +228,7 @@ fn a_value_that_is_written_again_does_not_expire() {
 }
 
 #[test]
-fn a_document_that_grew_beyond_one_write_can_be_written_back() {
+fn a_document_above_the_field_limit_can_be_written_back() {
     let mut world = ReplicatedDocument::with_schema(1, "");
     let fields = |from: usize, to: usize| (from..to).map(|n| (format!("f{n}"), json!(n))).collect::<Map<_, _>>();
     world.write(0, Write::Put(fields(0, 1_000))).unwrap();
@@ -267,7 +267,7 @@ fn a_large_text_that_is_put_during_a_delete_stays() {
 }
 
 #[test]
-fn an_upsert_creates_and_then_edits_what_is_there() {
+fn an_upsert_creates_or_edits_the_document() {
     let mut world = ReplicatedDocument::new(1);
     let upsert = |edits: Vec<Edit>| Write::Upsert(edits);
     world.write(0, upsert(vec![incr("n", 2), incr("n", 3), add("tags", json!("x"))])).unwrap();
@@ -279,7 +279,7 @@ fn an_upsert_creates_and_then_edits_what_is_there() {
 }
 
 #[test]
-fn edits_of_one_write_see_those_before_them_and_cost_one_op_a_cell() {
+fn edits_of_one_write_apply_in_order_with_one_op_per_cell() {
     let mut world = ReplicatedDocument::new(2).holding(json!({"restarts": 1, "labels": ["old"], "phase": "a"}));
     world.edit(1, incr("restarts", 10)).unwrap();
     world.sync();
@@ -302,7 +302,7 @@ fn edits_of_one_write_see_those_before_them_and_cost_one_op_a_cell() {
 }
 
 #[test]
-fn an_empty_list_set_or_map_is_there() {
+fn an_empty_list_set_or_map_stays_visible() {
     let mut world = ReplicatedDocument::new(2);
     let empty = json!({"list": [], "labels": [], "seen": [], "tree": {}, "usage": {}, "deep": {"list": [], "map": {}}});
     world.put(0, empty.clone()).unwrap();
@@ -331,7 +331,7 @@ fn an_empty_list_set_or_map_is_there() {
 }
 
 #[test]
-fn a_misfit_is_refused_whole_and_says_what_would_fit() {
+fn a_wrong_type_fails_the_whole_write_and_the_error_names_the_expected_type() {
     let mut world = ReplicatedDocument::new(1).holding(json!({"phase": "a"}));
     for (field, value, words) in [
         ("restarts", json!("many"), "an integer"),
@@ -358,7 +358,7 @@ fn a_misfit_is_refused_whole_and_says_what_would_fit() {
 }
 
 #[test]
-fn what_is_too_large_is_refused() {
+fn oversized_writes_are_refused() {
     let mut world = ReplicatedDocument::new(1).holding(json!({}));
     let long = "x".repeat(1 << 20);
     assert!(matches!(world.edit(0, set("x", json!(long))), Err(PlanError::TooLong { .. })));
@@ -424,7 +424,7 @@ fn one_element_of_a_large_set_is_edited_without_reading_the_set() {
 }
 
 #[test]
-fn a_resolved_conflict_has_the_chosen_value_also_where_the_field_would_keep_its_own() {
+fn overrule_sets_the_value_even_in_max_and_fww_fields() {
     let mut world = ReplicatedDocument::new(2);
     let edits = |schema: &Schema, field: &str| Edit::overrule(schema, field.into(), None, json!(3));
     for field in ["peak", "creator", "phase"] {

@@ -37,7 +37,7 @@ pub const MESSAGES_MAX: usize = 256;
 pub const BODY_BYTES_MAX: usize = 4 << 10;
 /// Keys in an agent's data.
 pub const DATA_MAX: usize = 64;
-/// The state of an agent that has left. This module gives no meaning to other states.
+/// The state of an agent that has left. All other states are free text.
 pub const LEFT: &str = "left";
 /// The state of an agent that has not reported one.
 pub const JOINED: &str = "joined";
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn every_field_of_an_agent_is_declared_and_none_is_a_tasks() {
+    fn agent_fields_are_declared_and_differ_from_task_fields() {
         let schema = builtin(COLLECTION).unwrap();
         for name in ["agent_role", "agent_state", "agent_data", "agent_heartbeat", MESSAGES] {
             assert!(schema.field(name).is_some(), "{name}");
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_lies_below_its_task_and_not_below_another() {
+    fn an_agent_document_belongs_to_exactly_one_task() {
         assert_eq!(address("7", "ada").unwrap().as_str(), "tasks/7/agents/ada");
         assert_eq!(agent_of("7", "7/agents/ada"), Some("ada"));
         assert_eq!(agent_of("7", "7/agents/ada/agents/bob"), None, "an agent of the task `7/agents/ada`");
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_that_left_is_not_there_and_says_nothing_until_it_joins() {
+    fn an_agent_that_left_is_absent_and_cannot_write_until_it_rejoins() {
         let left = agent(json!({ "agent_state": LEFT }));
         assert!(!left.alive && agent(json!({ "agent_state": "busy" })).alive);
         let refused = Err(AgentError::Left("ada".into()));
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn the_writer_takes_its_oldest_messages_away() {
+    fn the_sender_removes_its_oldest_messages() {
         let ada = agent(json!({}));
         let mut own: Vec<Message> = (0..MESSAGES_MAX as u64).map(|n| sent(&n.to_string(), n)).collect();
         let gone = |edits: Vec<Edit>| {
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_go_by_hybrid_time_and_then_by_id() {
+    fn messages_are_sorted_by_hybrid_time_and_then_by_id() {
         let mut messages = [sent("b", 2), sent("z", 1), sent("a", 2)];
         sort(&mut messages);
         assert_eq!(messages.each_ref().map(|message| message.id.as_str()), ["z", "a", "b"]);

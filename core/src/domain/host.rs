@@ -177,7 +177,7 @@ mod tests {
         let turns = Turns::default();
         let mut context = std::task::Context::from_waker(Waker::noop());
         let (mut first, mut second) = (Box::pin(turns.take()), Box::pin(turns.take()));
-        let Poll::Ready(turn) = first.as_mut().poll(&mut context) else { panic!("nobody else is there") };
+        let Poll::Ready(turn) = first.as_mut().poll(&mut context) else { panic!("the turn must be free") };
         assert!(second.as_mut().poll(&mut context).is_pending());
         drop(turn);
         assert!(second.as_mut().poll(&mut context).is_ready());

@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_that_nobody_was_given_is_told_from_one_that_ran_out() {
+    fn unknown_and_expired_tokens_get_different_errors() {
         let said = [9, 3, 2].map(|token| not_held("the lock", token, 3));
         assert!(said[0].ends_with("was never held under the token 9: the newest token is 3"), "{said:?}");
         assert!(said[1].ends_with("it ran out or was released") && said[2].ends_with("Its token is now 3"), "{said:?}");

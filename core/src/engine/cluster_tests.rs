@@ -34,7 +34,7 @@ fn follows_at_once(world: &mut TestCluster, before: &serde_json::Value) {
     for _ in 0..100 {
         while world.deliver(0, 1) || world.deliver(1, 0) {
             let seen = world.get(1, "vms/1");
-            assert!(seen == *before || seen == after, "a part of a transaction is seen: {seen}");
+            assert!(seen == *before || seen == after, "a part of a transaction is visible: {seen}");
         }
         world.pass(100);
     }
@@ -43,7 +43,7 @@ fn follows_at_once(world: &mut TestCluster, before: &serde_json::Value) {
 }
 
 #[test]
-fn a_document_of_more_cells_than_fit_into_a_batch_is_deleted_emptied_and_replaced_at_once() {
+fn a_document_larger_than_a_batch_is_deleted_emptied_and_replaced_atomically() {
     let unset = Write::Edits(vec![Edit::Unset { field: "seen".into() }]);
     let put = |fields: serde_json::Value| Write::Put(fields.as_object().unwrap().clone());
     let writes = [
@@ -71,7 +71,7 @@ fn a_document_of_more_cells_than_fit_into_a_batch_is_deleted_emptied_and_replace
 
 /// One write can set at most `OPS_MAX` values, but it can remove any number of values.
 #[test]
-fn a_document_that_grew_beyond_one_write_is_deleted_by_one() {
+fn one_write_can_delete_more_values_than_it_can_set() {
     let mut world = TestCluster::new(1);
     let half = OPS_MAX / 2 + 1;
     for from in [0, half] {
@@ -83,7 +83,7 @@ fn a_document_that_grew_beyond_one_write_is_deleted_by_one() {
 }
 
 #[test]
-fn what_was_written_beside_the_deletion_of_a_large_document_stays() {
+fn a_concurrent_write_survives_the_deletion_of_a_large_document() {
     let mut world = with_a_large_document();
     world.partition(&[0], &[1]);
     world.write(0, "vms/1", Write::Delete);
@@ -97,7 +97,7 @@ fn what_was_written_beside_the_deletion_of_a_large_document_stays() {
 }
 
 #[test]
-fn a_newcomer_under_a_taken_name_is_refused_before_it_is_a_member() {
+fn a_new_node_cannot_join_with_a_name_that_is_in_use() {
     let mut world = TestCluster::new(2);
     let twin = world.join_as("n1");
     world.settle();
@@ -153,7 +153,7 @@ fn a_host_with_a_damaged_store_creates_no_cluster_and_the_others_wait() {
 }
 
 #[test]
-fn both_sides_of_a_partition_go_on_and_heal_exactly() {
+fn both_sides_of_a_partition_accept_writes_and_converge_afterwards() {
     let mut world = TestCluster::new(5);
     world.put(0, "vms/1", json!({"state": 0, "labels": ["a", "b"]}));
     world.settle();
@@ -181,7 +181,7 @@ fn both_sides_of_a_partition_go_on_and_heal_exactly() {
 }
 
 #[test]
-fn a_document_overwritten_many_times_travels_once() {
+fn a_document_that_was_overwritten_many_times_is_sent_once() {
     let mut world = TestCluster::new(2);
     world.partition(&[0], &[1]);
     for n in 0..5_000 {
@@ -197,7 +197,7 @@ fn a_document_overwritten_many_times_travels_once() {
 }
 
 #[test]
-fn removal_records_go_once_every_member_has_them() {
+fn removal_records_are_deleted_once_every_member_has_them() {
     let mut world = TestCluster::new(3);
     world.put(0, "vms/1", json!({"state": 0}));
     world.settle();
@@ -272,7 +272,7 @@ fn own_writes_that_nobody_else_has_survive_a_damaged_store() {
 }
 
 #[test]
-fn the_outbox_of_earlier_starts_goes_once_every_member_has_it() {
+fn the_outbox_of_earlier_starts_is_deleted_once_every_member_has_it() {
     let mut world = TestCluster::new(2);
     world.partition(&[0], &[1]);
     world.put(0, "vms/1", json!({"a": 1}));
@@ -302,7 +302,7 @@ fn a_missing_or_altered_row_is_found_at_the_next_start() {
 }
 
 #[test]
-fn equal_nodes_are_silent_but_for_heartbeats() {
+fn nodes_with_equal_states_send_only_heartbeats() {
     let mut world = TestCluster::new(2);
     for n in 0..100 {
         world.put(0, &format!("vms/{n}"), json!({"a": n}));
@@ -381,7 +381,7 @@ fn a_write_is_planned_again_after_a_policy_changed() {
 }
 
 #[test]
-fn an_edit_of_a_large_text_is_made_before_the_write_and_beside_what_comes_meanwhile() {
+fn an_edit_of_a_large_text_is_prepared_in_advance_and_merges_with_concurrent_edits() {
     let mut world = TestCluster::new(2);
     let splice = |at, insert: &str| Edit::Splice { field: "notes".into(), at, delete: 0, insert: insert.into() };
     let text = (0..5_000).map(|n| format!("{n} ")).collect::<String>();

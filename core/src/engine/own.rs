@@ -29,7 +29,7 @@ impl Replica {
         due.extend(Some(escalated).filter(|conflicts| !conflicts.is_empty()).map(OwnWrite::Escalations));
         due.extend(self.is_anchor_due(now).then_some(OwnWrite::Anchor));
         due.extend(self.consensus.votes_decided().map(OwnWrite::Vote));
-        due.extend(self.is_store_untold().then_some(OwnWrite::Store));
+        due.extend(self.is_store_unpublished().then_some(OwnWrite::Store));
         due.extend(self.observation_due(now).map(OwnWrite::Observation));
         due
     }
@@ -54,12 +54,12 @@ impl Replica {
                 let document = self.conflicts.get(id).map(|conflict| conflict.document.clone());
                 document.into_iter().chain([note(id)]).collect()
             }
-            OwnWrite::Observation(id) => self.documents_told(id),
+            OwnWrite::Observation(id) => self.documents_of_report(id),
         }
     }
 
     /// Returns true if this node's member document names another store than the one its acceptor uses.
-    fn is_store_untold(&self) -> bool {
+    fn is_store_unpublished(&self) -> bool {
         let told = self.members.get(&self.id.node).filter(|member| !member.left).and_then(|member| member.acceptor);
         told.is_some_and(|told| told != self.consensus.store())
     }

@@ -45,7 +45,7 @@ pub struct Config {
     /// If true, the node joins the first cluster that it meets. If false, it refuses to join, and reports the other
     /// cluster as an error.
     pub joins: bool,
-    /// Its store was damaged and is being rebuilt. So peers may have more of its earlier ops than this node has.
+    /// True if the store was damaged and is being rebuilt. Peers may then have ops of this node that the store lacks.
     pub rebuilt: bool,
     /// Identifies the disk of the store, and stays the same at every start. If the store was moved to another disk,
     /// this node is no voter any more.
@@ -94,7 +94,7 @@ pub struct Tally {
     pub entries_mended: u64,
     pub windows_closed: u64,
     pub floors_raised: u64,
-    /// ... because there were too many removal records, not because every member had them.
+    /// How often too many removal records forced the floor up before every member had them.
     pub floors_forced: u64,
     pub alarms: u64,
     pub conflicts_detected: u64,
@@ -215,7 +215,7 @@ impl Replica {
             replica.adopt(cluster);
             replica.consensus.found();
         }
-        replica.consensus.look_after_all(now);
+        replica.consensus.watch_all_accepted(now);
         replica.grow_tree();
         replica.settle(now);
         replica
@@ -299,9 +299,9 @@ impl Replica {
         }
         self.judge_waiting(now);
         self.judge_across_if_due(now);
-        self.tend_audit(now);
-        self.tend_ballots(now);
-        self.tend_cuts();
+        self.tick_audit(now);
+        self.tick_ballots(now);
+        self.tick_cuts();
         self.retry_persist(now);
     }
 
@@ -362,7 +362,7 @@ impl Replica {
         self.alarms.retain(|(_, alarm)| !over(alarm));
     }
 
-    /// Use this to raise an alarm only once, although its figures change.
+    /// True if a matching alarm exists. Use this to avoid repeating an alarm in which only the numbers changed.
     pub(super) fn has_alarm(&self, same: impl Fn(&Alarm) -> bool) -> bool {
         self.alarms.iter().any(|(_, alarm)| same(alarm))
     }

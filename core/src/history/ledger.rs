@@ -1,4 +1,4 @@
-//! The ledger keeps every value that had a concurrent one, so that no value is lost without a trace.
+//! The ledger keeps every value that was written concurrently with another, so that no value is lost without a trace.
 //!
 //! An entry contains the value, its document, field and time, the value that readers saw instead, and the rule that
 //! chose it. Each node keeps its own entries in a separate tree of its store. If there are too many, the oldest are
@@ -17,11 +17,11 @@ use crate::ordered::OrderedMap;
 
 /// Entries that are kept. At 1 KB each, they take 64 MB of memory and of disk. [`BYTES_MAX`] limits the bytes as well.
 pub const ENTRIES_MAX: usize = 65_536;
-/// Bytes of all values in the ledger.
+/// The maximum total size of the values in the ledger.
 pub const BYTES_MAX: usize = 64 << 20;
 const PREFIX: &[u8] = b"ledger/";
 
-/// A value that had concurrent ones.
+/// A value that was written concurrently with other values.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// `collection/id`.
@@ -45,7 +45,7 @@ pub struct Entry {
 }
 
 named! {
-    /// The outcome for a value that had concurrent ones, as this node saw it at that time.
+    /// The outcome for one of several concurrent values, at the time when this node recorded it.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum Outcome {
         /// Readers saw this value.
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn what_readers_saw_beside_others_or_within_another_value_was_not_overruled() {
+    fn kept_and_merged_values_do_not_count_as_overruled() {
         let told = |rule: &str, winner: Option<&str>| {
             Entry { rule: rule.into(), winner: winner.map(str::to_owned), ..entry(1, "1") }.outcome().1
         };
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_the_winner_says_too_was_not_overruled() {
+    fn a_value_equal_to_the_winner_does_not_count_as_overruled() {
         let (mut ledger, mut rows) = (Ledger::default(), Rows::default());
         for (n, value) in [(1, "\"a\""), (2, "\"b\""), (7, "\"a\"")] {
             ledger.enter(entry(n, value), &mut rows);
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_go_when_there_are_too_many_and_their_rows_with_them() {
+    fn a_full_ledger_removes_its_oldest_entries_and_their_rows() {
         let (mut ledger, mut rows) = (Ledger::default(), Rows::default());
         let long = "x".repeat(BYTES_MAX / 4);
         (1..=6).for_each(|n| ledger.enter(entry(n, &long), &mut rows));

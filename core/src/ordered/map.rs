@@ -153,7 +153,7 @@ impl<K: Ord, V> OrderedMap<K, V> {
         let is_before = |chunk: &Vec<(K, V)>| chunk.last().is_some_and(|(last, _)| last.borrow() < key);
         let chunk = self.chunks.partition_point(is_before);
         let Some(entries) = self.chunks.get(chunk) else {
-            // Behind all entries. It belongs to the last chunk.
+            // The key is greater than all others, so it belongs at the end of the last chunk.
             return Err(self.chunks.last().map_or((0, 0), |last| (chunk - 1, last.len())));
         };
         let found = entries.binary_search_by(|(other, _)| other.borrow().cmp(key));

@@ -125,7 +125,7 @@ impl World {
         self.lend(host, documents, |replica, now| act(replica, now));
     }
 
-    /// Like `locally`, for a workflow. A workflow takes the replica away and gives it back.
+    /// Like `locally`, for a workflow. The workflow borrows the replica while `act` runs.
     pub(super) fn lend(&mut self, host: usize, documents: &[String], act: impl FnOnce(&mut Lent, Now)) {
         let now = self.now(host);
         let Some(process) = &mut self.hosts[host].process else { return };
@@ -135,7 +135,7 @@ impl World {
         let mut verdict = self.ledger.record(&process.replica, from, &before, at_us);
         if verdict.is_ok() {
             verdict = process.shadow.check(&process.replica, &mut self.ledger);
-            // The node's own writes did not arrive from another node.
+            // Do not count the node's own writes as deliveries from other nodes.
             process.shadow.take_arrived();
         }
         let me = self.ledger.number(&process.replica.id());
@@ -148,7 +148,7 @@ impl World {
 
     /// Acknowledges the writes that have reached the requested durability.
     pub(super) fn acknowledge(&mut self, host: usize) {
-        self.flows_may_go_on(host, SimHost::disk_moved);
+        self.notify_flows(host, SimHost::disk_moved);
         let Some(process) = &mut self.hosts[host].process else { return };
         let me = self.ledger.number(&process.replica.id());
         let replica = &process.replica;
@@ -207,7 +207,7 @@ impl World {
             if *index == host {
                 return replica.durable().get(own) >= seq;
             }
-            // Reports do not count if the disk was tampered with afterwards, or if it has a twin.
+            // Reports do not count if the disk was tampered with afterwards, or if its host was cloned.
             let has_twin = other.copy_of.is_some() || self.hosts.iter().any(|third| third.copy_of == Some(*index));
             let is_bound = other.disk.epoch == 0 && other.stays && !has_twin;
             is_bound && replica.reported_of_us(&other.node) >= seq

@@ -120,8 +120,8 @@ impl World {
         }
     }
 
-    /// After healing, a node asks a quorum about every document. It then writes down what was decided, so that all
-    /// nodes have it.
+    /// After healing, a node asks a quorum about every document. The node then writes the decisions into the documents,
+    /// so that all nodes receive them.
     pub(super) fn read_decisions_at_end(&mut self) {
         let Some(home) = self.home_with_quorum() else { return };
         for document in 0..DOCUMENTS {

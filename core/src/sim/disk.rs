@@ -118,7 +118,7 @@ impl Disk {
         self.id += 1;
     }
 
-    /// Returns to an earlier image without changing the disk id, so that nothing on the disk shows it.
+    /// Returns to an earlier image without changing the disk id, so that nothing on the disk shows the rollback.
     pub fn rewind(&mut self, image: Image) {
         (self.image, self.in_flight) = (image, None);
         self.before.clear();

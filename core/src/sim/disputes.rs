@@ -133,7 +133,7 @@ mod tests {
     use crate::document::Schema;
 
     #[test]
-    fn a_model_that_is_drawn_knows_its_field_and_is_sure() {
+    fn a_generated_model_is_confident_about_its_field() {
         assert_eq!(MODELS.len(), 2);
         for model in MODELS.iter() {
             let trained_model = TrainedModel::parse(&model.to_string()).unwrap();
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_drawn_is_a_schema_and_a_policy() {
+    fn generated_schemas_and_policies_are_valid() {
         let mut rng = Rng::new(7);
         for _ in 0..200 {
             let schema = Schema::from_json(&schema(&mut rng).to_string()).unwrap();

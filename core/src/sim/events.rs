@@ -29,7 +29,7 @@ impl World {
                 if !process.shadow.is_blind() {
                     self.judge(host, verdict);
                 }
-                self.flows_may_go_on(host, |sim_host| sim_host.changed(&names));
+                self.notify_flows(host, |sim_host| sim_host.changed(&names));
                 self.check_conflicts(host, &names);
                 self.check_capacity(host, &names);
                 self.check_departures(host, &names);
@@ -90,7 +90,7 @@ impl World {
         let ledger = process.replica.conflicts().ledger();
         self.probes.reached_if(Probe::Overruled, !ledger.is_empty());
         let mut verdict = conflicts::check_ledger(&process.replica, names);
-        // A check of every open conflict takes longer than the step that changed one. So do it rarely.
+        // Checking all open conflicts is slower than the step itself, so check only now and then.
         self.tally.conflict_checks += 1;
         if self.tally.conflict_checks.is_multiple_of(32) {
             verdict = verdict.and_then(|()| conflicts::check_open(&process.replica));

@@ -38,7 +38,7 @@ pub struct Flows {
 }
 
 struct Flow {
-    /// The client, placement or VM that the workflow is about. A host runs only one workflow at a time for it.
+    /// The client, placement or VM that the workflow is about. A host runs one workflow per subject at a time.
     subject: Option<String>,
     /// The documents that it may write to.
     documents: Vec<String>,
@@ -379,7 +379,7 @@ impl World {
     }
 
     /// Reports a change that workflows of a host may wait for, and schedules those that can continue.
-    pub(super) fn flows_may_go_on(&mut self, host: usize, moved: impl FnOnce(&SimHost)) {
+    pub(super) fn notify_flows(&mut self, host: usize, moved: impl FnOnce(&SimHost)) {
         let Some(process) = &self.hosts[host].process else { return };
         moved(&process.sim_host);
         if !locked(&process.sim_host.0.ready).is_empty() {

@@ -245,11 +245,11 @@ impl World {
 
     fn resume(&mut self, host: usize) {
         if std::mem::take(&mut self.hosts[host].paused) {
-            self.guests_go_on(host);
+            self.resume_guests(host);
             let waiting = std::mem::take(&mut self.hosts[host].waiting);
             waiting.into_iter().for_each(|input| self.input(host, input));
             self.input(host, Input::Tick);
-            self.tend_host(host);
+            self.continue_host(host);
         }
     }
 

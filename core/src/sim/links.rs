@@ -184,7 +184,7 @@ impl World {
         }
     }
 
-    /// Cuts one direction between two hosts. If they have a link, each end notices the cut after a time of its own.
+    /// Cuts one direction between two hosts. If they have a link, each end notices the cut after its own delay.
     pub(super) fn cut(&mut self, from: usize, to: usize) {
         self.network.faults.cut(from, to);
         if let Some(link) = self.network.between.get(&pair(from, to)).copied() {

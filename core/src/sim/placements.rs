@@ -166,7 +166,7 @@ async fn reclaim(host: SimHost, at: usize, replica: ReplicaId) {
     }
 }
 
-/// A node looks after the rights of its replicas, as the real node does in `src/node`.
+/// Does the periodic work on the rights of a host, as the real node does in `src/node`.
 async fn tend(host: SimHost) {
     let capacities = Capacities::on(host.clone());
     loop {
@@ -184,7 +184,7 @@ async fn tend(host: SimHost) {
 }
 
 impl World {
-    /// The process of a host starts, and looks after the rights that it holds.
+    /// Starts the periodic work on rights when the process of a host starts.
     pub(super) fn placer_starts(&mut self, host: usize) {
         if self.plan.scenario.workload.mix.contains_key(&Kind::Place) {
             self.begin_flow(host, None, (0..WORKERS).map(name).collect(), tend);

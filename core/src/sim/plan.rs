@@ -27,7 +27,7 @@ impl Plan {
         builder.draw_swarm();
         builder.draw_storm();
         builder.draw_hosts(&mut Rng::of(seed, "hosts"));
-        builder.settle_faults();
+        builder.draw_fault_parameters();
         Self { scenario: builder.scenario, seed, drawn: builder.drawn }
     }
 
@@ -189,7 +189,7 @@ impl PlanBuilder {
     }
 
     /// Draws the parameters that the scenario leaves open, for every fault.
-    fn settle_faults(&mut self) {
+    fn draw_fault_parameters(&mut self) {
         let nodes = self.scenario.cluster.nodes;
         for fault in &mut self.scenario.faults {
             let rng = &mut self.rng;

@@ -94,14 +94,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_gives_the_same_draws_and_parts_give_others() {
+    fn a_seed_is_deterministic_and_each_part_has_its_own_stream() {
         let draws = |mut rng: Rng| [(); 4].map(|()| rng.bits());
         assert_eq!(draws(Rng::new(7)), draws(Rng::new(7)));
         assert_ne!(draws(Rng::of(7, "network")), draws(Rng::of(7, "disks")));
     }
 
     #[test]
-    fn weights_are_kept() {
+    fn draws_follow_the_weights() {
         let mut rng = Rng::new(1);
         let drawn: Vec<_> = (0..4000).filter_map(|_| rng.weighted(&[('a', 3), ('b', 1), ('c', 0)])).collect();
         let share = drawn.iter().filter(|c| **c == 'a').count();

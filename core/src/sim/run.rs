@@ -23,11 +23,11 @@ use crate::engine::disk::persist::Tree;
 const CONVERGED_WITHIN_MS: u64 = 30_000;
 /// Most nodes to name in the report of a disagreement.
 const SHOWN_MAX: usize = 16;
-/// The interval of the second act between two checks for agreement, ms.
+/// The time between two checks for agreement after healing, ms.
 const LOOK_MS: u64 = 20;
 
-/// A planned cut must be reported as a partition if it starts after the first of these times and lasts at least as long
-/// as the second, ms. Then all nodes have connected before the cut, and even the slowest failure detector notices it.
+/// The earliest start and the shortest duration of a planned cut that must be reported as a partition, ms. Then all
+/// nodes have connected before the cut, and even the slowest failure detector notices it.
 const CUT_MS_MIN: (u64, u64) = (1_500, 4_000);
 /// A planned cut is not checked if the wall clocks of the nodes can be wrong by more than this, ms.
 const SKEW_MS_MAX: u64 = 500;

@@ -243,7 +243,7 @@ impl Default for Workload {
     }
 }
 
-/// The delays of a busy machine would use up a shorter lease.
+/// The shortest lease in a contest. A shorter lease could expire just because the machine is busy.
 const CONTEST_LEASE_MIN: Millis = Millis(1_000);
 
 fn default_seeds() -> String {

@@ -42,7 +42,7 @@ struct Shift {
     /// `None` takes the task that the queue hands out.
     task: Option<usize>,
     lease: Duration,
-    /// Pauses before it starts the task and before it ends it. Sometimes they are longer than its lease.
+    /// The worker's pauses before starting and before ending the task. A pause can be longer than the lease.
     naps: [Duration; 2],
     starts: bool,
     end: Ended,

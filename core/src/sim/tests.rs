@@ -68,7 +68,7 @@ fn a_seed_replays_to_the_byte() {
 }
 
 #[test]
-fn every_scenario_holds_and_what_ought_to_happen_does() {
+fn every_scenario_passes_and_every_probe_is_hit() {
     let (scenarios, probes) = (scenarios(), Mutex::new(Probes::default()));
     assert!(scenarios.len() as u64 * SEEDS >= 300 && scenarios.len() >= 12);
     for seed in 1..=SEEDS_MAX {
@@ -103,7 +103,7 @@ fn rare_paths_taken_often_change_nothing() {
 }
 
 #[test]
-fn seeds_that_ever_failed_hold_now() {
+fn seeds_that_once_failed_pass_now() {
     let scenarios = scenarios();
     let text = fs::read_to_string(simulations().join("seeds.txt")).unwrap();
     let lines =
@@ -138,7 +138,7 @@ fn planted_bugs_are_found() {
 }
 
 #[test]
-fn the_account_of_a_partition_is_held_to_what_was_planned() {
+fn a_partition_report_is_checked_against_the_planned_cut() {
     let scenario = scenario("split-brain-heals");
     let is_told = |seed| run(&scenario, seed, RunOptions::default()).probes.count(Probe::PartitionTold) > 0;
     assert!((1..=4).any(is_told), "the report of the partition was not checked with any of these seeds");
@@ -162,7 +162,7 @@ fn a_vm_that_two_hosts_run_at_once_is_found() {
 }
 
 #[test]
-fn who_is_evicted_was_evicted_by_a_quorum_and_returns_below_the_floor() {
+fn eviction_needs_a_quorum_and_the_member_returns_below_the_collection_floor() {
     // Another fault could hit the host that is to be evicted.
     let scenario = Scenario { extra_faults: Some(false), ..scenario("evicted-returns") };
     let (mut refused, mut below) = (0, 0);
@@ -202,7 +202,7 @@ fn a_recording_is_replayed_in_order_from_a_step_that_the_seed_draws() {
 }
 
 #[test]
-fn what_is_wrong_with_a_scenario_is_named_with_its_line() {
+fn a_scenario_error_gives_the_cause_and_the_line() {
     let error = |text: &str| Scenario::parse(&format!("version = 1\nname = \"x\"\n{text}")).unwrap_err().to_string();
     assert!(
         error("[[fault]]\nat = \"1s\"\nkind = \"jump\"\n").starts_with("line 3: a fault of kind `jump` needs `ms`")

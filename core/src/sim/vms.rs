@@ -239,7 +239,7 @@ impl World {
     }
 
     fn order_stop(&mut self, place: Place) {
-        self.flows_may_go_on(place.0, |sim_host| sim_host.order_stop(place.1));
+        self.notify_flows(place.0, |sim_host| sim_host.order_stop(place.1));
     }
 
     /// A host begins to run a VM.
@@ -297,7 +297,7 @@ impl World {
     }
 
     /// A paused process continues. The guests of its VMs write before any code looks at a clock.
-    pub(super) fn guests_go_on(&mut self, host: usize) {
+    pub(super) fn resume_guests(&mut self, host: usize) {
         let owned: Vec<Place> = self.vms.owners.range((host, 0)..(host + 1, 0)).map(|(place, _)| *place).collect();
         owned.into_iter().for_each(|place| self.guest_writes(place));
     }

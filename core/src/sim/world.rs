@@ -262,14 +262,14 @@ impl World {
                     self.after(1_000_000, Next::Start { host });
                     self.after(1_001_000, Next::Dial { host });
                 }
-                Due::Workflows => self.tend_host(host),
+                Due::Workflows => self.continue_host(host),
             },
             Next::Due { .. } => {}
         }
     }
 
     /// Continues the evictions and workflows of a host. A paused host does this when it resumes.
-    pub(super) fn tend_host(&mut self, host: usize) {
+    pub(super) fn continue_host(&mut self, host: usize) {
         if self.hosts[host].is_up() {
             self.follow_evictions(host);
             self.run_flows(host);
@@ -281,7 +281,7 @@ impl World {
         (0..self.hosts.len()).filter(|host| self.hosts[*host].stays).collect()
     }
 
-    /// The replicas of these hosts, if they run now.
+    /// The running replicas of the hosts in `stayers`.
     pub(super) fn staying_replicas(&self) -> impl Iterator<Item = &Replica> + Clone {
         self.hosts.iter().filter(|host| host.stays).filter_map(|host| host.replica())
     }

@@ -3,9 +3,9 @@
 //!
 //! In one step, a voter receives a question, writes to its disk, and answers. A crash before the write has the same
 //! effect as a lost question. A crash after the write has the same effect as a lost answer. The model includes both.
-//! One planted bug lets a voter answer before its write. Only there, the write and the crash are separate steps. In the
-//! model, an answer arrives at once or never. It needs no late answers, because a question that arrives late has the
-//! same effect.
+//! One planted bug lets a voter answer before its write. Only this bug makes the write and the crash separate steps. In
+//! the model, an answer arrives at once or never. It needs no late answers, because a question that arrives late has
+//! the same effect.
 
 use std::collections::BTreeSet;
 
@@ -222,7 +222,7 @@ impl Model for Consensus {
 }
 
 #[test]
-fn three_voters_and_two_proposers_decide_one_history_in_every_order_of_everything() {
+fn three_voters_and_two_proposers_decide_one_history_in_every_order_of_steps() {
     let checker = Consensus::correct(3, 2).checker().spawn_dfs().join();
     checker.assert_properties();
     println!("{} states", checker.unique_state_count());
@@ -232,7 +232,7 @@ fn three_voters_and_two_proposers_decide_one_history_in_every_order_of_everythin
 const STEPS: usize = 150;
 
 #[test]
-fn five_voters_and_three_proposers_decide_one_history_in_every_run_that_was_drawn() {
+fn five_voters_and_three_proposers_decide_one_history_in_random_runs() {
     let model = Consensus { attempts: [3, 3], ..Consensus::correct(5, 3) };
     let mut all_decided = 0;
     // Use random runs. A breadth-first search that is short enough would not reach a second decision.
@@ -246,13 +246,13 @@ fn five_voters_and_three_proposers_decide_one_history_in_every_run_that_was_draw
 }
 
 #[test]
-fn drawn_runs_find_what_a_minority_of_five_decides() {
+fn random_runs_find_the_bug_if_a_minority_of_five_voters_decides() {
     let model = Consensus { attempts: [3, 3], quorum_of: Some(2), ..Consensus::correct(5, 3) };
     assert!((0..runs()).any(|seed| !walk(&model, seed, STEPS).0));
 }
 
 #[test]
-fn a_voter_that_answers_before_its_disk_has_it_lets_two_histories_be_decided() {
+fn answering_before_the_disk_write_allows_two_histories() {
     let checker = Consensus { syncs: false, ..Consensus::correct(3, 2) }.checker().threads(2).spawn_bfs().join();
     let discovery = checker.assert_any_discovery("one history");
     println!("{} states; {discovery:?}", checker.unique_state_count());
@@ -265,7 +265,7 @@ fn a_quorum_of_one_lets_two_histories_be_decided() {
 }
 
 #[test]
-fn who_begins_with_a_promise_decides_one_history_in_every_run_that_was_drawn() {
+fn proposers_that_use_promises_decide_one_history_in_random_runs() {
     let model = Consensus { attempts: [4, 2], promises: Promises::Used, ..Consensus::correct(3, 2) };
     let mut decided = 0;
     for seed in 0..runs() {

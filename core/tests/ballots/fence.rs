@@ -132,14 +132,14 @@ impl Model for Fenced {
 }
 
 #[test]
-fn tokens_keep_the_writes_of_holders_apart_whatever_the_clocks_do() {
+fn tokens_order_the_writes_of_holders_despite_clock_errors() {
     let checker = Fenced { holders: 3, attempts: 2, checks: true }.checker().threads(2).spawn_bfs().join();
     checker.assert_properties();
     println!("{} states", checker.unique_state_count());
 }
 
 #[test]
-fn a_resource_that_does_not_check_takes_a_stale_write() {
+fn a_resource_that_ignores_tokens_accepts_a_stale_write() {
     let model = Fenced { holders: 2, attempts: 1, checks: false };
     let name = "the resource takes no write of an earlier holder after a write of a later holder";
     model.checker().spawn_bfs().join().assert_any_discovery(name);

@@ -216,7 +216,7 @@ impl Model for Reconfiguration {
 }
 
 #[test]
-fn a_change_of_voters_keeps_one_history_in_every_run_that_was_drawn() {
+fn a_change_of_voters_keeps_one_history_in_random_runs() {
     let model = Reconfiguration { transfers: true };
     let (mut changed, mut after) = (0, 0);
     for seed in 0..runs() {
@@ -233,7 +233,7 @@ fn a_change_of_voters_keeps_one_history_in_every_run_that_was_drawn() {
 }
 
 #[test]
-fn a_change_that_leaves_the_registers_behind_lets_two_histories_be_decided() {
+fn a_change_without_a_transfer_of_registers_allows_two_histories() {
     let model = Reconfiguration { transfers: false };
     assert!((0..runs()).any(|seed| !walk(&model, seed, STEPS).0));
 }

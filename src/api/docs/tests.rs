@@ -42,7 +42,7 @@ async fn ids_may_hold_slashes_and_any_utf8_but_no_control_characters() {
 }
 
 #[tokio::test]
-async fn a_body_beyond_the_bound_is_refused_announced_or_not() {
+async fn an_oversized_body_is_refused_with_or_without_a_content_length() {
     let server = Server::start().await;
     let announced = format!(
         "PUT /v1/docs/vms/a HTTP/1.1\r\nhost: {}\r\nconnection: close\r\ncontent-length: 8388609\r\n\r\n",

@@ -212,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proof_claims_no_more_than_it_holds() {
+    fn the_report_claims_only_what_the_anchors_prove() {
         let words = |whose, upto, anchors| Proof { whose, upto, anchors }.words(Some(9));
         assert_eq!(
             words(AnchorSource::Asked, Some(7), 2),

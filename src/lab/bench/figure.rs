@@ -18,7 +18,7 @@ pub struct Figure {
     /// The target of the design.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
-    /// How many times worse than the target. Below 1 the target is met.
+    /// The factor by which the figure misses its target. Below 1, the target is met.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub of_target: Option<f64>,
 }

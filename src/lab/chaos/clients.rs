@@ -1,6 +1,6 @@
 //! The workload of a scenario over HTTP, and the answers that clients got.
 //!
-//! The transactions are the simulator's, drawn from the same seed. Each also writes a marker, a document of its own.
+//! The simulator generates the same transactions from the same seed. Here each also writes its own marker document.
 //! The markers show afterwards which transactions were applied.
 
 use std::sync::Arc;
@@ -65,7 +65,7 @@ pub struct Clients {
     pub history: Mutex<History>,
     deciders: Deciders,
     lockers: Lockers,
-    /// By node. A node that is down refuses connections.
+    /// The HTTP client of each node. A node that is down refuses connections.
     nodes: Vec<Client>,
 }
 

@@ -147,7 +147,7 @@ async fn run(args: &ChaosArgs, dir: Option<PathBuf>, plan: &Plan, output: Output
     acted?;
     let within = equal_within(&plan.scenario);
     let equal_at_us = stage.wait_equal(within).await.then(now_us);
-    stage.look_after();
+    stage.check_processes();
     report.entries.extend(stage.alarms(start));
     report.entries.extend(equal_at_us.map(|at_us| entry(at_us, 0, What::Event, "all nodes are equal")));
     let quiet_ms = plan.scenario.workload.until.0.max(report.done.last().map_or(0, |(at_ms, _)| *at_ms));
@@ -219,7 +219,7 @@ async fn act_out(
         while Instant::now() < due {
             tokio::select! {
                 () = sleep_until(due) => {}
-                _ = look.tick() => stage.look_after(),
+                _ = look.tick() => stage.check_processes(),
             }
         }
         let from_us = now_us();

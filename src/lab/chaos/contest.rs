@@ -2,8 +2,8 @@
 //! process beside a node.
 //!
 //! A network fault never separates a worker from its node or from the fence. The fence is like a disk that all hosts
-//! share. A worker is stopped together with its node, as if the whole host were suspended. Workers write to the fence,
-//! which listens here.
+//! share. A worker is stopped together with its node, as if the whole host were suspended. The fence is an HTTP server
+//! in this process.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -26,7 +26,7 @@ use crate::lab::chaos::contest_record::ContestRecord;
 use crate::lab::chaos::fence::{Fence, Message};
 use crate::lab::chaos::stage::Stage;
 use crate::lab::chaos::timeline::Act;
-use crate::lab::chaos::worker::THINKS;
+use crate::lab::chaos::worker::WRITE_PAUSE;
 use crate::lab::processes::{program, signal, spawn};
 use crate::sim::Plan;
 use crate::sim::rng::Rng;
@@ -68,7 +68,7 @@ impl Shared {
 }
 
 impl Contest {
-    /// Lets the first worker get the lock or VM, and the others ask for it.
+    /// Starts the workers. Waits until the first has the lock or VM, and the others have asked for it.
     pub async fn open(settings: &Settings, plan: &Plan, stage: &Stage, dir: &Path) -> Result<Self, Error> {
         if settings.over == Over::Vm {
             let node = settings.workers.first().copied().unwrap_or(0);
@@ -117,13 +117,13 @@ impl Contest {
         spawn(command, "FOLKMOOT_", &dir.join(format!("w{worker}.log")))
     }
 
-    /// Lets an action on the nodes also act on their workers. Call it just before the action.
+    /// Stops or continues workers together with their node. Call this just before the action on the node.
     pub async fn before(&mut self, act: &Act) {
         if let Act::Stop(node) | Act::Continue(node) = act {
             let stops = matches!(act, Act::Stop(_));
             for (worker, _) in self.settings.workers.iter().enumerate().filter(|(_, at)| *at == node) {
                 if stops {
-                    self.wait_until_it_thinks(worker).await;
+                    self.wait_until_before_write(worker).await;
                 }
                 signal(&self.workers[worker], if stops { Signal::STOP } else { Signal::CONT });
                 self.shared.fence.send_modify(|fence| fence.signal(worker, stops, self.shared.now_us()));
@@ -135,12 +135,12 @@ impl Contest {
         }
     }
 
-    /// Waits until a worker is between its check and its write, if it writes at all.
-    async fn wait_until_it_thinks(&self, worker: usize) {
+    /// Waits until a worker has checked its lease, but has not written yet. Gives up if the worker does not write.
+    async fn wait_until_before_write(&self, worker: usize) {
         let known = self.shared.fence.borrow().writes.len();
         let writes = |fence: &Fence| fence.writes[known..].iter().any(|write| write.worker == worker);
         if self.shared.wait(WRITES_WITHIN, writes).await {
-            sleep(THINKS / 3).await;
+            sleep(WRITE_PAUSE / 3).await;
         }
     }
 
@@ -154,7 +154,7 @@ impl Contest {
         }
         let holder = fence.lease_periods.values().last().map(|period| format!("w{}", period.worker));
         let said = match self.settings.over {
-            Over::Vm => who_runs_it(stage, holder).await,
+            Over::Vm => check_vm_host(stage, holder).await,
             Over::Lock => Vec::new(),
         };
         for child in &mut self.workers {
@@ -179,7 +179,7 @@ fn router(shared: Arc<Shared>) -> Router {
 }
 
 /// Nodes that do not name the last holder as the only host of the VM.
-async fn who_runs_it(stage: &Stage, holder: Option<String>) -> Vec<String> {
+async fn check_vm_host(stage: &Stage, holder: Option<String>) -> Vec<String> {
     let mut wrong = Vec::new();
     for (node, process) in stage.running() {
         match process.client.read::<Value>(&format!("/v1/vms/{VM}")).await {

@@ -7,8 +7,8 @@ use crate::engine::consensus::lock::DRIFT;
 use crate::lab::chaos::fence::{Fence, LeasePeriod, ms};
 use crate::lab::chaos::verdict::Verdict;
 
-/// A takeover may come this long after 1.1 times the lease. A waiting node checks the lock every 400 ms, and decisions
-/// are slow on a busy machine.
+/// A takeover is due after 1.1 times the lease, and may be this much late. A waiting node checks the lock every 400 ms,
+/// and decisions are slow on a busy machine.
 const SLACK_US: u64 = 2_000_000;
 /// A worker that was stopped learns of its loss within this time after it continues.
 const LEARNS_WITHIN_US: u64 = 2_000_000;
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_takeover_after_the_lease_is_in_order_and_measured() {
+    fn a_takeover_after_the_lease_passes_and_is_measured() {
         let figures = record().figures();
         assert_eq!(wrong(|_| ()), [""; 0]);
         assert_eq!(figures.told_before_end_ms, Some(1_000.0));
@@ -215,14 +215,14 @@ mod tests {
     }
 
     #[test]
-    fn a_takeover_that_never_comes_or_too_late_is_found() {
+    fn a_late_or_missing_takeover_is_found() {
         let late_us = 6_000_000 + LEASE_US / 10 + SLACK_US + 1;
         assert_eq!(wrong(|record| of(record, 2).from_us = late_us), ["another worker takes over in time"]);
         assert_eq!(wrong(|record| drop(record.fence.lease_periods.remove(&2))), ["another worker takes over in time"]);
     }
 
     #[test]
-    fn a_stopped_worker_must_have_put_the_fence_to_the_test() {
+    fn a_stopped_worker_must_write_late_and_be_refused() {
         let stop = |record: &mut ContestRecord| {
             record.fence.signal(0, true, 2_000_000);
             record.fence.signal(0, false, 10_000_000);
@@ -240,12 +240,12 @@ mod tests {
     }
 
     #[test]
-    fn no_other_worker_may_write_late() {
+    fn only_a_stopped_worker_may_write_late() {
         assert_eq!(wrong(|record| write_late(record, false)), ["late writes of a stopped worker are refused"]);
     }
 
     #[test]
-    fn a_token_below_one_given_out_before_is_found() {
+    fn a_decreasing_token_is_found() {
         let later = period(2, 3, 6_500_000, 6_500_000, None);
         let wrong = wrong(|record| drop(record.fence.lease_periods.insert(3, later)));
         assert!(wrong.contains(&"tokens grow with each holder"));

@@ -1,5 +1,4 @@
-//! The verb `decide`: clients of the workload let a quorum decide a field over HTTP, with and without a test of its
-//! value.
+//! The workload `decide`: clients write a quorum field over HTTP. Some writes first test its current value.
 //!
 //! Every value is written once, so each read value belongs to one decision.
 
@@ -132,7 +131,7 @@ async fn write(node: &Client, document: usize, Set { value, test }: &Set) -> Res
 }
 
 impl State {
-    /// A document, the write to it (`None` for a read), and the highest version known before.
+    /// Draws a request. Returns the document, the write (`None` for a read), and the highest version known so far.
     fn next_request(&mut self, client: usize) -> (usize, Option<Set>, u64) {
         let document = self.rng.index(DOCUMENTS);
         self.requests += 1;
@@ -196,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_history_that_is_not_one_is_found() {
+    fn an_inconsistent_history_is_found() {
         let set = |value: &str, test: Option<&str>| Set { value: value.into(), test: test.map(String::from) };
         let mut state = State::default();
         state.written(0, 0, 1, set("a", None));

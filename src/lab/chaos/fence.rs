@@ -53,9 +53,9 @@ pub struct Write {
 pub struct Fence {
     /// The highest token so far.
     highest: u64,
-    /// In the order in which they came.
+    /// All writes, in the order of their arrival.
     pub writes: Vec<Write>,
-    /// By token.
+    /// The lease period of each token.
     pub lease_periods: OrderedMap<u64, LeasePeriod>,
     /// Tokens that were given out twice.
     pub twice: Vec<String>,
@@ -98,7 +98,7 @@ impl Fence {
         self.lease_periods.get_mut(&token).map(change);
     }
 
-    /// The worker is stopped, or continues.
+    /// Records that the worker was stopped, or that it continues.
     pub fn signal(&mut self, worker: usize, stops: bool, now_us: u64) {
         let Some(period) = self.lease_periods.values_mut().rfind(|period| period.worker == worker) else { return };
         match stops {
@@ -129,7 +129,7 @@ impl Fence {
         stale.collect()
     }
 
-    /// Each holder with the next one.
+    /// Each lease period, paired with the next period.
     pub fn takeovers(&self) -> impl Iterator<Item = (&LeasePeriod, &LeasePeriod)> {
         self.lease_periods.values().zip(self.lease_periods.values().skip(1))
     }
@@ -145,7 +145,7 @@ impl Fence {
     }
 }
 
-/// The time from one moment to another. Negative if the other came first.
+/// The milliseconds from `from_us` to `to_us`. Negative if `to_us` is earlier.
 pub fn ms(from_us: u64, to_us: u64) -> f64 {
     (to_us as f64 - from_us as f64) / 1e3
 }
@@ -167,13 +167,13 @@ mod tests {
     }
 
     #[test]
-    fn the_record_shows_a_missing_check() {
+    fn an_accepted_stale_write_is_found() {
         let writes = [2, 1].map(|token| Write { worker: 0, token, accepted: true }).into();
         assert_eq!(Fence { writes, ..Fence::default() }.stale().len(), 1);
     }
 
     #[test]
-    fn a_token_that_two_workers_were_given_is_found() {
+    fn a_duplicate_token_is_found() {
         let mut fence = Fence::default();
         for (worker, at_us, until_us) in [(0, 1, 9), (1, 1, 9), (0, 5, 99)] {
             fence.handle(worker, Message::Granted { token: 4, at_us, until_us });

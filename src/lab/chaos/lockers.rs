@@ -1,7 +1,7 @@
-//! The verb `lock`: clients of the workload get, renew and release locks over HTTP, and write to the protected
+//! The workload `lock`: clients acquire, renew and release locks over HTTP, and write to the protected
 //! resource.
 //!
-//! The simulator has the same verb (`sim/locks.rs`). Here all clients share one clock, so the oracles also see two
+//! The simulator has the same workload (`sim/locks.rs`). Here all clients share one clock, so the oracles also see two
 //! holders at the same moment.
 
 use crate::ordered::OrderedMap;
@@ -168,7 +168,7 @@ impl State {
         PendingRequest::Acquire { request: self.requests, first_us: now_us, lease_ms, wait_ms }
     }
 
-    /// The answer to a release has no token.
+    /// Records a successful request. `grant` is `None` for a release.
     fn done(&mut self, Asked { client, lock, pending, at_us, known }: Asked, grant: Option<Grant>, now_us: u64) {
         self.done += 1;
         let last_us = std::mem::replace(&mut self.last_us, now_us);
@@ -207,7 +207,7 @@ impl State {
         }
         match pending {
             PendingRequest::Acquire { .. } if error.is_unknown() => drop(self.again.insert(place, pending)),
-            // Another client holds the lock, or there is no quorum. Nothing of this attempt is left.
+            // Another client holds the lock, or there is no quorum. So the request need not be repeated.
             PendingRequest::Acquire { .. } => drop(self.again.remove(&place)),
             PendingRequest::Renew { .. } if status == Some(409) => drop(self.held.remove(&place)),
             _ => {}

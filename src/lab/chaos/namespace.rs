@@ -17,12 +17,12 @@ use crate::terminal::exit::Error;
 
 /// The prefix of all names. The name of an interface has room for 15 characters.
 const PREFIX: &str = "fm";
-/// The number of the address for clients. All hosts have lower numbers.
+/// Clients use the IP address with this index. All hosts have lower indexes.
 const OUTSIDE: usize = 253;
 
 #[derive(Debug)]
 pub struct Hosts {
-    // Dropped first, which removes all devices.
+    // This field is dropped first, which removes all network devices.
     wire: Wire,
     spaces: Spaces,
 }
@@ -42,7 +42,7 @@ pub fn obstacle() -> Option<String> {
     if Command::new("ip").arg("-V").output().is_err() {
         return Some("`ip` cannot be run: install iproute2".into());
     }
-    // The file also exists on kernels without such devices, so open it.
+    // The file exists even if the kernel has no TAP devices. Only opening it shows that they work.
     let device = std::fs::File::options().read(true).write(true).open("/dev/net/tun");
     device.err().map(|error| format!("/dev/net/tun cannot be opened, and the hosts' network devices need it: {error}"))
 }
@@ -55,7 +55,7 @@ impl Hosts {
             let most = OUTSIDE - 1;
             return Err(Error::Usage(format!("{count} nodes are too many: real processes allow {most}")));
         }
-        // Made first, so that a later failure removes the namespaces.
+        // Create this guard first: it removes the namespaces if a later step fails.
         let spaces = Spaces { run: std::process::id(), count };
         let mut devices = Vec::new();
         for host in 0..count {
@@ -114,7 +114,7 @@ fn hardware_address(port: usize) -> String {
     Switch::address_of(port).map(|byte| format!("{byte:02x}")).join(":")
 }
 
-/// Removes the namespaces of killed runs, and gives their names. The devices ended with the runs.
+/// Removes the namespaces of killed runs, and returns their names. The kernel has already removed the devices.
 pub fn clean() -> Result<Vec<String>, Error> {
     let mut gone = Vec::new();
     for line in ip("netns list")?.lines() {
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_are_as_far_apart_as_the_scenario_says_and_a_cut_parts_them() {
+    fn pings_have_the_configured_delay_and_a_cut_blocks_them() {
         let missing = Command::new("ping").arg("-V").output().is_err().then(|| "`ping` cannot be run".to_owned());
         if let Some(why) = obstacle().or(missing) {
             eprintln!("skipped: {why}");
@@ -184,11 +184,11 @@ mod tests {
         assert!(tally.cut >= 8 && tally.passed > 30, "{tally:?}");
         drop(hosts);
         assert!(ip(&format!("link show {outside}")).is_err(), "the devices are gone");
-        assert!(!ip("netns list").unwrap().contains(&space), "and the namespaces");
+        assert!(!ip("netns list").unwrap().contains(&space), "the namespaces are gone");
     }
 
     #[test]
-    fn only_names_that_runs_give_are_theirs_to_clean() {
+    fn clean_recognizes_only_the_namespaces_of_runs() {
         assert_eq!(run_of("fm123n0"), Some("123"));
         for other in ["fm123", "fmn0", "fm123nx", "fm12x3n0", "xfm123n0", "format1n2", "fm1n"] {
             assert_eq!(run_of(other), None, "{other}");

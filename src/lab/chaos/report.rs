@@ -34,7 +34,7 @@ pub struct Report {
     /// From the last fault or the last write until all nodes were equal.
     pub equal_after_ms: Option<u64>,
     pub memory_mib_max: u64,
-    /// Between nodes.
+    /// The packets between nodes. Packets of clients are not counted.
     pub packets: Tally,
     pub verdicts: Vec<Verdict>,
     /// Only in a scenario with a contest.
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ending_of_the_file_says_what_is_written() {
+    fn the_file_extension_chooses_the_format() {
         let written = |path| report().for_file(Path::new(path), &plan());
         let page = written("run.HTML");
         assert!(page.starts_with("<!doctype html>") && page.contains("nothing is lost"));
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spread_is_from_the_least_to_the_most() {
+    fn a_spread_has_the_minimum_the_median_and_the_maximum() {
         let spread = Spread::of("x", vec![3.0, -1.0, 2.0]).unwrap();
         assert_eq!((spread.count, spread.min_ms, spread.p50_ms, spread.max_ms), (3, -1.0, 2.0, 3.0));
         assert_eq!(Spread::of("x", Vec::new()), None);

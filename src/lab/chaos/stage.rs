@@ -18,7 +18,7 @@ use crate::ordered::OrderedSet;
 use crate::sim::trace::{Entry, What};
 use crate::terminal::exit::Error;
 
-// The checks of single nodes.
+// The names of the oracles that check single nodes.
 const SPLITS: &str = "a split is noticed";
 const DEATHS: &str = "no process ends by itself";
 const MEET_TIMEOUT: Duration = Duration::from_secs(30);
@@ -104,7 +104,7 @@ impl Stage {
             Act::Kill(node) => self.kill(*node).await,
             Act::Start(node) | Act::Join(node) => self.start(*node).await?,
             Act::Keep(node) => {
-                // A copy of a running store would be torn, so stop the node meanwhile.
+                // A copy of a running store would be inconsistent, so stop the node meanwhile.
                 self.signal(*node, Signal::STOP);
                 let (data, kept) = self.data_of(*node);
                 let copied = copy(&data, &kept);
@@ -197,7 +197,7 @@ impl Stage {
     }
 
     /// Records processes that ended by themselves, and the memory of the others.
-    pub fn look_after(&mut self) {
+    pub fn check_processes(&mut self) {
         for (node, process) in self.nodes.iter_mut().enumerate() {
             let Some(process) = process else { continue };
             if let Some((status, words)) = process.ended() {

@@ -23,10 +23,10 @@ const LANE_BYTES_MAX: usize = 4 << 20;
 const TURN_US_MAX: u64 = 500_000;
 /// The least and the most extra delay of an overtaken or doubled frame, in µs, as in the simulator.
 const LATE_US: (u64, u64) = (100, 40_000);
-/// Destination, source and kind. Anything shorter is no frame.
+/// An Ethernet header: destination, source and type. Shorter frames are dropped.
 const HEADER_BYTES: usize = 14;
 
-/// Frames between hosts.
+/// Counts the frames between hosts.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize)]
 pub struct Tally {
     pub passed: u64,
@@ -63,7 +63,7 @@ pub struct Switch {
     pub network: Network,
     rng: Rng,
     lanes: OrderedMap<(usize, usize), Lane>,
-    /// In the order in which frames are due, then in which they came.
+    /// The frames in flight, sorted by due time and then by arrival.
     waiting: OrderedMap<(u64, u64), Frame>,
     number: u64,
     pub tally: Tally,
@@ -83,10 +83,10 @@ impl Switch {
         }
     }
 
-    /// The address that the device of a port must have. It contains the port, so the switch learns no addresses.
+    /// The MAC address for the device of a port. It contains the port, so the switch needs no address table.
     pub fn address_of(port: usize) -> [u8; 6] {
         let [high, low] = (port as u16).to_be_bytes();
-        // Locally administered; `fm`.
+        // 0x02 marks a locally administered address. The next two bytes are `fm` in ASCII.
         [0x02, 0x66, 0x6d, 0x00, high, low]
     }
 
@@ -96,7 +96,7 @@ impl Switch {
             return;
         }
         let bytes: Arc<[u8]> = frame.into();
-        // A broadcast asks for the owner of an address.
+        // Hosts need broadcasts to look up addresses (ARP).
         let is_broadcast = frame[0] & 1 == 1;
         for to in (0..=self.hosts).filter(|to| *to != from) {
             if is_broadcast || frame[..6] == Self::address_of(to) {
@@ -124,7 +124,7 @@ impl Switch {
             self.tally.overflowed += 1;
             return;
         }
-        // Kilobytes a second are bytes a millisecond.
+        // 1 kB/s is 1 byte per millisecond.
         lane.busy_until_us = turn_us + (bytes.len() as u64 * 1_000).checked_div(settings.kilobytes_per_s).unwrap_or(0);
         let jitter_us = self.rng.below((settings.jitter_ms * 1_000.0) as u64 + 1);
         let due_us = (lane.busy_until_us + self.network.delay_us(from, to) + jitter_us).max(lane.last_us);
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn jitter_does_not_turn_the_order_and_reordering_does() {
+    fn jitter_keeps_the_order_and_reordering_changes_it() {
         let sent = |settings: Settings| {
             let mut switch = switch(settings);
             (0..200).for_each(|n| send(&mut switch, u64::from(n) * 10, &[(0, 1, n)]));
@@ -255,11 +255,11 @@ mod tests {
         let mut overtaken = sent(Settings { reorder: 0.2, ..settings(5.0) });
         assert_ne!(overtaken, in_order);
         overtaken.sort_unstable();
-        assert_eq!(overtaken, in_order, "late, not lost");
+        assert_eq!(overtaken, in_order, "reordering loses no frames");
     }
 
     #[test]
-    fn a_cut_is_one_way_and_takes_what_is_on_the_wire() {
+    fn a_cut_is_one_way_and_drops_frames_in_flight() {
         let mut switch = switch(settings(20.0));
         send(&mut switch, 0, &[(0, 1, 1)]);
         switch.network.faults.cut(0, 1);
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_come_through_whatever_is_cut_and_lost() {
+    fn packet_loss_does_not_affect_clients() {
         let mut switch = switch(settings(20.0));
         switch.network.faults.loss = 1.0;
         send(&mut switch, 0, &[(OUTSIDE, 1, 1), (1, OUTSIDE, 2), (1, 2, 3)]);
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broadcast_reaches_all_others_and_an_unknown_address_nobody() {
+    fn a_broadcast_reaches_all_other_ports_and_invalid_frames_are_dropped() {
         let mut switch = switch(settings(0.0));
         switch.handle_frame(1, &frame([0xff; 6], 1), 0);
         assert_eq!(drain(&mut switch, 0), [(0, 0, 1), (0, 2, 1), (0, OUTSIDE, 1)]);
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_lane_drops_and_leaves_the_others_alone() {
+    fn a_full_lane_drops_frames_without_affecting_other_lanes() {
         let mut switch = switch(settings(20.0));
         let mut large = frame(Switch::address_of(1), 1);
         large.resize(LANE_BYTES_MAX / 4, 0);
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bounded_rate_spaces_frames_and_slow_stretches_the_delay() {
+    fn a_rate_limit_spreads_frames_out_and_a_slow_link_multiplies_the_delay() {
         let mut switch = switch(Settings { kilobytes_per_s: 100, ..settings(1.0) });
         let mut of_1000 = frame(Switch::address_of(1), 1);
         of_1000.resize(1_000, 0);

@@ -67,7 +67,7 @@ impl Step {
         if self.part == Part::Ends { format!("end of {}", self.says) } else { self.says.clone() }
     }
 
-    /// The step as entries of the simulator's trace, which its page draws. It took from `from_us` to `to_us`.
+    /// Converts the step to trace entries for the HTML report. The step lasted from `from_us` to `to_us`.
     pub fn entries(&self, from_us: u64, to_us: u64) -> impl Iterator<Item = Entry> {
         let (stops, starts) = match self.act {
             Act::Kill(_) => ("killed", ""),
@@ -100,7 +100,7 @@ pub fn entry(at_us: u64, node: usize, what: What, text: impl Into<String>) -> En
 
 #[derive(Debug, Default)]
 pub struct Timeline {
-    /// In order of time.
+    /// The steps, sorted by time.
     pub steps: Vec<Step>,
     /// The links between the hosts, in words.
     pub network: String,
@@ -287,7 +287,7 @@ impl Timeline {
     }
 }
 
-/// The delays are for one way.
+/// Describes the network settings. All delays are one-way.
 fn network_in_words(network: &Network) -> String {
     let [low, high] = network.delay_ms;
     let mut words = match network.regions.len() {
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_cuts_both_ways_and_mends() {
+    fn a_partition_cuts_both_ways_and_heals() {
         let timeline =
             timeline("[[fault]]\nat = \"1s\"\nkind = \"partition\"\ngroups = [[0], [1, 2]]\nheal = \"3s\"\n");
         let cuts = vec![(0, 1), (0, 2), (1, 0), (2, 0)];

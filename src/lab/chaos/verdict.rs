@@ -24,7 +24,7 @@ pub struct Verdict {
     pub wrong: Vec<String>,
 }
 
-/// Findings that are reported for each oracle. The others are only counted.
+/// Each oracle reports at most this many findings. The others are only counted.
 const TOLD_MAX: usize = 5;
 
 impl Verdict {
@@ -112,7 +112,7 @@ fn removal(history: &History, held: &StoredDocuments) -> Verdict {
     Verdict::new("removed documents stay removed", removed.count(), back.collect())
 }
 
-/// The value of a counter must be possible with its increments. Some of them are certain, the others may be missing.
+/// Checks that each counter is the sum of its increments. Increments that are not surely durable may be missing.
 fn sums(history: &History, held: &StoredDocuments, timeline: &Timeline) -> Verdict {
     let mut wrong = Vec::new();
     for (document, increments) in &history.increments {

@@ -98,7 +98,7 @@ fn awake(devices: &OrderedMap<usize, Tap>, sleep: Duration) -> Vec<usize> {
     match poll(&mut fds, Some(&timeout)) {
         Ok(_) => devices.keys().zip(&fds).filter(|(_, fd)| !fd.revents().is_empty()).map(|(port, _)| *port).collect(),
         Err(Errno::INTR) => Vec::new(),
-        // Memory is short. Without the pause this thread would spin.
+        // The kernel is out of memory. Without the pause this thread would spin.
         Err(_) => {
             std::thread::sleep(sleep);
             Vec::new()
@@ -106,7 +106,7 @@ fn awake(devices: &OrderedMap<usize, Tap>, sleep: Duration) -> Vec<usize> {
     }
 }
 
-/// `false` if the device is gone.
+/// Passes the waiting frames of a device to the switch. Returns `false` if the device is gone.
 fn read_burst(device: &Tap, port: usize, buffer: &mut [u8], switch: &Mutex<Switch>, now_us: u64) -> bool {
     for _ in 0..BURST_FRAMES_MAX {
         match device.recv(buffer) {

@@ -1,8 +1,8 @@
 //! A worker of a contest, as a process of its own. It gets a lock or a VM over HTTP, renews the lease, and writes to
 //! the fence until it must stop. Only the lab starts it.
 //!
-//! It pauses between its check and its write. So if it is stopped during this pause, it writes as soon as it continues,
-//! without knowing that time has passed.
+//! The worker checks its lease, pauses, and then writes. If the lab stops the worker during this pause, the worker
+//! later writes without knowing that its lease has ended.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,18 +24,18 @@ use crate::terminal::output::Output;
 /// The lab records what the worker prints.
 const OUTPUT: Output = Output { json: false };
 /// The pause between the check and the write.
-pub const THINKS: Duration = Duration::from_millis(200);
+pub const WRITE_PAUSE: Duration = Duration::from_millis(200);
 /// The pause before a failed request is repeated.
 const AGAIN: Duration = Duration::from_millis(100);
 /// The longest wait of one request. The next one continues the wait.
 const WAIT_MS: u64 = 20_000;
-/// The number of questions for the time. The fastest answer counts.
+/// The worker reads the lab's clock this many times, and uses the answer with the least delay.
 const CLOCK_QUESTIONS: usize = 8;
 
 /// Run a worker of a contest (started by `folkmoot chaos`)
 #[derive(Debug, Clone, Args)]
 pub struct WorkerArgs {
-    /// Its number
+    /// The worker's number
     #[arg(long)]
     worker: usize,
     /// The node that it asks
@@ -72,7 +72,7 @@ async fn work(args: WorkerArgs) -> Result<(), client::Error> {
     let (token, asked) = claim.get().await?;
     let keeper = tokio::spawn(claim.clone().keep(token, asked));
     while !keeper.is_finished() {
-        sleep(THINKS).await;
+        sleep(WRITE_PAUSE).await;
         if !claim.say(Message::Write { token }).await? {
             // A worker that was stopped learns of its loss here.
             claim.tell(token).await?;
@@ -181,7 +181,7 @@ impl Claim {
         self.say(Message::Told { token, at_us: self.us(Instant::now()) }).await.map(drop)
     }
 
-    /// Reports that it has stopped its VM.
+    /// Tells the node that this worker has stopped its VM.
     async fn stop(&self, token: u64) {
         let body = json!({ "worker": format!("w{}", self.args.worker), "token": token });
         if self.is_vm()

@@ -55,7 +55,7 @@ pub async fn settle_conflict(cluster: &LocalCluster) -> Result<Vec<Check>, Error
     Ok(checks)
 }
 
-/// The conflict as each node lists it. Null if a node does not.
+/// The conflict as each node lists it. Null for a node that does not list it.
 async fn list(clients: &[Client]) -> Result<Vec<Value>, Error> {
     let is_it = |item: &&Value| item["document"] == CONTESTED && item["field"] == FIELD;
     let found = |page: Value| page["items"].as_array().into_iter().flatten().find(is_it).cloned().unwrap_or_default();

@@ -14,7 +14,7 @@ pub async fn all(clients: &[Client]) -> Result<Vec<Check>, Error> {
     Ok(judge(&try_join_all(clients.iter().map(holding)).await?))
 }
 
-/// The parts of one node's documents that the script decides.
+/// Reads the values that the script wrote from one node.
 async fn holding(client: &Client) -> Result<Value, Error> {
     let (vms, tasks) = (documents::read(client, "vms").await?, documents::read(client, "tasks").await?);
     let read = async |document: &str| client.read::<Value>(&format!("/v1/docs/{document}")).await;
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_node_that_differs_breaks_its_claim_and_is_named() {
+    fn a_check_fails_and_names_the_node_that_differs() {
         let good: Value = expected().into_iter().map(|(part, value, _)| (part.to_owned(), value)).collect();
         assert_eq!(good["documents"], json!([29, 120]));
         assert!(judge(&[good.clone(), good.clone()]).iter().all(|check| check.held));

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_without_checks_or_with_a_broken_one_does_not_hold() {
+    fn a_report_fails_if_a_check_fails_or_there_are_no_checks() {
         let holds = |checks: &[bool]| {
             let mut report = Report::new(Output { json: true });
             let checks: Vec<Check> = checks.iter().map(|held| Check::new("it is so".to_owned(), *held)).collect();

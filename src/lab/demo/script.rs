@@ -19,7 +19,7 @@ pub const ELM: usize = 2;
 #[derive(Debug, Clone)]
 pub struct Step {
     pub node: usize,
-    /// For the report.
+    /// The description of the step in the report.
     pub words: String,
     request: Request,
 }
@@ -86,7 +86,7 @@ fn tasks(node: usize, prefix: &str, count: u64) -> Step {
     Step::new(node, format!("{count} tasks in one batch"), Request::Writes((1..=count).map(task).collect(), 1))
 }
 
-/// Before the split.
+/// The writes before the split.
 pub fn together() -> Vec<Step> {
     let vm = |n| {
         let fields = json!({ "power_state": "running", "note": "new", "labels": ["eu", "old"] });
@@ -107,7 +107,7 @@ pub fn together() -> Vec<Step> {
 /// Adds a value to a field, or removes one.
 type LabelEdit = fn(String, Value) -> Edit;
 
-/// During the split, in order of time. If two writes change the same field, the later one must win.
+/// The writes during the split, in order. If two writes change the same field, the later one must win.
 pub fn apart() -> Vec<Step> {
     let labels = |node, words: &str, edits: &[(LabelEdit, &str)]| {
         let edits = edits.iter().map(|(edit, label)| edit("labels".to_owned(), json!(label))).collect();
@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_counter_is_the_sum_of_all_that_is_written() {
+    fn the_counter_is_the_sum_of_all_increments() {
         let added = |step: &Step| {
             let Request::Writes(writes, times) = &step.request else { return 0 };
             let Write::Upsert(edits) = &writes[0].1 else { return 0 };

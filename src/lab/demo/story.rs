@@ -47,7 +47,7 @@ pub async fn demo(args: DemoArgs, output: Output) -> Result<(), Error> {
     let mut signals = Signals::listen()?;
     let played = tokio::select! {
         played = play(&args, dir, output) => played,
-        // Dropping the play kills its processes.
+        // Dropping the future of `play` kills the node processes.
         () = signals.end() => return Err(stopped()),
     };
     let ended = match played {

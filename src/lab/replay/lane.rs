@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_put_behind_edits_holds_back_what_follows_it() {
+    fn a_put_after_edits_makes_later_writes_wait() {
         let mut waiting = vec![edits("t/a", &[1]), put_of("t/a"), edits("t/a", &[2])];
         assert_eq!(cut(&mut waiting, 10), [edits("t/a", &[1])]);
         assert_eq!(cut(&mut waiting, 10), [put_of("t/a")]);

@@ -91,7 +91,7 @@ impl Plan {
     }
 }
 
-/// The order of changes at one instant. A task that starts and ends at once must still start first.
+/// The order of changes at one instant. If a task starts and ends at the same instant, its start comes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Step {
     Create,
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_that_fits_nowhere_is_told_and_a_deletion_makes_room() {
+    fn a_task_without_room_is_unplaceable_and_a_deletion_frees_room() {
         let tasks = vec![
             task("a", 800, 0, Some(1), Some(5)),
             task("b", 800, 0, Some(2), Some(9)),
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_never_scheduled_takes_nothing() {
+    fn an_unscheduled_task_uses_no_capacity() {
         let tasks = vec![task("a", 10, 0, None, Some(4)), task("b", 10, 0, None, None)];
         let counts = check(vec![worker("w", 10, 0)], tasks, ["b pending", "a deleted"]);
         assert_eq!((counts.never_scheduled, counts.deleted, counts.finished), (2, 1, 0));

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn the_columns_are_those_of_openb() {
+    fn the_openb_columns_are_parsed() {
         let workers = workers("w.csv", WORKERS.as_bytes()).unwrap();
         assert_eq!((workers[0].gpus, workers[0].gpu_model.as_deref()), (2, Some("G2")));
         assert_eq!((workers[1].cpu_milli, workers[1].gpu_model.as_deref()), (16_000, None));
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_row_is_told_with_file_line_and_column() {
+    fn a_bad_row_is_reported_with_file_line_and_column() {
         let words = |rows: &str| tasks_of(rows).unwrap_err().to_string();
         let good = "a,1,2,1,460,,LS,Running,5,9,6\n";
         assert_eq!(
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_column_is_told_with_those_that_are_there() {
+    fn the_error_for_a_missing_column_lists_the_existing_columns() {
         let error = workers("w.csv", "sn,cpu_milli\n".as_bytes()).unwrap_err();
         assert_eq!(error.to_string(), "w.csv:1: column `memory_mib`: is missing; the file has sn, cpu_milli");
     }

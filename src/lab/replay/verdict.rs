@@ -93,7 +93,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn counters_that_miss_one_start_do_not_agree() {
+    fn a_wrong_counter_or_set_does_not_match_the_trace() {
         let counts =
             Counts { workers: 1, tasks: 2, scheduled: 1, never_scheduled: 1, deleted: 1, unplaceable: 0, finished: 1 };
         let agrees = |started: u64, running: Value| {

@@ -77,7 +77,7 @@ impl RunArgs {
     }
 }
 
-/// Failures that are printed for each scenario. The others are only counted.
+/// At most this many failures are printed for each scenario. The others are only counted.
 const TOLD_MAX: usize = 10;
 
 /// The sums over all runs.

@@ -1,7 +1,8 @@
 //! `folkmoot sim` runs, replays, shrinks and shows scenarios. The simulator itself is `crate::sim`, which has no I/O
 //! and no threads. Files, threads and output are here.
 //!
-//! [`args`] names the commands, [`many`] runs seeds on threads, [`one`] looks at one of them, [`file`](mod@file) reads scenarios.
+//! [`args`] names the commands, [`many`] runs seeds on threads, [`one`] runs a single seed, and [`file`](mod@file)
+//! reads scenarios.
 
 mod args;
 pub mod file;

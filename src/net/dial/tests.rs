@@ -39,7 +39,7 @@ fn gaps(planner: &mut Planner, end: u64) -> Vec<u64> {
 }
 
 #[test]
-fn failures_double_the_wait_up_to_a_bound_and_never_end() {
+fn failures_double_the_wait_up_to_a_limit_and_dialling_never_stops() {
     let gaps = gaps(&mut with_book(&[1]), 3_600_000);
     assert!(gaps[0] >= 100 && gaps[0] <= 200, "{gaps:?}");
     assert!(gaps.iter().all(|gap| *gap <= 30_000));
@@ -58,7 +58,7 @@ fn urgency_caps_every_wait_at_a_second() {
 }
 
 #[test]
-fn an_attempt_that_hung_has_already_waited() {
+fn the_backoff_counts_from_the_start_of_an_attempt() {
     let mut planner = with_book(&[1]);
     planner.set_urgent(true, 0);
     assert_eq!(planner.due(0).len(), 1);
@@ -68,7 +68,7 @@ fn an_attempt_that_hung_has_already_waited() {
 }
 
 #[test]
-fn a_stable_link_is_sought_again_at_once_a_flapping_one_is_not() {
+fn a_stable_link_is_redialled_at_once_and_a_flapping_link_later() {
     let mut planner = with_book(&[1]);
     let mut now = 0;
     for flap in 0..6 {
@@ -89,7 +89,7 @@ fn a_stable_link_is_sought_again_at_once_a_flapping_one_is_not() {
 }
 
 #[test]
-fn a_peer_that_lets_us_connect_and_hangs_up_is_backed_off_from() {
+fn a_connection_that_closes_without_a_link_increases_the_backoff() {
     let mut planner = with_book(&[1]);
     let mut now = 0;
     for _ in 0..8 {
@@ -102,7 +102,7 @@ fn a_peer_that_lets_us_connect_and_hangs_up_is_backed_off_from() {
 }
 
 #[test]
-fn the_blocked_are_left_alone_and_dialled_when_released() {
+fn a_blocked_peer_is_not_dialled_until_it_is_unblocked() {
     let mut planner = with_book(&[1, 2]);
     planner.set_blocked([node(1)].into(), 0);
     assert_eq!(targets(planner.due(0)), [Target::Peer(node(2))]);
@@ -113,7 +113,7 @@ fn the_blocked_are_left_alone_and_dialled_when_released() {
 }
 
 #[test]
-fn only_the_allowed_are_dialled_and_never_this_node() {
+fn only_allowed_peers_are_dialled_and_never_this_node() {
     let mut planner = with_book(&[0, 1, 2]);
     planner.allow = Some([node(0), node(2)].into());
     planner.on_discovered(node(3), vec![addr(3)], 0);
@@ -121,7 +121,7 @@ fn only_the_allowed_are_dialled_and_never_this_node() {
 }
 
 #[test]
-fn a_seed_learns_who_answers_and_forgets_when_somebody_else_does() {
+fn the_id_of_a_seed_is_remembered_until_another_node_answers() {
     let mut planner = planner(vec![(addr(7), None)]);
     assert_eq!(targets(planner.due(0)), [Target::Seed(0)]);
     planner.on_connected(node(1), Some(&Target::Seed(0)), 1);
@@ -158,7 +158,7 @@ fn a_seed_that_is_this_node_is_not_dialled_again() {
 }
 
 #[test]
-fn a_name_that_was_this_node_is_dialled_again_until_there_is_a_link() {
+fn a_host_name_that_led_to_this_node_is_retried_until_there_is_a_link() {
     let name: Multiaddr = "/dns/hosts/tcp/7".parse().unwrap();
     let mut planner = planner(vec![(name.clone(), None)]);
     assert_eq!(targets(planner.due(0)), [Target::Seed(0)]);
@@ -198,7 +198,7 @@ fn the_table_of_peers_is_bounded() {
 }
 
 #[test]
-fn a_failure_is_told_once_in_a_while() {
+fn the_logging_of_failures_is_rate_limited() {
     let mut planner = with_book(&[1]);
     let mut told = 0;
     let mut now = 0;
@@ -212,11 +212,11 @@ fn a_failure_is_told_once_in_a_while() {
 }
 
 #[test]
-fn spared_members_are_dialled_only_by_who_has_lost_everyone() {
+fn only_a_node_without_links_dials_spared_members() {
     let mut planner = with_book(&[1]);
     planner.on_discovered(node(2), vec![addr(2)], 0);
     planner.spared = [node(2)].into();
-    assert_eq!(targets(planner.due(1_000)).len(), 2, "nobody is linked: begin with anyone");
+    assert_eq!(targets(planner.due(1_000)).len(), 2, "a node without links dials all peers");
     planner.on_link_up(node(1), 1_100);
     planner.on_failed(&Target::Peer(node(2)), "refused", 1_100);
     assert!(planner.due(100_000).is_empty());

@@ -97,7 +97,7 @@ impl Node {
         asked.take(limit).map(item).collect()
     }
 
-    /// Explains why a conflict is not listed: its note says how it ended, or it never existed.
+    /// Explains why a conflict is not listed: how it ended according to `conflicts/<id>`, or that it is unknown.
     pub fn missing_conflict(&self, id: &str) -> ResolveError {
         let note = Address::new(COLLECTION, id).ok().and_then(|address| self.read(&address).document);
         match note.and_then(|shown| ended(&shown.view.fields)) {
@@ -134,7 +134,7 @@ impl Node {
             replica.policies().iter().map(|(name, version, _)| format!("{name}@{version}/")).collect();
         let mut changed = Vec::new();
         for (now, mut then) in replica.preview(policy) {
-            // An escalated conflict stays escalated under the other policy if the rule there escalates, too.
+            // An escalated conflict stays escalated if its rule in the previewed policy escalates, too.
             if let (Some(to), Some(_)) = (now.escalated, then.escalate) {
                 then.escalate(to);
             }
@@ -148,7 +148,7 @@ impl Node {
         let later = changed.into_iter().filter(|(now, _)| after.is_none_or(|after| now.id.as_str() > after));
         let (changed, next) = page(later, limit, |(now, _)| &now.id);
         let change = |(now, mut then): (Conflict, Conflict)| {
-            // The tried policy has no name, so the name of its rule begins with its version.
+            // The previewed policy has no name, so its rules are named `@version/rule`.
             let unnamed = then.policy.as_mut().filter(|policy| policy.starts_with('@'));
             unnamed.into_iter().for_each(|policy| policy.insert_str(0, PREVIEWED));
             PolicyChange { now: now.into(), then: then.into() }
@@ -157,8 +157,8 @@ impl Node {
     }
 }
 
-/// True if people would notice a difference. The names of active rules start with one of `versions`. A rule of the
-/// tried policy starts with the version alone.
+/// True if the resolver, status, value or rule differs. Rule names are compared without their prefix. The prefix is one
+/// of `versions` for an active policy, and `@version/` for the previewed policy.
 fn differ(now: &Conflict, then: &Conflict, versions: &[String]) -> bool {
     (now.resolver, now.status, &now.value, rule_of(now, versions))
         != (then.resolver, then.status, &then.value, rule_of(then, versions))

@@ -97,7 +97,7 @@ impl Node {
         if decision.status != "resolved" && decision.status != "undone" {
             return Err(ResolveError::Reopened { id: id.to_owned(), status: decision.status });
         }
-        // Any client can write a note, so check its content.
+        // Any client can write the document `conflicts/<id>`, so check its content.
         if !(2..=SIDES_MAX).contains(&decision.siblings.len()) {
             return Err(ResolveError::Unlikely { id: id.to_owned(), siblings: decision.siblings.len() });
         }
@@ -164,7 +164,7 @@ impl Node {
         let replica = self.inner.replica.read();
         let entry = replica.conflicts().ledger().iter().map(|(_, entry)| entry).find(|entry| entry.dot == dot);
         let entry = entry.ok_or_else(|| ResolveError::NotInLedger(dot.to_owned()))?;
-        // The ledger has no conflict ids, so this value gets its own note.
+        // The ledger has no conflict ids, so derive an id for the document `conflicts/<id>`.
         let name = blake3::hash(format!("{} {} {dot}", entry.document, entry.field).as_bytes());
         let conflict = Conflict::past(&name.to_hex()[..32], &entry.document, &entry.field);
         let value = serde_json::from_str(&entry.value).unwrap_or(Json::Null);

@@ -145,7 +145,7 @@ impl Cluster {
 
     /// Waits until every running node sees `nodes` nodes alive, and no member is missing.
     pub async fn all_joined_of(&self, nodes: usize) {
-        until("a cluster in which all see all", JOIN_TIMEOUT, async || {
+        until("all nodes see each other", JOIN_TIMEOUT, async || {
             let views = self.views().await;
             let met = |view: &Value| alive(view) == nodes && view["partitioned"] == false;
             match views.iter().all(met) {

@@ -1,4 +1,4 @@
-//! Three nodes that make conflicts: both sides of a partition write.
+//! A cluster of three nodes that creates conflicts by writing on both sides of a partition.
 
 use serde_json::Value;
 

@@ -18,7 +18,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The documented time limit of a shutdown after SIGTERM.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The longest command trains an advisor.
+/// The time limit of a command. The slowest command trains an advisor.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The flags of `folkmoot run`.
@@ -54,8 +54,8 @@ pub struct Node {
     process: Option<Reaped>,
 }
 
-/// Ports below the range that the system assigns to outgoing connections. A port of that range may be in use when a
-/// node starts or restarts.
+/// Tests use these ports. The system assigns higher ports to outgoing connections, so a higher port may be in use when
+/// a node starts or restarts.
 const PORTS: std::ops::Range<u16> = 10_000..32_000;
 static NEXT_PORT: AtomicU16 = AtomicU16::new(0);
 

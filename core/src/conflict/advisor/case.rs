@@ -24,12 +24,12 @@ pub const STRATEGIES: [Resolver; 13] = [
     Resolver::Manual,
 ];
 
-/// Siblings of one case. A field with more needs a rule, not advice.
+/// The maximum number of siblings in a case. A field with more siblings needs a rule, not advice.
 pub const SIBLINGS_MAX: usize = 256;
-/// Bytes of a collection's or a source's name. Together with [`FIELD_BYTES_MAX`] it bounds the size of a model, see
-/// `model`.
+/// The maximum length of a collection's or a source's name. Together with [`FIELD_BYTES_MAX`] it bounds the size of a
+/// model, see `model`.
 pub const NAME_BYTES_MAX: usize = 64;
-/// Bytes of a field's path.
+/// The maximum length of a field's path.
 pub const FIELD_BYTES_MAX: usize = 128;
 
 named! {
@@ -171,7 +171,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn what_cannot_be_a_case_is_refused_by_name() {
+    fn the_error_for_an_invalid_case_names_the_field() {
         let refused = |spoil: fn(&mut Case), said: &str| {
             let mut case = simulated::case();
             assert_eq!(case.check(), Ok(()));

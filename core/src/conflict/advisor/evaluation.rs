@@ -29,7 +29,7 @@ pub struct Evaluation {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct OfStrategy {
-    /// How often people chose it.
+    /// How often people chose this strategy.
     pub chosen: usize,
     /// How often it was advised.
     pub advised: usize,
@@ -85,7 +85,7 @@ pub fn split_by_time(mut decisions: Vec<Decision>, share: f64) -> (Vec<Decision>
     (decisions, later)
 }
 
-/// Evaluates the model. Only decisions later than the model's last one count.
+/// Evaluates the model. Counts only the decisions that are newer than its training data.
 pub fn evaluate(model: &Model, decisions: &[Decision]) -> Evaluation {
     let later: Vec<&Decision> = decisions.iter().filter(|d| d.at_ms > model.origin().until_ms).collect();
     let mut per_strategy = OrderedMap::<Resolver, OfStrategy>::new();
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn decisions_of_one_time_are_not_torn_apart() {
+    fn a_split_keeps_decisions_with_the_same_time_together() {
         let mut decisions = simulated::decisions(BY_FIELD, 10, 0.0, 3);
         decisions[5..9].iter_mut().for_each(|decision| decision.at_ms = 7);
         decisions[..5].iter_mut().for_each(|decision| decision.at_ms = 1);
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn the_expected_error_is_the_gap_between_confidence_and_being_right() {
+    fn the_expected_error_is_the_gap_between_confidence_and_accuracy() {
         let guess = |confidence, right| Guess { confidence, right, answered: confidence >= 0.8 };
         let told = [guess(0.95, true), guess(0.95, false), guess(0.55, true), guess(0.55, true)];
         let seen = reliability(&told);

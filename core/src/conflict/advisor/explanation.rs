@@ -6,7 +6,7 @@ use super::case::Case;
 use super::model::{Model, UNIT, score};
 use crate::crdt::Resolver;
 
-/// The most features to list for the strategy, and the most to list against it. More would only distract the reader.
+/// An explanation lists at most this many features for the strategy, and as many against it.
 const VOICES_MAX: usize = 5;
 
 /// The explanation is exact, not an estimate: the model adds up one term for each feature, and the explanation lists
@@ -16,7 +16,7 @@ pub struct Explanation {
     /// The likeliest strategy. `None` stands for all strategies that were chosen too rarely to be learned.
     pub nearest: Option<Resolver>,
     pub confidence: f64,
-    /// The second likeliest strategy. The listed features show why the first one won against it.
+    /// The second likeliest strategy. The listed features show why the model prefers `nearest`.
     pub rather_than: Option<Resolver>,
     /// The largest weight first.
     pub for_it: Vec<Contribution>,
@@ -29,7 +29,7 @@ pub struct Contribution {
     pub feature: String,
     /// Its value in this case.
     pub value: f64,
-    /// The difference that it makes between the scores of the two strategies. A total difference of 1 makes the nearest
+    /// How much this feature adds to the lead of the likeliest strategy. A total lead of 1 makes that
     /// strategy 2.7 times as likely as the second, before the temperature is applied.
     pub weight: f64,
 }
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_an_operator_goes_by_is_told() {
+    fn an_explanation_lists_the_deciding_feature_first() {
         let model = train(&simulated::decisions(CAUTIOUS, 1000, 0.05, 5)).unwrap();
         let case = Case { severity: Severity::Critical, ..simulated::case() };
         let told = explain(&model, &case);

@@ -17,7 +17,7 @@ const APART: [(u64, &str); 4] = [(1_000, "<1s"), (60_000, "<1min"), (3_600_000, 
 /// All features of a case. Their order depends only on the case.
 pub fn features(case: &Case) -> Vec<Feature> {
     let mut features = Vec::with_capacity(32);
-    whereabouts(case, &mut features);
+    field_and_sources(case, &mut features);
     shape(case, &mut features);
     siblings(case, &mut features);
     habit(case, &mut features);
@@ -30,7 +30,7 @@ pub fn field_feature(case: &Case) -> String {
     format!("field={}", case.place())
 }
 
-fn whereabouts(case: &Case, into: &mut Vec<Feature>) {
+fn field_and_sources(case: &Case, into: &mut Vec<Feature>) {
     into.push((format!("collection={}", case.collection).into(), 1.0));
     into.push((field_feature(case).into(), 1.0));
     let mut sources: Vec<&str> = case.sources.iter().map(String::as_str).collect();
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_case_is_told_in_named_numbers() {
+    fn a_case_becomes_named_features() {
         let case = Case {
             siblings: 5,
             apart_ms: 2_000,
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_told_once_and_numbers_stay_within_bounds() {
+    fn features_have_unique_names_and_bounded_values() {
         let wild = Case {
             siblings: u32::MAX,
             conflicting_fields: 0,

@@ -3,12 +3,12 @@
 use crate::crdt::Resolver;
 use crate::ordered::OrderedMap;
 
-/// The number of latest choices to keep for each person and field. When more than half of them follow a new habit, it
-/// outweighs the old one.
+/// The number of latest choices to keep for each person and field. A new habit outweighs the old habit once more than
+/// half of these choices follow it.
 pub const CHOICES_MAX: usize = 20;
 /// Fields whose habits are kept, with a few hundred bytes each. When the limit is reached, new fields get no habit.
 pub const PLACES_MAX: usize = 4096;
-/// People remembered for each field. A new one replaces the one whose last decision is oldest.
+/// People remembered for each field. A new person replaces the person whose last decision is oldest.
 pub const DECIDERS_MAX: usize = 8;
 
 /// The choices of all people. Record decisions in the order of their time. To fill in the

@@ -2,8 +2,8 @@
 //!
 //! People decide conflicts by hand, and the cluster keeps each decision. From enough of them, [`train`] learns a
 //! [`Model`]. For a new [`Case`] it names the strategy that people would likely choose, one of [`STRATEGIES`], and its
-//! confidence. Below a confidence of [`ANSWER_FROM`], on a field that it hardly knows, or with too few decisions, it
-//! abstains and says why. It only advises. The policy that asked decides what to do with the advice.
+//! confidence. It abstains, with a reason, if the confidence is below [`ANSWER_FROM`] or if it has seen too few
+//! decisions. It only advises. The policy that asked decides what to do with the advice.
 //!
 //! The model is softmax regression over named features ([`features`]), so [`explain`] can name the features that
 //! decided. One node trains the model and gives it to the others as a JSON text. From the same text and the same case

@@ -13,16 +13,16 @@ use crate::crdt::Resolver;
 pub const ANSWER_FROM: f64 = 0.8;
 /// The version of the JSON format. A model of another version is refused and must be trained again.
 pub const VERSION: u32 = 1;
-/// Bytes of a model as JSON.
+/// The maximum size of a model as JSON.
 pub const MODEL_BYTES_MAX: usize = 256 * 1024;
-/// Features of a model. A name has up to 205 bytes, and each of the 14 classes has a weight of up to 8 bytes: 162 KB in
-/// all. So a trained model always fits into [`MODEL_BYTES_MAX`], unless its names consist of characters that JSON
-/// escapes.
+/// The maximum number of features in a model. A name has up to 205 bytes, and each of the 14 classes has a weight of up
+/// to 8 bytes: 162 KB in all. So a trained model always fits into [`MODEL_BYTES_MAX`], unless its names consist of
+/// characters that JSON escapes.
 pub const FEATURES_MAX: usize = 512;
 /// Weights and the temperature are kept in thousandths.
 pub const UNIT: f64 = 1000.0;
-/// In thousandths. With this limit, the sum for any possible case stays within the integers that an f64 represents
-/// exactly.
+/// The largest weight, in thousandths. With this limit, the sum for any possible case stays within the integers that an
+/// f64 represents exactly.
 pub const WEIGHT_MAX: i32 = 999_999;
 
 /// A model comes from [`super::train`], or from a checked [`TrainedModel`](super::TrainedModel) of another node.
@@ -46,7 +46,7 @@ pub struct Model {
 pub struct Calibration {
     /// Scores are divided by the temperature. A value above 1 means that the uncalibrated model was overconfident.
     pub temperature: u32,
-    /// The share of decisions that follow no pattern that the features show, such as mistakes.
+    /// The share of *slips*: decisions that the features cannot explain, such as mistakes.
     pub slips: u32,
 }
 
@@ -169,7 +169,7 @@ impl Model {
         let mut shares: Vec<f64> = self.weights.iter().map(|row| score(row, &features) / UNIT).collect();
         self.calibration.apply(&mut shares);
         // The number of held-out decisions limits the confidence.
-        let cap = most_sure(self.origin.held_out);
+        let cap = confidence_limit(self.origin.held_out);
         shares.iter_mut().for_each(|share| *share = share.min(cap));
         shares
     }
@@ -207,9 +207,9 @@ impl Calibration {
     }
 }
 
-/// The highest confidence that `n` held-out decisions can justify, even if all were predicted correctly: Laplace's rule
-/// of succession.
-fn most_sure(held_out: usize) -> f64 {
+/// The highest confidence that this many held-out decisions can justify, even if all were predicted correctly:
+/// Laplace's rule of succession.
+fn confidence_limit(held_out: usize) -> f64 {
     (held_out as f64 + 1.0) / (held_out as f64 + 2.0)
 }
 
@@ -262,7 +262,7 @@ mod tests {
     const BITS: [u64; 3] = [4586363183798621888, 4606579166039443562, 4582556584221132037];
 
     #[test]
-    fn an_unsound_model_is_refused() {
+    fn an_invalid_model_is_refused() {
         let spoilt: [fn(&mut Model); 10] = [
             |model| model.version = 2,
             |model| model.features.reverse(),
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn it_abstains_where_it_is_unsure_and_where_it_was_never_asked() {
+    fn the_model_abstains_on_low_confidence_unknown_fields_and_rare_strategies() {
         let case = simulated::case();
         assert!(matches!(model().advise(&case), Advice::Use { strategy: Resolver::Max, .. }));
         let unsure = Model { calibration: Calibration { temperature: 9000, slips: 0 }, ..model() };
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn few_held_out_decisions_bear_out_little() {
+    fn the_number_of_held_out_decisions_limits_the_confidence() {
         let mut model = model();
         model.weights[1][2] = 99_000;
         model.calibration.slips = 0;

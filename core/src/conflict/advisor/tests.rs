@@ -46,7 +46,7 @@ fn line(name: &str, noise: f64, decisions: impl Fn(u64) -> Vec<Decision>) {
 }
 
 #[test]
-fn it_learns_what_an_operator_does() {
+fn the_model_learns_the_habit_of_each_operator() {
     for operator in OPERATORS {
         let (_, evaluation) = trained(simulated::decisions(operator, 1500, 0.05, 7));
         assert!(evaluation.accuracy().unwrap() > 0.85, "{}: {evaluation:?}", operator.name);
@@ -57,7 +57,7 @@ fn it_learns_what_an_operator_does() {
 }
 
 #[test]
-fn it_is_nearly_silent_where_decisions_follow_no_habit() {
+fn the_model_rarely_advises_if_decisions_follow_no_habit() {
     let (_, evaluation) = trained(simulated::mixed(false, 1500, 0.1, 7));
     assert!(evaluation.coverage() < 0.05, "{evaluation:?}");
     let (_, evaluation) = trained(simulated::decisions(BY_FIELD, 1500, 1.0, 7));
@@ -65,14 +65,14 @@ fn it_is_nearly_silent_where_decisions_follow_no_habit() {
 }
 
 #[test]
-fn after_a_change_of_habits_the_old_ones_are_left_behind() {
+fn the_model_follows_a_change_of_habits() {
     let (_, evaluation) = trained(simulated::decisions(CHANGES, 2000, 0.05, 7));
     let of = |strategy| evaluation.per_strategy.get(&strategy).copied().unwrap_or_default();
     assert!(of(Resolver::Min).right > 50 && of(Resolver::Max).advised < 5, "{:?}", evaluation.per_strategy);
 }
 
 #[test]
-fn with_too_few_decisions_it_stays_off_and_says_so() {
+fn training_fails_with_too_few_decisions() {
     let decisions = simulated::decisions(BY_FIELD, 49, 0.0, 1);
     let few = train(&decisions).unwrap_err();
     assert_eq!(few, TooFew::Decisions { have: 49 });
@@ -109,7 +109,7 @@ fn the_same_decisions_make_the_same_model_in_any_order() {
 }
 
 #[test]
-fn a_model_of_many_fields_fits_its_bounds_and_is_sound() {
+fn a_model_of_many_fields_is_valid_and_within_its_limits() {
     let mut decisions = simulated::mixed(true, 3000, 0.5, 3);
     for (n, decision) in decisions.iter_mut().enumerate() {
         decision.case.field = format!("{:0>128}", n % 550);
@@ -122,7 +122,7 @@ fn a_model_of_many_fields_fits_its_bounds_and_is_sound() {
 }
 
 #[test]
-fn a_single_habit_is_advised_without_being_wholly_sure() {
+fn a_single_habit_is_advised_with_a_confidence_below_one() {
     let mut decisions = simulated::decisions(BY_FIELD, 200, 0.0, 3);
     decisions.iter_mut().for_each(|decision| decision.strategy = Resolver::Union);
     let model = train(&decisions).unwrap();

@@ -12,9 +12,9 @@ use super::model::{FEATURES_MAX, MODEL_BYTES_MAX, Model, Unreadable};
 use crate::crdt::Resolver;
 use crate::ordered::OrderedMap;
 
-/// Bytes of the text. It contains a model, the habits for at most 512 fields, and some kilobytes of evaluation. A habit
-/// has up to 13 shares and takes 800 bytes with its field's name. The text fits into one register, whose limit is 1
-/// MiB.
+/// The maximum size of a [`TrainedModel`] as JSON. The text contains a model, the habits for at most 512 fields, and
+/// some kilobytes of evaluation. A habit has up to 13 shares and takes 800 bytes with its field's name. The text fits
+/// into one register, whose limit is 1 MiB.
 pub const TRAINED_MODEL_BYTES_MAX: usize = 3 * MODEL_BYTES_MAX;
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_read_back_from_its_text_with_the_habits_of_known_fields_only() {
+    fn a_model_round_trips_and_keeps_only_the_habits_of_known_fields() {
         let trained_model = trained_model();
         let text = serde_json::to_string(&trained_model).unwrap();
         assert_eq!(TrainedModel::parse(&text), Ok(trained_model.clone()));
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unsound_text_is_refused() {
+    fn an_invalid_model_text_is_refused() {
         let says = |spoil: fn(&mut serde_json::Value)| {
             let mut json = serde_json::to_value(trained_model()).unwrap();
             spoil(&mut json);

@@ -5,7 +5,8 @@
 //! who change their habits.
 //! The latest decisions come last and only once, after several passes over the others. The model predicts each of them
 //! before it learns from it. These predictions set the confidence. Training picks the temperature (Guo et al., "On
-//! Calibration of Modern Neural Networks", 2017) and the share of slips under which the actual choices are most likely.
+//! Calibration of Modern Neural Networks", 2017) and the share of slips (random choices) that best fit the real
+//! choices.
 
 use super::case::Decision;
 use super::features::{Feature, features};
@@ -13,21 +14,21 @@ use super::model::{Calibration, FEATURES_MAX, Model, Origin, UNIT, VERSION, WEIG
 use crate::crdt::Resolver;
 use crate::ordered::OrderedMap;
 
-/// With fewer decisions, chance outweighs habits.
+/// Training needs this many decisions. With fewer, it cannot tell habits from chance.
 pub const DECISIONS_MIN: usize = 50;
-/// Strategies that were chosen less often share the last class, which gives no advice.
+/// A strategy must be chosen this often to be learned. Rarer strategies share one class, which gives no advice.
 pub const OF_A_STRATEGY_MIN: usize = 10;
-/// The most decisions that the training reads. It reads the latest ones. A busy cluster makes this many in months, and
+/// The training reads at most this many of the latest decisions. A busy cluster makes this many in months, and
 /// the training takes less than a second.
 pub const DECISIONS_MAX: usize = 10_000;
-/// A feature that occurs in fewer decisions gets no weight. The model does not know a field without a weight.
+/// A feature that occurs in fewer decisions gets no weight. If a field has no weight, the model abstains on it.
 const OF_A_FEATURE_MIN: usize = 5;
 /// Passes over all decisions except the latest. More passes learn noise, fewer miss habits that show in several
 /// features.
 const PASSES: usize = 5;
 /// Size of a step. Twice as much is less accurate, half as much needs more passes.
 const STEP: f64 = 0.05;
-/// One of this many decisions is held out to set the confidence. The latest decisions are held out.
+/// The latest `1 / HELD_OUT_PART` of the decisions are held out to calibrate the confidence.
 const HELD_OUT_PART: usize = 7;
 /// At least this many predictions are needed to set the confidence.
 const HELD_OUT_MIN: usize = 40;

@@ -23,8 +23,8 @@ const PAIRS_STEPS_MAX: u64 = 8 * STEPS_MAX;
 /// does nothing else in that time.
 pub const DOCUMENTS_MAX: usize = 1 << 17;
 
-/// Conflicts listed for a collection's rules across documents. If more documents break a rule, the rule itself is
-/// probably wrong. One more conflict then says how many are not listed.
+/// A collection's rules across documents list at most this many conflicts. If more documents break a rule, the rule
+/// itself is probably wrong. One more conflict then says how many are not listed.
 pub const LISTED_MAX: usize = 4_096;
 
 /// Returns true if any rule of the collection involves more than one document.
@@ -211,16 +211,16 @@ impl Join {
 
 /// A text that is equal for equal values. A missing value or null equals nothing.
 fn key(value: Option<&Json>) -> Option<String> {
-    value.filter(|value| !value.is_null()).map(|value| leveled(value).to_string())
+    value.filter(|value| !value.is_null()).map(|value| normalized(value).to_string())
 }
 
 /// Writes 1.0 as 1, because both are the same number. Integers are compared exactly.
-fn leveled(value: &Json) -> Json {
+fn normalized(value: &Json) -> Json {
     match value {
         Json::Number(number) if number.is_f64() => number.as_f64().and_then(whole).unwrap_or_else(|| value.clone()),
-        Json::Array(values) => values.iter().map(leveled).collect(),
+        Json::Array(values) => values.iter().map(normalized).collect(),
         Json::Object(members) => {
-            Json::Object(members.iter().map(|(name, value)| (name.clone(), leveled(value))).collect())
+            Json::Object(members.iter().map(|(name, value)| (name.clone(), normalized(value))).collect())
         }
         other => other.clone(),
     }
@@ -255,7 +255,7 @@ mod tests {
                           over = { collection = \"vms\", where = \"WHERE\", sum = \"memory_mb\" }";
 
     #[test]
-    fn a_host_that_holds_more_than_it_has_is_found_by_join_and_by_pairs_alike() {
+    fn a_join_and_a_pairwise_check_find_the_same_overcommitted_host() {
         let hosts =
             collection("workers", json!({"h1": {"memory_mb": 100}, "h2": {"memory_mb": 100}, "h3": {"memory_mb": 5}}));
         let vms = collection(
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_that_everything_breaks_lists_a_bounded_number_and_says_how_many_more() {
+    fn conflicts_beyond_the_limit_are_counted_but_not_listed() {
         let vm = |n: usize| (format!("vms/{n}"), Map::from_iter([("ip".to_owned(), json!(n / 2))]));
         let vms: Collection = (0..2 * (LISTED_MAX + 7)).map(vm).collect();
         let found = judged("[[rules]]\nname = \"address\"\nexclusive = \"ip\"", &vms, &vms);
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_or_null_joins_nothing() {
+    fn missing_and_null_values_never_match_in_a_join() {
         let text = MEMORY.replace("WHERE", "item.host == doc.rack").replace("total <= doc.memory_mb", "count == 0");
         let hosts = collection("workers", json!({"none": {}, "null": {"rack": null}, "r1": {"rack": "r1"}}));
         let vms = collection("vms", json!({"a": {}, "b": {"host": null}, "c": {"host": "r1"}}));
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_two_have_is_one_conflict_of_both() {
+    fn two_documents_with_the_same_exclusive_value_are_one_conflict() {
         let vms = collection(
             "vms",
             json!({"a": {"ip": "10.0.0.1"}, "b": {"ip": "10.0.0.1"}, "c": {"ip": "10.0.0.2"}, "d": {}, "e": {"ip": null}}),

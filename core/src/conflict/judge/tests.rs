@@ -50,7 +50,7 @@ fn the_plain_resolvers_choose_by_time_and_by_value() {
 }
 
 #[test]
-fn priority_takes_what_stands_first_in_its_order_whatever_the_time() {
+fn priority_chooses_by_its_order_before_time() {
     let order = "\"priority\"\norder = [\"running\", \"paused\", \"stopped\"]";
     assert_eq!(settled(order, None, &[json!("stopped"), json!("paused"), json!("running")]), json!("running"));
     assert_eq!(settled(order, None, &[json!("unknown"), json!("stopped")]), json!("stopped"));
@@ -58,7 +58,7 @@ fn priority_takes_what_stands_first_in_its_order_whatever_the_time() {
 }
 
 #[test]
-fn prioritize_goes_by_its_criteria_in_turn() {
+fn prioritize_applies_its_criteria_in_order() {
     let by = "\"prioritize\"\nby = [\"confidence\", \"sources\", \"recency\"]";
     let fact = |says: &str, confidence: f64, sources: Json| json!({"says": says, "confidence": confidence, "sources": sources});
     let values = [fact("a", 0.5, json!(["x"])), fact("b", 0.9, json!(["x"])), fact("c", 0.9, json!(["x", "y"]))];
@@ -97,7 +97,7 @@ fn three_way_keeps_both_changes_and_names_the_one_that_lost() {
 }
 
 #[test]
-fn a_resolver_tried_by_name_is_told_what_the_schema_says_and_refused_what_nobody_says() {
+fn a_resolver_tried_by_name_uses_the_schema_settings_and_no_fallback() {
     let judge = judge(
         "[fields.f]\ntype = \"contested\"\nresolver = \"priority\"\norder = [3]\nfallback = [\"max\"]\n\
              [[rules]]\nname = \"small\"\nclass = \"invariant\"\ncheck = \"doc.f < 5\"",
@@ -105,14 +105,14 @@ fn a_resolver_tried_by_name_is_told_what_the_schema_says_and_refused_what_nobody
     let view = contested("f", None, &[json!(9), json!(3), json!(4)]);
     let tried = |resolver| judge.try_on("things/1", "f", &view, resolver, in_force());
     assert_eq!(tried(Resolver::Priority), Verdict::Settled(json!(3)));
-    assert_eq!(tried(Resolver::Rollback), Verdict::Settled(json!(3)), "it knows the invariants");
+    assert_eq!(tried(Resolver::Rollback), Verdict::Settled(json!(3)), "rollback checks the invariants");
     let Verdict::Unable(cause) = tried(Resolver::Expr) else { panic!("there is no expression") };
     assert!(cause.contains("needs `expr`"), "{cause}");
     assert!(matches!(tried(Resolver::ThreeWay), Verdict::Unable(_)), "no fallback is tried");
 }
 
 #[test]
-fn discard_goes_back_to_the_value_before_and_says_when_there_is_none() {
+fn discard_restores_the_base_and_fails_without_a_base() {
     assert_eq!(settled("\"discard\"", Some(json!("before")), &[json!("a"), json!("b")]), json!("before"));
     assert!(matches!(verdict("\"discard\"", &[json!(1), json!(2)]), Verdict::Unable(_)));
     let with_fallback = "\"discard\"\nfallback = [\"max\"]";
@@ -134,7 +134,7 @@ fn rollback_takes_the_newest_value_that_keeps_the_invariants() {
 }
 
 #[test]
-fn an_invariant_that_another_field_breaks_is_no_reason_to_refuse_a_merge() {
+fn a_broken_invariant_on_another_field_does_not_block_a_merge() {
     let schema = |check: &str| {
         let field = "[fields.f]\ntype = \"contested\"\nresolver = \"deep_merge\"";
         format!("{field}\n[[rules]]\nname = \"r\"\nclass = \"invariant\"\ncheck = \"{check}\"")
@@ -149,7 +149,7 @@ fn an_invariant_that_another_field_breaks_is_no_reason_to_refuse_a_merge() {
 }
 
 #[test]
-fn what_a_resolver_lacked_is_told_also_when_its_fallback_settles() {
+fn a_resolver_error_is_reported_even_if_the_fallback_succeeds() {
     let schema = "[fields.f]\ntype = \"contested\"\nresolver = \"three_way\"\nfallback = [\"max\"]";
     let mut view = contested("f", None, &[json!(1), json!(2)]);
     let told = judge(schema).settle("things/1", &mut view, in_force()).remove(0);
@@ -165,7 +165,7 @@ fn an_expression_sees_the_siblings_and_the_document() {
 }
 
 #[test]
-fn a_custom_resolver_is_the_embedders_function_and_a_node_without_it_says_so() {
+fn a_custom_resolver_fails_until_it_is_registered() {
     let judge = judge("[fields.f]\ntype = \"contested\"\nresolver = \"custom\"\ncustom = \"longest\"");
     let longest = |case: &Case<'_>| {
         let longest = case.values().max_by_key(|value| value.as_str().map_or(0, str::len));
@@ -182,7 +182,7 @@ fn a_custom_resolver_is_the_embedders_function_and_a_node_without_it_says_so() {
 }
 
 #[test]
-fn what_waits_for_someone_shows_the_last_writer() {
+fn a_waiting_conflict_shows_the_last_written_value() {
     use super::super::case::WaitsFor;
     assert_eq!(verdict("\"manual\"", &[json!(1), json!(2)]), Verdict::Waits(WaitsFor::Person));
     assert_eq!(verdict("\"vote\"", &[json!(1), json!(2)]), Verdict::Waits(WaitsFor::Voters));
@@ -201,7 +201,7 @@ fn a_key_of_a_map_follows_its_maps_resolver() {
 }
 
 #[test]
-fn an_expression_that_does_not_parse_is_named_with_its_place() {
+fn a_parse_error_names_the_rule_or_field() {
     let schema = Schema::parse("[[rules]]\nname = \"r\"\ncheck = \"doc. <\"").unwrap();
     assert!(Judge::check(&schema).unwrap_err().to_string().starts_with("rule `r`: line 1"));
     let schema = Schema::parse("[fields.f]\ntype = \"contested\"\nresolver = \"expr\"\nexpr = \"(\"").unwrap();

@@ -296,7 +296,7 @@ proptest! {
     }
 
     #[test]
-    fn the_order_of_the_sides_means_nothing(
+    fn the_order_of_the_sides_does_not_matter(
         (world, order) in world(0..4).prop_flat_map(|world| {
             let places: Vec<usize> = (0..world.sides.len()).collect();
             (Just(world), Just(places).prop_shuffle())
@@ -356,7 +356,7 @@ proptest! {
     }
 
     #[test]
-    fn what_no_side_has_is_not_made_up(world in world(0..4), rules in rules_of(&["newest", "oldest", "max", "min", "keep_base"])) {
+    fn every_merged_value_comes_from_a_side_or_the_base(world in world(0..4), rules in rules_of(&["newest", "oldest", "max", "min", "keep_base"])) {
         let merged = world.merge(&rules);
         let nothing = BTreeSet::new();
         let known: Vec<_> = world.sides.iter().map(|(side, _)| side).chain([&world.base]).map(|value| flat(value, &nothing)).collect();
@@ -369,7 +369,7 @@ proptest! {
     }
 
     #[test]
-    fn the_result_merged_again_with_a_side_it_includes_stays(
+    fn merging_the_result_with_a_side_again_changes_nothing(
         world in ranked_world(),
         place in any::<Index>(),
         rules in rules_of(&["newest", "max", "min"]),
@@ -395,7 +395,7 @@ proptest! {
     }
 
     #[test]
-    fn the_oldest_keeps_what_it_has_when_merged_again_as_the_oldest(world in ranked_world(), place in any::<Index>()) {
+    fn oldest_is_idempotent_if_the_result_is_the_oldest_side(world in ranked_world(), place in any::<Index>()) {
         let rules = Rules::parse("default = \"oldest\"").unwrap();
         let first = world.merge(&rules).value;
         let again = MergeCase { base: world.base.clone(), sides: vec![place.get(&world.sides).clone(), (first.clone(), 0)] };
@@ -403,7 +403,7 @@ proptest! {
     }
 
     #[test]
-    fn flat_objects_merge_as_a_plain_table_does(
+    fn flat_objects_merge_as_in_the_naive_implementation(
         base in flat_object(),
         sides in prop::collection::vec(flat_object(), 1..6),
         strategy in prop::sample::select(&["newest", "oldest", "max", "min", "keep_base", "sum_of_changes"][..]),
@@ -416,7 +416,7 @@ proptest! {
     }
 
     #[test]
-    fn a_merge_that_may_fail_is_one_without_conflicts_or_an_error(world in world(0..4)) {
+    fn the_strategy_fail_never_overrules_a_change(world in world(0..4)) {
         let rules = Rules::parse("default = \"fail\"").unwrap();
         match merge(Some(&world.base), &world.given(), &rules, &|_| Ok(())) {
             Ok(merged) => prop_assert!(merged.overruled.is_empty()),
@@ -425,7 +425,7 @@ proptest! {
     }
 
     #[test]
-    fn a_refused_merge_is_the_newest_side_with_the_rest_accounted_for(world in ranked_world(), rules in rules_of(ALL)) {
+    fn a_refused_merge_returns_the_newest_side(world in ranked_world(), rules in rules_of(ALL)) {
         let newest = &world.sides.last().unwrap().0;
         let check = |value: &Json| if value == newest { Ok(()) } else { Err("no".to_owned()) };
         let merged = merge(Some(&world.base), &world.given(), &rules, &check).unwrap();

@@ -89,7 +89,7 @@ pub(super) fn next_key<'a>(base: &Entries<'a>, sides: &[Entries<'a>]) -> Option<
     let mut everywhere = smallest.is_some();
     for entries in sides {
         let key = entries.key();
-        // Usually all are at the same key, and comparing for equality is cheaper than ordering.
+        // Usually all sides are at the same key, and comparing for equality is cheaper than ordering.
         if key == smallest {
             continue;
         }
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_with_equal_or_nameless_elements_has_no_identities() {
+    fn a_list_with_duplicates_or_missing_merge_keys_has_no_identities() {
         let keyed = ListRule::Keyed(vec!["name".into()]);
         let of = |json: &Json, rule: &ListRule| Elements::of(json.as_array().unwrap(), rule).is_some();
         assert!(of(&json!([1, 1.0, "1"]), &ListRule::Set));
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn two_merge_keys_do_not_run_together() {
+    fn merge_keys_with_the_same_concatenation_stay_distinct() {
         let keyed = ListRule::Keyed(vec!["a".into(), "b".into()]);
         let items = json!([{"a": "x", "b": "yz"}, {"a": "xy", "b": "z"}]);
         assert!(Elements::of(items.as_array().unwrap(), &keyed).is_some());

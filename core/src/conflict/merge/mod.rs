@@ -180,8 +180,8 @@ fn newest_first(sides: &[Side<'_>]) -> Sides {
     places
 }
 
-/// The fallback if the merged value is refused: returns the newest side, and lists every change that it lacks as
-/// overruled.
+/// The fallback if the merged value is refused: returns the newest side, and reports all changes that are not in this
+/// side as overruled.
 fn newest_alone(
     base: Option<&Json>,
     sides: &[&Json],

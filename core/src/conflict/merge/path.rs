@@ -171,7 +171,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_path_reads_as_it_is_walked() {
+    fn a_trail_becomes_a_path_that_prints_and_resolves() {
         let value = json!({"a.b": {"ports": [{"name": "http", "port": 80}], "tags": ["x"]}});
         let keys = ["name".to_owned()];
         let element = &value["a.b"]["ports"][0];
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_covers_itself_and_what_is_below() {
+    fn a_path_covers_itself_and_its_descendants() {
         let root = Trail::root();
         let (a, b) = (root.key("a"), root.key("b"));
         let below = a.key("b");

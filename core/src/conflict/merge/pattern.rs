@@ -7,7 +7,7 @@ use serde_json::Value as Json;
 
 use super::path::is_bare;
 
-/// Steps of one pattern. This is also the nesting limit of values.
+/// The maximum number of steps in a pattern. This is also the nesting limit of values.
 const SEGMENTS_MAX: usize = super::bounds::DEPTH_MAX;
 
 /// Patterns are ordered by length. If the lengths are equal, a name counts more than a star, from left to right. If two
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longer_pattern_says_more_then_the_one_that_names_first() {
+    fn patterns_sort_by_length_and_then_stars_before_names() {
         let mut patterns = [pattern("*.b"), pattern("a"), pattern("a.*"), pattern("a.*.c"), pattern("a.b")];
         patterns.sort();
         let texts: Vec<_> = patterns.iter().map(Pattern::to_string).collect();
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_pattern_is_refused() {
+    fn invalid_patterns_are_refused() {
         for text in ["", "a.", ".a", "a..b", "a*", "\"a", "\"a\"b", "ports[0]"] {
             assert!(Pattern::parse(text).is_err(), "{text}");
         }

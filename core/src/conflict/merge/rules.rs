@@ -33,10 +33,10 @@ use super::pattern::Pattern;
 use crate::crdt::named::named;
 use crate::ordered::OrderedMap;
 
-/// Patterns in one table of rules. Every conflict is compared with each of them.
+/// The maximum number of patterns in a table of rules. Every conflict is compared with each of them.
 pub const PATTERNS_MAX: usize = 256;
 
-/// Merge keys of one list.
+/// The maximum number of merge keys for a list.
 const KEYS_MAX: usize = 8;
 
 named! {
@@ -342,7 +342,7 @@ atomic = [\"spec.resources\"]
     }
 
     #[test]
-    fn toml_and_json_say_the_same() {
+    fn toml_and_json_parse_to_the_same_result() {
         let rules = Rules::parse(TOML).unwrap();
         assert_eq!(rules.removal(), Removal::Wins);
         assert_eq!(Rules::parse(&rules.to_json().to_string()), Ok(rules));
@@ -351,7 +351,7 @@ atomic = [\"spec.resources\"]
     }
 
     #[test]
-    fn the_longest_pattern_rules_its_path_and_what_is_below() {
+    fn the_longest_pattern_applies_to_its_path_and_all_descendants() {
         let rules = Rules::parse(TOML).unwrap();
         let strategy = |keys: &[&str]| at(keys, |trail| rules.strategy(trail));
         assert_eq!(strategy(&["spec", "web", "replicas"]), Strategy::Max);
@@ -361,7 +361,7 @@ atomic = [\"spec.resources\"]
     }
 
     #[test]
-    fn a_list_rule_and_an_atomic_one_hold_for_exactly_their_path() {
+    fn list_rules_and_atomic_rules_apply_only_to_their_exact_path() {
         let rules = Rules::parse(TOML).unwrap();
         assert_eq!(at(&["spec", "tags"], |trail| rules.list(trail).clone()), ListRule::Set);
         assert_eq!(at(&["spec", "tags", "x"], |trail| rules.list(trail).clone()), ListRule::Atomic);
@@ -378,7 +378,7 @@ atomic = [\"spec.resources\"]
     }
 
     #[test]
-    fn a_wrong_rule_is_named() {
+    fn an_error_names_the_invalid_rule() {
         refused("[strategies]\n\"a.b\" = \"newst\"", &["`strategies`", "`a.b`", "newst", "newest", "sum_of_changes"]);
         refused("{\"strategies\": {\"a.b\": 5}}", &["line 1", "`a.b`", "5"]);
         refused("[strategies]\n\"a..b\" = \"newest\"", &["`a..b`", "empty step"]);

@@ -54,7 +54,7 @@ fn contested_at(result: Result<Merged, MergeError>, path: &str) {
 }
 
 #[test]
-fn changes_of_different_fields_all_stand() {
+fn changes_of_different_fields_are_all_kept() {
     let base = json!({"a": 1, "b": {"c": 1, "d": 1}, "gone": true});
     let sides = [
         json!({"a": 2, "b": {"c": 1, "d": 1}, "gone": true}),
@@ -65,7 +65,7 @@ fn changes_of_different_fields_all_stand() {
 }
 
 #[test]
-fn the_same_change_on_several_sides_is_one() {
+fn the_same_change_on_several_sides_counts_once() {
     let sides = [json!({"a": 2}), json!({"a": 2}), json!({"a": 1})];
     let merged = merged(Some(json!({"a": 1})), &sides, &rules(json!({"default": "fail"}))).unwrap();
     assert_eq!((merged.value, merged.settled.len()), (json!({"a": 2}), 0));
@@ -73,7 +73,7 @@ fn the_same_change_on_several_sides_is_one() {
 }
 
 #[test]
-fn the_newest_change_stands_and_each_other_is_listed_with_its_sides() {
+fn the_newest_change_wins_and_the_others_are_reported() {
     let sides = [json!({"a": 2}), json!({"a": 3}), json!({"a": 2}), json!({"a": 4})];
     let (value, losses) = told(json!({"a": 1}), &sides, &Rules::default());
     assert_eq!(value, json!({"a": 4}));
@@ -110,7 +110,7 @@ fn max_and_min_know_the_order_of_values() {
 }
 
 #[test]
-fn a_pattern_rules_the_paths_it_matches() {
+fn a_strategy_applies_to_the_paths_that_match_its_pattern() {
     let rules = rules(json!({"strategies": {"spec.*.replicas": "max", "spec.db": "oldest"}}));
     let base = json!({"spec": {"web": {"replicas": 1, "image": 1}, "db": {"replicas": 1, "image": 1}}});
     let sides = [
@@ -122,7 +122,7 @@ fn a_pattern_rules_the_paths_it_matches() {
 }
 
 #[test]
-fn sums_count_what_each_side_added_also_where_it_is_the_same() {
+fn a_sum_counts_equal_changes_once_for_each_side() {
     let sum = rules(json!({"strategies": {"n": "sum_of_changes"}}));
     assert_eq!(clean(json!({"n": 5}), &[json!({"n": 6}), json!({"n": 6})], &sum), json!({"n": 7}));
     assert_eq!(clean(json!({"n": 5}), &[json!({"n": 6}), json!({"n": 4}), json!({"n": 5})], &sum), json!({"n": 5}));
@@ -133,7 +133,7 @@ fn sums_count_what_each_side_added_also_where_it_is_the_same() {
 }
 
 #[test]
-fn a_strategy_that_means_nothing_for_the_values_leaves_it_to_the_newest_and_says_so() {
+fn a_strategy_that_does_not_apply_falls_back_to_the_newest_value() {
     let sum = rules(json!({"default": "sum_of_changes"}));
     let cases = [
         (json!({"n": 1}), json!({"n": "x"}), json!({"n": 2})),
@@ -152,7 +152,7 @@ fn a_strategy_that_means_nothing_for_the_values_leaves_it_to_the_newest_and_says
 }
 
 #[test]
-fn an_edit_stands_against_a_removal_unless_a_rule_says_otherwise() {
+fn the_removal_rule_decides_between_an_edit_and_a_removal() {
     let base = || json!({"a": {"x": 1, "y": 1}, "b": 1});
     let (removed, edited) = (json!({"b": 1}), json!({"a": {"x": 2, "y": 1}, "b": 1}));
     for (removal, newest, stands) in [
@@ -173,7 +173,7 @@ fn an_edit_stands_against_a_removal_unless_a_rule_says_otherwise() {
 }
 
 #[test]
-fn edits_merge_with_one_another_beside_a_removal() {
+fn two_edits_merge_even_if_a_third_side_removed_the_value() {
     let base = json!({"a": {"x": 1, "y": 1}});
     let sides = [json!({"a": {"x": 2, "y": 1}}), json!({}), json!({"a": {"x": 1, "y": 2}})];
     let (value, losses) = told(base, &sides, &Rules::default());
@@ -182,7 +182,7 @@ fn edits_merge_with_one_another_beside_a_removal() {
 }
 
 #[test]
-fn where_types_differ_the_strategy_chooses_one_and_its_kind_merges() {
+fn the_strategy_chooses_a_type_and_the_values_of_that_type_merge() {
     let base = json!({"a": 1});
     let sides = [json!({"a": {"x": 1}}), json!({"a": "text"}), json!({"a": {"y": 2}})];
     let (value, losses) = told(base.clone(), &sides, &Rules::default());
@@ -213,7 +213,7 @@ fn a_set_takes_every_addition_and_honours_every_removal() {
 }
 
 #[test]
-fn a_list_that_is_no_set_after_all_is_one_value() {
+fn a_set_with_duplicates_merges_as_one_value() {
     let set = rules(json!({"lists": {"l": "set"}}));
     let (value, losses) = told(json!({"l": [1]}), &[json!({"l": [2, 2]}), json!({"l": [1, 3]})], &set);
     assert_eq!((value, losses), (json!({"l": [1, 3]}), vec!["l = [2,2] of [0]".to_owned()]));
@@ -235,7 +235,7 @@ fn elements_with_a_merge_key_merge_field_by_field() {
 }
 
 #[test]
-fn a_union_keeps_what_any_change_left_in() {
+fn a_union_keeps_the_elements_of_all_changed_lists() {
     let union = rules(json!({"default": "union"}));
     let (value, losses) = told(json!({"l": [1, 2, 3]}), &[json!({"l": [1, 2, 4]}), json!({"l": [1, 3]})], &union);
     assert_eq!(value, json!({"l": [1, 2, 3, 4]}));
@@ -252,7 +252,7 @@ fn an_atomic_object_does_not_mix_its_sides() {
 }
 
 #[test]
-fn without_a_base_what_differs_is_contested_and_objects_merge_by_key() {
+fn without_a_base_objects_merge_by_key_and_differences_are_contested() {
     let sides = [json!({"a": 1, "same": 0, "n": {"x": 1}}), json!({"a": 2, "same": 0, "n": {"y": 1}})];
     let merged = merged(None, &sides, &rules(json!({"removal": "wins"}))).unwrap();
     assert_eq!(merged.value, json!({"a": 2, "same": 0, "n": {"x": 1, "y": 1}}));
@@ -260,7 +260,7 @@ fn without_a_base_what_differs_is_contested_and_objects_merge_by_key() {
 }
 
 #[test]
-fn without_a_base_nothing_adds_up_and_nothing_can_be_kept() {
+fn sum_of_changes_and_keep_base_need_a_base() {
     let sum = rules(json!({"default": "sum_of_changes"}));
     assert_eq!(merged(None, &[json!({"n": 5}), json!({"n": 5})], &sum).unwrap().value, json!({"n": 5}));
     let other = merged(None, &[json!({"n": 5}), json!({"n": 6})], &sum).unwrap();
@@ -273,7 +273,7 @@ fn without_a_base_nothing_adds_up_and_nothing_can_be_kept() {
 }
 
 #[test]
-fn a_change_that_may_not_be_lost_fails_the_merge_also_below_what_was_settled() {
+fn the_strategy_fail_also_applies_inside_a_removed_object() {
     let rules = rules(json!({"removal": "wins", "strategies": {"vm.owner": "fail"}}));
     let base = || Some(json!({"vm": {"owner": "a", "note": 1}}));
     contested_at(merged(base(), &[json!({}), json!({"vm": {"owner": "b", "note": 1}})], &rules), "vm.owner");
@@ -297,7 +297,7 @@ fn a_refused_merge_falls_back_to_the_newest_side_and_lists_the_rest() {
 }
 
 #[test]
-fn where_the_newest_side_is_refused_too_both_causes_are_named() {
+fn the_error_names_both_causes_if_the_newest_side_is_refused_too() {
     let check = |value: &Json| Err(format!("not {value}"));
     let sides = [json!({"a": 2, "b": 1}), json!({"a": 1, "b": 2})];
     let error = checked(Some(json!({"a": 1, "b": 1})), &sides, &Rules::default(), &check).unwrap_err();
@@ -306,7 +306,7 @@ fn where_the_newest_side_is_refused_too_both_causes_are_named() {
 }
 
 #[test]
-fn of_equal_ranks_the_larger_value_is_the_newer() {
+fn the_larger_value_wins_if_ranks_are_equal() {
     let (small, large, base) = (json!({"a": 2}), json!({"a": 3}), json!({"a": 1}));
     for sides in [[&small, &large], [&large, &small]] {
         let sides = sides.map(|value| Side { value, rank: 7 });
@@ -315,7 +315,7 @@ fn of_equal_ranks_the_larger_value_is_the_newer() {
 }
 
 #[test]
-fn the_bounds_are_errors_that_say_what_to_do() {
+fn exceeding_a_limit_is_an_error() {
     assert_eq!(merged(None, &[], &Rules::default()), Err(MergeError::Sides(0)));
     let many = vec![json!(1); SIDES_MAX + 1];
     assert_eq!(merged(None, &many, &Rules::default()), Err(MergeError::Sides(SIDES_MAX + 1)));
@@ -339,7 +339,7 @@ fn the_deepest_values_merge() {
 }
 
 #[test]
-fn a_forged_account_does_not_pass_the_proof() {
+fn verification_refuses_a_forged_report() {
     let (base, side, rules) = (json!({"a": 1, "b": {"c": 1}}), json!({"a": 2, "b": {"c": 2}}), Rules::default());
     let proof = |result: &Json, account: &Account<'_>| {
         verify(&Case { rules: &rules, base: Some(&base), sides: &[&side], result, account })

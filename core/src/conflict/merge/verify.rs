@@ -108,8 +108,8 @@ pub(super) fn verify(case: &Case<'_, '_>) -> Result<(), MergeError> {
     Ok(())
 }
 
-/// The overruled changes by their path as text. The map keeps lookups fast. There can be one lookup for each value of a
-/// side, even if the report has few entries.
+/// The overruled changes by their path as text. Lookups must be fast, because the check may need one for each value of
+/// each side.
 struct Losses<'m>(OrderedMap<String, Vec<&'m Loss<'m>>>);
 
 impl<'m> Losses<'m> {

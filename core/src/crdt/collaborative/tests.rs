@@ -87,7 +87,7 @@ fn insert(at: usize, insert: &str) -> TextEdit<'_> {
 }
 
 #[test]
-fn an_edit_of_a_large_text_writes_its_change_and_the_changes_stay_few() {
+fn edits_of_a_large_text_write_few_bytes_and_leave_few_entries() {
     let mut field = Field::default().edited(1, TextEdit::Set(&long(1, 50_000)));
     let (mut text, mut written, mut most) = (field.text(), 0, 0);
     for n in 0..200 {
@@ -104,7 +104,7 @@ fn an_edit_of_a_large_text_writes_its_change_and_the_changes_stay_few() {
 }
 
 #[test]
-fn snapshots_made_apart_merge_with_the_changes_of_others() {
+fn concurrent_snapshots_and_changes_merge() {
     let first = Field::default().edited(1, TextEdit::Set(&long(2, 20_000)));
     let mut sides = [first.clone(), first.clone(), first.clone()];
     for n in 0..CHANGES_MAX + 5 {
@@ -121,7 +121,7 @@ fn snapshots_made_apart_merge_with_the_changes_of_others() {
 }
 
 #[test]
-fn a_change_that_came_before_what_it_needs_waits_and_survives_a_snapshot() {
+fn a_change_waits_for_its_dependency_and_survives_a_snapshot() {
     let first = Field::default().edited(1, TextEdit::Set(&long(3, 20_000)));
     let needed = first.edited(1, insert(0, "needed "));
     let later = needed.edited(2, insert(7, "later "));
@@ -139,7 +139,7 @@ fn a_change_that_came_before_what_it_needs_waits_and_survives_a_snapshot() {
 }
 
 #[test]
-fn a_removal_ends_the_changes_that_did_not_see_it() {
+fn removing_a_large_text_discards_concurrent_splices() {
     let first = Field::default().edited(1, TextEdit::Set(&long(4, 20_000)));
     let edited = first.edited(2, insert(0, "edited"));
     let both = first.removed(1).joined(&edited);
@@ -148,7 +148,7 @@ fn a_removal_ends_the_changes_that_did_not_see_it() {
 }
 
 #[test]
-fn a_history_that_is_full_begins_anew_with_the_next_whole_value() {
+fn setting_the_whole_value_restarts_a_full_history() {
     let mut field = Field::default();
     for n in 0..4 {
         let value = serde_json::json!({ "long": long(10 + n, 900_000) });
@@ -160,7 +160,7 @@ fn a_history_that_is_full_begins_anew_with_the_next_whole_value() {
 }
 
 #[test]
-fn a_draft_is_written_beside_what_others_wrote_since_and_not_over_what_its_writer_did() {
+fn a_draft_stays_valid_after_remote_edits_but_not_after_local_edits() {
     let first = Field::default().edited(1, TextEdit::Set(&long(5, 20_000)));
     let draft = text::edit(&first.cells(), replica(1), &[insert(0, "draft ")]).unwrap();
     let by_other = first.edited(2, insert(20_000, " other"));

@@ -19,7 +19,7 @@ ttl_ms = 15000
 ";
 
 #[test]
-fn what_a_schema_of_ones_own_does_not_say_is_as_the_built_in_one_says() {
+fn a_user_schema_inherits_undeclared_fields_from_the_built_in_schema() {
     let base = crate::document::builtin("vms").unwrap();
     let text = "[fields.size]\ntype = \"lww\"\n[fields.note]\ntype = \"mv\"\n";
     let own = Schema::parse(text).unwrap().over(base, |_| true);
@@ -37,7 +37,7 @@ fn refused(text: &str, line: usize, words: &[&str]) {
 }
 
 #[test]
-fn toml_and_json_say_the_same() {
+fn toml_and_json_parse_to_the_same_result() {
     let schema = Schema::parse(TOML).unwrap();
     assert_eq!(schema.fields.len(), 4);
     assert_eq!(schema.fields["restarts"].overflow, Overflow::Error);
@@ -63,7 +63,7 @@ fn an_error_names_the_line_the_cause_and_the_choices() {
 }
 
 #[test]
-fn a_setting_that_means_nothing_for_the_type_is_refused() {
+fn a_setting_that_does_not_apply_to_the_type_is_refused() {
     refused("[fields.a]\ntype = \"lww\"\nresolver = \"max\"", 1, &["`resolver`", "contested"]);
     refused("[fields.a]\ntype = \"lww\"\noverflow = \"reset\"", 1, &["`overflow`"]);
     refused("[fields.a]\ntype = \"map\"\ninner = \"map\"", 1, &["keys of a map"]);
@@ -71,7 +71,7 @@ fn a_setting_that_means_nothing_for_the_type_is_refused() {
 }
 
 #[test]
-fn what_is_wrong_with_a_field_names_the_field_and_its_line() {
+fn an_error_names_the_field_and_its_line() {
     let before = "[fields.a]\ntype = \"lww\"\n\n";
     let needs = "type = \"contested\"\nresolver = \"priority\"";
     refused(&format!("{before}[fields.b]\n{needs}"), 4, &["field `b`", "needs `order`"]);

@@ -31,7 +31,7 @@ fn a_type_that_is_declared_later_takes_over_the_value() {
 }
 
 #[test]
-fn a_type_that_is_declared_no_more_refuses_nothing() {
+fn a_type_no_longer_restricts_writes_after_its_declaration_is_removed() {
     let mut world =
         ReplicatedDocument::with_schema(1, "[fields]\npeak = { type = \"max\" }\nserved = { type = \"gcounter\" }")
             .holding(json!({"peak": 15, "served": 15}));
@@ -41,7 +41,7 @@ fn a_type_that_is_declared_no_more_refuses_nothing() {
 }
 
 #[test]
-fn a_part_of_a_value_that_does_not_fit_its_new_type_cannot_be_edited() {
+fn a_partial_edit_is_refused_if_the_value_does_not_fit_its_new_type() {
     let mut world = ReplicatedDocument::with_schema(1, "").holding(json!({"n": "five", "owner": "ada"}));
     world.schema = Schema::parse("[fields.n]\ntype = \"pncounter\"").unwrap();
     let refused = world.write(0, Write::Edits(vec![incr("n", 1)])).unwrap_err();

@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thing_is_placed_within_the_right_and_nowhere_else() {
+    fn a_placement_must_fit_into_the_right() {
         let mut fresh = Account::new("a/1".into(), true);
         assert_eq!(place(&mut fresh, "x", 1), mb(1), "a new process has no right");
         let (mut account, _) = account();
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_right_that_was_taken_away_takes_its_placements_along() {
+    fn losing_a_right_removes_its_placements_from_the_account() {
         let (mut account, escrow) = account();
         place(&mut account, "x", 30);
         let gone = escrow.settle("a/1", OrderedMap::new()).unwrap();
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn it_holds_less_before_it_asks_to_and_more_only_by_the_quorums_word() {
+    fn a_right_shrinks_before_the_request_and_grows_only_after_the_decision() {
         let (mut account, escrow) = account();
         place(&mut account, "x", 30);
         assert_eq!((account.lower(), account.right.clone()), (mb(10), mb(30)));
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn what_another_released_is_dropped_unless_it_was_placed_anew() {
+    fn a_thing_released_by_another_node_is_dropped_unless_it_was_placed_again() {
         let (mut account, _) = account();
         place(&mut account, "x", 30);
         let freed: OrderedSet<Freed> = [Freed { replica: "a/1".into(), n: 1, thing: "x".into() }].into();
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_took_out_is_placed_no_more() {
+    fn the_account_forgets_placements_that_others_removed() {
         let (mut account, escrow) = account();
         place(&mut account, "x", 10);
         place(&mut account, "y", 20);
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_more_than_twice_what_it_uses_is_idle() {
+    fn an_account_is_idle_if_it_uses_less_than_half_of_its_right() {
         let (mut account, _) = account();
         place(&mut account, "x", 19);
         assert!(account.is_idle());

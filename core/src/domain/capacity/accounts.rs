@@ -63,8 +63,8 @@ impl<T> Accounts<T> {
         locked(&self.moving).iter().any(|moving| moving == thing)
     }
 
-    /// Remembers a thing whose room may be unused. If no VM uses the room, it is released later. Above the limit, the
-    /// room stays until the thing is released.
+    /// Remembers a thing whose room may be unused. If no VM uses the room, the room is released later. Beyond
+    /// `DOUBTED_MAX` things, nothing is remembered, and the room stays reserved until the thing is released.
     pub fn doubt(&self, worker: &str, thing: &str) {
         let mut doubted = locked(&self.doubted);
         if doubted.len() < DOUBTED_MAX {

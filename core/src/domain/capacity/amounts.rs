@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_named_is_none_and_nothing_is_below_none() {
+    fn a_missing_resource_counts_as_zero_and_no_amount_is_negative() {
         let (a, b) = (of([("cpus", 2), ("memory_mb", 10)]), of([("memory_mb", 4), ("gpus", 1)]));
         assert_eq!(a.plus(&b), of([("cpus", 2), ("gpus", 1), ("memory_mb", 14)]));
         assert_eq!(a.minus(&b), of([("cpus", 2), ("memory_mb", 6)]));
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_can_count_is_refused() {
+    fn invalid_amounts_are_refused() {
         assert_eq!(of([]).check(), Err(CapacityError::Resources));
         assert_eq!(of([("memory_mb", AMOUNT_MAX + 1)]).check(), Err(CapacityError::TooMuch("memory_mb".into())));
         assert!(of([("", 1)]).check().is_err() && of([("cpus", 0)]).check().is_ok());

@@ -87,7 +87,7 @@ impl<H: Host> Capacities<H> {
         self.host.look(|replica| replica.members().present().count())
     }
 
-    /// Returns the unused part of this node's right to the pool. The result is its amount.
+    /// Returns the unused part of this node's right to the pool. The result is the amount given back.
     pub async fn give_back(&self, worker: &str) -> Result<Amounts, EscrowError> {
         self.read(worker)?;
         let Some(held) = self.host.accounts().get(worker) else { return Ok(Amounts::default()) };
@@ -101,7 +101,7 @@ impl<H: Host> Capacities<H> {
             }
             (account.replica.clone(), account.from, given, account.right.clone())
         };
-        // Releases must be on this disk first. A crash would undo them, and the room would be used twice.
+        // Wait until releases are on the disk. Otherwise a crash could undo them, and room would be used twice.
         let asked = match self.host.durable().await {
             Err(error) => Err(error.into()),
             Ok(()) => self.decide(worker, |_, escrow| Ok(escrow.give_back(&replica, from, &keep))).await,
@@ -112,7 +112,7 @@ impl<H: Host> Capacities<H> {
                 account.learn(version, &escrow);
                 Ok(given)
             }
-            // The request may have been decided. The next answer of the quorum shows it.
+            // The request may have been decided. The quorum's next answer shows if it was.
             Err(error @ EscrowError::Decide(DecideError::Ask(AskError::Unknown))) => Err(error),
             Err(error) => {
                 account.raise_again();

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_gets_what_is_needed_and_a_fair_share_while_there_is_one() {
+    fn a_replica_gets_the_needed_amount_and_a_fair_share_if_there_is_room() {
         let first = grant(&hundred(), "a", 10).unwrap();
         assert_eq!(first.rights["a"].amounts, mb(25), "a quarter of the limit for each of two replicas");
         let second = grant(&first, "b", 60).unwrap();
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn who_lost_its_right_begins_anew() {
+    fn a_new_right_is_independent_of_a_lost_right() {
         let first = grant(&hundred(), "a", 40).unwrap();
         let again = first.grant("a", 5, &mb(30), 2, &mb(0)).unwrap();
         assert_eq!(again.rights["a"], Right { from: 5, amounts: mb(30) });
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_given_back_is_free_and_nobody_gets_more_by_it() {
+    fn giving_back_frees_capacity_and_never_increases_a_right() {
         let granted = grant(&hundred(), "a", 40).unwrap();
         assert_eq!(granted.give_back("a", 1, &mb(30)).rights["a"].amounts, mb(30));
         assert_eq!(granted.give_back("a", 1, &mb(90)).rights["a"].amounts, mb(40));
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_replica_that_is_gone_what_it_placed_stays_and_the_rest_is_free() {
+    fn settling_keeps_the_placements_of_a_dead_replica_and_frees_the_rest() {
         let granted = grant(&hundred(), "a", 40).unwrap();
         let gone = granted.settle("a", [("vms/7".to_owned(), thing(1, 30))].into()).unwrap();
         assert_eq!((gone.rights.len(), gone.free()), (0, mb(70)));
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn it_reads_back_and_what_another_version_wrote_is_left_alone() {
+    fn an_escrow_round_trips_and_an_unknown_format_is_refused() {
         let granted = grant(&hundred(), "a", 40).unwrap();
         let settled = granted.settle("a", [("vms/7".to_owned(), thing(1, 30))].into()).unwrap();
         assert_eq!(Escrow::of(Some(&json!(settled))), Ok(settled));

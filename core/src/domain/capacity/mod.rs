@@ -57,7 +57,7 @@ pub const AMOUNT_MAX: u64 = 1 << 53;
 /// Most replicas with a right on one worker. This includes dead replicas that are not reclaimed yet. With names of 90
 /// bytes, they take a third of the 64 KiB that one register can hold.
 pub const RIGHTS_MAX: usize = 160;
-/// Most placements of dead replicas on one worker. They take another third.
+/// Most placements of dead replicas on one worker. They take another third of the register's 64 KiB.
 pub const SETTLED_MAX: usize = 256;
 /// Most things that one replica can place on one worker. When the replica dies, all of them are settled at once.
 pub const PLACED_MAX: usize = 256;

@@ -20,7 +20,7 @@ use crate::engine::hooks::Mutant;
 const TRIES_MAX: usize = 8;
 /// Most things to drop in one round, for each worker.
 const DROPPED_AT_ONCE: usize = 64;
-/// A node gives back the unused part of a right that was more than twice the amount in use for this long.
+/// If a node uses less than half of a right for this long, it gives back the unused part.
 const IDLE: Duration = Duration::from_secs(60);
 
 /// The capacity of the cluster's workers.
@@ -107,7 +107,7 @@ impl<H: Host> Capacities<H> {
         if let Some(placed) = self.placed_elsewhere(worker, thing, amounts)? {
             return Ok(placed);
         }
-        if let Some(settled) = self.settled_so(worker, thing, amounts).await? {
+        if let Some(settled) = self.find_settled(worker, thing, amounts).await? {
             return Ok(settled);
         }
         let held = self.held(worker)?;
@@ -134,7 +134,7 @@ impl<H: Host> Capacities<H> {
     }
 
     /// Finds the same placement made by an earlier process of this node, so that the thing is not placed twice.
-    async fn settled_so(&self, worker: &str, thing: &str, amounts: &Amounts) -> Result<Option<Placed>, EscrowError> {
+    async fn find_settled(&self, worker: &str, thing: &str, amounts: &Amounts) -> Result<Option<Placed>, EscrowError> {
         let find = |capacity: &Capacity| {
             let is_so =
                 |placed: &Placed| placed.thing == thing && placed.amounts == *amounts && self.is_left_behind(placed);
@@ -292,7 +292,7 @@ impl<H: Host> Capacities<H> {
         Ok(())
     }
 
-    /// Makes the edits that follow from `read`, as far as they still apply.
+    /// Writes edits that were planned from `read`. Skips edits that are no longer valid.
     fn edit_after(&self, read: &Capacity, edits: Vec<Edit>) -> Result<(), EscrowError> {
         let address = address(&read.worker)?;
         let still_valid = |replica: &Replica| match capacity_in(replica, &read.worker, &address) {

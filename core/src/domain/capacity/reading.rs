@@ -5,7 +5,7 @@
 //! on the other side of a partition, or if this node has not heard of the right yet.
 //!
 //! So the sum of the placements that count is at most the sum of the rights and the settled placements. Every decided
-//! value keeps these within the limits. It does not matter which placements this node has received.
+//! value keeps this sum within the limits. It does not matter which placements this node has received.
 
 use crate::ordered::{OrderedMap, OrderedSet};
 
@@ -200,8 +200,7 @@ impl Capacity {
         release
     }
 
-    /// Placements that were released but settled anyway, because the release had not reached the node that settled
-    /// them.
+    /// Released placements that were settled anyway, because the reclaiming node did not know of the release.
     pub fn settled_though_freed(&self) -> Vec<(String, String)> {
         let is = |freed: &&Freed| self.is_settled(&freed.replica, &freed.thing, freed.n);
         self.freed.iter().filter(is).map(|freed| (freed.replica.clone(), freed.thing.clone())).collect()
@@ -289,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn what_counts_is_within_the_right_in_the_order_in_which_it_was_placed() {
+    fn placements_count_in_order_until_the_right_is_used_up() {
         let cells = json!({ "n/a/vms/2": cell(1, 30), "n/a/vms/1": cell(2, 20), "n/a/vms/0": cell(3, 10), "n/b/x": cell(1, 1) });
         let (counts, void) = read(&escrow(&[("n/a", 1, 45)]), &cells, &[]).placements();
         assert_eq!((things(&counts), things(&void)), (vec!["vms/0", "vms/2"], vec!["vms/1", "x"]));
@@ -298,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_gone_replica_had_placed_counts_as_settled_and_what_it_went_on_to_place_is_void() {
+    fn placements_before_a_reclaim_are_settled_and_later_placements_are_void() {
         let cells = json!({ "n/a/x": cell(1, 30), "n/a/y": cell(2, 20), "n/a/z": cell(3, 20) });
         let before = read(&escrow(&[("n/a", 1, 60)]), &cells, &["n/a/2/y"]);
         let left = before.left_by("n/a");
@@ -311,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_release_reaches_whoever_placed_it() {
+    fn a_release_reaches_every_replica_that_placed_the_thing() {
         let rights = escrow(&[("n/a", 1, 30), ("n/b", 1, 30), ("n/c", 1, 30)]);
         let cells = json!({ "n/a/x": cell(1, 30), "n/b/x": cell(1, 30), "n/c/x": cell(7, 1), "n/d/x": cell(1, 1) });
         let gone = read(&rights, &cells, &[]).left_by("n/b");
@@ -337,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_do_not_use_is_known_about() {
+    fn a_node_computes_the_unused_rights_of_other_replicas() {
         let rights = escrow(&[("n/a", 1, 30), ("n/b", 1, 30)]);
         let capacity = read(&rights, &json!({ "n/b/x": cell(1, 10) }), &[]);
         assert_eq!((capacity.unspent_by_others("n/a"), capacity.unspent_by_others("n/b")), (mb(20), mb(30)));

@@ -7,7 +7,7 @@ use super::text::{Part, Term};
 /// things.
 const ALIGNED_MIN: f64 = 0.5;
 
-/// The share to use if each clause has terms that the other lacks.
+/// Replaces `ALIGNED_MIN` if each clause has terms that the other lacks.
 const ALIGNED_BOTH_MIN: f64 = 0.8;
 
 type Pairs<'a> = Vec<(&'a Term, &'a Term)>;

@@ -40,14 +40,14 @@ impl fmt::Display for Class {
 /// The thresholds and limits of a comparison.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Options {
-    /// Two texts are duplicates from this similarity on, 0 to 1. A lower value finds looser paraphrases, but also more
+    /// The minimum similarity of two duplicates, 0 to 1. A lower value finds looser paraphrases, but also more
     /// false duplicates.
     pub duplicate: f64,
     /// Two texts overlap if this share of a clause is also in the other text, 0 to 1.
     pub overlap: f64,
-    /// Two embeddings are similar from this cosine on. The right value depends on the model: measure it on known pairs.
+    /// The minimum cosine of two similar embeddings. The right value depends on the model: measure it on known pairs.
     pub cosine: f64,
-    /// Only items from within this time of each other are compared, ms.
+    /// Two items are compared only if their times differ by at most this, ms.
     pub window_ms: u64,
     /// Most items that one check compares in full. The most similar come first.
     pub candidates: usize,
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn why_names_what_decided() {
+    fn a_verdict_lists_shared_and_opposed_terms() {
         let verdict = compare("The port is 8080", "The port is 9090", None, &Options::default()).unwrap();
         assert_eq!(verdict.class, Class::Contradiction);
         assert_eq!((verdict.why.shared, verdict.why.opposed), (vec!["port".into()], vec!["`8080` / `9090`".into()]));
@@ -150,12 +150,12 @@ mod tests {
     }
 
     #[test]
-    fn another_host_is_another_matter() {
+    fn claims_about_different_hosts_are_unrelated() {
         assert_eq!(class("web-01 is down", "web-02 is up"), None);
     }
 
     #[test]
-    fn a_noun_with_a_letter_or_a_number_is_one_of_its_kind() {
+    fn claims_about_subjects_with_different_labels_are_unrelated() {
         let gateway = |of: &str, is: &str| format!("The gateway of {of} is {is}");
         for other in ["rack B", "rack D", "rack 7", "rack B2", "zone A"] {
             assert_eq!(class(&gateway("rack A", "10.0.0.1"), &gateway(other, "10.0.0.9")), None, "{other}");
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_behind_the_verb_is_contradicted_by_another() {
+    fn different_values_after_the_verb_are_a_contradiction() {
         for (one, other) in [
             ("Host A runs version 5", "Host A runs version 6"),
             ("Rack A is in zone B", "Rack A is in zone C"),
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn near_embeddings_join_what_shares_no_word_and_never_what_is_opposed() {
+    fn similar_embeddings_mean_a_duplicate_unless_the_texts_contradict() {
         let near =
             |one: &str, other: &str| compare(one, other, Some(0.97), &Options::default()).map(|verdict| verdict.class);
         assert_eq!(near("The box died", "Our machine has passed away"), Some(Class::Duplicate));

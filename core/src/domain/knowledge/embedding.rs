@@ -39,8 +39,8 @@ impl Signature {
     }
 }
 
-/// Of the vector pairs with at least this cosine, 99.9 % differ in at most this many bits: the mean plus three
-/// deviations.
+/// Returns the number of bits in which two signatures may differ if their vectors have at least this cosine. The limit
+/// is the mean plus three standard deviations, so it covers 99.9 % of such pairs.
 pub fn distance_max(cosine: f64) -> u32 {
     let share = cosine.clamp(-1.0, 1.0).acos() / std::f64::consts::PI;
     let bits = f64::from(BITS);
@@ -83,12 +83,12 @@ mod tests {
             let (cos, distance) = (cosine(&one, &near).unwrap(), Signature::of(&one).distance(&Signature::of(&near)));
             assert!(distance <= distance_max(cos), "cosine {cos}: {distance} bits");
             let far = Signature::of(&one).distance(&Signature::of(&stranger));
-            assert!(far > distance_max(0.9), "a stranger differs in {far} bits only");
+            assert!(far > distance_max(0.9), "an unrelated vector differs in only {far} bits");
         }
     }
 
     #[test]
-    fn cosine_is_of_directions() {
+    fn the_cosine_depends_only_on_directions() {
         assert_eq!(cosine(&[2.0, 0.0], &[5.0, 0.0]), Some(1.0));
         assert_eq!(cosine(&[1.0, 0.0], &[-1.0, 0.0]), Some(-1.0));
         assert_eq!(cosine(&[1.0, 0.0], &[0.0, 0.0]), None);

@@ -210,7 +210,7 @@ impl KindIndex {
         mark.id != item.id && mark.at_ms.abs_diff(item.at_ms) <= options.window_ms
     }
 
-    /// The items that share the most information by words. If one of 2ⁿ items has a word, the word counts n + 1.
+    /// The items whose shared words weigh most. A word that occurs in one of every 2ⁿ items has the weight n + 1.
     fn by_words(&self, item: &Item, reading: &Reading, options: &Options) -> Vec<u32> {
         let mut found: Vec<(u64, &Vec<u32>)> =
             keys(reading).into_iter().filter_map(|key| Some((key, self.lists.get(&key)?))).collect();
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn other_kinds_and_other_times_and_the_item_itself_are_left_alone() {
+    fn a_check_skips_other_kinds_other_times_and_the_item_itself() {
         let said = item("a", "The gateway is up");
         let index = index([said.clone(), Item { kind: "rumour".into(), ..item("b", "The gateway is up") }]);
         let options = Options { window_ms: 500, ..Options::default() };
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_than_the_candidates_are_compared_and_the_nearest_come_first() {
+    fn candidates_are_limited_and_the_most_similar_come_first() {
         let many =
             (0..50).map(|n| item(&format!("k{n:02}"), &format!("The gateway serves port number {n} of the fleet")));
         let index = index(many.chain([item("same", "The gateway is slow since the update of its proxy")]));

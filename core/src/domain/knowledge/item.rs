@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_document_is_read_and_written_alike() {
+    fn an_item_round_trips_through_json() {
         let document = json!({
             "type": "fact", "content": "web-01 is up", "source": "agent-3", "confidence": 0.7, "urgency": 2,
             "priority": -1, "embedding": [0.5, -0.25],
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn an_error_explains_why_an_item_is_invalid() {
         let says = |document: Value| read(document).unwrap_err().to_string();
         let with = |field: &str, value: Value| {
             let mut document = json!({"type": "fact", "content": "x"});

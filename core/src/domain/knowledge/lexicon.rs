@@ -34,7 +34,7 @@ pub struct Lexicon {
     unit_sizes: FxHashMap<String, (String, f64)>,
     /// Phrases of several words, and their replacements.
     phrases: Vec<(Vec<String>, Vec<String>)>,
-    /// The keys from here on are stems.
+    /// The keys of this table and the next two are stems.
     same: FxHashMap<String, String>,
     verbs: FxHashMap<String, Part>,
     opposites: FxHashMap<String, Vec<usize>>,
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_parses_and_forms_of_a_word_are_one() {
+    fn the_file_parses_and_forms_of_a_word_share_a_stem() {
         toml::from_str::<File>(include_str!("lexicon.toml")).unwrap();
         let same = |a: &str, b: &str| lexicon().stem(a) == lexicon().stem(b);
         assert!(same("restarting", "reboots") && same("servers", "host") && same("queues", "queue"));

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_in_other_units_agrees() {
+    fn equal_quantities_in_different_units_agree() {
         for (a, b) in [("4 mb", "4096kb"), ("0.5 s", "500ms"), ("30 minutes", "1800 s"), ("two hours", "120 min")] {
             assert_eq!(of(a).agrees(&of(b)), Some(true), "{a} {b}");
         }

@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn negation_falls_on_the_next_term() {
+    fn a_negation_applies_to_the_next_term() {
         check("No lock can be taken", "!lock | ");
         check("The disk is neither full nor slow", "disk | !full !slow");
         check("It is no longer supported", " | !supported");

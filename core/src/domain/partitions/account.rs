@@ -94,8 +94,8 @@ pub fn accounts(observations: &[(String, Observation)]) -> Vec<Partition> {
 /// Groups observations that are sorted by time.
 fn grouped<'a>(ordered: &[&'a (String, Observation)]) -> Vec<Vec<&'a (String, Observation)>> {
     let mut groups = Groups { parents: (0..ordered.len()).collect() };
-    // For each node, the observation that names the node and ends last. A later observation joins the group of this one
-    // if their times overlap.
+    // For each node, the observation that names the node and ends last. A later observation that overlaps it in time
+    // joins its group.
     let mut last: OrderedMap<&str, (u64, usize)> = OrderedMap::new();
     for (at, (_, told)) in ordered.iter().enumerate() {
         for node in told.lost.iter().map(|lost| lost.node.as_str()).chain([told.observer.as_str()]) {
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn what_five_nodes_tell_of_one_cut_is_one_account_whatever_its_order() {
+    fn five_observations_of_one_cut_give_the_same_report_in_any_order() {
         let mut all = vec![
             told(1, 10_000, 20_000, &[3, 4, 5], &[2]),
             told(2, 10_400, 20_300, &[3, 4, 5], &[1]),
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn cuts_far_apart_in_time_or_without_a_node_in_common_are_partitions_of_their_own() {
+    fn cuts_far_apart_in_time_or_without_a_common_node_are_separate_partitions() {
         let all = [
             told(1, 10_000, 20_000, &[2], &[3]),
             told(2, 10_000, 20_000, &[1], &[3]),
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_not_told_is_named() {
+    fn a_report_lists_nodes_without_an_observation() {
         let all = [told(1, 0, 9_000, &[3], &[2]), told(2, 0, 9_000, &[3], &[1])];
         let partition = accounts(&all).remove(0);
         assert_eq!((partition.complete, partition.silent.clone()), (false, nodes(&[3])));
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_in_one_direction_and_one_that_others_bridge_are_told_as_such() {
+    fn one_way_cuts_and_bridged_cuts_are_reported_separately() {
         // Node 3 reaches both sides. Node 1 lost node 2, but node 2 did not lose node 1. Nodes 4 and 5 lost each other.
         let all = [
             told(1, 0, 9_000, &[2], &[3]),
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn sides_are_those_of_the_moment_when_most_were_apart() {
+    fn the_sides_come_from_the_moment_with_the_most_separated_pairs() {
         // First, only node 1 is cut off. Twenty seconds later, nodes 1 and 2 are cut off from nodes 3 and 4. This
         // separates more pairs of nodes.
         let first = |mut told: (String, Observation), n: u8| {
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn of_locks_the_highest_token_is_told_and_of_names_all_that_anybody_tells() {
+    fn a_report_has_the_highest_token_of_each_lock_and_all_document_names() {
         let mut all = [told(1, 0, 9_000, &[2], &[]), told(2, 0, 9_000, &[1], &[])];
         for (n, (_, told)) in all.iter_mut().enumerate() {
             told.locks = vec![Moved { name: "vms/7".into(), token: 4 + n as u64 }];

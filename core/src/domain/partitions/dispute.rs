@@ -75,7 +75,7 @@ mod tests {
     use crate::engine::test_cluster::TestCluster;
 
     #[test]
-    fn a_conflict_that_was_reopened_names_who_did_it_and_no_value() {
+    fn a_reopened_conflict_shows_who_reopened_it_and_has_no_value() {
         let mut world = TestCluster::new(1);
         let note = |status: &str| json!({ "status": status, "by": "ada", "reopened_by": "bob", "value": "ash" });
         world.put(0, "conflicts/c1", note("resolved"));

@@ -44,7 +44,7 @@ pub(super) struct WidestSplit {
 
 impl WidestSplit {
     pub fn of(told: &[ObservationSummary]) -> Self {
-        let losses = at_its_widest(told);
+        let losses = widest_losses(told);
         let apart = |a: &str, b: &str| losses.contains(&(a, b)) || losses.contains(&(b, a));
         let mut nodes = OrderedSet::new();
         for told in told {
@@ -82,7 +82,7 @@ fn side(members: &[&str], sides: usize, told: &[ObservationSummary]) -> Side {
 }
 
 /// The losses at the first moment with the most of them, as pairs of observer and lost node.
-fn at_its_widest(told: &[ObservationSummary]) -> OrderedSet<(&str, &str)> {
+fn widest_losses(told: &[ObservationSummary]) -> OrderedSet<(&str, &str)> {
     let mut events: Vec<(u64, bool, (&str, &str))> = Vec::new();
     for told in told {
         for lost in &told.lost {

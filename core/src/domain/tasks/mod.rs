@@ -135,7 +135,7 @@ mod tests {
     use crate::document::builtin;
 
     #[test]
-    fn every_field_of_a_task_is_declared_and_those_that_a_quorum_decides_are_of_that_type() {
+    fn task_fields_are_declared_and_decided_fields_have_the_type_quorum() {
         let schema = builtin(COLLECTION).unwrap();
         let fields = TaskSpec::default().fields(5).unwrap();
         let plain = fields.keys().map(String::as_str).chain(["progress", "cancel"]);
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_task_is_refused_by_name() {
+    fn an_invalid_task_is_refused_with_the_reason() {
         let spec = TaskSpec { max_attempts: 0, ..TaskSpec::default() };
         assert_eq!(spec.fields(0), Err(TaskError::Attempts(0)));
         let spec = TaskSpec { delay_ms: 3_600_001, ..TaskSpec::default() };

@@ -22,7 +22,7 @@ const CLAIM_STRIDE: usize = 4;
 /// Takes about 200 bytes for each task.
 #[derive(Debug, Default)]
 pub struct QueueIndex {
-    /// The last change that the index contains. `None` before the first look.
+    /// The last change that the index contains. `None` before the first call of `look`.
     followed: Option<u64>,
     tasks: OrderedMap<String, Brief>,
     queues: OrderedMap<String, PendingQueue>,
@@ -126,7 +126,7 @@ impl QueueIndex {
     }
 
     /// Picks a due task and hides it until it is put back. Normally this is the first task. In a contended queue it is
-    /// one of equal priority further down, so that nodes do not collide. `rank`: the position of this node among them.
+    /// one of equal priority further down, so that nodes do not collide. `rank`: this node's position among members.
     pub fn pick(&mut self, queue: &str, rank: usize, shunned: &OrderedSet<String>, now_ms: u64) -> Option<String> {
         let pending = self.queues.get_mut(queue)?;
         pending.move_due(now_ms, &self.tasks);
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn the_urgent_comes_first_then_the_older_and_none_before_its_time() {
+    fn only_due_tasks_are_picked_by_priority_and_then_by_age() {
         let mut queue_index = QueueIndex::default();
         queue_index.set("young", brief(TaskState::Pending, 0, 9, 0));
         queue_index.set("old", brief(TaskState::Pending, 0, 1, 0));
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn while_others_ask_for_the_same_each_node_begins_elsewhere_or_with_the_last() {
+    fn in_a_contended_queue_each_node_starts_at_its_own_offset() {
         let mut queue_index = QueueIndex::default();
         (0..9).for_each(|n| queue_index.set(&n.to_string(), brief(TaskState::Pending, 0, n, 0)));
         let none = OrderedSet::new();
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_leaves_nothing_behind() {
+    fn a_removed_task_leaves_nothing_in_the_index() {
         let mut queue_index = QueueIndex::default();
         let unwanted = brief(TaskState::Pending, 0, 1, 0).map(|brief| Brief { cancel: true, ..brief });
         queue_index.set("a", brief(TaskState::Pending, 0, 1, 0));

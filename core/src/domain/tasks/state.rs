@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_done_or_cancelled_stays_so_and_nothing_is_done_that_nobody_claimed() {
+    fn done_and_cancelled_are_final_and_done_requires_a_claim() {
         for state in TaskState::ALL {
             assert!(!TaskState::Done.may_become(state) && !TaskState::Cancelled.may_become(state));
             assert!(!state.may_become(state), "{state}");

@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_attempt_is_tried_again_later_and_later_until_none_is_left() {
+    fn a_task_is_retried_with_growing_backoff_until_no_attempt_is_left() {
         let mut task = task(json!({ "max_attempts": 3, "backoff_ms": 100 }));
         let mut now_ms = 0;
         for wait_ms in [100, 200] {
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_lost_worker_had_is_handed_out_again_while_attempts_are_left() {
+    fn the_task_of_a_lost_worker_is_requeued_if_attempts_are_left() {
         let held = task(json!({ "state": "running", "attempt": 1, "worker": "ash", "max_attempts": 2 }));
         let again = after(&held, &held.lapse(take("voter")).unwrap());
         assert_eq!((again.state, again.attempt, again.worker), (TaskState::Pending, 1, None));
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_to_be_cancelled_is_handed_to_nobody_and_what_runs_is_cancelled_by_its_worker() {
+    fn a_cancel_request_blocks_claims_and_the_worker_cancels_a_running_task() {
         let asked = task(json!({ "cancel": true }));
         assert_eq!(asked.claim(take("ash"), 0), Err(TaskError::Cancelled));
         assert_eq!(after(&asked, &asked.cancel().unwrap()).state, TaskState::Cancelled);
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_restores_what_ended_and_has_the_rest_begun_anew() {
+    fn a_restore_keeps_ended_tasks_and_requeues_the_others() {
         let restore = |fields: Json| Json::Object(restored(fields.as_object().unwrap().clone(), 0));
         let held = json!({ "state": "running", "worker": "ash", "attempt": 2, "error": "no disk", "payload": 1 });
         assert_eq!(restore(held), json!({ "attempt": 1, "error": "no disk", "payload": 1 }));

@@ -20,7 +20,7 @@ pub struct Tasks<H> {
     pub host: H,
 }
 
-/// A claimed task. Pass the token to everything that the work writes to, and make it refuse lower tokens.
+/// A claimed task. Pass the token to each resource that the work writes to. The resource must refuse lower tokens.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Claim<T> {
     pub task: Task,
@@ -152,7 +152,7 @@ impl<H: Host> Tasks<H> {
         Ok(self.decide(id, Task::retry).await?.0)
     }
 
-    /// If the worker no longer has the task, returns that error instead of one about the task's state.
+    /// Replaces an error about the task's state by `NotHolder` if the worker no longer has the task.
     async fn or_refused(&self, id: &str, token: u64, told: Result<Task, TasksError>) -> Result<Task, TasksError> {
         let Err(TasksError::Task(TaskError::State { .. })) = &told else { return told };
         let address = address(id)?;

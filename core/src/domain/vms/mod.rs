@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn two_hosts_that_say_to_run_it_are_a_split() {
+    fn a_vm_is_split_if_two_hosts_report_running_it() {
         let one = vm(json!({ "running_on": ["ash"], "host": "ash" }));
         let two = vm(json!({ "running_on": ["ash", "oak"] }));
         assert!(!one.is_split() && two.is_split());
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_token_under_which_a_host_runs_it_says_that_it_stopped() {
+    fn reporting_a_stop_needs_the_token_under_which_the_host_runs_the_vm() {
         let vm = vm(json!({ "running_on": ["ash", "old"], "running_under": { "ash": 3 } }));
         assert_eq!([3, 2, 99].map(|token| vm.runs_under("ash", token)), [true, false, false].map(Some));
         assert_eq!(vm.runs_under("oak", 3), Some(false));
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_vm_is_refused_by_name() {
+    fn an_invalid_vm_is_refused_with_the_reason() {
         assert_eq!(VmSpec::default().fields(), Err(VmError::Size));
         let spec = VmSpec { cpus: 1, memory_mb: 1, disks: [("d".into(), 0)].into(), ..VmSpec::default() };
         assert_eq!(spec.fields(), Err(VmError::NoDisk));

@@ -27,8 +27,8 @@ pub struct Vms<H> {
     pub host: H,
 }
 
-/// A VM that a worker runs. Pass the token to everything that the VM writes to, such as its disks, and make it refuse
-/// lower tokens.
+/// A VM that a worker runs. Pass the token to each resource that the VM writes to, such as a disk. The resource must
+/// refuse lower tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VmRun<T> {
     pub id: String,
@@ -40,8 +40,8 @@ pub struct VmRun<T> {
 /// The result of stopping a VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VmStop {
-    /// `None`: the VM is free. Otherwise it was stopped here, but the voters do not know. The VM is free when its lease
-    /// ends.
+    /// `None` if the VM is free. Otherwise the reason why the voters did not release it. The VM is then stopped, but
+    /// becomes free only when its lease ends.
     pub unreleased: Option<DecideError>,
 }
 
@@ -153,7 +153,7 @@ impl<H: Host> Vms<H> {
         Ok(Some(placed).filter(|_| is_new))
     }
 
-    /// Releases room that earlier processes or failed requests of this node reserved for VMs, if no VM uses it.
+    /// Releases VM room that is reserved but unused. Earlier processes and failed requests can leave such room.
     pub async fn leave_unused_room(&self, read: &Capacity) -> Result<(), EscrowError> {
         let capacity = Capacities::on(self.host.clone());
         for placed in read.placements().0.iter().filter(|placed| capacity.is_left_behind(placed)) {

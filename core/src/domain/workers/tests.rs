@@ -26,7 +26,7 @@ fn every_field_of_a_worker_is_declared() {
 }
 
 #[test]
-fn a_worker_that_registers_anew_stays_drained_and_one_that_left_is_back() {
+fn registering_reactivates_a_worker_that_left_but_not_a_draining_worker() {
     let spec = WorkerSpec { capacity: Some(Resources::new(4, 1024)), ..WorkerSpec::default() };
     let becomes = |status: &str| {
         let edits = register(Some(&worker("w", json!({ "status": status }))), &spec, 7).unwrap();
@@ -38,7 +38,7 @@ fn a_worker_that_registers_anew_stays_drained_and_one_that_left_is_back() {
 }
 
 #[test]
-fn one_that_left_is_neither_drained_nor_heard_until_it_registers() {
+fn a_worker_that_left_cannot_drain_or_send_heartbeats_until_it_registers() {
     let gone = worker("w", json!({ "status": "gone" }));
     let refused = Err(WorkerError::Gone("w".into()));
     assert_eq!(
@@ -65,7 +65,7 @@ fn a_worker_without_a_heartbeat_is_silent_and_not_active() {
 }
 
 #[test]
-fn what_a_heartbeat_names_anew_has_started_and_what_it_leaves_out_has_finished() {
+fn a_heartbeat_counts_new_tasks_as_started_and_missing_tasks_as_finished() {
     let worker = worker("w", json!({ "status": "active", "running_tasks": ["a", "b"] }));
     let edits = worker.heartbeat(Some(&["b".to_owned(), "c".to_owned()].into()), 9).unwrap();
     assert!(edits.contains(&Edit::Add { field: "running_tasks".into(), value: "c".into() }));
@@ -78,7 +78,7 @@ fn what_a_heartbeat_names_anew_has_started_and_what_it_leaves_out_has_finished()
 }
 
 #[test]
-fn labels_are_set_and_taken_away_one_by_one_and_bounded() {
+fn labels_change_separately_and_their_number_is_limited() {
     let now = worker("w", json!({ "labels": { "zone": "eu", "disk": "ssd" } }));
     let labels = [("zone".to_owned(), None), ("gpu".to_owned(), Some("a".to_owned())), ("no".to_owned(), None)];
     let edits = update(Some(&now), &WorkerSpec { labels: labels.into(), ..WorkerSpec::default() }).unwrap();
@@ -102,7 +102,7 @@ fn a_selector_names_labels_and_their_values() {
 }
 
 #[test]
-fn the_worker_with_the_most_room_is_first_and_equals_go_by_their_ids() {
+fn the_worker_with_the_most_room_is_first_and_ids_break_ties() {
     let fleet = [offering("oak", 8, 4096), offering("ash", 8, 4096), offering("elm", 2, 65_536)];
     assert_eq!(ranked(&fleet, &OrderedMap::new(), Resources::new(1, 1024)), ["ash", "oak", "elm"]);
     assert_eq!(ranked(&fleet, &OrderedMap::new(), Resources::new(1, 4096)), ["elm", "ash", "oak"]);
@@ -131,7 +131,7 @@ fn work_goes_to_active_workers_that_have_what_it_needs() {
 }
 
 #[test]
-fn each_worker_that_falls_out_is_counted_under_its_reason() {
+fn workers_that_do_not_fit_are_counted_by_reason() {
     let statuses = ["gone", "draining", "resting"].map(|status| worker(status, json!({ "status": status })));
     let silent = Worker { alive: false, ..offering("silent", 8, 4096) };
     let eu = |worker: Worker| Worker { labels: [("zone".to_owned(), "eu".to_owned())].into(), ..worker };

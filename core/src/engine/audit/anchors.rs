@@ -12,12 +12,12 @@ use crate::clock::NodeId;
 use crate::history::audit::{Anchor, Hash};
 
 const PREFIX: u8 = 1;
-/// Anchors of one node. Above this limit, every second anchor of the older half is removed. So at one a minute, 64
-/// anchors cover the last half hour completely, and several days with gaps. Each has 150 bytes.
+/// The most anchors to keep for one node. Above this limit, every second anchor of the older half is removed. So at one
+/// a minute, 64 anchors cover the last half hour completely, and several days with gaps. Each has 150 bytes.
 pub const ANCHORS_OF_NODE_MAX: usize = 64;
-/// Anchors of this node itself: 300 KB. Old records are only deleted up to one of these anchors.
+/// The most anchors of this node itself: 300 KB. Old records are only deleted up to one of these anchors.
 pub const OWN_ANCHORS_MAX: usize = 2_048;
-/// Nodes whose anchors are stored. With 64 anchors of 300 bytes in memory for each node: 80 MB.
+/// The most nodes whose anchors are stored. With 64 anchors of 300 bytes in memory for each node: 80 MB.
 pub const NODES_MAX: usize = 4_096;
 
 #[derive(Debug, Default)]

@@ -34,7 +34,7 @@ pub(super) const MANUAL: &str = "manual";
 const WRITE: &str = "write";
 /// Resolvers that may restore the value that the field had before the concurrent writes.
 const GOING_BACK: [&str; 2] = ["rollback", "discard"];
-/// Nodes that one record names.
+/// The most nodes that one record names.
 const NODES_MAX: usize = 16;
 
 impl Replica {

@@ -16,7 +16,7 @@ pub const RECORDS_PER_S: u64 = 64;
 pub const BURST: u64 = 256;
 /// A group is closed after this time, in ms.
 pub const GROUP_MS: u64 = 1_000;
-/// Fields that are counted separately in a group, and conflicts that it lists by id. A group takes at most 8 KB.
+/// The most fields that a group counts separately, and the most conflict ids that it lists. This is at most 8 KB.
 const FIELDS_MAX: usize = 32;
 const NAMED_MAX: usize = 16;
 
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_burst_is_taken_whole_and_a_flood_at_its_rate() {
+    fn a_burst_is_recorded_completely_and_a_flood_is_rate_limited() {
         let mut flood = Flood::default();
         let taken = |flood: &mut Flood, ms: u64| (0..1_000).filter(|_| flood.takes(1, ms)).count() as u64;
         assert_eq!(taken(&mut flood, 10), BURST);
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_counts_all_and_names_the_first() {
+    fn a_group_counts_all_conflicts_and_lists_the_first_ids() {
         let mut flood = Flood::default();
         for n in 0..1_000 {
             let conflict = Conflict::past(&format!("{n}"), &format!("vms/{n}"), &format!("f{}", n % 100));

@@ -1,7 +1,7 @@
 //! The audit's chain in memory. The disk stores the same rows.
 //!
-//! The number and the size of the records are limited, and [`retain`](super::retain) removes the oldest. If the disk
-//! stores nothing, new records are dropped above another limit. The first record after that contains their number.
+//! The number and the size of the records are limited, and [`retain`](super::retain) removes the oldest. If too many
+//! records wait for the disk, new records are dropped. The next record says how many were dropped.
 
 use crate::ordered::OrderedMap;
 
@@ -223,7 +223,7 @@ impl Replica {
     }
 
     /// Called on every tick. If nothing is due, it only makes a few comparisons.
-    pub(in crate::engine) fn tend_audit(&mut self, now: Now) {
+    pub(in crate::engine) fn tick_audit(&mut self, now: Now) {
         self.recall_within(now);
         self.close_flood(now);
         self.retain_if_old(now);

@@ -12,7 +12,7 @@ use crate::history::audit::chain::ANCHOR_MS;
 pub const FIELD: &str = "audit";
 /// The delay of the first anchor after a start. So a starting node makes one write, not two, in its first seconds.
 const FIRST_MS: u64 = 5_000;
-/// The time over which the anchors are spread, for each member. The delay of a node follows from its id. If 1,000 nodes
+/// Anchors are spread over this time multiplied by the number of members. A node's id sets its delay. If 1,000 nodes
 /// start at once, they make 20 writes a second for 50 seconds, and not 1,000 at once.
 const SPREAD_MS: u64 = 50;
 /// The longest spread. It is less than a minute, so a node can still publish an anchor every minute.
@@ -27,7 +27,7 @@ impl Replica {
         let last_ms = self.audit.anchors.of(&own).map(|anchor| anchor.at_ms).max().unwrap_or(0);
         let since_ms = now.wall_ms.saturating_sub(last_ms);
         self.audit.due_ms = now.mono_ms() + ANCHOR_MS.saturating_sub(since_ms).max(FIRST_MS);
-        self.audit.published = self.anchor_told_of(&own);
+        self.audit.published = self.published_anchor_of(&own);
     }
 
     /// Writes an anchor into this node's member document if it is due. That is at most once a minute, and only if there
@@ -68,7 +68,7 @@ impl Replica {
     }
 
     /// The anchor in a member's document, if that member signed it.
-    fn anchor_told_of(&self, node: &NodeId) -> Option<Anchor> {
+    fn published_anchor_of(&self, node: &NodeId) -> Option<Anchor> {
         let view = self.view(&format!("{}/{node}", crate::engine::members::member::COLLECTION))?;
         let anchor = view.fields.get(FIELD).and_then(Json::as_str).and_then(|hex| Anchor::from_hex(hex).ok())?;
         let check =
@@ -78,7 +78,7 @@ impl Replica {
 
     /// Stores the anchor from a member's document.
     pub(in crate::engine) fn hold_anchor(&mut self, node: &NodeId) {
-        if let Some(anchor) = self.anchor_told_of(node) {
+        if let Some(anchor) = self.published_anchor_of(node) {
             self.audit.anchors.hold(&anchor, *node == self.id.node, &mut self.audit.rows);
             self.persistence.touch();
         }

@@ -4,8 +4,8 @@
 //! A change is not always checked in the same step. A schema or a policy can affect a hundred thousand documents, which
 //! are checked in portions. Rules across documents are checked up to a second later. If the process dies in between,
 //! the next one must know which conflicts were recorded. The chain does not contain this information, because floods
-//! are recorded in groups and old records are removed. So these rows are written in the same step as the records. They
-//! have no value as evidence.
+//! are recorded in groups and old records are removed. So these rows are written in the same step as the records. The
+//! rows are not audit evidence.
 //!
 //! Rows in the tree `audit` have the key `02 | id`. The value contains: version, collection (empty for a conflict
 //! within one document), document, field, rule.
@@ -21,7 +21,7 @@ use crate::engine::{Now, Replica};
 
 const PREFIX: u8 = 2;
 const VERSION: u8 = 1;
-/// Stands for a collection if the conflict is within one document.
+/// Used as the collection name for a conflict within one document.
 const WITHIN: &str = "";
 /// Conflicts that are remembered: 32 MB at 500 bytes each. Any others are recorded again after a restart.
 pub const RECORDED_CONFLICTS_MAX: usize = 65_536;
@@ -185,7 +185,7 @@ impl Replica {
     }
 
     fn end_one(&mut self, collection: &str, conflict: &Conflict, missed: bool, now: Now) {
-        // The disk has stored nothing for days. The end is recorded once it works again, or at the next start.
+        // The disk has stored nothing for days. Record the end when the disk works again, or at the next start.
         if self.audit.rows.is_full() {
             return;
         }
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stands_is_read_back_as_it_was_told() {
+    fn recorded_conflicts_are_loaded_from_their_rows() {
         let (mut recorded_conflicts, mut rows) = (RecordedConflicts::default(), Rows::default());
         (0..9).for_each(|n| recorded_conflicts.begin("vms", &conflict(n), &mut rows));
         recorded_conflicts.begin("hosts", &Conflict { field: None, ..conflict(9) }, &mut rows);
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stands_is_bounded() {
+    fn the_number_of_remembered_conflicts_is_bounded() {
         let (mut recorded_conflicts, mut rows) = (RecordedConflicts::default(), Rows::default());
         (0..RECORDED_CONFLICTS_MAX + 9).for_each(|n| recorded_conflicts.begin("vms", &conflict(n), &mut rows));
         assert_eq!((recorded_conflicts.len, rows.take().len()), (RECORDED_CONFLICTS_MAX, RECORDED_CONFLICTS_MAX));

@@ -27,7 +27,7 @@ fn told(world: &TestCluster, node: usize, kind: Kind) -> u64 {
 }
 
 #[test]
-fn a_restart_tells_of_conflicts_over_many_documents_what_is_news_and_no_more() {
+fn a_restart_records_only_new_and_ended_conflicts_across_documents() {
     let mut world = TestCluster::new(1);
     rules(&mut world, "vms", serde_json::from_str(ADDRESS).unwrap());
     shared(&mut world, 0..3);
@@ -60,7 +60,7 @@ fn a_restart_tells_of_conflicts_over_many_documents_what_is_news_and_no_more() {
 }
 
 #[test]
-fn a_process_that_dies_before_it_judged_what_changed_leaves_it_to_the_next_to_tell() {
+fn the_next_process_records_changes_that_were_not_judged_before_a_crash() {
     let mut world = TestCluster::new(1);
     let rule = |check: &str| json!({ "rules": [{ "name": "small", "check": check }] });
     rules(&mut world, "vms", rule("doc.n < 10"));
@@ -84,7 +84,7 @@ fn a_process_that_dies_before_it_judged_what_changed_leaves_it_to_the_next_to_te
 }
 
 #[test]
-fn thousands_of_conflicts_over_many_documents_are_told_in_groups_once() {
+fn thousands_of_conflicts_across_documents_are_recorded_once_in_groups() {
     let mut world = TestCluster::new(1);
     rules(&mut world, "vms", serde_json::from_str(ADDRESS).unwrap());
     shared(&mut world, 0..2_000);
@@ -105,7 +105,7 @@ fn thousands_of_conflicts_over_many_documents_are_told_in_groups_once() {
 }
 
 #[test]
-fn a_rebuilt_store_is_on_record_with_what_was_lost_and_what_stood_still_stands() {
+fn a_rebuilt_store_records_its_loss_and_does_not_end_open_conflicts() {
     let mut world = TestCluster::new(2);
     rules(&mut world, "vms", serde_json::from_str(ADDRESS).unwrap());
     shared(&mut world, 0..3);
@@ -129,7 +129,7 @@ fn a_rebuilt_store_is_on_record_with_what_was_lost_and_what_stood_still_stands()
 }
 
 #[test]
-fn what_the_disk_was_made_to_forget_is_found_by_the_anchor_that_the_other_node_holds() {
+fn an_anchor_at_another_node_reveals_deleted_records() {
     let mut world = TestCluster::new(2);
     world.put(0, "policies/p", json!({ "definition": { "rules": [] } }));
     (0..9).for_each(|_| world.settle());
@@ -147,7 +147,7 @@ fn what_the_disk_was_made_to_forget_is_found_by_the_anchor_that_the_other_node_h
 }
 
 #[test]
-fn an_imported_chain_stays_whole_while_its_node_goes_on_and_ones_own_must_reach_every_anchor() {
+fn an_imported_chain_may_end_before_the_newest_anchor_but_a_local_chain_may_not() {
     let mut world = TestCluster::new(2);
     let (own, now) = (world.id(0), world.now);
     world.put(0, "policies/p", json!({ "definition": { "rules": [] } }));

@@ -43,7 +43,7 @@ fn decide(world: &mut TestCluster, node: usize, status: &str) {
 }
 
 #[test]
-fn every_node_records_a_conflict_that_waits_and_the_decision_of_whoever_made_it() {
+fn every_node_records_a_waiting_conflict_and_the_author_of_its_decision() {
     let mut world = TestCluster::new(2);
     contested(&mut world);
     let id = world.replica(0).conflicts().of("vms/1")[0].id.clone();
@@ -68,7 +68,7 @@ fn every_node_records_a_conflict_that_waits_and_the_decision_of_whoever_made_it(
 }
 
 #[test]
-fn what_a_plain_write_settled_names_its_writer() {
+fn the_record_names_the_writer_if_a_plain_write_resolves_a_conflict() {
     let mut world = TestCluster::new(2);
     contested(&mut world);
     world.set(1, "vms/1", "place", "h9");
@@ -78,7 +78,7 @@ fn what_a_plain_write_settled_names_its_writer() {
 }
 
 #[test]
-fn what_settles_by_itself_is_grouped_when_it_comes_in_floods() {
+fn a_flood_of_automatically_resolved_conflicts_is_recorded_in_groups() {
     let mut world = TestCluster::new(2);
     world.partition(&[0], &[1]);
     for n in 0..2_000 {
@@ -101,7 +101,7 @@ fn what_settles_by_itself_is_grouped_when_it_comes_in_floods() {
 }
 
 #[test]
-fn a_restart_records_itself_and_not_what_was_known() {
+fn a_restart_is_recorded_but_known_events_are_not_recorded_again() {
     let mut world = TestCluster::new(2);
     contested(&mut world);
     let before = records(&world, 1, &[]).len();
@@ -135,7 +135,7 @@ fn a_node_anchors_once_a_minute_and_is_silent_when_nothing_is_new() {
 }
 
 #[test]
-fn the_oldest_records_go_at_an_anchor_and_the_rest_still_proves_itself() {
+fn the_oldest_records_are_cut_at_an_anchor_and_the_rest_still_verifies() {
     let mut world = TestCluster::new(1);
     for n in 0..super::log::RECORDS_MAX + 5_000 {
         world.put(0, &format!("conflicts/c{}", n % 100), json!({ "status": "resolved", "by": "alice", "n": n }));
@@ -158,7 +158,7 @@ pub(super) fn rules(world: &mut TestCluster, collection: &str, definition: Json)
 }
 
 #[test]
-fn an_escalation_is_on_record_at_every_node_under_the_one_that_wrote_it() {
+fn every_node_records_an_escalation_with_its_writer() {
     let mut world = TestCluster::new(2);
     let rule = json!({ "name": "people", "resolver": "manual", "escalate": { "to": "freeze", "after_ms": 700 } });
     world.put(0, "policies/p", json!({ "definition": { "rules": [rule] } }));
@@ -177,7 +177,7 @@ fn an_escalation_is_on_record_at_every_node_under_the_one_that_wrote_it() {
 }
 
 #[test]
-fn a_resolver_that_goes_back_is_on_record_as_rolled_back() {
+fn a_restored_earlier_value_is_recorded_as_rolled_back() {
     let mut world = TestCluster::new(2);
     let fields = json!({ "f": { "type": "contested", "resolver": "rollback" } });
     let small = json!({ "name": "small", "class": "invariant", "check": "doc.f < 10" });
@@ -204,7 +204,7 @@ fn a_resolver_that_goes_back_is_on_record_as_rolled_back() {
 }
 
 #[test]
-fn records_go_when_they_are_old_though_there_are_few() {
+fn old_records_are_removed_even_if_there_are_few() {
     let mut world = TestCluster::new(1);
     let policy = |world: &mut TestCluster, n: u64| {
         world.put(0, "policies/p", json!({ "definition": { "rules": [], "about": n.to_string() } }));
@@ -217,7 +217,7 @@ fn records_go_when_they_are_old_though_there_are_few() {
     policy(&mut world, 2);
     world.pass(year_ms / 2 - 3_600_000);
     world.settle();
-    assert_eq!(first(&world), 0, "nothing is a year old");
+    assert_eq!(first(&world), 0, "no record is a year old");
     world.pass(2 * 3_600_000);
     world.settle();
     let kept = first(&world);
@@ -237,19 +237,19 @@ fn records_go_when_they_are_old_though_there_are_few() {
 }
 
 #[test]
-fn a_tick_looks_for_old_records_once_a_minute_and_a_quiet_node_puts_out_nothing() {
+fn a_tick_looks_for_old_records_once_a_minute_and_a_quiet_node_has_no_output() {
     let mut world = TestCluster::new(1);
     (0..18).for_each(|_| world.settle());
     let mut now = world.now;
     let replica = &mut world.nodes[0].replica;
-    replica.tend_audit(now);
+    replica.tick_audit(now);
     let mut looks = Vec::new();
     for _ in 0..1_800 {
         let due_ms = replica.audit.aged_ms;
         now.mono_us += 100_000;
         now.wall_ms += 100;
         replica.publish_anchor_if_due(now);
-        replica.tend_audit(now);
+        replica.tick_audit(now);
         looks.extend((replica.audit.aged_ms != due_ms).then_some(replica.audit.aged_ms));
     }
     assert!((2..=3).contains(&looks.len()), "three minutes: {looks:?}");

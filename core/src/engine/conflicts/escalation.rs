@@ -21,7 +21,7 @@ const AT_ONCE: usize = 64;
 pub const ESCALATED: &str = "escalated";
 
 impl Replica {
-    /// Escalates overdue conflicts, if this node has to.
+    /// Escalates overdue conflicts, if this node is the leader.
     pub(in crate::engine) fn escalate_if_due(&mut self, now: Now) {
         let due = self.escalations_due(now);
         self.note_escalations(now);
@@ -71,7 +71,7 @@ impl Replica {
         conflict.siblings.iter().filter_map(age_ms).min()
     }
 
-    /// True if this node is the first of the members that it can reach. Each side of a partition has such a node.
+    /// True if this node has the lowest id of all reachable members. Each side of a partition has such a node.
     pub(in crate::engine) fn leads(&self) -> bool {
         self.members.leads(&self.id.node, &self.peers)
     }

@@ -39,8 +39,8 @@ impl Replica {
         DocumentView::of(document, self.schemas.of(collection_of(name)).0, &self.state.replica_table)
     }
 
-    /// The results from when the document was judged. `None` if it has changed since then, or if it is not the one in
-    /// the state.
+    /// The results from when the document was judged. `None` if the document has changed since then, or if `document`
+    /// differs from the stored document.
     fn settlements_of(&self, name: &str, document: &Document) -> Option<&[Settlement]> {
         let is_judged = self.state.is_judged(name, document) || self.config.hooks.planted(Mutant::SettledOnce);
         if self.config.hooks.planted(Mutant::ResolvedByArrival) || !is_judged {

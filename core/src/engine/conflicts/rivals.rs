@@ -105,7 +105,7 @@ impl Replica {
         })
     }
 
-    /// The version of a JSON value on one side, unless the merged value contains all of it.
+    /// The JSON value that `rival` wrote. `None` if the merged value contains all of it.
     fn overruled_json(&self, rival: &Rival, field: &str) -> Option<Json> {
         let replica = *self.state.replica_table.id(rival.dot.slot());
         let entry = Live { dot: rival.dot, replica, at: rival.at, value: &rival.value };

@@ -31,7 +31,7 @@ fn listed(world: &TestCluster, node: usize) -> Vec<Conflict> {
 }
 
 #[test]
-fn what_a_note_did_to_a_conflict_ends_with_the_note_at_every_node_alike() {
+fn nodes_list_the_same_conflicts_after_an_escalation_note_is_changed_or_deleted() {
     let mut world = TestCluster::new(2);
     let rule = json!({ "name": "r", "resolver": "manual", "escalate": { "to": "freeze", "after_ms": 0 } });
     policy(&mut world, json!([rule]));
@@ -54,7 +54,7 @@ fn what_a_note_did_to_a_conflict_ends_with_the_note_at_every_node_alike() {
 }
 
 #[test]
-fn what_a_policy_changes_for_many_is_judged_in_portions_and_read_right_at_once() {
+fn a_new_policy_is_judged_in_portions_but_applies_to_reads_at_once() {
     let mut world = TestCluster::new(2);
     const MANY: usize = 1_000;
     contested(&mut world, MANY);
@@ -64,7 +64,7 @@ fn what_a_policy_changes_for_many_is_judged_in_portions_and_read_right_at_once()
     let (address, now) = (crate::document::Address::parse("policies/p").unwrap(), world.now);
     let replica = &mut world.nodes[0].replica;
     replica.write(&[(address, Write::Put(definition))], false, now).unwrap();
-    assert!(replica.conflicts().is_behind(), "no input waits for a thousand documents");
+    assert!(replica.conflicts().is_behind(), "a thousand documents are not judged in one step");
     let by_policy = |replica: &crate::engine::Replica| {
         replica.conflicts().within().filter(|conflict| conflict.policy.is_some()).count()
     };
@@ -94,7 +94,7 @@ fn a_copy_of_a_document_is_read_with_the_kept_results_until_the_document_changes
 }
 
 #[test]
-fn a_document_that_changes_while_it_waits_is_listed_as_it_is() {
+fn a_waiting_document_is_judged_in_its_latest_state() {
     let mut world = TestCluster::new(2);
     contested(&mut world, 600);
     policy(&mut world, json!([{ "name": "r", "resolver": "manual" }]));

@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_promised_is_kept_and_what_was_accepted_is_told() {
+    fn a_voter_keeps_its_promise_and_reports_its_accepted_value() {
         let mut acceptor = Acceptor::default();
         let (first, second) = (ballot(1, 1), ballot(1, 2));
         assert_eq!(acceptor.answer(1, "r", &Question::Prepare { ballot: first }), Answer::Promised { accepted: None });
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_question_that_comes_twice_is_answered_twice_alike() {
+    fn a_repeated_question_gets_the_same_answer() {
         let mut acceptor = Acceptor::default();
         let (prepare, accept) = (Question::Prepare { ballot: ballot(1, 1) }, accept(ballot(1, 1), 7));
         assert_eq!(acceptor.answer(1, "r", &prepare), acceptor.answer(1, "r", &prepare));
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_that_knows_of_a_change_refuses_who_does_not() {
+    fn a_voter_refuses_questions_with_an_old_version() {
         let mut acceptor = Acceptor::default();
         assert_eq!(acceptor.answer(2, "r", &accept(ballot(1, 1), 7)), Answer::Accepted);
         assert_eq!(acceptor.answer(1, "s", &accept(ballot(9, 1), 8)), Answer::Outdated { version: 2 });

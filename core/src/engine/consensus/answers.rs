@@ -51,7 +51,7 @@ impl Consensus {
         if is_kept && self.acceptor.get(&register) != before.as_ref() {
             self.keep_register(&register, before.as_ref());
             if let Question::Accept { value, .. } = question {
-                self.look_after(&register, value, cx.now);
+                self.watch_accepted(&register, value, cx.now);
             }
         }
         let message = BallotMessage::Answer { register, ballot: question.ballot(), store: self.store(), answer };
@@ -75,8 +75,8 @@ impl Consensus {
     }
 
     /// Watches a value that this voter accepted: the decided fields must appear in the document, and the holder must
-    /// renew the lock. Accepted does not mean decided. So the lock is only taken from exactly the holder recorded here.
-    fn look_after(&mut self, register: &str, value: &[u8], now: Now) {
+    /// renew the lock. The value may never be decided, so a takeover succeeds only if this exact holder has the lock.
+    fn watch_accepted(&mut self, register: &str, value: &[u8], now: Now) {
         let Some(name) = register.strip_prefix(GUARD) else { return };
         self.held.remove(name);
         let Ok(guard) = Guard::decode(Some(value)) else { return };
@@ -88,18 +88,18 @@ impl Consensus {
         if guard.lock.held.is_some() {
             self.held.insert(name.into());
         }
-        self.look_after_guard(name, guard, now);
+        self.schedule_publish_check(name, guard, now);
     }
 
     /// Checks later that the decided fields of this register are in their document.
-    pub(super) fn look_after_fields(&mut self, register: &str, now: Now) {
+    pub(super) fn schedule_fields_check(&mut self, register: &str, now: Now) {
         let Some(name) = register.strip_prefix(GUARD) else { return };
         if let Some(guard) = self.acceptor.guard(name) {
-            self.look_after_guard(name, &guard, now);
+            self.schedule_publish_check(name, &guard, now);
         }
     }
 
-    fn look_after_guard(&mut self, name: &str, guard: &Guard, now: Now) {
+    fn schedule_publish_check(&mut self, name: &str, guard: &Guard, now: Now) {
         if !guard.fields.is_empty() && self.publish_checks.len() < PUBLISH_CHECKS_MAX {
             let due_us = self.next_look_us(now);
             self.publish_checks.entry(name.to_owned()).or_insert(due_us);
@@ -107,7 +107,7 @@ impl Consensus {
     }
 
     /// Records all locks that were accepted before this start. Their age is unknown. Call this after a start.
-    pub(in crate::engine) fn look_after_all(&mut self, now: Now) {
+    pub(in crate::engine) fn watch_all_accepted(&mut self, now: Now) {
         self.sweep = Sweep::started(now.mono_us);
         for (name, guard) in self.acceptor.guards().collect::<Vec<(Arc<str>, Guard)>>() {
             self.watch.found(&name, &guard.lock, now.mono_us);

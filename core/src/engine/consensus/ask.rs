@@ -63,7 +63,7 @@ impl Change for VotersChange {
     }
 }
 
-/// A request, and what it needs if the voters have freed the register.
+/// A request, with the data that it needs if the voters have freed the register.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Asked {
     pub ask: Ask,
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn voters_change_only_from_what_was_seen_and_a_change_asked_twice_is_one() {
+    fn a_change_of_voters_needs_the_current_voters_and_is_idempotent() {
         let first = Voters::founded_by(voter(1));
         let begin = VotersChange::Begin { from: first.clone(), set: vec![voter(1), voter(2)] };
         let Applied::Write(value, joint) = begin.apply(None) else { panic!("not begun") };

@@ -107,10 +107,10 @@ impl Replica {
     }
 
     /// Runs on every tick.
-    pub(in crate::engine) fn tend_ballots(&mut self, now: Now) {
+    pub(in crate::engine) fn tick_ballots(&mut self, now: Now) {
         self.drive(now, Consensus::handle_timeout);
         self.drive(now, Consensus::sweep_if_due);
         self.publish_if_due(now);
-        self.tend_votes(now);
+        self.tick_votes(now);
     }
 }

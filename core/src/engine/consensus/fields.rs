@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_is_done_if_all_that_it_tests_is_so_and_else_nothing_of_it() {
+    fn a_write_is_applied_only_if_all_its_tests_hold() {
         let mut guard = Guard::default();
         let first = FieldsChange { tests: vec![("host".into(), None)], ..set(1, "a") };
         assert_eq!(guard.ask(&first), FieldsOutcome::Done);
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_that_is_taken_again_is_the_holders_or_is_refused() {
+    fn a_repeated_write_renews_its_lock_unless_the_holder_changed() {
         let mut guard = Guard::default();
         let taken = FieldsChange { take: Some(acquire(1)), ..set(1, "a") };
         assert_eq!(guard.ask(&taken), FieldsOutcome::Done);
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_is_asked_again_is_done_once() {
+    fn a_repeated_write_is_applied_once() {
         let mut guard = Guard::default();
         assert_eq!(guard.ask(&set(1, "a")), FieldsOutcome::Done);
         assert_eq!(guard.ask(&set(2, "b")), FieldsOutcome::Done);
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn while_the_lock_is_held_only_its_token_writes() {
+    fn a_write_needs_the_token_while_the_lock_is_held() {
         let mut guard = Guard::default();
         assert_eq!(guard.ask(&FieldsChange { take: Some(acquire(1)), ..set(1, "a") }), FieldsOutcome::Done);
         assert_eq!((guard.lock.token, guard.fields.version), (1, 1));
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_that_is_taken_for_a_write_that_is_not_done_is_not_taken() {
+    fn a_refused_write_does_not_acquire_the_lock() {
         let mut guard = Guard::default();
         let asked =
             FieldsChange { take: Some(acquire(1)), tests: vec![("host".into(), Some("x".into()))], ..set(1, "a") };
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_be_too_long_is_not_done() {
+    fn a_write_that_makes_the_register_too_large_is_refused() {
         let mut guard = Guard::default();
         let long = "x".repeat(super::super::message::VALUE_MAX);
         assert_eq!(guard.ask(&set(1, &long)), FieldsOutcome::TooLarge);

@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_later_version_wrote_is_left_as_it_is() {
+    fn a_value_in_a_newer_format_is_not_changed() {
         let guard = Guard { lock: Lock { token: 7, ..Lock::default() }, ..Guard::default() };
         let written = guard.encode();
         assert_eq!(Guard::decode(Some(&written)), Ok(guard));

@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_renews_early_and_stops_before_the_end_whatever_became_of_that() {
+    fn a_holder_renews_early_and_stops_in_time_if_the_renewal_fails() {
         let mut lease = Lease::begun(ms(100), ms(900));
         assert_eq!((lease.due(), lease.duty(ms(399)), lease.duty(ms(400))), (ms(400), Duty::Nothing, Duty::Renew));
         lease.renewed(ms(400));

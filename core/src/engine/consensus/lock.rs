@@ -130,7 +130,7 @@ impl Lock {
     }
 
     /// Passes the lock to the first in the queue, or frees it.
-    fn hand_on(&mut self) {
+    fn pass_to_next_waiter(&mut self) {
         self.held = None;
         if !self.waiters.is_empty() {
             let first = self.waiters.remove(0);
@@ -141,7 +141,7 @@ impl Lock {
     fn acquire(&mut self, waiter: &Waiter, waits: bool, expired: Option<Expired>) -> LockVerdict {
         let out = |held: &Holding| expired == Some(held.expired(self.token));
         if self.held.as_ref().is_some_and(|held| !held.is_of(waiter) && out(held)) {
-            self.hand_on();
+            self.pass_to_next_waiter();
         }
         if let Some(held) = self.held.as_mut().filter(|held| held.is_of(waiter)) {
             // The request was repeated, or the lock was passed on. The holder counts its lease from now, so the
@@ -197,7 +197,7 @@ impl LockChange {
                 LockVerdict::Is(lock.clone())
             }
             Self::Release { token } if is_current(lock, *token) => {
-                lock.hand_on();
+                lock.pass_to_next_waiter();
                 LockVerdict::Is(lock.clone())
             }
             // Already released. The client repeated the request because its result was unknown.
@@ -206,7 +206,7 @@ impl LockChange {
             Self::Withdraw { request, release } => {
                 lock.waiters.retain(|waiter| waiter.request != *request);
                 if *release && lock.held.as_ref().is_some_and(|held| held.request == *request) {
-                    lock.hand_on();
+                    lock.pass_to_next_waiter();
                 }
                 LockVerdict::Is(lock.clone())
             }
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_asked_twice_comes_to_the_same() {
+    fn a_repeated_request_has_the_same_result() {
         let mut register = Register::default();
         assert_eq!((register.grant(&acquire(1)), register.grant(&acquire(1))), (Some(1), Some(1)));
         assert!(
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn those_who_wait_have_it_in_their_order() {
+    fn waiters_get_the_lock_in_queue_order() {
         let mut register = Register::default();
         register.ask(&acquire(1));
         for n in 2..5 {
@@ -397,7 +397,7 @@ mod tests {
         assert_eq!(register.holder().as_deref(), Some("h2"));
         assert!(matches!(register.ask(&acquire(9)), LockVerdict::Held(_)), "nobody jumps the queue");
         register.ask(&LockChange::Withdraw { request: RequestId(2), release: false });
-        assert_eq!(register.grant(&queue(2)), Some(2), "it claims what it was given");
+        assert_eq!(register.grant(&queue(2)), Some(2), "the first waiter claims the lock");
         // The lock passes to the next waiter, which never claims it.
         register.ask(&LockChange::Release { token: 2 });
         assert!(register.lock().held.unwrap().unclaimed);
@@ -405,11 +405,11 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_that_ran_out_is_taken_only_as_it_was_read() {
+    fn an_expired_lock_is_taken_only_if_it_has_not_changed_since_the_read() {
         let mut register = Register::default();
         register.ask(&acquire(1));
         register.ask(&LockChange::Renew { token: 1 });
-        assert!(matches!(register.ask(&after(2, 1, 1, 0)), LockVerdict::Waits { .. }), "it was renewed since");
+        assert!(matches!(register.ask(&after(2, 1, 1, 0)), LockVerdict::Waits { .. }), "renewed since the read");
         assert!(
             matches!(register.ask(&after(2, 9, 1, 1)), LockVerdict::Waits { .. }),
             "another request holds the lock"
@@ -421,27 +421,27 @@ mod tests {
     }
 
     #[test]
-    fn a_watcher_counts_from_when_it_first_read_what_it_still_reads() {
+    fn a_watcher_counts_from_its_first_read_of_the_current_state() {
         let mut register = Register::default();
         register.ask(&acquire(1));
         assert_eq!(register.lock().held.unwrap().patience_us(), 66_000_000);
         let mut watch = Watch::default();
         watch.saw("l", &register.lock(), 5);
         watch.saw("l", &register.lock(), 9_000_000);
-        assert_eq!(watch.takeable_us("l"), Some(66_000_005), "it reads the same");
+        assert_eq!(watch.takeable_us("l"), Some(66_000_005), "the lock has not changed");
         assert_eq!(watch.expired("l", 66_000_004), None);
         assert_eq!(watch.expired("l", 66_000_005), Some(Expired { request: RequestId(1), token: 1, renewal: 0 }));
         register.ask(&LockChange::Renew { token: 1 });
         watch.saw("l", &register.lock(), 7_000_000);
         assert_eq!(watch.takeable_us("l"), Some(73_000_000), "it was renewed");
-        assert_eq!(Watch::default().expired("l", u64::MAX), None, "a new process begins to count anew");
+        assert_eq!(Watch::default().expired("l", u64::MAX), None, "a new process restarts the count");
         register.ask(&LockChange::Release { token: 1 });
         watch.saw("l", &register.lock(), 8);
         assert_eq!(watch.takeable_us("l"), None);
     }
 
     #[test]
-    fn a_lease_is_known_to_run_only_to_who_saw_it_begin() {
+    fn a_watcher_reports_a_lease_as_held_only_if_it_saw_the_start() {
         let mut register = Register::default();
         register.ask(&acquire(1));
         let mut watch = Watch::default();
@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn who_watches_too_many_forgets_those_that_ran_out_first() {
+    fn a_full_watch_forgets_the_locks_that_expire_first() {
         let lock = |token: u64| {
             let mut register = Register::default();
             register.0.floor = token;

@@ -72,8 +72,8 @@ impl<C: Change> Proposal<C> {
         (Self { change, ballot, voters, phase, refused: OrderedMap::new() }, Question::Prepare { ballot })
     }
 
-    /// Skips the first question and starts with the second one. Returns the change if this is not possible, because
-    /// other voters gave the promise or there is no value to accept.
+    /// Skips `Prepare` and starts with `Accept`. Fails and returns the change if the voters have changed
+    /// since the promise, or if there is no value to accept.
     pub fn resume(voters: &Voters, promise: Promise, change: C) -> Result<(Self, Question), C> {
         if promise.version != voters.version {
             return Err(change);
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn each_change_builds_on_the_last_that_was_decided_whichever_majority_answers() {
+    fn each_change_builds_on_the_last_decision_with_any_majority() {
         let mut cluster = Cluster::new();
         assert_eq!(decided(cluster.propose(1, 1, Append(Some(1)), &[1, 2])).0, [1]);
         assert_eq!(decided(cluster.propose(2, 2, Append(Some(2)), &[2, 3])).0, [1, 2]);
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_decided_is_not_read_as_if_it_were() {
+    fn a_read_never_returns_an_undecided_value() {
         let mut cluster = Cluster::new();
         let (mut proposal, question) = Proposal::new(cluster.voters(), ballot(1, 1), Append(Some(1)));
         for n in [1, 2] {
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn who_holds_a_promise_needs_one_question_and_loses_it_to_who_asks_later() {
+    fn a_promise_saves_one_question_until_another_proposer_uses_a_later_ballot() {
         let mut cluster = Cluster::new();
         let (_, promise) = decided(cluster.propose(1, 1, Append(Some(1)), &[1, 2, 3]));
         let asked = cluster.1;
@@ -285,11 +285,11 @@ mod tests {
         let lost = cluster.run(resumed, &[1, 2, 3]);
         assert_eq!(lost, Step::Lost { promised: ballot(10, 2) });
         let others = Voters { version: 2, ..cluster.voters() };
-        assert!(Proposal::resume(&others, promise, Append(Some(4))).is_err(), "the promise was of other voters");
+        assert!(Proposal::resume(&others, promise, Append(Some(4))).is_err(), "other voters gave the promise");
     }
 
     #[test]
-    fn a_vote_counts_once_and_only_of_a_voter() {
+    fn only_voters_count_and_each_counts_once() {
         let voters = Cluster::new().voters();
         let (mut proposal, _) = Proposal::new(voters, ballot(1, 1), Append(Some(1)));
         let promised = || Answer::Promised { accepted: None };
@@ -297,7 +297,7 @@ mod tests {
         assert_eq!(proposal.on_answer(voter(1), promised()), Step::Wait, "the same voter again");
         assert_eq!(proposal.on_answer(voter(4), promised()), Step::Wait, "no voter");
         let rebuilt = Voter { store: StoreId([9; 16]), ..voter(2) };
-        assert_eq!(proposal.on_answer(rebuilt, promised()), Step::Wait, "a voter whose store is another");
+        assert_eq!(proposal.on_answer(rebuilt, promised()), Step::Wait, "a voter with another store");
         assert!(matches!(proposal.on_answer(voter(2), promised()), Step::Ask(_)));
         assert_eq!(proposal.on_answer(voter(3), Answer::Refused { promised: ballot(2, 2) }), Step::Wait);
         let lost = proposal.on_answer(voter(2), Answer::Refused { promised: ballot(3, 2) });
@@ -305,14 +305,14 @@ mod tests {
     }
 
     #[test]
-    fn one_refusal_is_enough_where_all_that_answer_are_needed() {
+    fn one_refusal_ends_an_attempt_that_needs_all_reachable_voters() {
         let (mut proposal, _) = Proposal::new(Cluster::new().voters(), ballot(1, 1), Append(Some(1)));
         let without = |gone: u8| move |other: &Voter| *other != voter(gone);
         assert!(!proposal.is_hopeless(without(3)), "nobody refused");
         assert_eq!(proposal.on_answer(voter(2), Answer::Refused { promised: ballot(2, 2) }), Step::Wait);
-        assert!(!proposal.is_hopeless(|_| true), "the third may answer yet");
+        assert!(!proposal.is_hopeless(|_| true), "voter 3 may still answer");
         assert!(proposal.is_hopeless(without(3)));
         proposal.on_answer(voter(3), Answer::Promised { accepted: None });
-        assert!(!proposal.is_hopeless(without(3)), "it answered before it went");
+        assert!(!proposal.is_hopeless(without(3)), "voter 3 answered before it went down");
     }
 }

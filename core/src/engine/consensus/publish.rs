@@ -56,7 +56,7 @@ impl Replica {
         for name in due.collect::<Vec<String>>() {
             let accepted = self.consensus.acceptor.guard(&name);
             if accepted.is_some_and(|guard| !self.unpublished(&name, &guard.fields).is_empty()) {
-                // Accepted does not mean decided, so ask.
+                // The accepted value may not be decided, so ask a quorum.
                 let again_us = self.consensus.next_look_us(now);
                 self.consensus.publish_checks.insert(name.clone(), again_us);
                 let read = Ask::Fields(FieldsChange::read(RequestId(0)));

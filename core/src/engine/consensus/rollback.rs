@@ -40,9 +40,9 @@ impl Consensus {
             && self.durable_then(&evidence.incarnation) < evidence.seq
     }
 
-    /// Resigns as a voter if a voter heard this node report ops that its disk lacks. Call this when a peer sends what
-    /// it heard, and when the voters become known. Only reports of voters count: a lying voter could do worse damage
-    /// anyway.
+    /// Resigns as a voter if this node's disk lacks ops that this node once reported as durable. Call this when a peer
+    /// sends such a report back, and when the voters become known. Only evidence from voters counts, because the
+    /// consensus must trust them anyway.
     pub(in crate::engine) fn check_rollback(&mut self, cx: &Context<'_>) {
         let Some(voters) = &self.voters else { return };
         let by_voters = cx.peers.iter().filter(|(peer, _)| voters.at(peer).next().is_some());
@@ -52,7 +52,7 @@ impl Consensus {
             let replica = ReplicaId { node: self.id.node, incarnation: evidence.incarnation };
             let ours = self.durable_then(&evidence.incarnation);
             let alarm = Alarm::SetBack { replica: (&replica).into(), ours, told: evidence.seq, peer: peer.into() };
-            self.begin_anew();
+            self.start_new_store();
             self.actions.push(Action::Resigned(alarm));
         }
     }
@@ -75,8 +75,8 @@ impl Replica {
         }
     }
 
-    /// The last report of a peer, to send back to it. The last report that the peer made as a voter has priority. If
-    /// the peer resigned, and its disk was then set back to before that, it returns with the store of the old voter.
+    /// The last report of a peer, to send back to it. Prefers the last report that the peer made as a voter: a rollback
+    /// can undo the peer's resignation, and the peer then returns with its old store id.
     pub(in crate::engine) fn evidence_of(&self, peer: &NodeId) -> Option<DurabilityEvidence> {
         let record = self.peers.get(peer)?;
         self.consensus.evidence.get(peer).copied().or(record.evidence)
@@ -120,23 +120,23 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_was_set_back_that_lacks_what_was_heard_of_this_store() {
+    fn a_disk_that_lacks_reported_ops_counts_as_rolled_back() {
         let mut disk = OrderedMap::new();
         let mut first = start(&disk, 1, &[]);
-        assert!(!first.was_set_back(&evidence(1, 9, 5)), "it is as old as this start");
+        assert!(!first.was_set_back(&evidence(1, 9, 5)), "a new store cannot have lost ops");
         first.found();
         write(&mut first, &mut disk);
         let later = start(&disk, 3, &[(1, 10), (2, 4)]);
         assert_eq!(later.store(), StoreId([1; 16]));
-        assert!(later.was_set_back(&evidence(1, 2, 5)), "of the last start");
-        assert!(later.was_set_back(&evidence(1, 8, 1)), "of a start that it knows nothing of");
-        assert!(!later.was_set_back(&evidence(1, 2, 4)), "all is there");
-        assert!(!later.was_set_back(&evidence(1, 3, 99)), "what this start wrote is not in its past");
-        assert!(!later.was_set_back(&evidence(2, 2, 5)), "of another store");
+        assert!(later.was_set_back(&evidence(1, 2, 5)), "an op of the last start is missing");
+        assert!(later.was_set_back(&evidence(1, 8, 1)), "a whole start is missing");
+        assert!(!later.was_set_back(&evidence(1, 2, 4)), "the disk has all reported ops");
+        assert!(!later.was_set_back(&evidence(1, 3, 99)), "ops of the current start do not count");
+        assert!(!later.was_set_back(&evidence(2, 2, 5)), "the report is about another store");
     }
 
     #[test]
-    fn a_start_finds_the_store_it_left_whoever_was_heard_and_forgotten() {
+    fn a_restart_keeps_the_store_id_after_voters_and_reports_change() {
         let mut disk = OrderedMap::new();
         let mut consensus = start(&disk, 1, &[]);
         let voters =
@@ -151,11 +151,11 @@ mod tests {
             }
             write(&mut consensus, &mut disk);
             let again = start(&disk, 9, &[]);
-            assert_eq!(again.store(), StoreId([1; 16]), "round {round}, heard");
+            assert_eq!(again.store(), StoreId([1; 16]), "round {round}, with reports");
             assert_eq!(again.evidence[&NodeId([3; 32])], evidence(3, 3, round as u64));
         }
         let mut resigned = start(&disk, 5, &[]);
-        resigned.begin_anew();
+        resigned.start_new_store();
         write(&mut resigned, &mut disk);
         let anew = start(&disk, 9, &[]);
         assert_eq!((anew.store(), anew.evidence[&NodeId([3; 32])]), (StoreId([5; 16]), evidence(3, 3, 2)));

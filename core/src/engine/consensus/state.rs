@@ -157,9 +157,9 @@ impl Consensus {
         self.voters.as_ref()
     }
 
-    /// The version of the voters for a heartbeat: the latest one on the disk. A node that reports it can become a
-    /// voter, and then others rely on its documents. So it must catch up with the voters first. `durable`: the ops on
-    /// its disk.
+    /// The version of the voters for a heartbeat: the latest one on the disk. A node that reports this version can
+    /// become a voter, and then others rely on its documents. So a non-voter reports it only after catching up with the
+    /// voters. `durable`: the ops on this node's disk.
     pub(in crate::engine) fn version_to_report(&mut self, durable: &Clock, peers: &Peers) -> u64 {
         let may_report = |voters: &Voters| voters.has(&self.own()) || self.has_caught_up(voters, durable, peers);
         if self.version_reported < self.version_on_disk && self.voters.as_ref().is_some_and(may_report) {
@@ -215,7 +215,7 @@ impl Consensus {
         self.voters.as_ref()?.all().iter().position(|voter| *voter == own)
     }
 
-    /// This node as a voter, even if it is not one.
+    /// This node's id and store id as a [`Voter`]. The node need not be in the set of voters.
     pub(super) fn own(&self) -> Voter {
         Voter { node: self.id.node, store: self.store() }
     }

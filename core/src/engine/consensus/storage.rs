@@ -106,7 +106,7 @@ impl Consensus {
         };
         if !consensus.read_back(&rows).unwrap_or(false) {
             consensus.storage.dirty = rows.into_keys().map(|key| (key, None)).collect();
-            consensus.begin_anew();
+            consensus.start_new_store();
         }
         consensus
     }
@@ -142,7 +142,7 @@ impl Consensus {
     }
 
     /// Starts a new store without promises. The voters and their last reports are kept if they can be read.
-    pub(super) fn begin_anew(&mut self) {
+    pub(super) fn start_new_store(&mut self) {
         let registers = self.acceptor.registers().map(|(name, _)| (register_key(name), None));
         self.storage.dirty.extend(registers);
         self.storage.dirty.insert(STORE.to_vec(), None);

@@ -46,7 +46,7 @@ const LOOKED_AT: usize = 2_048;
 const PASS_US: u64 = 2_000_000;
 /// Continue with the next registers if a voter does not answer within this time, µs.
 const ANSWER_US: u64 = 1_000_000;
-/// The longest pause between two passes, µs. A crowded voter also begins a new epoch after this time.
+/// The longest pause between two passes, µs. After this time, a voter that is over half full begins a new epoch.
 const PAUSE_US_MAX: u64 = 120_000_000;
 
 /// A register stays if its document is larger, because the check would take too long.
@@ -139,12 +139,12 @@ impl Consensus {
             self.change_voters(change, cx);
         } else if self.sweep.pass.is_some() || cx.now.mono_us >= self.sweep.pass_us {
             let voters = voters.clone();
-            self.look_through(&voters, cx);
+            self.scan_idle_registers(&voters, cx);
         }
     }
 
     /// Finds the next idle registers and asks all voters about them.
-    fn look_through(&mut self, voters: &Voters, cx: &Context<'_>) {
+    fn scan_idle_registers(&mut self, voters: &Voters, cx: &Context<'_>) {
         self.sweep.due_us = cx.now.mono_us + ANSWER_US;
         let mut pass = Pass { after: self.sweep.pass.take().and_then(|pass| pass.after), ..Pass::default() };
         let mut last = None;
@@ -161,7 +161,7 @@ impl Consensus {
             }
         }
         // The documents of these registers may lack their decided fields. Check that later.
-        stay.iter().for_each(|register| self.look_after_fields(register, cx.now));
+        stay.iter().for_each(|register| self.schedule_fields_check(register, cx.now));
         if last.is_none() {
             let (sweep, len) = (&mut self.sweep, self.acceptor.len());
             sweep.kept = Some(sweep.kept.map_or(len, |kept| kept.min(len)));
@@ -244,7 +244,7 @@ impl Consensus {
         // The epoch must be on the disk before this answer is sent.
         self.actions.push(Action::Persist);
         self.answer_later(peer, BallotMessage::Agreed { version, store: self.store(), first, registers: agreed });
-        // This voter or the peer missed the last value. After this, all voters have the same value.
+        // This voter or the peer missed the last value. Ask all voters to accept that value again.
         for register in outdated.iter().take(REPAIRED_AT_ONCE) {
             self.ask(register, Ask::Again, cx);
         }
@@ -285,7 +285,7 @@ impl Consensus {
         if !registers.is_empty() {
             self.say_to_voters(&voters, &BallotMessage::Free { version, registers }, cx);
         }
-        self.look_through(&voters, cx);
+        self.scan_idle_registers(&voters, cx);
     }
 
     /// Removes the registers on which all voters agreed, if they are still idle here.

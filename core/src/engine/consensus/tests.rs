@@ -70,7 +70,7 @@ impl TestCluster {
             self.drain_but(deaf);
             self.pass(100);
         }
-        panic!("nobody told what came of it");
+        panic!("the request got no result");
     }
 
     /// Delivers all messages except those to `deaf`.
@@ -121,7 +121,7 @@ impl TestCluster {
 
     fn voters(&self, node: usize) -> Vec<Voter> {
         let voters = self.replica(node).ballots().voters().unwrap();
-        assert_eq!(voters.next, None, "a change is not over");
+        assert_eq!(voters.next, None, "a change of voters is still pending");
         voters.set.clone()
     }
 
@@ -159,7 +159,7 @@ fn members_become_voters_until_there_are_enough_and_their_number_is_odd() {
 }
 
 #[test]
-fn one_has_the_lock_whoever_asks_and_the_token_grows() {
+fn a_lock_has_one_holder_across_all_nodes_and_its_token_grows() {
     let mut world = TestCluster::new(3);
     assert_eq!(world.granted(0, acquire(1)), 1);
     let held = world.lock(1, acquire(2));
@@ -179,7 +179,7 @@ fn one_has_the_lock_whoever_asks_and_the_token_grows() {
 }
 
 #[test]
-fn the_side_without_a_quorum_is_told_at_once_and_the_other_goes_on() {
+fn the_minority_is_refused_at_once_and_the_majority_continues() {
     let mut world = settled(5);
     assert_eq!(world.granted(0, acquire_briefly(1)), 1);
     world.partition(&[0, 1], &[2, 3, 4]);
@@ -230,7 +230,7 @@ fn a_node_that_reads_a_lock_all_the_time_does_not_block_the_others() {
 }
 
 #[test]
-fn nothing_is_answered_before_the_disk_has_it() {
+fn a_voter_answers_only_after_its_disk_write() {
     let mut world = settled(3);
     world.slow_disks = true;
     let asked = world.ask_lock(0, acquire(1));
@@ -242,7 +242,7 @@ fn nothing_is_answered_before_the_disk_has_it() {
     let accepted = |world: &TestCluster| {
         world.nodes.iter().filter(|node| node.replica.ballots().acceptor().get("guard/l").is_some()).count()
     };
-    assert_eq!(accepted(&world), 3, "they promised, and did not say so");
+    assert_eq!(accepted(&world), 3, "the voters promised, but have not answered yet");
     for _ in 0..6 {
         (0..3).for_each(|node| world.sync(node));
         world.drain_wires();
@@ -251,7 +251,7 @@ fn nothing_is_answered_before_the_disk_has_it() {
 }
 
 #[test]
-fn a_lock_outlives_the_death_of_every_process() {
+fn a_lock_survives_a_restart_of_all_nodes() {
     let mut world = settled(3);
     world.granted(0, acquire(1));
     (0..3).for_each(|node| world.restart(node, None));
@@ -261,7 +261,7 @@ fn a_lock_outlives_the_death_of_every_process() {
 }
 
 #[test]
-fn a_voter_whose_store_is_another_is_let_in_anew_and_knows_what_was_decided() {
+fn a_voter_with_a_new_store_is_admitted_again_and_learns_earlier_decisions() {
     let mut world = settled(3);
     let before = world.voters(0);
     world.granted(0, acquire(1));
@@ -281,7 +281,7 @@ fn a_voter_whose_store_is_another_is_let_in_anew_and_knows_what_was_decided() {
 }
 
 #[test]
-fn a_voter_that_hears_that_its_disk_was_set_back_resigns_and_is_let_in_anew() {
+fn a_voter_with_a_rolled_back_disk_resigns_and_is_admitted_again() {
     // The others remember its reports, also after a restart.
     for restarted in [&[][..], &[0, 2]] {
         let mut world = settled(3);
@@ -299,7 +299,7 @@ fn a_voter_that_hears_that_its_disk_was_set_back_resigns_and_is_let_in_anew() {
         world.restart(1, Some(old));
         world.settle();
         assert_ne!(world.store(1), store, "a voter that forgot its promises needs a new store");
-        assert!(world.is_voter(1), "let in anew");
+        assert!(world.is_voter(1), "the voter was admitted again");
         assert_eq!(world.voters(0).len(), 3);
         world.partition(&[0], &[1, 2]);
         assert!(world.replica(2).has_quorum(), "the others know of its store");
@@ -308,7 +308,7 @@ fn a_voter_that_hears_that_its_disk_was_set_back_resigns_and_is_let_in_anew() {
 }
 
 #[test]
-fn a_voter_that_comes_back_is_asked_what_it_was_not_there_to_hear() {
+fn a_returning_voter_receives_the_open_questions() {
     let mut world = settled(3);
     world.partition(&[0], &[2]);
     let (now, asked) = (world.now, world.ask_lock(0, acquire(1)));
@@ -317,12 +317,12 @@ fn a_voter_that_comes_back_is_asked_what_it_was_not_there_to_hear() {
     while world.deliver(0, 2) || world.deliver(2, 0) {}
     world.partition(&[0], &[1]);
     while world.deliver(0, 2) || world.deliver(2, 0) {}
-    assert_eq!(world.now, now, "nothing was waited for");
+    assert_eq!(world.now, now, "the request needed no timeout");
     assert!(matches!(world.told(0, asked), Some(Ok(_))), "{:?}", world.nodes[0].events);
 }
 
 #[test]
-fn a_power_cut_that_takes_what_was_only_passed_on_costs_nobody_a_vote() {
+fn a_voter_does_not_resign_if_a_power_cut_loses_only_unsynced_ops() {
     let mut world = settled(3);
     world.granted(0, acquire(1));
     let stores = [0, 1, 2].map(|node| world.store(node));
@@ -345,7 +345,7 @@ fn a_power_cut_that_takes_what_was_only_passed_on_costs_nobody_a_vote() {
 }
 
 #[test]
-fn a_lock_counts_as_held_until_it_is_given_back_and_a_restart_forgets_none() {
+fn a_lock_counts_as_held_until_its_release_even_after_a_restart() {
     let mut world = settled(3);
     let held = |world: &TestCluster, node: usize| -> Vec<String> {
         world.replica(node).ballots().locks_held().iter().map(|name| name.to_string()).collect()
@@ -367,7 +367,7 @@ fn a_lock_counts_as_held_until_it_is_given_back_and_a_restart_forgets_none() {
 }
 
 #[test]
-fn a_lost_majority_is_given_up_by_an_operator_and_tokens_go_on_above_all_that_it_gave() {
+fn tokens_keep_growing_after_an_operator_recovers_from_a_lost_majority() {
     let mut world = settled(5);
     world.granted(0, acquire(1));
     world.partition(&[0, 1], &[2, 3, 4]);
@@ -389,7 +389,7 @@ fn a_lost_majority_is_given_up_by_an_operator_and_tokens_go_on_above_all_that_it
 }
 
 #[test]
-fn a_change_of_voters_is_finished_by_whoever_leads_then() {
+fn the_current_leader_finishes_an_interrupted_change_of_voters() {
     let mut world = settled(2);
     world.granted(0, acquire(1));
     let third = world.join_as("third");
@@ -420,7 +420,7 @@ impl TestCluster {
 }
 
 #[test]
-fn times_are_given_by_whoever_drives() {
+fn a_request_times_out_if_linked_voters_do_not_answer() {
     // The links are up, but the voters do not answer. The request must end anyway.
     let mut world = settled(3);
     world.granted(0, acquire(1));

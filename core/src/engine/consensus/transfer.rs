@@ -33,7 +33,7 @@ pub struct Transfer {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Listing {
-    /// Asked for the names after this one, at this time, µs.
+    /// A pending request: the last name that was received, and the time of the request, µs.
     Asked(Option<String>, u64),
     Whole,
 }
@@ -94,10 +94,10 @@ impl Consensus {
 
     /// Takes the next step towards the wanted set of voters. Usually only the leader of the nodes that see each other
     /// does this. A voter with too many registers can also begin a change.
-    pub(in crate::engine) fn tend_voters(&mut self, cx: &Context<'_>) {
+    pub(in crate::engine) fn adjust_voters(&mut self, cx: &Context<'_>) {
         let Some(voters) = self.voters.clone() else { return };
         self.note_gone(&voters, cx);
-        // The leader may not be a voter. Then it does not know that the voters have too many registers.
+        // If the leader is not a voter, it does not know that the voters have too many registers.
         let may_begin = voters.next.is_none() && self.is_crowded(cx);
         if self.transfer.change.is_some() || !(may_begin || cx.members.leads(&self.id.node, cx.peers)) {
             return;
@@ -201,17 +201,17 @@ impl Consensus {
             return self.ask_to_list(voter, version, last, cx);
         }
         transfer.listed.insert(voter, Listing::Whole);
-        self.tend_voters(cx);
+        self.adjust_voters(cx);
     }
 
-    /// Handles the result of a request. Returns true if the change of voters made the request.
+    /// Handles the result of a request. Returns true if the request belongs to a change of voters.
     pub(super) fn on_own(&mut self, id: AskId, outcome: &Outcome, cx: &Context<'_>) -> bool {
         let transfer = &mut self.transfer;
         if let Some(name) = transfer.again.remove(&id) {
             if outcome.is_err() {
                 transfer.names.insert(name);
             } else {
-                self.tend_voters(cx);
+                self.adjust_voters(cx);
             }
             return true;
         }
@@ -221,7 +221,7 @@ impl Consensus {
         transfer.change = None;
         if let Ok(AskReply::Voters(voters)) = outcome {
             self.on_voters(voters.clone(), cx);
-            self.tend_voters(cx);
+            self.adjust_voters(cx);
         }
         true
     }

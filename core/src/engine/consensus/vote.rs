@@ -72,7 +72,7 @@ impl Votes {
 
 impl Replica {
     /// Runs on every tick. If this node leads, it starts votes on the conflicts that wait for one.
-    pub(super) fn tend_votes(&mut self, now: Now) {
+    pub(super) fn tick_votes(&mut self, now: Now) {
         if now.mono_us < self.consensus.votes.looked_us + LOOK_US {
             return;
         }
@@ -152,7 +152,7 @@ impl Replica {
         self.drive(now, |consensus, cx| consensus.ask_about(&register, Ask::Fields(first), cx));
     }
 
-    /// Handles the result of a request. Returns true if a vote made the request.
+    /// Handles the result of a request. Returns true if the request belongs to a vote.
     pub(super) fn on_voted(&mut self, id: AskId, outcome: &Outcome) -> bool {
         let votes = &mut self.consensus.votes;
         let Some((conflict, _)) = votes.running.iter().find(|(_, vote)| vote.asked == Some(id)) else { return false };
@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_most_nominate_is_proposed() {
+    fn the_most_frequent_nomination_is_proposed() {
         let most = |values: &[&str]| {
             let values: Vec<Vec<u8>> = values.iter().map(|value| value.as_bytes().to_vec()).collect();
             most_nominated(values.iter()).map(|value| String::from_utf8(value).unwrap())

@@ -155,20 +155,20 @@ mod tests {
     }
 
     #[test]
-    fn a_quorum_is_a_majority_and_while_the_set_changes_one_of_either() {
+    fn a_quorum_is_a_majority_and_needs_both_sets_during_a_change() {
         let has = |names: &'static [u8]| move |voter: &Voter| names.contains(&voter.node.0[0]);
         assert!(voters(&[1], None).is_quorum(has(&[1])));
         assert!(!voters(&[1, 2], None).is_quorum(has(&[1])), "half is no majority");
         assert!(voters(&[1, 2, 3], None).is_quorum(has(&[1, 3])));
         let changing = voters(&[1, 2, 3], Some(&[3, 4, 5]));
-        assert!(!changing.is_quorum(has(&[1, 2])), "of the old set only");
-        assert!(!changing.is_quorum(has(&[3, 4])), "of the new set only");
+        assert!(!changing.is_quorum(has(&[1, 2])), "a majority of the old set only");
+        assert!(!changing.is_quorum(has(&[3, 4])), "a majority of the new set only");
         assert!(changing.is_quorum(has(&[1, 3, 4])));
         assert_eq!(changing.all().len(), 5);
     }
 
     #[test]
-    fn a_store_that_is_another_is_another_voter() {
+    fn a_node_with_a_new_store_is_a_new_voter() {
         let rebuilt = Voter { store: StoreId([9; 16]), ..voter(1) };
         assert!(!voters(&[1, 2, 3], None).has(&rebuilt));
         assert_eq!(voters(&[1, 2, 3], None).at(&rebuilt.node).collect::<Vec<_>>(), [&voter(1)]);

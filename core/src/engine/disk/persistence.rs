@@ -38,7 +38,7 @@ struct InFlight {
     audit: Option<u64>,
     /// This node's answers as a voter. They are sent once this write is on the disk.
     answers: Vec<Due>,
-    /// Shared with the disk. If the write fails, they are written again.
+    /// Shared with the disk. If the write fails, these rows are written again.
     rows: Arc<WriteBatch>,
 }
 

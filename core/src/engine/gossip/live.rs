@@ -41,7 +41,7 @@ impl Parked {
         self.bytes
     }
 
-    /// `Some(true)` if it is new, `None` if there is no room.
+    /// Returns `Some(true)` if the batch is new, and `None` if there is no room.
     fn insert(&mut self, key: (Slot, u64), batch: ParkedBatch, limits: &Limits, unbounded: bool) -> Option<bool> {
         let fits = unbounded
             || self.batches.len() < limits.parked_batches && self.bytes + batch.ops.len() <= limits.parked_bytes;
@@ -169,8 +169,8 @@ impl Replica {
             || op.supersedes.iter().all(|dot| earlier(dot) || self.state.clock.covers(*dot))
     }
 
-    /// Appends the batch to its replica's chain. If it came from its origin, the connection vouches for it, so its
-    /// signature is checked later. If another node passed it on, the signature is checked now.
+    /// Appends the batch to its replica's chain. If the author sent the batch, the connection authenticates it, so the
+    /// signature is checked later. If another node forwarded the batch, the signature is checked now.
     fn check_signature(&mut self, from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], now: Now) -> Result<(), NotYet> {
         let signed = batch.encode_ops(ops, FullIds { replica_table: &self.state.replica_table });
         let replica = *self.state.replica_table.id(batch.replica);

@@ -8,9 +8,9 @@
 //! ```
 //!
 //! So a batch takes three hops, one of them between regions, and reaches each node about twice. Every pair of groups
-//! has its own gateways, which spreads the load. A node forwards a batch depending on the sender, so the nodes need not
-//! agree on one tree. If their views of the members differ, they forward a little too much or too little, and receivers
-//! pull what they missed.
+//! has its own gateways, which spreads the load. A node chooses the next hops by who sent it the batch, so the nodes
+//! need not agree on one tree. If their views of the members differ, they forward a little too much or too little, and
+//! receivers pull what they missed.
 
 use crate::ordered::{OrderedMap, OrderedSet};
 
@@ -169,7 +169,7 @@ mod tests {
     const REGIONS: [&str; 12] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];
 
     #[test]
-    fn a_thousand_nodes_are_reached_in_three_hops_by_two_copies_over_few_links() {
+    fn a_batch_reaches_a_thousand_nodes_in_three_hops_with_few_copies_and_links() {
         let regions: Vec<&str> = (0..1_000).map(|n| REGIONS[n % 12]).collect();
         let none = OrderedSet::new();
         let trees = trees(&regions, &none);
@@ -190,7 +190,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn everyone_is_reached_from_everywhere(regions in proptest::collection::vec(0usize..12, 1..300), origin: usize) {
+        fn every_origin_reaches_all_nodes(regions in proptest::collection::vec(0usize..12, 1..300), origin: usize) {
             let regions: Vec<&str> = regions.iter().map(|region| if *region == 0 { "" } else { REGIONS[*region] }).collect();
             let none = OrderedSet::new();
             let trees = trees(&regions, &none);
@@ -202,7 +202,7 @@ mod tests {
         }
 
         #[test]
-        fn who_is_known_to_be_down_is_replaced(
+        fn a_gateway_that_is_down_is_replaced(
             nodes in 40usize..200, down in proptest::collection::btree_set(1usize..200, 0..20),
         ) {
             let regions: Vec<&str> = (0..nodes).map(|n| REGIONS[n % 5]).collect();

@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_turns_alive_into_suspect_into_down_within_two_seconds() {
+    fn a_silent_peer_becomes_suspect_and_then_down_within_two_seconds() {
         let detector = regular();
         let at = |ms: u64| detector.liveness(8_000 + ms);
         assert_eq!(at(450), Liveness::Alive);

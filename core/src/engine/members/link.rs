@@ -138,7 +138,7 @@ impl Replica {
         for peer in self.linked() {
             self.greet(peer);
             if self.peers.get(&peer).and_then(|peer| peer.link.as_ref()).is_some_and(|link| link.greeted) {
-                // The peer greeted us before we had a cluster. Either it is in ours, or it refuses this second hello.
+                // The peer greeted us before we had a cluster. If it is in another cluster, it refuses this hello.
                 self.establish(peer, now);
             }
         }
@@ -156,7 +156,7 @@ impl Replica {
         self.judge_peers(now);
         self.ask_for_missing(now);
         if self.cluster().is_some() {
-            self.drive(now, Consensus::tend_voters);
+            self.drive(now, Consensus::adjust_voters);
         }
     }
 
@@ -282,7 +282,7 @@ impl Replica {
             self.emit(Event::Liveness { peer, liveness });
         }
         let reachable = |id: &NodeId| self.peers.get(id).is_some_and(|peer| peer.liveness != Liveness::Down);
-        // Above the size of a full mesh, a node judges only the members that it should have links to.
+        // In a cluster too large for a full mesh, a node checks only the members that it should have links to.
         let unreachable: Vec<NodeId> = wanted.into_iter().filter(|id| !reachable(id)).collect();
         if unreachable != self.unreachable {
             self.unreachable.clone_from(&unreachable);
@@ -300,7 +300,7 @@ impl Replica {
         };
         let linked = self.linked();
         let waits = |peer: &NodeId| of(peer) != Founding::Never;
-        // If the list names no other host, this node is not ready: nobody could tell it that it already had a cluster.
+        // If the list names no other host, this node is not ready: no peer could reveal an existing cluster.
         let ready =
             listed.is_some_and(|listed| !listed.is_empty() && listed.iter().all(waits)) && linked.iter().all(waits);
         let founding = match (self.cluster.is_some() || self.config.rebuilt, ready) {
@@ -316,8 +316,8 @@ impl Replica {
         founding == Founding::Ready && is_first
     }
 
-    /// True if this node can know that it is up to date: it has caught up with another member since its start, or it is
-    /// alone. A disk restored from a copy may lack acknowledged writes.
+    /// True if this node has caught up with another member since its start, or is the only member. Until then, the node
+    /// may lack acknowledged writes, because its disk may have been restored from a copy.
     pub fn has_met(&self) -> bool {
         let alone = || !self.members.present().any(|id| id != self.id.node);
         self.cluster().is_some() && (self.met || alone())

@@ -146,7 +146,7 @@ impl Replica {
 
     /// The ops that every present member and every linked node has on its disk, as far as this node knows. A linked
     /// node can be a new member, or an evicted one that comes back. A node that has not reported since this start
-    /// counts as having nothing. Above the size of a full mesh most members never report here, so removal records are
+    /// counts as having nothing. Without a full mesh, most members never report here, so removal records are
     /// dropped only when their number reaches the limit.
     pub fn stable(&self) -> Clock {
         let mut stable = self.persistence.durable.clone();

@@ -54,13 +54,13 @@ fn samples() -> Vec<Message<'static>> {
 const TABLE: &[Slot] = &[Slot(0), Slot(1)];
 
 #[test]
-fn every_message_survives_the_wire() {
+fn every_message_round_trips() {
     for message in samples() {
         assert_eq!(Message::decode(&message.encode(), TABLE).as_ref(), Ok(&message));
     }
 }
 
 #[test]
-fn another_version_is_named() {
+fn the_error_names_an_unknown_version() {
     assert_eq!(Message::decode(&[9, 1], TABLE), Err(DecodeError::Version(9)));
 }

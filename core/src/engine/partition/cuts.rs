@@ -27,7 +27,7 @@ pub const FOUND_MAX: usize = 4_096;
 pub struct Cuts {
     pub(super) away: OrderedMap<NodeId, Away>,
     pub(super) back: OrderedMap<NodeId, Back>,
-    /// The tokens of locks when the cut began, as far as this voter knows them.
+    /// The tokens of locks when the partition began, as far as this voter knows them.
     pub(super) tokens: OrderedMap<Arc<str>, u64>,
     /// Conflicts found since a member came back, by id. They are kept here, because they may be resolved before the
     /// report.
@@ -49,9 +49,9 @@ pub(super) struct Found {
 pub(super) struct Away {
     /// The time of its last message, ms.
     pub since_ms: u64,
-    /// The process that sent it.
+    /// The process that sent the last message.
     pub replica: Option<ReplicaId>,
-    /// The clock of this node when it gave the member up.
+    /// The clock of this node when it marked the member as down.
     pub clock: Clock,
     /// The changes that were found when the member was back briefly.
     pub changed: Changed,
@@ -79,7 +79,7 @@ pub(super) type Names = OrderedSet<Arc<str>>;
 pub(super) struct Changed {
     /// Changed on this side.
     pub here: Names,
-    /// Changed on the other.
+    /// Changed on the other side.
     pub there: Names,
 }
 
@@ -113,8 +113,7 @@ impl Cuts {
         self.away.is_empty() && self.back.is_empty()
     }
 
-    /// Records that a member is away. If it was back briefly and is not in a report yet, it counts as away all the
-    /// time.
+    /// Records that a member is away. If its last absence is not reported yet, both absences count as one.
     pub(super) fn lose(&mut self, node: NodeId, mut away: Away) {
         if let Some(back) = self.back.remove(&node) {
             (away.since_ms, away.changed) = (back.since_ms, back.changed);
@@ -173,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_is_told_once_who_came_back_stays() {
+    fn a_partition_is_reported_once_the_returning_member_stays() {
         let mut cuts = Cuts::default();
         assert!(!cuts.is_due(true, u64::MAX));
         cuts.back.insert(NODE, back(1_000, 5_000));
@@ -182,11 +181,11 @@ mod tests {
         assert!(!cuts.is_due(false, 5_000 + SETTLE_MS), "the search for conflicts is not finished");
         cuts.lose(NODE, Away { since_ms: 5_500, replica: None, clock: Clock::new(), changed: Changed::default() });
         assert!(!cuts.is_due(true, u64::MAX), "the member left again");
-        assert_eq!(cuts.away[&NODE].since_ms, 1_000, "one long cut");
+        assert_eq!(cuts.away[&NODE].since_ms, 1_000, "one long partition");
     }
 
     #[test]
-    fn what_never_comes_is_waited_for_and_then_not() {
+    fn the_wait_for_missing_changes_times_out() {
         let mut cuts = Cuts::default();
         cuts.back.insert(NODE, Back { met: false, ..back(0, 1_000) });
         assert!(!cuts.is_due(true, 1_000 + PATIENCE_MS - 1));

@@ -57,7 +57,7 @@ impl Replica {
             // Old heartbeats may arrive in one burst. The last one counts.
             back.high.join(&record.durable);
         }
-        self.look_at_what_came();
+        self.find_remote_changes();
     }
 
     fn on_met(&mut self, peer: NodeId, contact: bool, now: Now) {
@@ -87,7 +87,7 @@ impl Replica {
     }
 
     /// For members that came back: finds the documents that they had changed, once all these changes have arrived.
-    pub(in crate::engine) fn look_at_what_came(&mut self) {
+    pub(in crate::engine) fn find_remote_changes(&mut self) {
         let came = |(_, back): &(&NodeId, &Back)| !back.met && self.state.clock.covers_all(&back.high);
         let came: Vec<NodeId> = self.cuts.back.iter().filter(came).map(|(node, _)| *node).collect();
         for node in came {

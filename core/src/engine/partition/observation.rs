@@ -12,7 +12,7 @@ pub const NAMES_MAX: usize = 64;
 /// The most members in one report. No node has more neighbours.
 pub const MEMBERS_MAX: usize = 512;
 
-/// The observation of one node. It contains only data that people ask for. All of it has limits.
+/// A partition as one node saw it. The size of every field is bounded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Observation {
     /// The node that reports. All members are named by their node ids.
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_reads_back_and_what_cannot_be_is_not_read() {
+    fn a_valid_observation_round_trips_and_an_invalid_one_is_rejected() {
         let told = observation();
         assert_eq!(Observation::of(&told.fields()), Some(told.clone()));
         let wrong = [

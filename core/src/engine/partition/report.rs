@@ -23,15 +23,15 @@ const IDS_TRIED: u64 = 64;
 impl Replica {
     /// Runs on every tick. Finds the documents that members had changed before they came back, and forgets the members
     /// that cannot come back.
-    pub(in crate::engine) fn tend_cuts(&mut self) {
+    pub(in crate::engine) fn tick_cuts(&mut self) {
         if self.cuts.is_empty() {
             return;
         }
         // A member that left or was evicted does not come back.
         let members = &self.members;
         self.cuts.away.retain(|node, _| members.get(node).is_some_and(|member| !member.left));
-        self.look_at_what_came();
-        // A member that restarted and has no changes was down, and not on another side.
+        self.find_remote_changes();
+        // If a member restarted and has no changes, it was only down. Do not report this as a partition.
         self.cuts.back.retain(|_, back| !(back.restarted && back.met && back.changed.there.is_empty()));
         if self.cuts.is_empty() {
             self.cuts.found.clear();
@@ -51,7 +51,7 @@ impl Replica {
     }
 
     /// The documents that the report changes.
-    pub(in crate::engine) fn documents_told(&self, id: &str) -> Vec<String> {
+    pub(in crate::engine) fn documents_of_report(&self, id: &str) -> Vec<String> {
         let mut names = self.outdated();
         names.push(format!("{COLLECTION}/{id}"));
         names

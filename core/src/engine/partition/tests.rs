@@ -28,7 +28,7 @@ fn lost(told: &Observation) -> Vec<String> {
 }
 
 #[test]
-fn each_tells_whom_it_lost_and_what_either_side_had_that_the_other_lacked() {
+fn each_node_reports_the_lost_members_and_the_changes_of_both_sides() {
     let mut world = TestCluster::new(5);
     for name in ["tasks/1", "tasks/2", "tasks/3", "notes/same"] {
         world.put(0, name, json!({ "stage": "new" }));
@@ -41,11 +41,11 @@ fn each_tells_whom_it_lost_and_what_either_side_had_that_the_other_lacked() {
     world.set(1, "tasks/2", "stage", "left");
     world.set(4, "tasks/3", "stage", "right");
     world.settle();
-    assert!(told(&world, 0).is_empty(), "it is not over");
+    assert!(told(&world, 0).is_empty(), "the partition is not over");
     world.heal();
     world.settle();
     assert!(world.agree());
-    assert_eq!(told(&world, 0).len(), 5, "each told once: {:?}", told(&world, 0));
+    assert_eq!(told(&world, 0).len(), 5, "one report for each node: {:?}", told(&world, 0));
     for node in 0..5 {
         let own = told_by(&world, node);
         let (side, other) = if left.contains(&node) { (&left[..], &right[..]) } else { (&right[..], &left[..]) };
@@ -68,7 +68,7 @@ fn each_tells_whom_it_lost_and_what_either_side_had_that_the_other_lacked() {
 }
 
 #[test]
-fn conflicts_settled_before_the_cut_is_told_are_in_the_observation() {
+fn the_report_includes_conflicts_that_are_already_resolved() {
     let mut world = TestCluster::new(3);
     world.put(0, "notes/1", json!({ "stage": "new" }));
     world.settle();
@@ -91,7 +91,7 @@ fn conflicts_settled_before_the_cut_is_told_are_in_the_observation() {
 }
 
 #[test]
-fn who_was_only_down_was_on_no_side() {
+fn a_member_that_was_only_down_causes_no_report() {
     let mut world = TestCluster::new(3);
     world.partition(&[0], &[1, 2]);
     world.put(1, "notes/1", json!({ "n": 1 }));
@@ -105,7 +105,7 @@ fn who_was_only_down_was_on_no_side() {
 }
 
 #[test]
-fn who_wrote_while_it_was_not_reached_and_then_restarted_was_cut_off() {
+fn a_restarted_member_is_reported_if_it_wrote_while_unreachable() {
     let mut world = TestCluster::new(3);
     world.partition(&[0], &[1, 2]);
     world.put(0, "notes/1", json!({ "n": 1 }));
@@ -114,13 +114,13 @@ fn who_wrote_while_it_was_not_reached_and_then_restarted_was_cut_off() {
     world.heal();
     world.settle();
     let told = told(&world, 1);
-    assert_eq!(told.len(), 2, "the restarted one knows of nothing: {told:?}");
+    assert_eq!(told.len(), 2, "the restarted node writes no report: {told:?}");
     assert!(told.iter().all(|told| told.lost[0].restarted && told.observer != world.id(0).to_string()));
     assert!(told.iter().any(|told| told.there == 1));
 }
 
 #[test]
-fn a_link_that_flaps_makes_one_long_cut() {
+fn a_flapping_link_counts_as_one_long_partition() {
     let mut world = TestCluster::new(2);
     for _ in 0..5 {
         world.partition(&[0], &[1]);
@@ -135,7 +135,7 @@ fn a_link_that_flaps_makes_one_long_cut() {
 }
 
 #[test]
-fn who_stays_away_holds_nothing_up() {
+fn a_member_that_stays_away_does_not_delay_the_report() {
     let mut world = TestCluster::new(4);
     world.partition(&[0], &[1, 2, 3]);
     world.settle();
@@ -148,7 +148,7 @@ fn who_stays_away_holds_nothing_up() {
 }
 
 #[test]
-fn the_oldest_of_an_observers_own_goes() {
+fn an_observer_deletes_its_oldest_reports() {
     let mut world = TestCluster::new(2);
     for _ in 0..OBSERVATIONS_MAX + 3 {
         world.partition(&[0], &[1]);

@@ -30,7 +30,7 @@ pub(super) struct Dispute {
     mixed: bool,
     /// The result of its last judgement is kept.
     judged: bool,
-    /// It must be judged again: it changed, or its rules did. Listed in `disputed` if it changed.
+    /// The document or its rules changed, so it must be judged again. Listed in `disputed` if it changed.
     stale: bool,
 }
 

@@ -25,8 +25,8 @@ pub struct StagedEntry<'a> {
 
 impl State {
     /// Joins a peer's cells of one document. Call this for all documents of a session in one step, and then merge the
-    /// clocks (rule R2). An entry is kept if both sides have it, or if the clock of the side without it does not cover
-    /// it. With `complete`, cells that are not in `theirs` count as empty there.
+    /// clocks (rule R2). An entry is dropped only if one side lacks it although that side's clock covers it. With
+    /// `complete`, cells that are not in `theirs` count as empty there.
     pub fn join_document(&mut self, name: &str, theirs: &[StagedCell<'_>], their_clock: &Clock, complete: bool) {
         let at = self.find_or_create(name);
         let clock = std::mem::take(&mut self.clock);

@@ -20,7 +20,7 @@ use crate::engine::{Alarm, Mutant, Now, Replica};
 
 /// Peers asked at once when something differs.
 const ASKED_MAX: usize = 8;
-/// Peers that take longer do not count.
+/// Answers that take longer than this are ignored.
 const PATIENCE_MS: u64 = 1_000;
 /// The pause after a repair doubles from here ...
 const PAUSE_MS: u64 = 200;

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_receiver_covered_is_named_without_its_value() {
+    fn an_entry_that_the_receiver_covers_is_sent_without_its_value() {
         let clock: Clock = [(Slot(0), 3)].into_iter().collect();
         let bytes = chunk(&clock);
         let cells: Vec<_> = read_cells(&bytes, &[Slot(6)]).map(Result::unwrap).collect();

@@ -30,7 +30,7 @@ pub struct Scope {
     pub shards: Option<Shards>,
 }
 
-/// The entries to keep when two states differ although they must not.
+/// The entries to keep when a repair finds that two states have diverged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Repair {
     /// Keep the sender's entries, because most of the nodes asked have them.

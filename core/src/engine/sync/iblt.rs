@@ -6,8 +6,8 @@
 //! item reveals this item, which is then removed from all other symbols. Symbol 0 has every item, so the difference is
 //! complete once symbol 0 is empty. This takes about 1.35 symbols for each difference.
 //!
-//! Items are 64-bit hashes with a salt for each session. So nobody can prepare items that do not peel, and two entries
-//! that share a hash in one session do not in the next. With blocks that grow by half and 1 M items on each side, a
+//! Items are 64-bit hashes with a salt for each session. So nobody can prepare items that do not peel, and a hash
+//! collision in one session does not repeat in the next. With blocks that grow by half and 1 M items on each side, a
 //! difference of 1 / 100 / 10,000 items takes 57 B / 2.8 KB / 205 KB.
 
 use crate::ordered::OrderedMap;
@@ -71,7 +71,7 @@ impl SymbolMapping {
         // IEEE 754. So every machine gets the same symbols.
         let uniform = ((self.random >> 11) + 1) as f64 / (1u64 << 53) as f64;
         let gap = ((self.next as f64 + 1.5) * (1.0 / uniform.sqrt() - 1.0)).ceil();
-        // Nobody makes symbols that far away, so the exact gap does not matter.
+        // No comparison reaches symbol 2^40, so a larger gap can be clamped.
         self.next += (gap as u64).clamp(1, 1 << 40);
     }
 }
@@ -280,12 +280,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_finds_what_brute_force_finds(common in 0u64..400, theirs in 0u64..80, ours in 0u64..80, seed: u32) {
+        fn the_decoder_matches_brute_force(common in 0u64..400, theirs in 0u64..80, ours in 0u64..80, seed: u32) {
             check(common, theirs, ours, u64::from(seed));
         }
 
         #[test]
-        fn hostile_symbols_end(noise: Vec<(u64, u32, i8)>, ours in 0u64..20) {
+        fn the_decoder_terminates_on_hostile_symbols(noise: Vec<(u64, u32, i8)>, ours in 0u64..20) {
             let mut decoder = Decoder::new((0..ours).map(hash));
             let symbol = |(items, checks, count): (u64, u32, i8)| Symbol { items, checks, count: count.into() };
             let noise: Vec<Symbol> = noise.into_iter().map(symbol).collect();
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn more_than_the_bound_is_given_up() {
+    fn the_decoder_gives_up_above_the_symbol_limit() {
         let mut encoder = Encoder::new((0..2_000_000).map(hash));
         let mut decoder = Decoder::new([]);
         let ended = loop {
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cost_is_that_of_the_difference() {
+    fn the_cost_depends_on_the_size_of_the_difference() {
         let million: Vec<u64> = (0..1_000_000).map(hash).collect();
         for (differences, bytes_max) in [(1, 102), (100, 7_000), (10_000, 259_000)] {
             let (difference, bytes) = compare(&million, &million[differences..]);

@@ -202,7 +202,7 @@ impl Replica {
         self.state.clock.iter().map(entry).collect()
     }
 
-    /// The current session, if it is this one.
+    /// The current session, if it has this peer and this number.
     pub(in crate::engine) fn pull_mut(&mut self, peer: NodeId, session: u64) -> Option<&mut Pull> {
         self.puller.current.as_mut().filter(|pull| pull.peer == peer && pull.session == session)
     }
@@ -404,8 +404,8 @@ impl Replica {
         }
     }
 
-    /// The peer ended the session. Ask again at once. If the session had not started, the peer serves too many others,
-    /// so ask again later.
+    /// The peer ended the session. If the session had started, ask again at once. Otherwise the peer is busy with other
+    /// sessions, so ask again later.
     pub(in crate::engine) fn on_sync_gone(&mut self, peer: NodeId, session: u64, now: Now) {
         if let Some(started) = self.pull_mut(peer, session).map(|pull| pull.start.is_some()) {
             let is_repair = self.puller.current.take().is_some_and(|pull| pull.aim != Aim::CatchUp);

@@ -2,7 +2,7 @@
 //!
 //! The peer sends symbols until this side knows which entries only one of the two has. In a catch-up below the peer's
 //! floor (rule R3), the entries that only this side has are dead. A repair fetches the entries that only the peer has.
-//! [`check`](super::check) decides whether it also drops our own.
+//! [`check`](super::check) decides whether the repair also drops the entries that only this side has.
 
 use super::chunk::for_each_document;
 use super::compare::{Repair, Repaired};

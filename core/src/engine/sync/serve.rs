@@ -19,7 +19,7 @@ use crate::ordered::{OrderedMap, OrderedSet};
 #[derive(Debug, Default)]
 pub struct Server {
     serves: OrderedMap<NodeId, Serve>,
-    /// For each peer, the start of its current period of `SPELL_MS`, and the number of comparisons since then. Peers
+    /// For each peer, the start of its current rate limit period, and the number of comparisons since then. Peers
     /// without a recent comparison are not listed.
     compared: OrderedMap<NodeId, (u64, u32)>,
 }
@@ -62,10 +62,10 @@ struct Comparing {
 /// Most comparisons to serve at the same time. Each takes 24 bytes for every entry.
 const COMPARISONS_MAX: usize = 2;
 
-/// How many comparisons a peer gets in `SPELL_MS`, because each goes through the whole state. A repair that halves its
+/// The most comparisons for one peer in one period. Each reads the whole state. A repair that halves its
 /// shards again and again takes 13 in a row.
-const SPELL_COMPARISONS: u32 = 26;
-const SPELL_MS: u64 = 10_000;
+const COMPARISONS_PER_PERIOD: u32 = 26;
+const COMPARISON_PERIOD_MS: u64 = 10_000;
 
 impl Server {
     pub fn len(&self) -> usize {
@@ -84,10 +84,10 @@ impl Server {
 
     /// Returns true if `peer` may have another comparison now.
     fn grants_comparison(&mut self, peer: NodeId, now_ms: u64) -> bool {
-        self.compared.retain(|_, (began_ms, _)| now_ms < *began_ms + SPELL_MS);
+        self.compared.retain(|_, (began_ms, _)| now_ms < *began_ms + COMPARISON_PERIOD_MS);
         let (_, had) = self.compared.entry(peer).or_insert((now_ms, 0));
         *had += 1;
-        *had <= SPELL_COMPARISONS
+        *had <= COMPARISONS_PER_PERIOD
     }
 }
 
@@ -310,7 +310,7 @@ impl Replica {
         }
     }
 
-    /// A peer that has more ops of one of our own replicas than we do proves that our disk was rolled back or copied.
+    /// Checks if the peer has ops of this node that are missing here. If so, this disk was rolled back or copied.
     pub(in crate::engine) fn check_own_replica(&mut self, peer: NodeId, slot: Slot, theirs: u64, now: Now) {
         let replica: ReplicaId = *self.state.replica_table.id(slot);
         let ours = self.state.clock.get(slot);

@@ -47,7 +47,7 @@ fn world_of(nodes: usize) -> TestCluster {
 }
 
 #[test]
-fn a_loss_in_one_of_three_is_found_within_a_heartbeat_and_taken_back_from_the_others() {
+fn a_lost_entry_is_detected_within_a_heartbeat_and_restored_from_the_majority() {
     let mut world = world_of(3);
     lose(&mut world.nodes[1].replica.state, "vms/7", "state");
     assert_eq!(world.get(1, "vms/7"), json!({"cpu": 4}));
@@ -69,7 +69,7 @@ fn a_loss_in_one_of_three_is_found_within_a_heartbeat_and_taken_back_from_the_ot
 }
 
 #[test]
-fn another_value_in_one_of_three_is_replaced_by_the_others() {
+fn an_altered_value_is_replaced_by_the_value_of_the_majority() {
     let mut world = world_of(3);
     alter(&mut world.nodes[2].replica.state, "vms/9", "state", "vms/8");
     assert_eq!(world.get(2, "vms/9"), json!({"cpu": 4, "state": 8}));
@@ -79,7 +79,7 @@ fn another_value_in_one_of_three_is_replaced_by_the_others() {
 }
 
 #[test]
-fn between_two_nodes_nobody_knows_and_nothing_is_lost() {
+fn two_nodes_without_a_majority_keep_all_entries() {
     let mut world = world_of(2);
     lose(&mut world.nodes[0].replica.state, "vms/1", "state");
     lose(&mut world.nodes[1].replica.state, "vms/2", "cpu");
@@ -115,7 +115,7 @@ fn a_busy_cluster_checks_itself_although_its_clocks_never_agree() {
 }
 
 #[test]
-fn a_member_below_the_floor_is_sent_what_differs_and_nothing_comes_back() {
+fn a_member_below_the_floor_gets_only_the_difference_and_no_removed_value_returns() {
     let mut world = TestCluster::new(3);
     for n in 0..2_000 {
         world.put(n % 3, &format!("vms/{n}"), json!({"state": n, "cpu": 4, "text": "some words that take their room"}));
@@ -164,7 +164,7 @@ fn asking(mode: Mode) -> (TestCluster, NodeId, u64) {
 }
 
 #[test]
-fn a_peer_that_answers_with_nothing_for_ever_is_not_heard_out() {
+fn a_peer_cannot_keep_a_session_open_with_empty_answers() {
     let (mut world, peer, session) = asking(Mode::Compare);
     let now = world.now;
     let refused = world.nodes[1].replica.on_sync_symbols(peer, session, 0, 0, &[], now);
@@ -179,7 +179,7 @@ fn a_peer_that_answers_with_nothing_for_ever_is_not_heard_out() {
 }
 
 #[test]
-fn a_peer_that_wants_to_compare_over_and_over_is_put_off() {
+fn repeated_comparisons_of_one_peer_are_rate_limited() {
     let mut world = world_of(2);
     let (peer, now) = (world.id(1), world.now);
     let ask = |world: &mut TestCluster, session| {

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_anchor_holds_for_its_node_and_for_nothing_else_than_it_says() {
+    fn changing_any_field_invalidates_an_anchor() {
         let (alice, bob) = (Signer::new(1), Signer::new(2));
         let anchor = Anchor::sign(alice.node(), 300, [7; 32], 5, &alice.sign());
         assert_eq!(Anchor::decode(&anchor.encode()), Ok(anchor));
@@ -117,7 +117,7 @@ mod tests {
 
     /// The same key signs other 32-byte hashes, such as those of batches. They must not pass as anchors.
     #[test]
-    fn a_signature_over_the_bare_fields_is_no_anchor() {
+    fn a_signature_without_the_anchor_tag_is_invalid() {
         let alice = Signer::new(1);
         let mut anchor = Anchor::sign(alice.node(), 1, [7; 32], 5, &alice.sign());
         anchor.signature = (alice.sign())(blake3::hash(&anchor.fields()).as_bytes());

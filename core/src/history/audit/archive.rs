@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn chains_of_several_nodes_lie_beside_this_nodes_own() {
+    fn imported_chains_are_stored_separately_from_the_local_chain() {
         let own = TestChain::with(3);
         let (mut bob, mut carol) = (TestChain::of(2), TestChain::of(3));
         (0..5).for_each(|n| bob.append(entry(n)));
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_import_goes_on_from_the_one_before_or_is_refused() {
+    fn an_import_must_continue_the_previous_import() {
         let mut bob = TestChain::of(2);
         (0..5).for_each(|n| bob.append(entry(n)));
         let (mut archive, mut disk) = (Archive::new(TestChain::new().node()), OrderedMap::new());

@@ -24,7 +24,7 @@ use crate::clock::{Incarnation, NodeId};
 pub const ANCHOR_RECORDS: u64 = 256;
 pub const ANCHOR_MS: u64 = 60_000;
 
-/// Appended records that are remembered until they are on disk: 2.6 MB. Above this limit, the oldest are forgotten.
+/// The chain remembers the hashes of this many records that are not on disk yet (2.6 MB), and forgets older hashes.
 /// This delays anchors, but loses no records.
 const UNSTORED_MAX: usize = 65_536;
 
@@ -57,8 +57,8 @@ pub struct Appended {
     pub row: Row,
 }
 
-/// The rows to store and the keys to remove when old records are removed. Store first, then remove. This can take one
-/// step or several.
+/// The rows to store and the keys to remove when old records are removed. Store first, then remove. The two steps need
+/// not be atomic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cut {
     pub base: Base,
@@ -247,7 +247,7 @@ impl Chain {
     }
 }
 
-/// The hash that the next record refers to if the last row is not a record. It covers the bytes that were found there.
+/// Hashes a row that is not a valid record. If this row is the last one, the next record refers to this hash.
 pub(super) fn debris(bytes: &[u8]) -> Hash {
     Tag::Debris.hash(bytes)
 }
@@ -259,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_chain_goes_on_where_its_rows_end() {
+    fn a_loaded_chain_continues_after_its_last_row() {
         let world = TestChain::with(5);
         let (loaded, report) = Chain::load(world.node(), &world.rows, &check, |_| {});
         assert!(report.is_whole(), "{report:?}");
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_stored_is_anchored_and_once() {
+    fn a_record_is_anchored_only_once_and_only_after_it_is_stored() {
         let mut world = TestChain::new();
         let sign = world.signer.sign();
         assert_eq!(world.chain.anchor(1, &sign), None);
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn records_that_nobody_reports_stored_do_not_pile_up() {
+    fn the_queue_of_unstored_records_is_bounded() {
         let mut chain = Chain::new(TestChain::new().node());
         for n in 0..UNSTORED_MAX as u64 + 10 {
             chain.append(&Entry::new(Kind::Resolved, "a", n));
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chain_goes_on_behind_a_damaged_last_row_and_stays_verifiable() {
+    fn a_chain_continues_after_a_damaged_last_row_and_stays_verifiable() {
         let mut world = TestChain::with(4);
         world.rows.get_mut(&key_of(3)[..]).unwrap()[5] ^= 1;
         let (chain, report) = Chain::load(world.node(), &world.rows, &check, |_| {});
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_dropped_on_the_word_of_a_wrong_anchor() {
+    fn a_cut_at_an_invalid_anchor_is_refused() {
         let mut world = TestChain::with(6);
         let anchor = world.anchor();
         let row = world.rows[&key_of(5)[..]].clone();

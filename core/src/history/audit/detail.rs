@@ -4,7 +4,7 @@
 
 use serde_json::{Map, Value, json};
 
-/// Bytes of a detail as text, at most. So a record stays small, even if its document is large.
+/// The maximum size of a detail as text. The limit keeps a record small, even if its document is large.
 pub const DETAIL_BYTES_MAX: usize = 64 << 10;
 /// The deepest nesting of a detail. JSON parsers stop at 128, and every detail must be readable.
 pub const DETAIL_DEPTH_MAX: usize = 32;
@@ -22,8 +22,8 @@ pub const INCARNATION: &str = "incarnation";
 /// The parts that were left out because the detail was too long.
 pub const CUT: &str = "cut";
 
-/// Most names of omitted members to list, and most bytes of a name or of a shortened text. A few are enough to see what
-/// is missing.
+/// A shortened detail lists at most this many names of omitted members. Each name or shortened text is cut to
+/// `CUT_NAME_BYTES_MAX`.
 const CUT_NAMES_MAX: usize = 16;
 const CUT_NAME_BYTES_MAX: usize = 64;
 /// Space that is reserved for the list of omitted members: 16 names of 64 bytes, with 6 bytes for each escaped byte,

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Findings that one report lists. All others are only counted.
+/// A report lists at most this many findings. All others are only counted.
 pub const FINDINGS_MAX: usize = 1_000;
 
 /// A fault in a chain, with the index where it was found.
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_finding_speaks_plainly_of_what_is_not_there() {
+    fn findings_are_readable_with_and_without_an_index() {
         let cut = |stored| Finding::Truncated { stored, anchored: 80, started: None }.to_string();
         assert_eq!(
             cut(Some(79)),

@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_bytes_hash_apart_under_each_tag() {
+    fn each_tag_gives_a_different_hash() {
         let mut hashes = [Tag::Genesis, Tag::Record, Tag::Anchor, Tag::Base, Tag::Debris].map(|tag| tag.hash(b"x"));
         hashes.sort_unstable();
         assert!(hashes.windows(2).all(|pair| pair[0] != pair[1]));

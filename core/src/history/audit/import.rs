@@ -9,7 +9,7 @@ use super::retention::Base;
 use super::row::Row;
 use crate::clock::NodeId;
 
-/// Anchors in one import: 10 MB. With one anchor for 256 records, this is enough for 16 million records.
+/// An import can have this many anchors (10 MB). With one anchor for 256 records, they cover 16 million records.
 pub const ANCHORS_MAX: usize = 65_536;
 
 /// A chain that was read completely and has no damage.
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_exported_is_imported_byte_for_byte_and_kept_apart() {
+    fn an_import_restores_the_exported_bytes_under_separate_keys() {
         for with_base in [false, true] {
             let world = world(with_base);
             let (imported, rows) = read(&lines(&world), &[]).unwrap();
@@ -177,7 +177,7 @@ mod tests {
 
     /// The whole file was forged, without anchors. Only an anchor from another source reveals this.
     #[test]
-    fn a_file_made_anew_is_refused_by_an_anchor_that_is_known_here() {
+    fn a_known_anchor_reveals_a_forged_file() {
         let world = world(false);
         let mut forged = TestChain::new();
         (0..10).for_each(|n| forged.append(entry(n + u64::from(n > 2))));
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_export_is_whole_up_to_its_end_and_says_that_there_is_more() {
+    fn an_older_export_is_valid_and_the_report_names_the_later_anchor() {
         let world = world(false);
         let mut older = TestChain::with(4);
         older.anchor();
@@ -196,7 +196,7 @@ mod tests {
         assert_eq!((imported.report.last, imported.report.later), (Some(3), Some(8)));
         assert!(imported.report.is_whole() && imported.report.proves(3));
         let (newest, _) = read(&lines(&world), &world.anchors).unwrap();
-        assert_eq!(newest.report.later, None, "nothing is anchored behind it");
+        assert_eq!(newest.report.later, None, "there is no later anchor");
         // If an export does not reach its own anchors, it was cut off, even if somebody forged its end line.
         older.anchors.clone_from(&world.anchors);
         let gone = Finding::Truncated { stored: Some(3), anchored: 8, started: None };
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_row_is_named_and_what_is_left_is_refused() {
+    fn an_export_reports_a_damaged_row_and_cannot_be_imported() {
         let mut world = world(false);
         world.rows.get_mut(&row::key_of(2)[..]).unwrap()[9] ^= 1;
         let (good, bad): (Vec<_>, Vec<_>) = export(world.node(), &world.rows, &[]).partition(Result::is_ok);
@@ -217,7 +217,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(1_000))]
 
         #[test]
-        fn no_edit_of_a_file_changes_what_is_imported(
+        fn an_edited_file_is_refused_or_imports_the_same_records(
             with_base in any::<bool>(), line in any::<prop::sample::Index>(), byte in any::<prop::sample::Index>(), to in 0x20u8..0x7f,
         ) {
             let world = world(with_base);

@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_outside_of_the_index_may_match_and_what_is_inside_is_told_apart() {
+    fn the_index_filters_only_records_that_have_a_digest() {
         let mut index = Index::new(4);
         (0..8).for_each(|at| insert(&mut index, at, if at % 2 == 0 { "vms/a" } else { "vms/b" }));
         assert_eq!(found(&index, 9, "vms/a"), [0, 1, 2, 3, 4, 6, 8], "0 to 3 were pushed out, 8 is not there yet");
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn gaps_stay_unknown_and_a_huge_one_costs_nothing() {
+    fn a_small_gap_may_match_and_a_huge_gap_restarts_the_index() {
         let mut index = Index::default();
         insert(&mut index, 3, "vms/a");
         insert(&mut index, 6, "vms/b");

@@ -10,7 +10,7 @@ use super::{Hash, Kind};
 /// The version of this format.
 pub(super) const FORMAT: u32 = 1;
 
-/// Bytes of a line at most: a detail of 64 KiB, four texts of 1 KiB with 6 bytes for each escaped byte, and the rest.
+/// The longest line: a detail of 64 KiB, four texts of 1 KiB with 6 bytes for each escaped byte, and the rest.
 pub const LINE_BYTES_MAX: usize = 128 << 10;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -9,8 +9,8 @@ use super::record::Record;
 use crate::clock::{HybridTime, ReplicaId};
 use crate::ordered::OrderedMap;
 
-/// Replicas in one mark. A larger clock does not fit into a detail, at 100 bytes a replica. Then the mark contains only
-/// the time.
+/// The maximum number of replicas in a mark. Each takes 100 bytes, so a larger clock does not fit into a record's
+/// detail. The mark then contains only the time.
 pub const MARK_REPLICAS_MAX: usize = 512;
 
 /// A state to go back to.
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn points_are_what_can_be_taken_back_and_says_from_where() {
+    fn a_rollback_point_needs_an_undoable_kind_and_a_valid_mark() {
         let before = json!({ BEFORE: mark(2).to_value() });
         let torn = json!({ BEFORE: { "at": 1, "clock": { "no replica": 1 } } });
         let records = [

@@ -80,7 +80,7 @@ enum Mutation {
 }
 
 /// Changes without new hashes.
-fn any_clumsy() -> impl Strategy<Value = Mutation> {
+fn any_raw_edit() -> impl Strategy<Value = Mutation> {
     use Mutation::*;
     let any_at = any::<prop::sample::Index>;
     prop_oneof![
@@ -100,7 +100,7 @@ fn any_mutation() -> impl Strategy<Value = Mutation> {
     use Mutation::*;
     let any_at = any::<prop::sample::Index>;
     prop_oneof![
-        3 => any_clumsy(),
+        3 => any_raw_edit(),
         1 => (any_at(), any::<String>()).prop_map(|(at, text)| Reseal(at, text)),
         1 => (any_at(), any::<String>()).prop_map(|(at, text)| Rewrite(at, text)),
         1 => any_at().prop_map(DeleteAndRewrite),
@@ -183,8 +183,8 @@ proptest! {
 
     /// Records that a report calls proven are unchanged, whatever else was changed.
     #[test]
-    fn what_is_proven_is_unchanged(
-        first in any_mutation(), more in prop::collection::vec(any_clumsy(), 0..3), with_base in any::<bool>(),
+    fn proven_records_are_unchanged(
+        first in any_mutation(), more in prop::collection::vec(any_raw_edit(), 0..3), with_base in any::<bool>(),
     ) {
         let world = world(with_base);
         let mut forged = first.apply(&world, &rows(&world));
@@ -214,9 +214,9 @@ fn an_untouched_chain_verifies_and_is_proven_up_to_its_last_anchor() {
     }
 }
 
-/// Tests each change once, with its name and its place.
+/// Makes each kind of change once, and checks the kind and the index of the finding.
 #[test]
-fn each_change_is_named_with_its_place() {
+fn each_change_is_reported_with_its_index() {
     let world = world(false);
     let sound = rows(&world);
     let found = |change: &dyn Fn(&mut Rows)| {
@@ -241,7 +241,7 @@ fn each_change_is_named_with_its_place() {
     assert_eq!(found(&|rows| rows.insert(5, sound[5].clone())), [Finding::Duplicate { index: 5 }]);
     assert_eq!(found(&|rows| rows.push((vec![1, 2], vec![]))), [Finding::Foreign { key: "0102".into() }]);
     let truncated = |started| Finding::Truncated { stored: Some(27), anchored: 34, started };
-    assert_eq!(found(&|rows| rows.truncate(28)), [truncated(None)], "no process started behind the anchor at 20");
+    assert_eq!(found(&|rows| rows.truncate(28)), [truncated(None)], "no process started after the anchor at 20");
     let reseal = |rows: &mut Rows| rows[7].1 = entry(99).encode(7, &Record::decode(&sound[7].1).unwrap().previous).0;
     assert_eq!(found(&reseal), [Finding::Unlinked { index: 8 }], "record 8 refers to the original record 7");
     let anew = |after, anchored, started| Finding::Rewritten { after, anchored, started };
@@ -249,11 +249,11 @@ fn each_change_is_named_with_its_place() {
         rewrite(10, &|entries| entries[0].actor = "mallory".into()),
         [anew(Some(9), 20, Some(15)), anew(Some(9), 34, Some(15))]
     );
-    assert_eq!(rewrite(36, &|entries| entries[0].actor = "mallory".into()), [], "behind the last anchor");
+    assert_eq!(rewrite(36, &|entries| entries[0].actor = "mallory".into()), [], "after the last anchor");
 }
 
 #[test]
-fn an_older_disk_that_goes_on_is_explained_and_still_reported() {
+fn a_restored_disk_is_reported_with_the_index_of_the_restart() {
     let mut world = world(false);
     let anchored = world.anchor();
     world.rows.retain(|key, _| row::index_of(key).is_some_and(|index| index < 37));
@@ -284,7 +284,7 @@ fn a_chain_of_another_node_or_a_foreign_anchor_does_not_pass() {
 }
 
 #[test]
-fn a_base_is_believed_only_as_the_node_signed_it() {
+fn a_base_needs_a_valid_signature() {
     let world = world(true);
     let sound = rows(&world);
     let found = |change: &dyn Fn(&mut Rows)| {
@@ -306,7 +306,7 @@ fn a_base_is_believed_only_as_the_node_signed_it() {
 }
 
 #[test]
-fn a_cut_that_was_interrupted_shows_what_is_left_over() {
+fn leftover_records_of_an_interrupted_cut_are_reported() {
     let mut world = world(false);
     let before = world.rows.clone();
     world.cut(&world.anchors[1].clone());

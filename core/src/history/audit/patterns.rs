@@ -9,12 +9,11 @@ pub struct Window {
     pub from_ms: u64,
     /// The end, not included.
     pub until_ms: u64,
-    /// A field of a collection is recurring from this number of conflicts on. With 3, two conflicts by chance do not
-    /// count.
+    /// A field of a collection counts as recurring if it has at least this many conflicts.
     pub recurring: u64,
     /// A field is flapping if its settled value changed back this many times in a row. `a`, `b`, `a` is one time.
     pub flaps: u64,
-    /// Entries in each list.
+    /// The maximum number of entries in each list.
     pub top: usize,
 }
 

@@ -4,13 +4,13 @@ use super::index::{Index, Probe, bit_of, hash_of};
 use super::kind::Kind;
 use super::record::{Record, RecordRef};
 
-/// Records of one page.
+/// The maximum number of records in a page.
 pub const PAGE_RECORDS_MAX: usize = 1_000;
-/// A page ends after the record that exceeds this number of stored bytes. A thousand records of the maximum size would
+/// A page ends as soon as its records reach this total size. A thousand records of the maximum size would
 /// have 68 MB.
 pub const PAGE_BYTES_MAX: usize = 4 << 20;
-/// Rows that are read for one page, including those that do not match. Without this limit, a query for records outside
-/// the index could read the whole disk.
+/// At most this many rows are read for one page, including rows that do not match. Without this limit, a query for
+/// records outside the index could read the whole disk.
 pub const PAGE_READS_MAX: usize = 20_000;
 
 /// The conditions for records. An absent condition matches all records.
@@ -183,7 +183,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pages_hold_what_reading_everything_finds(query in any_query(), records_max in 1..80usize) {
+        fn paging_finds_the_same_records_as_a_full_scan(query in any_query(), records_max in 1..80usize) {
             let world = TestChain::with(60);
             let records = world.rows.values().map(|row| RecordRef::decode(row).unwrap());
             let mut expected: Vec<u64> = records.filter(|record| query.matches(record)).map(|record| record.index).collect();
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn each_condition_picks_what_it_names() {
+    fn each_condition_selects_the_matching_records() {
         let world = TestChain::with(12);
         let found = |query: Query| {
             let query = Query { limit: 5, ..query };

@@ -19,7 +19,7 @@ use crate::document::codec::{DecodeError, Reader, Writer};
 /// The version of a record's layout. Older versions must stay readable.
 const VERSION: u8 = 1;
 
-/// Bytes of an actor, conflict id, document name or field at most. A document's name has up to 577 bytes.
+/// The maximum length of an actor, conflict id, document name or field. A document's name has up to 577 bytes.
 pub const TEXT_BYTES_MAX: usize = 1024;
 
 /// The content of a record, before it has a place in the chain.
@@ -241,7 +241,7 @@ mod tests {
     /// Later versions must be able to read today's stores. If this test fails, the layout has changed without a new
     /// version number.
     #[test]
-    fn the_bytes_of_version_1_stay_what_they_are() {
+    fn the_encoding_of_version_1_does_not_change() {
         let (row, _) = entry().encode(7, &[9; 32]);
         let body =
             [&[1, 3, 7][..], &[0x80, 0xd0, 0x95, 0xff, 0xbc, 0x31], b"\x05alice", b"\x04c-1", b"\x09vms/vm-1"].concat();
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_beyond_its_bound_is_cut_and_says_so() {
+    fn an_oversized_text_is_cut_and_marked() {
         let long = "é".repeat(5_000);
         let (row, _) = Entry::new(Kind::Resolved, long.clone(), 0).document(long).encode(0, &[0; 32]);
         let record = Record::decode(&row).unwrap();
@@ -271,7 +271,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_make_decoding_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn decoding_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let _ = Record::decode(&bytes);
         }
     }

@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn an_anchor_that_anybody_holds_does_not_make_a_base() {
+    fn an_anchor_alone_is_not_enough_to_forge_a_base() {
         let (alice, mallory) = (Signer::new(1), Signer::new(2));
         let base = Base::sign(anchor(5), 7, &alice.sign());
         assert_eq!(Base::decode(&base.encode()), Ok(base));
@@ -119,13 +119,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_due_is_cut_at_an_anchor() {
+    fn the_age_and_count_limits_choose_the_anchor_to_cut_at() {
         let anchors = [anchor(10), anchor(20), anchor(30), anchor(90)];
         let due = |keep_ms, records_max, head, now_ms| {
             Retention { keep_ms, records_max }.due(&anchors, head, now_ms).map(|anchor| anchor.index)
         };
         assert_eq!(due(500, 1_000, 40, 1_400), None, "nothing is old");
-        assert_eq!(due(500, 1_000, 40, 2_500), Some(20), "the newest of those old enough");
+        assert_eq!(due(500, 1_000, 40, 2_500), Some(20), "the newest anchor that is old enough");
         assert_eq!(due(u64::MAX, 25, 40, 0), Some(20), "no more than needed");
         assert_eq!(due(u64::MAX, 15, 60, 0), None, "90 is not written yet, and 30 would leave too many");
         assert_eq!(due(500, 5, 34, 1_600), Some(30), "whichever drops more");

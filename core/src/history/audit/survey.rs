@@ -20,7 +20,7 @@ const MANUAL: &str = "manual";
 /// Pairs are counted among at most this many nodes of a conflict. This gives up to 28 pairs. A conflict with more
 /// nodes says little about a single pair.
 const NODES_MAX: usize = 8;
-/// Bytes of a node's or strategy's name at most. A printed node id has 52.
+/// The maximum length of a node's or strategy's name. A printed node id has 52 bytes.
 const NAME_BYTES_MAX: usize = 128;
 
 /// Collects records and computes their patterns.
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_conflict_that_is_told_again_counts_once() {
+    fn an_open_conflict_that_is_recorded_twice_counts_once() {
         let found = || detected("vms/a", &["n1", "n2"]).conflict("4f0c");
         let over = || resolved("a", "manual").conflict("4f0c");
         let seen = survey(&[found(), found(), over(), found(), detected("vms/a", &[]).conflict("4f0d")]);
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_goes_to_and_fro_is_flapping_and_one_that_moves_on_is_not() {
+    fn only_alternating_between_two_values_is_flapping() {
         let flapping = |values: &[&str]| {
             let entries: Vec<Entry> = values.iter().map(|value| resolved(value, "vote")).collect();
             survey(&entries).flapping.first().map(|found| (found.returns, found.values.clone()))
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn strategies_are_counted_and_the_share_of_people_told() {
+    fn strategy_counts_and_the_manual_share_are_reported() {
         let lost = resolved("a", &"s".repeat(500));
         let seen = survey(&[resolved("a", "manual"), resolved("b", "vote"), resolved("c", "vote"), lost]);
         assert_eq!(seen.strategies, [count("vote", 2), count("manual", 1), count("unknown", 1)]);
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_detail_of_any_form_is_counted_where_it_can_be() {
+    fn a_record_with_a_malformed_detail_is_still_counted() {
         let details = [json!(null), json!([1]), json!({ NODES: 5, VALUE: [1] }), json!({ NODES: [1, null, "n"] })];
         let entries: Vec<Entry> = details.into_iter().map(|detail| detected("vms/a", &[]).detail(detail)).collect();
         assert_eq!(survey(&entries).documents, [count("vms/a", 4)]);

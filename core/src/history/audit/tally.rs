@@ -63,7 +63,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_count_is_too_high_nor_lower_than_told(keys in prop::collection::vec(0u8..12, 0..200), room in 1..14usize) {
+        fn counts_stay_within_the_reported_error(keys in prop::collection::vec(0u8..12, 0..200), room in 1..14usize) {
             let mut tally = Tally::new(room);
             keys.iter().for_each(|key| tally.add(*key));
             let counted: OrderedMap<u8, u64> = tally.top(usize::MAX, 1).into_iter().collect();
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn equals_come_in_the_order_of_their_keys() {
+    fn equal_counts_are_sorted_by_key() {
         let mut tally = Tally::default();
         ["b", "a", "c", "c"].into_iter().for_each(|key| tally.add(key));
         assert_eq!(tally.top(2, 1), [("c", 2), ("a", 1)]);

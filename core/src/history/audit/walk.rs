@@ -123,12 +123,12 @@ impl<'a> Walk<'a> {
             Ok(base) if base.anchor.node != self.node => "it belongs to another node".to_owned(),
             Ok(base) if !base.verify(self.check) => "its signature is wrong".to_owned(),
             Ok(_) if self.report.records > 0 || self.base.is_some() => "it is not the first row".to_owned(),
-            Ok(base) => return self.begin_behind(base),
+            Ok(base) => return self.start_after(base),
         };
         self.report.note(Finding::BadBase { error });
     }
 
-    fn begin_behind(&mut self, base: Base) {
+    fn start_after(&mut self, base: Base) {
         let Anchor { index, hash, .. } = base.anchor;
         self.base = Some(base);
         self.report.base = Some(index);
@@ -235,7 +235,7 @@ impl<'a> Walk<'a> {
         if proven.last().is_some_and(|before| before.first == self.run) {
             proven.pop();
         }
-        // Each span ends at a finding, so the same limit applies to both.
+        // A new span starts only after a finding, so spans have the same limit as findings.
         if proven.len() < FINDINGS_MAX {
             proven.push(span);
         }
@@ -259,7 +259,7 @@ impl<'a> Walk<'a> {
         self.report
     }
 
-    /// The index of the last record, or of the one that the base stands for.
+    /// The index of the last record, or of the last removed record if none is left.
     fn last(&self) -> Option<u64> {
         self.report.last.or(self.report.base)
     }

@@ -65,7 +65,7 @@ mod tests {
     use crate::history::audit::{Chain, Entry};
 
     #[test]
-    fn a_conflict_that_stands_may_be_told_of_once_and_again_when_it_comes_back() {
+    fn a_conflict_may_be_reported_again_only_after_it_ended() {
         let is_right = |kinds: &[Kind]| {
             let mut chain = Chain::new(NodeId([7; 32]));
             let told = |kind: &Kind| Entry::new(*kind, "n", 1).conflict("c").detail(json!({ "rule": "r" }));

@@ -1,7 +1,7 @@
 //! Capacity stays within its limits. A quorum gives each replica a right to a part of a worker's capacity. All rights
 //! together are within the worker's limits, and so are the placements in every read. The acknowledged placements of a
-//! replica are within its right. Each of them counts, unless it was released, or a node that did not know the placement
-//! reclaimed the right.
+//! replica are within its right. Each acknowledged placement counts, with two exceptions: it was released, or its right
+//! was reclaimed by a node that did not know the placement.
 
 use crate::ordered::{OrderedMap, OrderedSet};
 
@@ -60,8 +60,8 @@ impl History {
         self.check_sum(worker)
     }
 
-    /// Checks the rights that were reclaimed. If the host that reclaims a right has the disk with the placements under
-    /// this right, it knows every acknowledged one. Then it must keep them all as settled placements.
+    /// Checks the rights that were reclaimed. A host knows all acknowledged placements on its own disk. If it reclaims
+    /// their right, it must keep all of them as settled placements.
     fn check_settled(&self, worker: usize, before: &Escrow, after: &Escrow) -> Verdict {
         for (replica, right) in before.rights.iter().filter(|(replica, _)| !after.rights.contains_key(*replica)) {
             let Some(reclaimers) = self.reclaimers.get(&(worker, replica.clone())) else { continue };

@@ -13,7 +13,7 @@ pub struct Resources {
 }
 
 impl Resources {
-    /// A holder writes. Returns whether the resource refuses that, because it saw a higher token.
+    /// Simulates a write. Returns true if the resource refuses the write because it has seen a higher token.
     pub fn write(&mut self, name: &str, token: u64) -> bool {
         let highest = self.highest.entry(name.to_owned()).or_default();
         let overtaken = token < *highest;

@@ -88,8 +88,8 @@ impl Ledger {
         format!("{:?}:{} of {cell}", self.replicas[dot.0 as usize], dot.1)
     }
 
-    /// Records the transaction that `replica` just made. Before it, the replica's own clock was at `from`, and
-    /// `copies` were its documents. An own clock has no gaps, so every seq after `from` is one of its ops.
+    /// Records the transaction that `replica` just made. `from` and `copies` are the replica's seq and documents before
+    /// the transaction. A replica's seqs have no gaps, so every seq after `from` belongs to the transaction.
     pub fn record(&mut self, replica: &Replica, from: u64, copies: &Copies, at_us: u64) -> Verdict {
         let me = self.number(&replica.id());
         let to = replica.own_seq();

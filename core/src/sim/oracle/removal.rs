@@ -1,5 +1,5 @@
 //! A removed entry never comes back. Once it is dead at a node, it stays dead there. This oracle does not use the
-//! ledger, so that a mistake in one does not hide a mistake in the other.
+//! ledger, so a bug in the ledger cannot hide a violation.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ pub struct RemovedEntries {
 }
 
 impl RemovedEntries {
-    /// Looks at a document. Returns the entries that are gone since, or an entry that is back.
+    /// Returns the entries of a document that disappeared since the last call. Fails with an entry that came back.
     pub fn look(&mut self, name: &str, replica: &Replica, slots: &Slots) -> Result<Vec<GlobalDot>, GlobalDot> {
         let document = replica.state().document(name);
         let entries = document.iter().flat_map(|document| document.cells()).flat_map(|cell| cell.valued());

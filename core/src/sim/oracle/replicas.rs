@@ -17,14 +17,14 @@ pub struct FencedWrites {
 #[derive(Debug, Default)]
 struct FencedReplica {
     highest: u64,
-    /// For each fence, the highest seq at any node that did not know of it.
+    /// For each fence, the highest seq at any node that did not know of the fence.
     unaware: Vec<(Fence, u64)>,
     /// The fence that each process knew after its last step.
     knows: OrderedMap<Incarnation, Fence>,
 }
 
 impl FencedWrites {
-    /// Starts to watch this replica. `seq`: the highest seq that any other member has of it.
+    /// Starts to watch this replica. `seq`: its highest seq that any other member has applied.
     pub fn follow(&mut self, replica: ReplicaId, seq: u64) {
         self.replicas.entry(replica).or_insert(FencedReplica { highest: seq, ..FencedReplica::default() });
     }

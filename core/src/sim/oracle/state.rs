@@ -16,9 +16,9 @@ pub struct Shadow {
     slots: Slots,
     clock: Clock,
     digest: u128,
-    /// Set once the node took in data of a disputed replica. From then on its digest proves nothing.
+    /// Set once the node has data of a replica that forked on purpose. From then on, the node's digest proves nothing.
     blind: bool,
-    /// Dots that entered the clock since they were last taken.
+    /// Dots that entered the clock since the last call of `take_arrived`.
     arrived: Vec<GlobalDot>,
 }
 
@@ -114,7 +114,7 @@ impl Shadow {
         killed.dedup();
         for dot in killed {
             let Some(op) = ledger.op(dot) else { continue };
-            // It was alive until now.
+            // Subtract the entry, unless an earlier op has already superseded it.
             if let Some(entry) = op.entry
                 && !op.killed_by.iter().any(|killer| covered(before, killer))
             {

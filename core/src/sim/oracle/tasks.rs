@@ -15,7 +15,7 @@ fn state(fields: &Fields) -> TaskState {
     Task::of("", &decided, Vec::new()).state
 }
 
-/// Each decision was allowed after the one before, and nothing follows the end. Some decisions in between may be
+/// Checks that each change of state is allowed, and that a final state never changes. Some decisions in between may be
 /// missing, because no client was told of them.
 pub fn check(task: &str, history: &History) -> Verdict {
     let (mut last, mut ended) = (None::<(u64, TaskState)>, None::<(u64, TaskState)>);

@@ -26,7 +26,7 @@ mod tests {
     use crate::sim::{RunOptions, Scenario, run};
 
     #[test]
-    fn the_page_stands_on_its_own() {
+    fn the_page_is_self_contained() {
         let text = "version = 1\nname = \"page\"\n[workload]\nuntil = \"1s\"\n";
         let scenario = Scenario::parse(text).unwrap();
         let page = html(&run(&scenario, 1, RunOptions { record: true, ..RunOptions::default() }));

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failures_are_told_and_escaped() {
+    fn failures_are_reported_and_escaped() {
         let failure = (7, "state: a < b & \"c\"\u{1}".to_owned(), "folkmoot sim replay x --seed 7".to_owned());
         let case = Case { scenario: "x".into(), seeds: "1..9".into(), seconds: 1.5, failures: vec![failure] };
         let xml = junit(&[case]);

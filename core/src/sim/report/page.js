@@ -5,13 +5,13 @@ const entries = run.entries;
 const end = Math.max(run.took_us, ...entries.slice(-1).map((e) => e.at_us), 1);
 const LABEL = 58, TOP = 26, LANE = 62;
 
-// What is drawn: messages by what they carry, and marks on the lanes.
+// The colours of each kind of message, and of the marks on the lanes.
 const KINDS = {
   batch: ["#3d7dca", true], "catch-up": ["#c9772b", true], heartbeat: ["#9aa0a6", false], report: ["#8a6fb3", false],
   link: ["#5b8f5b", true], other: ["#777777", false],
 };
 const MARKS = { write: "#2f9e6e", acknowledged: "#2f9e6e", failed: "#d1453b", unknown: "#c77f12", start: "#2f9e6e", stop: "#d1453b", alarm: "#d1453b", disk: "#8d99a6", link: "#5b8f5b" };
-// Of real processes only what clients were told is seen from outside, no message between nodes.
+// A run of real processes records the answers to clients, but no messages between nodes.
 const lab = run.lab;
 if (lab) MARKS.write = "#3d7dca";
 const OPERATIONS = Object.fromEntries(["write", "acknowledged", "failed", "unknown"].map((what) => [what, [MARKS[what], true]]));
@@ -20,7 +20,7 @@ const shown = Object.fromEntries(Object.entries(TOGGLES).map(([k, v]) => [k, v[1
 const kindOf = (text) => text.startsWith("batch") ? "batch" : text.startsWith("sync") ? "catch-up"
   : text.startsWith("heartbeat") ? "heartbeat" : text.startsWith("report") ? "report" : "other";
 
-// A message is drawn from its sending to the arrival of the same kind on the same pair that follows.
+// Match each sent message with the next arrival of the same kind between the same two nodes.
 const messages = [];
 const waiting = new Map();
 for (const e of entries) {
@@ -142,7 +142,7 @@ function draw() {
     pen.fillStyle = tone("--ink"); pen.font = "600 13px system-ui, sans-serif"; pen.fillText("n" + n, 20, y(n) + 4);
   }
   pen.save(); pen.beginPath(); pen.rect(LABEL, 0, width - LABEL, height); pen.clip();
-  // Messages; the longest takes a few seconds, so look that far back.
+  // Draw the messages. A message can take a few seconds, so start 5 s before the view.
   for (let i = firstAt(messages, view.from - 5e6, (m) => m.at); i < messages.length && messages[i].at <= to; i++) {
     const m = messages[i];
     if (!shown[m.kind] || (m.until ?? m.at) < view.from) continue;
@@ -211,7 +211,7 @@ function zoom(by, around = view.cursor) {
   draw();
 }
 
-// What led to the finding: what touched its node, nearest first in time.
+// List the last 30 events before the finding: faults, and events that involve its node.
 if (found && found.at_us) {
   const about = told.filter((e) => e.at_us <= found.at_us && (e.node === found.node || e.peer === found.node || e.what === "fault" || e.what === "healed"));
   $("before").replaceChildren(...about.slice(-30).map((e) => item(e, false)));

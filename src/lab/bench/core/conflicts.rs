@@ -132,7 +132,7 @@ fn flat(fields: usize) -> Json {
     Json::Object((0..fields).map(|n| (format!("field_{n:02}"), value(n))).collect())
 }
 
-/// Returns a copy with some changed fields. 0 changes nothing.
+/// Returns a copy with some changed fields. A change with the value 0 is skipped.
 fn with(json: &Json, changes: &[(usize, i64)]) -> Json {
     let mut map: Map<String, Json> = json.as_object().cloned().unwrap_or_default();
     map.extend(changes.iter().filter(|(_, to)| *to != 0).map(|(n, to)| (format!("field_{n:02}"), json!(1_000 + to))));

@@ -73,7 +73,7 @@ pub fn writes(meter: &mut Meter) {
     let mut write = |write: &mut (Address, Write)| {
         let now = now();
         let written = replica.write(std::slice::from_ref(write), false, now);
-        assert!(written.is_ok_and(|written| written.seq.is_some()), "every write writes");
+        assert!(written.is_ok_and(|written| written.seq.is_some()), "every write changes a cell");
         disk.serve(&mut replica, now);
     };
     // Set a new value each time, because an equal value would write nothing.

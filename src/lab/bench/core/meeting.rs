@@ -41,9 +41,8 @@ pub fn catch_up(meter: &mut Meter) {
     meter.value("… bytes sent in total, with the greeting", Target::None, "B", pair.bytes as f64);
 }
 
-/// Overwrites `differ` cells at one side, spread over as many documents as there are, and lets the two meet. Gives the
-/// milliseconds, the bytes sent, and the bytes of the cells that differ: name, key and entries, as the state keeps
-/// them.
+/// Overwrites `differ` cells on one replica, spread evenly over the documents, and connects the two replicas. Returns
+/// the milliseconds, the bytes sent, and the stored size of the changed cells (name, key and entries).
 fn heal(cells: usize, differ: usize) -> (f64, f64, f64) {
     let documents = cells / FIELDS;
     let mut pair = Pair::apart(documents, FIELDS);
@@ -58,7 +57,7 @@ fn heal(cells: usize, differ: usize) -> (f64, f64, f64) {
     }
     assert!(!pair.agree());
     let ms = timed(|| pair.meet()).as_secs_f64() * 1e3;
-    assert!(pair.agree(), "the two hold the same");
+    assert!(pair.agree(), "both replicas have the same state");
     (ms, pair.bytes as f64, packed as f64)
 }
 
@@ -78,8 +77,8 @@ pub fn conflicts(meter: &mut Meter) {
     meter.value("… overwrite them until no node lists a conflict", Target::None, "conflicts/s", rate(written_over));
 }
 
-/// The milliseconds to meet and judge, and those to overwrite the conflicts. `apart` is the distance between the fields
-/// that the two sides write.
+/// Returns two times in ms: to catch up and find the conflicts, and to overwrite them. The first side writes field 0,
+/// and the second writes field `apart`. So there are conflicts only if `apart` is 0.
 fn meeting(apart: usize) -> (f64, f64) {
     let mut pair = Pair::apart(CONTESTED, 4);
     let write_all = |pair: &mut Pair, side: usize, to: usize, value: &str| {
@@ -139,7 +138,7 @@ impl Pair {
         }
     }
 
-    /// Hands an input about the link to both.
+    /// Passes a link event to both replicas.
     fn each(&mut self, now: Now, input: fn(NodeId, LinkId) -> Input) {
         for side in [0, 1] {
             let peer = self.replicas[1 - side].id().node;

@@ -1,4 +1,4 @@
-//! Measures the time of a case: the median of a few batches, after a warm-up. Each batch is long enough for the clock.
+//! Measures the time of a case: the median of a few batches, after a warm-up. Batches are long enough to time exactly.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};

@@ -84,7 +84,7 @@ async fn watch(client: &Client, paths: Vec<String>, healed: Instant) -> Result<(
             let disputed = !document["siblings"]["f"].is_null();
             if !disputed && document["fields"]["f"] == 9 {
                 after_heal.push(healed.elapsed());
-                // If both values met and were resolved between two reads, this time is unknown.
+                // This time is unknown if the conflict began and ended between two reads.
                 after_seen.extend(seen.map(|seen| seen.elapsed()));
                 continue;
             }
@@ -100,7 +100,7 @@ async fn watch(client: &Client, paths: Vec<String>, healed: Instant) -> Result<(
 
 /// Tasks made in one transaction.
 const BATCH_LEN: usize = 500;
-/// More tasks than workers complete in a second.
+/// Tasks to create for each second of the measurement. Workers complete fewer, so the queue never runs empty.
 const TASKS_PER_S: u64 = 2_000;
 
 /// The rate at which workers claim and complete the tasks of one queue. The workers are spread over the nodes.

@@ -92,10 +92,10 @@ mod tests {
     use crate::cli::Cli;
 
     #[test]
-    fn locks_are_measured_by_a_command_of_its_own_with_its_own_options() {
+    fn bench_locks_is_a_subcommand_with_its_own_options() {
         let takes = |line: &str| Cli::try_parse_from(line.split(' ')).is_ok();
         assert!(takes("folkmoot bench locks --quick --nodes 3,5 --json"));
         assert!(takes("folkmoot bench --only core") && !takes("folkmoot bench --only core locks"));
-        assert!(!takes("folkmoot bench locks --nodes 2"), "two nodes are one voter");
+        assert!(!takes("folkmoot bench locks --nodes 2"), "a cluster of two nodes has only one voter");
     }
 }

@@ -47,7 +47,7 @@ impl Rounds {
         self.0.iter().filter(is_it).map(|(_, _, figure)| figure)
     }
 
-    /// Makes a row for each measurement. The services of one figure stand together, in the order of the first round.
+    /// Makes a row for each measurement. The rows of one figure are grouped, in the order of the first round.
     pub fn rows(&self) -> Vec<Row> {
         let mut rows: Vec<Row> = Vec::new();
         for (nodes, service, Figure { name, unit, p99, .. }) in &self.0 {
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn rounds_come_to_their_median_and_stand_beside_the_sync_and_the_other() {
+    fn rows_show_medians_and_ratios_to_the_disk_sync_and_to_etcd() {
         let mut rounds = Rounds::default();
         for factor in [1.0, 50.0, 2.0] {
             rounds.add(3, DISK, time(SYNC, 0.5 * factor));

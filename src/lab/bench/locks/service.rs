@@ -1,4 +1,4 @@
-//! The lock services: this program, and etcd in two ways. All get their requests over HTTP from the same client.
+//! The lock services: this program, and two kinds of locks in etcd. The same HTTP client sends requests to all.
 //!
 //! etcd runs on loopback if it is installed, with as many processes as there are nodes, and data on the same disk.
 
@@ -110,7 +110,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// A cluster of etcd processes. Dropping it ends them.
 pub struct Etcd {
     children: Vec<Child>,
-    /// Both ask the leader. Other members forward requests, which takes longer.
+    /// Both services send their requests to the leader. Other members forward requests, which takes longer.
     pub services: [Service; 2],
 }
 
@@ -156,7 +156,7 @@ impl Etcd {
     }
 }
 
-/// Waits until every member knows the leader, and gives its client.
+/// Waits until every member knows the leader. Returns the leader's client.
 async fn leader(clients: &[Client]) -> Result<Client, Error> {
     until("a leader of etcd", READY_TIMEOUT, async || {
         let ask = async |client: &Client| client.call(Method::POST, "/v3/maintenance/status", &json!({})).await.ok();

@@ -45,7 +45,7 @@ impl TestCluster {
 }
 
 #[test]
-fn what_a_quorum_decided_is_read_at_once_where_it_was_asked_and_then_everywhere() {
+fn a_decision_is_visible_at_once_on_the_asking_node_and_later_everywhere() {
     let mut world = world();
     let decided = world.decide(1, VM, set(1, "ash"), &[]);
     assert_eq!((decided.outcome, decided.guard.fields.version), (FieldsOutcome::Done, 1));
@@ -79,7 +79,7 @@ fn a_node_decides_again_after_others_decided_often() {
 }
 
 #[test]
-fn a_plain_write_of_such_a_field_is_refused_and_leaves_it_as_it_is() {
+fn a_plain_write_cannot_change_a_decided_field() {
     let mut world = world();
     world.outcome(0, set(1, "ash"));
     let address = crate::document::Address::parse(VM).unwrap();
@@ -101,7 +101,7 @@ fn a_plain_write_of_such_a_field_is_refused_and_leaves_it_as_it_is() {
 }
 
 #[test]
-fn the_side_without_a_quorum_decides_nothing_and_takes_over_what_the_other_decided() {
+fn the_minority_decides_nothing_and_adopts_the_decisions_of_the_majority() {
     let mut world = world();
     world.outcome(0, set(1, "ash"));
     world.settle();
@@ -118,7 +118,7 @@ fn the_side_without_a_quorum_decides_nothing_and_takes_over_what_the_other_decid
 }
 
 #[test]
-fn while_the_lock_of_the_document_is_held_only_its_token_decides() {
+fn a_decision_needs_the_token_while_the_document_is_locked() {
     let mut world = world();
     let taken = world.decide(0, VM, FieldsChange { take: Some(acquire_briefly(1)), ..set(1, "ash") }, &[]);
     assert_eq!((taken.outcome, taken.guard.lock.token), (FieldsOutcome::Done, 1));
@@ -135,7 +135,7 @@ fn while_the_lock_of_the_document_is_held_only_its_token_decides() {
 }
 
 #[test]
-fn what_was_decided_and_not_written_down_is_written_down_by_a_voter() {
+fn a_voter_publishes_a_decision_if_the_asking_node_dies() {
     let mut world = world();
     world.outcome(0, set(1, "ash"));
     world.settle();
@@ -148,7 +148,7 @@ fn what_was_decided_and_not_written_down_is_written_down_by_a_voter() {
     assert_eq!(accepted(&world, 1), 2);
     assert_eq!(world.told(1, asked), None);
     world.restart(1, None);
-    assert_eq!(world.host(0), "ash", "decided, and nobody knows");
+    assert_eq!(world.host(0), "ash", "the decision is not published yet");
     let mut waited_ms = 0;
     while world.host(0) != "oak" {
         world.drain_wires();
@@ -165,7 +165,7 @@ fn accepted(world: &TestCluster, node: usize) -> u64 {
 }
 
 #[test]
-fn what_was_decided_outlives_the_document() {
+fn decided_fields_survive_the_deletion_of_their_document() {
     let mut world = world();
     world.outcome(0, set(1, "ash"));
     world.write(0, VM, Write::Delete);
@@ -176,5 +176,5 @@ fn what_was_decided_outlives_the_document() {
     assert_eq!(world.host(1), Json::Null, "nobody asked yet");
     assert_eq!(world.outcome(2, FieldsChange::read(RequestId(9))), FieldsOutcome::Done);
     world.settle();
-    assert_eq!(world.host(1), "ash", "what is decided is kept under the name");
+    assert_eq!(world.host(1), "ash", "the register kept the decided value");
 }

@@ -273,7 +273,7 @@ fn an_attempt_starts_again_when_a_new_epoch_begins() {
 }
 
 #[test]
-fn voters_keep_decided_fields_until_an_evicted_member_that_is_linked_again_has_them() {
+fn voters_keep_decided_fields_until_a_returning_evicted_member_has_them() {
     let mut world = world_of(4);
     world.declare_host();
     let (spare, voters) = world.spare();
@@ -368,7 +368,7 @@ impl TestCluster {
 }
 
 #[test]
-fn a_new_voter_has_caught_up_first() {
+fn a_member_catches_up_before_it_becomes_a_voter() {
     let mut world = world_of(1);
     world.declare_host();
     (0..40).for_each(|n| world.place_vm(0, n, &[]));
@@ -400,7 +400,7 @@ fn a_voter_with_another_store_returns_only_when_it_knows_the_voters() {
     for (known, begins) in [(version - 1, false), (version, true)] {
         let (replica, now) = (&mut world.nodes[leader].replica, world.now);
         replica.peers.get_mut(&peer).unwrap().voters = known;
-        replica.drive(now, Consensus::tend_voters);
+        replica.drive(now, Consensus::adjust_voters);
         assert_eq!(replica.ballots().due_us() < u64::MAX, begins);
     }
 }

@@ -36,11 +36,11 @@ fn until_settled(world: &mut TestCluster) {
         world.drain_wires();
         world.pass(50);
     }
-    panic!("nobody settled it");
+    panic!("the conflict was not resolved");
 }
 
 #[test]
-fn voters_settle_a_conflict_once_and_note_what_they_settled() {
+fn voters_resolve_a_conflict_once_and_record_the_outcome() {
     for (more, wanted) in [(json!({}), 4), (json!({ "fallback": ["max"] }), 9)] {
         let mut world = world(more);
         dispute(&mut world);

@@ -39,8 +39,8 @@ impl Replica {
         self.fences.by_slot.get(&slot)
     }
 
-    /// The fence that stops this node from writing `more` ops, if any. A fence stops the node if its own ops, including
-    /// these, end beyond the fence.
+    /// The fence that stops this node from writing `more` ops, if any. A fence stops the node if the node's last op
+    /// would be beyond the fence after this write.
     pub fn fenced(&self, more: usize) -> Option<&Fence> {
         let reach = |slot: Slot| {
             let more = if slot == self.slot { more as u64 } else { 0 };
@@ -61,8 +61,8 @@ impl Replica {
         }
     }
 
-    /// Enforces a decision as soon as this node hears of it, even before it is in the document. All nodes that could
-    /// write it there may be fenced.
+    /// Enforces a decision as soon as this node hears of it, even before it is in the document. The document may never
+    /// get the decision, because all nodes that could write it may be fenced.
     pub(in crate::engine) fn enforce_decided(&mut self, name: &str, fields: &Fields, now: Now) {
         let is_fence = name.strip_prefix(COLLECTION).is_some_and(|rest| rest.starts_with('/'));
         if let Some((replica, fence)) = Fence::of_decided(name, fields).filter(|_| is_fence) {
@@ -152,7 +152,7 @@ impl Replica {
         }
     }
 
-    /// True if the peer is fenced and its state, at this clock, reflects ops that are quarantined here.
+    /// True if the peer is fenced, and its clock `theirs` covers ops beyond the fence that this node has not applied.
     pub(in crate::engine) fn is_held_back(&self, peer: &NodeId, theirs: &Clock) -> bool {
         let mut beyond = self.fences.beyond(&self.state.replica_table, peer, theirs, &self.state.clock);
         beyond.next().is_some() && !self.config.hooks.planted(Mutant::FenceIgnored)
@@ -165,7 +165,7 @@ impl Replica {
         beyond.any(wrote) && !self.config.hooks.planted(Mutant::FenceIgnored)
     }
 
-    /// True if pulls from this peer are useless until there is another decision about it.
+    /// True if a fence stops pulls from this peer.
     pub(in crate::engine) fn is_fenced(&self, peer: &NodeId) -> bool {
         self.fences.is_fenced(&self.state.replica_table, peer)
     }

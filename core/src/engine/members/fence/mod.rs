@@ -59,7 +59,7 @@ pub struct Fence {
     /// The last op that the others accept.
     pub seq: u64,
     pub state: FenceState,
-    /// Recorded for people to read.
+    /// The author of the decision. Only for display.
     pub by: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,

@@ -88,7 +88,7 @@ impl TestCluster {
 }
 
 #[test]
-fn what_a_fenced_replica_wrote_later_is_taken_in_nowhere_until_it_is_released() {
+fn no_node_applies_writes_beyond_a_fence_until_the_release() {
     let (mut world, replica) = TestCluster::with_fenced_writer();
     world.heal();
     world.settle();
@@ -106,7 +106,7 @@ fn what_a_fenced_replica_wrote_later_is_taken_in_nowhere_until_it_is_released() 
     assert!(matches!(world.try_incr(), Err(WriteError::Fenced { seq, .. }) if seq == fenced_at));
     world.fence(1, &replica, FenceState::Released);
     world.settle();
-    assert!(world.agree(), "what was kept aside is everywhere");
+    assert!(world.agree(), "all nodes applied the quarantined writes");
     assert_eq!(world.n([0, 1, FENCED]), [121; 3]);
     world.try_incr().unwrap();
     world.settle();
@@ -114,12 +114,12 @@ fn what_a_fenced_replica_wrote_later_is_taken_in_nowhere_until_it_is_released() 
 }
 
 #[test]
-fn live_batches_beyond_a_fence_are_kept_aside_on_the_disk_and_outlive_their_node() {
+fn live_batches_beyond_a_fence_are_quarantined_on_disk_and_survive_the_loss_of_their_node() {
     let (mut world, replica) = TestCluster::with_writer(3);
     // The third node writes before it hears of the decision. The other nodes already know of the decision.
     world.fence_unheard_by(&[FENCED], 0, &replica, FenceState::Fenced);
     world.drain_but(&[FENCED]);
-    assert!(world.status(FENCED, &replica).fence.is_none(), "the third does not yet");
+    assert!(world.status(FENCED, &replica).fence.is_none(), "the third node does not know of its fence yet");
     world.incr(FENCED, "docs/a", 10);
     while world.deliver(FENCED, 0) || world.deliver(FENCED, 1) {}
     assert_eq!((world.n([0, 1]), world.quarantined([0, 1], &replica)), ([1, 1], [1, 1]));
@@ -136,7 +136,7 @@ fn live_batches_beyond_a_fence_are_kept_aside_on_the_disk_and_outlive_their_node
 }
 
 #[test]
-fn what_was_discarded_is_gone_and_its_node_begins_anew_with_what_the_others_have() {
+fn discarded_writes_are_lost_and_their_node_rebuilds_its_store_from_peers() {
     let (mut world, replica) = TestCluster::with_fenced_writer();
     world.fence(0, &replica, FenceState::Discarded);
     world.heal();
@@ -155,11 +155,11 @@ fn what_was_discarded_is_gone_and_its_node_begins_anew_with_what_the_others_have
     world.try_incr().unwrap();
     world.settle();
     assert_eq!(world.n([0, 1, FENCED]), [2; 3]);
-    assert!(world.agree(), "what it writes now is let in");
+    assert!(world.agree(), "the node's new writes are accepted");
 }
 
 #[test]
-fn what_a_member_took_in_before_it_heard_of_the_fence_stays_everywhere() {
+fn writes_stay_everywhere_if_a_member_applied_them_before_it_knew_the_fence() {
     let (mut world, replica) = TestCluster::with_writer(4);
     world.partition(&[0, 1], &[FENCED, 3]);
     // The cut must leave a majority of the three voters with the first two nodes.
@@ -176,7 +176,7 @@ fn what_a_member_took_in_before_it_heard_of_the_fence_stays_everywhere() {
 }
 
 #[test]
-fn what_one_member_took_in_live_before_it_heard_comes_to_the_others_while_the_fence_stands() {
+fn a_live_batch_that_one_member_applied_reaches_the_others_despite_the_fence() {
     let (mut world, replica) = TestCluster::with_writer(4);
     world.fence_unheard_by(&[FENCED, 3], 0, &replica, FenceState::Fenced);
     world.drain_but(&[FENCED, 3]);
@@ -187,18 +187,18 @@ fn what_one_member_took_in_live_before_it_heard_comes_to_the_others_while_the_fe
     assert_eq!(world.n([0, 1, 3]), [11; 3]);
     let digests = [0, 1, 3].map(|node| world.replica(node).digests());
     assert!(digests.iter().all(|other| *other == digests[0]), "all but the fenced one agree");
-    assert_eq!(world.quarantined([0, 1, 3], &replica), [0; 3], "it is not aside any more");
+    assert_eq!(world.quarantined([0, 1, 3], &replica), [0; 3], "the batch left the quarantine");
     let fenced = |event: &Event| matches!(event, Event::Alarm(Alarm::Fenced { .. }));
     assert!(world.nodes[0].events.iter().any(fenced));
     world.fence(0, &replica, FenceState::Released);
     world.settle();
     assert!(world.agree());
     let alarms = world.replica(0).alarms().filter(|(_, alarm)| matches!(alarm, Alarm::Fenced { .. }));
-    assert_eq!(alarms.count(), 0, "it is over");
+    assert_eq!(alarms.count(), 0, "the release lifts the alarm");
 }
 
 #[test]
-fn a_fence_goes_from_one_state_to_the_next_and_no_other() {
+fn a_fence_allows_only_valid_state_transitions() {
     use FenceState::{Discarded, Fenced, Released};
     for (before, next, may) in [
         (None, Fenced, true),
