@@ -180,7 +180,7 @@ async fn write(ask: Ask, body: WriteBody) -> Outcome<Receipt> {
         return decide(&ask, &write, token).await;
     }
     if token.is_some() {
-        return Err(Problem::new(Kind::BadParameter, "`token` is only valid with `durability=quorum`"));
+        return Err(Problem::new(Kind::BadParameter, "`token` is only valid with the durability `quorum`"));
     }
     Ok(ask.node.write(vec![write], ask.durability()).await?)
 }

@@ -116,7 +116,7 @@ fn taken(parameter: &Parameter) -> Value {
         Takes::Integer { min, max } => json!({ "type": "integer", "minimum": min, "maximum": max }),
         Takes::Flag => json!({ "type": "boolean" }),
         Takes::OneOf(words) => json!({ "type": "string", "enum": words }),
-        Takes::Durability => json!({ "type": "string", "pattern": "^(memory|local|replicas:[1-9][0-9]*)$" }),
+        Takes::Durability => json!({ "type": "string", "pattern": "^(memory|local|quorum|replicas:[1-9][0-9]*)$" }),
     }
 }
 

@@ -53,7 +53,7 @@ pub enum KnowledgeCommand {
         /// Only items of this source
         #[arg(long)]
         source: Option<String>,
-        /// Only items with all of these words, in any case
+        /// Only items with all of these words. Upper and lower case do not matter
         #[arg(long)]
         text: Option<String>,
     },

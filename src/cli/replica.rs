@@ -79,7 +79,8 @@ pub async fn replica(Ask { api, command }: Ask<ReplicaCommand>, output: Output) 
                 let (seq, batches) = (replica.seq.to_string(), replica.aside.batches.to_string());
                 let fence = replica.fence.as_ref().map(fence).unwrap_or_default();
                 // If a node restarts while it is fenced, its member document still names the fenced replica.
-                let is_current = replica.fence.is_none() && current.contains(&replica.id);
+                let may_write = replica.fence.as_ref().is_none_or(|fence| fence.state == FenceState::Released);
+                let is_current = may_write && current.contains(&replica.id);
                 let mark = if is_current { "yes" } else { "" };
                 output.row(&mut table, &replica, [&replica.id, called(&replica), mark, &seq, &fence, &batches])
             };

@@ -31,7 +31,7 @@ fn headline(view: &ClusterView) -> String {
     let network = match view.partitioned {
         true => format!("cannot reach {}: down or cut off", away.join(", ")),
         false if !view.has_cluster() => {
-            format!("has NO CLUSTER yet: it only has its own writes{}", joining(view))
+            format!("has NO CLUSTER yet: it waits for a member, or for all hosts of its --join list{}", joining(view))
         }
         false => String::from("reaches all members"),
     };

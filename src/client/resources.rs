@@ -233,6 +233,8 @@ resources! {
     MemberClient = members {
         peers -> Peers = GET "/v1/peers";
         voters -> Voters = GET "/v1/voters";
+        /// Declares a majority of the voters lost. Read `docs/locks.md` first.
+        recover(version: u64) -> Voters = POST "/v1/voters/recover" VotersVersion { version };
         /// Asks a quorum to evict a lost member from the cluster. `by` is recorded.
         evict[node, by] -> Evicted = DELETE "/v1/peers/{node}?by={by}";
         /// Removes the node from its cluster permanently.

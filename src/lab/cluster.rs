@@ -4,12 +4,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::time::{interval, timeout};
 
 use crate::client::view::{ClusterView, short_digest};
-use crate::contract::VotersVersion;
 use crate::lab::processes::{LocalCluster, Plan, Process};
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
@@ -55,8 +53,9 @@ enum ClusterCommand {
     /// Declare a majority of the voters lost, and let one node decide alone
     ///
     /// Use this only if the lost voters never come back. If they still run on the other side of a network partition,
-    /// both sides decide independently: for example, two holders can get the same lock. Decisions that only the lost
-    /// voters knew are forgotten. New tokens are higher than all old ones. The audit records the recovery.
+    /// both sides decide independently: for example, two holders can get the same lock. Run it on a voter, if one is
+    /// left. The cluster forgets decisions that this node did not take part in. New tokens are higher than all old
+    /// ones. The audit records the recovery.
     Recover {
         /// The version of the voters, as `folkmoot --json voters` shows it
         #[arg(long, value_name = "N")]
@@ -68,8 +67,8 @@ enum ClusterCommand {
 
 pub async fn cluster(args: ClusterArgs, output: Output) -> Result<(), Error> {
     if let Some(ClusterCommand::Recover { version, api }) = args.command {
-        let voters: Value = api.client()?.call(Method::POST, "/v1/voters/recover", &VotersVersion { version }).await?;
-        return output.either(&voters, || format!("this node decides alone, from version {} on", voters["version"]));
+        let voters = api.client()?.members().recover(version).await?;
+        return output.either(&voters, || format!("this node decides alone, from version {} on", voters.version));
     }
     let (dir, _temporary) = directory(args.dir)?;
     let plan = Plan {

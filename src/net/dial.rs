@@ -294,6 +294,8 @@ impl Planner {
     /// because a list of seeds often contains this node.
     pub fn on_failed(&mut self, target: &Target, reason: &str, now: u64) -> bool {
         let is_self = matches!(target, Target::Seed(index) if self.seeds.get(*index).is_some_and(|seed| seed.is_self));
+        // Always dial seeds often. If all of them lost their disks, they create a new cluster unless a member calls.
+        let urgent = self.urgent || !matches!(target, Target::Peer(id) if !self.is_seed(id));
         let attempts = match target {
             Target::Peer(id) => self.peers.get_mut(id).map(|peer| &mut peer.attempts),
             Target::Seed(index) => self.seeds.get_mut(*index).map(|seed| &mut seed.attempts),
@@ -303,7 +305,7 @@ impl Planner {
         attempts.failures += 1;
         attempts.last_error = Some(reason.to_owned());
         // Counted from the start of the attempt, because an attempt that hung for a second has already waited.
-        let at = since + self.backoff.wait(attempts.failures, self.urgent);
+        let at = since + self.backoff.wait(attempts.failures, urgent);
         attempts.progress = Progress::Waiting { at: at.max(now + FIRST_JITTER_MS) };
         let tell = !is_self && attempts.told_at.is_none_or(|told| now >= told + TELL_EVERY_MS);
         if tell {

@@ -87,7 +87,7 @@ fn step(decision: &mut Decision, operation: &PatchOperation) -> Result<(), Decid
 
 fn unfit(what: &str) -> DecideError {
     DecideError::Invalid(format!(
-        "with `durability=quorum`, a patch can only test, set and unset whole fields. Not supported: {what}"
+        "with the durability `quorum`, a patch can only test, set and unset whole fields. Not supported: {what}"
     ))
 }
 

@@ -276,7 +276,9 @@ impl Node {
         let replica = self.inner.replica.read();
         let mut reasons = Vec::new();
         if replica.cluster().is_none() {
-            reasons.push("no cluster yet: none of the --join addresses answered".to_owned());
+            let reason = "no cluster yet: no member has admitted this node. To create a new cluster, start all hosts \
+                          of the --join list";
+            reasons.push(reason.to_owned());
         } else if self.inner.awaits_contact.load(Ordering::Relaxed) {
             reasons.push("catching up: this node has not yet received the cluster's state".to_owned());
         }

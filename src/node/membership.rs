@@ -9,10 +9,15 @@ use super::settings::RunError;
 use super::write::{DocumentWrite, Durability, WriteError};
 use crate::clock::{ClusterId, NodeId};
 use crate::domain::Host;
-use crate::engine::consensus::Voters;
+use crate::engine::consensus::{Voter, Voters};
 use crate::engine::members::eviction::{NotAgreed, NotLost, departure};
 use crate::engine::message::Refusal;
 use crate::ordered::OrderedMap;
+
+/// If a peer says that the name of this node is taken, ask again this often. The owner of the name may have died a
+/// moment ago, and the peer needs up to two seconds to notice that.
+const NAME_RETRIES: u32 = 5;
+const NAME_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EvictError {
@@ -28,6 +33,11 @@ pub enum EvictError {
 pub enum RecoverError {
     #[error("the majority is not lost: this node reaches {reached} of the {voters} voters")]
     NotLost { reached: usize, voters: usize },
+    #[error(
+        "this node is not a voter, so it does not know who holds the locks. Run the command on a voter that still \
+         runs: `folkmoot voters` lists them"
+    )]
+    NotVoter,
     #[error("the voters have changed: their version is {now}, not {given}. Check them again")]
     Changed { given: u64, now: u64 },
     #[error("this node has not reached its cluster yet, and knows no voters")]
@@ -123,13 +133,27 @@ impl Node {
     /// yet, or if it was a member before.
     pub async fn admission(&self, wait: Duration) -> Option<RunError> {
         let known = || self.inner.replica.read().cluster().is_some();
-        if known() {
+        let is_refused = || self.inner.refused.borrow().is_some();
+        if !self.inner.wait_until(wait, || known() || is_refused()).await || known() {
             return None;
         }
         tokio::select! {
             error = self.refused() => Some(error),
-            _ = self.inner.wait_until(wait, known) => None,
+            _ = self.inner.wait_until(wait + NAME_RETRY_PAUSE * NAME_RETRIES, known) => None,
         }
+    }
+
+    /// Asks the peers again for some seconds. Returns true if they refuse this node each time.
+    async fn stays_refused(&self) -> bool {
+        for _ in 0..NAME_RETRIES {
+            self.inner.refused.send_replace(None);
+            self.inner.with_replica(|replica, _| replica.greet_all());
+            tokio::time::sleep(NAME_RETRY_PAUSE).await;
+            if self.inner.refused.borrow().is_none() {
+                return false;
+            }
+        }
+        true
     }
 
     /// Returns when a peer refuses this node permanently.
@@ -138,12 +162,12 @@ impl Node {
         loop {
             let refusal = refused.borrow_and_update().clone();
             match refusal {
-                Some(Refusal::NameTaken { name, by }) => {
+                Some(Refusal::NameTaken { name, by }) if self.replaced_by().is_some() || self.stays_refused().await => {
                     return RunError::Denied(format!(
                         "the name `{name}` is taken by the live node {by}: start this node with another --name"
                     ));
                 }
-                // Ignore this refusal if this node is connected to other members of its own cluster.
+                // If this node's cluster has other members, continue. A stranger may have got the address of one.
                 Some(Refusal::OtherCluster { ours }) if self.is_alone_and_joins() => {
                     return RunError::Denied(format!(
                         "the node at the --join address belongs to cluster {ours}, and the data of this node to another. \
@@ -161,7 +185,8 @@ impl Node {
 
     fn is_alone_and_joins(&self) -> bool {
         let replica = self.inner.replica.read();
-        replica.neighbour_count() == 0 && replica.config().joins
+        let is_alone = replica.neighbour_count() == 0 && replica.members().present().all(|id| id == self.id());
+        is_alone && replica.config().joins
     }
 
     /// Removes a lost member from the cluster. Other nodes no longer wait for it, and no longer keep removal records
@@ -201,9 +226,13 @@ impl Node {
             if now_at != version {
                 return Err(RecoverError::Changed { given: version, now: now_at });
             }
+            let (reached, voters) = replica.voters_reached();
             if replica.has_quorum() {
-                let (reached, voters) = replica.voters_reached();
                 return Err(RecoverError::NotLost { reached, voters });
+            }
+            let own = Voter { node: self.id(), store: replica.ballots().store() };
+            if reached > 0 && !known.is_some_and(|known| known.has(&own)) {
+                return Err(RecoverError::NotVoter);
             }
             Ok(replica.recover_voters(now))
         })

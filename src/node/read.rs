@@ -307,9 +307,8 @@ pub(super) fn show(replica: &Replica, name: &str, document: &Document, now: Now)
 
 /// Like [`show`], for a document whose fields are already merged. `held` identifies its content: see [`held`].
 fn show_merged(replica: &Replica, name: &str, document: &Document, merged: DocumentView, held: u64, now: Now) -> Shown {
-    let mut view = replica.settled(name, document, merged);
-    let decided = std::mem::take(&mut view.decided);
-    let stale = if decided.is_empty() || replica.has_quorum() { Vec::new() } else { decided };
+    let view = replica.settled(name, document, merged);
+    let stale = if view.decided.is_empty() || replica.has_quorum() { Vec::new() } else { view.decided.clone() };
     let expired = view.expired(|field| replica.age_ms(document, field, now));
     Shown { expired, etag: tag(held, &view), view, stale }
 }

@@ -7,6 +7,7 @@ use super::read::page;
 use crate::clock::NodeId;
 use crate::contract::{AlertView, ClusterView, JoiningView, MemberView, PeerView};
 use crate::domain::partitions::{Partition, partitions};
+use crate::engine::consensus::AskError;
 use crate::engine::members::detector::Liveness;
 use crate::engine::{Alarm, Now, Replica};
 use crate::net;
@@ -26,7 +27,7 @@ impl Node {
     pub fn cluster(&self) -> ClusterView {
         let replica = self.inner.replica.read();
         let (state, digests, counts) = (replica.state(), replica.digests(), replica.state().counts());
-        let own = replica.own_seq();
+        let (own, now) = (replica.own_seq(), self.now());
         let members = replica.members().iter().map(|(id, member)| {
             let is_self = *id == self.id();
             let has = if is_self { own } else { replica.reported_of_us(id) };
@@ -63,8 +64,13 @@ impl Node {
             pulling: replica.puller().current().is_some(),
             serving: replica.server().len() as u64,
             storage_failed: replica.storage_failed(),
-            alerts: replica.alarms().map(alert).chain(lost_voters(&replica, self.now())).collect(),
-            uptime_ms: self.now().mono_ms(),
+            alerts: replica
+                .alarms()
+                .map(alert)
+                .chain(lost_voters(&replica, now))
+                .chain(not_voting(&replica, now))
+                .collect(),
+            uptime_ms: now.mono_ms(),
         }
     }
 
@@ -136,14 +142,31 @@ fn lost_voters(replica: &Replica, now: Now) -> impl Iterator<Item = AlertView> {
     let is_down = move |(node, _): &(&NodeId, &u64)| replica.liveness(node) == Liveness::Down;
     replica.ballots().gone().iter().filter(is_down).map(move |(node, since_ms)| {
         let host = replica.members().get(node).map_or_else(|| node.to_string(), |member| member.name.clone());
+        let advice = match replica.has_quorum() {
+            true => format!(
+                "If the host is lost for good, start a new one with the same name: \
+                 `folkmoot run --name {host} --join ADDRESS`"
+            ),
+            false => "If a majority of the voters is lost for good, read `folkmoot cluster recover --help`".to_owned(),
+        };
         let text = format!(
             "voter {host} is unreachable. This node reaches {reached} of {voters} voters. A decision needs {needed}. \
-             If the host is lost for good, start a new one with the same name: \
-             `folkmoot run --name {host} --join ADDRESS`"
+             {advice}"
         );
         let details = json!({ "kind": "voter_lost", "host": host, "reached": reached, "voters": voters });
         let at = now.wall_ms.saturating_sub(now.mono_ms().saturating_sub(*since_ms));
         AlertView { at, text, details: details.as_object().cloned().unwrap_or_default() }
+    })
+}
+
+/// An alert while this node has lost its vote and reaches no other voter.
+fn not_voting(replica: &Replica, now: Now) -> Option<AlertView> {
+    (replica.check_quorum() == Err(AskError::LostVote)).then(|| AlertView {
+        at: now.wall_ms.saturating_sub(now.mono_ms()),
+        text: "this node is no longer a voter, because its disk was restored, copied or replaced. It reaches no other \
+               voter. If none comes back, read `folkmoot cluster recover --help`"
+            .to_owned(),
+        details: [("kind".to_owned(), json!("not_voting"))].into_iter().collect(),
     })
 }
 

@@ -70,9 +70,15 @@ impl Signals {
         }
     }
 
-    /// Waits for any signal except SIGHUP under `nohup`. Commands that have no settings to reload use this.
+    /// Waits for a signal that ends a command without settings to reload. SIGHUP does, except under `nohup`.
     pub async fn end(&mut self) {
-        while self.next().await == SignalAction::Reload && self.nohup {}
+        loop {
+            match self.next().await {
+                SignalAction::Nothing => {}
+                SignalAction::Reload if self.nohup => {}
+                _ => return,
+            }
+        }
     }
 
     /// Waits for another Ctrl-C, from a user who does not want to wait for a clean shutdown.

@@ -113,3 +113,38 @@ async fn hosts_with_empty_disks_rejoin_a_member_that_is_not_in_their_join_list()
         assert_eq!(cluster[index].http.cluster().await["cluster_id"], id);
     }
 }
+
+#[tokio::test]
+async fn a_new_host_is_admitted_before_the_others_have_noticed_the_loss_of_the_old_one() {
+    let mut cluster = Cluster::voting(3).await;
+    cluster.nodes[1].kill();
+    replace(&mut cluster, 1).await;
+    cluster[1].http.shows("/v1/cluster", |view| view["cluster_id"] != Value::Null).await;
+}
+
+#[tokio::test]
+async fn a_lost_majority_is_recovered_only_at_the_voter_that_is_left() {
+    let mut cluster = Cluster::voting(3).await;
+    let lock = |holder| json!({ "holder": holder, "lease_ms": 600_000 });
+    // Node 0 is now a part of every majority, so it knows the holder.
+    cluster.nodes[2].kill();
+    cluster[0].http.post("/v1/locks/l", lock("first")).await.ok();
+    cluster.nodes[1].kill();
+    replace(&mut cluster, 1).await;
+    let version = cluster[0].http.get("/v1/voters").await.ok()["version"].clone();
+    cluster[1].http.shows("/v1/voters", |voters| voters["version"] == version).await;
+    cluster[1].http.post("/v1/voters/recover", json!({ "version": version })).await.refused(409, "not-lost");
+    cluster[0].http.post("/v1/voters/recover", json!({ "version": version })).await.ok();
+    cluster[0].http.post("/v1/locks/l", lock("second")).await.refused(423, "held");
+}
+
+#[tokio::test]
+async fn a_member_continues_if_another_cluster_gets_the_address_of_its_only_peer() {
+    let mut cluster = Cluster::start(2).await;
+    cluster.nodes[0].kill();
+    cluster.nodes[0].launch.join.clear();
+    replace(&mut cluster, 0).await;
+    let logged = || Some(cluster[1].stderr()).filter(|log| !log.contains("OtherCluster")).map_or(Ok(()), Err);
+    until("the refusal", JOIN_TIMEOUT, async || logged()).await;
+    stays(Duration::from_secs(1), async || drop(cluster[1].http.put("notes/n", json!({})).await.ok())).await;
+}

@@ -47,7 +47,7 @@ pub fn rivalry(document: &Document, field: &str, key: Option<&str>, replica_tabl
 /// The keys of cells whose registers may have rivals, found in one pass over the document. Check each with [`rivalry`].
 pub fn possible_rivals(document: &Document) -> Vec<Vec<u8>> {
     let mut found = Vec::new();
-    // The previous cell: its field, its tag, and the tag of its map key (0 if it has none).
+    // The field and the tag of the previous cell, and the first type among the keys of its map (0 if it has none).
     let mut last: Option<(&[u8], u8, u8)> = None;
     for cell in document.cells().filter(|cell| cell.valued().next().is_some()) {
         let Some((field, [tag, sub @ ..])) =
@@ -56,12 +56,13 @@ pub fn possible_rivals(document: &Document) -> Vec<Vec<u8>> {
             continue;
         };
         let inner = if *tag == FieldKind::Map.tag() { sub.first().copied().unwrap_or(0) } else { 0 };
-        let differs =
-            |(_, last_tag, last_inner): (&[u8], u8, u8)| last_tag != *tag || last_inner != 0 && last_inner != inner;
-        if last.filter(|last| last.0 == field).is_some_and(differs) {
+        let (_, last_tag, first) = last.filter(|last| last.0 == field).unwrap_or((field, *tag, 0));
+        let first = if first == 0 || last_tag != *tag { inner } else { first };
+        // The keys of a map are sorted by type. Every key of a later type may also have an earlier type.
+        if last_tag != *tag || inner != first {
             found.push(cell.key.to_vec());
         }
-        last = Some((field, *tag, inner));
+        last = Some((field, *tag, first));
     }
     found
 }

@@ -94,6 +94,8 @@ pub struct Message {
     pub to: Option<String>,
     pub body: Json,
     pub at: HybridTime,
+    /// Counts the messages of the sender. Unlike `at`, it also grows after a clock was set back.
+    pub number: u64,
     /// The write that readers see.
     pub dot: (ReplicaId, u64),
     /// Other writes under the same id, from other nodes.
@@ -203,9 +205,12 @@ impl Agent {
             return Ok(edits);
         }
         let spare = (own.len() + 1).saturating_sub(MESSAGES_MAX);
+        let mut own: Vec<&Message> = own.iter().collect();
+        own.sort_by_key(|message| message.number);
+        let number = own.last().map_or(0, |last| last.number).saturating_add(1);
         let old = own[..spare].iter().map(|message| message.id.clone());
         edits.extend(old.map(|key| Edit::UnsetKey { field: MESSAGES.into(), key }));
-        let mut value = json!({ "body": letter.body });
+        let mut value = json!({ "body": letter.body, "number": number });
         if let Some(to) = &letter.to {
             value["to"] = to.as_str().into();
         }
@@ -264,7 +269,8 @@ fn message(from: &str, id: String, mut written: Vec<(HybridTime, ReplicaId, u64,
     let to = value.get("to").and_then(Json::as_str).map(str::to_owned);
     let body = value.get_mut("body").map(Json::take)?;
     let more = written.map(|(_, replica, seq, _)| (replica, seq)).collect();
-    Some(Message { id, from: from.to_owned(), to, body, at, dot: (replica, seq), more })
+    let number = value.get("number").and_then(Json::as_u64).unwrap_or_default();
+    Some(Message { id, from: from.to_owned(), to, body, at, number, dot: (replica, seq), more })
 }
 
 /// Sorts the messages of a task. Every node gets the same order.
@@ -334,6 +340,7 @@ mod tests {
             to: None,
             body: Json::Null,
             at: HybridTime::from_ms(ms),
+            number: ms,
             dot,
             more: vec![],
         }
@@ -399,6 +406,11 @@ mod tests {
         };
         let edits = ada.send(&own, "new", &Letter::default(), 7).unwrap();
         assert_eq!(gone(edits), [Edit::UnsetKey { field: MESSAGES.into(), key: "0".into() }]);
+        // After a clock was set back, the newest message has the earliest time.
+        own[0].number = 999;
+        let edits = ada.send(&own, "new", &Letter::default(), 7).unwrap();
+        assert!(matches!(edits.last(), Some(Edit::SetKey { value, .. }) if value["number"] == 1_000));
+        assert_eq!(gone(edits), [Edit::UnsetKey { field: MESSAGES.into(), key: "1".into() }]);
         // Both sides of a partition may have written messages, so there are more than allowed. The next write removes
         // them.
         own.extend((0..10).map(|n| sent(&format!("b{n}"), 1_000 + n)));

@@ -27,7 +27,7 @@ pub enum DecideError {
     #[error("{0} does not exist on this node")]
     NotFound(Address),
     #[error(
-        "field `{field}` is not of type quorum: write it without `durability=quorum`, or declare it with \
+        "field `{field}` is not of type quorum: write it with another durability, or declare it with \
          `type = \"quorum\"` in the schema of `{collection}`"
     )]
     Field { field: String, collection: String },

@@ -47,8 +47,8 @@ pub enum Alarm {
     Skewed { host: String, replica: ReplicaIdText, ahead_ms: u64 },
     #[error(
         "the clock of host {host} is {behind_ms} ms behind the time of this node's last write. The clock was ahead \
-         before, or it is behind now: check it. Writes continue. Until the clock has caught up, this node's writes win \
-         over concurrent writes of other nodes"
+         before, or it is behind now: check it. Writes continue. But if two nodes write one field at the same \
+         time, the earlier write may win"
     )]
     ClockBehind { host: String, behind_ms: u64 },
     #[error("{peer} has the same clock as this node, but a different state: silent divergence")]

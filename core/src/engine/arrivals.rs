@@ -18,12 +18,16 @@ const STEP_US: u64 = 100_000;
 /// Arrivals are merged if the time between them is less than their age divided by `PART`. So a replica has about
 /// `PART * ln(uptime / STEP_US)` arrivals. After a year, that is about 170.
 const PART: u64 = 8;
+/// With correct clocks, the stamp of a live op and its arrival differ by less than this, ms.
+pub const STAMP_ERROR_MS: u64 = 1_000;
 
 /// At `at_us`, this node had all ops up to `seq`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Arrival {
     seq: u64,
     at_us: u64,
+    /// The time of the earliest arrival that was merged into this one.
+    first_us: u64,
     /// This node wrote the ops, or received them in a live batch. False for ops from the disk or from a catch-up.
     live: bool,
 }
@@ -39,7 +43,7 @@ impl Arrivals {
             Some(last) if last.seq >= seq => {}
             Some(last) if last.live == live && now.mono_us < last.at_us + STEP_US => last.seq = seq,
             _ => {
-                arrivals.push(Arrival { seq, at_us: now.mono_us, live });
+                arrivals.push(Arrival { seq, at_us: now.mono_us, first_us: now.mono_us, live });
                 thin(arrivals, now.mono_us);
             }
         }
@@ -56,22 +60,28 @@ impl Arrivals {
         let by_stamp = now.wall_ms.saturating_sub(at.ms());
         match self.of(dot) {
             Some(arrival) => {
-                let here = now.mono_us.saturating_sub(arrival.at_us) / 1_000;
-                if arrival.live { here } else { here.max(by_stamp) }
+                let [least, most] = [arrival.at_us, arrival.first_us].map(|us| now.mono_us.saturating_sub(us) / 1_000);
+                match arrival.live {
+                    // A merged arrival only gives a range. If the stamp agrees with this range, it is more exact.
+                    true if by_stamp <= most + STAMP_ERROR_MS => by_stamp.min(most).max(least),
+                    true => least,
+                    false => least.max(by_stamp),
+                }
             }
             None => by_stamp,
         }
     }
 }
 
-/// Merges old arrivals that are close together. The merged arrival has the time of the last one. So an op can seem
-/// younger than it is, by an eighth of its age at most.
+/// Merges old arrivals that are close together. If the clock of a writer is wrong, the age of its ops can then be
+/// wrong by up to an eighth.
 fn thin(arrivals: &mut Vec<Arrival>, now_us: u64) {
     let mut n = 1;
     while n + 1 < arrivals.len() {
         let (before, joined, next) = (arrivals[n - 1], arrivals[n], arrivals[n + 1]);
         // `joined` may contain arrivals that were merged earlier. All of them came after `before`.
         if joined.live == next.live && next.at_us - before.at_us < (now_us - next.at_us) / PART {
+            arrivals[n + 1].first_us = joined.first_us;
             arrivals.remove(n);
         } else {
             n += 1;
@@ -148,6 +158,8 @@ mod tests {
         for (seq, at_ms) in (1..).zip(&times) {
             let (age_ms, real_ms) = (arrivals.age_ms(dot(seq), HybridTime::default(), end), end.mono_ms() - at_ms);
             assert!(age_ms <= real_ms && age_ms >= real_ms - real_ms / 4, "{seq}: {age_ms} of {real_ms}");
+            let right_stamp = HybridTime::from_ms(now(*at_ms).wall_ms);
+            assert_eq!(arrivals.age_ms(dot(seq), right_stamp, end), real_ms);
         }
     }
 }

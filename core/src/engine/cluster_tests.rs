@@ -408,3 +408,23 @@ fn an_edit_of_a_large_text_is_prepared_in_advance_and_merges_with_concurrent_edi
         assert_eq!(world.get(node, "vms/1"), json!({ "notes": format!("first second {text}last") }));
     }
 }
+
+#[test]
+fn alarms_about_clocks_end_when_the_clocks_are_right_and_can_come_again() {
+    let mut world = TestCluster::new(2);
+    let mut written = 0;
+    let mut alarms_after_write = |world: &mut TestCluster| {
+        written += 1;
+        world.put(0, "notes/n", json!({ "v": written }));
+        world.settle();
+        [0, 1].map(|node| world.replica(node).alarms().map(|(_, alarm)| alarm.kind()).collect::<Vec<_>>())
+    };
+    for _ in 0..2 {
+        world.now.wall_ms -= 3_600_000;
+        let [writer, reader] = alarms_after_write(&mut world);
+        assert!(writer.contains(&"clock_behind") && reader.contains(&"skewed"), "{writer:?} {reader:?}");
+        world.now.wall_ms += 3_600_000;
+        let [writer, reader] = alarms_after_write(&mut world);
+        assert!(!writer.contains(&"clock_behind") && !reader.contains(&"skewed"), "{writer:?} {reader:?}");
+    }
+}

@@ -249,11 +249,11 @@ impl Replica {
         Ok(self.apply_own(planned, is_large, at, now))
     }
 
-    /// Raises an alert, once, if the host's clock is behind the stamps of this node.
+    /// Keeps an alarm raised while the host's clock is behind the stamps of this node.
     fn check_own_clock(&mut self, now: Now) {
-        if let Some(behind_ms) = self.hybrid.behind_ms(now.wall_ms)
-            && !self.has_alarm(|alarm| matches!(alarm, Alarm::ClockBehind { .. }))
-        {
+        let is_behind = |alarm: &Alarm| matches!(alarm, Alarm::ClockBehind { .. });
+        let Some(behind_ms) = self.hybrid.behind_ms(now.wall_ms) else { return self.lift_alarms(is_behind) };
+        if !self.has_alarm(is_behind) {
             self.alarm(Alarm::ClockBehind { host: self.config.name.clone(), behind_ms }, now);
         }
     }

@@ -163,7 +163,7 @@ async fn heal(cluster: &LocalCluster, documents_per_side: u64, cut: Duration) ->
     let took = start.elapsed();
     let sent = cluster.bytes_sent(before).await?;
     let what =
-        format!("2|3 split, {documents_per_side} documents per side, cut for {:.0} s", cut_at.elapsed().as_secs_f64());
+        format!("2|3 split, {documents_per_side} documents per side, cut for {:.0} s", (start - cut_at).as_secs_f64());
     let mut figures = vec![
         Figure::once("a split is noticed by all of 5 nodes", noticed.as_secs_f64() * 1e3, "ms"),
         Figure::once(format!("heal: {what}"), took.as_secs_f64() * 1e3, "ms"),

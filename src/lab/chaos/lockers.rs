@@ -37,9 +37,9 @@ struct State {
     again: OrderedMap<(usize, usize), PendingRequest>,
     requests: u64,
     done: usize,
-    /// When the last request succeeded.
+    /// When the last lock was granted.
     last_us: u64,
-    /// The longest time between two successful requests, and when it ended.
+    /// The longest time without a grant, and when it ended.
     longest_us: (u64, u64),
     refused: usize,
     no_quorum: usize,
@@ -123,7 +123,7 @@ impl Lockers {
         ];
         let text = format!(
             "locks: {done} requests succeeded, {refused} refused, {no_quorum} without a quorum, {unknown} unknown; \
-             {late} late writes refused; longest time without a successful request {:.1} s, until {:.1} s",
+             {late} late writes refused; longest time without a grant {:.1} s, until {:.1} s",
             *gap_us as f64 / 1e6,
             *until_us as f64 / 1e6,
         );
@@ -135,7 +135,13 @@ impl State {
     fn ask(&mut self, client: usize, at_us: u64) -> Asked {
         let lock = self.rng.index(LOCKS);
         let pending = self.next_request(client, lock, at_us);
+        // Measure here, too: if the quorum is lost for good, no later grant ends the gap.
+        self.measure_gap(at_us);
         Asked { client, lock, pending, at_us, known: self.told[lock] }
+    }
+
+    fn measure_gap(&mut self, now_us: u64) {
+        self.longest_us = self.longest_us.max((now_us.saturating_sub(self.last_us), now_us));
     }
 
     /// Draws the next request, with the probabilities of the simulator.
@@ -171,10 +177,7 @@ impl State {
     /// Records a successful request. `grant` is `None` for a release.
     fn done(&mut self, Asked { client, lock, pending, at_us, known }: Asked, grant: Option<Grant>, now_us: u64) {
         self.done += 1;
-        let last_us = std::mem::replace(&mut self.last_us, now_us);
-        if last_us > 0 {
-            self.longest_us = self.longest_us.max((now_us.saturating_sub(last_us), now_us));
-        }
+        self.measure_gap(now_us);
         let Some((token, left_ms)) = grant else { return };
         if token < known {
             self.back
@@ -187,6 +190,7 @@ impl State {
                 let until_us = first_us + lease_ms * 1_000;
                 self.fences[lock].handle(client, Message::Granted { token, at_us: now_us, until_us });
                 self.held.insert((client, lock), token);
+                self.last_us = now_us;
                 self.again.remove(&(client, lock));
             }
             // The client may have released the lock since the request.

@@ -86,10 +86,10 @@ pub async fn judge(stage: &Stage, history: &History, timeline: &Timeline) -> Res
 fn holds(acknowledged: Acknowledged, node: usize, timeline: &Timeline) -> bool {
     match acknowledged {
         None => false,
-        Some(Durability::Memory) => !timeline
-            .steps
-            .iter()
-            .any(|step| matches!(step.act, Act::Kill(n) | Act::Restore(n) | Act::Flip(n) | Act::Leave(n) if n == node)),
+        Some(Durability::Memory) => {
+            let stops = timeline.steps.iter().any(|step| matches!(step.act, Act::Kill(n) | Act::Leave(n) if n == node));
+            !stops && !timeline.rolled_back.contains(&node)
+        }
         Some(Durability::Replicas(n)) if n > 1 => true,
         Some(_) => !timeline.rolled_back.contains(&node),
     }

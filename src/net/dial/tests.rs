@@ -68,6 +68,19 @@ fn the_backoff_counts_from_the_start_of_an_attempt() {
 }
 
 #[test]
+fn a_seed_is_dialled_every_second_even_without_a_partition() {
+    for id in [None, Some(node(1))] {
+        let mut planner = planner(vec![(addr(1), id)]);
+        for _ in 0..10 {
+            let now = planner.next_at().unwrap();
+            let dial = planner.due(now).remove(0);
+            planner.on_failed(&dial.target, "refused", now);
+            assert!(planner.next_at().unwrap() <= now + URGENT_MS_MAX);
+        }
+    }
+}
+
+#[test]
 fn a_stable_link_is_redialled_at_once_and_a_flapping_link_later() {
     let mut planner = with_book(&[1]);
     let mut now = 0;

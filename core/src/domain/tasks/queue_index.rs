@@ -8,6 +8,7 @@ use super::{COLLECTION, Task, TaskState, is_task};
 use crate::document::Address;
 use crate::domain::host::{FellBehind, Host, fields};
 use crate::engine::Now;
+use crate::engine::arrivals::STAMP_ERROR_MS;
 use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The number of tasks in each state.
@@ -98,7 +99,9 @@ impl QueueIndex {
             return;
         }
         let task = fields(host, &address).map(|(fields, stale)| read(host, address.id(), &fields, stale));
-        self.set(address.id(), task.map(|task| Brief::of(&task, host.now())));
+        let now = host.now();
+        let age_ms = host.look(|replica| replica.age_ms(replica.state().document(name)?, "created_ms", now));
+        self.set(address.id(), task.map(|task| Brief::of(&task, age_ms.unwrap_or_default(), now)));
     }
 
     fn set(&mut self, id: &str, brief: Option<Brief>) {
@@ -173,12 +176,14 @@ impl QueueIndex {
 }
 
 impl Brief {
-    fn of(task: &Task, now: Now) -> Self {
+    fn of(task: &Task, age_ms: u64, now: Now) -> Self {
+        // Without this limit, a task from a host whose clock is ahead would wait behind all later tasks.
+        let created_ms = task.created_ms.min(now.wall_ms.saturating_sub(age_ms) + STAMP_ERROR_MS);
         Self {
             queue: task.queue.clone(),
             state: task.state,
             cancel: task.cancel,
-            place: (Reverse(task.priority), task.created_ms),
+            place: (Reverse(task.priority), created_ms),
             due_ms: now.mono_ms() + task.not_before_ms.saturating_sub(now.wall_ms),
         }
     }
@@ -219,6 +224,17 @@ impl PendingQueue {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_task_from_a_fast_clock_comes_before_tasks_that_arrived_later() {
+        let now = Now { wall_ms: 100_000, mono_us: 0 };
+        let place = |created_ms, age_ms| {
+            let task = Task { created_ms, ..Task::of("t", &Default::default(), Vec::new()) };
+            Brief::of(&task, age_ms, now).place
+        };
+        assert!(place(3_700_000, 5_000) < place(99_000, 1_000));
+        assert!(place(99_001, 1_000) < place(99_002, 1_000), "tasks that arrive together keep their order");
+    }
 
     fn brief(state: TaskState, priority: i64, created_ms: u64, due_ms: u64) -> Option<Brief> {
         let (queue, place) = ("q".to_owned(), (Reverse(priority), created_ms));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde_json::{Value as Json, json};
 
 use crate::conflict::Conflict;
-use crate::document::Write;
+use crate::document::{Edit, Write};
 use crate::engine::Input;
 use crate::engine::test_cluster::TestCluster;
 
@@ -51,6 +51,23 @@ fn nodes_list_the_same_conflicts_after_an_escalation_note_is_changed_or_deleted(
     let before = listed(&world, 0);
     world.restart(0, None);
     assert_eq!(listed(&world, 0), before);
+}
+
+#[test]
+fn a_map_key_with_two_types_is_still_a_conflict_after_a_restart() {
+    let mut world = TestCluster::new(2);
+    let set = |key: &str| Edit::SetKey { field: "m".into(), key: key.into(), value: json!("text") };
+    world.put(0, "notes/n", json!({}));
+    world.edit(0, "notes/n", set("a"));
+    world.settle();
+    world.partition(&[0], &[1]);
+    world.edit(0, "notes/n", set("z"));
+    world.edit(1, "notes/n", Edit::IncrKey { field: "m".into(), key: "z".into(), by: 1 });
+    world.heal();
+    world.settle();
+    assert_eq!(listed(&world, 1).len(), 1);
+    world.restart(0, None);
+    assert_eq!(listed(&world, 0), listed(&world, 1));
 }
 
 #[test]

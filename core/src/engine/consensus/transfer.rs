@@ -61,7 +61,7 @@ impl Consensus {
         while self.has_old_registers() {
             self.remove_old_registers();
         }
-        let voters = Voters::recovered_by(self.own(), self.voters.as_ref());
+        let voters = Voters::recovered_by(self.own(), self.voters.as_ref(), cx.now.wall_ms);
         self.take_voters(voters.clone(), cx);
         voters
     }

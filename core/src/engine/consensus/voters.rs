@@ -71,9 +71,10 @@ impl Voters {
     /// Starts a new epoch with one voter that decides alone. An operator requests this when a majority is lost for
     /// good. Decisions that only the lost voters know are forgotten. So new tokens and versions start above all that
     /// the lost voters may have issued, see [`Voters::floor`].
-    pub fn recovered_by(voter: Voter, known: Option<&Self>) -> Self {
-        let recoveries = known.map_or(0, |known| known.version / RECOVERY);
-        let version = recoveries.saturating_add(1).saturating_mul(RECOVERY).saturating_add(1);
+    pub fn recovered_by(voter: Voter, known: Option<&Self>, wall_ms: u64) -> Self {
+        // If one backup is restored twice, only the time differs. The limit keeps tokens exact in JavaScript.
+        let by_time = (wall_ms / 1_000).min(u32::MAX.into()) * EPOCH;
+        let version = known.map_or(0, Self::floor).saturating_add(RECOVERY).max(by_time).saturating_add(1);
         Self { version, set: vec![voter], next: None }
     }
 
@@ -148,6 +149,17 @@ impl Voters {
 mod tests {
     use super::super::tests::voter;
     use super::*;
+
+    #[test]
+    fn a_recovery_gives_higher_tokens_than_the_one_before() {
+        let (backup, now_ms) = (Voters::founded_by(voter(1)), 1_800_000_000_000);
+        let first = Voters::recovered_by(voter(1), Some(&backup), now_ms);
+        let from_same_backup = Voters::recovered_by(voter(1), Some(&backup), now_ms + 1_000);
+        assert!(from_same_backup.floor() >= first.floor() + EPOCH);
+        let with_wrong_clock = Voters::recovered_by(voter(1), Some(&first), 0);
+        assert!(with_wrong_clock.floor() >= first.floor() + RECOVERY);
+        assert!(Voters::recovered_by(voter(1), None, u64::MAX).version < 1 << 53);
+    }
 
     fn voters(set: &[u8], next: Option<&[u8]>) -> Voters {
         let of = |set: &[u8]| set.iter().map(|n| voter(*n)).collect::<Vec<_>>();

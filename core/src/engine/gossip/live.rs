@@ -218,6 +218,12 @@ impl Replica {
                 let host = self.members.get(&replica.node).map_or_else(String::new, |member| member.name.clone());
                 self.alarm(Alarm::Skewed { host, replica: (&replica).into(), ahead_ms }, now);
             }
+        } else if self.has_alarm(|alarm| matches!(alarm, Alarm::Skewed { .. }))
+            // Use half the limit, so that a clock near the limit does not raise the alarm again and again.
+            && latest.ms() <= now.wall_ms + self.config.max_clock_skew_ms / 2
+        {
+            let node = self.state.replica_table.id(replica).node.to_string();
+            self.lift_alarms(|alarm| matches!(alarm, Alarm::Skewed { replica, .. } if replica.0.starts_with(&node)));
         }
     }
 

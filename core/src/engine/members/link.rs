@@ -44,6 +44,11 @@ impl Replica {
         self.peers.iter().filter(|(_, peer)| peer.link.is_some()).map(|(id, _)| *id).collect()
     }
 
+    /// Says hello on all links. A peer that has refused this node then decides again.
+    pub fn greet_all(&mut self) {
+        self.linked().into_iter().for_each(|peer| self.greet(peer));
+    }
+
     pub(in crate::engine) fn greet(&mut self, peer: NodeId) {
         let hello = Hello {
             replica: self.id,
@@ -311,7 +316,7 @@ impl Replica {
         // Do not wait for peers that are not ready. They may never be, for example if their lists name no other host.
         let is_first = linked.iter().filter(|peer| of(peer) == Founding::Ready).all(|peer| self.id.node < *peer);
         if std::mem::replace(&mut self.founding, founding) != founding {
-            linked.into_iter().for_each(|peer| self.greet(peer));
+            self.greet_all();
         }
         founding == Founding::Ready && is_first
     }
