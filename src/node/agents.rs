@@ -244,7 +244,7 @@ mod tests {
     fn message(replica: u8, seq: u64, ms: u64) -> Message {
         let id = format!("{replica}-{seq}");
         let (body, at) = (id.as_str().into(), HybridTime::from_ms(ms));
-        Message { id, from: "ada".into(), to: None, body, at, dot: dot(replica, seq), more: Vec::new() }
+        Message { id, from: "ada".into(), to: None, body, at, number: seq, dot: dot(replica, seq), more: Vec::new() }
     }
 
     #[test]
