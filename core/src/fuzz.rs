@@ -1,5 +1,5 @@
-//! All readers of untrusted bytes, as functions for the fuzzer in `fuzz/`. Ordinary tests run them on the corpora
-//! there.
+//! Entry points for the fuzzer in `fuzz/`. They call all readers of untrusted bytes. Ordinary tests also run them on
+//! the inputs in `fuzz/corpus/`.
 //!
 //! No reader may panic, or take more memory than its input and the engine's limits allow. This module exists only in
 //! test builds and with the feature `mutants`.
@@ -33,7 +33,7 @@ pub fn message(bytes: &[u8]) {
     read_cells(bytes, TABLE).for_each(drop);
 }
 
-/// Handles the messages of a member, one after another. Each has a length of two bytes, then its bytes.
+/// Passes a series of messages from a member to a replica. In `bytes`, each message has a two-byte length prefix.
 pub fn conversation(bytes: &[u8]) {
     let (now, link, cluster) = (Now { wall_ms: 1_700_000_000_000, mono_us: 1_000_000 }, LinkId(1), ClusterId([9; 16]));
     let mut replica = replica(cluster, now);
@@ -199,8 +199,8 @@ mod tests {
         }
     }
 
-    /// Makes the corpora from real messages and stores: `cargo test -- --ignored corpora_are_made`. The
-    /// files of `scenario` are copies from `simulations/`.
+    /// Generates the corpora from real messages and stores. Run it with `cargo test -- --ignored corpora_are_made`. The
+    /// corpus of `scenario` is not generated: its files are copies from `simulations/`.
     #[test]
     #[ignore = "writes into fuzz/corpus"]
     fn corpora_are_made() {

@@ -16,16 +16,17 @@ impl Slot {
     }
 }
 
-/// `(slot, seq)` in one word: 24 bits of slot above 40 bits of sequence number. The first op of a replica has seq 1.
+/// A slot and a seq, packed into a `u64`. The high 24 bits hold the slot, and the low 40 bits hold the seq. The first
+/// op of a replica has seq 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot(pub u64);
 
 impl Dot {
-    /// Highest sequence number: 2^40 - 1, about 34 years at a thousand ops a second.
+    /// The highest sequence number. At a thousand ops per second, a replica reaches it after about 34 years.
     pub const SEQ_MAX: u64 = (1 << 40) - 1;
 
-    /// A seq above [`Dot::SEQ_MAX`] or a slot above [`Slot::MAX`] would identify another op. Decoders reject both
-    /// before they call this.
+    /// A seq above [`Dot::SEQ_MAX`] or a slot above [`Slot::MAX`] would identify another op. Decoders reject such
+    /// values before they call this function.
     pub fn new(slot: Slot, seq: u64) -> Self {
         debug_assert!(seq <= Self::SEQ_MAX && slot.0 <= Slot::MAX);
         Self(u64::from(slot.0) << 40 | seq)

@@ -1,9 +1,11 @@
-//! A hybrid logical clock: wall-clock milliseconds with a counter. The stamps of one node always grow, and a node's
-//! next stamp is later than the stamps that it has observed (Kulkarni et al., "Logical Physical Clocks", 2014).
+//! A hybrid logical clock: wall-clock milliseconds with a counter. The timestamps of one node always grow. Each new
+//! timestamp is later than all timestamps that the node has observed (Kulkarni et al., "Logical Physical Clocks",
+//! 2014).
 
 use std::fmt;
 
-/// 48 bits of milliseconds since the Unix epoch above a 16-bit counter. Orders *concurrent* values only.
+/// A timestamp. The high 48 bits hold the milliseconds since the Unix epoch, and the low 16 bits hold a counter.
+/// Timestamps order *concurrent* values only.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct HybridTime(pub u64);
 
@@ -28,7 +30,7 @@ impl fmt::Debug for HybridTime {
     }
 }
 
-/// Creates the stamps of this node.
+/// Creates the timestamps of this node.
 #[derive(Debug, Clone)]
 pub struct HybridClock {
     last: HybridTime,
@@ -36,28 +38,28 @@ pub struct HybridClock {
 }
 
 impl HybridClock {
-    /// `max_skew_ms`: if a stamp of another node is further ahead of the host's clock than this, it does not move this
-    /// clock. A lower value detects a wrong clock sooner. A value below the normal skew between the hosts causes false
-    /// alerts.
+    /// The clock ignores remote timestamps that are more than `max_skew_ms` ahead of the host's clock. A lower value
+    /// detects a wrong clock sooner. A value below the normal skew between the hosts causes false alerts.
     pub fn new(max_skew_ms: u64) -> Self {
         Self { last: HybridTime::default(), max_skew_ms }
     }
 
-    /// Returns a stamp that is later than all stamps given or observed so far. If the host's clock was set back, the
-    /// stamps continue from the last one until the host's clock has caught up.
+    /// Returns a timestamp that is later than all timestamps created or observed so far. If the host's clock was set
+    /// back, the timestamps continue from the last one until the host's clock has caught up.
     pub fn stamp(&mut self, now_ms: u64) -> HybridTime {
         self.last = HybridTime::from_ms(now_ms).max(HybridTime(self.last.0 + 1));
         self.last
     }
 
-    /// How far the host's clock is behind the last stamp, ms. `None` if that is within the allowed skew.
+    /// Returns how far the host's clock is behind the last timestamp, in ms. Returns `None` if the difference is within
+    /// the allowed skew.
     pub fn behind_ms(&self, now_ms: u64) -> Option<u64> {
         Some(self.last.ms().saturating_sub(now_ms)).filter(|behind_ms| *behind_ms > self.max_skew_ms)
     }
 
-    /// Observes a stamp of another node: later stamps of this clock are higher. Returns false, and ignores the stamp,
-    /// if it is further ahead than the allowed skew. The caller applies the stamped value anyway. Otherwise the state
-    /// would depend on when each node received the value.
+    /// Advances this clock to a timestamp of another node. If the timestamp is further ahead than the allowed skew, the
+    /// clock ignores it and returns false. The caller still applies the value that carries the timestamp. If the caller
+    /// dropped the value, the state would depend on when each node received the value.
     #[must_use]
     pub fn observe(&mut self, stamp: HybridTime, now_ms: u64) -> bool {
         if stamp.ms() > now_ms + self.max_skew_ms {

@@ -9,12 +9,12 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub [u8; 32]);
 
-/// The multihash and protobuf header of an inlined ed25519 key in a libp2p peer id
-/// (libp2p specs, "Peer Ids and Keys": identity multihash of the protobuf-encoded key).
+/// The bytes before the ed25519 key in a libp2p peer id: a multihash header, then a protobuf header. See "Peer Ids and
+/// Keys" in the libp2p specs.
 const PEER_ID_HEADER: [u8; 6] = [0x00, 0x24, 0x08, 0x01, 0x12, 0x20];
 
 impl NodeId {
-    /// The last six characters of the printed id: enough to tell the nodes of one cluster apart in a log.
+    /// The last six characters of the printed id. They are enough to identify a node in the logs of a cluster.
     pub fn short(&self) -> String {
         let full = self.to_string();
         full[full.len() - 6..].to_owned()
@@ -62,8 +62,8 @@ impl FromStr for NodeId {
     }
 }
 
-/// 128 random bits drawn at each start of a process. So two runs of one node never share dots (rule R4 in
-/// `ARCHITECTURE.md`).
+/// The id of one run of a node. Each start generates 128 new random bits. So two runs of one node never share dots
+/// (rule R4 in `ARCHITECTURE.md`).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Incarnation(pub [u8; 16]);
 
@@ -75,7 +75,7 @@ pub struct ReplicaId {
 }
 
 impl ReplicaId {
-    /// The length of an encoded replica id, in bytes: the node, then the incarnation.
+    /// The length of an encoded replica id, in bytes. The node id comes first, followed by the incarnation.
     pub const LEN: usize = 48;
 
     pub fn to_bytes(&self) -> [u8; Self::LEN] {
@@ -124,7 +124,7 @@ impl FromStr for ReplicaId {
     }
 }
 
-/// A cluster: 128 random bits drawn by its founder.
+/// The id of a cluster. The node that creates the cluster generates these 128 random bits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub [u8; 16]);
 

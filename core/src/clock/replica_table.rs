@@ -30,7 +30,7 @@ impl ReplicaTable {
         self.slots.get(id).copied()
     }
 
-    /// The replica at `slot`. Slots come from this table, so a missing one is a bug of ours.
+    /// The replica at `slot`. Panics if the slot does not come from this table.
     pub fn id(&self, slot: Slot) -> &ReplicaId {
         &self.ids[slot.index()]
     }

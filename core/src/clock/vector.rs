@@ -1,4 +1,4 @@
-//! Version vectors: the ops that a state includes.
+//! A version vector records which ops a state includes.
 
 use super::{Dot, Slot};
 
@@ -11,8 +11,8 @@ pub enum Order {
     Concurrent,
 }
 
-/// For each slot, the highest seq up to which all ops are covered. The index is the slot. Missing entries at the end
-/// count as 0, so clocks of different lengths can be compared.
+/// For each slot, a clock stores the highest seq up to which all ops are covered. The index is the slot. Missing
+/// entries at the end count as 0, so clocks of different lengths can be compared.
 #[derive(Default, Debug)]
 pub struct Clock {
     seqs: Vec<u64>,
@@ -41,8 +41,8 @@ impl Clock {
     /// Sets `slot` to `seq`, even if that is lower than before. [`Clock::raise`] never lowers it.
     pub fn set(&mut self, slot: Slot, seq: u64) {
         if self.seqs.len() <= slot.index() {
-            // Replicas arrive one at a time, and in a large cluster this node keeps a clock for each neighbour. So
-            // reserve only an eighth more.
+            // Replicas arrive one at a time, and in a large cluster this node keeps a clock for each neighbour. To save
+            // memory, grow the vector by only an eighth.
             self.seqs.reserve_exact((slot.index() + 1 - self.seqs.len()).max(self.seqs.len() / 8));
             self.seqs.resize(slot.index() + 1, 0);
         }
@@ -82,7 +82,7 @@ impl Clock {
         }
     }
 
-    /// Raises this clock to the least clock that covers both.
+    /// Sets each entry to the maximum of the two clocks.
     pub fn join(&mut self, other: &Clock) {
         if self.seqs.len() < other.seqs.len() {
             self.seqs.resize(other.seqs.len(), 0);
@@ -92,7 +92,7 @@ impl Clock {
         }
     }
 
-    /// Lowers this clock to the greatest clock that both cover.
+    /// Sets each entry to the minimum of the two clocks.
     pub fn meet(&mut self, other: &Clock) {
         self.seqs.truncate(other.seqs.len());
         for (a, b) in self.seqs.iter_mut().zip(&other.seqs) {

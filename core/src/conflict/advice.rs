@@ -1,8 +1,8 @@
 //! Describes a conflict to the [`advisor`](super::advisor), and returns its advice.
 //!
 //! The description comes from replicated state only: the siblings, the number of contested fields in the document, the
-//! score, and the model in force. The severity is computed from the score, because it must not depend on the resolver
-//! that settles the conflict.
+//! score, and the active model. The severity is computed from the score, so it does not depend on which resolver is
+//! used.
 
 use serde::{Serialize, Serializer};
 use serde_json::Value as Json;
@@ -17,21 +17,21 @@ use crate::ordered::OrderedSet;
 /// At most this many words or leaves of a value are compared. The rest of a longer value is ignored.
 const LEAVES_MAX: usize = 512;
 
-/// A contested register, before any resolver has settled it.
+/// A register with siblings, before any resolver has been applied.
 #[derive(Clone, Copy, Debug)]
 pub struct Contested<'a> {
     /// `collection/id`.
     pub document: &'a str,
     pub field: &'a str,
-    /// The newest first.
+    /// The newest sibling comes first.
     pub siblings: &'a [Sibling],
-    /// Registers of the document that have siblings, this one included.
+    /// The number of registers in the document that have siblings, including this register.
     pub contested: usize,
     pub score: u32,
 }
 
 /// Advice shown with a conflict. If the conflict waits for a decision, the advice is a suggestion. If the advisor
-/// settled the conflict, the advice is the reason.
+/// resolved the conflict, the advice explains the result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Advised {
     pub strategy: Resolver,
@@ -44,19 +44,20 @@ fn as_share<S: Serializer>(thousandths: &u32, serializer: S) -> Result<S::Ok, S:
     serializer.serialize_f64(f64::from(*thousandths) / 1000.0)
 }
 
-/// Asks the model in force for advice.
+/// Asks the active model for advice.
 pub fn advise(trained_model: &TrainedModel, conflict: Contested<'_>) -> Advice {
     trained_model.model.advise(&with_habit(trained_model, conflict))
 }
 
-/// The case for the model, with its [`habit`](AdvisorCase::habit): the earlier choices on this field, as the trained
-/// model lists them.
+/// Builds the case for the model. Its [`habit`](AdvisorCase::habit), the earlier choices on this field, comes from
+/// `trained_model`.
 pub fn with_habit(trained_model: &TrainedModel, conflict: Contested<'_>) -> AdvisorCase {
     let told = tell(conflict);
     AdvisorCase { habit: trained_model.habit(&told), ..told }
 }
 
-/// Adds advice to each conflict that waits for a decision or that the advisor settled. `found` is for one document.
+/// Adds advice to each conflict that waits for a decision or that the advisor resolved. All conflicts in `found` must
+/// belong to the same document.
 pub fn suggest(trained_model: Option<&TrainedModel>, found: &mut [Conflict]) {
     let Some(trained_model) = trained_model else { return };
     let contested = found.iter().filter(|conflict| !conflict.siblings.is_empty()).count();
@@ -73,14 +74,14 @@ pub fn suggest(trained_model: Option<&TrainedModel>, found: &mut [Conflict]) {
     }
 }
 
-/// Returns `None` for a conflict of a rule, because it has no siblings.
+/// Returns `None` if a rule reported the conflict, because such a conflict has no siblings.
 pub fn of_conflict(conflict: &Conflict, contested: usize) -> Option<Contested<'_>> {
     let Conflict { document, siblings, score, .. } = conflict;
     let field = conflict.field.as_deref().filter(|_| siblings.len() > 1)?;
     Some(Contested { document, field, siblings, contested, score: *score })
 }
 
-/// The case for the model, with an empty [`habit`](AdvisorCase::habit).
+/// Builds the case for the model, with an empty [`habit`](AdvisorCase::habit).
 pub fn tell(conflict: Contested<'_>) -> AdvisorCase {
     let siblings = &conflict.siblings[..conflict.siblings.len().min(SIBLINGS_MAX)];
     let values = || siblings.iter().map(|sibling| &sibling.value);
@@ -108,7 +109,7 @@ fn node_of(replica: &str) -> &str {
     replica.split('/').next().unwrap_or(replica)
 }
 
-/// A map's key can be longer than the limit for field names, so the name is cut.
+/// Truncates a field name. The name may contain a map key, so it can exceed the limit.
 fn beginning(field: &str) -> &str {
     &field[..field.floor_char_boundary(FIELD_BYTES_MAX)]
 }

@@ -12,33 +12,33 @@ use super::variables::Spent;
 use crate::document::Sibling;
 use crate::ordered::OrderedMap;
 
-/// The siblings of one register and the document around them. All of it is replicated state, so two nodes with equal
-/// clocks see the same case.
+/// The siblings of one register and the document that contains the register. Both are replicated state, so two nodes
+/// with equal clocks see the same case.
 #[derive(Clone, Copy)]
 pub struct Case<'a> {
     /// `collection/id`.
     pub document: &'a str,
-    /// The field, or `field.key` of a map.
+    /// The name of the field. For a key of a map, the name is `field.key`.
     pub field: &'a str,
-    /// The newest first; at least two.
+    /// There are at least two siblings. The newest comes first.
     pub siblings: &'a [Sibling],
     /// All fields of the document. A contested field has the value of its last writer.
     pub fields: &'a Map<String, Json>,
-    /// Checks the schema's invariants with this value in the field.
+    /// Checks the schema's invariants as if the field had the given value.
     pub holds: &'a dyn Fn(&Json) -> Result<(), String>,
     pub custom_resolvers: &'a CustomResolvers,
     pub asks: Asked<'a>,
 }
 
-/// Input for the resolver `advisor`, and the limit for expressions.
+/// The extra inputs of the resolver `advisor`, and the evaluation budget of expressions.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Asked<'a> {
-    /// The model in force. `None` if the advisor is off.
+    /// The active model. `None` if the advisor is off.
     pub trained_model: Option<&'a TrainedModel>,
-    /// Registers of the document that have siblings, this one included.
+    /// The number of registers in the document that have siblings, including this register.
     pub contested: usize,
     pub score: u32,
-    /// The budget that expressions about this document have used so far. `None` gives each expression a full budget.
+    /// The evaluation budget. All expressions for this document share it. `None` gives each expression a full budget.
     pub spent: Option<&'a Spent>,
 }
 
@@ -49,7 +49,8 @@ impl fmt::Debug for Case<'_> {
 }
 
 impl<'a> Case<'a> {
-    /// The value before the concurrent writes. `None` if a sibling does not know it, or if the siblings disagree.
+    /// The value before the concurrent writes. `None` if a sibling did not record this value, or if the siblings
+    /// disagree.
     pub fn base(&self) -> Option<&'a Json> {
         let first = self.siblings.first()?.base.as_ref()?;
         self.siblings.iter().all(|sibling| sibling.base.as_ref() == Some(first)).then_some(first)
@@ -74,16 +75,16 @@ impl<'a> Case<'a> {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Verdict {
     Settled(Json),
-    /// Merged from several siblings. Each change of a sibling is either in the value or in the list of lost changes.
+    /// The value was merged from several siblings. Each change of a sibling is either in the value or in the list of
+    /// lost changes.
     Merged(Json, Vec<Lost>),
     /// The conflict waits for a decision.
     Waits(WaitsFor),
-    /// The resolver cannot settle this conflict, for the given reason.
+    /// The resolver cannot resolve this conflict, for the given reason.
     Unable(String),
 }
 
 impl Verdict {
-    /// The value, if there is one.
     pub fn value(&self) -> Option<&Json> {
         match self {
             Verdict::Settled(value) | Verdict::Merged(value, _) => Some(value),
@@ -92,13 +93,13 @@ impl Verdict {
     }
 }
 
-/// A change within a value that a merge has overruled.
+/// A change to a part of a value. The merge has overruled this change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(rename = "Overruled"))]
 pub struct Lost {
-    /// The place in the value, such as `spec.ports[name=http].port`.
+    /// The path within the value, such as `spec.ports[name=http].port`.
     pub path: String,
-    /// The value that was kept. `None` if nothing is there.
+    /// The value that was kept. `None` if the result has no value at this path.
     pub kept: Option<Json>,
     /// The value that was lost. `None` if the change was a removal.
     pub lost: Option<Json>,
@@ -114,7 +115,8 @@ pub enum WaitsFor {
     Voters,
 }
 
-/// A function of the embedding program. For the same case it must return the same result on every node.
+/// A resolver function that the embedding program provides. For the same case it must return the same result on every
+/// node.
 pub type Custom = Arc<dyn Fn(&Case<'_>) -> Result<Json, String> + Send + Sync>;
 
 /// The functions that the embedding program has registered, by name.

@@ -1,4 +1,4 @@
-//! Resolvers that choose one value: a sibling, or the value before the concurrent writes.
+//! Resolvers that choose one value: a sibling, or the value from before the concurrent writes.
 
 use std::cmp::Ordering;
 
@@ -9,7 +9,7 @@ use crate::crdt::Value;
 use crate::document::Sibling;
 use crate::document::settings::{Criterion, Settings};
 
-/// The largest value, or the smallest if `order` is `Less`. Values have the same order as in registers.
+/// The largest value, or the smallest if `order` is `Less`. Values are compared with [`Value::compare`].
 pub fn largest(case: &Case<'_>, order: Ordering) -> Verdict {
     let compare = |a: &&Json, b: &&Json| {
         let ordered = Value::compare(&Value::from_json(a), &Value::from_json(b));
@@ -18,8 +18,7 @@ pub fn largest(case: &Case<'_>, order: Ordering) -> Verdict {
     settled(case.values().max_by(compare))
 }
 
-/// The value that comes first in `order`. Values that are missing there come last. If several are equal, the newest
-/// wins.
+/// Chooses the value that comes first in `settings.order`. Unlisted values come last. In a tie, the newest wins.
 pub fn priority(case: &Case<'_>, settings: &Settings) -> Verdict {
     let place = |value: &Json| settings.order.iter().position(|named| named == value).unwrap_or(usize::MAX);
     settled(case.values().min_by_key(|value| place(value)))
@@ -55,12 +54,13 @@ fn sources(sibling: &Sibling, case: &Case<'_>) -> usize {
     }
 }
 
-/// Restores the value before the concurrent writes.
+/// Restores the value from before the concurrent writes.
 pub fn discard(case: &Case<'_>) -> Verdict {
     case.base().map_or_else(|| unknown_base("discard"), |base| Verdict::Settled(base.clone()))
 }
 
-/// The newest value that satisfies every invariant. The last candidate is the value before the concurrent writes.
+/// Chooses the newest sibling that satisfies every invariant. If no sibling does, the value from before the concurrent
+/// writes is tried.
 pub fn rollback(case: &Case<'_>) -> Verdict {
     let mut broken = String::new();
     for value in case.values().chain(case.base()) {

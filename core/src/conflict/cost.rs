@@ -1,7 +1,7 @@
-//! Estimates the highest cost of an expression, from its syntax tree and the size of the values that it reads.
+//! Estimates the worst-case cost of an expression. The estimate uses the syntax tree and the sizes of the inputs.
 //!
 //! An evaluation cannot be stopped once it has started, and anybody can write documents. So the cost is estimated
-//! first, and an evaluation that may cost too much does not start. The estimate assumes that every operation reads its
+//! first. If it is too high, the evaluation does not start. The estimate assumes that every operation reads its
 //! operands completely, and that every loop runs to its end. It counts only the fields that the expression reads, so a
 //! rule about a small field also works in a large document.
 
@@ -11,17 +11,17 @@ use cel::common::ast::{CallExpr, ComprehensionExpr, EntryExpr, Expr, LiteralValu
 use super::variables::{Extent, Size, Variables};
 use crate::ordered::OrderedSet;
 
-/// Time in ns to look up a name, to call an operator or a function, and to run one iteration of a loop. A debug build
-/// takes up to twice as long.
+/// These three constants are the times, in ns, of a name lookup, a call and a loop iteration. A debug build takes up to
+/// twice as long.
 const NAME_NS: u64 = 100;
 const CALL_NS: u64 = 60;
 const ROUND_NS: u64 = 200;
 
-/// The highest cost of an evaluation.
+/// The worst-case cost of an evaluation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Cost {
     pub ns: u64,
-    /// Memory held at the same time.
+    /// The peak memory use.
     pub bytes: u64,
 }
 
@@ -42,7 +42,7 @@ struct Estimate<'e, 'v, 'a> {
     loop_names: Vec<(&'e str, Size)>,
     /// Variables and members that `handed` already includes.
     counted: OrderedSet<(&'e str, &'e str)>,
-    /// The copies of variables for this evaluation. Each copy is made once, even if a loop reads it.
+    /// The cost of copying the variables for this evaluation. Each variable is copied once, even if a loop reads it.
     handed: Extent,
 }
 
@@ -50,14 +50,14 @@ struct Estimate<'e, 'v, 'a> {
 #[derive(Clone, Copy, Default)]
 struct Part {
     ns: u64,
-    /// The size of its value.
+    /// The size of the node's result.
     size: Size,
-    /// Bytes that it allocates.
+    /// The number of bytes that the node allocates.
     held: u64,
 }
 
 impl Part {
-    /// Adds the cost of a part that was evaluated before. Its value is no longer needed.
+    /// Adds the time and the memory of `other`, which was evaluated earlier. The result keeps the `size` of `self`.
     fn after(self, other: Part) -> Part {
         Part { ns: self.ns.saturating_add(other.ns), held: self.held.saturating_add(other.held), ..self }
     }
@@ -130,7 +130,8 @@ impl<'e> Estimate<'e, '_, '_> {
                 Part { ns: all.ns.saturating_add(read.all.ns).saturating_add(copies), size: Size::scalar(), ..all }
             }
             name if gives_scalar(name) => Part { ns: all.ns.saturating_add(read.all.ns), size: Size::scalar(), ..all },
-            // Sums, conversions, and functions of later versions: assume a result as large as all operands together.
+            // This arm covers sums, conversions and any function that CEL adds later. Assume that the result is as
+            // large as all operands together.
             _ => {
                 let (ns, held) = (all.ns.saturating_add(read.all.ns), all.held.saturating_add(read.all.bytes));
                 Part { ns, size: read, held }
@@ -138,7 +139,7 @@ impl<'e> Estimate<'e, '_, '_> {
         }
     }
 
-    /// A list or an object that the expression itself contains. Its parts are copied.
+    /// The cost of a list literal or an object literal. The elements are copied into it.
     fn collection(&mut self, parts: &[&'e IdedExpr]) -> Part {
         let (mut all, mut sizes) = (Part::default(), Vec::with_capacity(parts.len()));
         for part in parts {

@@ -1,11 +1,11 @@
 //! Turns people's decisions into training data for the advisor.
 //!
 //! A decision is a document `conflicts/<id>`. It has the siblings, the chosen value, the person and the time. If the
-//! person chose a value and not a resolver, the decision names no *strategy*. Then every deterministic strategy is run
-//! to see which ones give the same value. Often there are several: of two siblings, the newest may also be the larger.
-//! In that case, the strategy that explains the most decisions on this field is used. For example, somebody who always
-//! takes the larger number also takes the newest one half of the time. If no strategy gives the value, the decision
-//! needed a person's judgement: `manual`.
+//! person chose a value and not a resolver, the decision names no *strategy*. To infer the strategy, this module runs
+//! every deterministic strategy and compares the results with the chosen value. Often several strategies match, for
+//! example if the newest sibling is also the largest. The module then picks the strategy that matches the most
+//! decisions on this field. Suppose that a person always takes the larger number. `max` matches all these decisions,
+//! but `last_writer` matches only half of them. If no strategy matches, the decision counts as `manual`.
 
 use serde_json::{Map, Value as Json};
 
@@ -18,8 +18,9 @@ use crate::crdt::Resolver;
 use crate::document::Sibling;
 use crate::ordered::OrderedMap;
 
-/// Strategies that are tried. If several explain a decision equally well, the first counts. `rollback` is left out,
-/// because the invariants at the time of the decision are unknown, and without them it equals `last_writer`.
+/// The strategies that are tried. If several explain a decision equally well, the first wins. `rollback` is left out,
+/// because the invariants at the time of the decision are unknown. Without invariants, `rollback` behaves like
+/// `last_writer`.
 const TRIED: [Resolver; 11] = [
     Resolver::LastWriter,
     Resolver::FirstWriter,
@@ -37,11 +38,11 @@ const TRIED: [Resolver; 11] = [
 /// At most this many siblings are read from a decision.
 const SIBLINGS_MAX: usize = 64;
 
-/// A decision, with all strategies that give its value.
+/// A decision, with all strategies that produce the chosen value.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Recorded {
     case: AdvisorCase,
-    /// In the order of [`TRIED`]. Never empty.
+    /// The matching strategies, in the order of [`TRIED`]. There is always at least one.
     fitting: Vec<Resolver>,
     decider: String,
     pub at_ms: u64,
@@ -87,9 +88,9 @@ impl Recorded {
     }
 }
 
-/// Returns the decisions for [`super::advisor::train`], sorted by time, and the habits that follow from them. Only the
-/// first `learned` decisions determine which strategy explains a value. So later decisions can be used for a fair
-/// evaluation.
+/// Returns the decisions for [`super::advisor::train`], sorted by time, and the habits that follow from them. If
+/// several strategies match a decision, only the first `learned` decisions are used to break the tie. So later
+/// decisions can be used for a fair evaluation.
 pub fn told(recorded: &mut [Recorded], learned: usize) -> (Vec<Decision>, Habits) {
     // Decisions with the same time need an order that is the same on all nodes.
     recorded.sort_by(|a, b| (a.at_ms, &a.decider, a.place()).cmp(&(b.at_ms, &b.decider, b.place())));
@@ -151,7 +152,7 @@ mod tests {
     use crate::document::settings::Settings;
     use serde_json::json;
 
-    /// A decision for `value` among the siblings `values`, the newest first.
+    /// Builds a decision in which a person chose `value`. `values` lists the siblings, the newest first.
     fn document(values: &[Json], value: Json, how: Json, at_ms: u64) -> Map<String, Json> {
         let sibling = |(n, value): (usize, &Json)| json!({"value": value, "dot": format!("n{n}/0:1"), "replica": format!("n{n}/0"), "at": 9 - n});
         let siblings: Vec<Json> = values.iter().enumerate().map(sibling).collect();
@@ -196,7 +197,7 @@ mod tests {
 
     #[test]
     fn the_strategy_that_explains_most_decisions_wins() {
-        // Ann always takes the larger number. Every other time it is also the newest.
+        // Ann always takes the larger number. In half of the cases, this number is also the newest.
         let pair = |n: u64| if n.is_multiple_of(2) { [json!(9), json!(3)] } else { [json!(3), json!(9)] };
         let mut recorded: Vec<Recorded> = (0..10).map(|n| read(&pair(n), json!(9), n)).collect();
         let (decisions, habits) = told(&mut recorded, 10);

@@ -26,7 +26,7 @@ use crate::crdt::named::named;
 use crate::document::rule::{self, Severity};
 use crate::document::{DocumentView, Sibling};
 
-/// A conflict with a higher score needs a person, even if a resolver can settle it.
+/// If the score of a conflict exceeds this limit, a person must decide, even if a resolver produces a value.
 pub const AUTOMATIC_SCORE_MAX: u32 = 24;
 
 named! {
@@ -52,7 +52,7 @@ named! {
         Open => "open",
         /// The conflict waits for the voters. They decide once a majority of them is connected.
         NoQuorum => "no_quorum",
-        /// The resolver cannot settle the conflict, and `cause` says why. It waits for a person.
+        /// The resolver failed, and `cause` says why. The conflict waits for a person.
         Unresolved => "unresolved",
     }
 }
@@ -68,12 +68,12 @@ impl Status {
 pub struct Conflict {
     /// 32 hexadecimal digits, the same on every node.
     pub id: String,
-    /// `collection/id`. For a contention, the first of the documents involved.
+    /// The document, as `collection/id`. If several documents are involved, this is the first of them.
     pub document: String,
     /// The other documents involved.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub others: Vec<String>,
-    /// The field, or `field.key` of a map.
+    /// The name of the field. For a key of a map, the name is `field.key`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub field: Option<String>,
     /// The rule that does not hold.
@@ -82,15 +82,15 @@ pub struct Conflict {
     pub class: Class,
     pub severity: Severity,
     pub status: Status,
-    /// The weight of the conflict, see [`score`].
+    /// A measure of how complex the conflict is. See [`score`].
     pub score: u32,
-    /// The resolver that settles the conflict, or that leaves it to a person or to voters.
+    /// The resolver that was applied. Some resolvers leave the decision to a person or to the voters.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resolver: Option<&'static str>,
     /// `policy@version/rule`, if a policy chose the resolver.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policy: Option<String>,
-    /// The action of its policy if the conflict waits for too long.
+    /// The action that the policy takes if the conflict waits for too long.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub escalate: Option<Escalate>,
     /// The action that was taken because the conflict waited for too long.
@@ -99,21 +99,21 @@ pub struct Conflict {
     /// The value that readers see.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<Json>,
-    /// The newest first.
+    /// The newest sibling comes first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub siblings: Vec<Sibling>,
-    /// Changes within the siblings that the merge left out.
+    /// The changes that are missing from the merged value.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub overruled: Vec<Lost>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
-    /// The advisor's advice, if the conflict waits for somebody or the advisor settled it.
+    /// The advisor's suggestion. It is set only if the conflict waits for a decision or was resolved by the advisor.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advice: Option<Advised>,
 }
 
 impl Conflict {
-    /// Notes the action that was taken because the conflict waited for too long.
+    /// Records the action that was taken because the conflict waited for too long.
     pub fn escalate(&mut self, to: To) {
         self.escalated = Some(to);
         self.status = match to {
@@ -128,7 +128,7 @@ impl Conflict {
         (self.status, &self.value, self.resolver, &self.policy) != (now.status, &now.value, now.resolver, &now.policy)
     }
 
-    /// Returns true if the field is frozen: only a write that settles the conflict may change it.
+    /// Returns true if the field is frozen: only a write that resolves the conflict may change it.
     pub fn is_frozen(&self) -> bool {
         self.escalated == Some(To::Freeze)
     }
@@ -162,8 +162,8 @@ impl Conflict {
     }
 }
 
-/// Adds one point for each sibling, three for each further contested field, two for each further kind of value, and
-/// four if the schema has invariants.
+/// Scores how complex a conflict is. Each sibling adds one point. Each other contested field of the document adds
+/// three. Each JSON type among the values adds two, except for the first type. A schema with invariants adds four.
 pub fn score(case: &Case<'_>, contested: usize, invariants: bool) -> u32 {
     let kinds: HashSet<_> = case.values().map(std::mem::discriminant).collect();
     let further = |n: usize, points: usize| n.saturating_sub(1) * points;
@@ -171,7 +171,7 @@ pub fn score(case: &Case<'_>, contested: usize, invariants: bool) -> u32 {
     u32::try_from(points).unwrap_or(u32::MAX)
 }
 
-/// The conflicts within one document, after its registers were settled.
+/// Lists the conflicts within one document. Call it after the resolvers have run.
 pub fn within(
     document: &str,
     view: &DocumentView,
@@ -248,7 +248,7 @@ fn of_rule(rule: &rule::Rule, document: &str, cause: String) -> Conflict {
     }
 }
 
-/// The id of a conflict: a hash of its place and the dots of its siblings. It is the same on all nodes.
+/// The id of a conflict: a hash of its location and the dots of its siblings. It is the same on all nodes.
 fn conflict_id(place: &[&str], siblings: &[Sibling]) -> String {
     let mut dots: Vec<&str> = siblings.iter().map(|sibling| sibling.dot.as_str()).collect();
     dots.sort_unstable();

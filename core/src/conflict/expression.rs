@@ -1,9 +1,9 @@
 //! CEL expressions (the Common Expression Language, github.com/google/cel-spec). They are used for conditions in rules
 //! and policies, and to compute the value of a contested field.
 //!
-//! An expression sees only JSON. It can only loop over its variables and its own literals, at most two loops deep, so
-//! it always ends soon. The order in which it visits the members of an object is not defined. Avoid results that depend
-//! on this order, because they would differ between nodes.
+//! An expression sees only JSON. It can only loop over its variables and its own literals. Loops nest at most two deep,
+//! so an evaluation always ends soon. The order in which a loop visits the members of an object is not defined. Avoid
+//! results that depend on this order, because they would differ between nodes.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -31,11 +31,12 @@ pub struct Expression {
     whole: OrderedSet<String>,
 }
 
-/// Bytes that an evaluation may hold at the same time.
+/// The maximum memory use of an evaluation, in bytes.
 const BYTES_MAX: u64 = 64 << 20;
 
-/// Finds a function that the program calls but that does not exist. The interpreter only reports a missing function
-/// when it calls it. So call each one without arguments: as a function, as a method, and as a method of `optional`.
+/// Returns the first undefined function that the program calls. The interpreter notices an undefined function only when
+/// the call runs. So this check calls each function without arguments, in three ways: as a function, as a method, and
+/// as a method of `optional`.
 fn unknown_function(program: &Program) -> Option<String> {
     let is_unknown = |name: &str| {
         let calls = [format!("{name}()"), format!("''.{name}()"), format!("optional.{name}()")];
@@ -96,8 +97,8 @@ impl Expression {
         }
     }
 
-    /// Parses an expression that can only use the variables in `known`. This finds a misspelt name now, and not in
-    /// every evaluation.
+    /// Parses an expression that can only use the variables in `known`. So a misspelt name is reported once, before any
+    /// evaluation.
     pub fn parse_over(text: &str, known: &[&str]) -> Result<Self, ExpressionError> {
         let expression = Self::parse(text)?;
         match unknown(expression.program.expression(), &mut known.to_vec()) {
@@ -113,8 +114,8 @@ impl Expression {
         &self.text
     }
 
-    /// Returns true if the value may depend on this member of the object. `member` can also be a key within a field, as
-    /// in `field.key`. An expression that uses the object as a whole may depend on every member.
+    /// Returns true if the result may depend on `member` of the variable `object`. `member` can also be a key within a
+    /// field, as in `field.key`. An expression that uses the object as a whole may depend on every member.
     pub fn looks_at(&self, object: &str, member: &str) -> bool {
         let is_it = |name: &str| member == name || member.strip_prefix(name).is_some_and(|rest| rest.starts_with('.'));
         self.sees.contains(object) && looks_at(self.program.expression(), object, &is_it)
@@ -172,8 +173,8 @@ impl fmt::Debug for Expression {
     }
 }
 
-/// The deepest nesting of brackets, and the highest number of conditions `a ? b : c`. The parser and the evaluator
-/// recurse for each of them.
+/// The maximum nesting depth of brackets. The same limit applies to the number of conditionals (`a ? b : c`). The
+/// parser and the evaluator recurse for each bracket and each conditional.
 const NESTED_MAX: usize = 32;
 
 fn too_deep(text: &str) -> Option<String> {
@@ -191,8 +192,8 @@ fn too_deep(text: &str) -> Option<String> {
     too_deep.then(|| format!("it nests deeper than {NESTED_MAX}: split the rule"))
 }
 
-/// The deepest nesting of loops. A loop over the result of another loop counts as nested. Two nested loops over lists
-/// take the product of their lengths, and each further loop would multiply the time again.
+/// The maximum nesting depth of loops. A loop over the result of another loop counts as nested. Each level multiplies
+/// the running time by the length of a list.
 const LOOPS_MAX: usize = 2;
 
 fn loops(expression: &IdedExpr) -> usize {
@@ -243,7 +244,7 @@ fn parts_of(entry: &EntryExpr) -> SmallVec<[&IdedExpr; 2]> {
     }
 }
 
-/// The first unknown name. Macros such as `exists` declare names of their own.
+/// Returns the first variable name that is not in `known`. Macros such as `exists` declare names of their own.
 fn unknown<'e>(expression: &'e IdedExpr, known: &mut Vec<&'e str>) -> Option<&'e str> {
     match &expression.expr {
         Expr::Ident(name) => (!known.contains(&name.as_str())).then_some(name),
@@ -286,7 +287,7 @@ fn to_json(value: &Value) -> Option<Json> {
         Value::String(text) => Json::String(text.to_string()),
         Value::List(items) => Json::Array(items.iter().map(to_json).collect::<Option<_>>()?),
         Value::Map(members) => {
-            // The map is hashed. Sort its keys, so that the result is the same on every node.
+            // A hash map has no fixed order. Sort its keys, so that the result is the same on every node.
             let hashed = &members.map;
             let mut members: Vec<_> = hashed.iter().collect();
             members.sort_by(|a, b| a.0.cmp(b.0));

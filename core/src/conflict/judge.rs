@@ -1,4 +1,4 @@
-//! Applies a schema to documents: settles contested registers and checks rules. Expressions are parsed only once.
+//! Applies a schema to documents: resolves contested registers and checks rules. Expressions are parsed only once.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::document::rule::{Class, Rule};
 use crate::document::{DocumentView, Schema};
 use crate::ordered::OrderedMap;
 
-/// Settles contested registers and checks the rules of one collection.
+/// Resolves contested registers and checks the rules of one collection.
 #[derive(Debug, Default)]
 pub struct Judge {
     schema: Arc<Schema>,
@@ -26,8 +26,8 @@ pub struct Judge {
     rules: Vec<Ready>,
 }
 
-/// A rule with its parsed expressions. If an expression does not parse in this version, each evaluation returns that
-/// error.
+/// A rule with its parsed expressions. If an expression does not parse in this version, each evaluation returns the
+/// parse error.
 #[derive(Debug)]
 pub struct Ready {
     pub rule: Rule,
@@ -35,13 +35,13 @@ pub struct Ready {
     pub condition: Option<Result<Expression, String>>,
 }
 
-/// An expression in a schema that does not parse.
+/// A schema contains an expression that does not parse.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{place}: {cause}")]
 pub struct BadExpression {
-    /// `field `x`` or `rule `y``.
+    /// The field or the rule that contains the expression.
     pub place: String,
-    /// Text that the schema contains at that place. Search for it to find the line.
+    /// An excerpt of the schema. Search the schema for it to find the faulty line.
     pub text: String,
     pub cause: String,
 }
@@ -49,27 +49,27 @@ pub struct BadExpression {
 /// The outcome for one contested register.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settlement {
-    /// The field, or `field.key` of a map.
+    /// The name of the field. For a key of a map, the name is `field.key`.
     pub field: String,
     pub resolver: Resolver,
     pub verdict: Verdict,
-    /// The policy's rule that chose the resolver, as `policy@version/rule`. `None` if the schema chose it.
+    /// The policy rule that chose the resolver, as `policy@version/rule`. `None` if the schema chose it.
     pub policy: Option<String>,
-    /// The errors of policy conditions, and of the other resolvers that were tried.
+    /// The errors from evaluating policy conditions and from trying other resolvers.
     pub failed: Vec<String>,
     pub score: u32,
-    /// The action of the policy's rule if the conflict waits for too long.
+    /// The action that the policy rule takes if the conflict waits for too long.
     pub escalate: Option<Escalate>,
 }
 
-/// Everything besides the schema that affects the result.
+/// The inputs that a [`Judge`] needs in addition to its schema.
 #[derive(Clone, Copy, Debug)]
 pub struct InForce<'a> {
     pub policies: &'a Policies,
     pub custom_resolvers: &'a CustomResolvers,
     /// The advisor's model.
     pub advisor: Option<&'a TrainedModel>,
-    /// The budget for expressions about the document. `None` gives each expression a full budget.
+    /// The evaluation budget. All expressions for the document share it. `None` gives each expression a full budget.
     pub spent: Option<&'a Spent>,
 }
 
@@ -119,8 +119,8 @@ impl Judge {
         &self.rules
     }
 
-    /// The resolver of a register, and the name under which the schema declares it. The keys of a map use the
-    /// declaration of the map.
+    /// Returns the resolver of a register, and the name of the schema field that declares this resolver. The keys of a
+    /// map use the declaration of the map.
     fn declared<'r>(&self, register: &'r str) -> (Resolver, &'r str) {
         let of_map = register.match_indices('.').map(|(at, _)| &register[..at]);
         let names = std::iter::once(register).chain(of_map);
@@ -128,8 +128,9 @@ impl Judge {
         declared.unwrap_or((Resolver::default(), register))
     }
 
-    /// The type that the schema declares for a register. `None` if it declares none or `contested`: then resolvers
-    /// settle the conflicts. A register of any other type has siblings only if it has values that are not of this type.
+    /// The type that the schema declares for a register. Returns `None` if the type is undeclared or is `contested`.
+    /// Resolvers apply only in these two cases. Any other register has siblings only if it contains values of the wrong
+    /// type.
     fn declared_type(&self, register: &str) -> Option<FieldKind> {
         let (_, name) = self.declared(register);
         let field = self.schema.field(name)?;
@@ -182,8 +183,8 @@ impl Judge {
         })
     }
 
-    /// Calls `answer` with the case of a contested register, the matching rule of a policy, the conditions of policies
-    /// that failed, and the schema's settings for the resolvers.
+    /// Builds the case for a contested register and passes it to `answer`. `answer` also receives the matching policy
+    /// rule, the errors from policy conditions, and the resolver settings from the schema.
     fn ask<R>(
         &self,
         document: &str,
@@ -234,8 +235,8 @@ impl Judge {
         })
     }
 
-    /// The value that a voter proposes for a contested register. The fallback resolvers are tried in order, or
-    /// `last_writer` if there are none. `None` if no fallback gives a value.
+    /// The value that a voter proposes for a contested register. The fallback resolvers are tried in order. The default
+    /// fallback is `last_writer`. `None` if no fallback gives a value.
     pub fn nominate(&self, document: &str, register: &str, view: &DocumentView, in_force: InForce<'_>) -> Option<Json> {
         if !view.siblings.contains_key(register) {
             return None;
@@ -259,8 +260,8 @@ impl Judge {
         self.rules.iter().any(|ready| ready.rule.class() == Class::Invariant)
     }
 
-    /// Checks the invariants that read this register, with `value` in it. Other invariants do not matter: they may be
-    /// broken because of another field.
+    /// Checks the invariants that read this register, as if the register contained `value`. Other invariants do not
+    /// matter: they may be broken because of another field.
     fn keeps_invariants(
         &self,
         document: &str,
@@ -281,7 +282,7 @@ impl Judge {
     }
 }
 
-/// Replaces the last writers' values with the settled ones.
+/// Writes the results of the resolvers into the view. They replace the values of the last writers.
 pub fn put_settled(view: &mut DocumentView, settlements: &[Settlement]) {
     for settlement in settlements {
         if let Some(value) = settlement.verdict.value() {
@@ -310,7 +311,7 @@ impl Ready {
     }
 }
 
-/// The variables of rules about one document.
+/// The variables that a single-document rule can use.
 pub fn of_document<'a>(document: &'a str, fields: &'a Map<String, Json>, spent: &'a Spent) -> Variables<'a> {
     Variables::new(spent).with("doc", fields).with("id", id_of(document))
 }

@@ -8,7 +8,7 @@ use super::merge::{Change, Rules, Side, merge};
 use super::text;
 use crate::crdt::Value;
 
-/// The elements of all arrays without duplicates, sorted by value. A value that is not an array counts as one element.
+/// Returns the sorted union of all arrays. A value that is not an array counts as one element.
 pub fn union(case: &Case<'_>) -> Verdict {
     let mut elements: Vec<Value> = Vec::new();
     for value in case.values() {
@@ -27,7 +27,7 @@ pub fn deep_merge(case: &Case<'_>, rules: &Rules) -> Verdict {
     merge_over(case, None, rules)
 }
 
-/// Merges the changes of all siblings to the value that they replaced.
+/// Compares each sibling with the base, and merges the changes. The base is the value that the siblings replaced.
 pub fn three_way(case: &Case<'_>, rules: &Rules) -> Verdict {
     match case.base() {
         Some(base) => merge_over(case, Some(base), rules),
@@ -60,7 +60,7 @@ fn merge_over(case: &Case<'_>, base: Option<&Json>, rules: &Rules) -> Verdict {
     }
 }
 
-/// Merges the edits of all siblings to the text that they replaced.
+/// Compares each sibling with the base, and merges the edits. The base is the text that the siblings replaced.
 pub fn texts(case: &Case<'_>) -> Verdict {
     let Some(base) = case.base() else { return unknown_base("text") };
     let texts: Option<Vec<&str>> = case.values().map(Json::as_str).collect();

@@ -1,15 +1,15 @@
-//! Layer 3: settles conflicts that a CRDT cannot settle, and lists them.
+//! Layer 3: lists and resolves the conflicts that a CRDT cannot merge.
 //!
 //! Concurrent writes to a contested register leave *siblings*. A [`case`] describes one such register. A [`resolver`]
-//! turns it into one value: it chooses one ([`choosing`]), merges all ([`merging`], with [`merge`](mod@merge) for
-//! objects and lists), or evaluates an [`expression`].
+//! turns the siblings into one value. It chooses a sibling ([`choosing`]), merges all siblings ([`merging`]), or
+//! evaluates an [`expression`]. The module [`merge`](mod@merge) merges objects and lists.
 //!
-//! The schema or a [`policy`] sets the resolver of a register. A [`judge`] applies a schema to documents. The conflicts
-//! follow from siblings and from the schema's rules, see [`detect`]. An [`advisor`] learns from people's decisions:
+//! The schema or a [`policy`] sets the resolver of a register. A [`judge`] applies a schema to documents. [`detect`]
+//! derives the conflicts from the siblings and from the schema's rules. An [`advisor`] learns from people's decisions:
 //! [`decisions`] turns them into training data, and [`advice`] asks the advisor.
 //!
 //! Everything here is a function of replicated state. No result depends on a clock, on reachable nodes or on the order
-//! of arrival. So every node that has seen the same writes settles them in the same way.
+//! of arrival. So nodes that have seen the same writes resolve conflicts in the same way.
 
 pub mod advice;
 pub mod advisor;

@@ -1,4 +1,4 @@
-//! The policies in force. They apply in the order of their names, and their rules in the written order.
+//! The active policies. They apply in the order of their names. The rules of a policy apply from top to bottom.
 
 use serde_json::{Value as Json, json};
 
@@ -11,15 +11,15 @@ use super::variables::{Spent, Variables};
 use crate::crdt::Resolver;
 use crate::ordered::OrderedMap;
 
-/// The maximum number of rules in force, over all policies. Each rule may be evaluated for each conflict, at about 5
-/// µs. A new policy above this limit is refused. If concurrent writes exceed the limit, the last policies by name are
-/// ignored as a whole.
+/// The maximum number of rules in all active policies together. Each rule may be evaluated for each conflict, and one
+/// evaluation takes about 5 µs. A new policy is refused if it would exceed this limit. Concurrent writes can still
+/// exceed it. In that case, the policies whose names sort last are ignored completely.
 pub const ENFORCED_MAX: usize = 256;
 
-/// The name for a policy that is only previewed. It has no document and therefore no name of its own.
+/// The name for a policy that is only previewed. Such a policy has no document and therefore no name of its own.
 pub const PREVIEWED: &str = "previewed";
 
-/// The policies in force.
+/// The active policies.
 #[derive(Debug, Default)]
 pub struct Policies {
     by_name: OrderedMap<String, Ready>,
@@ -51,7 +51,7 @@ impl Policies {
     pub fn with_first(&self, policy: Policy) -> Self {
         let mut all = Self { members: self.members, ..Self::default() };
         self.iter().for_each(|(name, _, policy)| all.put(name, policy.clone()));
-        // No document has an empty name, and it sorts before all others.
+        // The empty name sorts first, and no document can have it.
         all.put("", policy);
         all
     }
@@ -81,13 +81,13 @@ impl Policies {
         self.by_name.iter().map(|(name, ready)| (name.as_str(), ready.version.as_str(), &ready.policy))
     }
 
-    /// Counts the rules of all other policies.
+    /// Counts the rules of all policies except `name`.
     pub fn rules_beside(&self, name: &str) -> usize {
         self.by_name.iter().filter(|(other, _)| *other != name).map(|(_, ready)| ready.rules.len()).sum()
     }
 
-    /// The first rule that matches a contested register, and the errors of the conditions that were evaluated before
-    /// it.
+    /// Returns the first rule that matches a contested register. Also returns the errors from the conditions of earlier
+    /// rules.
     pub fn choose(&self, case: &Case<'_>, score: u32) -> (Option<Choice<'_>>, Vec<String>) {
         let mut failed = Vec::new();
         if self.is_empty() {
@@ -169,7 +169,7 @@ name = \"rest\"
 resolver = \"first_writer\"
 ";
 
-    /// Returns the rule for a field of `vms/1` with two siblings, and the errors.
+    /// Returns the matching rule and the errors of conditions. The field belongs to `vms/1` and has two siblings.
     fn chosen(policies: &Policies, field: &str, doc: &Json) -> (Option<String>, Vec<String>) {
         let (siblings, fields, custom_resolvers) =
             (siblings(&[json!(1), json!(2)], None), doc.as_object().unwrap(), CustomResolvers::default());

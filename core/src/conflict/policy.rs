@@ -13,10 +13,10 @@
 //! escalate = { to = "manual", after_ms = 600000 }
 //! ```
 //!
-//! Policies apply in the order of their names, and their rules in the written order. The first rule that matches
-//! chooses the resolver. If none matches, the schema does. `when` is a CEL expression over `collection`, `id`, `field`,
-//! `doc`, `siblings`, `base`, `score` and `members`. If its evaluation fails, the rule does not match, and the conflict
-//! lists the error.
+//! Policies apply in the order of their names. The rules of a policy apply from top to bottom. The first rule that
+//! matches chooses the resolver. If no rule matches, the schema chooses the resolver. `when` is a CEL expression that
+//! can use `collection`, `id`, `field`, `doc`, `siblings`, `base`, `score` and `members`. If its evaluation fails, the
+//! rule does not match, and the conflict lists the error.
 
 use std::ops::Range;
 
@@ -49,7 +49,7 @@ pub struct Policy {
     pub rules: Vec<Rule>,
 }
 
-/// A rule. An empty list of collections or fields means all.
+/// A rule of a policy. An empty `collections` matches all collections, and an empty `fields` matches all fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "RuleText", into = "RuleText")]
 pub struct Rule {
@@ -63,12 +63,12 @@ pub struct Rule {
     pub escalate: Option<Escalate>,
 }
 
-/// The action on a conflict that waits for too long.
+/// The action to take when a conflict has waited too long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Escalate {
     pub to: To,
-    /// Counted from the time of the newest sibling.
+    /// The delay before the action. It starts at the time of the newest sibling.
     pub after_ms: u64,
 }
 
@@ -82,7 +82,7 @@ named! {
         Vote => "vote",
         /// The conflict waits for a person.
         Manual => "manual",
-        /// The conflict waits for a person, and until then nobody else may write the field.
+        /// The conflict waits for a person. Until this person decides, nobody else may write the field.
         Freeze => "freeze",
     }
 }
@@ -141,7 +141,7 @@ impl Policy {
     }
 }
 
-/// Adds the name of the faulty rule to an error, and its line if the parser did not report one.
+/// Adds the name of the faulty rule to an error. Also adds the line of the rule if the parser did not report one.
 fn with_rule_name(text: &str, error: SchemaError) -> SchemaError {
     let json = text.trim_start().starts_with('{');
     let read: Option<Json> = if json { serde_json::from_str(text).ok() } else { toml::from_str(text).ok() };
@@ -157,7 +157,8 @@ fn with_rule_name(text: &str, error: SchemaError) -> SchemaError {
     SchemaError { line, column, cause: format!("{name}: {}", error.cause) }
 }
 
-/// The lines of a rule, counted from 1: from its header to the next one. If the text has no such headers, all lines.
+/// Returns the line numbers of a rule, from its `[[rules]]` header to the next header. Line numbers start at 1. If the
+/// text has no such headers, the range covers all lines.
 fn lines_of(text: &str, rule: usize) -> Range<usize> {
     let mut headers = text.lines().enumerate().filter(|(_, line)| line.trim_start().starts_with("[[rules]]"));
     let end = text.lines().count() + 1;
@@ -175,7 +176,7 @@ fn line_with(text: &str, lines: &Range<usize>, what: &str) -> Option<usize> {
 }
 
 impl Rule {
-    /// Finds settings that would have no effect. Returns a text that the faulty line contains, and the cause.
+    /// Finds settings that would have no effect. The error contains a part of the faulty line and the cause.
     fn check(&self) -> Result<(), (String, String)> {
         for name in &self.collections {
             let refuse = |_| {
@@ -266,7 +267,7 @@ impl From<Rule> for RuleText {
     }
 }
 
-/// Written by hand, because a rule has a different form in JSON than in memory.
+/// This schema is written by hand, because a rule has a different form in JSON than in memory.
 #[cfg(feature = "schemars")]
 impl schemars::JsonSchema for Policy {
     fn schema_name() -> std::borrow::Cow<'static, str> {

@@ -27,7 +27,7 @@ pub struct Prepared {
     pub settings: Settings,
     /// `None` if `expr` is missing or does not parse in this version.
     pub expression: Option<Expression>,
-    /// The merge rules. The defaults apply if there are none, or if they do not parse in this version.
+    /// The merge rules. The default rules apply if `merge` is missing or does not parse in this version.
     pub merge: Rules,
 }
 
@@ -42,7 +42,8 @@ impl Prepared {
 /// The result of a resolver and its fallbacks.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Resolved {
-    /// The first resolver that settles the conflict or waits for a decision. If all fail, the first one that was tried.
+    /// The first resolver that settles the conflict or waits for a decision. If all resolvers fail, this is the first
+    /// resolver that was tried.
     pub resolver: Resolver,
     pub verdict: Verdict,
     /// The errors of the other resolvers that were tried, as `resolver: cause`.
@@ -68,8 +69,8 @@ pub fn resolve(case: &Case<'_>, resolver: Resolver, prepared: &Prepared) -> Reso
     Resolved { resolver, verdict, unable }
 }
 
-/// Returns true if a conflict can wait with this resolver and its fallbacks: for a decision, or because none of them
-/// can settle it.
+/// Returns true if this resolver and its fallbacks can leave a conflict open. A conflict stays open if one of them
+/// waits for a decision, or if all of them fail.
 pub fn may_wait(resolver: Resolver, settings: &Settings) -> bool {
     for resolver in std::iter::once(resolver).chain(settings.fallback.iter().copied()) {
         match resolver {
@@ -82,7 +83,7 @@ pub fn may_wait(resolver: Resolver, settings: &Settings) -> bool {
             | Resolver::Priority
             | Resolver::Prioritize => return false,
             Resolver::Vote | Resolver::Advisor | Resolver::Manual => return true,
-            // These fail if the base, a matching type or a function is missing. Then the next resolver is tried.
+            // These resolvers can fail, for example if the base is unknown. After a failure, the next one is tried.
             Resolver::DeepMerge
             | Resolver::Discard
             | Resolver::ThreeWay
@@ -167,7 +168,7 @@ mod tests {
     use crate::document::Sibling;
     use serde_json::{Map, json};
 
-    /// A model for simulated decisions by an operator who takes the larger number and the newest state.
+    /// Trains a model on simulated decisions. The simulated operator chooses the larger number and the newest state.
     fn trained_model() -> TrainedModel {
         let decisions = simulated::decisions(BY_FIELD, 600, 0.0, 3);
         let model = train(&decisions).unwrap();

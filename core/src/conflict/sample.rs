@@ -1,4 +1,4 @@
-//! Made-up conflicts to test a policy, with the expected results.
+//! Tests a policy on example conflicts.
 
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value as Json, json};
@@ -15,7 +15,7 @@ use crate::document::schema::Named;
 /// At most this many siblings are read from a sample.
 const SIBLINGS_MAX: usize = 64;
 
-/// A made-up conflict to test a policy, with the expected result.
+/// An example conflict and its expected result. It is used to test a policy.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Sample {
@@ -26,16 +26,16 @@ pub struct Sample {
     pub siblings: Vec<Json>,
     #[serde(default)]
     pub base: Option<Json>,
-    /// The other fields.
+    /// The other fields of the document.
     #[serde(default)]
     pub fields: serde_json::Map<String, Json>,
     /// The expected value. If it is missing, every value passes.
     #[serde(default)]
     pub expect: Option<Json>,
-    /// The name of the rule that must match. If it is empty, no rule may match.
+    /// The name of the rule that must match. An empty name means that no rule is expected to match.
     #[serde(default)]
     pub rule: Option<String>,
-    /// The resolver that must settle the conflict, or leave it to a person or to voters.
+    /// The resolver that is expected to handle the conflict. It may leave the decision to a person or to voters.
     #[serde(default, deserialize_with = "named")]
     pub resolver: Option<Resolver>,
 }
@@ -53,7 +53,7 @@ pub struct Tried {
     pub rule: Option<String>,
     pub resolver: Option<&'static str>,
     pub value: Option<Json>,
-    /// The reason why there is no value, or the conditions that failed.
+    /// The reason why there is no value. If there is a value, this is the first error of a condition or resolver.
     pub cause: Option<String>,
     pub passed: bool,
     /// The expectations that were not met.
@@ -67,11 +67,11 @@ pub struct Missed {
     /// `value`, `rule` or `resolver`.
     pub what: &'static str,
     pub expected: Json,
-    /// Null if there was no result.
+    /// The actual result. It is null if the policy produced none.
     pub came: Json,
 }
 
-/// Siblings with these values and this base, the newest first.
+/// Creates siblings with these values and this base. The first value becomes the newest sibling.
 pub(super) fn siblings(values: &[Json], base: Option<&Json>) -> Vec<Sibling> {
     let sibling = |(n, value): (usize, &Json)| Sibling {
         value: value.clone(),
@@ -84,7 +84,7 @@ pub(super) fn siblings(values: &[Json], base: Option<&Json>) -> Vec<Sibling> {
 }
 
 impl Policy {
-    /// Tries the policy on a made-up conflict. No invariants apply.
+    /// Tries the policy on an example conflict. No invariants apply.
     pub fn try_on(&self, sample: &Sample) -> Tried {
         let siblings = siblings(&sample.siblings[..sample.siblings.len().min(SIBLINGS_MAX)], sample.base.as_ref());
         let mut fields = sample.fields.clone();

@@ -1,21 +1,21 @@
 //! Merges the edits that several siblings made to the same text.
 //!
-//! A diff between the common base and a sibling gives the sibling's edits. It compares lines first, and then the words
-//! within changed lines. If two siblings changed the same words differently, the texts do not merge. Numbers show why:
-//! if `100` became `150` and `200`, the answer is not `250`. If several siblings inserted text at the same place, the
-//! insertions follow in the order of the siblings, and equal ones appear once. The result does not depend on clocks or
-//! chance, so it is the same on every node.
+//! A diff between the common base and a sibling gives the sibling's edits. The diff compares lines first, and then the
+//! words within changed lines. If two siblings changed the same words differently, the texts do not merge. For example,
+//! if one sibling changed `100` to `150` and another to `200`, the result must not be `250`. If several siblings
+//! inserted text at the same place, the insertions follow in the order of the siblings. Equal insertions appear once.
+//! The result does not depend on clocks or random numbers, so it is the same on every node.
 
 use unicode_segmentation::UnicodeSegmentation;
 
 use crate::crdt::difference::{Stretch, stretches, tokenized};
 use crate::ordered::OrderedMap;
 
-/// Bytes of the base and all siblings together.
+/// The maximum total size of the base and all siblings, in bytes.
 pub const TEXT_BYTES_MAX: usize = 256 << 10;
 
-/// Pairs of words that may be compared. In the worst case, a diff compares every pair of words, at 0.4 ns a
-/// pair. This limits the time to 50 ms.
+/// The maximum number of word pairs to compare. In the worst case, a diff compares every pair of words. Each pair takes
+/// 0.4 ns, so a merge takes at most about 50 ms.
 const WORK_MAX: u64 = 1 << 27;
 
 /// The reason why texts do not merge.
@@ -29,7 +29,7 @@ pub enum Unmerged {
     SameWords(String),
 }
 
-/// A replaced part of the base, by its position in bytes, and the new text.
+/// An edit that replaces the bytes `start..end` of the base with the text `after`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Edit<'t> {
     start: usize,
@@ -37,7 +37,7 @@ struct Edit<'t> {
     after: &'t str,
 }
 
-/// The base with the edits of all texts. Insertions at the same place follow in the order of `texts`.
+/// Applies the edits of all texts to the base. Insertions at the same place follow in the order of `texts`.
 pub fn merged(base: &str, texts: &[&str]) -> Result<String, Unmerged> {
     let bytes = texts.iter().map(|text| text.len()).fold(base.len(), usize::saturating_add);
     if bytes > TEXT_BYTES_MAX {
@@ -106,7 +106,7 @@ fn edits<'t>(base: &str, text: &'t str, work: &mut u64) -> Result<Vec<Edit<'t>>,
     Ok(edits)
 }
 
-/// The parts that differ. First subtracts the cost of the comparison from `work`.
+/// Subtracts the cost of the comparison from `work`, and then returns the parts that differ.
 fn changed<'t, T: Iterator<Item = &'t str>>(
     before: &'t str,
     after: &'t str,
@@ -183,7 +183,7 @@ mod tests {
     }
 
     proptest! {
-        /// Identity: unchanged siblings add nothing, and a single changed sibling is the result.
+        /// Unchanged siblings have no effect. If only one sibling changed, its text is the result.
         #[test]
         fn a_single_changed_text_is_the_result(base in "[ab é\\n👩‍👧]{0,24}", text in "[ab é\\n👩‍👧]{0,24}") {
             prop_assert_eq!(merged(&base, &[&text]), Ok(text.clone()));

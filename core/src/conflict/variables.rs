@@ -1,8 +1,8 @@
 //! The variables that expressions can use.
 //!
 //! Copying a document into an expression costs more than most expressions do. So a value is copied only when an
-//! expression first uses it. The copy borrows all texts, and later expressions share it. Of an object, only the members
-//! that an expression names are copied.
+//! expression first uses it. The copy borrows all texts, and later expressions share it. If an expression names only
+//! some members of an object, only these members are copied.
 
 use std::collections::HashMap;
 use std::sync::OnceLock;
@@ -46,10 +46,10 @@ struct LazyValue<'a> {
 pub(super) struct Size {
     /// The number of elements in a list, or of members in an object.
     pub len: u64,
-    /// The largest `len` of any value inside it, at any depth.
+    /// The largest `len` of any value inside this value, at any depth.
     inner_len: u64,
     pub all: Extent,
-    /// The size of its largest element.
+    /// The size of the largest element.
     largest: Extent,
 }
 
@@ -60,14 +60,14 @@ pub(super) struct Extent {
     pub ns: u64,
 }
 
-/// The cost of one value, and the additional cost of one entry of an object: it is allocated, hashed and moved.
+/// `VALUE` is the cost of one value. `ENTRY` is the additional cost to allocate, hash and move one entry of an object.
 /// Comparing an entry costs a fraction of copying it.
 const VALUE: Extent = Extent { bytes: 48, ns: 40 };
 const ENTRY: Extent = Extent { bytes: 64, ns: 200 };
 /// Text is only copied and compared. Keys are also hashed, which takes a nanosecond for each byte.
 const TEXT_BYTES_PER_NS: u64 = 4;
 
-/// The steps that all expressions about one document can use together: 50 ms.
+/// The maximum number of steps for all expressions about one document. These steps take about 50 ms.
 pub const STEPS_MAX: u64 = 1 << 18;
 /// Duration of one step in ns.
 pub(super) const STEP_NS: u64 = 200;
@@ -95,7 +95,7 @@ impl Spent {
         self.steps.load(Ordering::Relaxed)
     }
 
-    /// Takes steps from the budget. If there are too few, returns the number that is left.
+    /// Takes steps from the budget. If the budget is too small, the error contains the number of remaining steps.
     pub(super) fn take(&self, steps: u64) -> Result<(), u64> {
         let left = self.most.saturating_sub(self.steps());
         if steps > left {
@@ -120,8 +120,8 @@ pub enum Source<'a> {
 }
 
 impl<'a> Variables<'a> {
-    /// Ask for this member to get only the names of an object's members. `has(doc.x)` needs nothing else. The name is
-    /// empty, so it differs from every member that an expression can select.
+    /// A special member that contains only the keys of an object. `has(doc.x)` needs nothing else. The name of this
+    /// member is empty, so no expression can select it.
     pub(super) const NAMES: &'static str = "";
 
     pub fn new(spent: &'a Spent) -> Self {
@@ -143,14 +143,14 @@ impl<'a> Variables<'a> {
         }
     }
 
-    /// The size of a variable, or of one of its members, and whether it was already copied.
+    /// The size of a variable, or of one of its members. The flag is true if the value was already copied.
     pub(super) fn size(&self, name: &str, member: Option<&str>) -> Option<(Size, bool)> {
         let found = self.find(name, member).or_else(|| self.find(name, Some(Self::NAMES)))?;
         Some((*found.size.get_or_init(|| found.source.size()), found.made.get().is_some()))
     }
 }
 
-/// The members of an object, and its member names under [`Variables::NAMES`].
+/// Returns the members of an object, and adds the special member [`Variables::NAMES`].
 fn parts(members: &Map<String, Json>) -> OrderedMap<&str, LazyValue<'_>> {
     let named = members.iter().map(|(name, value)| (name.as_str(), LazyValue::of(Source::Json(value))));
     named.chain([(Variables::NAMES, LazyValue::of(Source::Names(members)))]).collect()
@@ -198,7 +198,7 @@ impl Size {
         list
     }
 
-    /// An entry of an object. Every comparison and every copy hashes its key.
+    /// The size of an entry of an object. Every comparison and every copy hashes the key.
     fn entry(key: &str, value: Size) -> Self {
         let len = key.len() as u64;
         Self { all: value.all.and(ENTRY).and(Extent { bytes: len, ns: len }), ..value }
@@ -219,15 +219,15 @@ impl Size {
         Self { len: self.inner_len, all: self.largest, ..self }
     }
 
-    /// The size of the loop variable in one round. All rounds together read everything once, so the time of one round
-    /// is the average.
+    /// The size of the loop variable in one iteration. The whole loop reads each element once, so an iteration costs
+    /// the average time of an element.
     pub fn item(self) -> Self {
         let ns = self.all.ns.div_ceil(self.len.max(1));
         let one = Extent { ns, ..self.largest };
         Self { all: one, largest: one, ..self.element() }
     }
 
-    /// The size of a list that gets one such value in each round of a loop.
+    /// The size of a list that gets one value of this size in each iteration of a loop.
     pub fn times(self, rounds: u64) -> Self {
         let Extent { bytes, ns } = self.all;
         let all = Extent { bytes: bytes.saturating_mul(rounds), ns: ns.saturating_mul(rounds) };

@@ -1,8 +1,9 @@
-//! A value with its *base*: the register's value before the recent writes that may not have reached all members yet. A
-//! merge compares each sibling with the base to find the sibling's changes.
+//! Stores a value together with its *base*. Recent writes to a register may not have reached all members yet. The base
+//! is the value that the register had before these writes. A merge compares each sibling with the base to find the
+//! sibling's changes.
 //!
-//! Encoded as `kind u8 | length of the base u32, little-endian | base | value`. Base and value have no base of their
-//! own. [`Value::decode`](super::Value::decode) ignores the base and returns the value.
+//! The encoding is `kind u8 | length of the base u32, little-endian | base | value`. Base and value have no base of
+//! their own. [`Value::decode`](super::Value::decode) ignores the base and returns the value.
 
 use super::live::{Change, Live, State};
 use super::value::VALUE_BYTES_MAX;
@@ -24,7 +25,7 @@ pub fn split(bytes: &[u8]) -> (&[u8], Option<&[u8]>) {
     parts().unwrap_or((bytes, None))
 }
 
-/// Combines value and base. If both are too long for one entry, the base is left out.
+/// Combines value and base. If together they are too long for one entry, the base is left out.
 fn join(value: Vec<u8>, base: &[u8]) -> Vec<u8> {
     if HEADER + value.len() + base.len() > VALUE_BYTES_MAX {
         return value;
@@ -38,8 +39,8 @@ fn join(value: Vec<u8>, base: &[u8]) -> Vec<u8> {
 }
 
 /// Sets a value, with its base. If every member has the old entry, or if the old entry has no base, the old value
-/// becomes the base. Otherwise the new entry keeps the base of the old entry, because a member without the old entry
-/// may still write over that base.
+/// becomes the base. Otherwise the new entry keeps the base of the old entry. This is needed because a member that
+/// lacks the old entry may still overwrite that base.
 pub fn set(state: &State<'_>, value: Vec<u8>, stable: impl Fn(Dot) -> bool) -> Option<Change> {
     let base = |entry: &Live<'_>| match split(entry.value) {
         (_, Some(base)) if !stable(entry.dot) => base.to_vec(),

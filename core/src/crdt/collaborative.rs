@@ -1,16 +1,16 @@
-//! The common part of `text` and `json`. Each value is an Automerge document in two cells: the *snapshots*, which are
-//! whole documents, and the *changes* since.
+//! The common part of `text` and `json`. Each value is an Automerge document in two cells. The first cell holds
+//! *snapshots* of the whole document. The second cell holds the *changes* that were made after the snapshots.
 //!
-//! An edit adds one entry to the changes: the Automerge change alone, which supersedes nothing. Reading loads the
-//! snapshots and applies the changes. After a while ([`CHANGES_MAX`], [`WHOLE_BYTES_MAX`]) an edit writes the whole
-//! document as a new snapshot instead, which supersedes every entry that its writer saw. Two replicas may do that at
-//! the same time. Then both snapshots stay, and loading merges them. Four rules make this safe:
+//! An edit adds one entry to the changes cell. This entry contains only the Automerge change and supersedes nothing.
+//! Reading loads the snapshots and applies the changes. Sometimes an edit writes a new snapshot instead (see
+//! [`CHANGES_MAX`] and [`WHOLE_BYTES_MAX`]). A snapshot supersedes every entry that its writer saw. Two replicas may
+//! write snapshots concurrently. In that case, both snapshots stay, and loading merges them. Four rules make this safe:
 //!
 //! - All documents start from one *base*: a change by a fixed actor at time 0 that creates the empty text or object.
-//!   Its bytes are the same everywhere. If each writer created its own base, merging would keep one of them and hide
+//!   Its bytes are the same everywhere. If each writer created its own base, merging would keep one base and hide
 //!   the others.
 //! - Every edit has its own actor: a hash of the writer, of the content before the edit, and of the edit. Automerge
-//!   numbers the changes of an actor. With one actor per writer, a writer that removes a field and starts it again
+//!   numbers the changes of an actor. With one actor per writer, a writer that removes a field and creates it again
 //!   would give the same number to different changes.
 //! - A write of the whole value leaves the writer out of that hash. So two replicas that write the same value at the
 //!   same time make the same change, and merging them does not double the text.
@@ -18,7 +18,7 @@
 //!
 //! A change is useless without the changes that it depends on. So if one replica removes a large text while another
 //! splices it, the splice is lost, too. A write of the whole value must survive such a removal, as with any other type.
-//! So it always creates a snapshot. A small text is always written whole.
+//! So such a write always creates a snapshot. Every edit of a small text also creates a snapshot.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -35,23 +35,24 @@ use crate::ordered::OrderedSet;
 /// The key in the document's root under which the base creates the text or object.
 pub(super) const KEY: &str = "value";
 
-/// The last part of the key of the changes cell. For the snapshots cell it is empty.
+/// The key suffix of the changes cell. The snapshots cell has an empty suffix.
 pub const CHANGES: &[u8] = b"+";
 
 /// After this many changes, an edit writes a new snapshot.
 pub const CHANGES_MAX: usize = 64;
-/// Every edit of a document up to this size writes it whole. That costs no more than one page of the store.
+/// If a document is not larger than this, every edit writes a snapshot. Such a snapshot takes no more than one page of
+/// the store.
 pub const WHOLE_BYTES_MAX: usize = 4 << 10;
 /// An edit writes a new snapshot when the changes exceed both this size and a quarter of the snapshot's size.
 const CHANGES_BYTES_MAX: usize = 16 << 10;
 /// If concurrent writers left more snapshots than this, the next edit merges them.
 const SNAPSHOTS_MAX: usize = 4;
 
-/// How many loaded documents to keep in memory, and the total size of their entries.
+/// The limits of the cache: the number of loaded documents, and the total size of their entries.
 const LOADED_MAX: usize = 64;
 const LOADED_BYTES_MAX: usize = 16 << 20;
 
-/// Why an edit was not made.
+/// The reason why an edit failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EditError {
     #[error("the text has {len} characters: it cannot be edited at position {at} with {delete} characters to delete")]
@@ -77,7 +78,7 @@ pub(super) trait Content {
 
     fn read(document: &AutoCommit) -> Option<Json>;
 
-    /// Changes the content to `new`, with as few changes as can be found in limited time.
+    /// Changes the content to `new`. The search for the smallest edit has a limited cost.
     fn set(document: &mut AutoCommit, new: &Json) -> Result<(), EditError>;
 }
 
@@ -88,7 +89,7 @@ pub struct Cells<'a> {
     pub changes: State<'a>,
 }
 
-/// The last part of a cell's key, and a change of that cell.
+/// The key suffix of a cell, and a change of that cell.
 pub type CellChange = (&'static [u8], Change);
 
 /// A computed edit that is not written yet. The cells may change before it is written: see [`Draft::place`].
@@ -108,7 +109,7 @@ enum Edit {
 /// A hash that identifies the value of an entry.
 type Mark = [u8; 16];
 
-/// The marks of all entries in the two cells.
+/// The hashes of all entries in the two cells.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Marks {
     snapshots: OrderedSet<Mark>,
@@ -139,7 +140,7 @@ impl Cells<'_> {
         Marks { snapshots: marks(&self.snapshots), changes: marks(&self.changes) }
     }
 
-    /// The document that results from all entries. Entries from newer versions that do not load are ignored.
+    /// Builds the document from all entries. Ignores entries that fail to load, such as entries from a newer version.
     fn load<C: Content>(&self) -> Result<Arc<Loaded>, AutomergeError> {
         let marks = self.marks();
         let near = nearest(&marks, C::EMPTY);
@@ -191,8 +192,8 @@ fn sorted<'s, 'a>(state: &'s State<'a>) -> Vec<&'s Live<'a>> {
     entries
 }
 
-/// Applies the changes in `state` that are `wanted`. Returns `false` if some contradict each other. Only a member that
-/// breaks the rules creates such changes, and the result then depends on their order.
+/// Applies the changes in `state` that are `wanted`. Returns `false` if some changes contradict each other. Only a
+/// member that breaks the rules creates such changes. With such changes, the result depends on their order.
 fn apply(document: &mut AutoCommit, state: &State<'_>, wanted: impl Fn(&Live<'_>) -> bool) -> bool {
     let entries = sorted(state).into_iter().filter(|entry| wanted(entry));
     let changes: Vec<_> = entries.filter_map(|entry| automerge::Change::try_from(entry.value).ok()).collect();
@@ -203,19 +204,20 @@ fn apply(document: &mut AutoCommit, state: &State<'_>, wanted: impl Fn(&Live<'_>
     false
 }
 
-/// The value that the cells hold; `None` if there is none.
+/// Returns `None` if the cells hold no value.
 pub(super) fn read<C: Content>(cells: &Cells<'_>) -> Option<Json> {
     if cells.is_empty() {
         return None;
     }
     let loaded = cells.load::<C>().ok()?;
-    // There is no value if the cells hold only changes whose dependencies were removed or have not arrived.
+    // Without a snapshot, there is a value only if a change could be applied. A change cannot be applied if its
+    // dependencies were removed or have not arrived.
     let is_there = !cells.snapshots.live.is_empty() || loaded.has_edits;
     loaded.content.clone().filter(|_| is_there)
 }
 
 /// Computes an edit of the value in the cells. If `set` is given, it first replaces the whole value. Then `steps` edit
-/// the result. `what` distinguishes these steps from others of the same document.
+/// the result. `what` distinguishes these steps from other edits of the same document.
 pub(super) fn draft<C: Content>(
     cells: &Cells<'_>,
     me: ReplicaId,
@@ -245,8 +247,8 @@ pub(super) fn draft<C: Content>(
         return Ok(Draft { made_on, edit: Edit::Change(changes) });
     }
     if !cells.changes.live.is_empty() {
-        // A document that was loaded in several steps has its changes in another order. Load it again, because the same
-        // edit must always give the same bytes.
+        // A document that was loaded in several steps has its changes in a different order. Load the document again,
+        // because the same edit must always give the same bytes.
         document = cells.load_anew(C::EMPTY)?.0;
         document.load_incremental(&changes)?;
     }
@@ -286,9 +288,10 @@ fn commit(document: &mut AutoCommit) -> Option<Vec<u8>> {
 }
 
 impl Draft {
-    /// The ops that write the edit into `cells`; none if it changes nothing. Entries that other replicas wrote in the
-    /// meantime are concurrent, and stay. Returns `None` if the edit must be computed again, because `me` edited the
-    /// field in the meantime, or because the entries that the edit is based on are gone.
+    /// Returns the ops that write the edit into `cells`. The list is empty if the edit changes nothing. Entries that
+    /// other replicas wrote in the meantime are concurrent, and stay. Returns `None` if the edit must be computed
+    /// again. This happens if `me` edited the field in the meantime, or if the edit depends on entries that no longer
+    /// exist.
     pub fn place(&self, cells: &Cells<'_>, me: ReplicaId) -> Option<Vec<CellChange>> {
         let seen = |state: &State<'_>, marks: &OrderedSet<Mark>| {
             let (known, new): (Vec<&Live<'_>>, Vec<_>) =
@@ -337,8 +340,8 @@ fn actor(who: Option<ReplicaId>, heads: &[ChangeHash], what: &[u8]) -> ActorId {
     ActorId::from(&hasher.finalize().as_bytes()[..16])
 }
 
-/// Documents that were read or edited recently, newest last, so that the next access need not load them. The cache
-/// changes only the speed, because the entries alone determine the loaded document.
+/// A cache of the documents that were recently read or edited. The most recent document comes last. The cache changes
+/// only the speed, because the entries alone determine the loaded document.
 static LOADED: Mutex<VecDeque<Arc<Loaded>>> = Mutex::new(VecDeque::new());
 
 #[derive(Debug)]
@@ -348,9 +351,10 @@ struct Loaded {
     /// The entries that the document was loaded from.
     marks: Marks,
     bytes: usize,
-    /// True if no changes contradict each other. Then their order does not matter, so more can be applied.
+    /// True if no changes contradict each other. In that case, their order does not matter, so more changes can be
+    /// applied to this document.
     is_clean: bool,
-    /// The document contains more than the base.
+    /// True if the document contains more than the base.
     has_edits: bool,
     content: Option<Json>,
 }
@@ -363,7 +367,8 @@ impl Loaded {
     }
 }
 
-/// The loaded document with exactly these entries, or the one that needs the fewest additional changes.
+/// Finds the cached document with exactly these entries. If there is none, returns the cached document that lacks the
+/// fewest changes.
 fn nearest(marks: &Marks, empty: ObjType) -> Option<Arc<Loaded>> {
     let mut all = LOADED.lock().unwrap_or_else(PoisonError::into_inner);
     let fits = |loaded: &Loaded| {

@@ -1,12 +1,12 @@
-//! Counters: `gcounter` and `pncounter`. One cell holds the whole counter. In it, each replica has an entry of its own,
-//! its *share*. Only that replica replaces it, so concurrent increments never touch the same entry. The count is the
-//! sum of the shares.
+//! Counters: `gcounter` and `pncounter`. One cell holds the whole counter. In this cell, each replica has its own
+//! entry, called its *share*. A replica increments only its own share, so concurrent increments never touch the same
+//! entry. The count is the sum of the shares. Concurrent increments can push this sum past the bound of the counter.
 //!
-//! | policy | an increment past the bound | a sum past the bound, which concurrent increments can reach |
+//! | policy | an increment past the bound | a sum past the bound |
 //! |---|---|---|
 //! | `saturate` | stops at the bound | reads as the bound |
-//! | `reset` | starts the count again at 0 | reads as 0; the next increment starts from there |
-//! | `error` | is refused | reads as the bound; increments further past it are refused |
+//! | `reset` | starts the count again at 0 | reads as 0; the next increment starts from 0 |
+//! | `error` | is refused | reads as the bound; increments away from the valid range are refused |
 
 use super::kind::FieldKind;
 use super::live::{Change, Live, State};
@@ -15,7 +15,8 @@ use super::value::Value;
 use crate::clock::ReplicaId;
 
 named! {
-    /// The behaviour at the bound of a counter: `u64` for a `gcounter`, `i64` for a `pncounter`.
+    /// The behaviour of a counter at its bound. A `gcounter` has the range of `u64`, and a `pncounter` has the range of
+    /// `i64`.
     #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
     pub enum Overflow as "overflow policy" {
         #[default]
@@ -46,7 +47,7 @@ impl Counter {
         Self { grows_only: kind == FieldKind::GCounter, overflow }
     }
 
-    /// The count for a sum of shares.
+    /// Converts a sum of shares to the count that readers see.
     pub fn read(self, sum: i128) -> i128 {
         let (low, high) = self.bounds();
         match self.overflow {
@@ -55,8 +56,8 @@ impl Counter {
         }
     }
 
-    /// Plans an increment by `by`. `base` is a number that the field had before it became a counter. It also counts,
-    /// but is not in this cell.
+    /// Plans an increment by `by`. `base` is a number that the field had before it became a counter. This number is
+    /// part of the count, but is not stored in this cell.
     pub fn increment(self, state: &State<'_>, me: ReplicaId, base: i128, by: i128) -> Result<Step, CountError> {
         if self.grows_only && by < 0 {
             return Err(CountError::Shrinks(by));
@@ -72,7 +73,8 @@ impl Counter {
         let step = match self.overflow {
             _ if beyond(wanted) == 0 || beyond(wanted) < beyond(sum) => by,
             Overflow::Error => return Err(CountError::Overflow(wanted)),
-            // Concurrent increments can push the sum past the bound. It stays there, and `read` limits it.
+            // Concurrent increments can push the sum past the bound. The stored sum is not corrected, but `read` limits
+            // its result to the bound.
             _ if by > 0 => (high - sum).max(0),
             _ => (low - sum).min(0),
         };
@@ -90,11 +92,11 @@ pub enum Step {
     Nothing,
     /// Only this replica's share changes.
     Share(Change),
-    /// The whole count starts again, without its earlier base.
+    /// The whole count starts again. The earlier `base` no longer counts.
     Restart(Change),
 }
 
-/// The sum of the shares, unbounded.
+/// The sum of the shares. It may exceed the bounds of the counter.
 pub fn sum(live: &[Live<'_>]) -> i128 {
     live.iter().map(|entry| net(entry.value)).sum()
 }
@@ -106,7 +108,7 @@ fn net(value: &[u8]) -> i128 {
     }
 }
 
-/// A share with the sum `net`.
+/// Creates a share that adds `net` to the count.
 fn share(net: i128) -> Value {
     let clamped = |n: i128| u64::try_from(n.max(0)).unwrap_or(u64::MAX);
     Value::Count { up: clamped(net), down: clamped(-net) }

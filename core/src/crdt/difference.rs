@@ -1,20 +1,21 @@
 //! The difference between two texts, as edits that a person might have made.
 //!
-//! Short differences are compared letter by letter, longer ones word by word. If less than half of a stretch stayed the
-//! same, the whole stretch is replaced: two different texts share thousands of letters by chance, and keeping those is
-//! expensive and useless.
+//! Short differences are compared letter by letter, longer ones word by word. A *stretch* is a changed range of the
+//! text. If less than half of a stretch stayed the same, the whole stretch is replaced. Two unrelated texts share
+//! thousands of letters by chance. Keeping these letters would be expensive and useless.
 
 use std::ops::Range;
 
 use imara_diff::{Algorithm, Diff, InternedInput, Token};
 use unicode_segmentation::UnicodeSegmentation;
 
-/// Compare a stretch letter by letter up to this size: the bytes of both texts together.
+/// A stretch up to this size is compared letter by letter. The size counts the bytes of both texts.
 const LETTERS_MAX: usize = 4 << 10;
-/// Compare a stretch word by word up to this size.
+/// A stretch up to this size is compared word by word.
 const WORDS_MAX: usize = 4 << 20;
 
-/// A stretch shorter than this is always edited and never replaced: `fox` becomes `fog` by one letter.
+/// A stretch shorter than this keeps its unchanged parts. For example, changing `fox` to `fog` replaces only one
+/// letter.
 const ALIKE_BYTES_MIN: usize = 512;
 
 /// Deletes `delete` characters at `at`, and inserts `insert` there. `at` counts code points of the old text.
@@ -77,7 +78,8 @@ fn letters(old: &str, new: &str, stretch: Stretch, found: &mut Vec<Stretch>) {
     }
 }
 
-/// The differences within a stretch, token by token, or the whole stretch if less than half of it stayed the same.
+/// Compares a stretch token by token, and returns the differences. Returns the whole stretch if less than half of it
+/// stayed the same.
 fn compare<'t, T: Iterator<Item = &'t str>>(
     old: &'t str,
     new: &'t str,
@@ -97,7 +99,7 @@ fn compare<'t, T: Iterator<Item = &'t str>>(
     if is_unlike { vec![stretch] } else { changed }
 }
 
-/// Both texts, cut into tokens.
+/// Splits both texts into tokens.
 pub fn tokenized<'t, T: Iterator<Item = &'t str>>(
     old: &'t str,
     new: &'t str,

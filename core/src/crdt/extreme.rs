@@ -23,7 +23,7 @@ pub fn read(live: &[Live<'_>], end: End) -> Option<Value> {
     values.reduce(|best, value| if end.beats(&value, &best) { value } else { best })
 }
 
-/// A write, or `None` if it would not change the value that readers see.
+/// Plans a write. Returns `None` if the write would not change the value that readers see.
 pub fn offer(state: &State<'_>, value: &Value, end: End) -> Option<Change> {
     let improves = read(&state.live, end).is_none_or(|best| end.beats(value, &best));
     improves.then(|| state.replace(value.encode()))

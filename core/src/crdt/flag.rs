@@ -1,5 +1,5 @@
-//! Flags. Both values are stored as entries, so a disabled flag differs from a missing one. If a flag is enabled and
-//! disabled concurrently, the schema determines which one wins.
+//! Flags. Both `true` and `false` are stored as entries, so a disabled flag differs from a missing one. If a flag is
+//! enabled and disabled concurrently, the schema determines which value wins.
 
 use super::live::{Change, Live, State};
 use super::value::Value;
@@ -12,7 +12,7 @@ pub fn read(live: &[Live<'_>], disable_wins: bool) -> Option<bool> {
 }
 
 /// Plans a write. The winning value (`false` if `disable_wins`, else `true`) is always written, so that it beats a
-/// concurrent write of the opposite. The losing value is written only if the flag changes.
+/// concurrent write of the other value. The losing value is written only if the flag changes.
 pub fn set(state: &State<'_>, on: bool, disable_wins: bool) -> Option<Change> {
     let wins = on != disable_wins;
     let needless = !wins && read(&state.live, disable_wins) == Some(on);

@@ -23,12 +23,12 @@ impl Content for Tree {
     }
 }
 
-/// The JSON value; `None` if no live entry holds one.
+/// Returns `None` if the cells hold no JSON value.
 pub fn read(cells: &Cells<'_>) -> Option<Json> {
     collaborative::read::<Tree>(cells)
 }
 
-/// Makes the value `new`, writing only the parts that differ.
+/// Sets the value to `new`. Writes only the parts that differ.
 pub fn set(cells: &Cells<'_>, me: ReplicaId, new: &Json) -> Result<Draft, EditError> {
     collaborative::draft::<Tree>(cells, me, Some(new), b"", |_| Ok(()))
 }
@@ -76,8 +76,8 @@ fn fill(document: &mut AutoCommit, object: &ObjId, old: Option<&Json>, new: &Jso
 }
 
 /// Keeps the elements that both lists share at their start and end. So an insertion writes only the new elements, and
-/// merges with edits around it. Automerge has `update_object`, but in version 0.12 it deletes from the front if a list
-/// shrinks at its end.
+/// merges with edits around it. Automerge has `update_object`, but this function has a bug in version 0.12. If a list
+/// shrinks at its end, the function deletes elements from the front.
 fn fill_list(document: &mut AutoCommit, list: &ObjId, old: &[Json], items: &[Json]) -> Result<(), EditError> {
     let head = old.iter().zip(items).take_while(|(old, new)| old == new).count();
     let tail = old[head..].iter().rev().zip(items[head..].iter().rev()).take_while(|(old, new)| old == new).count();
@@ -109,7 +109,7 @@ fn at(document: &AutoCommit, parent: &ObjId, prop: Prop) -> Option<Json> {
             ScalarValue::Int(int) => (*int).into(),
             ScalarValue::Uint(int) => (*int).into(),
             ScalarValue::F64(float) => (*float).into(),
-            // Nothing here writes the other scalars.
+            // This module never writes other scalar types.
             _ => Json::Null,
         },
     })

@@ -10,8 +10,8 @@ named! {
     #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
     #[repr(u8)]
     pub enum FieldKind {
-        /// The cell of the document itself. Without a live entry in it, the document is hidden. No schema can declare
-        /// this kind.
+        /// The cell of the document itself. If this cell has no live entry, the document is hidden. No schema can
+        /// declare this kind.
         Existence = 1 => "existence",
         GCounter = 2 => "gcounter",
         PnCounter = 3 => "pncounter",
@@ -35,7 +35,7 @@ named! {
 use FieldKind::*;
 
 impl FieldKind {
-    /// Every kind a schema can declare, by number.
+    /// All kinds that a schema can declare, sorted by number.
     pub const DECLARABLE: [FieldKind; 15] =
         [GCounter, PnCounter, GSet, OrSet, Flag, Max, Min, Lww, Fww, Mv, Map, Text, Json, Contested, Quorum];
 
@@ -56,7 +56,7 @@ impl FieldKind {
         matches!(self, GSet | OrSet)
     }
 
-    /// Returns true if the keys of a map can be of this kind. Its state must be one small cell.
+    /// Returns true if the values of a map can have this kind. Such a value must fit into one small cell.
     pub fn fits_map(self) -> bool {
         !matches!(self, Existence | GSet | OrSet | Map | Text | Json | Quorum)
     }

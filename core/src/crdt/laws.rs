@@ -1,6 +1,6 @@
 //! Checks the same laws for every kind.
 //!
-//! The test runs a random history. The kind plans each write, at a replica that sees only the ops it has received.
+//! The test runs a random history. Each write is planned at one replica, which sees only the ops that it has received.
 //! Between the writes there are random deliveries, duplicates and state joins. Then these laws must hold:
 //!
 //! - `state = f(ops)`: the live entries of a node are the ops that its clock covers, except the ops that a covered op
@@ -71,8 +71,8 @@ struct Node {
     cells: OrderedMap<Sub, Entries>,
 }
 
-/// The ids have another order than the slots. So the test fails if a read rule compares slots, which differ between
-/// nodes.
+/// The ids and the slots sort in different orders. So the test fails if a read rule compares slots, which differ
+/// between nodes.
 fn replica(slot: u32) -> ReplicaId {
     let n = [2, 0, 3, 1][slot as usize % 4];
     ReplicaId { node: NodeId([n; 32]), incarnation: Incarnation([9; 16]) }
@@ -129,7 +129,7 @@ impl Node {
         self.clock.join(&other.clock);
     }
 
-    /// The state that must result from a set of ops: those that no op in the set supersedes.
+    /// The state that must result from a set of ops. It contains each op that no other op in the set supersedes.
     fn of_ops<'a>(ops: impl Iterator<Item = &'a Op> + Clone) -> Self {
         let dead: OrderedSet<Dot> = ops.clone().flat_map(|op| op.change.supersedes.iter().copied()).collect();
         let mut node = Node::default();
@@ -176,8 +176,8 @@ fn run(kind: &Kind, steps: &[Act]) -> Result<(Vec<Op>, Vec<Node>), TestCaseError
                 let node = &mut nodes[*at as usize];
                 for (sub, change) in (kind.plan)(node, *at, *wish) {
                     let dot = Dot::new(Slot(*at), node.clock.get(Slot(*at)) + 1);
-                    // There are few different times, so that some writes of different replicas or of one batch have the
-                    // same time.
+                    // The time advances slowly. So some writes have the same time, within one batch or on different
+                    // replicas.
                     let op = Op { dot, at: HybridTime(tick as u64 / 8), sub, change };
                     node.deliver(&op);
                     prop_assert!(node.clock.covers(dot), "a plan superseded a dot its writer had not seen");
@@ -314,7 +314,7 @@ fn read_map(node: &Node) -> Json {
     Json::Object(object)
 }
 
-/// Makes every document so large that edits store only their changes.
+/// This padding makes every document so large that edits store only their changes.
 static LARGE: LazyLock<String> = LazyLock::new(|| {
     let block = |n: u64| format!("{:016x}", xxhash_rust::xxh3::xxh3_64(&n.to_le_bytes()));
     (0..1_000).map(block).collect()

@@ -35,12 +35,12 @@ impl State<'_> {
         self.live.iter().map(|entry| entry.dot).chain(self.records.iter().copied()).collect()
     }
 
-    /// A write that leaves its own value as the only entry.
+    /// Plans a write that replaces all entries of the cell.
     pub fn replace(&self, value: Vec<u8>) -> Change {
         Change { value: Some(value), supersedes: self.dots() }
     }
 
-    /// A removal, or `None` when there is nothing to remove.
+    /// Plans a removal. Returns `None` if there is nothing to remove.
     pub fn remove(&self) -> Option<Change> {
         (!self.live.is_empty()).then(|| Change { value: None, supersedes: self.dots() })
     }
@@ -54,8 +54,8 @@ pub struct Change {
     pub supersedes: Vec<Dot>,
 }
 
-/// A live entry for tests. The slots have another order than the ids. So a test fails if a read rule compares slots,
-/// which differ between nodes.
+/// A live entry for tests. The slots and the ids sort in different orders. So a test fails if a read rule compares
+/// slots, which differ between nodes.
 #[cfg(test)]
 pub(super) fn entry(node: u8, seq: u64, at: u64, value: &[u8]) -> Live<'_> {
     use crate::clock::{Incarnation, NodeId, Slot};

@@ -3,7 +3,7 @@
 
 use super::kind::FieldKind;
 
-/// `kind tag u8 | key`: identifies a cell of the map within its field.
+/// Returns the bytes `kind tag u8 | key`. They identify a cell of the map within its field.
 pub fn encode_key(kind: FieldKind, key: &str) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(1 + key.len());
     bytes.push(kind.tag());

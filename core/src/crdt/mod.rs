@@ -2,10 +2,11 @@
 //!
 //! To apply an op, the engine removes the dots that the op supersedes and adds the op's own entry. It does this the
 //! same way for every type. So a type has only two parts. A *read rule* turns the live entries of a cell into a value.
-//! It depends only on the entries, so all nodes with the same entries read the same value. A *plan* turns a request
-//! (`increment by 3`) into one op: a value, and the dots that it supersedes. This node must have all of these dots.
+//! This value depends only on the entries, so all nodes with the same entries read the same value. A *plan* turns a
+//! request (`increment by 3`) into one op: a value, and the dots that it supersedes. A node can supersede only dots
+//! that it has seen.
 //!
-//! Nothing in `crdt` knows documents, schemas, who is connected or what time it is. Start with [`live`] and
+//! Nothing in `crdt` depends on documents, schemas, connections or the current time. Start with [`live`] and
 //! [`register`]. `laws` tests every kind against the same laws.
 
 pub mod based;

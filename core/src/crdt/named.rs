@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-/// Defines an enum with a name for each variant. It gets `ALL`, `name` and `Display`; with `as "what it is"` also
-/// `FromStr`.
+/// Defines an enum with a name for each variant. The enum gets `ALL`, `name` and `Display`. With `as "what it is"`, it
+/// also implements `FromStr`.
 macro_rules! named {
     (
         $(#[$about:meta])*

@@ -1,5 +1,5 @@
-//! A field that a quorum decides. Each decision is written here as an ordinary entry, so it spreads and is read like
-//! any other. The version orders the decisions, no matter who writes them and in which order.
+//! A field that a quorum decides. Each decision is stored as an ordinary entry. So it is replicated and read like any
+//! other entry. The decision with the highest version wins. The writer and the order of the writes do not matter.
 //!
 //! An entry is `version u64, little-endian | value`, with the value in its canonical form. If the quorum decided to
 //! remove the value, the `value` part is empty.
@@ -12,7 +12,7 @@ const VERSION: usize = 8;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Decided<'a> {
     pub version: u64,
-    /// `None`: the field was removed.
+    /// `None` if the field was removed.
     pub value: Option<&'a [u8]>,
 }
 
@@ -32,7 +32,7 @@ pub fn latest<'a>(live: &[Live<'a>]) -> Option<Decided<'a>> {
     live.iter().filter_map(|entry| Decided::decode(entry.value)).max()
 }
 
-/// Writes a decision. Returns `None` if this node already has the same or a later one.
+/// Writes a decision. Returns `None` if this node already has this decision or a later one.
 pub fn publish(state: &State<'_>, decided: &Decided<'_>) -> Option<Change> {
     let is_news = latest(&state.live).is_none_or(|known| known.version < decided.version);
     is_news.then(|| state.replace(decided.encode()))

@@ -12,15 +12,16 @@ use super::value::Value;
 named! {
     /// The rule that resolves the siblings of a contested register at each read.
     ///
-    /// The first five need only the siblings, so this module can apply them. The others may also need settings, the
-    /// document or a decision: see `conflict::resolver`. If they find no result, readers see the last writer's value.
+    /// The first five resolvers need only the siblings, so this module can apply them. The others may also need
+    /// settings, the document or a decision: see `conflict::resolver`. If they find no result, readers see the last
+    /// writer's value.
     #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum Resolver as "resolver" {
         #[default]
         LastWriter => "last_writer",
         FirstWriter => "first_writer",
-        /// The value is the array of all siblings, newest first. A single sibling is the value itself.
+        /// The value is the array of all siblings, newest first. A single value is not wrapped in an array.
         KeepAll => "keep_all",
         Max => "max",
         Min => "min",
@@ -32,9 +33,9 @@ named! {
         Priority => "priority",
         /// The sibling that is best by declared criteria.
         Prioritize => "prioritize",
-        /// Ignores all concurrent writes and keeps the value before them.
+        /// Ignores all concurrent writes and keeps the previous value.
         Discard => "discard",
-        /// Applies the changes of all siblings to the value before them.
+        /// Compares each sibling with the previous value, and merges the changes.
         ThreeWay => "three_way",
         /// Merges the edits of a text.
         Text => "text",
@@ -46,7 +47,7 @@ named! {
         Custom => "custom",
         /// A quorum of voters decides.
         Vote => "vote",
-        /// A model, trained on this cluster's own decisions, picks the resolver.
+        /// A model picks the resolver. The model is trained on the decisions of this cluster.
         Advisor => "advisor",
         /// A person decides.
         Manual => "manual",
@@ -54,7 +55,8 @@ named! {
 }
 
 impl Resolver {
-    /// Returns true if the resolver needs the value that the siblings replaced. Entries then carry that value.
+    /// Returns true if the resolver needs the value that the siblings replaced. With such a resolver, each entry also
+    /// stores the replaced value.
     pub fn needs_base(self) -> bool {
         matches!(self, Resolver::Discard | Resolver::ThreeWay | Resolver::Text | Resolver::Rollback)
     }
@@ -94,8 +96,8 @@ impl Reading {
     }
 }
 
-/// Resolves the siblings. Ignores entries that do not decode, because a newer version wrote them. `None` if no entry is
-/// left.
+/// Resolves the siblings. Ignores entries that do not decode, such as entries from a newer version. Returns `None` if
+/// no entry is left.
 pub fn settle(live: &[Live<'_>], resolver: Resolver) -> Option<Reading> {
     let decoded = |entry: &Live<'_>| Value::decode(entry.value).ok();
     let one = |entry: Option<&Live<'_>>| entry.and_then(decoded).map(Reading::One);
@@ -118,8 +120,8 @@ pub fn settle(live: &[Live<'_>], resolver: Resolver) -> Option<Reading> {
     }
 }
 
-/// A write. `None` if the register already has this value and no siblings. If there are siblings, the write resolves
-/// them.
+/// Plans a write. Returns `None` if the register already has this value and no siblings. If there are siblings, the
+/// write resolves them.
 pub fn set(state: &State<'_>, value: Vec<u8>) -> Option<Change> {
     let same = matches!(&state.live[..], [only] if split(only.value).0 == value);
     (!same).then(|| state.replace(value))
@@ -129,7 +131,7 @@ pub fn set(state: &State<'_>, value: Vec<u8>) -> Option<Change> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AlreadyWritten;
 
-/// A write to a first-writer register. If it already has this value, nothing is written.
+/// Plans a write to a first-writer register. If the register already has this value, nothing is written.
 pub fn set_first(state: &State<'_>, value: Vec<u8>) -> Result<Option<Change>, AlreadyWritten> {
     match earliest(&state.live) {
         None => Ok(Some(state.replace(value))),

@@ -1,18 +1,18 @@
 //! Sets: `gset` and `orset`. Each element is a cell of its own, named by the element's encoded value. The element is in
 //! the set while the cell has a live add. A remove supersedes only the entries that it saw. So a concurrent add wins.
 //!
-//! A field can contain a list from before it was a set. The set then continues from that list. To remove an element of
-//! the list, a remove writes an entry that contains a hash of the list. This entry hides the element only
-//! in this list, and not in a list that somebody else writes at the same time.
+//! A field can contain a list that was written before the field became a set. The elements of this list also belong to
+//! the set. To remove an element of the list, a node writes an entry that contains a hash of the list. This entry hides
+//! the element only in this list. It has no effect on another list that is written concurrently.
 
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::live::{Change, Live, State};
 
-/// The value of an add. Other values are the hashes of lists.
+/// The value of an entry that adds the element. All other entries contain hashes of lists.
 const ADDED: &[u8] = b"";
 
-/// Returns true if the element was added to the set itself.
+/// Returns true if the element was added to the set. Elements of an earlier list do not count.
 pub fn has(state: &State<'_>) -> bool {
     state.live.iter().any(|entry| entry.value == ADDED)
 }
@@ -32,7 +32,8 @@ pub fn add(state: &State<'_>) -> Change {
     state.replace(ADDED.to_vec())
 }
 
-/// Adds the element only if it is missing. For grow-only sets, and for writes that replace the whole set.
+/// Adds the element only if it is missing. Grow-only sets use this function, and so do writes that replace the whole
+/// set.
 pub fn ensure(state: &State<'_>) -> Option<Change> {
     (!has(state)).then(|| add(state))
 }
@@ -42,7 +43,7 @@ pub fn remove(state: &State<'_>) -> Option<Change> {
     state.remove()
 }
 
-/// Removes an element that these lists also have.
+/// Removes the element from the set, and hides it in `lists`.
 pub fn remove_from<'l>(state: &State<'_>, lists: impl Iterator<Item = &'l Live<'l>>) -> Change {
     state.replace(lists.flat_map(hash).collect())
 }

@@ -13,7 +13,7 @@ use crate::clock::ReplicaId;
 /// A step of an edit. The steps of an edit are applied together. Positions count Unicode code points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum TextEdit<'a> {
-    /// Replaces the text, by editing only the places where it differs.
+    /// Replaces the text. Edits only the places where the old and the new text differ.
     Set(&'a str),
     /// Deletes `delete` characters at `at`, then inserts text there.
     Splice { at: usize, delete: usize, insert: &'a str },
@@ -27,7 +27,7 @@ impl TextEdit<'_> {
         }
     }
 
-    /// Checks the step against a text of `len` characters. Returns the length after it.
+    /// Checks the step against a text of `len` characters. Returns the length of the text after the step.
     fn check(&self, len: usize) -> Result<usize, EditError> {
         match *self {
             Self::Set(new) => Ok(new.chars().count()),
@@ -55,7 +55,7 @@ impl Content for Text {
     }
 }
 
-/// The text; `None` if no live entry holds one.
+/// Returns `None` if the cells hold no text.
 pub fn read(cells: &Cells<'_>) -> Option<Json> {
     collaborative::read::<Text>(cells)
 }

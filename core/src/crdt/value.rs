@@ -9,7 +9,7 @@ use serde_json::Value as Json;
 
 use super::based;
 
-/// Longest encoded value, in bytes. A batch of a few such values still fits a frame.
+/// The maximum size of an encoded value, in bytes. A batch of a few such values still fits a frame.
 pub const VALUE_BYTES_MAX: usize = 1 << 20;
 
 const NULL: u8 = 0;
@@ -30,7 +30,7 @@ pub enum Value {
     /// Finite, and never -0.0.
     Float(f64),
     Str(String),
-    /// JSON has no such type, so it reads as `{"base16": "…"}`.
+    /// JSON has no such type, so bytes are shown as `{"base16": "…"}`.
     Bytes(Vec<u8>),
     /// The canonical text of an array or an object, or of an integer beyond `i64`.
     Json(String),
@@ -84,8 +84,8 @@ impl Value {
         }
     }
 
-    /// The same bytes as `Value::from_json(json).encode()`, but without a copy of a string. Every plain write uses
-    /// this.
+    /// Returns the same bytes as `Value::from_json(json).encode()`, but avoids one copy of a string. Every plain write
+    /// calls this function.
     pub fn encode_json(json: &Json) -> Vec<u8> {
         let Json::String(text) = json else { return Value::from_json(json).encode() };
         let mut bytes = Vec::with_capacity(1 + text.len());
@@ -140,7 +140,7 @@ impl Value {
         }
     }
 
-    /// A share of a counter reads as `up - down`. JSON text that does not parse reads as a string. Only a faulty peer
+    /// A share of a counter becomes the number `up - down`. Invalid JSON text becomes a string. Only a faulty peer
     /// writes such text.
     pub fn to_json(&self) -> Json {
         match self {
@@ -165,8 +165,9 @@ impl Value {
         }
     }
 
-    /// A total order: null, booleans, numbers by their exact value (an integer before an equal float), strings by
-    /// code point, bytes, arrays and objects by their canonical text, shares of counters.
+    /// Defines a total order. The types sort in this order: null, booleans, numbers, strings, bytes, arrays and
+    /// objects, shares of counters. Numbers sort by their exact value, and an integer comes before an equal float.
+    /// Strings sort by code point. Arrays and objects sort by their canonical text.
     pub fn compare(a: &Value, b: &Value) -> Ordering {
         use Value::*;
         match (a, b) {
@@ -200,7 +201,7 @@ impl Value {
     }
 }
 
-/// JSON for an integer: exact within `i64` and `u64`, else the nearest float.
+/// Converts an integer to JSON. An integer that fits neither `i64` nor `u64` becomes the nearest float.
 pub fn integer_to_json(int: i128) -> Json {
     match (i64::try_from(int), u64::try_from(int)) {
         (Ok(int), _) => Json::from(int),
@@ -237,12 +238,12 @@ impl Number {
 
 /// Compares with the float's floor, so that the integer is not rounded. If both are equal, the integer comes first.
 fn compare_mixed(int: i128, float: f64) -> Ordering {
-    // The cast saturates. This is safe, because every integer here is far within i128.
+    // The cast saturates. This is safe, because every integer here is far from the limits of `i128`.
     int.cmp(&(float.floor() as i128)).then(Ordering::Less)
 }
 
 fn canonical(float: f64) -> f64 {
-    // -0.0 + 0.0 is 0.0; every other float stays.
+    // -0.0 + 0.0 is 0.0; every other float stays the same.
     float + 0.0
 }
 
@@ -379,7 +380,8 @@ mod tests {
             json!(0.0),
             json!(0.5),
             json!(1),
-            // The float 2^53 comes between two integers. As a float, the larger one would be equal to it.
+            // The float 2^53 comes between two integers. Converting the larger integer to a float would round it to
+            // 2^53.
             json!(9007199254740991i64),
             json!(9007199254740992.0),
             json!(9007199254740993i64),

@@ -10,9 +10,9 @@ pub struct Address {
     collection_len: u8,
 }
 
-/// Longest id, in bytes.
+/// The maximum length of an id, in bytes.
 pub const ID_BYTES_MAX: usize = 512;
-/// Longest collection name, in bytes.
+/// The maximum length of a collection name, in bytes.
 pub const COLLECTION_BYTES_MAX: usize = 64;
 
 /// An invalid document name.
@@ -67,7 +67,7 @@ impl Address {
 }
 
 /// Returns true if the name has a `.` or `..` between slashes. HTTP clients remove such segments from a URL, even if
-/// they are percent-encoded (WHATWG URL, section 4.4), so the request would reach something else.
+/// they are percent-encoded (WHATWG URL, section 4.4). So the request would go to a different path.
 pub fn has_dot_segment(name: &str) -> bool {
     name.split('/').any(|segment| matches!(segment, "." | ".."))
 }

@@ -1,13 +1,14 @@
-//! A batch holds the ops of one local transaction, or of a few that were grouped. Their dots are consecutive and belong
-//! to one replica. A batch is signed once and chained by hash. It is applied, sent and stored as a whole.
+//! A batch holds the ops of one local transaction, or of a few grouped transactions. The dots of these ops are
+//! consecutive and belong to one replica. A batch is signed once and chained by hash. It is applied, sent and stored as
+//! a whole.
 //!
-//! A [`Naming`] defines how ops name replicas: by slots on a link, by full ids in the outbox and in the signed bytes.
-//! The encoding of an op is
+//! A [`Naming`] defines how ops name replicas. On a link, ops use slots. In the outbox and in the signed bytes, they
+//! use full ids. The encoding of an op is
 //!
 //! ```text
 //! document (length, 0 = as before; name) | cell key | value (length + 1, 0 = a removal) | time (signed delta)
 //!   | superseded: count, then for each: 0, how many seqs before this op      (a dot of the batch's own replica)
-//!                                    or replica, seq                        (a dot of another)
+//!                                    or replica, seq                        (a dot of another replica)
 //! ```
 
 use smallvec::SmallVec;
@@ -21,14 +22,14 @@ use crate::clock::{Dot, HybridTime, ReplicaId, ReplicaTable, Slot};
 pub const OPS_MAX: usize = 65_536;
 /// The maximum size of the encoded ops of one batch. This is enough for two request bodies of the maximum size.
 pub const BATCH_BYTES_MAX: usize = 16 << 20;
-/// Longest value that a node accepts from another, in bytes. The values that a node writes are shorter, see
+/// The maximum size in bytes of a value that a node accepts from a peer. The values that a node writes are shorter, see
 /// [`value::VALUE_BYTES_MAX`](crate::crdt::value::VALUE_BYTES_MAX).
 pub const VALUE_BYTES_MAX: usize = 8 << 20;
 
 /// The dots that an op supersedes. Most ops supersede none or one.
 pub type Dots = SmallVec<[Dot; 2]>;
 
-/// A change to a cell, borrowed.
+/// A change to a cell. It borrows its data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpRef<'a> {
     /// `collection/id`.
@@ -69,7 +70,7 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// How encoded ops name replicas. A name never starts with 0: that byte stands for the batch's own replica.
+/// Defines how encoded ops refer to replicas. A name never starts with 0: that byte stands for the batch's own replica.
 pub trait Naming {
     fn write(&self, slot: Slot, writer: &mut Writer);
     /// Reads a name, and returns our slot of the replica.
@@ -144,7 +145,7 @@ impl<N: Naming> OpWriter<N> {
         Self { writer: Writer::new(), naming, replica, document: String::new(), at: HybridTime::default() }
     }
 
-    /// Appends the op of seq `seq`.
+    /// Appends an op with the sequence number `seq`.
     pub fn push(&mut self, seq: u64, op: &OpRef<'_>) {
         let writer = &mut self.writer;
         write_cell_name(writer, &mut self.document, op.document, op.key);
@@ -176,7 +177,7 @@ impl<N: Naming> OpWriter<N> {
     }
 }
 
-/// Reads the ops of a batch, checking each against every bound.
+/// Reads the ops of a batch, and checks that each op is within all limits.
 #[derive(Debug)]
 pub struct OpReader<'a, N> {
     reader: Reader<'a>,
@@ -252,7 +253,8 @@ impl<'a, N: Naming> Iterator for OpReader<'a, N> {
     }
 }
 
-/// Writes a document's name and a cell's key. If the name equals `last`, the previous name, it is written as empty.
+/// Writes a document's name and a cell's key. `last` is the previous name. A repeated name is written as an empty
+/// string.
 pub fn write_cell_name(writer: &mut Writer, last: &mut String, document: &str, key: &[u8]) {
     if last == document {
         writer.varint(0);
@@ -275,7 +277,7 @@ pub fn read_cell_name<'a>(reader: &mut Reader<'a>, last: &mut &'a str) -> Result
     if fits { Ok(key) } else { Err(DecodeError::Bounds("a cell's name")) }
 }
 
-/// Refuses a document's name that no correct node accepts.
+/// Returns an error if the document name is invalid.
 pub fn check_name(name: &str) -> Result<(), DecodeError> {
     let fits = name.len() <= COLLECTION_BYTES_MAX + 1 + ID_BYTES_MAX;
     if fits && Address::parse(name).is_ok() { Ok(()) } else { Err(DecodeError::Bounds("a document's name")) }

@@ -1,5 +1,5 @@
-//! The schemas of the built-in collections. They declare the types that inference would get wrong, and every field that
-//! a built-in workflow (task queues, VMs, workers, …) reads or writes.
+//! The schemas of the built-in collections. They declare the types that inference would get wrong. They also declare
+//! every field that a built-in workflow (task queues, VMs, workers, …) reads or writes.
 //!
 //! A user's schema for such a collection can add fields, and change how conflicts are settled. If it gives a field a
 //! type that would break a built-in workflow, [`check`] refuses the schema. If an older version accepted such a type,
@@ -51,7 +51,7 @@ pub fn check(collection: &str, schema: &Schema) -> Result<(), Unusable> {
     Ok(())
 }
 
-/// The schema that applies to a collection: the user's `schema`, completed by the built-in one.
+/// Returns the effective schema of a collection. It combines the user's `schema` with the built-in schema.
 pub fn in_force(collection: &str, schema: Schema) -> Schema {
     match builtin(collection) {
         Some(built_in) => schema.over(built_in, |field| is_relied_on(collection, field)),

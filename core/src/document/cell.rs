@@ -1,22 +1,23 @@
 //! A cell is the smallest unit that merges. It contains entries, each with its own dot. An entry without a value is a
 //! *removal record*: it stands for a removal that some members may not have seen yet.
 //!
-//! Packed form of a cell's entries, in order of their dots, little-endian:
+//! In the packed form, the entries of a cell are sorted by dot. Numbers are little-endian. Each entry has this layout:
 //! `dot u64 | hybrid time u64 | value length + 1, u32 (0 = removal record) | value`.
 
 use crate::clock::{Dot, HybridTime};
 
-/// Longest field name, in bytes.
+/// The maximum length of a field name, in bytes.
 pub const FIELD_BYTES_MAX: usize = 128;
-/// Longest set element or map key, in bytes.
+/// The maximum length of a set element or a map key, in bytes.
 pub const SUB_BYTES_MAX: usize = 4096;
 
 const ENTRY_HEADER: usize = 20;
 
-/// The name of a cell within its document: the field, the tag of the field's type, and the element or key for sets and
-/// maps. The tag is part of the name. So if nodes disagree about the type, their entries are never mixed.
+/// The name of a cell within its document. It contains the field and the tag of the field's type. For a set or a map,
+/// it also contains the element or key. Because of the tag, nodes that disagree about the type write to different
+/// cells.
 ///
-/// Written as `field length u8 | field | tag u8 | sub`. In this order, the cells of one field are neighbours.
+/// The encoding is `field length u8 | field | tag u8 | sub`. So the cells of one field sort next to each other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CellKey<'a> {
     pub field: &'a str,
@@ -77,7 +78,7 @@ impl<'a> EntryRef<'a> {
     }
 }
 
-/// A cell in packed form, borrowed.
+/// A reference to a cell in packed form.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CellRef<'a> {
     pub key: &'a [u8],
@@ -95,8 +96,8 @@ impl<'a> CellRef<'a> {
     }
 }
 
-/// Iterates over the entries in the order of their dots. It stops at invalid bytes. Check for them with
-/// [`entries_are_whole`].
+/// Iterates over the entries in the order of their dots. It stops at invalid bytes. Use [`entries_are_whole`] to detect
+/// such bytes.
 #[derive(Clone, Debug)]
 pub struct Entries<'a> {
     rest: &'a [u8],
@@ -125,8 +126,8 @@ pub fn entries_are_whole(packed: &[u8]) -> bool {
     true
 }
 
-/// Applies an op to a cell: writes to `packed` the entries of `cell` that are not in `superseded`, plus `new`. Every op
-/// changes cells in this way, without regard to type, schema or time (rule R5 in `ARCHITECTURE.md`).
+/// Applies an op to a cell, and writes the result to `packed`. The entries in `superseded` are removed, and `new` is
+/// added. Every op changes cells in this way, without regard to type, schema or time (rule R5 in `ARCHITECTURE.md`).
 pub fn apply_op(cell: &[u8], superseded: &[Dot], new: EntryRef<'_>, packed: &mut Vec<u8>) {
     packed.clear();
     let mut pending = Some(new);

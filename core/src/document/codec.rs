@@ -2,12 +2,12 @@
 //!
 //! [`Writer`] and [`Reader`] handle the frequent formats: varints and slices with a length. Rare messages use serde and
 //! bincode. Their size is limited, trailing bytes are refused, and no transmitted type is recursive or zero-sized. So
-//! decoding never costs more than the length of the input suggests.
+//! the length of the input limits the cost of decoding.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// First byte of every message and of every stored row that is not self-describing.
+/// The first byte of every message. A stored row also starts with this byte, unless the row is self-describing.
 pub const FORMAT_VERSION: u8 = 1;
 
 /// The maximum size of an encoded serde message.
@@ -129,7 +129,7 @@ impl<'a> Reader<'a> {
         let mut value = 0u64;
         for shift in (0..64).step_by(7) {
             let byte = self.u8()?;
-            // The tenth byte has room for one bit.
+            // The tenth byte can hold only one bit.
             if shift == 63 && byte > 1 {
                 break;
             }
@@ -146,8 +146,8 @@ impl<'a> Reader<'a> {
         Ok((n >> 1) as i64 ^ -((n & 1) as i64))
     }
 
-    /// A count of items that take at least `bytes_each` bytes. Fails if the input is too short for them, so that the
-    /// caller can allocate for them at once.
+    /// Reads the number of items that follow. Each item takes at least `bytes_each` bytes. Fails if the remaining input
+    /// is too short for that many items. So the caller can safely allocate memory for all items.
     pub fn count(&mut self, bytes_each: usize) -> Result<usize, DecodeError> {
         let count = self.varint()?;
         let fits = count <= (self.rest.len() / bytes_each.max(1)) as u64;
@@ -176,8 +176,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Encodes a rare message. Our own types always encode. If one does not, the message is empty, and every decoder
-/// refuses it.
+/// Encodes a rare message. Encoding should never fail for our own types. If it does fail, the message is empty, and
+/// every decoder refuses it.
 pub fn encode_serde<T: Serialize>(value: &T) -> Vec<u8> {
     bincode::serde::encode_to_vec(value, bincode::config::standard()).unwrap_or_default()
 }

@@ -1,7 +1,7 @@
-//! Loads texts and JSON values that are slow to read because nobody read them recently.
+//! Loads texts and JSON values into the cache. A large value is slow to read if it is not cached.
 //!
-//! [`collaborative`](crate::crdt::collaborative) caches what it loads. So before you read such a document under a lock,
-//! load it once without the lock.
+//! [`collaborative`](crate::crdt::collaborative) caches what it loads. So load a document once before you take a lock.
+//! Reading it under the lock is then fast.
 
 use super::cell::CellKey;
 use super::packed::Document;
@@ -26,7 +26,7 @@ pub fn load(document: &Document, replica_table: &ReplicaTable) {
     }
 }
 
-/// The fields with collaborative types. Skips all other cells, because a set may have a million.
+/// Returns the fields with collaborative types. Skips all other cells, because a set may have a million cells.
 fn fields<'a>(document: &'a Document, replica_table: &ReplicaTable) -> Vec<(FieldKind, Cells<'a>)> {
     let (mut found, mut bound) = (Vec::new(), vec![0]);
     loop {

@@ -8,7 +8,8 @@ use crate::clock::ReplicaTable;
 use crate::crdt::FieldKind;
 use crate::crdt::quorum::{Decided, latest, publish};
 
-/// The op that writes a decision into a document. `None` if the document has it already, or a later one.
+/// Plans the op that writes a decision into a document. Returns `None` if the document already has this decision or a
+/// later one.
 pub fn plan_decided(
     document: &Document,
     replica_table: &ReplicaTable,
@@ -21,7 +22,7 @@ pub fn plan_decided(
     Some(PlannedOp { key, value: change.value, supersedes: change.supersedes })
 }
 
-/// The decisions that the document has, by field.
+/// Returns the latest decision for each field of the document.
 pub fn all_published<'d>(
     document: &'d Document,
     replica_table: &ReplicaTable,
@@ -29,7 +30,7 @@ pub fn all_published<'d>(
     decided_cells(document).filter_map(|(field, cell)| Some((field, latest(&state(cell, replica_table).live)?)))
 }
 
-/// The cells that hold decisions, by field.
+/// Returns each cell that holds decisions, with the name of its field.
 pub fn decided_cells(document: &Document) -> impl Iterator<Item = (&str, CellRef<'_>)> {
     document.cells().filter_map(|cell| {
         let key = CellKey::decode(cell.key)?;
@@ -37,7 +38,7 @@ pub fn decided_cells(document: &Document) -> impl Iterator<Item = (&str, CellRef
     })
 }
 
-/// The decision that the document has.
+/// Returns the latest decision for `field` in this document.
 pub fn published<'d>(document: &'d Document, replica_table: &ReplicaTable, field: &str) -> Option<Decided<'d>> {
     let key = CellKey { field, tag: FieldKind::Quorum.tag(), sub: b"" }.encode();
     latest(&state(document.cell(&key)?, replica_table).live)

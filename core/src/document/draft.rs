@@ -1,9 +1,10 @@
-//! Edits of `text` and `json` fields that are computed before the write is planned.
+//! Computes edits of `text` and `json` fields before the write is planned.
 //!
 //! Such an edit can take a second: it loads a history and compares texts. The node must not hold its lock for that
 //! long, so it plans a write in up to three steps. First it plans with [`Drafts::quick`]. If an edit would take long,
-//! the plan ends with [`PlanError::Undrafted`]. Then the node plans the write on a copy of the documents, without the
-//! lock, with [`Drafts::recording`]. Last, it plans on the real documents again, with the recorded drafts.
+//! the plan ends with [`PlanError::Undrafted`]. In that case, the node releases the lock and plans the write on a copy
+//! of the documents. This second step uses [`Drafts::recording`]. Finally, the node plans on the real documents again,
+//! with the recorded drafts.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -18,7 +19,7 @@ use crate::crdt::collaborative::{CellChange, Cells, Draft, EditError, WHOLE_BYTE
 use crate::crdt::text::TextEdit;
 use crate::crdt::{json, text};
 
-/// How many edits of small fields one write can make without drafts.
+/// The maximum number of small edits that one write can make without drafts.
 const QUICK_EDITS_MAX: usize = 16;
 
 /// The new value of a collaborative field.
@@ -71,7 +72,7 @@ impl Drafts {
         Self { mode: Mode::Quick, ..self }
     }
 
-    /// The ops that change the field `name` to `new_value`.
+    /// Returns the ops that change the field `name` to `new_value`.
     pub(super) fn edit(
         &self,
         name: &str,

@@ -1,4 +1,4 @@
-//! Writes of documents, and the errors of those that are refused.
+//! The types that describe a write of a document, and the errors for refused writes.
 
 use serde_json::{Map, Value as Json};
 use thiserror::Error;
@@ -32,7 +32,7 @@ pub enum Edit {
     UnsetKey { field: String, key: String },
     /// Adds `by` to a counter in a map.
     IncrKey { field: String, key: String, by: i64 },
-    /// Puts these values side by side in a contested field, the newest first. This reopens a conflict.
+    /// Reopens a conflict by writing these values as siblings of a contested field. The first value is the newest.
     Siblings { field: String, key: Option<String>, values: Vec<Json> },
     /// Deletes `delete` characters of a text at `at`, then inserts a text there.
     Splice { field: String, at: usize, delete: usize, insert: String },
@@ -43,15 +43,15 @@ pub enum Edit {
 pub enum Write {
     /// Sets the whole document. Creates it if it does not exist.
     Put(Map<String, Json>),
-    /// Edits, in order. The document must exist.
+    /// Applies the edits in order. The document must exist.
     Edits(Vec<Edit>),
-    /// Edits, in order. Creates the document if it does not exist.
+    /// Applies the edits in order. Creates the document if it does not exist.
     Upsert(Vec<Edit>),
-    /// The result of a patch: sets all fields, then makes edits, in order. Writes only fields that read differently. If
-    /// another node deletes the document at the same time, it stays deleted.
+    /// Writes the result of a patch. It sets all fields, and then applies the edits in order. A field is written only
+    /// if its visible value changes. If another node deletes the document at the same time, the document stays deleted.
     Replace(Map<String, Json>, Vec<Edit>),
-    /// Sets the whole document from a backup. Creates it if it does not exist. Values that do not fit the declared type
-    /// of their field are written as they were before the type was declared.
+    /// Sets the whole document from a backup. Creates the document if it does not exist. If a value does not fit the
+    /// declared type of its field, it is written as if no type were declared.
     Restore(Map<String, Json>),
     Delete,
 }
@@ -67,8 +67,8 @@ pub struct PlannedOp {
 }
 
 impl PlannedOp {
-    /// Applies the op to a copy of a document, with `dot`. The timestamp is a placeholder, because callers only need
-    /// the dots of the copy.
+    /// Gives the op this `dot`, and applies the op to a copy of a document. The timestamp is a placeholder, because
+    /// callers only need the dots of the copy.
     pub fn try_on(&self, document: &mut Document, dot: Dot) {
         let mut packed = Vec::new();
         let entry = EntryRef { dot, at: HybridTime(u64::MAX), value: self.value.as_deref() };
@@ -131,8 +131,8 @@ impl PlanError {
 }
 
 impl Edit {
-    /// The edits that set a field, or one key of a map, to `value`, even if it is a `max`, `min` or `fww` field that
-    /// would keep its own value.
+    /// Returns the edits that force a field, or one key of a map, to `value`. A `max`, `min` or `fww` field could keep
+    /// its old value, so such a field is unset first.
     pub fn overrule(schema: &Schema, field: String, key: Option<String>, value: Json) -> Vec<Self> {
         let declared = schema.field(&field);
         let kind = declared.and_then(|declared| if key.is_some() { declared.inner } else { Some(declared.kind) });
@@ -155,7 +155,7 @@ impl Edit {
         matches!(self, Edit::Set { .. })
     }
 
-    /// The edit as a step of a text edit, if possible.
+    /// Converts the edit to a [`TextEdit`], if possible.
     pub(super) fn as_step(&self) -> Option<TextEdit<'_>> {
         match self {
             Edit::Splice { at, delete, insert, .. } => Some(TextEdit::Splice { at: *at, delete: *delete, insert }),

@@ -23,39 +23,40 @@ use crate::crdt::{Change, FieldKind, Overflow, State, Value, based, flag, regist
 mod elements;
 mod keys;
 
-/// The deepest nesting of a value. Every common JSON parser accepts more.
+/// The maximum nesting depth of a value. Every common JSON parser accepts more.
 const DEPTH_MAX: usize = 64;
 
 /// The purpose of a `set`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Intent {
-    /// Somebody set this field. If the field already shows the value, it is written only to settle concurrent values or
-    /// to win over them.
+    /// Somebody set this field. If the field already shows the value, the value is written again only to resolve
+    /// siblings or to win against concurrent writes.
     Edit,
-    /// Somebody set the whole document. A field that already has its value is not written.
+    /// Somebody set the whole document. A field that already has the requested value is not written.
     Make,
-    /// Like `Make`, for a patch. A field that already reads the same is not written, even if it has concurrent values.
+    /// Like `Make`, for a patch. A field that already shows the requested value is not written, even if it has
+    /// concurrent values.
     Patch,
-    /// Like `Make`, for a document from a backup. A value that does not fit the declared type is written without a
-    /// type, as it was before the type was declared.
+    /// Like `Make`, for a document from a backup. If a value does not fit the declared type, it is written as if no
+    /// type were declared.
     Restore,
 }
 
-/// Plans the ops of one field into `out`.
+/// Plans the ops of one field, and appends them to `out`.
 #[derive(Debug)]
 pub struct FieldPlan<'p> {
     pub name: &'p str,
-    /// The key to plan, if this is one key of a map.
+    /// The map key, if this plan writes one key of a map.
     pub key: Option<&'p str>,
     pub declared: Option<Field>,
-    /// The type of the map, if this is one key of a map. Its rules apply to keys of every kind.
+    /// The type of the map, if this plan writes one key of a map. The rules of the map apply to keys of every kind.
     pub map: Option<Field>,
     pub planner: Planner<'p>,
     pub out: &'p mut Vec<PlannedOp>,
 }
 
 impl Intent {
-    /// Returns true if a field that already reads the same is not written, even if it has concurrent values.
+    /// Returns true if the write skips fields that already show the requested value, even if they have siblings.
     pub fn only_differences(self) -> bool {
         matches!(self, Self::Patch | Self::Restore)
     }
@@ -111,7 +112,7 @@ impl FieldPlan<'_> {
         }
         let field = match self.declared {
             Some(declared) if fits(declared.kind, value) => declared,
-            // The value was written before the type was declared. Leave it as it is, or restore it as it was.
+            // The value was written before the type was declared. Keep the value unchanged.
             Some(_)
                 if intent != Intent::Edit
                     && used.and_then(|used| reading::read(seen, &used)).as_ref() == Some(value) =>
@@ -156,8 +157,8 @@ impl FieldPlan<'_> {
         Ok(())
     }
 
-    /// Returns true if a quorum decides this field: it has this type in the schema, or it has no declared type and was
-    /// decided before.
+    /// Returns true if a quorum decides this field. Checks the declared type, or the current type if the field is
+    /// undeclared.
     fn is_decided(&self, seen: &[Seen<'_>]) -> bool {
         self.declared.or_else(|| in_use(seen, None)).is_some_and(|used| used.kind == FieldKind::Quorum)
     }
@@ -187,7 +188,7 @@ impl FieldPlan<'_> {
         self.count(seen, &field, i128::from(by))
     }
 
-    /// The error for an edit of a part of the value, if the value was written before the field had this type.
+    /// Returns the error for a partial edit of an old value that does not fit the current type of the field.
     pub fn misfit(&self, kind: FieldKind, value: &Json) -> PlanError {
         PlanError::Misfit { field: self.path(), kind, got: describe(value) }
     }
@@ -234,9 +235,9 @@ impl FieldPlan<'_> {
         Ok(())
     }
 
-    /// The type of an undeclared field when `value` is written to it. The field keeps its type if this type accepts the
-    /// value and always shows the latest write. Otherwise the type follows from the value. A set never keeps its type
-    /// here: writing a whole array turns it into a list.
+    /// Chooses the type of an undeclared field when `value` is written to it. The field keeps its type if this type
+    /// accepts the value and always shows the latest write. Otherwise the type follows from the value. A set never
+    /// keeps its type here: writing a whole array turns it into a list.
     fn inferred(&self, used: Option<Field>, value: &Json) -> Field {
         let fresh = || if self.key.is_some() { infer_key() } else { infer(value) };
         let keeps = |used: &Field| {
@@ -310,15 +311,16 @@ impl FieldPlan<'_> {
         self.push_checked(field.kind, change)
     }
 
-    /// Writes a marker that the set or the map exists. Without the marker, the field would disappear with its last
-    /// element. The marker is a cell without an element's name.
+    /// Writes a marker to show that the set or the map exists. Without the marker, the field would disappear with its
+    /// last element. The marker is a cell with an empty element name.
     fn mark(&mut self, document: &Document, kind: FieldKind) {
         let cell_key = CellKey { field: self.name, tag: kind.tag(), sub: b"" }.encode();
         let change = set::ensure(&self.state_at(document, &cell_key));
         self.push_at(cell_key, change);
     }
 
-    /// The kind that an edit of one element or key works on: the declared kind, else the current one, else `fresh`.
+    /// Returns the kind to use for an edit of one element or key. This is the declared kind, if there is one. An
+    /// undeclared field keeps its current kind. A new undeclared field gets the kind `fresh`.
     fn kind_for(&self, document: &Document, live: &[FieldKind], fresh: FieldKind) -> FieldKind {
         if let Some(declared) = self.declared {
             return declared.kind;
@@ -334,8 +336,8 @@ impl FieldPlan<'_> {
         }
     }
 
-    /// Removes the cells of other kinds, unless `kind` reads them as its own (see [`continues_from`]). `register` is
-    /// the contested cell, if it is live.
+    /// Removes the cells of other kinds, unless their values still count for a field of type `kind` (see
+    /// [`continues_from`]). `register` is the contested cell, if it is live.
     fn remove_other_kinds(
         &mut self,
         document: &Document,

@@ -4,13 +4,13 @@ use serde_json::Value as Json;
 
 use crate::crdt::FieldKind;
 
-/// An object becomes a map. All other values become one contested register. An array keeps its order and its
-/// duplicates.
+/// An object becomes a map. Any other value becomes a contested register. An array keeps its order and its duplicates.
 pub fn infer(json: &Json) -> FieldKind {
     if json.is_object() { FieldKind::Map } else { FieldKind::Contested }
 }
 
-/// The type of a map's key. There are no maps within maps: an object or an array inside a map is a single value.
+/// Returns the type for a value inside a map. There are no maps within maps: an object or an array inside a map is a
+/// single value.
 pub fn infer_key() -> FieldKind {
     FieldKind::Contested
 }

@@ -1,8 +1,9 @@
 //! Finds fields that have values of several types.
 //!
-//! A write leaves a field with values of one type. But concurrent writers can give it several: a text on one side of a
-//! partition, and an object on the other. These values are *rivals*: one is shown, and the others are its siblings.
-//! Counters and sets that continue from an earlier value are the exception, see [`reading`].
+//! After a write, all values of a field have the same type. But concurrent writes can use different types. For example,
+//! one side of a partition writes a text, and the other side writes an object. These values are *rivals*: one is shown,
+//! and the others are its siblings. Counters and sets that continue from an earlier value are the exception, see
+//! [`reading`].
 
 use smallvec::SmallVec;
 
@@ -15,19 +16,19 @@ use crate::crdt::{FieldKind, State, map};
 /// The types that have live entries, in the order of their tags.
 pub type Kinds = SmallVec<[FieldKind; 2]>;
 
-/// The types of a field. Skips from type to type, so the cost does not depend on the size of a set.
+/// Returns the types of a field. The search jumps from type to type, so the cost does not depend on the size of a set.
 pub fn kinds_of(document: &Document, field: &str) -> Kinds {
     live_kinds(document, &CellKey { field, tag: 0, sub: b"" }.encode())
 }
 
-/// How the types of a register relate to each other. The register is a field, or one key of a map.
+/// Returns how the types of a register relate to each other. The register is a field, or one key of a map.
 pub fn rivalry(document: &Document, field: &str, key: Option<&str>, replica_table: &ReplicaTable) -> Rivalry {
     let first = match key {
         None => CellKey { field, tag: 0, sub: b"" }.encode(),
         Some(_) => CellKey { field, tag: FieldKind::Map.tag(), sub: &[0] }.encode(),
     };
-    // This runs at every change, so do the cheap check first. Searching for a live element is slow in a large set that
-    // is being emptied.
+    // This function runs at every change, so do the cheap check first. Searching for a live element is slow in a large
+    // set that is being emptied.
     if tags(document, &first, false).nth(1).is_none() {
         return Rivalry::None;
     }
@@ -44,10 +45,12 @@ pub fn rivalry(document: &Document, field: &str, key: Option<&str>, replica_tabl
     }
 }
 
-/// The keys of cells whose registers may have rivals, found in one pass over the document. Check each with [`rivalry`].
+/// Finds the registers that may have rivals, in one pass over the document. Returns their cell keys. Check each
+/// register with [`rivalry`].
 pub fn possible_rivals(document: &Document) -> Vec<Vec<u8>> {
     let mut found = Vec::new();
-    // The field and the tag of the previous cell, and the first type among the keys of its map (0 if it has none).
+    // Describes the previous cell: its field, its tag, and the type of the first key in its map. The type is 0 if the
+    // cell is not a map key.
     let mut last: Option<(&[u8], u8, u8)> = None;
     for cell in document.cells().filter(|cell| cell.valued().next().is_some()) {
         let Some((field, [tag, sub @ ..])) =
@@ -58,7 +61,8 @@ pub fn possible_rivals(document: &Document) -> Vec<Vec<u8>> {
         let inner = if *tag == FieldKind::Map.tag() { sub.first().copied().unwrap_or(0) } else { 0 };
         let (_, last_tag, first) = last.filter(|last| last.0 == field).unwrap_or((field, *tag, 0));
         let first = if first == 0 || last_tag != *tag { inner } else { first };
-        // The keys of a map are sorted by type. Every key of a later type may also have an earlier type.
+        // The keys of a map are sorted by type. So any key that is not of the first type may have appeared before, with
+        // another type.
         if last_tag != *tag || inner != first {
             found.push(cell.key.to_vec());
         }
@@ -105,7 +109,7 @@ pub fn contested_cell<'d>(
     document.cell(&cell_key).map(|cell| reading::state(cell, replica_table)).filter(|state| !state.live.is_empty())
 }
 
-/// The cell of one key of a map.
+/// Returns the cell key under which a map stores `key`.
 pub fn key_cell(field: &str, kind: FieldKind, key: &str) -> Vec<u8> {
     CellKey { field, tag: FieldKind::Map.tag(), sub: &map::encode_key(kind, key) }.encode()
 }

@@ -3,11 +3,11 @@
 //! A document is a set of *cells*, and the state of a cell is its *entries*. Nodes store and send documents in this
 //! form. Start with [`cell`], then [`page`] (many cells in one allocation), then [`packed`] (many pages, one document).
 //!
-//! A [`schema`] declares the types of the fields, and [`infer`] infers all others. [`plan`](plan::plan) turns a write
-//! into ops, with the help of `field`, and [`decided`] does the same for decisions of a quorum. A [`view`] reads a
-//! document, by the rules in `reading`. The tests in `stories` show all this by example.
+//! A [`schema`] declares the types of the fields, and [`infer`] infers the types of undeclared fields.
+//! [`plan`](plan::plan) turns a write into ops, with the help of `field`. [`decided`] turns the decisions of a quorum
+//! into ops. A [`view`] reads a document by the rules in `reading`. The tests in `stories` show all this by example.
 //!
-//! Nothing here knows this node's clock, or who is connected.
+//! This layer does not know the node's clock, or which peers are connected.
 
 pub mod address;
 pub mod batch;

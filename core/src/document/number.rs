@@ -1,7 +1,8 @@
 //! Finds numbers in JSON text that would not be stored exactly.
 //!
-//! A number is stored as an integer of 64 bits or as an IEEE 754 double. A JSON parser silently rounds all others:
-//! `12345678901234567890123` becomes `1.2345678901234568e22`. So text from outside is checked before it is parsed.
+//! A number is stored as an integer of 64 bits or as an IEEE 754 double. A JSON parser silently rounds any number that
+//! does not fit: `12345678901234567890123` becomes `1.2345678901234568e22`. So text from outside is checked before it
+//! is parsed.
 
 use serde_json::Value as Json;
 
@@ -18,11 +19,12 @@ const EXPONENT_SAFE: std::ops::Range<i64> = -290..290;
     "{place} (line {line} column {column}): the number {number} would be rounded: send a 64-bit integer, a number that fits a double, or a string"
 )]
 pub struct InexactNumber {
-    /// The path of the number, as in `` `limits.memory` ``, and the name of its field if the JSON gives it separately.
+    /// The path of the number, as in `` `limits.memory` ``. If the JSON names the field separately, the field name
+    /// follows the path.
     pub place: String,
     /// The number as it was written, shortened if it is long.
     pub number: String,
-    /// Where the number begins, counted from 1.
+    /// The line on which the number begins. Lines and columns count from 1.
     pub line: usize,
     pub column: usize,
 }
@@ -69,7 +71,7 @@ fn end_of_string(text: &[u8], at: usize) -> usize {
 
 fn is_exact(number: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(number) else { return true };
-    // Other integers may still fit a double: JavaScript writes doubles up to 1e21 without an exponent.
+    // An integer that exceeds 64 bits may still fit a double: JavaScript writes doubles up to 1e21 without an exponent.
     let is_integer = !text.contains(['.', 'e', 'E']);
     if is_integer && (number.len() <= DIGITS_SAFE || text.parse::<i64>().is_ok() || text.parse::<u64>().is_ok()) {
         return true;
@@ -79,13 +81,13 @@ fn is_exact(number: &[u8]) -> bool {
         return true;
     }
     let Ok(double) = text.parse::<f64>() else { return true };
-    // Printed with the same number of digits, the double must give the same digits.
+    // Print the double with as many digits as the input has. The digits must match the input.
     let kept = format!("{:.*e}", digits.len().clamp(1, DIGITS_MAX) - 1, double.abs());
     double.is_finite() && significant(&kept) == Some((digits, exponent))
 }
 
-/// The digits of a number without leading and trailing zeros, and the exponent of the first digit. `None` if it is not
-/// a number.
+/// Returns the significant digits of a number, and the exponent of the first digit. Leading and trailing zeros are
+/// removed. Returns `None` if `text` is not a number.
 fn significant(text: &str) -> Option<(String, i64)> {
     let (mantissa, exponent) =
         text.trim_start_matches('-').split_once(['e', 'E']).unwrap_or((text.trim_start_matches('-'), "0"));
@@ -98,8 +100,8 @@ fn significant(text: &str) -> Option<(String, i64)> {
     Some((digits.to_owned(), if digits.is_empty() { 0 } else { exponent + whole.len() as i64 - 1 - zeros }))
 }
 
-/// The path of the number between `start` and `end`. Parses the text again with a marker in its place, which is slow
-/// but rare.
+/// Returns the path of the number at `start..end`. To find the path, it replaces the number with a marker and parses
+/// the text. This is slow, but happens only after an error.
 fn place(text: &[u8], start: usize, end: usize) -> String {
     const MARK: &str = "\"\u{1}the number\u{1}\"";
     let marked = [&text[..start], MARK.as_bytes(), &text[end..]].concat();
@@ -113,8 +115,8 @@ fn place(text: &[u8], start: usize, end: usize) -> String {
     named.map_or(path.clone(), |name| format!("{path} of field `{name}`"))
 }
 
-/// Writes the path of `mark` into `path`. Returns the field name from the surrounding object, because operations and
-/// patches contain it there.
+/// Writes the path of `mark` into `path`. If `mark` is inside an operation or a patch, also returns the name of the
+/// field that is changed.
 fn find(json: &Json, mark: &Json, path: &mut String) -> Option<Option<String>> {
     let len = path.len();
     match json {

@@ -1,4 +1,4 @@
-//! A document: its cells, in one or more pages.
+//! A document stores its cells in one or more pages.
 
 use std::sync::Arc;
 
@@ -29,7 +29,8 @@ pub enum Touched {
     Nothing,
 }
 
-/// The place of a cell, or the place for a new one. It is valid until the document changes.
+/// The position of an existing cell, or the position at which to insert a new cell. It is valid until the document
+/// changes.
 #[derive(Clone, Copy, Debug)]
 pub struct CellPosition(Option<(usize, Place)>);
 
@@ -70,7 +71,7 @@ impl Document {
         self.pages.iter().flat_map(|page| page.cells())
     }
 
-    /// The cells of one field, with all tags.
+    /// Returns all cells of one field, whatever their tag.
     pub fn cells_of(&self, field: &str) -> impl Iterator<Item = CellRef<'_>> {
         self.cells_with_prefix(field_prefix(field))
     }
@@ -86,7 +87,7 @@ impl Document {
             .take_while(move |cell| cell.key.starts_with(&within))
     }
 
-    /// The cells from `bound` on, in order of their keys.
+    /// Returns the cells whose key is at least `bound`, sorted by key.
     pub fn cells_from<'a>(&'a self, bound: &[u8]) -> impl Iterator<Item = CellRef<'a>> {
         let below = |page: &Arc<Page>| page.first_key().is_some_and(|first| first <= bound);
         let first = self.pages.partition_point(below).saturating_sub(1);
@@ -103,7 +104,7 @@ impl Document {
         self.entries_at(self.seek(key), key)
     }
 
-    /// Replaces all entries of the cell `key`. Without entries, the cell is removed.
+    /// Replaces all entries of the cell `key`. If `entries` is empty, the cell is removed.
     pub fn put(&mut self, key: &[u8], entries: &[u8]) -> Touched {
         self.put_at(self.seek(key), key, entries)
     }
@@ -157,8 +158,8 @@ impl Document {
         Touched::Page(id)
     }
 
-    /// The page that contains `key` or would contain it: the last one that starts at or before the key, otherwise the
-    /// first. `None` if there are no pages.
+    /// Returns the page in which `key` belongs. This is the last page that starts at or before `key`. If all pages
+    /// start after `key`, it is the first page. Returns `None` if there are no pages.
     fn page_for(&self, key: &[u8]) -> Option<usize> {
         match self.pages.len() {
             0 => None,
@@ -168,7 +169,7 @@ impl Document {
     }
 }
 
-/// The start of the keys of all cells of `field`.
+/// Returns the key prefix that all cells of `field` share.
 fn field_prefix(field: &str) -> SmallVec<[u8; 32]> {
     let mut prefix = SmallVec::new();
     prefix.push(field.len() as u8);
@@ -214,8 +215,8 @@ mod tests {
     }
 
     proptest! {
-        /// Compares a document with an ordered map, over edits that split and empty pages. The stored rows must load
-        /// again.
+        /// Applies the same edits to a document and to an ordered map, and compares the results. Some edits split a
+        /// page or leave it empty. At the end, the document must load from its stored rows.
         #[test]
         fn a_document_is_an_ordered_map_of_cells(
             edits in prop::collection::vec((0u8..40, 0usize..900, any::<bool>()), 1..200),

@@ -5,19 +5,19 @@
 
 use super::cell::{CellKey, CellRef, entries_are_whole};
 
-/// A larger page is split in two. On average, an edit moves at most half of this size.
+/// A page that exceeds this size is split in two. On average, an edit moves at most half as many bytes.
 pub const PAGE_BYTES_MAX: usize = 4096;
 
 const CELL_HEADER: usize = 6;
 
-/// A sorted run of cells. Its `id` is unique within its document and names its row on disk.
+/// A sorted sequence of cells. The `id` is unique within the document, and identifies the page's row on disk.
 #[derive(Clone, Debug)]
 pub struct Page {
     pub id: u32,
     bytes: Vec<u8>,
 }
 
-/// The place of a cell, or the place for a new one.
+/// The position of an existing cell, or the position at which to insert a new cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
     Found { start: usize, end: usize },
@@ -34,7 +34,7 @@ impl Page {
         Self { id, bytes: Vec::new() }
     }
 
-    /// Checks bytes from a disk and makes them a page.
+    /// Validates bytes that were read from disk, and builds a page from them.
     pub fn from_bytes(id: u32, bytes: Vec<u8>) -> Result<Self, MalformedPage> {
         let page = Self { id, bytes };
         let (mut end, mut last): (usize, &[u8]) = (0, &[]);
@@ -102,7 +102,7 @@ impl Page {
         Some(CellRef { key, packed })
     }
 
-    /// Replaces all entries of the cell at `place`. Without entries, the cell is removed.
+    /// Replaces all entries of the cell at `place`. If `entries` is empty, the cell is removed.
     pub(super) fn put(&mut self, place: Place, key: &[u8], entries: &[u8]) {
         let (start, end) = match place {
             Place::Found { start, end } => (start, end),

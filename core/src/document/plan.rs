@@ -1,9 +1,9 @@
-//! Plans the ops of a write from this replica's copy of the document.
+//! Turns a write into ops. The plan is based on this replica's copy of the document.
 //!
-//! A plan supersedes only entries that it has seen, so concurrent entries stay. It writes only differences: an equal
-//! value writes nothing, and an edit of one field reads only the cells of that field.
+//! A plan supersedes only entries that it has seen, so concurrent entries stay. It writes only differences, so an
+//! unchanged value produces no op. An edit of one field reads only the cells of that field.
 //!
-//! This file plans documents; [`field`](super::field) plans one field.
+//! This file handles whole documents. [`field`](super::field) handles a single field.
 
 use std::borrow::Cow;
 
@@ -24,7 +24,7 @@ use crate::crdt::text::TextEdit;
 use crate::crdt::{FieldKind, Value, quorum};
 use crate::ordered::{OrderedMap, OrderedSet};
 
-/// The replica that plans, and its rules.
+/// The context that a replica needs to plan a write.
 #[derive(Clone, Copy, Debug)]
 pub struct Planner<'a> {
     pub schema: &'a Schema,
@@ -33,12 +33,12 @@ pub struct Planner<'a> {
     pub me: Slot,
     /// The clock that every member has reached.
     pub stable: &'a Clock,
-    /// Edits of texts and JSON values that were computed in advance.
+    /// Precomputed edits of texts and JSON values.
     pub drafts: &'a Drafts,
 }
 
-/// Appends the ops of `write` to `out`; none if nothing changes. Each cell has at most one op, unless a conflict is
-/// reopened. After an error, `out` is as it was.
+/// Appends the ops of `write` to `out`. A write that changes nothing has no ops. Each cell has at most one op, unless a
+/// conflict is reopened. After an error, `out` is unchanged.
 pub fn plan(
     document: Option<&Document>,
     planner: Planner<'_>,
@@ -112,7 +112,6 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
-    /// Writes the existence cell.
     fn write_existence(self, document: &Document, out: &mut Vec<PlannedOp>) {
         let key = EXISTENCE_KEY.to_vec();
         let state = document.cell(&key).map(|cell| state(cell, self.replica_table)).unwrap_or_default();
@@ -121,7 +120,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Writes the decided fields again, with the same values. Otherwise a concurrent deletion on another node could
-    /// remove them for good: it removes the old entries, and the voters may no longer store the fields.
+    /// remove them permanently. The deletion removes the old entries, and the voters may no longer store the fields.
     fn keep_decided(self, document: &Document, out: &mut Vec<PlannedOp>) {
         for (_, cell) in decided_cells(document) {
             let state = state(cell, self.replica_table);
@@ -131,7 +130,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Removes every cell that has a value, of all kinds.
+    /// Removes every cell that has a value, whatever its kind.
     fn clear(self, document: &Document, out: &mut Vec<PlannedOp>) {
         for cell in document.cells().filter(|cell| cell.valued().next().is_some()) {
             let supersedes = cell.entries().map(|entry| entry.dot).collect();
@@ -139,7 +138,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Makes the fields exactly `fields`.
+    /// Writes `fields`, and removes all other fields of the document.
     fn make(
         self,
         document: &Document,
@@ -334,12 +333,12 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// A copy of the document to try planned ops on, with placeholders for their dots. It copies only the pages that it
-/// changes.
+/// A temporary copy of the document, to which planned ops are applied. The ops get placeholder dots. Only the changed
+/// pages are really copied.
 struct Draft {
     document: Document,
     me: Slot,
-    /// Placeholders count down from the last seq, which no real dot reaches.
+    /// Placeholders count down from the highest possible seq, which no real dot reaches.
     next_seq: u64,
 }
 
@@ -355,7 +354,8 @@ impl Draft {
         }
     }
 
-    /// Combines the ops of each cell into one: the last value, and all real dots that they supersede.
+    /// Combines the ops of each cell into one op. The combined op has the last value. It supersedes the same dots as
+    /// the original ops, except for the placeholders.
     fn merge(&self, start: usize, out: &mut Vec<PlannedOp>) {
         let mut merged: OrderedMap<Vec<u8>, PlannedOp> = OrderedMap::new();
         for op in out.drain(start..) {

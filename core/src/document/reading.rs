@@ -1,19 +1,19 @@
 //! Reads the value of one field from its cells.
 //!
-//! A field can have cells of several kinds: two nodes inferred different types, or the type was changed. The declared
-//! kind is read if it has a live entry, otherwise the kind that was written last. The values of the other kinds are its
-//! siblings ([`rivals`]).
+//! A field can have cells of several kinds if two nodes inferred different types, or if the type was changed. Readers
+//! see the declared kind if it has a live entry. If it has none, they see the kind that was written last. The values of
+//! the other kinds are siblings ([`rivals`]).
 //!
 //! Counters and sets are the exception: they *continue* from an earlier value, which stays in its own cell.
 //!
-//! - A counter continues from an integer in a contested register, its *base*, and from counts of the other counter
-//!   type.
-//! - A set continues from the lists in a contested register, and from elements of the other set type. Removing an
-//!   element of such a list writes a mark into the element's cell.
+//! - A counter continues from an integer in a contested register. This integer is its *base*. A counter also continues
+//!   from counts of the other counter type.
+//! - A set continues from the lists in a contested register, and from elements of the other set type. When an element
+//!   of such a list is removed, a mark in the element's cell records the removal.
 //!
-//! So the first `incr` of a field with the value 5 keeps the 5. If both sides of a partition increment the field for
-//! the first time, the 5 still counts once. An element that one side removes from a list does not return when the other
-//! side adds another element.
+//! For example, if a field has the value 5, its first `incr` starts from 5. If both sides of a partition increment the
+//! field for the first time, the 5 still counts once. If one side removes an element from a list while the other side
+//! adds a different element, the removed element stays removed.
 
 use crate::ordered::{OrderedMap, OrderedSet};
 
@@ -49,7 +49,7 @@ pub fn see<'a>(cell: CellRef<'a>, replica_table: &ReplicaTable) -> Option<(&'a s
     Some((key.field, Seen { kind, sub: key.sub, key: cell.key, state: state(cell, replica_table) }))
 }
 
-/// The cells of one field, of all kinds.
+/// Returns all cells of one field, whatever their kind.
 pub fn cells<'a>(document: &'a Document, field: &str, replica_table: &ReplicaTable) -> Vec<Seen<'a>> {
     document.cells_of(field).filter_map(|cell| see(cell, replica_table).map(|(_, seen)| seen)).collect()
 }
@@ -68,8 +68,9 @@ pub fn state<'a>(cell: CellRef<'a>, replica_table: &ReplicaTable) -> State<'a> {
     state
 }
 
-/// The rules to read the field: its declaration if that kind has live entries, otherwise the defaults of the newest
-/// kind. `None` if there are no live entries.
+/// Returns the rules for reading a field. The declaration applies if the declared kind has live entries. The second
+/// choice is a counter or a set that continues from all other kinds. The last choice is the newest kind. An undeclared
+/// kind uses its default rules. Returns `None` if there are no live entries.
 pub fn in_use(seen: &[Seen<'_>], declared: Option<&Field>) -> Option<Field> {
     let has = |kind| seen.iter().any(|cell| cell.kind == kind && !cell.state.live.is_empty());
     if let Some(declared) = declared.filter(|declared| has(declared.kind)) {
@@ -93,8 +94,8 @@ fn live_kinds(seen: &[Seen<'_>]) -> SmallVec<[FieldKind; 2]> {
     kinds
 }
 
-/// The counter or set that continues from all other `kinds`, which are in the order of their tags. `None` if the kinds
-/// are rivals. `register` is the contested cell, if it is live.
+/// Returns the counter or set that continues from all other kinds, or `None` if the kinds are rivals. `kinds` must be
+/// sorted by tag. `register` is the contested cell, if it is live.
 pub fn continued(kinds: &[FieldKind], register: Option<&State<'_>>) -> Option<FieldKind> {
     let (kind, rest) = match kinds {
         [rest @ .., kind, FieldKind::Contested] => (*kind, rest),
@@ -105,7 +106,7 @@ pub fn continued(kinds: &[FieldKind], register: Option<&State<'_>>) -> Option<Fi
     (rest.iter().all(alike) && kinds.last().is_some_and(alike)).then_some(kind)
 }
 
-/// Returns true if a counter or a set reads the live entries of the kind `other` as its own. `register` is the
+/// Returns true if a field of type `kind` includes the live entries of type `other` in its value. `register` is the
 /// contested cell, if it is live.
 pub fn continues_from(kind: FieldKind, other: FieldKind, register: Option<&State<'_>>) -> bool {
     match other {
@@ -120,7 +121,7 @@ fn newest(cell: &Seen<'_>) -> Option<(HybridTime, ReplicaId, u64)> {
     cell.state.live.iter().map(Live::rank).max()
 }
 
-/// The integer that a counter continues from, see the top of this file.
+/// The integer that a counter continues from. See the top of this file.
 pub fn base(seen: &[Seen<'_>]) -> Option<i64> {
     integer(cell_of(seen, FieldKind::Contested)?)
 }
@@ -141,8 +142,8 @@ pub fn lists<'a>(register: &State<'a>) -> Option<Vec<(Live<'a>, Vec<Json>)>> {
     register.live.iter().map(list).collect::<Option<Vec<_>>>().filter(|lists| !lists.is_empty())
 }
 
-/// The state of the cell that holds the whole value of this kind, not one element or key. `None` if it has no live
-/// entries.
+/// Returns the state of the cell that holds a whole value of type `kind`. Cells of set elements and map keys are
+/// ignored. Returns `None` if the cell has no live entries.
 pub fn cell_of<'s, 'a>(seen: &'s [Seen<'a>], kind: FieldKind) -> Option<&'s State<'a>> {
     let found = seen.iter().find(|cell| cell.kind == kind && cell.sub.is_empty());
     found.map(|cell| &cell.state).filter(|state| !state.live.is_empty())
@@ -218,8 +219,8 @@ fn settled(live: &[Live<'_>], resolver: Resolver) -> Option<Json> {
     register::settle(live, resolver).map(register::Reading::into_json)
 }
 
-/// The values of a field that has several types because of concurrent writes. There is one value for each type, with
-/// its newest entry, and the newest comes first. Empty if there is only one type, or if one type continues from the
+/// Returns the values of a field that was written concurrently with different types. Each value comes with its newest
+/// entry. The newest value is first. The result is empty if there is only one type, or if one type continues from the
 /// others.
 pub fn rivals<'a>(seen: &[Seen<'a>], used: &Field) -> Vec<(Live<'a>, Json)> {
     let kinds = live_kinds(seen);
@@ -243,7 +244,7 @@ fn values_of<'a>(seen: &[Seen<'a>], kind: FieldKind, used: &Field) -> Vec<(Live<
     newest.copied().zip(read(seen, &field)).into_iter().collect()
 }
 
-/// The sum of a counter before its limit applies, including everything that it continues from.
+/// Returns the sum of a counter, including the values that it continues from. The counter's limit is not applied.
 pub fn sum_with_base(seen: &[Seen<'_>]) -> i128 {
     let counters = seen.iter().filter(|cell| cell.kind.is_counter() && cell.sub.is_empty());
     let shares: i128 = counters.map(|cell| counter::sum(&cell.state.live)).sum();

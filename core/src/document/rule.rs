@@ -1,4 +1,5 @@
-//! Rules of a schema: conditions for whole documents. Fields merge independently, so a merged document can break them.
+//! The rules of a schema are conditions for whole documents. Fields merge independently, so a merged document can break
+//! a rule.
 //!
 //! ```toml
 //! [[rules]]
@@ -17,9 +18,10 @@
 //! exclusive = "address"
 //! ```
 //!
-//! `check` and `where` are CEL expressions. A `check` can use `doc` and `id`. With `over`, it can also use `total` and
-//! `count`: the sum of a field and the number of documents, over all documents of another collection for which `where`
-//! is true. An `exclusive` field must have a different value in every document of the collection.
+//! `check` and `where` are CEL expressions. A `check` can use `doc` and `id`. The key `over` selects the documents of
+//! another collection that match `where`. With `over`, a `check` can use two more variables: `count` is the number of
+//! selected documents, and `total` adds up the field named in `sum`. An `exclusive` field must have a different value
+//! in every document of the collection.
 
 use serde::{Deserialize, Deserializer, Serialize, de};
 
@@ -29,7 +31,8 @@ use super::settings::check_length;
 
 /// The maximum number of rules in a schema. Each is checked whenever a document of the collection changes.
 pub const RULES_MAX: usize = 64;
-/// The maximum number of rules across documents in a schema. Each reads the whole collection after a change.
+/// The maximum number of `over` and `exclusive` rules in a schema. Each such rule reads the whole collection after a
+/// change.
 pub const OVER_MANY_MAX: usize = 8;
 const NAME_BYTES_MAX: usize = 128;
 
@@ -41,7 +44,7 @@ pub struct Rule {
     pub class: Option<Class>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub severity: Option<Severity>,
-    /// The document breaks the rule if this is false.
+    /// The document breaks the rule if this expression is false.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -51,12 +54,12 @@ pub struct Rule {
     pub exclusive: Option<String>,
 }
 
-/// Sums up documents of another collection for each document of this one.
+/// Selects documents of another collection, counts them, and can add up one of their fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Over {
     pub collection: String,
-    /// An expression over `item`, `item_id`, `doc` and `id`.
+    /// The expression that selects the documents. It can use `item`, `item_id`, `doc` and `id`.
     #[serde(rename = "where")]
     pub condition: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -97,7 +100,7 @@ impl Severity {
 }
 
 impl Rule {
-    /// The declared class, or the usual one for this form of rule.
+    /// Returns the declared class. The default depends on whether the rule uses `exclusive` or `over`.
     pub fn class(&self) -> Class {
         let by_form = match (&self.exclusive, &self.over) {
             (Some(_), _) => Class::Contention,

@@ -1,4 +1,4 @@
-//! Schemas declare the type of each field in a collection, and how its conflicts are settled.
+//! Schemas declare the type of each field in a collection, and how its conflicts are resolved.
 //!
 //! ```toml
 //! [fields.power_state]
@@ -9,8 +9,8 @@
 //! | key | applies to | meaning |
 //! |---|---|---|
 //! | `type` | all, required | how the field merges, see [`FieldKind`] |
-//! | `resolver` | `contested`, `map` | how siblings are settled, see [`Resolver`]. [`Settings`] lists more keys |
-//! | `overflow` | counters, `map` | the behaviour at the bound, see [`Overflow`] |
+//! | `resolver` | `contested`, `map` | how siblings are resolved, see [`Resolver`]. [`Settings`] lists more keys |
+//! | `overflow` | counters, `map` | what happens when a counter reaches its limit, see [`Overflow`] |
 //! | `disable_wins` | `flag`, `map` | if true, a disable wins over a concurrent enable. By default, the enable wins |
 //! | `inner` | `map` | the type of every key. By default, the type of each key is inferred |
 //! | `keeps_base` | `contested` | if true, each write stores the value that it replaces, for any resolver |
@@ -46,7 +46,7 @@ pub struct Schema {
     pub rules: Vec<Rule>,
 }
 
-/// A schema in its written form.
+/// A schema as it appears in TOML or JSON.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Written {
@@ -83,12 +83,12 @@ pub struct Field {
     pub kind: FieldKind,
     pub resolver: Resolver,
     pub overflow: Overflow,
-    /// For a flag: a disable wins over a concurrent enable.
+    /// Applies only to flags. If true, a disable wins over a concurrent enable.
     pub disable_wins: bool,
-    /// For a map: the kind of every key. Without it, each key is inferred.
+    /// The kind of every key, if the field is a map. With `None`, the kind of each key is inferred.
     pub inner: Option<FieldKind>,
     pub ttl_ms: Option<u64>,
-    /// For a contested field: each write also stores the value that it replaces.
+    /// If true, each write of a contested value also stores the value that it replaces.
     pub keeps_base: bool,
 }
 
@@ -170,7 +170,7 @@ pub fn parse_file(text: &str) -> Result<OrderedMap<String, Schema>, SchemaError>
     Ok(file.collections.into_iter().map(|(name, schema)| (name.0, schema)).collect())
 }
 
-/// Adds the name of the faulty field to an error, and its line if the parser did not report one.
+/// Adds the name of the faulty field to an error. Also adds the field's line number if the parser did not report one.
 fn with_field_name(text: &str, error: SchemaError) -> SchemaError {
     let read: Option<Json> = toml::from_str(text).ok();
     let fields = read.as_ref().and_then(|read| read["fields"].as_object());
@@ -185,7 +185,8 @@ fn with_field_name(text: &str, error: SchemaError) -> SchemaError {
     SchemaError { line, column, cause: format!("field `{name}`: {}", error.cause) }
 }
 
-/// The line number, from 1, where a field is declared: by a header, by its name before `=`, or by its quoted name.
+/// Returns the line that declares a field. Lines count from 1. The function looks for the name in a table header,
+/// before `=`, or in quotes.
 pub fn line_of(text: &str, name: &str) -> Option<usize> {
     let quoted = Json::from(name).to_string();
     let declares = |line: &str| {
@@ -250,12 +251,12 @@ impl Field {
         self.inner.map_or_else(|| self.kind.to_string(), |inner| format!("{} with keys of type {inner}", self.kind))
     }
 
-    /// For a map: the rules for each key, if the schema declares their type.
+    /// Returns the rules for the keys of a map, or `None` if the schema does not declare their type.
     pub fn of_key(&self) -> Option<Field> {
         self.inner.map(|kind| self.with_kind(kind))
     }
 
-    /// This field with another kind, and otherwise the same rules.
+    /// Returns a copy of this field with another kind and without `inner`.
     pub fn with_kind(&self, kind: FieldKind) -> Field {
         Field { kind, inner: None, ..*self }
     }
@@ -301,7 +302,7 @@ pub(crate) fn from_toml<T: de::DeserializeOwned>(text: &str) -> Result<T, Schema
     })
 }
 
-/// A field in its written form.
+/// A field as it appears in TOML or JSON.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Declaration {

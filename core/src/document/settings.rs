@@ -2,12 +2,12 @@
 //!
 //! | key | applies to | meaning |
 //! |---|---|---|
-//! | `order` | `priority`, required; `advisor` | a list of values. The first one wins, and missing values come last |
+//! | `order` | `priority`, required; `advisor` | a list of values, best first. Unlisted values rank last |
 //! | `by` | `prioritize`, `advisor` | criteria, most important first: `recency` (default), `confidence`, `sources` |
 //! | `expr` | `expr`, required | a CEL expression over `siblings`, `base`, `doc`, `id`, `field` |
-//! | `custom` | `custom`, required | the name under which the embedding program registered its function |
+//! | `custom` | `custom`, required | the name under which the application registered its function |
 //! | `merge` | `three_way`, `deep_merge`, `advisor` | how paths within the value merge |
-//! | `fallback` | any | resolvers that are tried in this order if the first one cannot settle the conflict |
+//! | `fallback` | any | resolvers that are tried in this order if the first one cannot resolve the conflict |
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
@@ -36,11 +36,12 @@ pub struct Settings {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Criterion {
-    /// The later write.
+    /// The later write wins.
     Recency,
-    /// The greater number in the value's `confidence`.
+    /// The value with the higher `confidence` wins.
     Confidence,
-    /// More names in the value's `sources`. Without `sources`, more nodes that wrote the same value.
+    /// The value with more names in its `sources` wins. If a value has no `sources`, the nodes that wrote it are
+    /// counted instead.
     Sources,
 }
 
@@ -79,7 +80,7 @@ impl Settings {
         if given { Ok(()) } else { Err(format!("the resolver {resolver} needs `{key}`")) }
     }
 
-    /// Adds these settings to the written form of a field.
+    /// Adds these settings to the JSON declaration of a field.
     pub fn write_into(&self, field: &mut Json) {
         let Json::Object(members) = field else { return };
         let mut put = |key: &str, value: Option<Json>| {

@@ -39,7 +39,7 @@ fn every_type_round_trips_and_a_repeated_put_writes_nothing() {
 #[test]
 fn a_put_removes_absent_fields_and_writes_only_differences() {
     let mut world = ReplicatedDocument::new(1).holding(json!({"a": 1, "b": 2, "restarts": 5, "labels": ["x", "y"]}));
-    // Six ops: existence, `a` removed, `b` written, one element added, one removed, and a share of the counter.
+    // The six ops write the existence cell, remove `a`, write `b`, add `z`, remove `x`, and change the counter.
     let ops = world.put(0, json!({"b": 3, "restarts": 9, "labels": ["y", "z"]}));
     assert_eq!(ops, Ok(6));
     assert_eq!(world.fields(0), json!({"b": 3, "restarts": 9, "labels": ["y", "z"]}));
@@ -172,7 +172,7 @@ fn a_map_merges_key_by_key() {
     );
     assert_eq!(world.fields(0), json!({"usage": {"cpu": 6}, "tags": {"a": {"deep": [1]}}}));
     assert_eq!(world.siblings(0, "tags.a"), [json!({"deep": [1]}), json!("x")]);
-    // Five ops: existence, one key removed, one added, the last key of `tags`, and `tags` itself.
+    // The five ops write the existence cell, remove `cpu`, add `gpu`, remove `tags.a`, and remove `tags` itself.
     assert_eq!(world.put(0, json!({"usage": {"gpu": 1}})), Ok(5));
     assert_eq!(world.fields(0), json!({"usage": {"gpu": 1}}));
 }
@@ -308,7 +308,7 @@ fn an_empty_list_set_or_map_stays_visible() {
     world.put(0, empty.clone()).unwrap();
     assert_eq!(world.fields(0), empty);
     assert_eq!(world.put(0, empty.clone()), Ok(0));
-    // The set also stays when its last element is removed, by any writer.
+    // The set also stays when its last element is removed, no matter which replica removes it.
     world.write(0, Write::Edits(vec![add("labels", json!("a")), add("labels", json!("b"))])).unwrap();
     world.edit(0, set_key("usage", "cpu", json!(1))).unwrap();
     world.sync();

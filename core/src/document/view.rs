@@ -16,12 +16,12 @@ use crate::crdt::{FieldKind, Live, Value, based, register};
 /// The contents of a document.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct DocumentView {
-    /// In order of names.
+    /// The fields, sorted by name.
     pub fields: Map<String, Json>,
-    /// The concurrent values of each field, newest first, from contested registers and from values of different types.
-    /// The key of a map is named `field.key`.
+    /// The concurrent values of each field, newest first. They come from contested registers, or from writes of
+    /// different types. A map key is listed as `field.key`.
     pub siblings: OrderedMap<String, Vec<Sibling>>,
-    /// Fields that are not declared, in order.
+    /// The names of the undeclared fields, sorted.
     pub inferred: Vec<String>,
     /// Fields that a quorum decides.
     #[serde(skip)]
@@ -52,12 +52,13 @@ pub fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Json
 }
 
 impl DocumentView {
-    /// `None` when the document is hidden: deleted, or never created here.
+    /// Returns `None` if the document was deleted, or if this node has not seen its creation.
     pub fn of(document: &Document, schema: &Schema, replica_table: &ReplicaTable) -> Option<Self> {
         exists(document).then(|| {
             let mut view = Self::default();
             for_each_field(document, replica_table, |name, seen| view.add(name, seen, schema, replica_table));
-            // The cells are sorted by the length of the field's name first. Readers expect the order of the names.
+            // The cells are sorted by the length of the field's name first. Readers expect the fields to be sorted by
+            // name.
             view.fields.sort_keys();
             view.inferred.sort();
             view
@@ -121,13 +122,13 @@ fn sibling(entry: &Live<'_>, value: Json, replica_table: &ReplicaTable) -> Sibli
     }
 }
 
-/// `<replica>:<seq>`: a dot as every node prints it.
+/// Formats a dot as `<replica>:<seq>`. The result is the same on every node.
 pub fn print_dot(dot: Dot, replica_table: &ReplicaTable) -> String {
     format!("{}:{}", replica_table.name(dot.slot()), dot.seq())
 }
 
-/// The key of a document's existence cell: no field, and the existence tag. The document is visible while this cell
-/// holds a value.
+/// The key of a document's existence cell. It consists of an empty field name and the existence tag. The document is
+/// visible while this cell holds a value.
 pub const EXISTENCE_KEY: &[u8] = &[0, FieldKind::Existence as u8];
 
 /// True if readers see the document.

@@ -1,7 +1,7 @@
 //! Agents that work together on one task: their states, their data and their messages.
 //!
-//! Each agent has one document, `tasks/<task>/agents/<agent>`, and is the only writer of it. So it has no conflicts,
-//! unless two programs run as the same agent. Then both values stay visible.
+//! Each agent has one document, `tasks/<task>/agents/<agent>`, and is its only writer. So conflicts occur only if two
+//! programs run as the same agent. In that case, both values stay visible.
 //!
 //! | field | merges | rule |
 //! |---|---|---|
@@ -13,10 +13,10 @@
 //! The field names start with `agent_` because the schema of `tasks` also covers these documents, and a task has its
 //! own `state`.
 //!
-//! **Messages** are stored in the sender's document. The sender keeps its newest [`MESSAGES_MAX`] and removes older
-//! ones. Every node sorts the messages of a task by hybrid time and then by id, so an answer comes after its question.
-//! A late message may belong before others that were already read. So a reader remembers the set of messages that it
-//! has seen, not a time.
+//! **Messages** are stored in the sender's document. The sender keeps its newest [`MESSAGES_MAX`] messages and removes
+//! older ones. Every node sorts the messages of a task by hybrid time and then by id, so an answer comes after its
+//! question. A message that arrives late may be sorted before messages that were already read. So a reader remembers
+//! the set of messages that it has seen, not a time.
 
 use crate::ordered::OrderedMap;
 
@@ -29,17 +29,18 @@ use crate::crdt::{FieldKind, Value, map};
 use crate::document::{Address, AddressError, CellKey, Document, Edit, exists};
 
 pub const COLLECTION: &str = "tasks";
-/// Agents of one task, including those that left.
+/// The maximum number of agents in one task, including agents that have left.
 pub const AGENTS_MAX: usize = 64;
-/// Most messages to keep of one agent in one task. With [`BODY_BYTES_MAX`], the messages of a task take at most 64 MiB.
+/// The maximum number of messages that an agent keeps for one task. Because of [`BODY_BYTES_MAX`], all messages of a
+/// task take at most 64 MiB.
 pub const MESSAGES_MAX: usize = 256;
-/// Longest body of a message, and longest value in an agent's data, as JSON text.
+/// The maximum size of a message body, measured as JSON text. The limit also applies to each value in an agent's data.
 pub const BODY_BYTES_MAX: usize = 4 << 10;
-/// Keys in an agent's data.
+/// The maximum number of keys in an agent's data.
 pub const DATA_MAX: usize = 64;
 /// The state of an agent that has left. All other states are free text.
 pub const LEFT: &str = "left";
-/// The state of an agent that has not reported one.
+/// The state of an agent that has not reported a state yet.
 pub const JOINED: &str = "joined";
 
 const MESSAGES: &str = "agent_messages";
@@ -52,16 +53,17 @@ pub struct Agent {
     pub task: String,
     pub agent: String,
     pub role: Option<String>,
-    /// Set by the agent. `left` after it has left.
+    /// The state that the agent reported. It is `left` after the agent has left the task.
     pub state: Option<String>,
     pub data: OrderedMap<String, Json>,
-    /// The agent has not left, and its heartbeat has not expired by the clock of the answering node.
+    /// True if the agent has not left and its heartbeat has not expired. The answering node checks the heartbeat
+    /// against its own clock.
     pub alive: bool,
     /// The time of the last heartbeat, by the clock of the node that wrote it.
     pub heartbeat_ms: Option<u64>,
 }
 
-/// Changes the data of an agent. Missing members stay unchanged.
+/// Changes the data of an agent. Fields that you leave out stay unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
@@ -70,7 +72,7 @@ pub struct AgentChange {
     pub role: Option<String>,
     #[serde(default)]
     pub state: Option<String>,
-    /// Null removes a key.
+    /// The keys to change. The value `null` removes a key.
     #[serde(default)]
     pub data: OrderedMap<String, Json>,
 }
@@ -79,7 +81,7 @@ pub struct AgentChange {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Letter {
-    /// `None` sends it to all agents of the task.
+    /// The recipient. `None` sends the message to all agents of the task.
     #[serde(default)]
     pub to: Option<String>,
     #[serde(default)]
@@ -94,7 +96,7 @@ pub struct Message {
     pub to: Option<String>,
     pub body: Json,
     pub at: HybridTime,
-    /// Counts the messages of the sender. Unlike `at`, it also grows after a clock was set back.
+    /// The sender's sequence number for this message. Unlike `at`, it also grows after a clock was set back.
     pub number: u64,
     /// The write that readers see.
     pub dot: (ReplicaId, u64),
@@ -126,19 +128,19 @@ pub enum AgentError {
     Address(#[from] AddressError),
 }
 
-/// The document of an agent.
+/// Returns the address of an agent's document.
 pub fn address(task: &str, agent: &str) -> Result<Address, AgentError> {
     check_name("an agent", agent)?;
     Address::new(COLLECTION, task)?;
     Ok(Address::new(COLLECTION, &format!("{task}{MIDDLE}{agent}"))?)
 }
 
-/// Prefix of the ids of a task's agents.
+/// Returns the document id prefix that all agents of a task share.
 pub fn prefix(task: &str) -> String {
     format!("{task}{MIDDLE}")
 }
 
-/// The agent in a document id. Returns `None` if the document belongs to another task.
+/// Extracts the agent's name from a document id. Returns `None` if the document belongs to another task.
 pub fn agent_of<'i>(task: &str, id: &'i str) -> Option<&'i str> {
     let agent = id.strip_prefix(task)?.strip_prefix(MIDDLE)?;
     (!agent.is_empty() && !agent.contains('/')).then_some(agent)
@@ -192,8 +194,8 @@ impl Agent {
         if keys.len() > DATA_MAX { Err(AgentError::TooMuchData) } else { Ok(edits) }
     }
 
-    /// Returns the edits that write a message, and that remove the agent's oldest messages if there are too many.
-    /// `own`: the agent's messages, in order.
+    /// Returns the edits that write a message. If the agent has too many messages, the edits also remove the oldest
+    /// ones. `own` holds the agent's messages, in order.
     pub fn send(&self, own: &[Message], id: &str, letter: &Letter, now_ms: u64) -> Result<Vec<Edit>, AgentError> {
         self.is_here()?;
         check_name("a message", id)?;
@@ -223,7 +225,7 @@ impl Agent {
     }
 }
 
-/// Lets the agent join or return. `others`: the number of other agents of the task.
+/// Returns the edits with which an agent joins or rejoins a task. `others` is the number of other agents of the task.
 pub fn join(role: Option<&str>, others: usize, now_ms: u64) -> Result<Vec<Edit>, AgentError> {
     if others >= AGENTS_MAX {
         return Err(AgentError::TooManyAgents);
@@ -279,7 +281,8 @@ pub fn sort(messages: &mut [Message]) {
 }
 
 impl Message {
-    /// True if an agent receives this message: it was sent to this agent, or by another agent to all.
+    /// Returns true if `agent` receives this message. A message without a recipient goes to all agents except its
+    /// sender.
     pub fn is_for(&self, agent: &str) -> bool {
         match &self.to {
             Some(to) => to == agent,
@@ -412,7 +415,7 @@ mod tests {
         assert!(matches!(edits.last(), Some(Edit::SetKey { value, .. }) if value["number"] == 1_000));
         assert_eq!(gone(edits), [Edit::UnsetKey { field: MESSAGES.into(), key: "1".into() }]);
         // Both sides of a partition may have written messages, so there are more than allowed. The next write removes
-        // them.
+        // the extra messages.
         own.extend((0..10).map(|n| sent(&format!("b{n}"), 1_000 + n)));
         assert_eq!(gone(ada.send(&own, "new", &Letter::default(), 7).unwrap()).len(), 11);
         assert_eq!(ada.send(&own, "b3", &Letter::default(), 7).unwrap(), [beat(7)], "sent again");

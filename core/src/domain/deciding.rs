@@ -1,4 +1,4 @@
-//! Decided fields: they change only if a majority of the voters agrees, one decision after another.
+//! A decided field changes only if a majority of the voters agrees. The voters make one decision at a time.
 
 use serde_json::{Map, Value as Json};
 
@@ -48,8 +48,8 @@ pub enum DecideError {
 }
 
 /// Asks a quorum to decide. The document must exist on this node, and the fields must have the type `quorum`. After
-/// this returns, reads at this node show the decision. Other nodes receive it like any write. A request that is
-/// repeated soon afterwards is applied only once.
+/// this function returns, reads at this node show the decision. Other nodes receive it like any write. A request that
+/// is repeated soon afterwards is applied only once.
 pub async fn decide<H: Host>(
     host: &H,
     request: RequestId,
@@ -98,7 +98,7 @@ pub async fn decide_ahead<H: Host>(
     }
 }
 
-/// Asks a quorum for the decided fields of a document. Later reads at this node show at least this state.
+/// Asks a quorum for the decided fields of a document. Later reads at this node show this state or a newer one.
 pub async fn read_decided<H: Host>(host: &H, address: &Address) -> Result<Decided<H::Time>, DecideError> {
     let guard = ask_fields(host, address, FieldsChange::read(RequestId(0))).await?.guard;
     Ok(Decided { version: guard.fields.version, fields: fields_of(&guard.fields), grant: None })

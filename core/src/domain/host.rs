@@ -1,8 +1,8 @@
 //! The interface between a workflow and the node that runs it.
 //!
-//! A workflow is an `async fn`, for example to run a VM, claim a task, place work or keep a lock. It uses no runtime,
-//! clock or source of randomness directly: its [`Host`] provides them. A node runs a workflow with its engine. The
-//! simulator runs the same code in virtual time, and drops it when the simulated process dies.
+//! A workflow is an `async fn`. For example, it runs a VM, claims a task, places work or keeps a lock. It uses no
+//! runtime, clock or source of randomness directly: its [`Host`] provides them. A node runs a workflow with its engine.
+//! The simulator runs the same code in virtual time, and drops the workflow when the simulated process dies.
 
 use std::fmt::Debug;
 use std::future::{Future, poll_fn};
@@ -61,7 +61,7 @@ pub trait Host: Clone + Debug + Send + Sync + 'static {
     fn ask(&self, name: &str, ask: Ask) -> impl Future<Output = Outcome> + Send;
 
     /// Edits a document that exists. `edits` computes the edits from the current state. Nobody changes the document
-    /// before they are written.
+    /// until the edits are written.
     fn edit_by(&self, address: &Address, edits: impl FnOnce(&Replica) -> Vec<Edit>) -> Result<(), WriteError>;
 
     /// Edits a document that exists. Readers see the edit at once.
@@ -72,13 +72,14 @@ pub trait Host: Clone + Debug + Send + Sync + 'static {
     /// Waits until everything that this node has written is on its disk.
     fn durable(&self) -> impl Future<Output = Result<(), WriteError>> + Send;
 
-    /// The number of document changes since the start.
+    /// The number of document changes since the node started.
     fn changes(&self) -> u64;
 
-    /// Returns when the number of changes is no longer `changes`.
+    /// Waits until the number of document changes differs from the argument `changes`.
     fn changed_since(&self, changes: u64) -> impl Future<Output = ()> + Send;
 
-    /// The next changed document after `changes` whose name starts with `prefix`.
+    /// Returns the name of the next changed document. The search starts at the position `changes`, and skips names that
+    /// do not start with `prefix`.
     fn next_changed(&self, changes: &mut u64, prefix: &str) -> Result<Option<Arc<str>>, FellBehind>;
 
     /// The index of the waiting tasks.
@@ -99,8 +100,8 @@ pub trait Host: Clone + Debug + Send + Sync + 'static {
     fn planted(&self, mutant: Mutant) -> bool;
 }
 
-/// The fields of a document on this node, and the names of decided fields that may be outdated because this node
-/// reaches no quorum.
+/// Returns the fields of a document on this node, and the names of the fields that may be outdated. Decided fields may
+/// be outdated while this node reaches no quorum.
 pub(super) fn fields<H: Host>(host: &H, address: &Address) -> Option<(Map<String, Json>, Vec<String>)> {
     host.look(|replica| {
         let view = replica.view(address.as_str())?;
@@ -109,8 +110,8 @@ pub(super) fn fields<H: Host>(host: &H, address: &Address) -> Option<(Map<String
     })
 }
 
-/// Waits for the first of two futures to finish, and drops the other. Returns `Ok` for the first and `Err` for the
-/// second.
+/// Waits until one of two futures finishes, and drops the other. Returns the result of `first` as `Ok`, or the result
+/// of `second` as `Err`.
 pub(crate) async fn either<A, B>(first: impl Future<Output = A>, second: impl Future<Output = B>) -> Result<A, B> {
     let (mut first, mut second) = (pin!(first), pin!(second));
     poll_fn(|context| match first.as_mut().poll(context) {
@@ -120,12 +121,12 @@ pub(crate) async fn either<A, B>(first: impl Future<Output = A>, second: impl Fu
     .await
 }
 
-/// The result of `work`, or `None` if it is not ready at `at`.
+/// Returns the result of `work`, or `None` if the deadline `at` passes first.
 pub(super) async fn by<H: Host, T>(host: &H, at: H::Time, work: impl Future<Output = T> + Send) -> Option<T> {
     either(work, host.sleep_until(at)).await.ok()
 }
 
-/// Lets workflows through one at a time, on any runtime.
+/// An async lock that works on any runtime. Only one workflow holds it at a time.
 #[derive(Debug, Default)]
 pub(super) struct Turns(Mutex<Waiting>);
 
@@ -135,7 +136,7 @@ struct Waiting {
     wakers: Vec<Waker>,
 }
 
-/// The turn of one workflow. It ends when this is dropped.
+/// The guard of a [`Turns`] lock. Dropping the guard releases the lock.
 #[derive(Debug)]
 pub(super) struct Turn<'a>(&'a Turns);
 
@@ -163,7 +164,7 @@ impl Drop for Turn<'_> {
     }
 }
 
-/// If a thread panics while it holds the lock, the value is still valid: each change is a single step.
+/// Locks a mutex and ignores poisoning. Each change is a single step, so the value is still valid after a panic.
 pub fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

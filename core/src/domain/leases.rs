@@ -16,8 +16,8 @@ pub struct Grant<T> {
     pub holder: String,
     /// Increases whenever the holder changes. The protected resource rejects lower tokens.
     pub token: u64,
-    /// After this time, others may get the lock. Renew it well before. The lease counts from before the request was
-    /// sent.
+    /// After this time, others may get the lock. So renew the lease well before this time. The lease is measured from
+    /// the moment just before the request was sent.
     pub expires: T,
 }
 
@@ -71,7 +71,7 @@ pub async fn read_lock<H: Host>(host: &H, name: &str) -> Result<Lock, LockError>
     Ok(ask_lock(host, name, LockChange::Read).await?.lock().clone())
 }
 
-/// The state of a worker's lease for a task or a VM, as far as this node knows. `name` is the name of the document.
+/// Returns the state of a worker's lease, as far as this node knows. `name` is the document name of the task or VM.
 pub fn lease_of<H: Host>(host: &H, name: &str) -> LeaseState {
     let now = host.now();
     host.look(|replica| match replica.has_quorum() && !replica.ballots().is_voter(&replica.id().node) {
@@ -81,7 +81,7 @@ pub fn lease_of<H: Host>(host: &H, name: &str) -> LeaseState {
     })
 }
 
-/// Renews the lease. It counts from now.
+/// Renews the lease. The new lease starts at the time of this call.
 pub async fn renew<H: Host>(host: &H, name: &str, token: u64) -> Result<Grant<H::Time>, LockError> {
     check_lock(name)?;
     let asked = host.clock();
@@ -117,7 +117,7 @@ pub enum Lost {
 }
 
 impl<H: Host> LeaseKeeper<H> {
-    /// `lease` is the length that was requested.
+    /// `lease` is the lease duration that the holder requested.
     pub fn of(host: H, grant: &Grant<H::Time>, lease: Duration) -> Self {
         Self {
             host,
@@ -129,13 +129,13 @@ impl<H: Host> LeaseKeeper<H> {
         }
     }
 
-    /// When others may get the lock, unless it is renewed.
+    /// The time when the lease ends, unless it is renewed. Afterwards, others may get the lock.
     pub fn ends_at(&self) -> H::Time {
         self.lease.ends_at()
     }
 
-    /// Returns after one renewal. If the lock is about to be lost, it returns an error at least a fifth of the lease
-    /// before the end.
+    /// Waits until a renewal is due, and renews the lease once. Returns an error if the lock is lost. Also returns an
+    /// error if no renewal has succeeded and only a fifth of the lease is left.
     pub async fn renewed(&mut self) -> Result<(), Lost> {
         loop {
             if let Some(lost) = self.runs_out() {
@@ -158,15 +158,15 @@ impl<H: Host> LeaseKeeper<H> {
                     return Err(Lost::Taken(error));
                 }
                 Some(Err(error)) => self.cause = error,
-                // No answer.
+                // The renewal timed out.
                 None => {}
             }
             self.lease.not_renewed(self.host.clock());
         }
     }
 
-    /// Returns an error if the lock is lost or about to be lost. Check this before you use the protected resource,
-    /// because the grant may have arrived late.
+    /// Returns an error if the lock is lost or about to be lost. Call this function before you use the protected
+    /// resource, because the grant may have arrived late.
     pub fn check(&self) -> Result<(), Lost> {
         self.runs_out().map_or(Ok(()), Err)
     }

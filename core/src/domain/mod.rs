@@ -1,8 +1,8 @@
 //! Typed documents of the built-in collections, and workflows of several steps. The layers below do not know these
 //! collections.
 //!
-//! Like the layers below, nothing here does I/O, reads a clock or draws a random number. A workflow gets these from its
-//! [`Host`].
+//! Like the layers below, this layer does no I/O, reads no clock and draws no random numbers. A workflow uses its
+//! [`Host`] for all three.
 
 pub mod agents;
 pub mod capacity;

@@ -1,6 +1,6 @@
 //! Names of workers, queues, disks, resources and similar things.
 
-/// Longest name, bytes.
+/// The maximum length of a name, in bytes.
 pub const NAME_MAX: usize = 128;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -1,4 +1,4 @@
-//! Workers: their state, their capacity, and which of them could take a piece of work.
+//! The state and the capacity of workers. This module also finds the workers that could take a piece of work.
 //!
 //! | field | merges | rule |
 //! |---|---|---|
@@ -10,7 +10,7 @@
 //! | `tasks_started`, `tasks_finished` | `pncounter` | increments on both sides of a partition add up |
 //! | [`FIGURES`], `node` | `lww` | only the host's own node writes them |
 //!
-//! The capacity is only declared. Nothing here stops the two sides of a partition from using the same memory.
+//! This module does not enforce the declared capacity. Both sides of a partition can assign the same memory.
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -25,14 +25,15 @@ use crate::document::Edit;
 use crate::ordered::{OrderedMap, OrderedSet};
 
 pub const COLLECTION: &str = "workers";
-/// Labels of one worker, and of one selector.
+/// The maximum number of labels of one worker or one selector.
 pub const LABELS_MAX: usize = 64;
-/// Kinds of resources in one capacity.
+/// The maximum number of resource kinds in one capacity.
 pub const RESOURCES_MAX: usize = 16;
-/// Most tasks that one worker can report as running. This keeps a heartbeat within a few hundred KiB.
+/// The maximum number of running tasks that one worker can report. The limit keeps a heartbeat within a few hundred
+/// KiB.
 pub const RUNNING_MAX: usize = 1_024;
 
-/// Measurements of a host. Its node writes them every two seconds.
+/// The fields that hold the measurements of a host. The node on this host writes them every two seconds.
 pub const FIGURES: [&str; 8] = [
     "cpu_count",
     "cpu_percent",
@@ -49,7 +50,7 @@ pub fn is_own(field: &str) -> bool {
     FIGURES.contains(&field) || ["heartbeat", "node", "running_tasks"].contains(&field)
 }
 
-/// A worker's declared status. Its heartbeat tells whether it is there.
+/// The declared status of a worker. Only the heartbeat shows whether the worker is alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(rename = "WorkerStatus"))]
 #[serde(rename_all = "snake_case")]
@@ -59,7 +60,7 @@ pub enum Status {
     Draining,
     /// The worker left.
     Gone,
-    /// No status, or one that this version does not know.
+    /// The status is missing, or this version of Folkmoot does not know it.
     Unknown,
 }
 
@@ -90,7 +91,8 @@ impl fmt::Display for Status {
     }
 }
 
-/// The amount of each resource: `cpus`, `memory_mb`, and others that a fleet counts in whole numbers. At most 16.
+/// The amount of each resource, as a whole number. You can use `cpus`, `memory_mb` and your own resource names. At most
+/// 16 resources are allowed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[serde(transparent)]
@@ -118,7 +120,7 @@ impl Resources {
         Self(self.0.iter().map(left).collect())
     }
 
-    /// How many times `needs` fits. `None` if it needs nothing.
+    /// Returns how many times `needs` fits into these resources. Returns `None` if `needs` asks for nothing.
     fn fits(&self, needs: &Self) -> Option<u64> {
         needs.0.iter().filter_map(|(resource, need)| self.get(resource).checked_div(*need)).min()
     }
@@ -137,7 +139,7 @@ impl From<Size> for Resources {
     }
 }
 
-/// Labels that a worker must have, each with this value: `zone=eu,disk=ssd`.
+/// The labels and values that a worker must have, for example `zone=eu,disk=ssd`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[serde(transparent)]
@@ -174,10 +176,10 @@ impl FromStr for Selector {
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct WorkerSpec {
-    /// Replaces the whole capacity. If it is missing, the capacity stays as it was.
+    /// Replaces the whole capacity. If you omit this field, the capacity stays unchanged.
     #[serde(default)]
     pub capacity: Option<Resources>,
-    /// Labels that are not named stay. Null removes a label.
+    /// The labels to set. A null value removes a label. All other labels stay unchanged.
     #[serde(default)]
     pub labels: OrderedMap<String, Option<String>>,
 }
@@ -188,11 +190,11 @@ pub struct WorkerSpec {
 pub struct Worker {
     pub id: String,
     pub status: Status,
-    /// The heartbeat has not expired, by the clock of the answering node.
+    /// True if the heartbeat has not expired, according to the clock of the node that answers.
     pub alive: bool,
     /// The time of the last heartbeat, by the clock of the node that wrote it.
     pub heartbeat_ms: Option<u64>,
-    /// Empty if nobody declared it.
+    /// The declared capacity. It is empty if none was declared.
     pub capacity: Resources,
     pub labels: OrderedMap<String, String>,
     /// The tasks that the worker reports as running.
@@ -201,7 +203,7 @@ pub struct Worker {
     pub tasks_finished: i64,
     /// The node on the worker's host. Null if the worker is a program that registered itself.
     pub node: Option<String>,
-    /// The measurements of that node: `cpu_percent`, `memory_used_bytes` and others.
+    /// The measurements of the worker's host, such as `cpu_percent` and `memory_used_bytes`.
     pub figures: Map<String, Json>,
 }
 
@@ -245,7 +247,7 @@ impl Worker {
         self.alive && self.status == Status::Active
     }
 
-    /// The state of the worker in one word. `silent`: it did not leave, but sends no heartbeat.
+    /// The state of the worker in one word. A worker is `silent` if it has not left but sends no heartbeat.
     pub fn state(&self) -> &'static str {
         match self.status {
             Status::Gone => Status::Gone.name(),
@@ -263,8 +265,8 @@ impl Worker {
         }
     }
 
-    /// Records a heartbeat. If the worker lists its running tasks, new ones count as started and missing ones as
-    /// finished.
+    /// Records a heartbeat. The worker can send a list of its running tasks. Tasks that are new in this list count as
+    /// started. Tasks that are no longer in the list count as finished.
     pub fn heartbeat(&self, running: Option<&OrderedSet<String>>, now_ms: u64) -> Result<Vec<Edit>, WorkerError> {
         if self.status == Status::Gone {
             return Err(WorkerError::Gone(self.id.clone()));
@@ -290,10 +292,10 @@ impl Worker {
 /// The state of a worker that did not leave and sends no heartbeat.
 pub const SILENT: &str = "silent";
 
-/// The states for which workers are counted.
+/// All values that [`Worker::state`] can return.
 pub const STATES: [&str; 5] = ["active", "draining", SILENT, "gone", "unknown"];
 
-/// Registers a worker, for the first time or again. It takes work unless it is draining.
+/// Registers a new or known worker. The worker becomes active, unless it is draining.
 pub fn register(now: Option<&Worker>, spec: &WorkerSpec, now_ms: u64) -> Result<Vec<Edit>, WorkerError> {
     let mut edits = update(now, spec)?;
     edits.push(beat(now_ms));
@@ -301,13 +303,13 @@ pub fn register(now: Option<&Worker>, spec: &WorkerSpec, now_ms: u64) -> Result<
     Ok(edits)
 }
 
-/// The edit of the status when a worker registers, if the status changes.
+/// Returns the edit that activates a worker when it registers. Returns `None` if the worker is active or draining.
 pub fn arrive(now: Option<&Worker>) -> Option<Edit> {
     let stays = now.is_some_and(|worker| matches!(worker.status, Status::Active | Status::Draining));
     (!stays).then(|| Status::Active.set())
 }
 
-/// Sets the capacity and the labels in `spec`. Others stay unchanged.
+/// Sets the capacity and the labels that `spec` contains. Everything else stays unchanged.
 pub fn update(now: Option<&Worker>, spec: &WorkerSpec) -> Result<Vec<Edit>, WorkerError> {
     let mut edits = Vec::new();
     if let Some(capacity) = &spec.capacity {
@@ -357,12 +359,12 @@ pub struct Needs {
     pub labels: Selector,
 }
 
-/// A worker that fits a piece of work.
+/// A worker that can take a piece of work.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 pub struct Candidate {
     pub worker: String,
-    /// How often the work would fit. Null if it needs nothing.
+    /// The number of times that the work fits into the free capacity. Null if the work needs no resources.
     pub fits: Option<u64>,
     /// The part of the capacity that is not in use.
     pub free: Resources,
@@ -370,19 +372,20 @@ pub struct Candidate {
     pub running: usize,
 }
 
-/// The workers that fit a piece of work, and why the others do not.
+/// The workers that can take a piece of work, and the reasons why the other workers cannot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(rename = "Candidates"))]
 pub struct Assignment {
-    /// The worker with the most room comes first: where the work would fit most often, then where the fewest tasks run,
-    /// then by id.
+    /// The candidates, sorted by `fits` with the highest value first. In a tie, the worker with fewer running tasks
+    /// comes first. The worker id breaks any remaining tie.
     pub candidates: Vec<Candidate>,
-    /// How many workers do not fit, by the first reason that applies to each. The reason is the worker's state (`gone`,
-    /// `silent`, `draining` or `unknown`), `labels`, `undeclared` (no capacity is known), `too_small` or `full`.
+    /// The number of rejected workers for each reason. A worker counts only under the first reason that applies. The
+    /// reason can be the worker's state: `gone`, `silent`, `draining` or `unknown`. The other reasons are `labels`,
+    /// `undeclared` (no capacity is known), `too_small` and `full`.
     pub left_out: OrderedMap<String, u64>,
 }
 
-/// The reasons why a worker does not fit, each with its text for people.
+/// The reasons for rejecting a worker. Each reason comes with the text that users see.
 pub const REASONS: [(&str, &str); 8] = [
     ("gone", "left"),
     (SILENT, "without a recent heartbeat"),
@@ -394,7 +397,8 @@ pub const REASONS: [(&str, &str); 8] = [
     ("full", "full"),
 ];
 
-/// Ranks workers for a piece of work. `taken`: the resources in use, by worker. Returns at most `limit` candidates.
+/// Ranks workers for a piece of work, and returns at most `limit` candidates. `taken` contains the resources that are
+/// in use on each worker.
 pub fn assign<'w>(
     workers: impl IntoIterator<Item = &'w Worker>,
     taken: &OrderedMap<String, Resources>,
@@ -417,7 +421,7 @@ pub fn assign<'w>(
     Ok(assignment)
 }
 
-/// Returns the worker as a candidate, or the reason why it does not fit.
+/// Returns the worker as a candidate, or the reason why it cannot take the work.
 fn consider(worker: &Worker, taken: Option<&Resources>, needs: &Needs) -> Result<Candidate, &'static str> {
     if !worker.is_active() {
         return Err(worker.state());

@@ -5,11 +5,11 @@ use super::host::Host;
 use crate::document::{Address, PlanError, Write};
 use crate::engine::write as engine;
 
-/// The reason why the store refuses writes, or failed to store one.
+/// The reason why the store refuses writes, or why it could not save a write.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{cause}")]
 pub struct StorageTrouble {
-    /// True if the disk is full. Otherwise it failed, or does not answer.
+    /// True if the disk is full. False if the disk failed or does not respond.
     pub is_full: bool,
     pub cause: String,
 }
@@ -33,8 +33,8 @@ pub enum WriteError {
     TooLarge { detail: String },
     #[error("{0}; nothing was written")]
     Storage(StorageTrouble),
-    /// Readers see the write, and other nodes receive it. It may be lost if this node stops before its disk works
-    /// again.
+    /// Readers see the write, and other nodes receive it. But the write may be lost if this node stops before the disk
+    /// recovers.
     #[error("{0}; the write is applied here and spreads to other nodes. This node keeps trying to store it")]
     NotDurable(StorageTrouble),
     #[error("{detail}; nothing was written")]
@@ -50,7 +50,7 @@ pub enum WriteError {
 }
 
 impl WriteError {
-    /// Converts an error of the engine, which refused all of these writes.
+    /// Converts the error that the engine returned for `writes`. None of these writes was applied.
     pub fn of(writes: &[(Address, Write)], error: engine::WriteError) -> Self {
         match error {
             engine::WriteError::Plan { address, cause: PlanError::Missing } => {
@@ -69,7 +69,8 @@ impl WriteError {
     }
 }
 
-/// Fails if a quorum fenced this node. Check it before asking for a lock whose holder must also write.
+/// Fails if a quorum fenced this node. A fenced node cannot write. So it should not request a lock for work that
+/// needs writes.
 pub(super) fn check_fence<H: Host>(host: &H) -> Result<(), WriteError> {
     host.look(|replica| replica.check_fence(1)).map_err(|error| WriteError::of(&[], error))
 }

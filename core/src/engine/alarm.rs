@@ -15,7 +15,7 @@ pub enum Alarm {
          replica"
     )]
     RolledBack { replica: ReplicaIdText, ours: u64, theirs: u64, peer: NodeIdText },
-    /// A stronger proof of a rollback than [`Alarm::RolledBack`]. A voter resigns because of it.
+    /// This alarm is stronger evidence of a rollback than [`Alarm::RolledBack`]. A voter that raises it resigns.
     #[error(
         "this node's disk was set back to an earlier state: it had {told} ops of replica {replica}, as reported to \
          {peer}, and has {ours} now. The promises that this node made as a voter since then are lost, so it is no \
@@ -61,7 +61,7 @@ pub enum Alarm {
 }
 
 impl Alarm {
-    /// The name in JSON, in metrics and in scenarios.
+    /// The name of the alarm, as used in JSON, metrics and scenarios.
     pub fn kind(&self) -> &'static str {
         match self {
             Alarm::RolledBack { .. } => "rolled_back",

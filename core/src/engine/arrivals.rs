@@ -1,11 +1,11 @@
-//! When ops arrived at this node, by its monotonic clock.
+//! Records when each op arrived at this node. The times come from the node's monotonic clock.
 //!
-//! A time to live, a delay or a timeout must not depend on the clock of the writer. So this node counts these times
-//! from the arrival of the op.
+//! A time to live, a delay or a timeout must not depend on the clock of the writer. So this node measures these
+//! durations from the arrival of the op.
 //!
-//! For some ops, the first arrival is unknown: the node read them from its disk at the start, or received them in a
-//! catch-up. Such an op may be older than the time since its arrival. So this node also computes the age from the
-//! writer's stamp, and uses the higher age.
+//! Some ops are read from the disk at startup, or received in a catch-up. Such an op may have been written long before
+//! its recorded arrival. So this node computes a second age from the writer's timestamp, and uses the higher of the two
+//! ages.
 
 use crate::ordered::OrderedMap;
 
@@ -13,12 +13,12 @@ use crate::clock::{Dot, HybridTime, Slot};
 use crate::document::Document;
 use crate::engine::{Mutant, Now, Replica};
 
-/// Ops of one replica that arrive within this time count as one arrival, µs.
+/// If ops of one replica arrive within this number of microseconds, they count as one arrival.
 const STEP_US: u64 = 100_000;
-/// Arrivals are merged if the time between them is less than their age divided by `PART`. So a replica has about
-/// `PART * ln(uptime / STEP_US)` arrivals. After a year, that is about 170.
+/// Two arrivals are merged if the time between them is less than `age / PART`. So the node stores about
+/// `PART * ln(uptime / STEP_US)` arrivals for each replica. After a year, this number is about 170.
 const PART: u64 = 8;
-/// With correct clocks, the stamp of a live op and its arrival differ by less than this, ms.
+/// The maximum expected difference between the timestamp of a live op and its arrival time, if all clocks are correct.
 pub const STAMP_ERROR_MS: u64 = 1_000;
 
 /// At `at_us`, this node had all ops up to `seq`.
@@ -28,7 +28,7 @@ struct Arrival {
     at_us: u64,
     /// The time of the earliest arrival that was merged into this one.
     first_us: u64,
-    /// This node wrote the ops, or received them in a live batch. False for ops from the disk or from a catch-up.
+    /// True if this node wrote the ops or received them in a live batch. False for ops from the disk or a catch-up.
     live: bool,
 }
 
@@ -55,14 +55,14 @@ impl Arrivals {
         arrivals.get(arrivals.partition_point(|arrival| arrival.seq < dot.seq())).copied()
     }
 
-    /// The age of an op, ms. `at`: the writer's stamp of the op.
+    /// Returns the age of an op in ms. `at` is the timestamp that the writer gave the op.
     pub fn age_ms(&self, dot: Dot, at: HybridTime, now: Now) -> u64 {
         let by_stamp = now.wall_ms.saturating_sub(at.ms());
         match self.of(dot) {
             Some(arrival) => {
                 let [least, most] = [arrival.at_us, arrival.first_us].map(|us| now.mono_us.saturating_sub(us) / 1_000);
                 match arrival.live {
-                    // A merged arrival only gives a range. If the stamp agrees with this range, it is more exact.
+                    // A merged arrival gives only a range of ages. Use the more exact timestamp if it fits this range.
                     true if by_stamp <= most + STAMP_ERROR_MS => by_stamp.min(most).max(least),
                     true => least,
                     false => least.max(by_stamp),
@@ -73,8 +73,8 @@ impl Arrivals {
     }
 }
 
-/// Merges old arrivals that are close together. If the clock of a writer is wrong, the age of its ops can then be
-/// wrong by up to an eighth.
+/// Merges old arrivals that are close together. Merging costs accuracy only if the clock of a writer is wrong. The
+/// error is at most an eighth of the op's age.
 fn thin(arrivals: &mut Vec<Arrival>, now_us: u64) {
     let mut n = 1;
     while n + 1 < arrivals.len() {
@@ -90,13 +90,13 @@ fn thin(arrivals: &mut Vec<Arrival>, now_us: u64) {
 }
 
 impl Replica {
-    /// The age of a field's newest write, counted by this node, ms. `None` if the field has no value.
+    /// Returns the age of a field's newest write in ms, as this node measures it. `None` if the field has no value.
     pub fn age_ms(&self, document: &Document, field: &str, now: Now) -> Option<u64> {
         let entries = document.cells_of(field).flat_map(|cell| cell.valued());
         entries.map(|entry| self.op_age_ms(entry.dot, entry.at, now)).min()
     }
 
-    /// The age of an op, counted by this node, ms. `at`: the writer's stamp of the op.
+    /// Returns the age of an op in ms, as this node measures it. `at` is the timestamp that the writer gave the op.
     pub(in crate::engine) fn op_age_ms(&self, dot: Dot, at: HybridTime, now: Now) -> u64 {
         if self.config.hooks.planted(Mutant::WritersClock) {
             return now.wall_ms.saturating_sub(at.ms());

@@ -13,10 +13,11 @@ use crate::document::batch::OPS_MAX;
 use crate::document::draft::Drafts;
 use crate::document::{Address, Edit, PlanError, Write};
 
-/// The number of elements of a set in one document: too many for one batch.
+/// The number of set elements in the large test document. They do not fit into one batch.
 const MANY: usize = 40;
 
-/// Two nodes with batches of at most 8 ops, and a document with a set of `MANY` elements and one other field.
+/// Creates two nodes whose batches hold at most 8 ops. Writes a document with two fields. The field `seen` is a set of
+/// `MANY` elements.
 fn with_a_large_document() -> TestCluster {
     let mut world = TestCluster::new(2);
     (0..2).for_each(|node| world.nodes[node].replica.config.limits.batch_ops = 8);
@@ -28,7 +29,7 @@ fn with_a_large_document() -> TestCluster {
     world
 }
 
-/// Runs until the nodes agree. At each step, node 1 must read the document as it was before, or as node 0 has it.
+/// Runs until the nodes agree. At each step, node 1 must see either the complete old or the complete new document.
 fn follows_at_once(world: &mut TestCluster, before: &serde_json::Value) {
     let after = world.get(0, "vms/1");
     for _ in 0..100 {
@@ -58,7 +59,7 @@ fn a_document_larger_than_a_batch_is_deleted_emptied_and_replaced_atomically() {
         world.write(0, "vms/1", write);
         assert_eq!(world.get(0, "vms/1"), after);
         follows_at_once(&mut world, &before);
-        // Later writes are sent as usual, and a new document shows nothing of the old one.
+        // Later writes are sent as usual. A new document with the same name inherits no old fields.
         let before = world.get(1, "vms/1");
         world.put(0, "vms/1", json!({"fresh": true}));
         assert_eq!(world.get(0, "vms/1"), json!({"fresh": true}));
@@ -107,10 +108,10 @@ fn a_new_node_cannot_join_with_a_name_that_is_in_use() {
     assert_eq!(world.replica(0).members().iter().count(), 2);
 }
 
-/// The nodes that would create a cluster. `lists`: for each node, the other nodes in its `--join` list.
+/// Returns the nodes that would create a cluster. `lists[n]` contains the other nodes in the `--join` list of node `n`.
 fn founders(world: &mut TestCluster, lists: &[&[usize]]) -> Vec<usize> {
     let mut founders = Vec::new();
-    // Each node tells the others that it is ready before one of them decides.
+    // Several rounds are needed, because each node must announce that it is ready before any node decides.
     for _ in 0..3 {
         let founds = |world: &mut TestCluster, node: usize| {
             let listed: Vec<NodeId> = lists[node].iter().map(|other| world.id(*other)).collect();
@@ -315,8 +316,8 @@ fn nodes_with_equal_states_send_only_heartbeats() {
     world.heal();
     world.settle();
     assert_eq!(world.replica(0).tally().pulls + world.replica(1).tally().pulls, pulls, "nothing differs");
-    // Each node sends one hello. It includes the id of the acceptor's store and the last report of the other node.
-    // These two take 57 bytes.
+    // Each node sends one hello message. The message includes the id of the acceptor's store and the other node's last
+    // report. These two fields take 57 bytes together.
     let bound = 600 + 2 * 57 + 2 * 25 * 48;
     assert!(world.sent_bytes - before < bound, "{}", world.sent_bytes - before);
 }

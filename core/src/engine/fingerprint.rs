@@ -1,15 +1,15 @@
 //! An additive hash of the state. Nodes with equal clocks must have equal hashes.
 //!
-//! It is the sum of the 128-bit hashes of all live entries with a value. Each hash covers `(replica id, seq, cell,
-//! time, value)`. A sum does not depend on the order in which entries came and went. It leaves out removal records and
-//! local slots, because nodes that agree may differ in them. There is a sum for each shard of documents, so that a
-//! difference can be narrowed down.
+//! The fingerprint is the sum of the 128-bit hashes of all live entries with a value. Each hash covers `(replica id,
+//! seq, cell, time, value)`. A sum does not depend on the order in which entries were added and removed. The sum leaves
+//! out removal records and local slots, because these may differ between nodes with the same data. There is a sum for
+//! each shard of documents, so that a difference can be narrowed down.
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128};
 
 use crate::clock::{HybridTime, ReplicaId};
 
-/// Shards of the fingerprint. A document belongs to shard `document hash mod SHARDS`.
+/// The number of shards in the fingerprint. A document belongs to shard `document hash mod SHARDS`.
 pub const SHARDS: usize = 4096;
 
 /// A set of shards.

@@ -1,6 +1,6 @@
-//! Hooks for the simulator: it plants a bug on purpose, or takes rare paths often.
+//! Hooks that let the simulator plant a bug on purpose, or run rare code paths more often.
 //!
-//! They work in tests and with the feature `mutants`, so that one build runs every mutant. In a release build,
+//! The hooks work in tests and with the feature `mutants`, so that one build runs every mutant. In a release build,
 //! `ENABLED` is false and the compiler removes them.
 
 const ENABLED: bool = cfg!(any(test, feature = "mutants"));
@@ -13,8 +13,8 @@ pub struct Hooks {
 }
 
 impl Hooks {
-    /// `rare`: the probability, in 256ths, of taking a path that is always allowed but rarely needed. With 0, the path
-    /// is taken only when it is needed.
+    /// Some code paths are always allowed but rarely needed. `rare / 256` is the probability of taking such a path. If
+    /// `rare` is 0, the path is taken only when it is needed.
     pub fn new(mutant: Option<Mutant>, rare: u8, seed: u64) -> Self {
         Self { mutant, rare, rng: seed }
     }
@@ -37,7 +37,7 @@ impl Hooks {
 
 macro_rules! mutants {
     ($($variant:ident, $name:literal, $what:literal;)*) => {
-        /// A bug to plant, with `if hooks.planted(Mutant::…)` at the place of the bug.
+        /// A bug that a test can plant. The faulty code is guarded by `if hooks.planted(Mutant::…)`.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
         pub enum Mutant { $(#[doc = $what] $variant,)* }
 

@@ -1,6 +1,6 @@
-//! An index of dots: for each replica, in order of seq, the document that each of its dots was written to.
+//! An index that maps each dot to its document. The dots of each replica are sorted by seq.
 //!
-//! The index is append-only and takes 12 bytes a dot. A superseded dot stays until the next compaction, so look into
+//! The index is append-only and takes 12 bytes per dot. A superseded dot stays until the next compaction, so look into
 //! the document to see whether the dot is still live. A catch-up walks the index from the peer's clock upwards, so its
 //! cost depends on the difference and not on the size of the state.
 
@@ -52,12 +52,12 @@ impl DotIndex {
         postings.live = postings.live.saturating_sub(1);
     }
 
-    /// Entries of the replica that are live.
+    /// The number of live entries of the replica.
     pub fn live(&self, slot: Slot) -> usize {
         self.postings.get(slot.index()).map_or(0, |postings| postings.live)
     }
 
-    /// The documents that may hold a dot above `low` and at most `high`, each once, in order of their numbers.
+    /// The documents that may hold a dot in the range `(low, high]`. The list is sorted and has no duplicates.
     pub fn documents_between(&self, low: &Clock, high: Option<&Clock>) -> Vec<u32> {
         let mut documents = Vec::new();
         for (i, postings) in self.postings.iter().enumerate() {
@@ -70,7 +70,7 @@ impl DotIndex {
         distinct(documents)
     }
 
-    /// The highest seq of the replica that was pushed, or 0.
+    /// The replica's highest seq in the index, or 0.
     pub fn last(&self, slot: Slot) -> u64 {
         self.postings.get(slot.index()).and_then(|postings| postings.seqs.last()).copied().unwrap_or(0)
     }
@@ -86,7 +86,7 @@ impl DotIndex {
         distinct(self.postings.get(slot.index()).map_or(Vec::new(), |postings| postings.documents.clone()))
     }
 
-    /// Replaces `slot`'s postings by exactly its live dots.
+    /// Replaces the postings of `slot` with `live`, the list of its live dots.
     pub fn compact(&mut self, slot: Slot, mut live: Vec<(u64, u32)>) {
         live.sort_unstable();
         let postings = self.slot_mut(slot);

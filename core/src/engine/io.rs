@@ -11,7 +11,7 @@ use super::message::Refusal;
 use crate::clock::{ClusterId, NodeId, ReplicaId};
 use crate::conflict::Conflict;
 
-/// The time. The caller of the replica passes it.
+/// The current time. The caller passes it to the replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Now {
     /// Milliseconds since the Unix epoch. This clock may jump.
@@ -26,11 +26,11 @@ impl Now {
     }
 }
 
-/// The number of a connection to a peer. The transport chooses it.
+/// The id of a connection to a peer. The transport chooses the id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct LinkId(pub u64);
 
-/// The number of one [`Output::Persist`].
+/// The id of one [`Output::Persist`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Ticket(pub u64);
 
@@ -44,11 +44,11 @@ pub enum Input {
     Message { peer: NodeId, link: LinkId, bytes: Vec<u8> },
     /// The rows of this write are on the disk.
     Persisted { ticket: Ticket },
-    /// The write failed, and none of its rows is on the disk. The replica asks for it again later.
+    /// The write failed, and none of its rows is on the disk. The replica retries the write later.
     PersistFailed { ticket: Ticket, reason: String },
     /// The signature of an [`Output::Verify`] is wrong.
     Forged { replica: ReplicaId, seq: u64 },
-    /// The time of the last [`Output::Schedule`] has come. Harmless at any other time.
+    /// The time of the last [`Output::Schedule`] has come. An extra tick at any other time is harmless.
     Tick,
 }
 
@@ -65,11 +65,11 @@ pub enum Output {
     Schedule { at_us: u64 },
     /// Check this signature when convenient. Pass [`Input::Forged`] if it is wrong.
     Verify(Signed),
-    /// Tell the embedding program.
+    /// Pass this event to the embedding program.
     Emit(Event),
 }
 
-/// A hash, and the signature that the replica's node should have made of it.
+/// A hash with a signature that is not checked yet. The signer must be the node of `replica`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Signed {
     pub replica: ReplicaId,
@@ -83,20 +83,20 @@ pub struct Signed {
 pub enum Event {
     /// The cells of these documents changed, in this order. Read the documents to see their values.
     Changed(Vec<Arc<str>>),
-    /// Own ops up to `seq` are on this disk.
+    /// This replica's ops up to `seq` are on this disk.
     Durable { seq: u64 },
     /// The store failed. Writes that asked for durability did not get it. The replica tries again until the store
     /// works.
     StorageFailed { reason: String },
     /// The store works again.
     StorageRecovered,
-    /// A peer reported which ops are durable there.
+    /// A peer reported which ops are on its disk.
     Reported { peer: NodeId },
-    /// The failure detector now has another opinion of a peer.
+    /// The failure detector changed the status of a peer.
     Liveness { peer: NodeId, liveness: Liveness },
-    /// These members cannot be reached now. Empty if all can.
+    /// These members cannot be reached now. The list is empty if all members are reachable.
     Partitioned(Vec<NodeId>),
-    /// In a cluster too large for a full mesh: this node needs links to other members than before.
+    /// This node now needs links to different members. This happens only in a cluster too large for a full mesh.
     Neighbours,
     /// This node founded or joined a cluster, and the cluster's id is durable.
     ClusterKnown(ClusterId),
@@ -108,16 +108,16 @@ pub enum Event {
     Alarm(Alarm),
     /// A new conflict.
     ConflictDetected(Arc<Conflict>),
-    /// A known conflict began to wait for a decision, or got another resolution.
+    /// A known conflict began to wait for a decision, or its resolution changed.
     ConflictTurned(Arc<Conflict>),
     /// A conflict waited for too long and was escalated.
     ConflictEscalated(Arc<Conflict>),
-    /// A write resolved the conflict, or its documents changed.
+    /// A conflict ended, because a write resolved it or its documents changed.
     ConflictEnded(Arc<Conflict>),
     /// The answer to a request to the quorum.
     Asked { id: AskId, outcome: Outcome },
-    /// A lock passed to this request. The client that waits for the request must claim the lock.
+    /// A lock was handed over to this request. The client that waits for the request must claim the lock.
     LockPassed(RequestId),
-    /// The cluster has other voters.
+    /// The set of voters changed.
     VotersChanged(Voters),
 }

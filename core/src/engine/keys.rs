@@ -1,4 +1,4 @@
-//! Signatures, behind a trait: a node signs with its ed25519 key, a simulator with something cheaper.
+//! A trait for signatures. A node signs with its ed25519 key. The simulator uses a cheaper method.
 
 use std::fmt;
 

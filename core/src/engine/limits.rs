@@ -1,4 +1,5 @@
-//! All limits of the engine, with their arithmetic. They bound the memory that a slow or hostile peer can cost.
+//! All limits of the engine, and the reasons for their values. They bound the memory that a node spends on a slow or
+//! hostile peer.
 //!
 //! A replica gets its [`Limits`] with its configuration. A node uses the defaults. The simulator uses small ones, so
 //! that a state of a few kilobytes already reaches them.
@@ -9,89 +10,94 @@ use crate::document::batch::OPS_MAX;
 /// five intervals, which is two seconds. A person needs about as long to notice a failure.
 pub const HEARTBEAT_MS: u64 = 400;
 
-/// The size up to which local ops are grouped into one signed batch, bytes. Such a batch is one frame on a stream.
+/// Local ops are grouped into one signed batch until it has this many bytes. Such a batch is one frame on a stream.
 pub const GROUP_BYTES_MAX: usize = 16 << 10;
 
-/// A peer whose link breaks is suspect. If the link is still down after this time, the peer counts as down, ms.
+/// The time from a broken link until the peer counts as down, in ms. During this time, the peer is suspect.
 pub const LINK_DOWN_MS: u64 = 800;
 
-/// The pause before a failed write to the store is tried again, ms.
+/// The delay in ms before the engine retries a failed write to the store.
 pub const PERSIST_RETRY_MS: u64 = 1_000;
 
 /// The bounds of a replica's memory, and its timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Local ops are grouped into one signed batch until this time after the last batch, µs.
+    /// The time for which a node collects its ops into one signed batch, in µs. This time starts when the previous
+    /// batch is sent.
     pub group_us: u64,
-    /// ... or until they are this large, bytes.
+    /// A batch that reaches this size in bytes is sent at once, without waiting for `group_us`.
     pub group_bytes: usize,
-    /// Most live bytes that a peer has not reported as durable yet. Above this, the peer gets no live batches and
-    /// catches up by cells instead. The cost is then the difference between the states, not the number of ops. At 50
-    /// MB/s and a report every 100 ms, 5 MB are in flight.
+    /// The maximum size of the live batches that a peer has not yet reported as durable. Above this limit, the peer
+    /// gets no live batches and must catch up instead. The cost of a catch-up depends on the difference between the
+    /// states, not on the number of ops. At 50 MB/s and a report every 100 ms, 5 MB are in flight.
     pub live_window_bytes: usize,
-    /// Most ops in one batch. A larger transaction reaches the peers by cells, see
+    /// The maximum number of ops in one batch. A larger transaction reaches the peers through a catch-up, see
     /// [`outgoing`](super::gossip::outgoing).
     pub batch_ops: usize,
-    /// A receiver sends a report after this many live bytes: a quarter of the window, so that the window of a busy
-    /// sender does not fill up.
+    /// A receiver sends a report after this many bytes of live batches. The default is a quarter of the window, so that
+    /// the window of a busy sender does not fill up.
     pub report_bytes: usize,
-    /// Most batches that wait for missing ops, over all peers. Others are dropped, and a catch-up brings them later.
+    /// The maximum total number of batches that wait for missing ops. Further batches are dropped, and a catch-up
+    /// brings them later.
     pub parked_batches: usize,
-    /// Most bytes of ops in these batches.
+    /// The maximum total size of the ops in parked batches.
     pub parked_bytes: usize,
-    /// Most quarantined batches, over all replicas. Others are dropped.
+    /// The maximum total number of quarantined batches. Further batches are dropped.
     pub quarantine_batches: usize,
-    /// Most bytes of quarantined batches.
+    /// The maximum total size of the quarantined batches.
     pub quarantine_bytes: usize,
-    /// If an op that a peer reported does not arrive within this time, ask for it, ms.
+    /// The time to wait for an op that a peer has reported, in ms. After this time, the node requests the op.
     pub missing_ms: u64,
     /// The approximate size of a chunk of cells, bytes.
     pub chunk_bytes: usize,
-    /// Most chunks of a session that may be unacknowledged: half a megabyte.
+    /// The maximum number of unacknowledged chunks in a session. By default, they take half a megabyte.
     pub chunks_unacked: usize,
-    /// Most bytes that a session may stage before it joins them to the state in one step. A new member stages the whole
-    /// state, so this also limits the size of a state: about two million documents of a kilobyte. The link to a peer
-    /// that sends more is closed.
+    /// The maximum number of bytes that a session buffers before it merges them into the state. If a peer sends more,
+    /// its link is closed. A new member buffers the whole state, so this value also limits the size of the state. The
+    /// default allows about two million documents of 1 KB each.
     pub staged_bytes: usize,
-    /// Most catch-up sessions to serve at once. The snapshot of a session keeps old versions of changed pages in
-    /// memory.
+    /// The maximum number of catch-up sessions that a node serves at once. The snapshot of a session keeps old versions
+    /// of changed pages in memory.
     pub serves: usize,
-    /// A session that makes no progress for this long ends, and another peer is asked, ms.
+    /// The timeout for a session without progress, in ms. After the timeout, the node asks another peer.
     pub session_stall_ms: u64,
-    /// A session whose link broke may be resumed for this long, ms.
+    /// The time limit for resuming a session after its link broke, in ms.
     pub session_resume_ms: u64,
-    /// Most removal records to keep for members that are away. At about 60 bytes each: 60 MB. With more, the collection
-    /// floor rises, and such members compare their whole state when they return.
+    /// The maximum number of removal records to keep for members that are away. Each takes about 60 bytes, so the
+    /// default needs 60 MB. Above this limit, the collection floor rises, and such members compare their whole state
+    /// when they return.
     pub removal_records: usize,
     /// Up to this number of members, each member has a link to every other. With more members, batches travel along
     /// [`tree`](super::gossip::tree)s.
     pub mesh_members: usize,
     /// The approximate size of a group of members in a tree.
     pub group_members: usize,
-    /// The interval between two comparisons of the state with a peer, shard by shard, ms. A comparison costs up to 17
-    /// KB.
+    /// The interval between two self-checks, in ms. A self-check compares each shard with a peer, and transfers up to
+    /// 17 KB.
     pub self_check_ms: u64,
-    /// The interval at which a node drops the removal records that every member has, ms.
+    /// The interval between two clean-ups, in ms. A clean-up drops the removal records that every member has.
     pub collect_ms: u64,
-    /// Most entries in the replica table. At 150 bytes each: 10 MB.
+    /// The maximum number of entries in the replica table. Each takes 150 bytes, so the default needs 10 MB.
     pub replicas: usize,
-    /// Most peers that the engine remembers.
+    /// The maximum number of peers that the engine remembers.
     pub peers: usize,
-    /// Most documents to check for conflicts in one step. At 20 to 40 µs each: 10 ms. After a catch-up or a change of
-    /// policy, the other documents follow in later steps, between other inputs.
+    /// The maximum number of documents to check for conflicts in one step. Each takes 20 to 40 µs, so a step takes up
+    /// to 10 ms by default. A catch-up or a change of policy can affect more documents. These are checked in later
+    /// steps, between other inputs.
     pub judged_at_once: usize,
-    /// Most alarms to keep.
+    /// The maximum number of alarms to keep.
     pub alarms: usize,
-    /// The wanted number of voters, an odd number. With fewer members, the number of voters is the highest odd number
-    /// that they can fill.
+    /// The target number of voters. It must be odd. A cluster with too few members uses the highest possible odd
+    /// number.
     pub voters: usize,
-    /// A voter with more registers than this frees unused ones. A register takes about 500 bytes, so this is 8 MB.
+    /// Above this number of registers, a voter frees the unused ones. Each takes about 500 bytes, so the default needs
+    /// 8 MB.
     pub registers: usize,
-    /// Most registers that one voter keeps: half a gigabyte. During a change of voters, the limit is `voters` times as
-    /// high, because a new voter needs room for the registers of all old voters.
+    /// The maximum number of registers that one voter keeps. The default needs half a gigabyte. During a change of
+    /// voters, the limit is multiplied by `voters`, because a new voter must hold the registers of all old voters.
     pub registers_max: usize,
-    /// Most own batches to keep for members that may not have them. Above this, the oldest are removed, because a
-    /// catch-up does not need them.
+    /// The maximum number of its own batches that a node keeps for members that may lack them. Above this limit, the
+    /// oldest batches are removed. This is safe, because a catch-up does not need them.
     pub outbox_batches: usize,
 }
 

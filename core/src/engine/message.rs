@@ -1,4 +1,4 @@
-//! The messages between two nodes: a version byte, a kind byte, and a body.
+//! The messages between two nodes. Each has a version byte, a kind byte, and a body.
 //!
 //! A link is one pair of ordered, reliable streams. The sender names replicas by its own slots. Before it uses a slot
 //! on a link for the first time, it sends the replica's id in a [`Message::Announce`].
@@ -12,19 +12,20 @@ use crate::clock::{ClusterId, Dot, ReplicaId, Slot};
 use crate::document::batch::{BATCH_BYTES_MAX, Batch, Naming, OPS_MAX, OwnSlots, PeerSlots};
 use crate::document::codec::{DecodeError, FORMAT_VERSION, Reader, Writer, decode_serde, encode_serde};
 
-/// Longest message, bytes: a batch and its header. A chunk also fits, although it holds at least one whole cell.
+/// The maximum size of a message. It is enough for the largest batch and its header. A chunk also fits, even though a
+/// cell is never split across chunks.
 pub const MESSAGE_BYTES_MAX: usize = BATCH_BYTES_MAX + (1 << 16);
 
 /// The first message on a link, in both directions. A node that joins a cluster sends it again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     pub replica: ReplicaId,
-    /// `None` while the node has not met its cluster.
+    /// `None` while the node has no cluster yet.
     pub cluster: Option<ClusterId>,
     pub founding: Founding,
     pub name: String,
     pub software: String,
-    /// The store of the sender's acceptor. All that the sender reports as durable is in this store.
+    /// The store of the sender's acceptor. This store contains all ops that the sender reports as durable.
     pub store: StoreId,
     /// The receiver's last report of its own ops, as the sender remembers it.
     pub evidence: Option<DurabilityEvidence>,
@@ -33,7 +34,7 @@ pub struct Hello {
 /// The readiness of a new node to create a cluster together with the other hosts in its `--join` list.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Founding {
-    /// It has a cluster. Or its store was damaged, so it may have had one.
+    /// The node must not create a cluster. It already has one, or may have had one before its store was damaged.
     #[default]
     Never,
     /// A host in the list does not answer yet.
@@ -65,7 +66,7 @@ pub struct ClockEntry {
     pub head: [u8; 32],
 }
 
-/// A replica in a request's clock. Eight bytes of its head are enough to notice a fork.
+/// A replica in a request's clock. Eight bytes of the hash at the end of its chain are enough to notice a fork.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AskEntry {
     pub slot: Slot,
@@ -73,14 +74,14 @@ pub struct AskEntry {
     pub head: [u8; 8],
 }
 
-/// A decoded message has the receiver's own slots.
+/// A message between two nodes. Decoding translates the sender's slots to the receiver's slots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message<'a> {
     /// The first message on a link.
     Hello(Hello),
     /// The sender refuses the receiver.
     Refuse(Refusal),
-    /// The replicas of the sender's next slots, in order.
+    /// Announces the replica ids for the sender's new slots, in slot order.
     Announce(Vec<ReplicaId>),
     /// New ops. `prompt`: a client waits until this batch is durable.
     Batch { batch: Batch<'a>, prompt: bool },
@@ -91,7 +92,8 @@ pub enum Message<'a> {
     /// Asks for a catch-up. `resume`: the chunk to continue with, after the session's link broke. `repair`: the shards
     /// to repair; only these are sent.
     SyncRequest { session: u64, resume: Option<u32>, repair: Option<Shards>, clock: Vec<AskEntry> },
-    /// Begins a catch-up. `clock`: the entries that differ from the request's clock. `floor`: the whole floor.
+    /// Begins a catch-up. `clock`: the entries that differ from the request's clock. `floor`: the sender's whole
+    /// collection floor.
     SyncStart { session: u64, mode: Mode, clock: Vec<ClockEntry>, floor: Vec<(Slot, u64)> },
     /// Cells, as [`chunk`](super::sync::chunk) writes them.
     SyncChunk { session: u64, index: u32, last: bool, body: &'a [u8] },
@@ -99,13 +101,14 @@ pub enum Message<'a> {
     SyncAck { session: u64, next: u32 },
     /// The session cannot continue. The receiver must ask again.
     SyncGone { session: u64 },
-    /// Symbols `start..` of the sender's set of `items` entries, as [`iblt`] writes them.
+    /// Symbols that encode the sender's set of entries, see [`iblt`]. `start` is the index of the first symbol. `items`
+    /// is the number of entries in the set.
     SyncSymbols { session: u64, start: usize, items: usize, body: &'a [u8] },
     /// Asks for more symbols.
     SyncMore { session: u64, have: usize },
     /// Ends the comparison. `wanted`: the entries to send. `whole`: the difference is too large, so send everything.
     SyncFound { session: u64, whole: bool, wanted: Vec<u64> },
-    /// A message between voters and nodes that ask them.
+    /// A consensus message to or from a voter.
     Ballot(BallotMessage),
     /// Asks for the digests of the peer's shards.
     Check { session: u64, clock: Vec<AskEntry> },
@@ -122,7 +125,8 @@ pub enum Message<'a> {
 /// How a session finds the entries that the receiver lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Sends the cells with new entries. All removal records that the receiver needs still exist.
+    /// Sends the cells with new entries. This mode requires that the sender still has all removal records that the
+    /// receiver needs.
     Incremental,
     /// Sends every cell.
     Complete,
@@ -130,7 +134,7 @@ pub enum Mode {
     Compare,
 }
 
-/// Most entries that one session of repair asks for.
+/// The maximum number of entries that one repair session requests.
 pub const WANTED_MAX: usize = 1 << 16;
 
 const HELLO: u8 = 1;
@@ -414,7 +418,7 @@ fn read_all<'a, T>(
     (0..r.count(bytes_each)?).map(|_| read(r)).collect()
 }
 
-/// The digest of an empty shard is zero and takes one bit. A small state has few other shards.
+/// The digest of an empty shard is zero and takes one bit. In a small state, most shards are empty.
 fn write_shard_digests(w: &mut Writer, shard_digests: &[u32]) {
     for eight in shard_digests.chunks(8) {
         let which = eight.iter().enumerate().fold(0, |bits, (at, sum)| bits | u8::from(*sum != 0) << at);

@@ -14,7 +14,8 @@
 //! | [`partition`] | reports of finished partitions |
 //! | [`audit`] | a hash chain of findings and decisions |
 //! | [`disk`] | rows to store, and removal of old data |
-//! | [`keys`], [`alarm`], [`arrivals`], [`limits`], [`timing`], [`hooks`] | signatures, alerts, ages of ops, bounds, durations, planted bugs |
+//! | [`keys`], [`alarm`], [`arrivals`] | signatures, alarms, ages of ops |
+//! | [`limits`], [`timing`], [`hooks`] | bounds, durations, planted bugs |
 //!
 //! Nothing here reads a clock, a socket or a disk, and nothing iterates over an unordered map.
 

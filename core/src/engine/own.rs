@@ -1,5 +1,5 @@
-//! Writes that a node makes by itself, on a tick: escalations, results of votes, its audit's anchor, its acceptor's
-//! store, and reports of partitions.
+//! The writes that a node makes by itself on a tick. They record escalations, results of votes, audit anchors, the
+//! acceptor's store id, and reports of partitions.
 
 use serde_json::json;
 
@@ -14,10 +14,10 @@ pub enum OwnWrite {
     /// Escalates the conflicts with these ids.
     Escalations(Vec<String>),
     Anchor,
-    /// The outcome of the vote on this conflict.
+    /// Records the outcome of the vote on the conflict with this id.
     Vote(String),
     Store,
-    /// Reports a partition, under this id.
+    /// Writes the partition report with this id.
     Observation(String),
 }
 
@@ -58,7 +58,7 @@ impl Replica {
         }
     }
 
-    /// Returns true if this node's member document names another store than the one its acceptor uses.
+    /// Returns true if the acceptor's store id differs from the store id in this node's member document.
     fn is_store_unpublished(&self) -> bool {
         let told = self.members.get(&self.id.node).filter(|member| !member.left).and_then(|member| member.acceptor);
         told.is_some_and(|told| told != self.consensus.store())

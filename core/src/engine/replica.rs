@@ -48,15 +48,15 @@ pub struct Config {
     /// True if the store was damaged and is being rebuilt. Peers may then have ops of this node that the store lacks.
     pub rebuilt: bool,
     /// Identifies the disk of the store, and stays the same at every start. If the store was moved to another disk,
-    /// this node is no voter any more.
+    /// this node is no longer a voter.
     pub disk_id: u64,
-    /// How far a stamp may run ahead of the host's clock. 500 ms suits hosts that run NTP.
+    /// The maximum time by which a timestamp may be ahead of the host's clock. 500 ms suits hosts that run NTP.
     pub max_clock_skew_ms: u64,
-    /// If a voter is unreachable for this long, another member replaces it, ms.
+    /// The time after which another member replaces an unreachable voter, in ms.
     pub replace_voters_after_ms: u64,
     /// The region of the host, or empty. Members of one region are near each other.
     pub region: String,
-    /// Name and version of the program. Peers see it.
+    /// Name and version of the program. They are sent to peers.
     pub software: String,
     pub limits: Limits,
     pub hooks: Hooks,
@@ -94,7 +94,7 @@ pub struct Tally {
     pub entries_mended: u64,
     pub windows_closed: u64,
     pub floors_raised: u64,
-    /// How often too many removal records forced the floor up before every member had them.
+    /// The number of times that the collection floor rose early because there were too many removal records.
     pub floors_forced: u64,
     pub alarms: u64,
     pub conflicts_detected: u64,
@@ -117,7 +117,7 @@ pub struct Replica {
     pub(super) cluster_durable: bool,
     pub(super) peers: OrderedMap<NodeId, Peer>,
     pub(super) members: Members,
-    /// With too many members for a full mesh: the tree along which members forward batches, as of the last heartbeat.
+    /// The tree along which members forward batches. It is updated when a heartbeat is due. `None` in a full mesh.
     pub(super) tree: Option<Tree>,
     pub(super) tree_due: bool,
     pub(super) schemas: Schemas,
@@ -131,9 +131,10 @@ pub struct Replica {
     pub(super) server: Server,
     pub(super) checker: Checker,
     pub(super) persistence: Persistence,
-    /// Own batches of earlier starts, read back from a damaged store; offered again after the first catch-up.
+    /// The batches of this node that were recovered from a damaged store. The node applies them again after its first
+    /// catch-up.
     pub(super) salvaged: Vec<(ReplicaId, Vec<u8>)>,
-    /// Replicas whose further batches are refused: a fork or a forgery was seen.
+    /// Replicas whose further batches are refused, because this node detected a fork or a forged signature.
     pub(super) frozen: OrderedMap<Slot, ()>,
     pub(super) fences: Fences,
     /// The clock that every member had on its disk at the last check.
@@ -221,7 +222,7 @@ impl Replica {
         replica
     }
 
-    /// Takes one input. Drain the outputs before the next.
+    /// Handles one input. Drain the outputs before you pass the next input.
     pub fn handle(&mut self, input: Input, now: Now) {
         match input {
             Input::LinkUp { peer, link } => self.on_link_up(peer, link, now),
@@ -265,7 +266,7 @@ impl Replica {
         self.tally
     }
 
-    /// The alarms kept, oldest first, each with the wall-clock milliseconds at which it was raised.
+    /// The current alarms, oldest first. Each comes with the wall-clock time in ms at which it was raised.
     pub fn alarms(&self) -> impl Iterator<Item = &(u64, Alarm)> {
         self.alarms.iter()
     }
@@ -274,7 +275,7 @@ impl Replica {
         Digests { clock: self.state.clock_digest(), state: self.state.digest() }
     }
 
-    /// Ends every input: emits changes, sends and stores what is due, and schedules the next tick.
+    /// Runs after every input. Emits changes, sends and stores what is due, and schedules the next tick.
     pub(super) fn settle(&mut self, now: Now) {
         self.state.note_clock();
         self.tell_changes(now);
@@ -285,7 +286,7 @@ impl Replica {
 
     fn on_tick(&mut self, now: Now) {
         self.take_in_released(now);
-        // These writes depend on what this node knew before this tick, not on what the tick finds.
+        // Make these writes early, so that they do not depend on the results of the steps below.
         self.own_writes(now).iter().for_each(|own| self.write_own(own, now));
         self.note_escalations(now);
         self.check_pulls(now);
@@ -390,7 +391,7 @@ impl Replica {
             Message::Hello(hello) => self.on_hello(peer, hello, now),
             Message::Refuse(refusal) => self.emit(Event::Refused { peer, refusal }),
             Message::Announce(ids) => return self.on_announce(peer, ids, table),
-            // The peer may have sent this before it got our refusal. Ignore it.
+            // The peer may have sent this message before it got our refusal. Ignore the message.
             _ if !established => self.tally.refused += 1,
             Message::Batch { batch, prompt } => return self.on_batch(peer, &batch, prompt, table, now),
             Message::Report(report) => self.on_report(peer, &report, now),

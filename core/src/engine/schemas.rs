@@ -1,5 +1,5 @@
-//! The schema of each collection: the replicated document `schemas/<collection>`, or else a built-in schema, or else
-//! none.
+//! The schema of each collection. It comes from the replicated document `schemas/<collection>`. Without this document,
+//! the built-in schema applies, if there is one.
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ pub enum Origin {
     Inferred,
 }
 
-/// The documents to judge again.
+/// The documents that must be checked for conflicts again.
 #[derive(Debug)]
 enum ToJudge {
     Nothing,
@@ -115,7 +115,7 @@ impl Schemas {
         self.judges.iter().map(|(name, judge)| (&**name, judge))
     }
 
-    /// The collections whose rules sum over this one.
+    /// The collections with a rule that adds up values from `collection`.
     pub(super) fn collections_that_sum(&self, collection: &str) -> Vec<Box<str>> {
         let looks = |judge: &Judge| across::looks_at(judge).any(|other| other == collection);
         self.judges.iter().filter(|(_, judge)| looks(judge)).map(|(name, _)| name.clone()).collect()
@@ -143,7 +143,7 @@ impl Schemas {
 }
 
 impl Replica {
-    /// The schema in force for a collection.
+    /// The current schema of a collection.
     pub fn schema(&self, collection: &str) -> (&Arc<Schema>, Origin) {
         self.schemas.of(collection)
     }
@@ -157,8 +157,8 @@ impl Replica {
         &self.schemas.policies
     }
 
-    /// The number of times that a schema, a policy or the advisor's model changed since the start. After a change,
-    /// readers can see other values in documents that did not change.
+    /// The number of times that a schema, a policy or the advisor's model changed since the start. Such a change can
+    /// affect the values that readers see, even if nobody wrote to the document.
     pub fn rule_changes(&self) -> u64 {
         self.schemas.changes
     }
@@ -214,7 +214,7 @@ impl Replica {
         self.schemas.advisor = trained_model.map(Arc::new);
     }
 
-    /// After a start: reads everything that the engine takes from documents.
+    /// Reads all documents that the engine itself uses. Runs when the node starts.
     pub(super) fn reread_system_documents(&mut self, now: Now) {
         for collection in [super::members::member::COLLECTION, COLLECTION, POLICIES, ADVISOR, fence::COLLECTION] {
             let names: Vec<_> = self.state.collection(collection).map(|(name, _)| name.clone()).collect();
@@ -233,7 +233,8 @@ impl Replica {
         ToJudge::Everything
     }
 
-    /// Reads a changed document, if the engine uses it. Returns the documents to judge again because of it.
+    /// Reads a changed document, if the engine uses it. Returns the documents that must now be checked for conflicts
+    /// again.
     fn reread(&mut self, name: &str, now: Now) -> ToJudge {
         match name.split_once('/') {
             Some((super::members::member::COLLECTION, _)) => {
@@ -278,7 +279,7 @@ impl Replica {
             ToJudge::Everything => self.judge_all(None),
         }
         self.judge_changed(&changed, now);
-        // A join may change a document many times. Only repeats in a row are removed.
+        // A join may change a document many times. Only consecutive duplicates are removed.
         changed.dedup();
         self.emit(Event::Changed(changed));
     }

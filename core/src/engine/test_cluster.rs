@@ -1,5 +1,5 @@
-//! A small world for tests: replicas, ordered links between them, disks that can lose writes, and a clock that moves
-//! only when a test moves it.
+//! A small cluster in memory, for tests. Its links deliver messages in order, and its disks can lose writes. Its clock
+//! moves only when a test moves it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::clock::{ClusterId, Incarnation, NodeId};
 use crate::document::{Address, Edit, Write};
 use crate::ordered::{OrderedMap, OrderedSet};
 
-/// Messages under way on a link, in order.
+/// The messages in transit on a link, in order.
 type Wire = VecDeque<(LinkId, Vec<u8>)>;
 type Rows = OrderedMap<(Tree, Vec<u8>), Vec<u8>>;
 
@@ -25,10 +25,10 @@ pub struct TestCluster {
     links: OrderedMap<(usize, usize), LinkId>,
     pub wires: OrderedMap<(usize, usize), Wire>,
     next: u64,
-    /// Disks wait for `TestCluster::sync`. If false, they complete every write at once.
+    /// If true, disks complete their writes only in `TestCluster::sync`. If false, they complete every write at once.
     pub slow_disks: bool,
     pub sent_bytes: usize,
-    /// The next node to start gets this instead of the rows on its disk.
+    /// If set, the next node that starts uses this state instead of the rows on its disk.
     pub damaged: Option<Loaded>,
     /// The number of the last request to a quorum.
     pub next_request: u128,
@@ -44,7 +44,7 @@ pub struct Node {
 }
 
 impl TestCluster {
-    /// `n` nodes of one cluster, linked to each other and in agreement.
+    /// Starts a cluster of `n` linked nodes, and runs it until all nodes have the same state.
     pub fn new(n: usize) -> Self {
         let mut world = Self::empty();
         world.creates_cluster = true;
@@ -59,7 +59,7 @@ impl TestCluster {
         world
     }
 
-    /// `n` nodes without a cluster, linked to each other.
+    /// Starts `n` linked nodes that do not belong to a cluster yet.
     pub fn without_cluster(n: usize) -> Self {
         let mut world = Self::empty();
         for node in 0..n {
@@ -144,8 +144,8 @@ impl TestCluster {
         }
     }
 
-    /// Kills the process, which loses all writes that were not durable. Starts it again from `disk`, or from its own
-    /// disk.
+    /// Kills the node and starts it again. All writes that were not durable are lost. If `disk` is given, it replaces
+    /// the node's own disk.
     pub fn restart(&mut self, node: usize, disk: Option<Rows>) {
         for other in 0..self.nodes.len() {
             self.unlink(node, other);
@@ -190,7 +190,7 @@ impl TestCluster {
         self.heal_but(&[]);
     }
 
-    /// Ends all cuts except these. In each pair, the lower node comes first.
+    /// Restores all links except the links in `cut`. In each pair, the node with the lower index must come first.
     pub fn heal_but(&mut self, cut: &[(usize, usize)]) {
         self.cut = cut.iter().copied().collect();
         for a in 0..self.nodes.len() {
@@ -304,7 +304,7 @@ impl TestCluster {
         self.drain_wires();
     }
 
-    /// Lets time pass in steps of 100 ms. Before each, all writes and messages arrive.
+    /// Lets time pass in steps of 100 ms. Before each step, all disk writes complete and all messages arrive.
     pub fn run(&mut self, ms: u64) {
         for _ in 0..ms / 100 {
             (0..self.nodes.len()).for_each(|node| self.sync(node));

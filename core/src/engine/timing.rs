@@ -1,7 +1,7 @@
-//! Counts durations in ranges. The memory use is small and constant.
+//! A histogram of durations. Its memory use is small and constant.
 
-/// The upper ends of the ranges, µs. The ranges cover everything from a decision in memory to the longest wait. Six
-/// ranges lie between 0.5 and 10 ms, because a quorum that writes to its disks decides in that time.
+/// The upper bounds of the ranges, in microseconds. The ranges cover both fast decisions in memory and the longest
+/// waits. Six ranges lie between 0.5 and 10 ms, because a quorum needs about that long to write a decision to disk.
 pub const BOUNDS_US: [u64; 16] = [
     250,
     500,
@@ -23,7 +23,7 @@ pub const BOUNDS_US: [u64; 16] = [
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Timing {
-    /// The number of times in each range. The last range is for times above all bounds.
+    /// The number of durations in each range. The last range is for durations above all bounds.
     counts: [u64; BOUNDS_US.len() + 1],
     sum_us: u64,
 }
@@ -43,7 +43,7 @@ impl Timing {
         self.sum_us
     }
 
-    /// The upper end of each range, µs, and the number of times in it. The last range has no end.
+    /// Returns the upper bound of each range in microseconds, with the range's count. The last range has no bound.
     pub fn ranges(&self) -> impl Iterator<Item = (Option<u64>, u64)> {
         BOUNDS_US.iter().copied().map(Some).chain([None]).zip(self.counts)
     }

@@ -1,5 +1,5 @@
-//! Local writes. A write is planned on the state of this node, stamped, applied, and added to the group of ops that is
-//! sent next.
+//! Local writes. The node first plans the ops of a write, based on its own state. Then it gives the ops a timestamp,
+//! applies them, and adds them to the group that is sent next.
 
 use std::sync::Arc;
 
@@ -41,7 +41,7 @@ fn fenced_until(state: FenceState) -> &'static str {
 /// The result of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Written {
-    /// The seq of its last op; `None` when nothing had to change.
+    /// The seq of the last op of the write. `None` if nothing had to change.
     pub seq: Option<u64>,
 }
 
@@ -88,7 +88,7 @@ impl WriteSnapshot {
 }
 
 impl Planned {
-    /// True if the ops can be applied as planned: the documents, schemas and policies are the same.
+    /// True if the ops can be applied as planned, because the documents, schemas and policies have not changed.
     pub fn is_current(&self, replica: &Replica) -> bool {
         let WriteSnapshot { documents, schemas, rule_changes, .. } = &self.snapshot;
         *rule_changes == replica.rule_changes()
@@ -98,8 +98,8 @@ impl Planned {
             })
     }
 
-    /// The ops, for a replica that gives its next op the number `next_seq`. An op can name the dots of earlier ops in
-    /// the same batch, so these dots are shifted too.
+    /// Returns the ops, adjusted so that the first op can have the seq `next_seq`. An op can name the dots of earlier
+    /// ops in the same batch, so these dots are shifted.
     fn ops_from(mut self, next_seq: u64) -> Vec<(usize, PlannedOp)> {
         let (me, first) = (self.snapshot.me, self.snapshot.next_seq);
         let dots = self.ops.iter_mut().flat_map(|(_, op)| &mut op.supersedes);
@@ -109,7 +109,7 @@ impl Planned {
         self.ops
     }
 
-    /// The results of the slow edits, to use in another plan.
+    /// Returns the results of the slow edits, so that another plan can reuse them.
     pub fn into_drafts(self) -> Drafts {
         self.drafts
     }
@@ -123,7 +123,7 @@ struct Basis<'a> {
     me: Slot,
     stable: &'a Clock,
     next_seq: u64,
-    /// False with the planted bug `CreationNotAwaited`.
+    /// False only if a test has planted the bug `CreationNotAwaited`.
     awaits_creation: bool,
 }
 
@@ -160,8 +160,8 @@ impl Basis<'_> {
 }
 
 impl Replica {
-    /// Applies all `writes` as one transaction, or none of them. They are visible here when this returns. With
-    /// `prompt`, members report at once when the writes are on their disks.
+    /// Applies `writes` as one transaction: either all succeed or none does. They are visible on this node when the
+    /// call returns. If `prompt` is true, each member reports as soon as the writes are on its disk.
     pub fn write(&mut self, writes: &[(Address, Write)], prompt: bool, now: Now) -> Result<Written, WriteError> {
         self.write_drafted(writes, &Drafts::patient(), prompt, now)
     }
@@ -210,7 +210,7 @@ impl Replica {
         Ok(Written { seq: Some(seq) })
     }
 
-    /// Copies the documents at these addresses, to plan writes of them.
+    /// Copies the documents at these addresses, so that writes can be planned on the copies.
     pub fn write_snapshot<'a>(&self, addresses: impl Iterator<Item = &'a Address> + Clone) -> WriteSnapshot {
         let document = |address: &Address| Some((address.clone(), self.state.document(address.as_str())?.clone()));
         let schema = |address: &Address| (address.clone(), self.schemas.of(address.collection()).0.clone());
@@ -226,13 +226,13 @@ impl Replica {
         }
     }
 
-    /// Stamps, applies and sends the planned ops as one transaction. Returns the seq of the last op.
+    /// Gives the planned ops a timestamp, then applies and sends them as one transaction. Returns the last op's seq.
     pub(super) fn commit(&mut self, planned: &[(&Address, PlannedOp)], now: Now) -> Result<u64, WriteError> {
         let op_bytes = |(address, op): &(&Address, PlannedOp)| {
             let value = op.value.as_ref().map_or(0, Vec::len);
             address.as_str().len() + op.key.len() + value + 16 + op.supersedes.len() * 60
         };
-        // The limits apply only to values that are set, so that anything stored can be removed.
+        // The limits apply only to ops that set a value. So a removal is never too large.
         let sets = || planned.iter().filter(|(_, op)| op.value.is_some());
         let (values, bytes): (usize, usize) = (sets().count(), sets().map(op_bytes).sum());
         if values > OPS_MAX || bytes > BATCH_BYTES_MAX {
@@ -249,7 +249,7 @@ impl Replica {
         Ok(self.apply_own(planned, is_large, at, now))
     }
 
-    /// Keeps an alarm raised while the host's clock is behind the stamps of this node.
+    /// Keeps an alarm raised while the host's clock is behind the timestamps that this node gives its writes.
     fn check_own_clock(&mut self, now: Now) {
         let is_behind = |alarm: &Alarm| matches!(alarm, Alarm::ClockBehind { .. });
         let Some(behind_ms) = self.hybrid.behind_ms(now.wall_ms) else { return self.lift_alarms(is_behind) };
@@ -258,7 +258,7 @@ impl Replica {
         }
     }
 
-    /// Fails if a fence stops this node from writing `more` ops.
+    /// Fails if a fence forbids the next ops of this node. `more` is the number of these ops.
     pub fn check_fence(&self, more: usize) -> Result<(), WriteError> {
         let Some(fence) = self.fenced(more) else { return Ok(()) };
         let (replica, seq, state) = (fence.replica.clone(), fence.seq, fence.state);
@@ -319,13 +319,13 @@ impl Replica {
     }
 }
 
-/// Adds the dots of the document's creation to `supersedes`, for a write of the replica `me`. So no node applies the
-/// write without the creation (rule R1). The creation is in another cell, so this removes nothing. Without these dots,
-/// a node could apply an increment before the document exists there. If the document were then created on that node,
-/// the increment would be lost.
+/// Makes a write of the replica `me` depend on the creation of the document, by adding the creation's dots to
+/// `supersedes`. So no node applies the write before the creation (rule R1). The write does not remove the creation,
+/// which is in another cell. Without these dots, a node could apply an increment before the document exists there. If
+/// the document were then created on that node, the increment would be lost.
 fn build_on_existence(document: &Document, me: Slot, stable: &Clock, supersedes: &mut Vec<Dot>) {
     let creation = document.cell(EXISTENCE_KEY).into_iter().flat_map(|cell| cell.valued()).map(|entry| entry.dot);
-    // No node has to wait for dots that every member has, or that come earlier in this replica's own order.
+    // Skip stable dots, because every member has them. Skip this replica's own dots, because its ops apply in order.
     let unstable = creation.filter(|dot| dot.slot() != me && !stable.covers(*dot));
     for dot in unstable {
         if !supersedes.contains(&dot) {
@@ -334,7 +334,7 @@ fn build_on_existence(document: &Document, me: Slot, stable: &Clock, supersedes:
     }
 }
 
-/// The document after `ops` are applied, with the dots of the replica `me` from `next` on.
+/// Applies `ops` to the document and returns it. The ops get dots of the replica `me`, starting at the seq `next`.
 fn document_after(mut document: Document, ops: &[PlannedOp], me: Slot, next: u64) -> Document {
     ops.iter().zip(next..).for_each(|(op, seq)| op.try_on(&mut document, Dot::new(me, seq)));
     document

@@ -1,10 +1,10 @@
 //! The ledger keeps every value that was written concurrently with another, so that no value is lost without a trace.
 //!
-//! An entry contains the value, its document, field and time, the value that readers saw instead, and the rule that
-//! chose it. Each node keeps its own entries in a separate tree of its store. If there are too many, the oldest are
-//! removed. To restore a value, write it again.
+//! An entry contains the value with its document, field and time. It also names the value that readers saw, and the
+//! rule that chose this winner. Each node keeps its own entries in a separate tree of its store. If there are too many
+//! entries, the oldest are removed. To restore a value, write it again.
 //!
-//! Rows have the key `ledger/` followed by the entry's number, big-endian. The value is a version byte and the entry.
+//! The key of a row is `ledger/` followed by the entry's number, big-endian. A row holds a version byte and the entry.
 
 use std::collections::VecDeque;
 
@@ -15,7 +15,7 @@ use crate::crdt::{FieldKind, Resolver};
 use crate::document::codec::{DecodeError, FORMAT_VERSION, decode_serde, encode_serde};
 use crate::ordered::OrderedMap;
 
-/// Entries that are kept. At 1 KB each, they take 64 MB of memory and of disk. [`BYTES_MAX`] limits the bytes as well.
+/// The maximum number of entries. At 1 KB each, they take 64 MB, both in memory and on disk. See also [`BYTES_MAX`].
 pub const ENTRIES_MAX: usize = 65_536;
 /// The maximum total size of the values in the ledger.
 pub const BYTES_MAX: usize = 64 << 20;
@@ -30,15 +30,15 @@ pub struct Entry {
     pub field: String,
     /// `<replica>:<seq>`.
     pub dot: String,
-    /// The time of the write by the writer's clock, in milliseconds since the Unix epoch.
+    /// The time of the write, in milliseconds since the Unix epoch. It comes from the writer's clock.
     pub at_ms: u64,
     /// The value, as JSON text.
     pub value: String,
     /// The time when this node first saw the value together with another one.
     pub seen_ms: u64,
-    /// The dot of the value that readers saw at that time. `None` if it was made of several values.
+    /// The dot of the value that readers saw at `seen_ms`. `None` if readers saw a value computed from several values.
     pub winner: Option<String>,
-    /// The field's type, or the resolver of a contested one.
+    /// The type of the field. For a `contested` field, this is the name of its resolver.
     pub rule: String,
     /// `policy@version/rule`, if a policy chose the resolver.
     pub policy: Option<String>,
@@ -52,7 +52,7 @@ named! {
         Stood => "stood",
         /// Readers saw all values.
         Kept => "kept",
-        /// Readers saw one value that combines all. If a merge left something out, the conflict lists it.
+        /// Readers saw the result of merging all values. If the merge left something out, the conflict lists that part.
         Merged => "merged",
         /// Readers saw another value.
         Overruled => "overruled",
@@ -62,14 +62,14 @@ named! {
 }
 
 impl Entry {
-    /// The outcome for the value according to its own entry, and a text for people.
+    /// Returns the outcome for the value, and a description of the outcome. Other entries are not considered.
     fn outcome(&self) -> (Outcome, String) {
         let (outcome, told) = match (&self.winner, self.rule.parse()) {
             (Some(winner), _) if *winner == self.dot => (Outcome::Stood, "stood"),
             // A multi-value register also has a last writer, but readers see all its values.
             _ if self.rule == FieldKind::Mv.name() => (Outcome::Kept, "kept with the other values"),
             (_, Ok(Resolver::KeepAll)) => (Outcome::Kept, "kept with the other values"),
-            // The union contains every element, even if it equals one of the values.
+            // A union always counts as a merge, even if the result equals one of the concurrent values.
             (_, Ok(Resolver::Union))
             | (None, Ok(Resolver::DeepMerge | Resolver::ThreeWay | Resolver::Text | Resolver::Advisor)) => {
                 (Outcome::Merged, "merged with others")
@@ -151,7 +151,7 @@ impl Ledger {
         self.entries.iter().rev().map(|(number, entry)| (*number, entry))
     }
 
-    /// The outcome for a value, and a text for people.
+    /// Returns the outcome for a value, and a description of the outcome.
     pub fn outcome(&self, entry: &Entry) -> (Outcome, String) {
         let of_winner = |winner: &String| self.get(*self.known.get(&(winner.clone(), entry.field.clone()))?);
         match (entry.outcome(), entry.winner.as_ref()) {

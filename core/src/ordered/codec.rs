@@ -1,4 +1,4 @@
-//! Ordered maps and sets in serde's formats: the same bytes and schemas as for the standard `BTreeMap` and `BTreeSet`.
+//! Serde support for ordered maps and sets. They have the same encoding and schemas as `BTreeMap` and `BTreeSet`.
 
 use std::fmt;
 use std::marker::PhantomData;

@@ -2,7 +2,8 @@
 
 use std::{slice, vec};
 
-/// Defines an iterator that goes through the entries of a first chunk, of all chunks in the middle, and of a last one.
+/// Defines an iterator over entries. It visits the partial chunk `first`, then the whole chunks in `middle`, and then
+/// the partial chunk `last`.
 macro_rules! iterator {
     ($(#[$doc:meta])* $name:ident<$($a:lifetime)?>, $entries:ty, $chunks:ty, $item:ty, $next:ident, $pair:expr) => {
         $(#[$doc])*
@@ -56,16 +57,16 @@ macro_rules! iterator {
 type Chunk<K, V> = Vec<(K, V)>;
 
 iterator!(
-    /// Entries by reference.
+    /// Iterates over references to the entries.
     Iter<'a>, slice::Iter<'a, (K, V)>, slice::Iter<'a, Chunk<K, V>>, (&'a K, &'a V), iter, |(key, value): &'a (K, V)| (key, value)
 );
 iterator!(
-    /// Entries with values that can be changed.
+    /// Iterates over the entries, with mutable references to the values.
     IterMut<'a>, slice::IterMut<'a, (K, V)>, slice::IterMut<'a, Chunk<K, V>>, (&'a K, &'a mut V), iter_mut,
     |(key, value): &'a mut (K, V)| (&*key, value)
 );
 iterator!(
-    /// Entries that leave the map.
+    /// Moves the entries out of the map.
     IntoIter<>, vec::IntoIter<(K, V)>, vec::IntoIter<Chunk<K, V>>, (K, V), into_iter, |entry| entry
 );
 
@@ -74,7 +75,7 @@ impl<'a, K, V> Iter<'a, K, V> {
         Self { first: [].iter(), middle: chunks.iter(), last: [].iter() }
     }
 
-    /// The entries from the place `from` up to, but not including, the place `to`. `to` must not be before `from`.
+    /// Iterates over the positions `from..to`. A position is `(chunk, offset)`. `to` must not be before `from`.
     pub(super) fn between(chunks: &'a [Chunk<K, V>], from: (usize, usize), to: (usize, usize)) -> Self {
         let Some(first) = chunks.get(from.0) else { return Self::new(&[]) };
         if from.0 == to.0 {
@@ -96,7 +97,7 @@ impl<'a, K, V> IterMut<'a, K, V> {
         Self { first: [].iter_mut(), middle: chunks.iter_mut(), last: [].iter_mut() }
     }
 
-    /// The entries from the place `from` up to, but not including, the place `to`. `to` must not be before `from`.
+    /// Iterates over the positions `from..to`. A position is `(chunk, offset)`. `to` must not be before `from`.
     pub(super) fn between(chunks: &'a mut [Chunk<K, V>], from: (usize, usize), to: (usize, usize)) -> Self {
         let (chunks, last) = chunks.split_at_mut(to.0);
         let last = last.first_mut().map_or(&mut [][..], |chunk| &mut chunk[..to.1]);

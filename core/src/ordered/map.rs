@@ -1,4 +1,4 @@
-//! A map in the order of its keys.
+//! A map that is sorted by key.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -7,13 +7,13 @@ use std::ops::{Bound, Index, RangeBounds};
 
 use super::iter::{IntoIter, Iter, IterMut};
 
-/// The size of a full chunk: small enough to move half of it on each insertion.
+/// The size of a full chunk. It is small, because an insertion moves half of a chunk on average.
 const CHUNK_BYTES: usize = 4096;
 
-/// Like the standard `BTreeMap`, but the compiler makes a third of the code for it.
+/// A map like the standard `BTreeMap`. The compiler generates only a third as much code for this map.
 ///
-/// The entries lie in sorted chunks of about 4 KiB. A lookup first finds the chunk, and then searches in it. An insertion
-/// splits a full chunk. A removal joins two neighbours that fill less than half a chunk together.
+/// The entries are stored in sorted chunks of about 4 KiB. A lookup first finds the chunk, and then searches in it. An
+/// insertion splits a full chunk. A removal joins two neighbouring chunks if the result is at most half full.
 #[derive(Clone)]
 pub struct OrderedMap<K, V> {
     /// No chunk is empty.

@@ -1,8 +1,8 @@
-//! Maps and sets in the order of their keys, for all layers.
+//! Sorted maps and sets. All layers use them.
 //!
-//! The compiler makes new code for each pair of key type and value type, and the core has more than 200 such pairs. With
-//! the standard `BTreeMap`, this was 43 % of the core's LLVM code. These collections need a third of it, and the core
-//! compiles with 17 % less CPU time.
+//! The compiler generates separate code for each pair of key type and value type. The core has more than 200 such
+//! pairs. The standard `BTreeMap` accounted for 43 % of the core's LLVM code. The collections in this module need a
+//! third as much code, so the core compiles with 17 % less CPU time.
 
 mod codec;
 mod iter;

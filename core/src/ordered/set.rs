@@ -1,4 +1,4 @@
-//! A set in the order of its items.
+//! A sorted set.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -56,7 +56,7 @@ impl<T> OrderedSet<T> {
 }
 
 impl<T: Ord> OrderedSet<T> {
-    /// Returns false if the set had this item.
+    /// Returns false if the set already had this item.
     pub fn insert(&mut self, item: T) -> bool {
         self.0.insert(item, ()).is_none()
     }
@@ -99,7 +99,7 @@ impl<T: Ord> OrderedSet<T> {
         self.iter().filter(|item| other.contains(*item))
     }
 
-    /// The items of both sets, in order.
+    /// The items that are in at least one of the two sets, in order.
     pub fn union<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a T> {
         self.iter().chain(other).collect::<OrderedSet<&T>>().into_iter()
     }

@@ -1,4 +1,4 @@
-//! Every operation does the same as on the standard collections.
+//! Checks that these collections behave like the standard ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -10,7 +10,7 @@ use super::{OrderedMap, OrderedSet};
 #[derive(Clone, Debug)]
 enum Action {
     Insert(u16),
-    /// Inserts many keys from this one on, in order.
+    /// Inserts many consecutive keys, starting at the given key.
     Fill(u16),
     Remove(u16),
     PopFirst,

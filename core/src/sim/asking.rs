@@ -1,4 +1,4 @@
-//! Tracks requests to the voters: the client that made each request, and the handler of its result.
+//! Records each request to the voters, and passes its result to the right handler.
 
 use super::evictions::Attempt;
 use super::locks;
@@ -17,11 +17,11 @@ pub(super) enum Question {
     Lock(locks::Asked),
     /// A client asks about a field of a document.
     Decision { client: usize, document: usize, asked: Box<Asked> },
-    /// A client changes the fence of a replica to this state, or reads it.
+    /// A client sets the fence of a replica to the given state. With `None`, the client only reads the fence.
     Fence(ReplicaId, Option<FenceState>),
     /// An operator asks to evict a member.
     Eviction(Box<Attempt>),
-    /// A workflow asks about the register of this name, and in some cases about its decided fields.
+    /// A workflow asks about the named register. The second value is set if the question is about decided fields.
     Flow(String, Option<Box<Asked>>),
 }
 

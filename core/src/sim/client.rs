@@ -178,8 +178,8 @@ impl World {
         }
     }
 
-    /// Checks an acknowledgement of `replicas:N`: at least `disks` nodes must have the op on their disks. A node that
-    /// is down counts, because its disk is not checked.
+    /// Checks an acknowledgement of `replicas:N`: at least `disks` nodes must have the op on their disks. The check
+    /// assumes that a node that is down has the op.
     fn check_copies(&self, dot: GlobalDot, disks: usize) -> Verdict {
         let has = |host: &&Host| match &host.process {
             None => true,
@@ -189,7 +189,8 @@ impl World {
             }
         };
         let copies = self.hosts.iter().filter(|host| host.copy_of.is_none()).filter(has).count();
-        // A disk may have reported the op before it was tampered with. A hostile member may report ops that it lacks.
+        // A fault may have changed a disk after its node reported the op. A hostile member may report ops that it
+        // lacks.
         let tampered = self.hosts.iter().filter(|host| host.disk.epoch > 0 || !host.stays).count();
         if copies + tampered >= disks {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Simulated people who resolve the conflicts that their node lists, and reopen some of them.
+//! Simulates people who resolve the conflicts that their node lists. They later reopen some of these conflicts.
 
 use crate::ordered::OrderedSet;
 
@@ -15,7 +15,7 @@ use crate::document::plan::{Edit, Write};
 /// Maximum number of resolved conflicts that can be reopened.
 const DECIDED_MAX: usize = 16;
 
-/// A write that resolves or reopens a conflict, and the result that the writing node must show at once.
+/// A planned write that resolves or reopens a conflict. The writing node must show the result at once.
 #[derive(Debug)]
 pub struct Planned {
     pub write: (Address, Write),
@@ -59,7 +59,7 @@ impl World {
         let Planned { action, conflict, value, .. } = planned;
         let Some(replica) = self.hosts[home].replica() else { return };
         // The node may not have updated its list of conflicts since the write, because a step checks only a limited
-        // number of documents. Reads are never behind, and are checked elsewhere.
+        // number of documents. Reads are always up to date. Another check covers them.
         if replica.conflicts().is_behind() {
             return;
         }
@@ -96,7 +96,7 @@ impl World {
     }
 }
 
-/// True if a field shows the written value. A set may show it in another order.
+/// True if a field shows the written value. A set may show its elements in another order.
 fn reads_as(shown: Option<&Json>, written: &Json) -> bool {
     let elements = |json: &Json| Some(json.as_array()?.iter().map(Json::to_string).collect::<OrderedSet<_>>());
     shown.is_some_and(|shown| shown == written || elements(shown).is_some_and(|shown| Some(shown) == elements(written)))

@@ -1,4 +1,4 @@
-//! Clients that let a quorum decide a field of a document, with and without the document's lock.
+//! Simulates clients that ask a quorum to decide a field of a document. Some of them hold the document's lock.
 
 use crate::ordered::OrderedMap;
 
@@ -19,7 +19,7 @@ use crate::engine::consensus::{AskReply, FieldsChange, FieldsOutcome, FieldsVerd
 
 /// The collection of the documents that clients decide about.
 const COLLECTION: &str = "decided";
-/// Number of those documents.
+/// The number of documents in `COLLECTION`.
 pub const DOCUMENTS: usize = 3;
 /// The field that is decided.
 pub const FIELD: &str = "owner";
@@ -29,7 +29,7 @@ pub struct Decisions {
     rng: Rng,
     /// The tokens that clients believe they hold, by client and document.
     held: OrderedMap<(usize, usize), u64>,
-    /// The last value of the field that each client was told, by client and document.
+    /// The last value of the field that each client received, by client and document.
     seen: OrderedMap<(usize, usize), Option<Vec<u8>>>,
     requests: u128,
 }
@@ -43,7 +43,7 @@ impl Decisions {
         Self { rng: Rng::of(seed, "decisions"), ..Self::default() }
     }
 
-    /// Draws the next change that the client wants decided.
+    /// Picks the client's next change at random.
     fn next_change(&mut self, client: usize, document: usize) -> FieldsChange {
         self.requests += 1;
         let request = RequestId(self.requests);
@@ -74,7 +74,7 @@ impl Decisions {
 }
 
 impl World {
-    /// A client asks a quorum about a document. If its node does not have the document, the client creates it.
+    /// A client asks a quorum about a document. The client creates the document if its node does not have it.
     pub(super) fn decider_acts(&mut self, home: usize, client: usize, transaction: &mut Transaction) {
         let document = self.decisions.rng.index(DOCUMENTS);
         if !self.is_visible(home, &name(document)) {
@@ -101,7 +101,7 @@ impl World {
         self.learn(place, asked, &verdict);
     }
 
-    /// The client acts on the answer.
+    /// Updates the client's last seen value and its lock token from the answer.
     fn learn(&mut self, place: (usize, usize), asked: &Asked, verdict: &FieldsVerdict) {
         let decisions = &mut self.decisions;
         decisions.seen.insert(place, verdict.guard.fields.get(FIELD).map(<[u8]>::to_vec));

@@ -1,7 +1,9 @@
-//! A simulated disk. It takes time, fills up, fails, loses data that was not synced, and damages or loses rows.
+//! A simulated disk. Its writes take time and can fail. The disk can fill up, lose data that was not synced, and damage
+//! or lose rows.
 //!
-//! It models a store together with the disk below. Writes are atomic. Each row has a checksum over its place and its
-//! bytes, as in `store/checked.rs`. A checksum cannot detect an old version of a row; only the engine's own digest can.
+//! It models both the store and the physical disk. Writes are atomic. Each row has a checksum over its tree, its key
+//! and its bytes, as in `store/checked.rs`. A checksum cannot detect an old version of a row; only the engine's own
+//! digest can.
 
 use std::sync::Arc;
 
@@ -36,7 +38,7 @@ pub enum DiskFault {
     #[default]
     None,
     Full,
-    /// About every second write fails.
+    /// About half of the writes fail.
     Failing,
     /// A write takes 50 times as long.
     Slow,
@@ -62,7 +64,7 @@ pub struct Disk {
     pub id: u64,
 }
 
-/// The disk holds damaged rows. Reading them changed nothing.
+/// The error for a disk that has damaged rows. The failed read does not change the disk.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Damage {
     #[error("the checksum of a row in `{0}` does not match")]

@@ -1,4 +1,5 @@
-//! Contested registers with every resolver, under schemas and policies that change during the run.
+//! Generates writes to contested registers, with one field for each resolver. Also generates schemas and policies,
+//! which change during the run.
 
 use std::sync::LazyLock;
 
@@ -10,7 +11,7 @@ use crate::conflict::advisor::{Decision, Habits, Kind, TrainedModel, train};
 
 pub const COLLECTION: &str = "disputes";
 
-/// The contested fields. Each has the name of its first resolver.
+/// The contested fields. Each field is named after the resolver that it usually has.
 const FIELDS: [&str; 18] = [
     "last_writer",
     "first_writer",
@@ -67,7 +68,7 @@ pub fn write(rng: &mut Rng, n: i64) -> (String, Json) {
     (field.to_owned(), value)
 }
 
-/// A schema of these fields. Sometimes a field is missing or has another resolver, and the rules vary.
+/// Returns a random schema for `FIELDS`. Sometimes a field is missing or has another resolver, and the rules vary.
 pub fn schema(rng: &mut Rng) -> Json {
     let mut fields = serde_json::Map::new();
     for field in FIELDS {
@@ -88,7 +89,7 @@ pub fn schema(rng: &mut Rng) -> Json {
 }
 
 fn declared(rng: &mut Rng, resolver: &str) -> Json {
-    // Under another type, siblings are not a conflict. They become one again when the type changes back.
+    // Siblings are a conflict only if the type is `contested`. The conflict returns when the type changes back.
     if rng.happens(0.1) {
         return json!({"type": rng.pick(&["lww", "fww", "max", "mv"])});
     }
@@ -106,7 +107,7 @@ fn declared(rng: &mut Rng, resolver: &str) -> Json {
     field
 }
 
-/// A policy, or `None` to delete it.
+/// Returns a random policy. `None` means that the caller deletes the current policy.
 pub fn policy(rng: &mut Rng) -> Option<Json> {
     let rules = [
         json!({"name": "many", "when": "size(siblings) > 2", "resolver": "first_writer"}),
@@ -119,7 +120,7 @@ pub fn policy(rng: &mut Rng) -> Option<Json> {
     (!rules.is_empty()).then(|| json!({"about": "drawn by chance", "rules": rules}))
 }
 
-/// A model for the advisor, or `None` to delete it.
+/// Returns a random model for the advisor. `None` means that the caller deletes the current model.
 pub fn model(rng: &mut Rng) -> Option<Json> {
     if rng.happens(0.25) { None } else { rng.pick(&MODELS).cloned() }
 }

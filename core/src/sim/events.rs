@@ -25,7 +25,7 @@ impl World {
                 let Some(process) = &mut self.hosts[host].process else { return };
                 process.shadow.follow_slots(&process.replica, &mut self.ledger);
                 let verdict = process.removed_entries.check(&process.replica, process.shadow.slots(), &names);
-                // After a fork without a majority, removed values may come back. An alarm reports that.
+                // After a fork without a majority, removed values may come back. An alarm reports such a fork.
                 if !process.shadow.is_blind() {
                     self.judge(host, verdict);
                 }

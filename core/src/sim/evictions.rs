@@ -70,8 +70,8 @@ impl World {
         self.ask_to_evict(fault, by, self.hosts[member].node);
     }
 
-    /// A new host evicts the lost member whose name it has. It tries again until the member is gone, as a real node
-    /// does.
+    /// A new host evicts the lost member that has the same name. Like a real node, the host retries until the member is
+    /// gone.
     pub(super) fn evict_lost(&mut self, fault: usize, host: usize, lost: NodeId) {
         let member = self.hosts[host].replica().and_then(|replica| replica.members().get(&lost));
         if !member.is_some_and(|member| member.left) {
@@ -85,7 +85,7 @@ impl World {
         self.evictions.requests += 1;
         let request = RequestId(self.evictions.requests);
         let Some(replica) = self.hosts[by].replica() else { return };
-        // The node refuses this if the member still answers, or has left.
+        // The node refuses the eviction if the member still answers, or has left.
         let Ok((address, change)) = replica.plan_eviction(&member, "operator", request, now) else { return };
         let voters = replica.ballots().voters().cloned();
         let asked = self.decided.asks(address.as_str(), change.clone());
@@ -123,7 +123,7 @@ impl World {
         self.due_at(host, self.now_us, Due::Workflows);
     }
 
-    /// Writes the departure of each member that this node asked to evict, once a quorum has agreed.
+    /// Marks members as gone after a quorum has agreed to evict them. Handles only the requests of this host.
     pub(super) fn follow_evictions(&mut self, host: usize) {
         let generation = self.hosts[host].generation;
         let here: Vec<_> = self.evictions.agreed.extract_if(.., |attempt| attempt.host == host).collect();

@@ -17,7 +17,8 @@ pub enum FaultKind {
     Split,
     /// A node is cut off from all others.
     Isolate,
-    /// No message gets from `node` to `peer`, or to any node if there is no `peer`. The other direction works.
+    /// Blocks messages from `node` to `peer`. Without `peer`, blocks all messages from `node`. The other direction
+    /// works.
     OneWay,
     /// Each node reaches only the next node and the one before.
     Ring,
@@ -35,22 +36,24 @@ pub enum FaultKind {
     Crash,
     /// The process dies. Writes that it gave to the disk are kept.
     Kill,
-    /// The process stops, and continues later without noticing it.
+    /// The process is paused, and continues later. It does not notice the pause.
     Pause,
     DiskFull,
     DiskError,
     DiskSlow,
     /// A bit of a row flips. The node restarts at once and finds the damage.
     BitFlip,
-    /// A row is written to the place of another, and the node restarts.
+    /// A row is written to the place of another row, and the node restarts.
     Misdirect,
     /// The disk reports a row as written, but keeps the old version. The node restarts.
     LostWrite,
-    /// The node starts from a copy of its disk from `ms` ago. The files are new, so the node can detect that.
+    /// The node starts from a copy of its disk that is `ms` milliseconds old. The files are new, so the node can detect
+    /// the restore.
     Restore,
-    /// The whole disk goes back to its state of `ms` ago, block by block. Nothing on the disk shows it.
+    /// Every block of the disk is rolled back by `ms` milliseconds. Nothing on the disk shows the rollback.
     Rewind,
-    /// The host is lost for good. Soon after, a new host with the same name joins. It has an empty disk and new keys.
+    /// The host is lost permanently. Soon after, a new host with the same name joins. It has an empty disk and new
+    /// keys.
     Replace,
     /// A second node starts from a copy of the node's disk, with the same keys. Both run.
     Clone,
@@ -62,8 +65,8 @@ pub enum FaultKind {
     Join,
     /// A node leaves the cluster. It may continue to run, but it does not start again.
     Leave,
-    /// The node is cut off, and the others let a quorum evict it. The node does not know that, and comes back at
-    /// `heal`.
+    /// The node is cut off, and the other nodes ask a quorum to evict it. The node comes back at `heal`, unaware of the
+    /// eviction.
     Evict,
     /// The node restarts with a program that uses the next wire version. At `heal` it returns to the old program.
     Upgrade,
@@ -71,7 +74,7 @@ pub enum FaultKind {
     Hostile,
 }
 
-/// The name of a variant in scenarios, from serde.
+/// Returns the name that a variant has in scenario files. The name comes from serde.
 pub fn name_of(variant: impl Serialize) -> String {
     let name = serde_json::to_value(variant).ok();
     name.as_ref().and_then(serde_json::Value::as_str).unwrap_or_default().to_owned()
@@ -93,9 +96,9 @@ pub enum Attack {
     Fork,
     /// Sends old messages again.
     Replay,
-    /// Gives its ops stamps that are far in the future.
+    /// Writes ops with timestamps that are far in the future.
     Future,
-    /// Sends noise, and batches that nobody can apply for a long time.
+    /// Sends random bytes. Also sends batches whose seqs are too far ahead to apply.
     Flood,
     /// Reports ops that do not exist, and wrong digests.
     Lie,
@@ -107,10 +110,11 @@ pub enum Attack {
 pub struct Fault {
     pub at: Millis,
     pub kind: FaultKind,
-    /// When the fault ends. Without `heal`, it lasts until the end of all faults, but a crashed node restarts at once.
+    /// The time when the fault ends. By default, the fault lasts until the simulator ends all faults. A crashed node is
+    /// an exception: by default, it restarts at once.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub heal: Option<Millis>,
-    /// The node that has the fault. Without `node`, a random one.
+    /// The node that has the fault. The default is a random node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -149,7 +153,7 @@ impl FaultKind {
         }
     }
 
-    /// True if the fault ends at once or never. Such a fault takes no `heal`.
+    /// True if the fault is a single event without a duration. Such a fault takes no `heal`.
     pub fn is_instant(self) -> bool {
         use FaultKind::*;
         matches!(self, Jump | Join | Leave | BitFlip | Misdirect | LostWrite | Restore | Rewind | Replace)

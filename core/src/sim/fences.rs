@@ -1,4 +1,5 @@
-//! Clients that let a quorum fence replicas of running nodes, and release or discard their quarantined writes.
+//! Simulates clients that ask a quorum to fence the replica of a running node. Later, the clients release or discard
+//! the quarantined writes of this replica.
 
 use crate::ordered::OrderedMap;
 
@@ -18,18 +19,19 @@ use crate::engine::consensus::lock::RequestId;
 use crate::engine::consensus::{AskReply, FieldsChange, FieldsOutcome, Outcome};
 use crate::engine::members::fence::{FIELD, Fence, FenceState};
 
-/// Maximum number of discards in a run. A node whose writes are discarded starts anew, and is not a voter for a while.
+/// Maximum number of discards in a run. A node whose writes are discarded restarts without its documents. It is not a
+/// voter for a while.
 const DISCARDS_MAX: u32 = 1;
-/// Discards need at least this many voters, so that the others are still a majority.
+/// Discards need at least this many voters, so that a majority remains when one voter drops out.
 const VOTERS_MIN: usize = 3;
 /// Hosts with a lower index are never fenced. If all hosts were fenced, none could record a release.
 const NEVER_FENCED: usize = 2;
-/// A node restarts this long after it learns that its writes were discarded, µs. By then its disk has recorded this
+/// A node restarts after it learns that its writes were discarded. This delay, in µs, gives its disk time to record the
 /// decision.
 pub(super) const RESTART_US: u64 = 300_000;
-/// At the end, ask again if no answer came within this time, µs.
+/// The timeout for a question at the end of a run, µs. After the timeout, the question is repeated.
 const PATIENCE_US: u64 = 500_000;
-/// At the end, look for an answer this often, µs.
+/// The interval between two checks for an answer at the end of a run, µs.
 const LOOK_US: u64 = 20_000;
 
 #[derive(Debug, Default)]
@@ -49,8 +51,8 @@ impl Fences {
 }
 
 impl World {
-    /// A client at `home` fences another node's replica. If one is fenced already, the client releases it or discards
-    /// its writes.
+    /// A client at `home` fences another node's replica. If a replica is fenced already, the client releases it or
+    /// discards its writes.
     pub(super) fn fencer_acts(&mut self, home: usize, transaction: &mut Transaction) {
         if let Some(known) = self.fences_known(home).into_iter().find(|fence| fence.state == FenceState::Fenced) {
             let discards = self.fences.rng.happens(0.5) && self.may_discard(home);
@@ -143,8 +145,8 @@ impl World {
         replicas.filter(|status| status.replica.node != me).filter_map(|status| status.fence).collect()
     }
 
-    /// After healing, asks the voters about each fence and releases it, until no replica is fenced. Returns `false` if
-    /// that failed because no quorum is left.
+    /// Asks the voters to release every fenced replica after all faults have ended. Returns `false` if a fence remains
+    /// because no quorum is left.
     pub(super) fn lift_fences(&mut self, deadline_us: u64) -> bool {
         let mut turn = 0;
         // A pending question may still get its answer.

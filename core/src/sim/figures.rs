@@ -9,7 +9,7 @@ use super::world::World;
 /// Measurements since the first write of a client.
 #[derive(Clone, Debug, Default)]
 pub struct Spread {
-    /// Time from a write until another node has it, µs. Counts only nodes that were up throughout.
+    /// The time that each write took to reach each other node, µs. Nodes that were ever paused or stopped do not count.
     delays_us: Vec<u32>,
     /// Messages and bytes sent, by kind.
     pub sent: OrderedMap<&'static str, (u64, u64)>,
@@ -21,12 +21,12 @@ pub struct Spread {
 /// The results of the measurements.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Figures {
-    /// Pairs of a write and a node that it reached.
+    /// The number of deliveries. Each write counts once for each node that it reached.
     pub deliveries: u64,
     pub p50_ms: f64,
     pub p99_ms: f64,
     pub max_ms: f64,
-    /// Batches received for each batch applied. 1 means no duplicates.
+    /// The number of received batches divided by the number of applied batches. Without duplicates, the ratio is 1.
     pub copies: f64,
     pub bytes: u64,
     /// The share of `bytes` that carried neither batches nor cells of a catch-up.

@@ -32,7 +32,7 @@ use crate::ordered::{OrderedMap, OrderedSet};
 /// The workflows of all hosts.
 #[derive(Debug, Default)]
 pub struct Flows {
-    /// By host, then in the order in which they were started.
+    /// The running workflows, sorted first by host and then by start order.
     running: OrderedMap<(usize, u64), Flow>,
     begun: u64,
 }
@@ -40,7 +40,7 @@ pub struct Flows {
 struct Flow {
     /// The client, placement or VM that the workflow is about. A host runs one workflow per subject at a time.
     subject: Option<String>,
-    /// The documents that it may write to.
+    /// The documents that the workflow may write to.
     documents: Vec<String>,
     future: Pin<Box<dyn Future<Output = ()> + Send>>,
 }
@@ -63,7 +63,7 @@ struct HostState {
     host: usize,
     generation: u64,
     now: Mutex<Now>,
-    /// The replica, but only while a workflow is polled.
+    /// Holds the replica while a workflow is polled. It is `None` at all other times.
     lent: Mutex<Option<Box<Replica>>>,
     /// Workflows that can continue.
     ready: Arc<Mutex<OrderedSet<u64>>>,
@@ -74,7 +74,7 @@ struct HostState {
     changed: Mutex<Changed>,
     /// Reports that the world has not received yet.
     reports: Mutex<Vec<Report>>,
-    /// VMs that must be stopped, and the workflows that wait for such an order.
+    /// VMs that must be stopped, and the workflows that wait for a request to stop a VM.
     orders: Mutex<(OrderedSet<usize>, Vec<Waker>)>,
     /// VMs that a workflow of this host has reserved.
     taken_up: Mutex<OrderedSet<usize>>,
@@ -108,7 +108,8 @@ impl fmt::Debug for SimHost {
     }
 }
 
-/// A question of a workflow. Dropping it forgets the answer, so a workflow that is gone leaves nothing behind.
+/// A question of a workflow. Dropping this value removes the question from `answers`, so a cancelled workflow leaks no
+/// memory.
 struct Awaited(SimHost, AskId);
 
 impl Drop for Awaited {
@@ -148,14 +149,14 @@ impl SimHost {
         locked(&self.0.taken_up).remove(&vm);
     }
 
-    /// An operator wants a VM stopped.
+    /// Records an operator's request to stop the VM.
     pub(super) fn order_stop(&self, vm: usize) {
         let mut orders = locked(&self.0.orders);
         orders.0.insert(vm);
         std::mem::take(&mut orders.1).into_iter().for_each(Waker::wake);
     }
 
-    /// Returns when an operator wants the VM stopped.
+    /// Waits until an operator asks to stop the VM.
     pub(super) fn stop_ordered(&self, vm: usize) -> impl Future<Output = ()> + Send {
         poll_fn(move |context| {
             let mut orders = locked(&self.0.orders);
@@ -228,8 +229,8 @@ impl Host for SimHost {
     fn draw(&self) -> RequestId {
         let mut drawn = locked(&self.0.drawn);
         *drawn += 1;
-        // Clients count their request ids from 1. These ids have the host in the upper bits, so they never equal those
-        // of clients.
+        // Clients count their request ids from 1. The ids of workflows have the host in their upper bits, so they never
+        // equal the id of a client's request.
         RequestId((self.0.host as u128 + 1) << 96 | u128::from(self.0.generation) << 64 | u128::from(*drawn))
     }
 
@@ -341,8 +342,8 @@ impl Flows {
 }
 
 impl World {
-    /// Starts a workflow at a host. It may write to these documents. Does nothing if the host already has one on this
-    /// subject.
+    /// Starts a workflow at a host. The workflow may write to `documents`. Does nothing if the host already runs a
+    /// workflow on `subject`.
     pub(super) fn begin_flow<F>(
         &mut self,
         host: usize,
@@ -364,7 +365,7 @@ impl World {
         self.due_at(host, self.now_us, Due::Workflows);
     }
 
-    /// Polls the workflows of a host that can continue.
+    /// Polls the host's workflows until none of them can continue.
     pub(super) fn run_flows(&mut self, host: usize) {
         while let Some(process) = &self.hosts[host].process {
             let sim_host = process.sim_host.clone();
@@ -378,7 +379,7 @@ impl World {
         }
     }
 
-    /// Reports a change that workflows of a host may wait for, and schedules those that can continue.
+    /// Notifies the host's workflows of a change. Schedules the workflows that can now continue.
     pub(super) fn notify_flows(&mut self, host: usize, moved: impl FnOnce(&SimHost)) {
         let Some(process) = &self.hosts[host].process else { return };
         moved(&process.sim_host);
@@ -387,7 +388,7 @@ impl World {
         }
     }
 
-    /// Schedules the workflows of a host for the time `at` of its clock.
+    /// Schedules the host's workflows to run when its clock reaches `at`.
     fn wake_at(&mut self, host: usize, at: Duration) {
         // Round up, because a third of a lease can end between two microseconds.
         let at_us = self.now_us + at.saturating_sub(self.clock(host)).as_nanos().div_ceil(1_000) as u64;

@@ -1,4 +1,4 @@
-//! A host: a disk, a clock that may be wrong, and, while it runs, the process of one node.
+//! A simulated host. It has a disk and a clock, and it can run the process of one node. The clock may be wrong.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -31,7 +31,7 @@ impl WallClock {
 
     pub fn now(self, at_us: u64) -> Now {
         let wall_ms = (EPOCH_MS + at_us / 1_000).saturating_add_signed(self.offset_ms);
-        // Start at 1 s instead of 0, because code could take 0 for "never".
+        // Start at 1 s instead of 0, because code could interpret 0 as "never".
         Now { wall_ms, mono_us: at_us + 1_000_000 }
     }
 }
@@ -55,24 +55,24 @@ pub struct Host {
     pub speaks_next: bool,
     /// The node must be running at the end.
     pub stays: bool,
-    /// Set if this host was started on a copy of another host's disk: the index of that host.
+    /// The index of the original host, if this host was started from a copy of its disk.
     pub copy_of: Option<usize>,
     pub was_rebuilt: bool,
     /// Set once the process was paused or stopped.
     pub disturbed: bool,
 }
 
-/// The second history of a member that forks. It sends this history to some of its peers.
+/// The second history of a member that forks. The member sends this history to some of its peers.
 #[derive(Debug, Default)]
 pub struct Fork {
-    /// The seq and the hash of its last batch.
+    /// The seq and the hash of the last batch in this history.
     pub seq: u64,
     pub head: [u8; 32],
-    /// Its last batch, as it was sent.
+    /// The first seq and the encoded message of the last batch.
     pub last: Option<(u64, Arc<[u8]>)>,
 }
 
-/// The replica of a process. A workflow borrows it while it is polled.
+/// The replica of a process. A workflow borrows the replica during each poll.
 #[derive(Debug)]
 pub struct Lent(Option<Box<Replica>>);
 
@@ -115,7 +115,7 @@ pub struct Process {
     pub removed_entries: RemovedEntries,
     /// The time of the tick that was requested last, µs. Earlier requests are ignored.
     pub tick_us: u64,
-    /// Transactions that wait for their durability.
+    /// Transactions that have not yet reached the requested durability.
     pub waiting: Vec<Waiting>,
 }
 
@@ -123,7 +123,7 @@ pub struct Process {
 #[derive(Clone, Copy, Debug)]
 pub struct Waiting {
     pub seq: u64,
-    /// Number of disks that must have it.
+    /// The number of disks that must store the transaction.
     pub disks: usize,
     pub client: usize,
 }

@@ -42,7 +42,7 @@ impl World {
         if !self.hosts[host].is_up() {
             return;
         }
-        // A hostile member keeps writing, so that it has batches to fork, to replay and to stamp.
+        // A hostile member keeps writing, because the attacks `Fork`, `Replay` and `Future` need batches.
         let key = self.rng.below(8);
         if let Ok(address) = Address::new("things", &key.to_string()) {
             let edit = Edit::Set { field: "state".into(), value: self.rng.below(1_000).into() };
@@ -80,7 +80,8 @@ impl World {
         vec![Message::Batch { batch, prompt: false }.encode().into()]
     }
 
-    /// Batches under its own name that are too far ahead to apply, and sometimes random bytes.
+    /// Returns batches in the hostile member's own name. Their seqs are too far ahead to apply. Sometimes adds a
+    /// message of random bytes.
     fn flood(&mut self, host: usize) -> Vec<Arc<[u8]>> {
         let Some(replica) = self.hosts[host].replica() else { return Vec::new() };
         let Some(slot) = replica.state().replica_table.slot(&replica.id()) else { return Vec::new() };
@@ -98,7 +99,7 @@ impl World {
         messages
     }
 
-    /// A heartbeat that reports dots that do not exist, and false digests.
+    /// Returns a heartbeat with false digests and with dots that do not exist.
     fn lie(&mut self, host: usize) -> Vec<Arc<[u8]>> {
         let Some(replica) = self.hosts[host].replica() else { return Vec::new() };
         let state = replica.state();
@@ -108,7 +109,7 @@ impl World {
         vec![Message::Heartbeat { digests, report, voters: 0 }.encode().into()]
     }
 
-    /// A different batch under the same dots, correctly signed with the member's own key.
+    /// Returns a batch with the same dots as `message`, but with different content. Its signature is valid.
     fn forked(&mut self, host: usize, message: &[u8]) -> Option<Arc<[u8]>> {
         let (replica, fork) = (self.hosts[host].replica()?, self.hosts[host].fork.as_ref()?);
         let state = replica.state();
@@ -119,7 +120,8 @@ impl World {
         {
             return Some(sent.clone());
         }
-        // The fork continues right after its last batch. At first that is the last batch that both histories share.
+        // The fork continues right after its last batch. A new fork starts after the last batch that both histories
+        // share.
         let previous = (fork.seq + 1 == batch.first).then_some(fork.head)?;
         let ops: Vec<OpRef<'_>> = OpReader::new(&batch, PeerSlots { table: &table }).collect::<Result<_, _>>().ok()?;
         let mut own = OpWriter::new(batch.replica, OwnSlots);

@@ -1,4 +1,5 @@
-//! Starts each fault at its time `at`. Ends it at its time `heal`, or together with all other faults.
+//! Starts and ends the faults of a scenario. A fault lasts from `at` until `heal`, or until the simulator ends all
+//! faults.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ use crate::ordered::{OrderedMap, OrderedSet};
 #[derive(Debug, Default)]
 pub struct Faults {
     lasting: OrderedSet<usize>,
-    /// Directed cuts that a fault made.
+    /// The connections that each fault has cut, as `(from, to)`.
     cuts: OrderedMap<usize, Vec<(usize, usize)>>,
     /// Images of disks for later restores, by fault.
     images: OrderedMap<usize, Image>,
@@ -26,7 +27,8 @@ pub struct Faults {
 }
 
 impl Faults {
-    /// True if a hostile member sent different data to different nodes. The nodes then differ until this is repaired.
+    /// True if a hostile member sent different data to different nodes. The nodes then differ until they repair the
+    /// divergence.
     pub fn divergence_is_planned(&self) -> bool {
         self.diverged
     }
@@ -185,7 +187,8 @@ impl World {
         self.cut(from, to);
     }
 
-    /// Cuts both directions between two hosts if `apart` is true for them. `apart` gets the lower host first.
+    /// Cuts both directions between two hosts if `apart` is true for them. The first argument of `apart` is the lower
+    /// host index.
     fn cut_where(&mut self, fault: usize, apart: impl Fn(usize, usize) -> bool) {
         for a in 0..self.hosts.len() {
             for b in a + 1..self.hosts.len() {
@@ -298,7 +301,7 @@ impl World {
         self.after(11_000, Next::Dial { host: copy });
     }
 
-    /// The node announces that it leaves for good.
+    /// The node announces that it leaves permanently.
     fn leave(&mut self, node: usize) {
         self.evictions.history.leaves(self.hosts[node].node);
         let member = format!("members/{}", self.hosts[node].node);

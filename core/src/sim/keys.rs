@@ -1,4 +1,5 @@
-//! Fake signatures that cost nanoseconds. The simulator decides who can sign, so it needs no cryptography.
+//! Fake signatures that take only nanoseconds to compute. The simulator decides who can sign, so it needs no
+//! cryptography.
 
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 

@@ -1,4 +1,4 @@
-//! Dialling, opening, sending and breaking links: the simulator's transport.
+//! The simulator's transport. It opens links, sends messages over them, and breaks them.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::engine::{Input, LinkId};
 const DIAL_US: (u64, u64) = (100_000, 400_000);
 
 impl World {
-    /// Dials the wanted peers without a link to this host, and plans the next search.
+    /// Dials each wanted peer that has no link to this host yet. Also schedules the next search for peers.
     pub(super) fn dial(&mut self, host: usize) {
         let again_us = self.rng.between(DIAL_US.0, DIAL_US.1);
         self.after(again_us, Next::Dial { host });
@@ -33,8 +33,8 @@ impl World {
         }
     }
 
-    /// The peers that a host dials. In a large cluster its replica names them, and a host that has not joined yet dials
-    /// only host 0. In a small cluster it dials all others.
+    /// Returns the peers that a host dials. In a small cluster, the host dials all other hosts. In a large cluster, its
+    /// replica chooses the peers. Until the host has joined a large cluster, it dials only host 0.
     fn wanted(&self, host: usize) -> Vec<usize> {
         let large = self.is_large();
         match self.hosts[host].replica() {
@@ -53,7 +53,7 @@ impl World {
         a.is_up() && b.is_up() && !apart && a.node != b.node
     }
 
-    /// True if `host` already has a link to another process of the node that `peer` runs.
+    /// True if `host` already has a link to another host with the same node id as `peer`.
     fn knows_a_twin(&self, host: usize, peer: usize) -> bool {
         let node = self.hosts[peer].node;
         let mut others = self.network.open_links(host).map(|(_, link)| link.other(host));
@@ -106,9 +106,10 @@ impl World {
 
     /// Sends a message on a link. The network decides if and when it arrives.
     pub(super) fn dispatch(&mut self, from: usize, to: usize, link: u64, message: Arc<[u8]>) {
-        // The protocol tolerates lost, late and duplicate batches, reports and heartbeats. They also occur in real
-        // clusters: a sender skips batches while its window is full, and nodes that forward batches can duplicate and
-        // delay them. All other messages arrive once and in order, as on the streams of the transport.
+        // Batches, reports and heartbeats may be lost, delayed or duplicated. The protocol tolerates these faults,
+        // which also occur in real clusters. A sender skips batches while its window is full. Nodes that forward
+        // batches can duplicate and delay them. All other messages arrive once and in order, as on the streams of the
+        // transport.
         let must = !matches!(Message::kind(&message), "batch" | "report" | "heartbeat");
         let fate = self.network.send(link, from, &message, must, self.now_us);
         let what = if matches!(fate, Fate::Dropped | Fate::Stuck) { What::Lost } else { What::Send };
@@ -148,7 +149,8 @@ impl World {
         self.input(to, Input::Message { peer, link: LinkId(link), bytes: bytes.to_vec() });
     }
 
-    /// Closes one end of a link. The other end is told, or notices later if the network is cut.
+    /// Closes one end of a link. The other end is notified. If the network is cut, the other end notices only after a
+    /// timeout.
     pub(super) fn close_end(&mut self, link: u64, host: usize, why: &str) {
         let Some(open) = self.network.links.get(&link) else { return };
         let (side, other) = (open.side(host), open.other(host));
@@ -173,7 +175,7 @@ impl World {
     }
 
     /// Closes this end of a link if the other host is cut off, or if the other end is gone. Called some time after a
-    /// host or a connection failed, because a real node does not notice that at once.
+    /// host or a connection failed, because a real node does not notice a failure at once.
     pub(super) fn notice(&mut self, link: u64, host: usize) {
         let Some(open) = self.network.links.get(&link) else { return };
         let (side, other) = (open.side(host), open.other(host));

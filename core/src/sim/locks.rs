@@ -13,9 +13,9 @@ use super::world::World;
 use crate::engine::consensus::lock::{LockChange, LockVerdict, RequestId, Waiter};
 use crate::engine::consensus::{AskError, AskReply, Outcome};
 
-/// Locks that many clients want at the same time.
+/// The number of locks that many clients want at the same time.
 const LOCKS: usize = 3;
-/// Locks that clients use rarely. Voters can free their registers between two uses.
+/// The number of locks that clients use rarely. Voters can free the register of such a lock between two uses.
 const RARE: usize = 40;
 
 #[derive(Debug, Default)]
@@ -48,7 +48,7 @@ impl Locks {
         Self { rng: Rng::of(seed, "locks"), ..Self::default() }
     }
 
-    /// Draws the next action of the client, and its request.
+    /// Picks the client's next action at random. For `Acquire`, also returns the request id.
     fn next_change(&mut self, client: usize, lock: usize) -> (LockChange, Option<RequestId>) {
         if let Some(token) = self.held.get(&(client, lock)).copied() {
             let change = match self.rng.below(10) {
@@ -117,7 +117,7 @@ impl World {
         }
     }
 
-    /// The client acts on the answer.
+    /// Updates the client's lock token and its pending request from the answer.
     fn follow(&mut self, place: (usize, usize), request: Option<RequestId>, verdict: &LockVerdict) {
         let locks = &mut self.locks;
         match verdict {
@@ -145,7 +145,7 @@ impl World {
         }
     }
 
-    /// Checks that a quorum decides again after everything is healed, if a quorum is left.
+    /// Checks that the voters decide again after all faults have ended. Skips the check if no quorum is left.
     pub(super) fn decide_at_end(&mut self) {
         let Some(home) = self.home_with_quorum().filter(|_| !self.locks.history.is_empty()) else { return };
         let (decided, floor) = (self.probes.count(Probe::Decided), self.locks.history.place(0));

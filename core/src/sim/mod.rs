@@ -1,5 +1,6 @@
-//! Layer 7: the deterministic simulator. It drives the same [`Replica`](crate::engine::Replica) as a node, in virtual
-//! time, on simulated disks and networks that fail on purpose. It checks the invariants at every step.
+//! Layer 7: the deterministic simulator. It runs the same [`Replica`](crate::engine::Replica) as a real node does, but
+//! in virtual time. The simulated disks and networks fail on purpose. The simulator checks the invariants at every
+//! step.
 //!
 //! ```
 //! use folkmoot_core::sim::{RunOptions, Scenario, run};
@@ -25,7 +26,7 @@
 //! |---|---|
 //! | [`scenario`], [`fault`], [`duration`] | the scenario file |
 //! | [`plan`] | the choices that a seed makes |
-//! | [`mod@run`] | a run: first faults, then healing; and its result |
+//! | [`mod@run`] | the phases of a run (faults, then healing) and its result |
 //! | `world`, `events` | the event queue; the events that replicas emit |
 //! | `links`, `processes` | the transport; processes and disks |
 //! | `client`, `conflict_actions` | clients; people who resolve conflicts |
@@ -35,7 +36,7 @@
 //! | [`workload`], `disputes`, `locks`, `decisions`, `tasks`, `placements`, `vms`, `fences` | the work of clients |
 //! | [`oracle`] | the invariants, one file each |
 //! | [`shrink`](mod@shrink), [`report`] | reducing a failing run; HTML, JSON and JUnit reports |
-//! | [`probe`], [`trace`] | events that many runs together must reach; the steps of a run |
+//! | [`probe`], [`trace`] | events that must occur in at least one run; the steps of a run |
 //!
 //! Nothing here does I/O or reads a clock. All randomness comes from the seed.
 

@@ -13,7 +13,7 @@ use crate::ordered::{OrderedMap, OrderedSet};
 
 #[derive(Debug, Default)]
 pub struct Link {
-    /// Hosts, the lower first.
+    /// The indexes of the two hosts, in ascending order.
     pub ends: [usize; 2],
     /// The generation of each host when the link opened. A later process of the host cannot use the link.
     pub generations: [u64; 2],
@@ -38,7 +38,7 @@ impl Link {
 /// The current faults of the network, on top of the scenario's settings.
 #[derive(Debug, Default)]
 pub struct NetworkFaults {
-    /// Directed pairs of hosts that are cut, and the number of faults that cut each.
+    /// For each pair of hosts `(from, to)`, the number of faults that cut this direction.
     cut: OrderedMap<(usize, usize), usize>,
     pub loss: f64,
     pub factor: f64,
@@ -81,15 +81,15 @@ pub struct Network {
 /// The result of sending a message.
 #[derive(Debug)]
 pub enum Fate {
-    /// It arrives once, or twice, at these times, µs.
+    /// The message arrives at this time, µs. `Twice` has the times of both copies.
     Arrives(u64),
     Twice(u64, u64),
-    /// It waits for a cut to end.
+    /// The message waits for a cut to end.
     Stuck,
     Dropped,
 }
 
-/// The pair of two hosts, the lower first.
+/// Returns the two host indexes in ascending order.
 pub fn pair(a: usize, b: usize) -> (usize, usize) {
     (a.min(b), a.max(b))
 }
@@ -111,7 +111,7 @@ impl Network {
         if regions.is_empty() { "" } else { &regions[host % regions.len()] }
     }
 
-    /// The one-way delay without jitter, µs. Each pair of hosts draws its delay once for the whole run.
+    /// The one-way delay without jitter, µs. Each pair of hosts keeps the same base delay for the whole run.
     pub fn delay_us(&self, from: usize, to: usize) -> u64 {
         let settings = &self.settings;
         let regions = settings.regions.len();
@@ -148,8 +148,8 @@ impl Network {
         ids.filter_map(|id| Some((*id, self.links.get(id)?)))
     }
 
-    /// Decides when and if a message arrives that `from` sends now. `must`: the protocol cannot do without the message,
-    /// so it is not dropped, duplicated or overtaken.
+    /// Sends a message from the host `from`, and decides if and when it arrives. Set `must` if the protocol depends on
+    /// the message. Such a message is never dropped, duplicated or overtaken.
     pub fn send(&mut self, id: u64, from: usize, message: &Arc<[u8]>, must: bool, now_us: u64) -> Fate {
         let Some(link) = self.links.get_mut(&id) else { return Fate::Dropped };
         let (side, to) = (link.side(from), link.other(from));
@@ -177,7 +177,8 @@ impl Network {
         let mut us = self.delay_us(from, to) + self.rng.below((self.settings.jitter_ms * 1_000.0) as u64 + 1);
         let mut again_us = 2 * us + 20_000;
         let loss = self.settings.loss.max(self.faults.loss);
-        // As TCP does, send again after a round trip and a margin, then after twice that time.
+        // Resend a lost packet after a timeout, as TCP does. The first timeout is a round trip plus a margin. It
+        // doubles with each loss.
         while self.rng.happens(loss) && again_us < 2_000_000 {
             us += again_us;
             again_us *= 2;
@@ -188,7 +189,7 @@ impl Network {
         }
     }
 
-    /// Takes the messages that waited for the end of the cut from `from` to `to`, by link.
+    /// Removes and returns the messages that a cut has held back on their way from `from` to `to`. Groups them by link.
     pub fn unstick(&mut self, from: usize, to: usize) -> Vec<(u64, Vec<Arc<[u8]>>)> {
         let mut freed = Vec::new();
         for (id, link) in &mut self.links {
@@ -219,7 +220,7 @@ impl Network {
         gone
     }
 
-    /// How long until an end notices that the other is gone, µs.
+    /// The time until one end of a link notices that the other end is gone, µs.
     pub fn notice_us(&mut self) -> u64 {
         let [low, high] = self.settings.notice_ms;
         self.rng.between(low, high) * 1_000

@@ -1,5 +1,5 @@
-//! Clients that place things on workers, release them, and reclaim the rights of replicas that are gone. They use the
-//! workflows that a node runs.
+//! Simulates clients that place things on workers and release these things. The clients also reclaim the rights of lost
+//! replicas. They use the same workflows as a real node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +36,7 @@ const THINGS: usize = 12;
 /// Size of the largest thing.
 const LARGEST: u64 = 30;
 
-/// A worker, and a thing.
+/// The index of a worker and the index of a thing.
 type Place = (usize, usize);
 
 #[derive(Debug, Default)]
@@ -73,7 +73,7 @@ impl Placements {
         Self { rng: Rng::of(seed, "placements"), ..Self::default() }
     }
 
-    /// A quorum decided about the capacity of a worker.
+    /// Checks and records a quorum's decision about the capacity of a worker.
     pub fn decided(&mut self, document: &str, guard: &Guard) -> Verdict {
         let Some(worker) = (0..WORKERS).find(|worker| name(*worker) == document) else { return Ok(()) };
         match escrow_of(guard.fields.get(ESCROW)) {
@@ -86,12 +86,12 @@ impl Placements {
         self.releases.get(&at).copied().unwrap_or_default()
     }
 
-    /// A replica placed a thing. `releases`: how often the thing had been released when the client asked for the
-    /// placement.
+    /// Records that a replica placed a thing. `releases` is the thing's release count at the time of the client's
+    /// request.
     fn placed(&mut self, at: Place, placed: Placed, releases: u64, disk: DiskEpoch) -> Verdict {
         let key = (at.0, placed.by, placed.n);
         self.history.wrote(key.clone(), &placed.thing, &placed.amounts, disk);
-        // Another client released it meanwhile.
+        // Another client released the thing in the meantime.
         if self.releases(at) != releases {
             self.history.released(at.0, &placed.thing);
         }
@@ -107,7 +107,7 @@ async fn place(host: SimHost, at: Place, amounts: Amounts, releases: u64) {
     let (by, placed) = (me.clone(), thing.clone());
     host.report(move |world| world.placements.history.replaces(at.0, &by, &placed, false));
     let placed = capacities.place(&worker(at.0), &thing, &amounts).await;
-    // If another replica had placed the thing already, the placement is not this replica's.
+    // If another replica had placed the thing already, the placement belongs to that other replica.
     if !placed.as_ref().is_ok_and(|placed| placed.by == me) {
         let by = me.clone();
         host.report(move |world| {
@@ -146,7 +146,7 @@ async fn give_back(host: SimHost, at: usize) {
 }
 
 /// Tells the oracle which disk a host has when it reclaims the right of a replica. This disk may lack some placements
-/// under the right.
+/// that the replica made with this right.
 fn settle(host: &SimHost, at: usize, replica: ReplicaId) {
     let index = host.index();
     host.report(move |world| {
@@ -155,7 +155,8 @@ fn settle(host: &SimHost, at: usize, replica: ReplicaId) {
     });
 }
 
-/// An operator gives up a replica. The replica may still be alive and continue to place things.
+/// An operator reclaims the right of a replica that seems lost. The replica may still be alive and continue to place
+/// things.
 async fn reclaim(host: SimHost, at: usize, replica: ReplicaId) {
     settle(&host, at, replica);
     if let Ok(reclaimed) = Capacities::on(host.clone()).reclaim(&worker(at), replica).await {
@@ -240,7 +241,7 @@ impl World {
         Capacity::of(&worker(at), &view.fields, false).ok()
     }
 
-    /// Checks what the node reads for each worker among the changed documents.
+    /// Checks the capacity that the node reads for each worker whose document changed.
     pub(super) fn check_capacity(&mut self, host: usize, names: &[Arc<str>]) {
         for worker in (0..WORKERS).filter(|worker| names.iter().any(|changed| **changed == *name(*worker))) {
             let Some(read) = self.capacity_at(host, worker) else { continue };

@@ -1,5 +1,5 @@
-//! Expands a scenario with a seed: makes every random choice and writes it down. So a plan is a scenario again, without
-//! storm and swarm. You can print it, edit it, and make it smaller.
+//! Turns a scenario and a seed into a plan. The plan records the random choices. It is itself a scenario, but has no
+//! `storm` and no `swarm` table. You can print it, edit it, and make it smaller.
 
 use std::fmt::Display;
 
@@ -10,7 +10,7 @@ use super::scenario::{Expectation, Scenario};
 use crate::engine::Limits;
 use crate::ordered::OrderedMap;
 
-/// A scenario in which all choices are made, except those during the run.
+/// A scenario with fixed faults and limits. Other random choices are made during the run.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
     pub scenario: Scenario,
@@ -22,7 +22,8 @@ pub struct Plan {
 impl Plan {
     pub fn new(scenario: &Scenario, seed: u64) -> Self {
         let mut builder = PlanBuilder { rng: Rng::of(seed, "plan"), scenario: scenario.clone(), drawn: Vec::new() };
-        // Newer limits use their own random numbers. So all other choices of an old seed stay the same.
+        // The limits in `LATER` use a separate random generator, so that they do not change the other choices of a
+        // seed.
         builder.draw_small(&LATER, &mut Rng::of(seed, "bounds"));
         builder.draw_swarm();
         builder.draw_storm();
@@ -63,8 +64,8 @@ pub fn set_limit(limits: &mut Limits, name: &str, value: u64) -> Option<()> {
     Some(())
 }
 
-/// Limits that a swarm makes small, so that a state of a few kilobytes reaches them. Each has a lowest and a highest
-/// value.
+/// The limits that a swarm can lower, so that a few kilobytes of data reach them. Each entry has the name, the lowest
+/// value and the highest value.
 const SMALL: [(&str, u64, u64); 11] = [
     ("chunk_bytes", 200, 3_000),
     ("chunks_unacked", 1, 3),
@@ -168,7 +169,7 @@ impl PlanBuilder {
     /// limit of registers, so that the voters must free some.
     fn draw_hosts(&mut self, rng: &mut Rng) {
         let scenario = &mut self.scenario;
-        // A plan that is read back has these faults already.
+        // A scenario that comes from a saved plan already has these faults.
         if scenario.extra_faults.replace(false) == Some(false) {
             return;
         }
@@ -188,7 +189,7 @@ impl PlanBuilder {
         }
     }
 
-    /// Draws the parameters that the scenario leaves open, for every fault.
+    /// Picks a random value for each fault parameter that the scenario does not set.
     fn draw_fault_parameters(&mut self) {
         let nodes = self.scenario.cluster.nodes;
         for fault in &mut self.scenario.faults {

@@ -10,7 +10,8 @@ use crate::engine::disk::persist::Tree;
 use crate::engine::{Input, Loaded, Output, Replica};
 
 impl World {
-    /// Gives every host a disk on which the first host has recorded all members, as if from an earlier start.
+    /// Lets the first host record all members, and copies its disk to every host. The hosts then start as if they had
+    /// run before.
     pub(super) fn preset_members(&mut self) {
         let (loaded, now) = (Loaded::default(), self.now(0));
         let config = self.config(0, &loaded);

@@ -1,5 +1,5 @@
-//! Probes count events that should happen in some runs. If an event never happens in many seeds, the simulation tests
-//! less than it seems to.
+//! Probes count events that should happen in some runs. If an event is missing from all runs, the simulation does not
+//! test this case.
 
 use crate::ordered::OrderedMap;
 

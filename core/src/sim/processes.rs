@@ -15,11 +15,11 @@ use crate::document::plan::Write;
 use crate::engine::hooks::{Hooks, Mutant};
 use crate::engine::{Config, Input, Loaded, Replica, Ticket};
 
-/// The cluster that the first host founds at its first start. Later starts must not found another one, even with an
-/// empty disk.
+/// The id of the cluster. The first host creates the cluster at its first start. Later starts must not create another
+/// cluster, even with an empty disk.
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 
-/// A simulated run takes only some seconds, so voters are replaced sooner than on real hosts.
+/// A simulated run takes only a few seconds, so voters are replaced sooner than on real hosts.
 const REPLACE_VOTERS_AFTER_MS: u64 = 2_000;
 
 impl World {
@@ -156,12 +156,12 @@ impl World {
         self.tally.rebuilt += 1;
         self.probes.reached(Probe::Rebuilt);
         self.probes.reached_if(Probe::Salvaged, !loaded.salvaged.is_empty());
-        // The founder may have lost the id of its cluster. It must not found another one.
+        // The founder may have lost the id of its cluster. It must not create a second cluster.
         loaded.cluster = loaded.cluster.or((host == 0).then_some(CLUSTER));
         loaded
     }
 
-    /// Kills the process. `power`: the power fails, so a write in flight may be lost, too.
+    /// Kills the process. If `power` is true, the power fails too, so an unfinished disk write may be lost.
     pub(super) fn stop(&mut self, host: usize, power: bool) {
         if self.hosts[host].process.is_none() {
             return;
@@ -190,7 +190,7 @@ impl World {
         let links = self.network.links.iter().filter(|(_, link)| link.ends.contains(&host));
         let links: Vec<(u64, usize)> = links.map(|(id, link)| (*id, link.other(host))).collect();
         for (link, other) in links {
-            // If only the process dies, the kernel closes its connections. After a power cut, nobody does.
+            // If only the process dies, the kernel closes its connections. After a power cut, nothing closes them.
             let gone = self.network.close(link, host);
             let notice_us = if power { self.network.notice_us() } else { self.network.delay_us(host, other) };
             if !gone {

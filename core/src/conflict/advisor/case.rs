@@ -1,4 +1,4 @@
-//! A conflict as the advisor sees it, and the decisions it learns from.
+//! The inputs of the advisor: descriptions of conflicts, and the decisions that people made.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
@@ -26,8 +26,8 @@ pub const STRATEGIES: [Resolver; 13] = [
 
 /// The maximum number of siblings in a case. A field with more siblings needs a rule, not advice.
 pub const SIBLINGS_MAX: usize = 256;
-/// The maximum length of a collection's or a source's name. Together with [`FIELD_BYTES_MAX`] it bounds the size of a
-/// model, see `model`.
+/// The maximum length of a collection name or a source name. This limit and [`FIELD_BYTES_MAX`] bound the size of a
+/// model. See the module `model`.
 pub const NAME_BYTES_MAX: usize = 64;
 /// The maximum length of a field's path.
 pub const FIELD_BYTES_MAX: usize = 128;
@@ -42,7 +42,7 @@ named! {
         Bool => "bool",
         Object => "object",
         Array => "array",
-        /// Siblings of more than one kind, or null.
+        /// The siblings have different types, or one of them is null.
         Mixed => "mixed",
     }
 }
@@ -81,13 +81,13 @@ pub struct Case {
     pub field: String,
     pub kind: Kind,
     pub siblings: u32,
-    /// Fields of the same document that are in conflict, this one included.
+    /// The number of conflicting fields in the document, including this field.
     pub conflicting_fields: u32,
-    /// How much the values have in common, by tokens or by structure: 0 is nothing, 1 is equal.
+    /// The similarity of the values, from 0 (nothing in common) to 1 (equal).
     pub similarity: f64,
     /// The time between the oldest and the newest sibling.
     pub apart_ms: u64,
-    /// The share of each sibling's leaves that are not empty.
+    /// For each sibling, the share of its JSON leaves that are not empty.
     #[serde(default)]
     pub completeness: Vec<f64>,
     /// The node or source that wrote each sibling.
@@ -97,8 +97,8 @@ pub struct Case {
     #[serde(default)]
     pub confidence: Vec<f64>,
     pub severity: Severity,
-    /// The earlier choices of the person who last decided on this field, as shares that add up to 1:
-    /// [`super::Habits::before`].
+    /// The earlier choices of the person who last decided on this field. Each strategy has a share, and the shares add
+    /// up to 1. See [`super::Habits::before`].
     #[serde(default)]
     pub habit: OrderedMap<Resolver, f64>,
 }

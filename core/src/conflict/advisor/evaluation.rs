@@ -7,20 +7,21 @@ use super::model::{Advice, Model, Why};
 use crate::crdt::Resolver;
 use crate::ordered::OrderedMap;
 
-/// Bins of confidence, each a tenth wide.
+/// Predictions are grouped by confidence into this many bins of equal width.
 const BINS: usize = 10;
 
 /// The result of an evaluation. All shares and confidences are between 0 and 1.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Evaluation {
-    /// Decisions that were evaluated.
+    /// The number of evaluated decisions.
     pub decisions: usize,
-    /// Decisions that are not counted, because they are not later than the last one the model was trained on.
+    /// The number of decisions that were skipped because they are not newer than the training data.
     pub not_later: usize,
     pub answered: usize,
     pub right: usize,
-    /// How many of the answered decisions a simple baseline gets right. The baseline always suggests the most frequent
-    /// earlier choice on the field. `None` in evaluations of older versions.
+    /// The number of correct predictions of a simple baseline, which always suggests the most frequent earlier choice
+    /// on the field. Decisions without advice from the model are left out. `None` if an older version wrote the
+    /// evaluation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub right_by_frequency: Option<usize>,
     pub per_strategy: OrderedMap<Resolver, OfStrategy>,
@@ -31,20 +32,20 @@ pub struct Evaluation {
 pub struct OfStrategy {
     /// How often people chose this strategy.
     pub chosen: usize,
-    /// How often it was advised.
+    /// How often the model advised this strategy.
     pub advised: usize,
-    /// How often it was advised and people chose it.
+    /// How often the model advised this strategy and people also chose it.
     pub right: usize,
 }
 
 /// How well the confidence matches the share of correct predictions. It covers all decisions on fields that the model
-/// knows, with or without an answer.
+/// knows, even if the model gave no advice.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Reliability {
-    /// Expected calibration error: the mean gap between the confidence and the share of correct predictions, over bins
-    /// of a tenth (Naeini, Cooper and Hauskrecht, 2015).
+    /// Expected calibration error: the mean gap between the confidence and the share of correct predictions. The mean
+    /// is taken over ten bins (Naeini, Cooper and Hauskrecht, 2015).
     pub expected_error: f64,
-    /// The same for the answered decisions only.
+    /// Like `expected_error`, but only for the decisions for which the model gave advice.
     pub expected_error_answered: f64,
     pub bins: Vec<Bin>,
 }
@@ -63,19 +64,19 @@ impl Evaluation {
         (self.answered > 0).then(|| self.right as f64 / self.answered as f64)
     }
 
-    /// The share of answered decisions that the baseline gets right.
+    /// The accuracy of the baseline. Decisions without advice from the model are left out.
     pub fn accuracy_by_frequency(&self) -> Option<f64> {
         self.right_by_frequency.filter(|_| self.answered > 0).map(|right| right as f64 / self.answered as f64)
     }
 
-    /// The share of decisions with an answer.
+    /// The share of decisions for which the model gave advice.
     pub fn coverage(&self) -> f64 {
         self.answered as f64 / self.decisions.max(1) as f64
     }
 }
 
-/// Splits the decisions by time: the earlier part for training, and the later `share` for evaluation. Decisions with
-/// the same time stay together in the earlier part.
+/// Splits the decisions by time. The earlier part is for training, and the later part is for evaluation. `share` is the
+/// relative size of the later part. Decisions with the same time stay together in the earlier part.
 pub fn split_by_time(mut decisions: Vec<Decision>, share: f64) -> (Vec<Decision>, Vec<Decision>) {
     decisions.sort_by_key(|decision| decision.at_ms);
     let earlier = decisions.len() - (decisions.len() as f64 * share.clamp(0.0, 1.0)) as usize;
@@ -111,7 +112,7 @@ pub fn evaluate(model: &Model, decisions: &[Decision]) -> Evaluation {
     Evaluation { decisions, not_later, answered, right, right_by_frequency, per_strategy, calibration }
 }
 
-/// The most frequent choice. If several are equally frequent, the first.
+/// Returns the most frequent choice. In a tie, the first one wins.
 fn most_frequent(habit: &OrderedMap<Resolver, f64>) -> Option<Resolver> {
     habit.iter().rev().max_by(|a, b| a.1.total_cmp(b.1)).map(|(strategy, _)| *strategy)
 }

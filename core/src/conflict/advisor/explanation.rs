@@ -18,7 +18,7 @@ pub struct Explanation {
     pub confidence: f64,
     /// The second likeliest strategy. The listed features show why the model prefers `nearest`.
     pub rather_than: Option<Resolver>,
-    /// The largest weight first.
+    /// The features that favour `nearest`, sorted by descending weight.
     pub for_it: Vec<Contribution>,
     pub against_it: Vec<Contribution>,
 }
@@ -27,7 +27,7 @@ pub struct Explanation {
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Contribution {
     pub feature: String,
-    /// Its value in this case.
+    /// The value of the feature in this case.
     pub value: f64,
     /// How much this feature adds to the lead of the likeliest strategy. A total lead of 1 makes that
     /// strategy 2.7 times as likely as the second, before the temperature is applied.

@@ -1,8 +1,8 @@
 //! Turns a case into named numbers between -1 and 1.
 //!
-//! The names are readable, because people see them in explanations. Besides a plain number there are features for
-//! thresholds, so that a sum of weights can express a rule such as "older than an hour". Features with the value 0 are
-//! left out.
+//! The names are readable, because people see them in explanations. Some quantities also have threshold features, which
+//! are 0 or 1. With these features, a sum of weights can express a rule such as "older than an hour". Features with the
+//! value 0 are left out.
 
 use std::borrow::Cow;
 
@@ -10,8 +10,8 @@ use super::case::{Case, Kind, STRATEGIES};
 
 pub type Feature = (Cow<'static, str>, f64);
 
-/// Ranges of the time between two writes: the end of each range in ms, and its name. People tend to decide differently
-/// in each range.
+/// Ranges of the time between two writes. Each range has an upper limit in ms and a name. People tend to decide
+/// differently in each range.
 const APART: [(u64, &str); 4] = [(1_000, "<1s"), (60_000, "<1min"), (3_600_000, "<1h"), (u64::MAX, ">=1h")];
 
 /// All features of a case. Their order depends only on the case.
@@ -85,7 +85,7 @@ fn lead_of_newest(shares: &[f64]) -> f64 {
     others.iter().copied().map(share).reduce(f64::max).map_or(0.0, |other| share(*newest) - other)
 }
 
-/// The difference between the highest share and the next.
+/// The difference between the highest share and the second highest.
 fn lead(shares: &[f64]) -> f64 {
     let mut sorted: Vec<f64> = shares.iter().copied().map(share).collect();
     sorted.sort_unstable_by(|a, b| b.total_cmp(a));
@@ -99,7 +99,7 @@ fn flag(holds: bool) -> f64 {
     if holds { 1.0 } else { 0.0 }
 }
 
-/// Limits the value to 0 to 1. NaN becomes 0.
+/// Clamps the value to the range from 0 to 1. NaN becomes 0.
 fn share(value: f64) -> f64 {
     if value > 0.0 { value.min(1.0) } else { 0.0 }
 }

@@ -6,14 +6,16 @@ use crate::ordered::OrderedMap;
 /// The number of latest choices to keep for each person and field. A new habit outweighs the old habit once more than
 /// half of these choices follow it.
 pub const CHOICES_MAX: usize = 20;
-/// Fields whose habits are kept, with a few hundred bytes each. When the limit is reached, new fields get no habit.
+/// The maximum number of fields whose habits are kept. Each field takes a few hundred bytes. When the limit is reached,
+/// new fields get no habit.
 pub const PLACES_MAX: usize = 4096;
-/// People remembered for each field. A new person replaces the person whose last decision is oldest.
+/// The maximum number of people remembered for each field. At the limit, a new person replaces the person whose last
+/// decision is oldest.
 pub const DECIDERS_MAX: usize = 8;
 
-/// The choices of all people. Record decisions in the order of their time. To fill in the
-/// [`habit`](super::Case::habit) of a case, call [`Habits::before`] *before* you record the decision on that case.
-/// Otherwise the model learns from the answer.
+/// The choices of all people. Record decisions in chronological order. To fill in the [`habit`](super::Case::habit) of
+/// a case, call [`Habits::before`] *before* you record the decision on that case. In the reverse order, the habit would
+/// reveal the choice that the model must predict.
 #[derive(Clone, Debug, Default)]
 pub struct Habits {
     places: OrderedMap<(String, String), Vec<Decider>>,
@@ -22,7 +24,7 @@ pub struct Habits {
 #[derive(Clone, Debug)]
 struct Decider {
     name: String,
-    /// The oldest first.
+    /// The oldest choice comes first.
     choices: Vec<Resolver>,
 }
 
@@ -45,7 +47,7 @@ impl Habits {
         deciders.push(last);
     }
 
-    /// The latest choices of the person who last decided on this field, as shares. Empty if nobody has.
+    /// The latest choices of the person who last decided on this field, as shares. Empty if the field has no decisions.
     pub fn before(&self, collection: &str, field: &str) -> OrderedMap<Resolver, f64> {
         let place = (collection.to_owned(), field.to_owned());
         let Some(last) = self.places.get(&place).and_then(|deciders| deciders.last()) else { return OrderedMap::new() };

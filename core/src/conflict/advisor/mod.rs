@@ -1,14 +1,14 @@
-//! The advisor: a small model of how a cluster's own people settled their conflicts.
+//! The advisor is a small model that learns how the operators of a cluster resolve conflicts.
 //!
-//! People decide conflicts by hand, and the cluster keeps each decision. From enough of them, [`train`] learns a
-//! [`Model`]. For a new [`Case`] it names the strategy that people would likely choose, one of [`STRATEGIES`], and its
-//! confidence. It abstains, with a reason, if the confidence is below [`ANSWER_FROM`] or if it has seen too few
-//! decisions. It only advises. The policy that asked decides what to do with the advice.
+//! People decide conflicts by hand, and the cluster keeps each decision. When there are enough decisions, [`train`]
+//! builds a [`Model`]. For a new [`Case`], the model predicts which of the [`STRATEGIES`] people would choose. It also
+//! reports its confidence. It abstains, with a reason, if the confidence is below [`ANSWER_FROM`] or if it has seen too
+//! few decisions. The model only advises. The conflict policy decides what to do with the advice.
 //!
-//! The model is softmax regression over named features ([`features`]), so [`explain`] can name the features that
-//! decided. One node trains the model and gives it to the others as a JSON text. From the same text and the same case
-//! every node computes the same bits: whole-number weights, IEEE 754 arithmetic in a fixed order, and an exponential in
-//! software (`libm`).
+//! The model is softmax regression over named features ([`features`]), so [`explain`] can name the features that led to
+//! the advice. One node trains the model and gives it to the others as a JSON text. For the same model and case, every
+//! node computes exactly the same result. To ensure this, the weights are integers, IEEE 754 operations run in a fixed
+//! order, and `libm` computes the exponential in software.
 //!
 //! Nothing here knows how a case is detected, how decisions are stored, or what time it is.
 //!

@@ -1,4 +1,4 @@
-//! The model: an integer weight for each named feature, and the advice that follows.
+//! The model has integer weights for each named feature, and computes advice from them.
 
 use std::fmt;
 
@@ -15,9 +15,9 @@ pub const ANSWER_FROM: f64 = 0.8;
 pub const VERSION: u32 = 1;
 /// The maximum size of a model as JSON.
 pub const MODEL_BYTES_MAX: usize = 256 * 1024;
-/// The maximum number of features in a model. A name has up to 205 bytes, and each of the 14 classes has a weight of up
-/// to 8 bytes: 162 KB in all. So a trained model always fits into [`MODEL_BYTES_MAX`], unless its names consist of
-/// characters that JSON escapes.
+/// The maximum number of features in a model. A feature takes up to 205 bytes for its name, and up to 8 bytes for each
+/// of its 14 weights. All features together take at most 162 KB. So a trained model always fits into
+/// [`MODEL_BYTES_MAX`], unless its names consist of characters that JSON escapes.
 pub const FEATURES_MAX: usize = 512;
 /// Weights and the temperature are kept in thousandths.
 pub const UNIT: f64 = 1000.0;
@@ -34,8 +34,8 @@ pub struct Model {
     /// Sorted, without duplicates.
     pub(super) features: Vec<String>,
     pub(super) strategies: Vec<Resolver>,
-    /// A row for each strategy, and a last row for all other strategies. A row has a weight for each feature, then
-    /// the bias.
+    /// There is one row for each entry of `strategies`. An extra row at the end stands for all other strategies. A row
+    /// has a weight for each feature, then the bias.
     pub(super) weights: Vec<Vec<i32>>,
     pub(super) calibration: Calibration,
 }
@@ -54,11 +54,12 @@ pub struct Calibration {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Origin {
-    /// Decisions passed to the training.
+    /// The total number of decisions that were passed to `train`.
     pub decisions: usize,
-    /// The number of latest decisions that the training used.
+    /// The number of decisions that training used. It uses the newest ones.
     pub window: usize,
-    /// The number of latest decisions that were predicted before the model learned from them. They set the confidence.
+    /// The number of decisions that were used to calibrate the confidence. The model predicted each of them before it
+    /// learned from it.
     pub held_out: usize,
     /// The time of the last decision. A fair evaluation looks at later ones only.
     pub until_ms: u64,
@@ -84,11 +85,11 @@ pub enum Advice {
 /// Why there is no advice.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Why {
-    /// The model learned from no decision on this field, or from very few.
+    /// The training data had too few decisions on this field.
     NeverSeen {
         place: String,
     },
-    /// The likeliest class is the one for strategies that were chosen too rarely to be learned.
+    /// The model predicts one of the strategies that were chosen too rarely to be learned.
     Rare {
         confidence: f64,
     },
@@ -113,7 +114,7 @@ impl fmt::Display for Why {
 
 impl Model {
     pub fn to_json(&self) -> String {
-        // The model has only maps with text keys, texts and integers. Serializing them cannot fail.
+        // The model contains only strings, integers, lists and structs. Serializing them cannot fail.
         serde_json::to_string(self).unwrap_or_default()
     }
 
@@ -156,7 +157,7 @@ impl Model {
         &self.strategies
     }
 
-    /// The likeliest class and its confidence. If several are equally likely, the first. The class after the last
+    /// Returns the likeliest class and its confidence. In a tie, the first class wins. The class after the last
     /// strategy stands for all other strategies.
     pub(super) fn nearest(&self, case: &Case) -> (usize, f64) {
         let shares = self.confidences(case);
@@ -207,8 +208,7 @@ impl Calibration {
     }
 }
 
-/// The highest confidence that this many held-out decisions can justify, even if all were predicted correctly:
-/// Laplace's rule of succession.
+/// The highest confidence that `held_out` correct predictions can justify, by Laplace's rule of succession.
 fn confidence_limit(held_out: usize) -> f64 {
     (held_out as f64 + 1.0) / (held_out as f64 + 2.0)
 }
@@ -255,7 +255,7 @@ mod tests {
     #[test]
     fn every_machine_computes_the_same_bits() {
         let confidences: Vec<u64> = model().confidences(&simulated::case()).iter().map(|c| c.to_bits()).collect();
-        // Computed on one machine. If this fails on another one, nodes can disagree on advice.
+        // `BITS` was computed on one machine. If the test fails on another machine, nodes can disagree on advice.
         assert_eq!(confidences, BITS);
     }
 

@@ -1,5 +1,5 @@
-//! SIMULATED decisions, for tests and measurements only. The operators follow stated habits and sometimes make
-//! mistakes. No decision here was made by a person, and every figure derived from them must say so.
+//! SIMULATED decisions, for tests and measurements only. The operators follow fixed habits and sometimes make mistakes.
+//! No person made these decisions. Label every figure derived from them as simulated.
 
 use super::case::{Case, Decision, Kind, STRATEGIES, Severity};
 use super::habit::Habits;
@@ -9,7 +9,7 @@ use crate::crdt::Resolver::{self, *};
 #[derive(Clone, Copy, Debug)]
 pub struct Operator {
     pub name: &'static str,
-    /// Gets the case, and the progress of the simulation: 0 at the start, 1 at the end.
+    /// Chooses a strategy for a case. The second argument is the progress of the simulation, from 0 to 1.
     choose: fn(&Case, f64) -> Resolver,
 }
 
@@ -122,13 +122,14 @@ pub fn case() -> Case {
     }
 }
 
-/// `count` simulated decisions of one operator. `noise` is the share of decisions that are random instead.
+/// Simulates `count` decisions of one operator. `noise` is the share of decisions in which the operator chooses at
+/// random.
 pub fn decisions(operator: Operator, count: usize, noise: f64, seed: u64) -> Vec<Decision> {
     story(|_, _| operator, count, noise, seed)
 }
 
-/// Decisions of several operators. With `each_its_own`, each collection has its own operator, one of four. Otherwise
-/// one of all five is drawn at random for each decision.
+/// Simulates decisions of several operators. If `each_its_own` is true, each of the four collections has its own
+/// operator. If it is false, each decision is made by a random one of the five operators.
 pub fn mixed(each_its_own: bool, count: usize, noise: f64, seed: u64) -> Vec<Decision> {
     let on_duty = |case: &Case, draw: &mut Rng| match (each_its_own, case.collection.as_str()) {
         (false, _) => OPERATORS[draw.index(OPERATORS.len())],
@@ -186,7 +187,7 @@ fn drawn(draw: &mut Rng) -> Case {
     }
 }
 
-/// A random number generator, the same on every machine: splitmix64 (Steele, Lea and Flood, 2014).
+/// A random number generator that gives the same numbers on every machine: splitmix64 (Steele, Lea and Flood, 2014).
 struct Rng(u64);
 
 impl Rng {

@@ -4,7 +4,7 @@ use super::simulated::{self, BY_FIELD, CHANGES, OPERATORS};
 use super::*;
 use crate::crdt::Resolver;
 
-/// Trained on the first 70 %, evaluated on the later 30 %.
+/// Trains a model on the first 70 % of the decisions, and evaluates it on the rest.
 fn trained(decisions: Vec<Decision>) -> (Model, Evaluation) {
     let (earlier, later) = split_by_time(decisions, 0.3);
     let model = train(&earlier).unwrap();

@@ -1,4 +1,4 @@
-//! The model in force: the content of the document `advisor/model`, which is the same on every node.
+//! The active model. It is stored in the document `advisor/model`, which is the same on every node.
 //!
 //! A case includes the habit of the person who last decided on the field. All nodes read this habit from the document,
 //! so nodes with equal clocks get the same advice.
@@ -24,8 +24,8 @@ pub struct TrainedModel {
     pub trained_ms: u64,
     pub by: String,
     pub model: Model,
-    /// For each field that the model knows, by `collection.field`: the result of [`Habits::before`] for the next
-    /// decision.
+    /// The result of [`Habits::before`] at the time of training, for each field that the model knows. The key is
+    /// `collection.field`.
     #[serde(default)]
     pub habits: OrderedMap<String, OrderedMap<Resolver, f64>>,
     /// The evaluation of another model, which was trained on the earlier decisions only and tested on the later ones.
@@ -34,8 +34,8 @@ pub struct TrainedModel {
 }
 
 impl TrainedModel {
-    /// Keeps the habits of the fields that `model` knows, because it abstains on all others. `places` lists the
-    /// collections and names of the fields.
+    /// Keeps only the habits of the fields that `model` knows. The model abstains on all other fields. `places`
+    /// contains pairs of a collection and a field name.
     pub fn new<'a>(
         version: u64,
         trained_ms: u64,
@@ -51,7 +51,7 @@ impl TrainedModel {
         Self { version, trained_ms, by: by.to_owned(), model, habits, evaluation: None }
     }
 
-    /// Parses and checks the text of the document's field.
+    /// Parses and checks the JSON text that is stored in the document `advisor/model`.
     pub fn parse(text: &str) -> Result<Self, Unreadable> {
         if text.len() > TRAINED_MODEL_BYTES_MAX {
             return Err(Unreadable::Long(text.len()));

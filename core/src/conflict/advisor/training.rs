@@ -2,11 +2,10 @@
 //!
 //! Training reads the decisions from the oldest to the newest. After each one it moves the weights a step towards the
 //! choice that was made. All steps have the same size, so the newest decisions count most, and the model follows people
-//! who change their habits.
-//! The latest decisions come last and only once, after several passes over the others. The model predicts each of them
-//! before it learns from it. These predictions set the confidence. Training picks the temperature (Guo et al., "On
-//! Calibration of Modern Neural Networks", 2017) and the share of slips (random choices) that best fit the real
-//! choices.
+//! who change their habits. Training first makes several passes over the older decisions. Then it reads the latest
+//! decisions once. The model predicts each of them before it learns from it. These predictions are used to calibrate
+//! two parameters of the confidence. The first is the temperature (Guo et al., "On Calibration of Modern Neural
+//! Networks", 2017). The second is the share of random choices, called slips.
 
 use super::case::Decision;
 use super::features::{Feature, features};
@@ -16,23 +15,25 @@ use crate::ordered::OrderedMap;
 
 /// Training needs this many decisions. With fewer, it cannot tell habits from chance.
 pub const DECISIONS_MIN: usize = 50;
-/// A strategy must be chosen this often to be learned. Rarer strategies share one class, which gives no advice.
+/// The model learns a strategy only if it was chosen at least this many times. Rarer strategies share one class, which
+/// gives no advice.
 pub const OF_A_STRATEGY_MIN: usize = 10;
-/// The training reads at most this many of the latest decisions. A busy cluster makes this many in months, and
-/// the training takes less than a second.
+/// The maximum number of decisions that training reads. It reads the newest ones. A busy cluster needs months to reach
+/// this limit. Even at the limit, training takes less than a second.
 pub const DECISIONS_MAX: usize = 10_000;
-/// A feature that occurs in fewer decisions gets no weight. If a field has no weight, the model abstains on it.
+/// A feature gets a weight only if it occurs in at least this many decisions. If a field has no weight, the model
+/// abstains on it.
 const OF_A_FEATURE_MIN: usize = 5;
-/// Passes over all decisions except the latest. More passes learn noise, fewer miss habits that show in several
-/// features.
+/// The number of passes over the decisions that are not held out. With more passes, the model learns noise. With fewer,
+/// it misses habits that depend on several features.
 const PASSES: usize = 5;
-/// Size of a step. Twice as much is less accurate, half as much needs more passes.
+/// The learning rate. Doubling it makes the model less accurate. Halving it requires more passes.
 const STEP: f64 = 0.05;
 /// The latest `1 / HELD_OUT_PART` of the decisions are held out to calibrate the confidence.
 const HELD_OUT_PART: usize = 7;
 /// At least this many predictions are needed to set the confidence.
 const HELD_OUT_MIN: usize = 40;
-/// Temperatures that are tried, from 1/4 to 8. Each is 9 % above the previous one.
+/// Calibration tries temperatures from 1/4 to 8 in this many steps. Each step adds 9 %.
 const TEMPERATURES: u32 = 40;
 /// Shares of slips that are tried with each temperature, in thousandths.
 const SLIPS: [u32; 10] = [0, 20, 40, 60, 80, 100, 130, 160, 200, 250];
@@ -87,7 +88,8 @@ pub fn train(decisions: &[Decision]) -> Result<Model, TooFew> {
     })
 }
 
-/// A decision: its features by their index in the weights, and the class of the choice.
+/// A decision as a training example. Each feature is identified by its index in the weights. `class` is the chosen
+/// strategy.
 struct Row {
     features: Vec<(usize, f64)>,
     class: usize,
@@ -106,8 +108,8 @@ fn learn(weights: &mut [Vec<f64>], row: &Row) -> Vec<f64> {
     scores
 }
 
-/// The latest decisions, the oldest first. Decisions with the same time are sorted by their text, so that the order of
-/// the input does not matter.
+/// Returns the last [`DECISIONS_MAX`] decisions in chronological order. Decisions with the same time are sorted by
+/// their text, so that the order of the input does not matter.
 fn latest(decisions: &[Decision]) -> Vec<&Decision> {
     let mut sorted: Vec<&Decision> = decisions.iter().collect();
     sorted.sort_by_cached_key(|decision| (decision.at_ms, serde_json::to_string(decision).unwrap_or_default()));

@@ -11,20 +11,20 @@ use crate::ordered::OrderedMap;
 /// The current fields of each document in a collection, by `collection/id`.
 pub type Collection = OrderedMap<String, Map<String, Json>>;
 
-/// The most pairs of documents that one rule may evaluate. This limit does not matter if the rule's `where` only
-/// compares a field of `item` with `id` or with a field of `doc`: then the documents are joined by that value.
+/// The maximum number of document pairs that one rule may evaluate. The limit does not apply if the rule's `where` is
+/// `item.FIELD == id` or `item.FIELD == doc.FIELD`. Such a rule runs as a join and does not visit every pair.
 pub const PAIRS_MAX: usize = 1 << 18;
 
-/// Evaluation steps for all pairs of one rule, about half a second. Each pair gets 8 steps, enough to compare two
-/// fields.
+/// The maximum number of evaluation steps for all pairs of one rule. These steps take about half a second. Each pair
+/// gets 8 steps, enough to compare two fields.
 const PAIRS_STEPS_MAX: u64 = 8 * STEPS_MAX;
 
-/// Documents that a rule across documents may read. At about 5 µs each, this takes two thirds of a second, and the node
-/// does nothing else in that time.
+/// The maximum number of documents that a rule may read from one collection. Each document takes about 5 µs. At the
+/// limit, the rule blocks the node for two thirds of a second.
 pub const DOCUMENTS_MAX: usize = 1 << 17;
 
-/// A collection's rules across documents list at most this many conflicts. If more documents break a rule, the rule
-/// itself is probably wrong. One more conflict then says how many are not listed.
+/// The maximum number of cross-document conflicts that are listed for one collection. An extra entry reports how many
+/// were left out. If so many documents break a rule, the rule itself is probably wrong.
 pub const LISTED_MAX: usize = 4_096;
 
 /// Returns true if any rule of the collection involves more than one document.
@@ -37,7 +37,7 @@ pub fn looks_at(judge: &Judge) -> impl Iterator<Item = &str> {
     judge.rules().iter().filter_map(|ready| ready.rule.over.as_ref()).map(|over| over.collection.as_str())
 }
 
-/// Checks a collection against its rules across documents. `other` returns another collection by name.
+/// Checks a collection against its cross-document rules. `other` returns another collection by name.
 pub fn across<'a>(
     judge: &Judge,
     collection: &'a Collection,
@@ -157,7 +157,8 @@ fn bounds(ready: &Ready, over: &Over, collection: &Collection, items: &Collectio
     found
 }
 
-/// Returns a sum without a fraction as an integer, so that it can be compared with the integers in documents.
+/// Converts the sum to JSON. A whole number becomes an integer, so that it can be compared with the integers in
+/// documents.
 fn number(sum: f64) -> Json {
     let whole = sum.fract() == 0.0 && sum.abs() < 9e15;
     if whole { Json::from(sum as i64) } else { Json::from(sum) }
@@ -209,7 +210,7 @@ impl Join {
     }
 }
 
-/// A text that is equal for equal values. A missing value or null equals nothing.
+/// Returns a lookup key. Equal values have the same key. A missing value or null has no key, so it never matches.
 fn key(value: Option<&Json>) -> Option<String> {
     value.filter(|value| !value.is_null()).map(|value| normalized(value).to_string())
 }
@@ -226,7 +227,7 @@ fn normalized(value: &Json) -> Json {
     }
 }
 
-/// Returns a float without a fraction as an integer. `None` if no integer type can hold it.
+/// Converts a float to an integer. Returns `None` if the float has a fraction or is out of range.
 fn whole(float: f64) -> Option<Json> {
     const I64_END: f64 = 9_223_372_036_854_775_808.0;
     let fits = float.fract() == 0.0 && (-I64_END..2.0 * I64_END).contains(&float);

@@ -1,4 +1,4 @@
-//! The report of a merge: which paths were contested, how they were settled, and which changes were lost.
+//! The report of a merge: which paths were contested, how they were resolved, and which changes were lost.
 
 use std::fmt;
 
@@ -23,14 +23,15 @@ impl Change {
     }
 }
 
-/// How a path was settled.
+/// How the conflict at a path was resolved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Why {
     /// The path's strategy chose a value or combined several.
     Strategy(Strategy),
     /// The path's strategy does not apply to these values, so the newest is kept.
     Misfit(Strategy),
-    /// The values have different types. The strategy chose one, and the values of its type were merged.
+    /// The values have different types. The strategy chose one value. All values with the type of that value were then
+    /// merged.
     Types(Strategy),
     /// A side edited the value, and another removed it.
     Removal(Removal),
@@ -61,7 +62,7 @@ pub struct Overruled {
     /// The value in the result at this path.
     pub kept: Change,
     pub lost: Change,
-    /// The sides that made the change, as indexes into the list of sides, the newest first.
+    /// The sides that made the change, the newest first. Each number is an index into the list of sides.
     pub sides: Vec<usize>,
     pub why: Why,
 }
@@ -70,15 +71,15 @@ pub struct Overruled {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settled {
     pub path: Path,
-    /// The sides that changed it, as indexes into the list of sides, the newest first.
+    /// The sides that changed the path, the newest first. Each number is an index into the list of sides.
     pub sides: Vec<usize>,
     pub why: Why,
 }
 
-/// Indexes of sides in the order of the walk: the newest first.
+/// A list of side indexes. The merge numbers the sides internally from the newest to the oldest.
 pub(super) type Sides = SmallVec<[usize; 4]>;
 
-/// The report during the merge. It refers to sides by their index in the walk, and borrows the values.
+/// The report while it is being built. It refers to sides by their internal index, and borrows the values.
 #[derive(Debug, Default)]
 pub(super) struct Account<'a> {
     pub overruled: Vec<Loss<'a>>,
@@ -124,8 +125,8 @@ impl<'a> Account<'a> {
         Ok(())
     }
 
-    /// Finishes the report for the caller. `places` maps the walk's indexes to the caller's, and `result` gives the
-    /// values that were kept.
+    /// Finishes the report for the caller. `places` maps each internal side index to the caller's index. `result` is
+    /// the merged value.
     pub fn close(self, places: &[usize], result: &Json) -> (Vec<Overruled>, Vec<Settled>) {
         let named = |sides: &Sides| sides.iter().filter_map(|side| places.get(*side).copied()).collect();
         let overruled = self.overruled.into_iter().map(|loss| Overruled {

@@ -2,18 +2,18 @@
 
 use serde_json::Value as Json;
 
-/// The maximum number of sides in a merge. More siblings come from a faulty writer, not from a conflict.
+/// The maximum number of sides in a merge. A higher number of siblings indicates a faulty writer.
 pub const SIDES_MAX: usize = 64;
 
-/// Nesting depth of objects and lists. The merge recurses to the same depth, with less than 2 KB for each level: 128 KB
-/// of stack.
+/// The maximum nesting depth of objects and lists. The merge recurses once per level and uses less than 2 KB of stack
+/// each time. So it needs at most 128 KB of stack.
 pub const DEPTH_MAX: usize = 64;
 
 /// The maximum number of JSON values in the base and all sides together. This is enough for two siblings of the maximum
 /// size, even if they consist only of tiny values.
 pub const NODES_MAX: usize = 1 << 20;
 
-/// A report lists at most this many overruled changes, and as many settled paths. Each list takes up to about 1 MB.
+/// The maximum length of each list in a report (`overruled` and `settled`). Each list takes up to about 1 MB.
 pub const ENTRIES_MAX: usize = 4096;
 
 /// The limit that a value exceeds.

@@ -1,7 +1,7 @@
 //! Checks the laws of the merge with random values, and compares it with a simple merge of flat objects.
 //!
 //! The expected results are computed in a different way than in the merge itself. Values are flattened to a map from
-//! path to leaf, with a separate comparison of lists.
+//! path to leaf. Lists are compared separately.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,8 @@ use serde_json::{Map, Value as Json, json};
 use super::rules::Strategy as How;
 use super::{Change, MergeError, Merged, Rules, Side, Why, merge};
 
-/// Random rules for the fields that [`document`] makes: `s` may be a set, `k` a keyed list, `t` an atomic object.
+/// Random rules for the fields that [`document`] creates. The rules may declare `s` as a set, `k` as a keyed list, and
+/// `t` as an atomic object.
 fn rules_of(strategies: &'static [&'static str]) -> impl Strategy<Value = Rules> {
     let strategy = move || prop::sample::select(strategies);
     let removal = prop::sample::select(&["loses", "wins", "newest"][..]);
@@ -66,7 +67,7 @@ fn keyed() -> impl Strategy<Value = Json> {
     prop::collection::vec(element, 0..4).prop_map(Json::from)
 }
 
-/// An object in which each field mostly has its own type, and sometimes another.
+/// A random object. Each field usually has a fixed type, but sometimes gets a value of another type.
 fn document() -> impl Strategy<Value = Json> {
     let odd = || prop_oneof![scalar(), list(), keyed()];
     let field = move |usual: BoxedStrategy<Json>| {
@@ -155,8 +156,8 @@ fn ranked_world() -> impl Strategy<Value = MergeCase> {
     })
 }
 
-/// All leaves by their path. `apart` lists the sets and keyed lists that are split into their elements, and the atomic
-/// objects that are not split. Empty objects are leaves.
+/// Returns all leaves by their path. The sets and keyed lists named in `apart` are split into their elements. The
+/// atomic objects named in `apart` stay whole. Empty objects are leaves.
 fn flat(json: &Json, apart: &BTreeSet<String>) -> BTreeMap<String, Json> {
     fn down(json: &Json, path: &str, apart: &BTreeSet<String>, into: &mut BTreeMap<String, Json>) {
         match json {
@@ -193,7 +194,8 @@ fn at<'a>(json: &'a Json, path: &str) -> Option<&'a Json> {
     path.split('.').try_fold(json, |json, key| json.get(key))
 }
 
-/// The sets and keyed lists that follow their rules in all of these values, and the atomic objects.
+/// Lists the paths that [`flat`] treats specially. Atomic objects are always included. A set or a keyed list is
+/// included only if it is well-formed in all `values`.
 fn apart(rules: &Rules, values: &[&Json]) -> BTreeSet<String> {
     let written = rules.to_json();
     let lists = written["lists"].as_object().unwrap();
@@ -223,7 +225,8 @@ fn covers(entry: &str, leaf: &str) -> bool {
         || leaf.strip_prefix(entry).is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
 }
 
-/// The leaves that differ between `before` and `after`, with their new value. `None` if the leaf was removed.
+/// The leaves that differ between `before` and `after`, with their new value. The value is `None` if the leaf was
+/// removed.
 fn changes(before: &BTreeMap<String, Json>, after: &BTreeMap<String, Json>) -> Vec<(String, Option<Json>)> {
     let paths: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
     let changed = paths.into_iter().filter(|path| before.get(*path) != after.get(*path));
@@ -333,8 +336,8 @@ proptest! {
                 // If an object was created or emptied, the change shows in its contents.
                 let emptied = now == Some(json!({})) && result.keys().any(|other| covers(&path, other));
                 let filled = now.is_none() && before.get(&path) == Some(&json!({}));
-                // If the side replaced a value with an object, and the result has only an empty object there, the
-                // report lists the lost contents and not this path.
+                // The side may have replaced a value with an object. If this object is empty in the result, the report
+                // lists the paths of its lost members instead of its own path.
                 let hollow = result.get(&path) == Some(&json!({})) && after.keys().any(|leaf| covers(&path, leaf));
                 if result.get(&path) == now.as_ref() || emptied || filled || (now.is_none() && hollow) {
                     continue;
@@ -374,8 +377,8 @@ proptest! {
         place in any::<Index>(),
         rules in rules_of(&["newest", "max", "min"]),
     ) {
-        // If a list breaks its rule on one side, all sides treat it as a single value. In the second merge it may
-        // follow the rule again. So keep only the rules that all values follow.
+        // A list that is malformed on one side is merged as a single value. The second merge may lack that side and
+        // treat the list differently. So keep only the list rules that all values satisfy.
         let values: Vec<&Json> = world.sides.iter().map(|(side, _)| side).chain([&world.base]).collect();
         let fitting = apart(&rules, &values);
         let mut written = rules.to_json();

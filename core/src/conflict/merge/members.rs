@@ -48,7 +48,7 @@ impl<'a> Entries<'a> {
         self.head.map(|(key, _)| key)
     }
 
-    /// The next value, with any key.
+    /// Takes the next value, regardless of its key.
     #[inline]
     pub fn next(&mut self) -> Option<&'a Json> {
         let (_, value) = self.head?;
@@ -63,11 +63,11 @@ impl<'a> Entries<'a> {
     }
 }
 
-/// The key of the current row.
+/// The key that the merge is currently visiting.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Key<'a> {
     pub name: &'a str,
-    /// True if the base and all sides have this key next. Then no more comparisons are needed.
+    /// True if the base and all sides are at this key. In that case, `take` does not need to compare keys.
     everywhere: bool,
 }
 
@@ -101,7 +101,8 @@ pub(super) fn next_key<'a>(base: &Entries<'a>, sides: &[Entries<'a>]) -> Option<
     smallest.map(|name| Key { name, everywhere })
 }
 
-/// A list in which each element has a unique identity, as canonical bytes.
+/// A list in which each element has a unique identity. The identity is the canonical encoding of the element or of its
+/// merge keys.
 #[derive(Debug, Default)]
 pub(super) struct Elements<'a> {
     pub in_order: Vec<(Vec<u8>, &'a Json)>,
@@ -109,8 +110,8 @@ pub(super) struct Elements<'a> {
 }
 
 impl<'a> Elements<'a> {
-    /// Returns `None` if two elements have the same identity, or if one has no merge key. Then the list is treated as
-    /// one value.
+    /// Returns `None` if two elements have the same identity, or if an element has no merge key. The merge treats such
+    /// a list as one value.
     pub fn of(items: &'a [Json], rule: &ListRule) -> Option<Self> {
         let mut elements = Self::default();
         for item in items {

@@ -1,9 +1,10 @@
 //! Three-way merge: merges several values that were derived from one base. Every change that is lost is reported.
 //!
-//! Each side is compared with the base. A change by one side is taken. The same change by several sides counts once. If
-//! sides changed the same path differently, the rules for that path decide, and the lost changes are listed. Objects
-//! merge by key at any depth. Lists merge as one value, as a set, or by a merge key (the list types of Kubernetes'
-//! server-side apply). There can be up to 64 sides. Their order does not matter, only their ranks.
+//! The values to merge are called *sides*. Each side is compared with the base. If only one side changed a path, its
+//! change is kept. The same change by several sides counts once. If sides changed the same path differently, the rules
+//! for that path decide, and the lost changes are listed. Objects merge by key at any depth. Lists merge as one value,
+//! as a set, or by a merge key. Server-side apply in Kubernetes has the same three list types. There can be up to 64
+//! sides. Each side has a rank, and a higher rank means newer. The order in which the sides are passed does not matter.
 //!
 //! ```
 //! use folkmoot_core::conflict::merge::{Rules, Side, merge};
@@ -19,29 +20,29 @@
 //!
 //! # Laws
 //!
-//! `m(b, …)` is the merged value for the base `b`, if the check passes:
+//! `m(b, …)` is the merged value for the base `b`, and `s` is a side. The laws assume that the value passes `check`:
 //!
 //! - *Identity*: `m(b, b, …, b) = b`, and `m(b, b, …, s, …, b) = s`, under every rule.
 //! - *Symmetry*: `m` and its report do not depend on the order of the sides, only on their ranks. If two ranks are
 //!   equal, the side with the larger value counts as newer.
-//! - *Nothing is lost silently*: every change from the base to a side is in the result, is part of a sum or union
-//!   there, or is listed as overruled. [`merge`] verifies this for each result before it returns it.
-//! - *Idempotence*: `m(b, r, s) = r` for `r = m(b, …, s, …)` as the newest side. It holds for `newest`, `max`, `min`,
-//!   all list rules and all removal rules. For `oldest` it holds with `r` as the oldest side. There are these
-//!   exceptions:
+//! - *Nothing is lost silently*: each change of a side is either in the result or listed as overruled. A change that
+//!   went into a sum or a union counts as part of the result. [`merge`] verifies this law for each result.
+//! - *Idempotence*: let `r = m(b, …, s, …)`. Then `m(b, r, s) = r` if `r` is the newest side. This law holds for
+//!   `newest`, `max`, `min`, all list rules and all removal rules. For `oldest` it holds with `r` as the oldest side.
+//!   There are these exceptions:
 //!   - `sum_of_changes` counts `s` again.
 //!   - With `keep_base`, `r` equals the base, so `s` is the only change. The same happens with `union` if the union
 //!     equals the base.
-//!   - If a list breaks its rule on one side, all sides merge it as one value. Without that side, the rule may apply
-//!     again.
+//!   - A list that is malformed on one side is merged as one value. In a merge without that side, the list rule may
+//!     apply again.
 //!   - If sides only reordered a set or a list with a merge key, `r` has the same elements in another order.
 //!
 //! The merge is not associative. It does not need to be, because all siblings are merged at once.
 //!
 //! # Where to start
 //!
-//! `rules` contains the rules that a person writes, `walk` merges, `settle` decides between different values, `account`
-//! reports what happened, and `verify` checks the result. `path`, `pattern`, `members` and `bounds` are helpers.
+//! `rules` contains the rules that a person writes. `walk` does the merge. `settle` decides between different values.
+//! `account` builds the report, and `verify` checks the result. `path`, `pattern`, `members` and `bounds` are helpers.
 
 mod account;
 mod bounds;
@@ -88,9 +89,9 @@ pub struct Merged {
     pub value: Json,
     /// The changes that are not in the value, in the order of their paths.
     pub overruled: Vec<Overruled>,
-    /// The paths that several sides changed differently, and how each was settled.
+    /// The paths that several sides changed differently, and how each was resolved.
     pub settled: Vec<Settled>,
-    /// The reason why the check refused the merged value. In this case, `value` is that of the newest side.
+    /// The reason why the check refused the merged value. If a reason is set, `value` is the value of the newest side.
     pub refused: Option<String>,
 }
 
@@ -180,8 +181,8 @@ fn newest_first(sides: &[Side<'_>]) -> Sides {
     places
 }
 
-/// The fallback if the merged value is refused: returns the newest side, and reports all changes that are not in this
-/// side as overruled.
+/// Falls back to the newest side after the check has refused the merged value. All changes that this side lacks are
+/// reported as overruled.
 fn newest_alone(
     base: Option<&Json>,
     sides: &[&Json],
@@ -210,7 +211,7 @@ fn newest_alone(
 }
 
 impl MergeError {
-    /// Replaces the side's index in the walk with the caller's index.
+    /// Replaces the internal index of the side with the caller's index.
     fn named(self, places: &[usize]) -> Self {
         match self {
             MergeError::Unaccounted { path, side } => {

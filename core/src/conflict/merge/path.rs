@@ -1,7 +1,7 @@
-//! The place of something within a value. Elements of lists are identified by their content, never by their position.
+//! Paths within a JSON value. Elements of lists are identified by their content, never by their position.
 //!
-//! During the merge, the place is a [`Trail`] on the stack, which needs no allocation. It becomes a [`Path`] only if
-//! there is something to report.
+//! During the merge, the current path is a [`Trail`]. A trail lives on the stack and needs no allocation. It becomes a
+//! [`Path`] only if there is something to report.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -9,7 +9,7 @@ use std::fmt;
 use serde_json::Value as Json;
 use smallvec::SmallVec;
 
-/// A place in a JSON value. The empty path stands for the whole value.
+/// A location in a JSON value. The empty path stands for the whole value.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Path(pub Vec<Step>);
 
@@ -18,19 +18,19 @@ pub struct Path(pub Vec<Step>);
 pub enum Step {
     /// A key of an object.
     Key(String),
-    /// An element of a list with merge keys: the one whose fields have these values.
+    /// An element of a list with merge keys. The names and values of these keys identify the element.
     Element(Vec<(String, Json)>),
     /// An element of a set.
     Member(Json),
 }
 
 impl Path {
-    /// The part of `value` at this place.
+    /// The part of `value` at this path.
     pub fn resolve<'a>(&self, value: &'a Json) -> Option<&'a Json> {
         self.0.iter().try_fold(value, |at, step| step.resolve(at))
     }
 
-    /// Returns true if `other` is the same place or inside it.
+    /// Returns true if `other` equals this path or lies below it.
     pub fn covers(&self, other: &Path) -> bool {
         other.0.starts_with(&self.0)
     }
@@ -79,7 +79,7 @@ pub(super) fn is_bare(key: &str) -> bool {
     !key.is_empty() && key.chars().all(|c| c.is_alphanumeric() || matches!(c, '_' | '-' | '/'))
 }
 
-/// A path during the walk. Each step is stored in the stack frame of its caller.
+/// The current path of the merge, as a linked list. Each recursive call stores one step in its stack frame.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Trail<'t> {
     above: Option<&'t Trail<'t>>,

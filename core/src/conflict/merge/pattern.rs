@@ -10,8 +10,8 @@ use super::path::is_bare;
 /// The maximum number of steps in a pattern. This is also the nesting limit of values.
 const SEGMENTS_MAX: usize = super::bounds::DEPTH_MAX;
 
-/// Patterns are ordered by length. If the lengths are equal, a name counts more than a star, from left to right. If two
-/// patterns match the same path, the larger one is more specific.
+/// Patterns are ordered by length. Patterns of equal length are compared from left to right, and a star sorts before a
+/// name. If two patterns match the same path, the more specific pattern sorts last.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pattern(Vec<Segment>);
 

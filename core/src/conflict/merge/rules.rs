@@ -17,10 +17,10 @@
 //! | key | meaning |
 //! |---|---|
 //! | `default` | the [`Strategy`] for every path that `strategies` does not cover, by default `newest` |
-//! | `strategies` | the strategy for a path and all below it. The longest pattern wins, then a name beats a star |
+//! | `strategies` | the strategy for a path and its descendants. The most specific [`Pattern`] wins |
 //! | `removal` | the result if one side edits a path and another removes it, see [`Removal`] |
 //! | `lists` | how the list at exactly this path merges, see [`ListRule`]. By default, a list is one value |
-//! | `atomic` | objects that are one value, such as CPU and memory that only make sense together |
+//! | `atomic` | objects that merge as one value, such as CPU and memory that only make sense together |
 
 use std::fmt;
 
@@ -47,15 +47,14 @@ named! {
         #[default]
         Newest => "newest",
         Oldest => "oldest",
-        /// The largest of the changed values, in the order that registers use.
+        /// The largest of the changed values. Values are compared as in registers.
         Max => "max",
         Min => "min",
-        /// For lists: every element that at least one changed list contains. An element is removed only if all changes
-        /// removed it.
+        /// For lists: keeps every element that is in at least one changed list.
         Union => "union",
         /// Keeps the base and drops all changes.
         KeepBase => "keep_base",
-        /// For numbers: the base plus the change of each side. If two sides add the same amount, it is added twice.
+        /// For numbers: adds the change of each side to the base. If two sides add the same amount, it is added twice.
         SumOfChanges => "sum_of_changes",
         /// The whole merge fails with an error that names the path.
         Fail => "fail",
@@ -93,7 +92,7 @@ pub enum ListRule {
 pub struct Rules {
     default: Strategy,
     removal: Removal,
-    /// The most specific pattern first.
+    /// The most specific pattern comes first.
     strategies: Vec<(Pattern, Strategy)>,
     lists: Vec<(Pattern, ListRule)>,
     atomic: Vec<Pattern>,
@@ -143,7 +142,8 @@ impl Rules {
             .map_or(self.default, |(_, strategy)| *strategy)
     }
 
-    /// Returns true if the strategy is used for any path. Otherwise the caller can skip the lookup.
+    /// Returns true if the strategy is used for any path. For an unused strategy, the caller can skip the lookup by
+    /// path.
     pub(super) fn mentions(&self, strategy: Strategy) -> bool {
         self.default == strategy || self.strategies.iter().any(|(_, own)| *own == strategy)
     }
@@ -209,7 +209,7 @@ fn choice<T: Clone>(json: &Json, choices: &[(&str, T)], what: &str) -> Result<T,
     found.map(|(_, choice)| choice.clone()).ok_or_else(|| format!("unknown {what} {given}: use one of {}", names()))
 }
 
-/// The rules in their written form.
+/// The rules as read from TOML or JSON, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[derive(Default)]

@@ -56,7 +56,7 @@ fn number<'a>(group: &Group<'a>) -> Option<&'a Number> {
     }
 }
 
-/// Returns an integer as an `i128`, so that [`sum`] cannot overflow: it adds at most 64 differences of 65 bits.
+/// Widens an integer to `i128`. [`sum`] adds at most 64 differences of 65 bits each, so it cannot overflow.
 fn integer(number: &Number) -> Option<i128> {
     number.as_i64().map(i128::from).or_else(|| number.as_u64().map(i128::from))
 }
@@ -65,8 +65,8 @@ fn integer_json(sum: i128) -> Option<Json> {
     i64::try_from(sum).map(Json::from).or_else(|_| u64::try_from(sum).map(Json::from)).ok()
 }
 
-/// Adds the changes in the order of their size. The sum of floats depends on the order, and the sides can come in any
-/// order.
+/// Adds the changes in ascending order. A floating-point sum depends on the order of its terms, so sorting makes the
+/// result deterministic.
 fn float_json(base: &Number, values: &[&Number]) -> Option<Json> {
     let base = base.as_f64()?;
     let mut added = values.iter().map(|value| Some(value.as_f64()? - base)).collect::<Option<Vec<f64>>>()?;

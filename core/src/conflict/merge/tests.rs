@@ -1,4 +1,4 @@
-//! Tests of the merge, one for each claim.
+//! Each test checks one documented behaviour of the merge.
 
 use serde_json::{Value as Json, json};
 

@@ -12,10 +12,10 @@ use super::path::{Path, Step, Trail};
 use super::rules::{ListRule, Rules, Strategy};
 use crate::ordered::OrderedMap;
 
-/// Called for each change that the result lacks, with the path and the side's value there.
+/// A callback for each change that the result lacks. It receives the path and the side's value at this path.
 type Tell<'t, 'a> = &'t mut dyn FnMut(&Trail<'_>, Option<&'a Json>) -> Result<(), MergeError>;
 
-/// Reports the changes from `base` to `side` that `result` lacks.
+/// Compares `side` with `base`, and reports each change that is missing from `result`.
 pub(super) fn missing<'a>(
     rules: &Rules,
     at: &Trail<'_>,
@@ -108,8 +108,8 @@ pub(super) fn verify(case: &Case<'_, '_>) -> Result<(), MergeError> {
     Ok(())
 }
 
-/// The overruled changes by their path as text. Lookups must be fast, because the check may need one for each value of
-/// each side.
+/// The overruled changes, indexed by the text of their path. Lookups must be fast, because the check may need one for
+/// each value of each side.
 struct Losses<'m>(OrderedMap<String, Vec<&'m Loss<'m>>>);
 
 impl<'m> Losses<'m> {
@@ -162,8 +162,8 @@ impl Case<'_, '_> {
         let float = |number: &Number| number.as_f64().unwrap_or(f64::NAN);
         let sum = values.iter().map(float).sum::<f64>() - (count as f64 - 1.0) * float(&base);
         let size = values.iter().chain([&base]).map(|value| float(value).abs()).fold(1.0, f64::max);
-        // Each addition rounds. The tolerance is about a hundred times the rounding error, and a real mistake is
-        // larger.
+        // Each addition causes a rounding error. The tolerance is about a hundred times this error. A wrong sum differs
+        // by more than the tolerance.
         (float(&result) - sum).abs() <= size * count as f64 * 128.0 * f64::EPSILON
     }
 

@@ -1,9 +1,9 @@
 //! Merges the base and all sides in one recursive walk. It compares objects member by member, and descends into a list
 //! only if sides changed it differently.
 //!
-//! The walk copies values only to build a merged list or a new object. Otherwise it determines the changes to the base,
-//! and the base is cloned once, at the end. If only one side changed a value, or all changes are equal, the new value
-//! is taken as it is.
+//! The walk copies values only to build a merged list or a new object. In all other cases, it only records the changes
+//! to the base. The base is cloned once, at the end. If only one side changed a value, or all changes are equal, the
+//! new value is taken as it is.
 
 use serde_json::{Map, Value as Json};
 use smallvec::SmallVec;
@@ -15,7 +15,7 @@ use super::path::Trail;
 use super::rules::{ListRule, Removal, Rules, Strategy};
 use super::settle::{pick, sum};
 
-/// The value of one side at a path. Sides are numbered from the newest.
+/// The value of one side at a path. The newest side has the number 0.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct View<'a> {
     pub side: usize,
@@ -28,7 +28,7 @@ pub(super) type Views<'a> = SmallVec<[View<'a>; 4]>;
 #[derive(Clone, Debug)]
 pub(super) struct Group<'a> {
     pub value: Option<&'a Json>,
-    /// The newest first.
+    /// The newest side comes first.
     pub sides: Sides,
 }
 
@@ -56,7 +56,7 @@ enum Kind<'r> {
 #[derive(Debug)]
 pub(super) struct Walk<'a, 'r> {
     rules: &'r Rules,
-    /// True if numbers may be added up. This needs a base. Without one, the same value would count once for each side
+    /// True if numbers may be added up. Sums need a base. Without a base, the same value would count once for each side
     /// that has it.
     sums: bool,
     pub account: Account<'a>,
@@ -74,8 +74,8 @@ impl<'a, 'r> Walk<'a, 'r> {
         base: Option<&'a Json>,
         views: &[View<'a>],
     ) -> Result<Outcome<'a>, MergeError> {
-        // Objects are compared member by member. Otherwise a nested value would be compared again for each object
-        // around it.
+        // Objects are compared member by member. Comparing whole objects would compare a nested value once for each
+        // object that contains it.
         let by_member =
             base.is_none_or(Json::is_object) && views.iter().all(|view| view.value.is_some_and(Json::is_object));
         if by_member && !self.rules.is_atomic(at) {
@@ -107,7 +107,8 @@ impl<'a, 'r> Walk<'a, 'r> {
             for (view, entries) in views.iter().zip(&mut theirs) {
                 row.push(View { side: view.side, value: entries.take(&key) });
             }
-            // The usual case. Members that are objects are compared later, when the walk reaches them.
+            // Usually, no side changed the member. Members that are objects are compared later, when the walk reaches
+            // them.
             if base.is_some_and(|base| !base.is_object()) && row.iter().all(|view| view.value == base) {
                 continue;
             }
@@ -123,7 +124,7 @@ impl<'a, 'r> Walk<'a, 'r> {
         })
     }
 
-    /// Settles several different changes, or equal changes that add up.
+    /// Resolves a path that several sides changed. Their changes either differ or must be added up.
     fn contested(
         &mut self,
         at: &Trail<'_>,
@@ -184,7 +185,7 @@ impl<'a, 'r> Walk<'a, 'r> {
         merged.map_or_else(|| self.one(at, base, groups), Ok)
     }
 
-    /// Settles different values that cannot be merged further: picks one, or combines them into a sum or a union.
+    /// Resolves different values that cannot be merged further. Picks one of them, or computes their sum or union.
     fn one(
         &mut self,
         at: &Trail<'_>,
@@ -212,7 +213,7 @@ impl<'a, 'r> Walk<'a, 'r> {
         Ok(winner.value.map_or(Outcome::Remove, Outcome::Take))
     }
 
-    /// Handles the strategies that accept no change of a contested path.
+    /// Handles the strategies that reject all changes to a contested path.
     fn none_wins(
         &mut self,
         at: &Trail<'_>,
@@ -240,7 +241,7 @@ impl<'a, 'r> Walk<'a, 'r> {
         views: &[View<'a>],
     ) -> Result<Option<Outcome<'a>>, MergeError> {
         let Some((own, theirs)) = list_elements(rule, base, views) else { return Ok(None) };
-        // The elements of the base come first, then those that the newest side added, then those of the next. This
+        // The elements of the base come first. The added elements follow, from the newest side to the oldest. This
         // order is the same on every node.
         let mut items = Vec::new();
         for (identity, item) in distinct(&own, &theirs) {
@@ -263,7 +264,7 @@ impl<'a, 'r> Walk<'a, 'r> {
         Ok(Some(Outcome::Whole(Json::Array(items))))
     }
 
-    /// Every element that at least one changed list contains. `None` if the values are not lists of unique elements.
+    /// Returns the union of the changed lists. Returns `None` if the values are not lists of unique elements.
     fn union(
         &mut self,
         at: &Trail<'_>,
@@ -353,7 +354,8 @@ fn list_elements<'a>(rule: &ListRule, base: Option<&'a Json>, views: &[View<'a>]
     Some((of(base)?, theirs?))
 }
 
-/// Returns each element once: first those of the base, then the added ones, starting with the newest side.
+/// Returns each element once. The elements of the base come first. The added elements follow, from the newest side to
+/// the oldest.
 fn distinct<'s, 'a>(
     own: &'s Elements<'a>,
     theirs: &'s [Elements<'a>],

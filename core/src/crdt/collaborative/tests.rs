@@ -76,7 +76,7 @@ impl Field {
     }
 }
 
-/// Hex digits that do not repeat.
+/// Returns `len` pseudo-random hex digits.
 fn long(seed: u64, len: usize) -> String {
     let block = |n: usize| format!("{:016x}", xxhash_rust::xxh3::xxh3_64_with_seed(&n.to_le_bytes(), seed));
     (0..len.div_ceil(16)).map(block).collect::<String>()[..len].to_owned()
@@ -99,7 +99,7 @@ fn edits_of_a_large_text_write_few_bytes_and_leave_few_entries() {
     }
     assert_eq!(field.text(), text);
     assert!(most <= CHANGES_MAX + 2, "{most} entries");
-    // This includes three snapshots of about 30 kB.
+    // The written bytes include three snapshots of about 30 kB.
     assert!(written < 200 * 1_000, "{written} bytes");
 }
 

@@ -1,4 +1,4 @@
-//! Writes of sets, as a whole and element by element.
+//! Plans writes of whole sets and of single elements.
 
 use super::*;
 
@@ -64,8 +64,8 @@ impl FieldPlan<'_> {
         Ok(())
     }
 
-    /// Returns the type of the set, and the cell of the element, for an edit of one element. Such an edit turns an
-    /// undeclared list into a set.
+    /// Prepares an edit of one element. Returns the type of the set and the cell key of the element. Such an edit turns
+    /// an undeclared list into a set.
     fn element(
         &mut self,
         document: &Document,

@@ -1,4 +1,4 @@
-//! Writes of maps, as a whole and key by key.
+//! Plans writes to a map. A write sets the whole map or a single key.
 
 use super::*;
 
@@ -60,7 +60,7 @@ impl FieldPlan<'_> {
         Ok(self.declared.unwrap_or_else(|| Field::of(kind)))
     }
 
-    /// The cells of one key of a map, of all kinds.
+    /// Returns all cells of one map key, whatever their kind.
     fn key_cells<'d>(&self, document: &'d Document, key: &str) -> Vec<Seen<'d>> {
         let kinds = FieldKind::DECLARABLE.into_iter().filter(|kind| kind.fits_map());
         let found = kinds.filter_map(|kind| {

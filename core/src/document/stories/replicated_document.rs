@@ -1,4 +1,4 @@
-//! Test replicas that write to one document and exchange their ops.
+//! Replicas for tests. They write to one document and exchange their ops.
 
 use serde_json::{Map, Value as Json};
 
@@ -58,7 +58,7 @@ pub struct Op {
     pub supersedes: Vec<GlobalDot>,
 }
 
-/// Replicas of one document. Each has its own order of slots for the others.
+/// Replicas of one document. Each replica assigns the slots in a different order.
 pub struct ReplicatedDocument {
     pub schema: Schema,
     pub replicas: Vec<Replica>,
@@ -70,7 +70,7 @@ pub struct Replica {
     pub replica_table: ReplicaTable,
     pub document: Document,
     pub has: Vec<bool>,
-    /// The number of ops written here.
+    /// The number of ops that this replica wrote.
     pub seq: u64,
 }
 
@@ -155,7 +155,7 @@ impl ReplicatedDocument {
         replica.document.put(&op.key, &packed);
     }
 
-    /// Delivers every op to every replica. Then all must read the same.
+    /// Delivers every op to every replica. Then checks that all replicas show the same document.
     pub fn sync(&mut self) {
         for to in 0..self.replicas.len() {
             (0..self.log.len()).for_each(|op| self.deliver(to, op));

@@ -65,12 +65,12 @@ fn an_element_that_was_removed_from_a_list_does_not_return() {
     assert_eq!(world.write(2, Write::Edits(vec![remove("l", json!("x"))])), Ok(0));
     world.write(2, Write::Edits(vec![add("l", json!("a")), remove("l", json!("b"))])).unwrap();
     assert_eq!(world.fields(2), json!({"l": ["a", "c", "d"]}));
-    // A list that somebody writes at the same time keeps its own elements.
+    // A removal does not affect a list that is written concurrently.
     world.put(0, json!({"l": ["a", "new"]})).unwrap();
     world.write(2, Write::Edits(vec![remove("l", json!("a"))])).unwrap();
     world.sync();
     assert_eq!(world.fields(1), json!({"l": ["a", "new"]}));
-    // The same applies within one write.
+    // A single write can set a list, and then remove and add elements.
     world.write(1, Write::Edits(vec![set("l", json!([1, 2, 3])), remove("l", json!(2)), add("l", json!(4))])).unwrap();
     assert_eq!(world.fields(1), json!({"l": [1, 3, 4]}));
 }
@@ -115,7 +115,7 @@ fn concurrent_values_of_several_types_are_siblings_until_a_write_settles_them() 
         assert_eq!(world.fields(1), json!({"n": n, "x": settled}));
         assert!(world.siblings(1, "x").is_empty());
     }
-    // The same applies to one key of a map.
+    // Concurrent values of different types also become siblings in a map key.
     world.put(0, json!({"m": {}})).unwrap();
     world.sync();
     world.meet(&[Edit::IncrKey { field: "m".into(), key: "k".into(), by: 2 }], &[set_key("m", "k", json!("text"))]);

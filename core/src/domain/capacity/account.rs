@@ -1,8 +1,8 @@
-//! A replica's own right on a worker: the amount that it may place, and its placements. Only this replica writes them,
-//! and a replica ends with its process. So an account is not stored on the disk, and starts empty.
+//! An account tracks a replica's own right and placements on one worker. Only this replica changes the account, and a
+//! replica ends with its process. So an account is not stored on the disk, and starts empty.
 //!
-//! The account never claims more than the quorum granted. It grows only after the quorum has decided so, and it shrinks
-//! before the quorum is asked.
+//! The account never claims more than the quorum granted. The right grows only after the quorum has granted the
+//! increase. But the right shrinks before the quorum is asked to reduce it.
 
 use crate::ordered::{OrderedMap, OrderedSet};
 
@@ -15,7 +15,7 @@ use crate::document::Edit;
 pub struct Account {
     pub(super) replica: String,
     pub(super) right: Amounts,
-    /// The right before this replica asked to reduce it. Set while the outcome is unknown.
+    /// The right before this replica asked to reduce it. It is `Some` while the outcome of that request is unknown.
     lowered: Option<Amounts>,
     /// The number of the first placement under the current right.
     pub(super) from: u64,
@@ -58,7 +58,7 @@ impl Account {
         self.right.iter().any(|(resource, amount)| amount > used.get(resource).saturating_mul(2))
     }
 
-    /// The missing amount to place a thing. Empty if the thing fits.
+    /// Returns how much the right must grow before the thing can be placed. The result is empty if the thing fits.
     pub fn lacks(&self, thing: &str, amounts: &Amounts) -> Result<Amounts, CapacityError> {
         check_thing(thing)?;
         amounts.check()?;
@@ -73,7 +73,8 @@ impl Account {
         Ok(if self.enforced { amounts.minus(&self.unspent().plus(&freed)) } else { Amounts::default() })
     }
 
-    /// Returns the edits that place a thing. It must fit. Call [`Account::note_placed`] after the write.
+    /// Returns the edits that place a thing. The thing must fit into the right. Call [`Account::note_placed`] after the
+    /// write.
     pub fn place(&self, thing: &str, amounts: &Amounts) -> Vec<Edit> {
         let value = json!(Placement { n: self.next, amounts: amounts.clone() });
         vec![Edit::SetKey { field: PLACED.into(), key: format!("{}/{thing}", self.replica), value }]
@@ -101,7 +102,7 @@ impl Account {
         self.placed.remove(thing);
     }
 
-    /// The things that this replica still has and that others asked it to drop.
+    /// Returns the things that this replica must still drop at the request of other replicas.
     pub fn to_drop<'f>(&'f self, freed: &'f OrderedSet<Freed>) -> impl Iterator<Item = &'f str> {
         let has = |freed: &&Freed| {
             freed.replica == self.replica && self.placed.get(&freed.thing).is_some_and(|placed| placed.n == freed.n)
@@ -109,7 +110,8 @@ impl Account {
         freed.iter().filter(has).map(|freed| freed.thing.as_str())
     }
 
-    /// Forgets placements that others removed from the document as void.
+    /// Forgets placements that are no longer in the document. Other replicas remove a placement if they consider it
+    /// void.
     pub fn miss(&mut self, read: &Capacity) {
         let replica = &self.replica;
         self.placed.retain(|thing, placement| read.n_of(replica, thing) == Some(placement.n));
@@ -129,8 +131,8 @@ impl Account {
         }
     }
 
-    /// Applies a decision from the document, which may be late. It can end the right of this replica, but never
-    /// increase it.
+    /// Applies a decision that was read from the document. Such a decision may be outdated. So it can end the right of
+    /// this replica, but cannot increase the right.
     pub fn hear(&mut self, version: u64, escrow: &Escrow) {
         let has_some = !self.right.is_nothing() || self.lowered.is_some();
         if version > self.version && has_some && !escrow.rights.contains_key(&self.replica) {
@@ -139,7 +141,7 @@ impl Account {
         }
     }
 
-    /// Removes the right and all placements from this account. Placements that the quorum has settled still count.
+    /// Removes the right and all placements from this account. Placements that the quorum has recorded stay valid.
     fn lose(&mut self) {
         self.right = Amounts::default();
         self.lowered = None;
@@ -156,7 +158,8 @@ impl Account {
         less
     }
 
-    /// Restores the right after a request that was certainly not decided, unless the right was lost in the meantime.
+    /// Undoes [`Account::lower`]. Call it only if the quorum certainly did not reduce the right. A right that was lost
+    /// in the meantime is not restored.
     pub fn raise_again(&mut self) {
         if let Some(had) = self.lowered.take() {
             self.right = had;

@@ -6,24 +6,25 @@ use super::{Account, Amounts};
 use crate::domain::host::{Turns, locked};
 use crate::ordered::{OrderedMap, OrderedSet};
 
-/// Most workers that a node can hold rights on: four times a cluster of a thousand workers.
+/// The maximum number of workers on which a node can hold rights. A cluster of a thousand workers needs a quarter of
+/// this limit.
 const ACCOUNTS_MAX: usize = 4_096;
 
-/// Most entries in `Accounts::doubted`, for all workers together.
+/// The maximum number of entries in `Accounts::doubted`, for all workers together.
 const DOUBTED_MAX: usize = 1_024;
 
-/// `T`: the time of the host's clock.
+/// The accounts of this process, one for each worker. `T` is the time type of the host's clock.
 #[derive(Debug)]
 pub struct Accounts<T> {
     all: Mutex<OrderedMap<String, Arc<WorkerAccount<T>>>>,
-    /// Things for which this process is currently looking for room.
+    /// Things for which this process is currently looking for capacity.
     moving: Mutex<Vec<String>>,
-    /// Pairs of a worker and a thing. This process reserved room for the thing, but does not know whether the room is
-    /// used.
+    /// Pairs of a worker and a thing. This process reserved capacity for the thing, but does not know whether the
+    /// reservation is used.
     doubted: Mutex<OrderedSet<(String, String)>>,
 }
 
-/// While this value exists, the room of the thing is not released as unused.
+/// A guard that keeps the reservation of a thing, even if the reservation looks unused.
 #[derive(Debug)]
 pub struct Moving<'a>(&'a Mutex<Vec<String>>, String);
 
@@ -45,11 +46,12 @@ impl<T> Default for Accounts<T> {
 /// A right on one worker.
 #[derive(Debug)]
 pub(super) struct WorkerAccount<T> {
-    /// Hold this lock from the check of a placement or release until it is written. Never hold it across an await.
+    /// Take this lock before you check a placement or a release. Keep it until the change is written. Never hold the
+    /// lock across an await.
     pub account: Mutex<Account>,
     /// Only one workflow at a time asks the quorum, so that each answer is about the current state.
     pub asking: Turns,
-    /// When the right became more than twice the amount in use.
+    /// The time at which the right became more than twice the amount in use.
     pub idle_since: Mutex<Option<T>>,
 }
 
@@ -63,8 +65,8 @@ impl<T> Accounts<T> {
         locked(&self.moving).iter().any(|moving| moving == thing)
     }
 
-    /// Remembers a thing whose room may be unused. If no VM uses the room, the room is released later. Beyond
-    /// `DOUBTED_MAX` things, nothing is remembered, and the room stays reserved until the thing is released.
+    /// Remembers a reservation that may be unused. It is released later if no VM uses it. If `DOUBTED_MAX` is reached,
+    /// this call does nothing, and the reservation stays until the thing is released.
     pub fn doubt(&self, worker: &str, thing: &str) {
         let mut doubted = locked(&self.doubted);
         if doubted.len() < DOUBTED_MAX {

@@ -1,4 +1,4 @@
-//! Requests to the quorum: increase a right, reduce it, or settle the placements of a dead replica.
+//! Asks the quorum to increase a right, to reduce it, or to take it back from a dead replica.
 
 use crate::ordered::OrderedMap;
 
@@ -16,13 +16,13 @@ use crate::engine::hooks::Mutant;
 use crate::engine::members::detector::Liveness;
 use crate::engine::members::member;
 
-/// Number of attempts when other nodes change the value at the same time.
+/// The maximum number of attempts when other nodes change the value at the same time.
 const ATTEMPTS_MAX: usize = 16;
 
 impl<H: Host> Capacities<H> {
     /// Asks a quorum to replace the decided value by the result of `next`. If another node changed the value meanwhile,
-    /// it calls `next` again. If `next` returns the same value, nothing is decided. Returns the decided value and its
-    /// version.
+    /// `next` is called again. If `next` leaves the value unchanged, nothing is decided. Returns the decided value and
+    /// its version.
     pub(super) async fn decide(
         &self,
         worker: &str,
@@ -87,7 +87,7 @@ impl<H: Host> Capacities<H> {
         self.host.look(|replica| replica.members().present().count())
     }
 
-    /// Returns the unused part of this node's right to the pool. The result is the amount given back.
+    /// Gives back the unused part of this node's right. Returns the size of that part.
     pub async fn give_back(&self, worker: &str) -> Result<Amounts, EscrowError> {
         self.read(worker)?;
         let Some(held) = self.host.accounts().get(worker) else { return Ok(Amounts::default()) };
@@ -101,7 +101,8 @@ impl<H: Host> Capacities<H> {
             }
             (account.replica.clone(), account.from, given, account.right.clone())
         };
-        // Wait until releases are on the disk. Otherwise a crash could undo them, and room would be used twice.
+        // Wait until releases are on the disk. Otherwise a crash could undo them, and the same capacity would be used
+        // twice.
         let asked = match self.host.durable().await {
             Err(error) => Err(error.into()),
             Ok(()) => self.decide(worker, |_, escrow| Ok(escrow.give_back(&replica, from, &keep))).await,
@@ -112,7 +113,7 @@ impl<H: Host> Capacities<H> {
                 account.learn(version, &escrow);
                 Ok(given)
             }
-            // The request may have been decided. The quorum's next answer shows if it was.
+            // The request may have been decided. The quorum's next answer shows the outcome.
             Err(error @ EscrowError::Decide(DecideError::Ask(AskError::Unknown))) => Err(error),
             Err(error) => {
                 account.raise_again();
@@ -121,9 +122,10 @@ impl<H: Host> Capacities<H> {
         }
     }
 
-    /// Asks a quorum to take back the right of a dead replica. The placements of that replica that this node knows are
-    /// kept. So call this on the node that knows most: the worker's own node, or the dead replica's node after its
-    /// restart. **Placements that this node does not know become void. So do all later placements of that replica.**
+    /// Asks a quorum to take back the right of a dead replica. A placement of the dead replica is kept only if this
+    /// node knows it. So call this function on the node with the most complete data. This is the worker's own node, or
+    /// the dead replica's node after its restart. **Placements that this node does not know become void. All later
+    /// placements of the dead replica are also void.**
     pub async fn reclaim(&self, worker: &str, gone: ReplicaId) -> Result<Reclaimed, EscrowError> {
         address(worker)?;
         if !self.host.look(|replica| is_gone(replica, &gone)) {
@@ -149,7 +151,7 @@ impl<H: Host> Capacities<H> {
     }
 }
 
-/// True if the replica's node runs as another replica, is no longer a member, or cannot be reached.
+/// True if the replica's node has restarted as another replica, is no longer a member, or cannot be reached.
 fn is_gone(here: &Replica, gone: &ReplicaId) -> bool {
     if gone.node == here.id().node {
         return *gone != here.id();
@@ -157,8 +159,8 @@ fn is_gone(here: &Replica, gone: &ReplicaId) -> bool {
     if here.members().get(&gone.node).is_none_or(|member| member.left) {
         return true;
     }
-    // A replica's first write records its id in the member document of its node. If this node knows the replica, and
-    // the document has another id, the replica is an earlier one.
+    // A replica's first write records its id in the member document of its node. So `gone` has been replaced if this
+    // node has a write of `gone`, but the member document names another replica.
     let is_known = here.state().replica_table.slot(gone).is_some_and(|slot| here.state().clock.get(slot) > 0);
     let view = here.view(&format!("{}/{}", member::COLLECTION, gone.node));
     let runs_as = view.and_then(|view| view.fields.get("replica")?.as_str()?.parse::<ReplicaId>().ok());

@@ -1,7 +1,7 @@
-//! The part of a worker's capacity that a quorum decides: its limits, the *right* of each replica (the amounts
-//! that it may place), and the placements of dead replicas.
+//! The part of a worker's capacity that a quorum decides. It consists of the limits, the rights, and the placements of
+//! dead replicas. A *right* is the amount that one replica may place.
 //!
-//! Each method returns the next value. The caller asks the quorum to set it only if the current value has not changed.
+//! A method that makes a change returns a new value. The caller sends the new value to the quorum as a compare-and-set.
 //! In every value, rights and settled placements together are within the limits.
 
 use crate::ordered::OrderedMap;
@@ -15,10 +15,10 @@ use super::{Amounts, CapacityError, RIGHTS_MAX, SETTLED_MAX};
 pub struct Escrow {
     #[serde(default)]
     pub limits: Amounts,
-    /// By the full id of the replica.
+    /// The right of each replica. The key is the full replica id.
     #[serde(default)]
     pub rights: OrderedMap<String, Right>,
-    /// Placements that stay after their replica died, by replica and thing.
+    /// Placements that stay after their replica died. The outer key is the replica, and the inner key is the thing.
     #[serde(default)]
     pub settled: OrderedMap<String, OrderedMap<String, Placement>>,
 }
@@ -26,8 +26,8 @@ pub struct Escrow {
 /// The amounts that a replica may place.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Right {
-    /// The number of the first placement under this right. If a replica lost its right and gets a new one, this number
-    /// is higher, so its old placements stay void.
+    /// The number of the first placement under this right. A replica can lose its right and get a new one. The new
+    /// right starts at a higher number, so the old placements stay void.
     pub from: u64,
     pub amounts: Amounts,
 }
@@ -35,7 +35,7 @@ pub struct Right {
 /// A thing that was placed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
-    /// The number of the placement. Each replica counts its own.
+    /// The number of the placement. Each replica numbers its own placements.
     pub n: u64,
     pub amounts: Amounts,
 }
@@ -77,8 +77,9 @@ impl Escrow {
         }
     }
 
-    /// Grants a replica the needed amount. If there is room, the replica gets a fair share, so that it need not ask for
-    /// each thing. `unspent`: the unused amounts of other replicas, for the error text.
+    /// Grants a replica the needed amount. If enough capacity is free, the replica gets at least a fair share, so that
+    /// it does not have to ask again for each thing. `unspent` is the sum of the unused rights of other replicas. It
+    /// appears only in the error message.
     pub fn grant(
         &self,
         to: &str,

@@ -1,28 +1,30 @@
-//! The capacity of workers. Nodes place things on a worker within rights that they already hold, without asking a
-//! quorum.
+//! The capacity of workers. A node *places* a thing, such as a VM, on a worker by reserving capacity for it. The node
+//! needs no quorum for this while it stays within its share of the capacity.
 //!
 //! This is a bounded counter with escrow (Balegas et al., "Extending Eventually Consistent Cloud Databases for
-//! Enforcing Numeric Invariants", 2015). Each worker has limits. A quorum grants parts of them to replicas, as
-//! *rights*. A replica places things only within its own right. So both sides of a partition can continue to place
-//! things, and never exceed the limits.
+//! Enforcing Numeric Invariants", 2015). Each worker has limits. A quorum grants shares of these limits to replicas.
+//! Such a share is called a *right*. A replica places things only within its own right. So both sides of a partition
+//! can continue to place things, and never exceed the limits. When a replica dies, a quorum takes back its right and
+//! records its placements. The recorded placements are called *settled*.
 //!
 //! Each worker has one document:
 //!
 //! | field | merges | holds |
 //! |---|---|---|
-//! | `escrow` | decided by a quorum | the limits, the rights, and the *settled* placements of dead replicas. They are **one value**, so that a reader always sees all three from the same moment |
+//! | `escrow` | decided by a quorum | the limits, the rights, and the settled placements |
 //! | `placed` | `map` of `lww`, by `<replica>/<thing>` | the placements of each replica, written only by that replica |
 //! | `freed` | `orset` | placements that their replica must drop |
 //!
-//! **The invariant**: in every decided value, the rights and the settled placements together are within the limits.
-//! [`reading`] derives the placements that count from one such value and any set of `placed` cells. So no reading
-//! exceeds the limits, even if this node has not received all writes.
+//! The three parts of `escrow` are **one value**, so a reader always sees them from the same moment. **The invariant**:
+//! in every such value, the rights and the settled placements together are within the limits. [`reading`] uses this
+//! value to select the valid placements from `placed`. So the valid placements never exceed the limits, even if this
+//! node has not received all writes.
 //!
 //! [`placing`] is the workflow: it places things within a right, and asks for more if the right is too small.
 //! `accounts` holds the rights of this process, and `deciding` sends the requests to the quorum.
 //!
-//! [`amounts`] holds amounts of resources, [`escrow`] the decided value, and [`account`] the state of a replica's own
-//! right. [`reading`] is a worker's capacity as one node reads it.
+//! [`amounts`] defines amounts of resources. [`escrow`] defines the decided value. [`account`] tracks a replica's own
+//! right. [`reading`] computes a worker's capacity from the data of one node.
 
 pub mod account;
 mod accounts;
@@ -49,17 +51,18 @@ pub const PLACED: &str = "placed";
 /// The field with the placements that their replica must drop.
 pub const FREED: &str = "freed";
 
-/// Most kinds of resources on one worker.
+/// The maximum number of resource kinds on one worker.
 pub const RESOURCES_MAX: usize = 8;
-/// Largest amount of a resource. Every JSON reader can store it as an integer, and a sum of a thousand fits into 64
-/// bits.
+/// The maximum amount of a resource. Every JSON parser can store this number exactly. The sum of a thousand such
+/// amounts fits into 64 bits.
 pub const AMOUNT_MAX: u64 = 1 << 53;
-/// Most replicas with a right on one worker. This includes dead replicas that are not reclaimed yet. With names of 90
-/// bytes, they take a third of the 64 KiB that one register can hold.
+/// The maximum number of replicas with a right on one worker. A dead replica counts until its right is reclaimed. A
+/// register can hold 64 KiB. If each replica name has 90 bytes, the rights take a third of that space.
 pub const RIGHTS_MAX: usize = 160;
-/// Most placements of dead replicas on one worker. They take another third of the register's 64 KiB.
+/// The maximum number of settled placements on one worker. They take another third of the register's 64 KiB.
 pub const SETTLED_MAX: usize = 256;
-/// Most things that one replica can place on one worker. When the replica dies, all of them are settled at once.
+/// The maximum number of things that one replica can place on one worker. When the replica dies, a quorum records all
+/// its placements in one decision.
 pub const PLACED_MAX: usize = 256;
 
 /// The reason why a change of a worker's capacity is refused. Nothing was changed.

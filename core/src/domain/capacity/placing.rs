@@ -16,11 +16,12 @@ use crate::domain::write::WriteError;
 use crate::engine::Replica;
 use crate::engine::hooks::Mutant;
 
-/// Number of attempts to increase a right for one placement. Other placements may use up the increase.
+/// The maximum number of attempts to increase a right for one placement. Other placements may use up the increase.
 const TRIES_MAX: usize = 8;
-/// Most things to drop in one round, for each worker.
+/// The maximum number of things that are dropped from one worker in one round.
 const DROPPED_AT_ONCE: usize = 64;
-/// If a node uses less than half of a right for this long, it gives back the unused part.
+/// The time after which a node gives back the unused part of an idle right. A right is idle while less than half of it
+/// is used.
 const IDLE: Duration = Duration::from_secs(60);
 
 /// The capacity of the cluster's workers.
@@ -36,9 +37,10 @@ pub struct Capacities<H> {
 pub enum Released {
     /// Nothing with this name was placed on the worker.
     Nothing,
-    /// The room is free.
+    /// The reserved capacity is free again.
     Freed,
-    /// The room becomes free later: once the node that placed the thing hears of the release, or once a quorum agrees.
+    /// The reserved capacity becomes free later. First, the node that placed the thing must learn of the release, or a
+    /// quorum must agree.
     Asked,
 }
 
@@ -99,8 +101,8 @@ impl<H: Host> Capacities<H> {
         Ok(escrow)
     }
 
-    /// Places a thing on a worker, or changes its size. If this node's right is too small, it asks a quorum for more.
-    /// When this returns, the placement is on this disk.
+    /// Places a thing on a worker, or changes its size. If this node's right is too small, the node asks a quorum for
+    /// more. The function returns after the placement is on this node's disk.
     pub async fn place(&self, worker: &str, thing: &str, amounts: &Amounts) -> Result<Placed, EscrowError> {
         address(worker)?;
         check_thing(thing)?;
@@ -123,7 +125,7 @@ impl<H: Host> Capacities<H> {
         Err(EscrowError::Contended(worker.to_owned()))
     }
 
-    /// Finds the same placement made by another node, so that the thing is not placed twice.
+    /// Checks if another node already made the same placement, so that the thing is not placed twice.
     fn placed_elsewhere(&self, worker: &str, thing: &str, amounts: &Amounts) -> Result<Option<Placed>, EscrowError> {
         let (capacity, me) = (self.read(worker)?, self.me().to_string());
         let is_so = |placed: &Placed| {
@@ -133,7 +135,8 @@ impl<H: Host> Capacities<H> {
         Ok(capacity.placements().0.into_iter().find(is_so))
     }
 
-    /// Finds the same placement made by an earlier process of this node, so that the thing is not placed twice.
+    /// Checks if an earlier process of this node already made the same placement, so that the thing is not placed
+    /// twice.
     async fn find_settled(&self, worker: &str, thing: &str, amounts: &Amounts) -> Result<Option<Placed>, EscrowError> {
         let find = |capacity: &Capacity| {
             let is_so =
@@ -164,16 +167,17 @@ impl<H: Host> Capacities<H> {
         if !account.lacks(thing, amounts)?.is_nothing() {
             return Ok(None);
         }
-        // A thing that is placed again gets a new number. An unreachable node may have asked to drop the old placement.
+        // A thing that is placed again gets a new number, because an unreachable node may have asked to drop the old
+        // placement.
         self.host.edit(&address(worker)?, account.place(thing, amounts))?;
         let n = account.note_placed(thing, amounts);
         let by = account.replica.clone();
         Ok(Some(Placed { thing: thing.to_owned(), amounts: amounts.clone(), by, n, settled: false }))
     }
 
-    /// Releases a thing. If this node placed it, the room is free at once. If another node placed it, the room is free
-    /// once that node hears of the release. If its replica is dead, a quorum must agree. A second release changes
-    /// nothing.
+    /// Releases a thing. If this node placed the thing, the capacity is free at once. If another node placed it, the
+    /// capacity is free when that node learns of the release. If a dead replica placed it, a quorum must agree. A
+    /// second release changes nothing.
     pub async fn release(&self, worker: &str, thing: &str) -> Result<Released, EscrowError> {
         let (address, me) = (address(worker)?, self.me().to_string());
         check_thing(thing)?;
@@ -187,7 +191,7 @@ impl<H: Host> Capacities<H> {
                 released = Released::Freed;
             }
         }
-        // Placements from before this replica was reclaimed count as placements of others.
+        // If the right of this replica was reclaimed, treat its earlier placements like those of another replica.
         let me = if released == Released::Freed { me } else { String::new() };
         if capacity.is_placed_by_others(thing, &me) {
             let decided = self.decide(worker, |_, escrow| Ok(escrow.clone())).await;
@@ -212,7 +216,7 @@ impl<H: Host> Capacities<H> {
         Ok(released)
     }
 
-    /// Returns the placement of this thing that this process made, if it counts.
+    /// Returns this process's own placement of `thing`, unless the placement is void.
     pub fn own(&self, worker: &str, thing: &str) -> Result<Option<Placed>, EscrowError> {
         let (capacity, me) = (self.read(worker)?, self.me().to_string());
         Ok(capacity
@@ -255,12 +259,12 @@ impl<H: Host> Capacities<H> {
         self.host.look(Replica::id)
     }
 
-    /// Does the periodic work for a worker: takes back the rights of earlier processes of this host, drops things that
-    /// others released, and gives back unused rights after a minute.
+    /// Does the periodic work for a worker. It takes back the rights of this host's earlier processes. It drops things
+    /// that other replicas released. It gives back rights that were unused for a minute.
     pub async fn tend(&self, read: &Capacity) -> Result<(), EscrowError> {
         self.drop_released(read)?;
-        // This node must first catch up with the other members. Otherwise `reclaim` would make void all placements that
-        // this node does not know yet.
+        // This node must first catch up with the other members. Otherwise `reclaim` would invalidate all placements
+        // that this node does not know yet.
         if !self.host.look(|replica| replica.has_quorum() && replica.has_met()) {
             return Ok(());
         }
@@ -275,7 +279,7 @@ impl<H: Host> Capacities<H> {
         self.give_back_if_idle(&read.worker).await
     }
 
-    /// Drops things that this replica placed and others released.
+    /// Drops each placement of this replica that another replica has released.
     fn drop_released(&self, read: &Capacity) -> Result<(), EscrowError> {
         let Some(held) = self.host.accounts().get(&read.worker) else { return Ok(()) };
         let mut account = locked(&held.account);
@@ -302,7 +306,7 @@ impl<H: Host> Capacities<H> {
         Ok(self.host.edit_by(&address, still_valid)?)
     }
 
-    /// Asks a quorum to release things of dead replicas that were marked as freed.
+    /// Finds placements that are marked as freed, but whose replica is dead. Asks a quorum to release them.
     async fn forget_released(&self, read: &Capacity) -> Result<(), EscrowError> {
         if read.settled_though_freed().is_empty() && read.obsolete_drop_requests().is_empty() {
             return Ok(());

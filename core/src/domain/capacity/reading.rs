@@ -1,11 +1,12 @@
-//! A worker's capacity as one node reads it: which placements count, and which are void.
+//! Computes a worker's capacity from the data of one node. Each placement is either valid or void.
 //!
-//! A placement counts if its replica has a right that covers it and all earlier placements of that replica. A settled
-//! placement also counts. All others are void. This happens if the replica was reclaimed while it still placed things
-//! on the other side of a partition, or if this node has not heard of the right yet.
+//! A placement is valid if it fits into its replica's right, together with the replica's earlier valid placements. A
+//! settled placement is also valid: a quorum recorded it after its replica died. All other placements are void. For
+//! example, a replica that is cut off may continue to place things after its right was reclaimed. Or this node may not
+//! have learned of the right yet.
 //!
-//! So the sum of the placements that count is at most the sum of the rights and the settled placements. Every decided
-//! value keeps this sum within the limits. It does not matter which placements this node has received.
+//! So the valid placements never use more than the rights plus the settled placements. Every decision of the quorum
+//! keeps that total within the limits. It does not matter which placements this node has received.
 
 use crate::ordered::{OrderedMap, OrderedSet};
 
@@ -34,7 +35,7 @@ pub struct Placed {
     pub by: String,
     #[serde(skip)]
     pub n: u64,
-    /// The replica is gone. Only a quorum can release the thing.
+    /// True if the replica that placed the thing is gone. In that case, only a quorum can release the thing.
     pub settled: bool,
 }
 
@@ -45,7 +46,7 @@ pub struct Capacity {
     pub freed: OrderedSet<Freed>,
     /// True if this node reaches no quorum, so the limits and rights may be outdated.
     pub stale: bool,
-    /// By replica and thing.
+    /// The placements from the field `placed`. The key is the replica and the thing.
     cells: OrderedMap<(String, String), Placement>,
 }
 
@@ -54,9 +55,9 @@ pub struct Capacity {
 pub struct Release {
     /// Edits that ask the replica to drop the thing, or that remove a void placement.
     pub edits: Vec<Edit>,
-    /// Dead replicas that had placed the thing. A quorum must forget their placements.
+    /// Dead replicas that had placed the thing. A quorum must remove their placements.
     pub settled: Vec<String>,
-    /// True if the room is free only after another replica has heard of the release.
+    /// True if the capacity becomes free only after another replica has learned of the release.
     pub asks: bool,
 }
 
@@ -96,7 +97,7 @@ impl Capacity {
         })
     }
 
-    /// Returns the placements that count, sorted by thing, and the void ones.
+    /// Returns the valid placements and the void placements. The valid ones are sorted by thing.
     pub fn placements(&self) -> (Vec<Placed>, Vec<Placed>) {
         let settled = self.escrow.settled().map(|(replica, thing, placement)| placed(replica, thing, placement, true));
         let mut counts: Vec<Placed> = settled.collect();
@@ -147,7 +148,8 @@ impl Capacity {
         )
     }
 
-    /// The placements of a dead replica to keep: those that count here and were not released.
+    /// Selects which placements of a dead replica are kept. A placement is kept if it is valid on this node and was not
+    /// released.
     pub fn left_by(&self, gone: &str) -> OrderedMap<String, Placement> {
         let (counts, _) = self.placements();
         let left = counts.into_iter().filter(|placed| placed.by == gone && !placed.settled);
@@ -175,8 +177,9 @@ impl Capacity {
             || self.escrow.settled().any(|(_, settled, _)| settled == thing)
     }
 
-    /// Plans the release of a thing, except for placements of the replica `me`. `sure`: a quorum just reported the
-    /// rights. If not, a replica without a known right may still have one, so it is asked to drop the thing.
+    /// Plans the release of a thing, except for placements of the replica `me`. `sure` is true if a quorum has just
+    /// reported the rights. If `sure` is false, a replica may have a right that this node does not know. So every
+    /// replica that placed the thing is asked to drop it.
     pub fn release(&self, thing: &str, me: &str, sure: bool) -> Release {
         let mut release = Release::default();
         let cells = self.cells.iter().filter(|((by, of), _)| of == thing && by != me);
@@ -186,7 +189,7 @@ impl Capacity {
         for (by, n) in cells.chain(settled.iter().copied().filter(|_| !sure)) {
             let freed = Freed { replica: by.to_owned(), n, thing: thing.to_owned() };
             if sure && !self.escrow.rights.contains_key(by) {
-                // The placement is void, or it is settled and released below.
+                // The placement is void or settled. Settled placements are collected below.
                 release.edits.push(drop_cell(by, thing));
                 continue;
             }
@@ -200,14 +203,15 @@ impl Capacity {
         release
     }
 
-    /// Released placements that were settled anyway, because the reclaiming node did not know of the release.
+    /// Returns the placements that a quorum kept although they were released. This happens if the node that reclaimed
+    /// the right did not know of the release.
     pub fn settled_though_freed(&self) -> Vec<(String, String)> {
         let is = |freed: &&Freed| self.is_settled(&freed.replica, &freed.thing, freed.n);
         self.freed.iter().filter(is).map(|freed| (freed.replica.clone(), freed.thing.clone())).collect()
     }
 
-    /// Removes the requests to drop a placement whose replica no longer has a right, and also the placement itself.
-    /// Call this only with rights that a quorum just reported.
+    /// A request to drop a placement is obsolete if the replica no longer has a right. Returns the edits that remove
+    /// these requests and their placements. Call this only with rights that a quorum just reported.
     pub fn obsolete_drop_requests(&self) -> Vec<Edit> {
         let is_idle = |freed: &&Freed| {
             !self.escrow.rights.contains_key(&freed.replica) && !self.is_settled(&freed.replica, &freed.thing, freed.n)
@@ -222,7 +226,7 @@ impl Capacity {
 
 impl Capacity {
     /// Returns the edits that are still valid after the quorum was asked. In the meantime, a replica may have got a new
-    /// right and placed the thing again. An edit that would remove this new placement is left out. `now`: the present
+    /// right and placed the thing again. An edit that would remove this new placement is left out. `now` is the current
     /// state.
     pub fn still_valid(&self, edits: Vec<Edit>, now: &Self) -> Vec<Edit> {
         let is_same = |edit: &Edit| match edit {
@@ -239,7 +243,7 @@ fn drop_cell(by: &str, thing: &str) -> Edit {
     Edit::UnsetKey { field: PLACED.into(), key: format!("{by}/{thing}") }
 }
 
-/// The name of a replica contains one slash. The name of a thing may contain any number.
+/// The name of a replica contains one slash. The name of a thing may contain any number of slashes.
 fn split_key(key: &str) -> Option<(&str, &str)> {
     let (slash, _) = key.match_indices('/').nth(1)?;
     Some((&key[..slash], &key[slash + 1..]))

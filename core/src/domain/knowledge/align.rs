@@ -1,10 +1,10 @@
-//! Compares two clauses term by term: common terms, differing terms, and terms that only one clause has.
+//! Compares two clauses term by term. The result lists common terms, differing terms, and terms that only one clause
+//! has.
 
 use super::lexicon::are_opposite;
 use super::text::{Part, Term};
 
-/// Two clauses contradict each other only if at least this share of them is aligned. Below it, they are about different
-/// things.
+/// The minimum share of paired terms in a contradiction. Clauses with a lower share are about different things.
 const ALIGNED_MIN: f64 = 0.5;
 
 /// Replaces `ALIGNED_MIN` if each clause has terms that the other lacks.
@@ -22,8 +22,9 @@ pub struct Alignment<'a> {
 }
 
 impl<'a> Alignment<'a> {
-    /// Pairs up the terms, each at most once. Equal terms come first, then the terms with the lowest sum of their two
-    /// positions. Two pairs that share a term never have the same sum, so the order of the clauses does not matter.
+    /// Puts the terms into pairs. Each term is in at most one pair. Equal terms are paired first. Among several
+    /// possible pairs, the one with the lowest sum of positions wins. Two pairs that share a term never have the same
+    /// sum, so the order of the clauses does not matter.
     pub fn of(one: impl IntoIterator<Item = &'a Term>, other: impl IntoIterator<Item = &'a Term>) -> Self {
         let mut one: Vec<Option<&Term>> = one.into_iter().map(Some).collect();
         let mut other: Vec<Option<&Term>> = other.into_iter().map(Some).collect();
@@ -38,7 +39,7 @@ impl<'a> Alignment<'a> {
         for (opposite, _, i, j) in ties {
             if let (Some(a), Some(b)) = (one[i], other[j]) {
                 (one[i], other[j]) = (None, None);
-                // `not disabled` is `enabled`.
+                // `not disabled` means `enabled`.
                 if opposite == (a.negated != b.negated) { &mut same } else { &mut differ }.push((a, b));
             }
         }
@@ -50,12 +51,13 @@ impl<'a> Alignment<'a> {
         Self { same, differ, only_one, only_other }
     }
 
-    /// Dice's coefficient, 0 to 1.
+    /// The similarity of the clauses, from 0 to 1 (Dice's coefficient).
     pub fn likeness(&self) -> f64 {
         self.share(self.same.len())
     }
 
-    /// The share of the terms that are in a pair, 0 to 1. The two terms of a pair are the same, or exclude each other.
+    /// The share of the terms that are in a pair, from 0 to 1. The two terms of a pair are the same, or exclude each
+    /// other.
     pub fn aligned(&self) -> f64 {
         self.share(self.same.len() + self.differ.len())
     }
@@ -88,7 +90,7 @@ impl<'a> Alignment<'a> {
         other_subjects || self.differ.iter().any(other_thing)
     }
 
-    /// True if the clauses say the same about the same thing, except for one difference.
+    /// True if the clauses make the same claim about the same thing, except for one difference.
     pub fn is_contradiction(&self) -> bool {
         let one_says_more = self.only_one.is_empty() || self.only_other.is_empty();
         let least = if one_says_more { ALIGNED_MIN } else { ALIGNED_BOTH_MIN };

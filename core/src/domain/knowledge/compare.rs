@@ -13,11 +13,11 @@ use super::text::Reading;
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(inline))]
 #[serde(rename_all = "lowercase")]
 pub enum Class {
-    /// Both cannot be true.
+    /// The two items cannot both be true.
     Contradiction,
-    /// Both say the same.
+    /// The two items say the same thing.
     Duplicate,
-    /// Both share a part.
+    /// The two items have a part in common.
     Overlap,
 }
 
@@ -40,16 +40,18 @@ impl fmt::Display for Class {
 /// The thresholds and limits of a comparison.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Options {
-    /// The minimum similarity of two duplicates, 0 to 1. A lower value finds looser paraphrases, but also more
+    /// The minimum similarity of two duplicates, from 0 to 1. A lower value finds looser paraphrases, but also more
     /// false duplicates.
     pub duplicate: f64,
-    /// Two texts overlap if this share of a clause is also in the other text, 0 to 1.
+    /// The threshold for an overlap, from 0 to 1. A text must repeat at least this share of a clause from the other
+    /// text.
     pub overlap: f64,
-    /// The minimum cosine of two similar embeddings. The right value depends on the model: measure it on known pairs.
+    /// Two embeddings count as similar if their cosine is at least this value. The right value depends on the model:
+    /// measure it on known pairs.
     pub cosine: f64,
-    /// Two items are compared only if their times differ by at most this, ms.
+    /// Two items are compared only if their times differ by at most this number of milliseconds.
     pub window_ms: u64,
-    /// Most items that one check compares in full. The most similar come first.
+    /// The maximum number of items that one check compares in full. The most similar items are chosen.
     pub candidates: usize,
 }
 
@@ -63,7 +65,7 @@ impl Default for Options {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 pub struct Why {
-    /// Words that both texts contain, in the spelling of the first.
+    /// Words that both texts contain. They are spelled as in the first text.
     pub shared: Vec<String>,
     /// Terms that exclude each other: "`8080` / `9090`".
     pub opposed: Vec<String>,
@@ -75,20 +77,20 @@ pub struct Why {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Verdict {
     pub class: Class,
-    /// 0 to 1. Duplicate: the similarity. Contradiction: the aligned share of the two clauses. Overlap: the share of
-    /// the shorter clause that the other one repeats.
+    /// A number from 0 to 1. For a duplicate, it is the similarity. For a contradiction, it is the share of paired
+    /// terms in the two clauses. For an overlap, it tells how much of the shorter clause the other clause repeats.
     pub score: f64,
     pub why: Why,
 }
 
-/// An overlap needs at least this many common words. Fewer show only a common topic. Two are enough if one of the
-/// clauses has no other words.
+/// An overlap needs at least this many common words. With fewer words, the texts only share a topic. But two words are
+/// enough if one of the clauses has no other words.
 const OVERLAPPING: usize = 3;
 
-/// Most words to show as a reason.
+/// The maximum number of words in [`Why::shared`].
 const SHOWN_MAX: usize = 16;
 
-/// Returns `None` if the texts are unrelated. `cosine`: the similarity of their embeddings.
+/// Returns `None` if the texts are unrelated. `cosine` is the similarity of their embeddings.
 pub fn compare(one: &str, other: &str, cosine: Option<f64>, options: &Options) -> Option<Verdict> {
     read_and_compare(&Reading::of(one), &Reading::of(other), one == other, cosine, options)
 }
@@ -218,7 +220,7 @@ mod tests {
         }
     }
 
-    /// Some of these words, in any order.
+    /// Generates a selection of `WORDS`, in any order.
     fn words() -> impl Strategy<Value = Vec<&'static str>> {
         let words: Vec<&str> = WORDS.split(' ').collect();
         let some = 0..words.len();

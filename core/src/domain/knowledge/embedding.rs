@@ -1,8 +1,8 @@
-//! Embeddings: their cosine similarity, and a signature of 256 bits to find near vectors quickly.
+//! Computes the cosine similarity of embeddings. A signature of 256 bits helps to find similar vectors quickly.
 //!
-//! Each bit tells on which side of a plane the vector lies. Two vectors at angle α differ in a share α/π of the bits
-//! (Charikar, "Similarity Estimation Techniques from Rounding Algorithms", STOC 2002). The planes come from a fixed
-//! seed, so they are the same on every node.
+//! Each bit tells on which side of a plane the vector lies. If the angle between two vectors is α, about α/π of their
+//! bits differ (Charikar, "Similarity Estimation Techniques from Rounding Algorithms", STOC 2002). The planes come from
+//! a fixed seed, so they are the same on every node.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -39,16 +39,16 @@ impl Signature {
     }
 }
 
-/// Returns the number of bits in which two signatures may differ if their vectors have at least this cosine. The limit
-/// is the mean plus three standard deviations, so it covers 99.9 % of such pairs.
+/// Converts a minimum cosine into the maximum number of bits in which two signatures may differ. The result is the mean
+/// plus three standard deviations. So it covers 99.9 % of the vector pairs with that cosine.
 pub fn distance_max(cosine: f64) -> u32 {
     let share = cosine.clamp(-1.0, 1.0).acos() / std::f64::consts::PI;
     let bits = f64::from(BITS);
     (bits * share + 3.0 * (bits * share * (1.0 - share)).sqrt()).ceil() as u32
 }
 
-/// `None` if the vectors have different lengths or no direction. It sums in a fixed order, so every node gets the same
-/// result.
+/// Returns `None` if the vectors have different dimensions, or if one of them is zero. The sums are computed in a fixed
+/// order, so every node gets the same result.
 pub fn cosine(one: &[f32], other: &[f32]) -> Option<f64> {
     if one.len() != other.len() {
         return None;

@@ -1,10 +1,10 @@
 //! Stores items, and selects the pairs to compare.
 //!
 //! For each word, the index has a list of the items with that word. A check looks up the rarest words of an item first.
-//! The items that share the most information with it are compared in full. The texts are short, so these lists cost
-//! less than the many hashes of MinHash. They also find every pair that shares a rare word. MinHash would miss many
-//! contradictions and overlaps, because such texts are often only half alike. Signatures of embeddings find items that
-//! share no word.
+//! The items that share the most information with the checked item are compared in full. The texts are short, so these
+//! lists cost less than the many hashes of MinHash. The lists also find every pair that shares a rare word. MinHash
+//! would miss many contradictions and overlaps, because such texts often share only half of their words. Signatures of
+//! embeddings find items that share no word.
 
 use crate::ordered::OrderedMap;
 
@@ -17,25 +17,26 @@ use super::embedding::{Signature, cosine, distance_max};
 use super::item::{Invalid, Item};
 use super::text::Reading;
 
-/// Most items in an index. Without embeddings, an item takes about a kilobyte, so this is 1 GB.
+/// The maximum number of items in an index. Without embeddings, an item takes about a kilobyte. At that size, a full
+/// index takes 1 GB.
 pub const ITEMS_MAX: usize = 1 << 20;
 
-/// Most list entries that one check reads, which takes less than a millisecond. Lists of rare words come first, so the
-/// check leaves out only very common words.
+/// The maximum number of list entries that one check reads. Reading them takes less than a millisecond. Lists of rare
+/// words come first, so the check leaves out only very common words.
 const VISITS_MAX: usize = 1 << 17;
 
-/// Read at least this many lists, even if all words are common.
+/// A check reads at least this many lists, even if all words are common.
 const LISTS_MIN: usize = 2;
 
-/// Most items that one check compares only because of their embeddings.
+/// The maximum number of items that one check compares only because of their embeddings.
 const NEAR_MAX: usize = 16;
 
-/// Most terms to compare in one check: the terms of the item times the number of candidates. A longer text is compared
-/// with fewer candidates, because comparing two texts of 600 terms takes 20 ms.
+/// The maximum work of one check. The work is the number of terms in the item, multiplied by the number of candidates.
+/// A longer text is compared with fewer candidates, because comparing two texts of 600 terms takes 20 ms.
 const TERMS_COMPARED: usize = 2_000;
 const COMPARED_MIN: usize = 4;
 
-/// Most words under which one item can be found. The first words of a text say what it is about.
+/// The maximum number of indexed words for one item. The first words of a text are enough to show its topic.
 const KEYS_MAX: usize = 512;
 
 /// Another item, and its relation to the item that was checked.
@@ -71,16 +72,16 @@ pub struct Index {
 #[derive(Debug, Default)]
 struct KindIndex {
     slots: Vec<Option<Entry>>,
-    /// By slot: the data for ranking. It is stored compactly, because one check may read all of it.
+    /// The ranking data of each slot. It is stored compactly, because one check may read all of it.
     marks: Vec<Mark>,
     free: Vec<u32>,
-    /// Only for lookups. Never iterate over it.
+    /// Maps each word to the slots that contain it. Use this map only for lookups. Never iterate over it.
     lists: FxHashMap<u64, Vec<u32>>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Mark {
-    /// A hash of the id. It breaks ties the same way on every node, in any order of slots.
+    /// A hash of the id. It breaks ties the same way on every node, whatever the order of the slots.
     id: u64,
     at_ms: u64,
 }
@@ -132,8 +133,8 @@ impl Index {
         item
     }
 
-    /// Compares an item with the items of the same kind from within the time window. The item need not be in the index.
-    /// The highest score comes first, then the lowest id.
+    /// Compares `item` with other items of its kind. Items outside the time window are skipped. `item` does not have to
+    /// be in the index. The findings are sorted by score, highest first. Equal scores are sorted by id.
     pub fn similar(&self, item: &Item, options: &Options) -> Vec<Finding> {
         let Some(kind_index) = self.by_kind.get(&item.kind) else { return Vec::new() };
         let reading = Reading::of(&item.content);
@@ -210,7 +211,8 @@ impl KindIndex {
         mark.id != item.id && mark.at_ms.abs_diff(item.at_ms) <= options.window_ms
     }
 
-    /// The items whose shared words weigh most. A word that occurs in one of every 2ⁿ items has the weight n + 1.
+    /// Ranks the items by the total weight of the words that they share with `item`, and returns the best ones. A word
+    /// that occurs in one of every 2ⁿ items has the weight n + 1.
     fn by_words(&self, item: &Item, reading: &Reading, options: &Options) -> Vec<u32> {
         let mut found: Vec<(u64, &Vec<u32>)> =
             keys(reading).into_iter().filter_map(|key| Some((key, self.lists.get(&key)?))).collect();

@@ -1,32 +1,33 @@
-//! A piece of knowledge: the document `knowledge/<id>`.
+//! An item is a piece of knowledge. It is stored in the document `knowledge/<id>`.
 
 use serde_json::{Map, Value, json};
 
-/// Longest content. Store longer texts as files, not in the item.
+/// The maximum size of an item's content. Store longer texts as files, not in the item.
 pub const CONTENT_BYTES_MAX: usize = 64 << 10;
 
-/// Longest type, source and id.
+/// The maximum length of a type, a source or an id.
 pub const NAME_BYTES_MAX: usize = 256;
 
-/// Most dimensions of an embedding. The large public models use 3072.
+/// The maximum number of dimensions of an embedding. The large public models use 3072.
 pub const EMBEDDING_MAX: usize = 4096;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Item {
     pub id: String,
-    /// Only items of the same kind are compared. Examples: `fact`, `warning`, `runbook`. `type` in JSON.
+    /// Only items of the same kind are compared. Examples: `fact`, `warning`, `runbook`. In JSON, this field is named
+    /// `type`.
     pub kind: String,
     pub content: String,
     /// The author of the statement.
     pub source: String,
-    /// 0 is a guess, 1 is certain.
+    /// How sure the author is, from 0 (a guess) to 1 (certain).
     pub confidence: f64,
     /// How soon others should learn of the item. A higher number means sooner.
     pub urgency: i64,
     /// How important the item is. A higher number means more important.
     pub priority: i64,
     pub embedding: Option<Vec<f32>>,
-    /// The time of the statement, milliseconds since 1970. It comes from the caller, not from the document.
+    /// The time of the statement, in milliseconds since 1970. It comes from the caller, not from the document.
     pub at_ms: u64,
 }
 
@@ -54,8 +55,8 @@ pub enum Invalid {
 }
 
 impl Item {
-    /// Missing or null fields get their defaults: source empty, confidence 1, urgency and priority 0. A null confidence
-    /// is refused.
+    /// Reads an item from its document. By default, `source` is empty, `confidence` is 1, and `urgency` and `priority`
+    /// are 0. A null field counts as missing, but a null `confidence` is refused.
     pub fn from_json(id: &str, at_ms: u64, document: &Value) -> Result<Self, Invalid> {
         let fields = document.as_object().ok_or(Invalid::NotAnObject)?;
         let item = Self {
@@ -89,7 +90,7 @@ impl Item {
         document
     }
 
-    /// Checks the limits of an item. [`Item::from_json`] also calls this.
+    /// Checks the limits of an item. [`Item::from_json`] also calls this function.
     pub fn check(&self) -> Result<(), Invalid> {
         let names = [("id", &self.id), ("type", &self.kind), ("source", &self.source)];
         for (field, text) in names {
@@ -133,7 +134,7 @@ fn text(fields: &Map<String, Value>, field: &'static str) -> Result<Option<Strin
 
 fn confidence(fields: &Map<String, Value>) -> Result<f64, Invalid> {
     let Some(value) = fields.get("confidence") else { return Ok(1.0) };
-    // JSON has no NaN, so many writers use null instead. The default would turn it into full confidence.
+    // JSON has no NaN, so many writers use null instead. Using the default here would turn NaN into full confidence.
     if value.is_null() {
         return Err(Invalid::NoConfidence);
     }

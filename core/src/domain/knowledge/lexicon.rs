@@ -10,7 +10,7 @@ use super::text::{Part, Term};
 use crate::ordered::OrderedMap;
 
 static LEXICON: LazyLock<Lexicon> = LazyLock::new(|| {
-    // The file is part of the program, and a test parses it. With an empty lexicon, texts are still compared by stems.
+    // A test checks that this embedded file parses. If parsing fails anyway, texts are still compared by their stems.
     toml::from_str(include_str!("lexicon.toml")).map_or_else(|_| Lexicon::default(), Lexicon::of)
 });
 
@@ -34,7 +34,7 @@ pub struct Lexicon {
     unit_sizes: FxHashMap<String, (String, f64)>,
     /// Phrases of several words, and their replacements.
     phrases: Vec<(Vec<String>, Vec<String>)>,
-    /// The keys of this table and the next two are stems.
+    /// The keys of `same`, `verbs` and `opposites` are stems.
     same: FxHashMap<String, String>,
     verbs: FxHashMap<String, Part>,
     opposites: FxHashMap<String, Vec<usize>>,
@@ -99,12 +99,12 @@ impl Lexicon {
         self.negators.contains(word) || word.ends_with("n't")
     }
 
-    /// For a verb, the part of the clause that follows it.
+    /// If `word` is a known verb, returns the `Part` for the terms after the verb.
     pub fn verb(&self, word: &str) -> Option<Part> {
         self.verbs.get(&self.stem(word)).copied()
     }
 
-    /// The lines of `opposite` that contain a stem.
+    /// Returns the indexes of the lines in the list `opposite` that contain this stem.
     pub fn opposite(&self, stem: &str) -> &[usize] {
         self.opposites.get(stem).map_or(&[], Vec::as_slice)
     }
@@ -115,7 +115,7 @@ impl Lexicon {
         self.unit_sizes.get(word).or_else(singular).map(|(kind, size)| (kind.as_str(), *size))
     }
 
-    /// Each word in lower case with its original spelling. Phrases are replaced.
+    /// Replaces known phrases. Returns each word as a pair: its lower-case form and its original spelling.
     pub fn replace_phrases<'a>(&'a self, spelled: &[&'a str]) -> Vec<(String, &'a str)> {
         let lower: Vec<String> = spelled.iter().map(|word| word.to_lowercase()).collect();
         let (mut replaced, mut at) = (Vec::new(), 0);
@@ -131,8 +131,8 @@ impl Lexicon {
     }
 }
 
-/// True if the two terms exclude each other: they share a line of `opposite`, or one is the other with a negating
-/// prefix.
+/// True if the two terms exclude each other. Either both are in the same line of `opposite`, or they differ only by a
+/// negating prefix such as `un`.
 pub fn are_opposite(one: &Term, other: &Term) -> bool {
     let negates = |long: &str, short: &str| {
         let prefix = long.strip_suffix(short).filter(|_| short.len() >= 4);

@@ -4,17 +4,17 @@
 //! *contradictions* and *overlaps*. `docs/knowledge.md` defines these classes, shows how accurate the detection is, and
 //! lists its limits.
 //!
-//! The files of a comparison:
+//! These files take part in a comparison:
 //!
 //! | file | |
 //! |---|---|
-//! | [`item`] | the document and its bounds |
+//! | [`item`] | the document and its size limits |
 //! | `text` | splits a text into clauses of terms |
 //! | `lexicon` | the meaning of single words: synonyms, opposites, negators, units |
 //! | `quantity` | numbers with units and bounds, and names with numbers |
 //! | `align` | compares two clauses term by term |
 //! | `compare` | compares two texts and returns a verdict |
-//! | `embedding` | cosine similarity, and signatures to find near vectors |
+//! | `embedding` | cosine similarity, and signatures that help to find similar vectors |
 //! | [`index`] | stores items, and selects the pairs to compare |
 //!
 //! `tests/knowledge.rs` measures accuracy and speed. The order in which items arrive does not matter: the same items

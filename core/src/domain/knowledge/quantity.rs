@@ -1,17 +1,17 @@
-//! Numbers with units, and names that contain a number or a letter. Two quantities of one kind can agree, exclude each
-//! other, or neither: `at least 4 GB` and `8 GB` can both be true.
+//! A quantity is a number with an optional unit, or a name such as `web-03` or `host-b`. Two quantities of the same
+//! kind can agree or exclude each other. They can also be merely compatible, like `at least 4 GB` and `8 GB`.
 
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::lexicon::lexicon;
 
-/// `about 40` covers this share above and below 40.
+/// The relative tolerance of the word `about`. For example, `about 40` means 34 to 46.
 const ABOUT: f64 = 0.15;
 
 const SPELLED: [&str; 13] =
     ["zero", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine", "ten", "eleven", "twelve"];
 
-/// How the word before a number limits it.
+/// The meaning of a word such as `over` or `about` before a number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bound {
     AtLeast,
@@ -32,16 +32,16 @@ impl Bound {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Quantity {
-    /// The kind of the unit, such as `bytes` or `time`. For names, versions and times of day, this is their spelling
-    /// without digits: `=web-`.
+    /// The kind of the unit, such as `bytes` or `time`. For a name, a version or a time of day, the kind is `=` plus
+    /// the word without its digits. For example, `web-03` has the kind `=web-`.
     kind: String,
     low: f64,
     high: f64,
 }
 
 impl Quantity {
-    /// Reads the quantity in `word`, and returns how many following words belong to it. A `proper` word may be a label,
-    /// such as the B of `rack B`.
+    /// Parses the quantity in `word`. Also returns the number of extra words used: 1 if `next` is the unit, or else 0.
+    /// If `proper` is true, a single letter counts as a name, such as the B of `rack B`.
     pub fn read(word: &str, next: Option<&str>, proper: bool) -> Option<(Self, usize)> {
         let of = |kind: &str, value: f64| Self { kind: kind.to_owned(), low: value, high: value };
         let measured = |value: f64, unit: &str| lexicon().unit(unit).map(|(kind, size)| of(kind, value * size));
@@ -55,7 +55,7 @@ impl Quantity {
             }
             value => {
                 let measured = value.and_then(|value| measured(value, unit));
-                // Other words can only be equal or different, not more or less.
+                // Names and versions have no order here. A hash is enough to test them for equality.
                 let named =
                     || shape(word, proper).map(|shape| of(&format!("={shape}"), xxh3_64(word.as_bytes()) as f64));
                 measured.or_else(named).map(|quantity| (quantity, 0))
@@ -63,7 +63,7 @@ impl Quantity {
         }
     }
 
-    /// True for names such as `web-03`. `10:15` and `1.4.2` are values.
+    /// True for names such as `web-03`. False for values such as `10:15` and `1.4.2`.
     pub fn is_name(&self) -> bool {
         self.kind.starts_with('=') && self.kind.contains(char::is_alphabetic)
     }
@@ -82,7 +82,7 @@ impl Quantity {
         self
     }
 
-    /// Returns true if both say the same, and false if they exclude each other. `None` if both can be true.
+    /// Returns true if the quantities agree, and false if they exclude each other. Returns `None` in all other cases.
     pub fn agrees(&self, other: &Self) -> Option<bool> {
         let open = |quantity: &Self| quantity.low.is_infinite() || quantity.high.is_infinite();
         let (low, high) = (self.low.max(other.low), self.high.min(other.high));
@@ -96,7 +96,7 @@ impl Quantity {
     }
 }
 
-/// The common part of names of one kind: `web-` for `web-03`, `host-letter` for `host-b`.
+/// Returns the pattern that similar names share: `web-` for `web-03`, and `host-letter` for `host-b`.
 fn shape(word: &str, proper: bool) -> Option<String> {
     if word.contains(|c: char| c.is_ascii_digit()) {
         return Some(word.replace(|c: char| c.is_ascii_digit(), ""));

@@ -1,5 +1,7 @@
-//! Splits a text into clauses of terms: word stems, names and quantities. Each clause is cut at its verb. The terms
-//! before the verb are the subject, so `web-01 is down` says nothing about `web-02`. No other grammar is used.
+//! Splits a text into clauses, and each clause into terms. A term is a word stem, a name or a quantity.
+//!
+//! The terms before the verb are the subject of the clause. So `web-01 is down` says nothing about `web-02`. No other
+//! grammar is used.
 
 use unicode_normalization::UnicodeNormalization;
 use xxhash_rust::xxh3::xxh3_64;
@@ -7,7 +9,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::lexicon::lexicon;
 use super::quantity::{Bound, Quantity};
 
-/// Most clauses to read, and most terms of each: a page or two. They limit the cost of comparing two texts.
+/// These two limits bound the cost of comparing two texts. They allow one or two pages of text.
 pub const CLAUSES_MAX: usize = 32;
 pub const CLAUSE_TERMS_MAX: usize = 24;
 
@@ -33,14 +35,14 @@ pub struct Term {
     /// A hash of the stem or the quantity. Equal terms have equal keys. The index looks terms up by key.
     pub key: u64,
     pub stem: String,
-    /// The original spelling, for people.
+    /// The original spelling, which is shown to users.
     pub shown: String,
     pub quantity: Option<Quantity>,
     /// True for a term that identifies one thing among others: `Maria`, `web-03`, the B of `rack B`.
     pub is_name: bool,
     pub negated: bool,
     pub part: Part,
-    /// The lines of opposites in the lexicon that contain this term.
+    /// The indexes of the lines that contain this term in the lexicon's list `opposite`.
     pub opposite: &'static [usize],
 }
 
@@ -85,7 +87,7 @@ fn plain(c: char) -> char {
     }
 }
 
-/// Splits at line ends, at sentence ends, at semicolons, and at commas before an opener.
+/// Splits at line ends, at sentence ends and at semicolons. Also splits at a comma before one of the `OPENERS`.
 fn clauses(text: &str) -> impl Iterator<Item = Vec<&str>> {
     text.lines().flat_map(|line| {
         let (mut clauses, mut clause, mut before) = (Vec::new(), Vec::new(), "");
@@ -103,7 +105,7 @@ fn clauses(text: &str) -> impl Iterator<Item = Vec<&str>> {
     })
 }
 
-/// `web-03`, `host-b` and `10.0.0.1` are one word. `hash-chained` and `32-core` are two.
+/// Splits compound words such as `hash-chained` and `32-core`. Does not split `web-03`, `host-b` or `10.0.0.1`.
 fn parts(word: &str) -> impl Iterator<Item = &str> {
     let (first, last) = word.rsplit_once('-').unwrap_or((word, ""));
     let has_digit = |part: &str| part.contains(|c: char| c.is_ascii_digit());
@@ -142,10 +144,10 @@ impl Reader {
         self.terms
     }
 
-    /// Reads a word. Returns how many of the following words were read with it.
+    /// Reads a word. Returns the number of extra words that were consumed, such as the unit after a number.
     fn take(&mut self, word: &str, shown: &str, proper: bool, next: Option<&str>) -> usize {
         let known = lexicon();
-        // The first word is never a verb: `build 412 failed`, `the build failed`.
+        // The first term is never a verb. For example, `build` is a noun in `the build failed`.
         if self.terms.is_empty() && self.verb.is_none() {
             self.verb = PRONOUNS.contains(&word).then_some(Part::Action);
         } else if self.verb != Some(Part::State) {
@@ -192,8 +194,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Compares the terms in their shown form. `!` marks a negated term, `|` the end of the subject, `;` the end of a
-    /// clause.
+    /// Compares the terms of `content` with `expected`, in their original spelling. `!` marks a negated term. `|` ends
+    /// the subject, and `;` ends a clause.
     fn check(content: &str, expected: &str) {
         let clause = |terms: &Vec<Term>| {
             let subject = terms.iter().filter(|term| term.part == Part::Subject).count();

@@ -1,8 +1,8 @@
 //! Combines the observations of many nodes into one report for each partition.
 //!
-//! Two observations belong to the same partition if their times overlap and they name a common node, either as the
-//! observer or as unreachable. A report has the id of its earliest observation. You can also look it up by the id of
-//! any other observation in it.
+//! Two observations belong to the same partition if their times overlap and both name the same node. This node can be
+//! the observer or an unreachable node. A report has the id of its earliest observation. You can also find the report
+//! by the id of any of its other observations.
 
 use crate::ordered::{OrderedMap, OrderedSet};
 
@@ -13,10 +13,10 @@ use super::sides::{OneWay, Side, WidestSplit};
 use crate::clock::NodeId;
 use crate::engine::partition::{Disputed, Lost, Moved, Observation};
 
-/// Observations up to this far apart can belong together. Hosts notice a partition up to two seconds late, and their
-/// clocks differ.
+/// The maximum time gap between two observations of the same partition. Hosts notice a partition up to two seconds
+/// late, and their clocks differ.
 pub const TOLERANCE_MS: u64 = 2_500;
-/// Most names of one kind in a report.
+/// The maximum length of each list of documents, locks or conflicts in a report.
 pub const NAMES_MAX: usize = 256;
 
 /// The report of one partition.
@@ -24,25 +24,25 @@ pub const NAMES_MAX: usize = 256;
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 pub struct Partition {
     pub id: String,
-    /// The time when it began, by the clocks of the observers, ms since the Unix epoch.
+    /// The start of the partition, in ms since the Unix epoch. The time comes from the clocks of the observers.
     pub from_ms: u64,
     pub until_ms: u64,
-    /// Every node that could not be reached has sent its own observation.
+    /// True if every node that was unreachable has sent its own observation.
     pub complete: bool,
     /// The nodes without an observation: they are still cut off, or they restarted meanwhile.
     pub silent: Vec<String>,
-    /// The sides at the moment when the most pairs of nodes were separated. The largest side comes first.
+    /// The sides at the moment when the number of separated node pairs was highest. The largest side comes first.
     pub sides: Vec<Side>,
     pub one_way: Vec<OneWay>,
-    /// Pairs that lost each other while other nodes of their side reached both.
+    /// Pairs of nodes that lost direct contact, but stayed connected through other nodes of their side.
     pub apart_within: Vec<[String; 2]>,
     /// The nodes that had not come back when the observations were written.
     pub away: Vec<String>,
     /// Documents that both sides changed.
     pub diverged: Counted,
-    /// Changed documents that are work: tasks, jobs, and others with fields that a quorum decides.
+    /// The changed tasks and jobs. Other changed documents also count if a quorum decides some of their fields.
     pub work: Counted,
-    /// Locks that got another holder: `name`, and the new `token`.
+    /// The locks whose holder changed. Each entry has the `name` of the lock and its new `token`.
     #[cfg_attr(feature = "schemars", schemars(with = "Vec<serde_json::Map<String, serde_json::Value>>"))]
     pub locks: Vec<Moved>,
     /// The number of conflicts between the sides.
@@ -57,7 +57,7 @@ pub struct Partition {
     pub disputed: Vec<Disputed>,
 }
 
-/// The number of documents, and some of their names, in order.
+/// The number of documents, and a sorted list of their names. The list may be incomplete.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 pub struct Counted {
@@ -73,7 +73,8 @@ pub struct ObservationSummary {
     pub observer: String,
     pub from_ms: u64,
     pub until_ms: u64,
-    /// `node`, `from_ms`, `until_ms`, and `restarted` if it came back as another process.
+    /// The nodes that the observer could not reach. Each entry has `node`, `from_ms` and `until_ms`. It also has
+    /// `restarted` if the node came back as a new process.
     #[cfg_attr(feature = "schemars", schemars(with = "Vec<serde_json::Map<String, serde_json::Value>>"))]
     pub lost: Vec<Lost>,
     pub reached: Vec<String>,
@@ -84,7 +85,7 @@ pub struct ObservationSummary {
     pub both: u64,
 }
 
-/// Combines observations, each with its id. The oldest partition comes first.
+/// Combines pairs of id and observation into reports. The oldest partition comes first.
 pub fn accounts(observations: &[(String, Observation)]) -> Vec<Partition> {
     let mut ordered: Vec<&(String, Observation)> = observations.iter().collect();
     ordered.sort_by(|(a, told), (b, other)| (told.from_ms, a).cmp(&(other.from_ms, b)));
@@ -94,8 +95,8 @@ pub fn accounts(observations: &[(String, Observation)]) -> Vec<Partition> {
 /// Groups observations that are sorted by time.
 fn grouped<'a>(ordered: &[&'a (String, Observation)]) -> Vec<Vec<&'a (String, Observation)>> {
     let mut groups = Groups { parents: (0..ordered.len()).collect() };
-    // For each node, the observation that names the node and ends last. A later observation that overlaps it in time
-    // joins its group.
+    // Several observations can name the same node. For each node, remember the observation that ends last. If a later
+    // observation of this node overlaps the remembered one, their groups are merged.
     let mut last: OrderedMap<&str, (u64, usize)> = OrderedMap::new();
     for (at, (_, told)) in ordered.iter().enumerate() {
         for node in told.lost.iter().map(|lost| lost.node.as_str()).chain([told.observer.as_str()]) {
@@ -115,7 +116,7 @@ fn grouped<'a>(ordered: &[&'a (String, Observation)]) -> Vec<Vec<&'a (String, Ob
     by_first.into_values().collect()
 }
 
-/// A union-find structure. The first member of a set represents it.
+/// A union-find structure. Each set is represented by its first member.
 struct Groups {
     parents: Vec<usize>,
 }
@@ -202,7 +203,7 @@ impl ObservationSummary {
     }
 }
 
-/// Each lock with the highest token that a node reports.
+/// Returns each lock with the highest token that any node reported for it.
 fn locks<'a>(told: impl Iterator<Item = &'a Observation>) -> Vec<Moved> {
     let mut tokens: OrderedMap<&str, u64> = OrderedMap::new();
     for Moved { name, token } in told.flat_map(|told| &told.locks) {

@@ -1,5 +1,5 @@
-//! Describes how a conflict between the sides of a partition was resolved. The node reads this from its list of
-//! conflicts. If the conflict is no longer listed, the node reads the note `conflicts/<id>`.
+//! Describes how a conflict between the sides of a partition was resolved. The node first checks its list of conflicts.
+//! If the conflict is no longer listed, the node reads the conflict's *note*: the document `conflicts/<id>`.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
@@ -9,9 +9,9 @@ use crate::engine::Replica;
 use crate::engine::conflicts::escalation;
 use crate::engine::partition::Disputed;
 
-/// Longer values are left out. Measured as JSON text.
+/// The maximum size of a value in a report, measured as JSON text. Larger values are left out.
 pub const VALUE_BYTES_MAX: usize = 256;
-/// The conflict is not listed and has no note, because an ordinary write ended it.
+/// The status of a conflict that was ended by an ordinary write. Such a conflict is not listed and has no note.
 const WRITTEN: &str = "written_since";
 
 /// A conflict, and its current state.
@@ -22,8 +22,9 @@ pub struct Dispute {
     pub document: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub field: Option<String>,
-    /// While the conflict is listed: `settled`, `open`, `no_quorum` or `unresolved`. Later, the status in its note:
-    /// `resolved`, `undone`, `reopened` or `escalated`. Without a note: `written_since`.
+    /// A conflict that is still listed is `settled`, `open`, `no_quorum` or `unresolved`. Afterwards, the status comes
+    /// from the document `conflicts/<id>`: `resolved`, `undone`, `reopened` or `escalated`. If this document does not
+    /// exist, the status is `written_since`.
     pub status: String,
     /// The resolver, or the author of the resolution.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -59,8 +60,8 @@ impl Dispute {
         let Some(note) = replica.view(&format!("{}/{}", escalation::COLLECTION, self.id)) else { return };
         let text = |key: &str| note.fields.get(key)?.as_str().map(str::to_owned);
         self.status = text("status").unwrap_or_else(|| WRITTEN.to_owned());
-        // The note of a conflict that was reopened or undone names two people. The later one is in `reopened_by` or
-        // `undone_by`.
+        // If a conflict was reopened or undone, its note names two people. Show the person who acted last. This name is
+        // in `reopened_by` or `undone_by`.
         self.by = text(&format!("{}_by", self.status)).or_else(|| text("by"));
         self.policy = text("policy");
         self.value = note.fields.get("value").filter(|_| self.status != "reopened").cloned();

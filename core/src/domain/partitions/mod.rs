@@ -1,16 +1,17 @@
-//! Reports on partitions: which nodes were on which side and for how long, which writes and work were affected, and how
-//! each conflict was resolved.
+//! Builds a report for each partition. The report shows the nodes on each side and the duration of the partition. It
+//! also lists the affected writes and work, and the resolution of each conflict.
 //!
 //! | | |
 //! |---|---|
 //! | [`account`] | combines the observations of many nodes |
-//! | `sides` | finds the sides at the moment when the most nodes had lost each other |
-//! | [`dispute`] | how a conflict between the sides was resolved |
+//! | `sides` | finds out which nodes were on which side |
+//! | [`dispute`] | describes how a conflict between the sides was resolved |
 //!
-//! A report is computed at each read, from replicated data: the observations that each node wrote when it reached the
-//! others again ([`engine::partition`](crate::engine::partition)), the conflicts and their notes, and the names of the
-//! members. It uses no clock, no failure detector and no ledger. So nodes with the same data print exactly the same
-//! report.
+//! Each node writes an observation when it reaches the others again ([`engine::partition`](crate::engine::partition)).
+//!
+//! A report is computed at each read. Its inputs are all replicated: the observations, the conflicts, the notes on
+//! conflicts, and the names of the members. The computation uses no clock, no failure detector and no ledger. So nodes
+//! with the same data print exactly the same report.
 
 pub mod account;
 pub mod dispute;
@@ -22,7 +23,7 @@ pub use sides::{OneWay, Side};
 
 use crate::engine::Replica;
 
-/// Reports on all partitions that this node has observations of. The oldest comes first.
+/// Builds the reports from all observations that this node has. The oldest partition comes first.
 pub fn partitions(replica: &Replica) -> Vec<Partition> {
     let mut partitions = accounts(&replica.observations());
     for partition in &mut partitions {

@@ -1,8 +1,10 @@
-//! Finds the sides of a partition at its widest moment.
+//! Finds out which nodes were on which side of a partition.
 //!
-//! Every observation lists the nodes that its observer lost, with times. The widest moment is the one with the most
-//! losses. At that moment, two nodes are on the same side if neither lost the other, or if other nodes connect them.
-//! One-way losses, and pairs that lost each other within one side, are reported separately.
+//! A *loss* is a period in which an observer could not reach another node. The *widest moment* of a partition is the
+//! moment with the highest number of losses. The sides are computed for this moment. Two nodes are on the same side if
+//! they reached each other, directly or through other nodes.
+//!
+//! The report also lists one-way losses, and losses between two nodes of the same side.
 
 use crate::ordered::{OrderedMap, OrderedSet};
 
@@ -10,18 +12,18 @@ use serde::{Deserialize, Serialize};
 
 use super::account::ObservationSummary;
 
-/// Extend each loss by this much at both ends, because hosts have different clocks and notice a partition at different
-/// times.
+/// This margin is added at both ends of each loss. Hosts have different clocks, and they notice a partition at
+/// different times.
 const BLUR_MS: u64 = 1_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 pub struct Side {
-    /// Node ids, in order.
+    /// The sorted ids of the nodes on this side.
     pub members: Vec<String>,
     /// True if a member reports that it reached a quorum. Null if no member has reported.
     pub quorum: Option<bool>,
-    /// The number of documents that this side changed before the sides met again, as far as nodes reported them.
+    /// The number of documents that this side changed during the partition. Only reported changes are counted.
     pub changed: u64,
 }
 
@@ -38,7 +40,7 @@ pub struct OneWay {
 pub(super) struct WidestSplit {
     pub sides: Vec<Side>,
     pub one_way: Vec<OneWay>,
-    /// Pairs that lost each other while other nodes of their side reached both.
+    /// Pairs of nodes that lost direct contact, but stayed connected through other nodes of their side.
     pub apart_within: Vec<[String; 2]>,
 }
 
@@ -72,7 +74,7 @@ fn side(members: &[&str], sides: usize, told: &[ObservationSummary]) -> Side {
     let is_member = |told: &&ObservationSummary| members.contains(&told.observer.as_str());
     let of_side: Vec<&ObservationSummary> = told.iter().filter(is_member).collect();
     let here = of_side.iter().map(|told| told.here);
-    // With two sides, each side learns exactly the changes of the other.
+    // If there are only two sides, all changes that the other side received came from this side.
     let learned = told.iter().filter(|told| sides == 2 && !is_member(told)).map(|told| told.there);
     Side {
         members: members.iter().map(|node| (*node).to_owned()).collect(),
@@ -81,7 +83,7 @@ fn side(members: &[&str], sides: usize, told: &[ObservationSummary]) -> Side {
     }
 }
 
-/// The losses at the first moment with the most of them, as pairs of observer and lost node.
+/// Returns the losses at the widest moment, as pairs `(observer, lost node)`. In a tie, the earliest moment wins.
 fn widest_losses(told: &[ObservationSummary]) -> OrderedSet<(&str, &str)> {
     let mut events: Vec<(u64, bool, (&str, &str))> = Vec::new();
     for told in told {

@@ -7,9 +7,9 @@
 //! | `progress` | `lww` | written by one worker at a time |
 //! | `cancel` | `flag` | a request on either side of a partition is kept |
 //!
-//! A task runs *at least once*. While attempts are left, it can run again: after a failed attempt, or if its worker
-//! does not report a result before the lease ends. In the second case, two workers may work on it at the same time, and
-//! the token tells them apart.
+//! A task runs *at least once*. It runs again if an attempt fails, or if the lease ends before the worker reports a
+//! result. `max_attempts` limits the number of runs. After a lease has ended, the old worker and the new worker may run
+//! the task at the same time. They have different tokens.
 
 pub mod queue;
 pub mod queue_index;
@@ -31,16 +31,16 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 
 pub const COLLECTION: &str = "tasks";
-/// The queue of a task without a queue name.
+/// The queue that is used if a task names no queue.
 pub const QUEUE_DEFAULT: &str = "default";
-/// Number of attempts if the task does not set it.
+/// The default for `max_attempts`.
 pub const ATTEMPTS_DEFAULT: u32 = 5;
 pub const ATTEMPTS_MAX: u32 = 1_000;
-/// The pause before the second attempt. It doubles before each further one.
+/// The pause before the second attempt. The pause doubles with each further attempt.
 pub const BACKOFF_DEFAULT: Duration = Duration::from_secs(1);
 /// The longest pause between two attempts.
 pub const BACKOFF_MAX: Duration = Duration::from_secs(3_600);
-/// Longest error of a failed attempt, bytes.
+/// The maximum length of the error text of a failed attempt, in bytes.
 pub const ERROR_MAX: usize = 4_096;
 
 /// A new task.
@@ -53,7 +53,7 @@ pub struct TaskSpec {
     pub payload: Json,
     /// Tasks with a higher priority are handed out first.
     pub priority: i64,
-    /// 1 to 1,000.
+    /// The maximum number of attempts, from 1 to 1,000.
     pub max_attempts: u32,
     /// The pause before the second attempt, at most an hour. It doubles before each further attempt.
     pub backoff_ms: u64,
@@ -115,7 +115,7 @@ impl TaskSpec {
     }
 }
 
-/// True if a document of the collection is a task. The others belong to agents of tasks.
+/// True if the document with this id is a task. The collection also holds documents of the agents that work on tasks.
 pub fn is_task(id: &str) -> bool {
     !id.contains("/agents/")
 }

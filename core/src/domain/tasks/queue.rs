@@ -10,9 +10,9 @@ use crate::engine::Replica;
 use crate::engine::consensus::decision::check_lease;
 use crate::ordered::OrderedSet;
 
-/// Longest time that a request waits for a task.
+/// The maximum time that a request waits for a task.
 pub const WAIT_MAX: Duration = Duration::from_secs(600);
-/// After this many failed attempts to claim a task, wait for the next change.
+/// The maximum number of failed claims in a row. At this limit, the request waits before it tries again.
 const LOST_MAX: usize = 64;
 /// A waiting request checks again after this time, even without a change.
 const LOOK: Duration = Duration::from_millis(400);
@@ -33,8 +33,8 @@ impl<H: Host> Queue<H> {
         &self.name
     }
 
-    /// Claims a task for this worker, for one lease. Waits for a task for at most `wait`. Returns `None` if there was
-    /// none.
+    /// Claims a task for this worker, for the duration `lease`. Returns `None` if no task becomes available within the
+    /// duration `wait`.
     pub async fn claim(
         &self,
         worker: &str,
@@ -47,7 +47,7 @@ impl<H: Host> Queue<H> {
         self.host.look(Replica::check_quorum).map_err(DecideError::from)?;
         let deadline = self.host.clock() + wait.min(WAIT_MAX);
         loop {
-            // Read the counter first: every later change wakes this request.
+            // Read the change counter before trying to claim, so that every later change wakes this request.
             let changes = self.host.changes();
             if let Some(claim) = self.claim_now(worker, lease).await? {
                 return Ok(Some(claim));
@@ -101,13 +101,14 @@ impl<H: Host> Queue<H> {
         at_ms.map_or(Duration::MAX, |at_ms| Duration::from_millis(at_ms.saturating_sub(now_ms).max(1)))
     }
 
-    /// The position of this node among the members that it sees. Each node starts at a different task.
+    /// The position of this node among the members that it sees. In a contended queue, the position decides which task
+    /// the node tries first.
     fn rank(&self) -> usize {
         self.host.look(|replica| replica.neighbours().filter(|other| *other < replica.id().node).count())
     }
 }
 
-/// A task that is hidden in the index until its claim has an outcome.
+/// A task that this node is trying to claim. The index hides the task from other requests until this value is dropped.
 struct Picked<'a, H: Host> {
     host: &'a H,
     id: String,

@@ -14,13 +14,13 @@ use crate::ordered::{OrderedMap, OrderedSet};
 /// The number of tasks in each state.
 pub type Depth = OrderedMap<TaskState, u64>;
 
-/// After losing a task to another node, treat the queue as contended for this long, ms.
+/// The time for which a queue counts as contended after this node lost a task to another node.
 const CONTENDED_MS: u64 = 500;
-/// In a contended queue, each node starts this many tasks further down than the node before it. A node requests about
-/// this many tasks at the same time.
+/// In a contended queue, a node skips `rank * CLAIM_STRIDE` tasks. The stride is roughly the number of tasks that one
+/// node claims at the same time.
 const CLAIM_STRIDE: usize = 4;
 
-/// Takes about 200 bytes for each task.
+/// The index uses about 200 bytes of memory for each task.
 #[derive(Debug, Default)]
 pub struct QueueIndex {
     /// The last change that the index contains. `None` before the first call of `look`.
@@ -31,7 +31,7 @@ pub struct QueueIndex {
     busy: OrderedSet<String>,
     /// Pending tasks that somebody asked to cancel.
     unwanted: OrderedSet<String>,
-    /// Tasks that a worker has.
+    /// Tasks that are held by a worker.
     held: OrderedSet<String>,
 }
 
@@ -42,7 +42,7 @@ struct Brief {
     state: TaskState,
     cancel: bool,
     place: Place,
-    /// No worker gets the task before this time, ms of the monotonic clock.
+    /// No worker gets the task before this time. The time is in ms on the monotonic clock.
     due_ms: u64,
 }
 
@@ -54,7 +54,7 @@ struct PendingQueue {
     depth: Depth,
     /// Tasks that can be handed out, in order.
     ready: OrderedSet<(Place, String)>,
-    /// Tasks that are not due yet, by due time.
+    /// Tasks that are not due yet, sorted by due time.
     later: OrderedSet<(u64, String)>,
     /// Until this time, other nodes probably ask for the same tasks.
     contended_until_ms: u64,
@@ -128,8 +128,9 @@ impl QueueIndex {
         self.tasks.insert(id.to_owned(), brief);
     }
 
-    /// Picks a due task and hides it until it is put back. Normally this is the first task. In a contended queue it is
-    /// one of equal priority further down, so that nodes do not collide. `rank`: this node's position among members.
+    /// Picks a task that is due, and hides it until `put_back` is called. Normally it picks the first task. In a
+    /// contended queue, it picks a later task of the same priority, so that nodes do not collide. `rank` is the
+    /// position of this node among the members.
     pub fn pick(&mut self, queue: &str, rank: usize, shunned: &OrderedSet<String>, now_ms: u64) -> Option<String> {
         let pending = self.queues.get_mut(queue)?;
         pending.move_due(now_ms, &self.tasks);
@@ -143,8 +144,8 @@ impl QueueIndex {
         Some(id)
     }
 
-    /// Marks the queue as contended, because another node got the task. The mark expires, because the other nodes may
-    /// have stopped asking.
+    /// Marks the queue as contended after another node won a task. The mark expires, because the other nodes may stop
+    /// claiming tasks.
     pub fn note_lost(&mut self, queue: &str, now_ms: u64) {
         if let Some(pending) = self.queues.get_mut(queue).filter(|pending| pending.contended_until_ms <= now_ms) {
             pending.contended_until_ms = now_ms + CONTENDED_MS;
@@ -155,7 +156,7 @@ impl QueueIndex {
         self.busy.remove(id);
     }
 
-    /// When the next task of the queue is due, ms.
+    /// The time when the next task of the queue is due, in ms on the monotonic clock.
     pub fn next_ms(&self, queue: &str) -> Option<u64> {
         self.queues.get(queue)?.later.first().map(|(at_ms, _)| *at_ms)
     }
@@ -164,12 +165,12 @@ impl QueueIndex {
         self.queues.iter().map(|(queue, pending)| (queue.as_str(), &pending.depth))
     }
 
-    /// Tasks that a worker has.
+    /// Tasks that are held by a worker.
     pub fn held(&self) -> impl Iterator<Item = &str> {
         self.held.iter().map(String::as_str)
     }
 
-    /// Pending tasks to cancel.
+    /// Pending tasks that somebody asked to cancel.
     pub fn unwanted(&self) -> impl Iterator<Item = &str> {
         self.unwanted.iter().map(String::as_str)
     }
@@ -177,7 +178,7 @@ impl QueueIndex {
 
 impl Brief {
     fn of(task: &Task, age_ms: u64, now: Now) -> Self {
-        // Without this limit, a task from a host whose clock is ahead would wait behind all later tasks.
+        // The clock of the task's creator may be ahead. Without this limit, the task would wait behind newer tasks.
         let created_ms = task.created_ms.min(now.wall_ms.saturating_sub(age_ms) + STAMP_ERROR_MS);
         Self {
             queue: task.queue.clone(),
@@ -210,7 +211,7 @@ impl PendingQueue {
         self.later.remove(&(brief.due_ms, id.to_owned()));
     }
 
-    /// Moves the tasks that are due now to `ready`.
+    /// Moves all due tasks from `later` to `ready`.
     fn move_due(&mut self, now_ms: u64, tasks: &OrderedMap<String, Brief>) {
         while self.later.first().is_some_and(|(at_ms, _)| *at_ms <= now_ms) {
             let Some((_, id)) = self.later.pop_first() else { return };

@@ -1,4 +1,4 @@
-//! The states of a task, and the changes between them.
+//! The states of a task, and the transitions between them.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,14 +11,14 @@ use crate::domain::name::shortened;
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum TaskState {
-    /// The task waits for its first attempt, or for another.
+    /// The task waits for its first attempt or for a retry.
     Pending,
-    /// A worker has the task.
+    /// A worker has claimed the task, but has not reported a start yet.
     Claimed,
     /// A worker has begun the task.
     Running,
     Done,
-    /// All attempts failed: a dead letter.
+    /// The task failed, and is not retried automatically (a dead letter).
     Failed,
     Cancelled,
 }
@@ -43,8 +43,8 @@ impl TaskState {
         match (self, next) {
             (Pending, Claimed | Cancelled) => true,
             (Claimed, Running) => true,
-            // The task ended, or it returns to the queue: the worker gave it back, it failed and is retried, or its
-            // worker was lost.
+            // The task ends or returns to the queue. It returns if the worker gave it back, if the attempt failed, or
+            // if the worker was lost.
             (Claimed | Running, Done | Failed | Cancelled | Pending) => true,
             // A user retries the task.
             (Failed, Pending) => true,

@@ -1,5 +1,5 @@
-//! A task as read from its document, and the decisions about it. Each [`Decision`] applies only if the task has not
-//! changed since it was read.
+//! Reads a task from its document, and builds the quorum decisions that change it. Each [`Decision`] applies only if
+//! the task has not changed since it was read.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
@@ -23,32 +23,32 @@ pub struct Task {
     pub payload: Json,
     pub priority: i64,
     pub created_ms: u64,
-    /// How often the task was claimed.
+    /// The number of attempts so far, including the current one.
     pub attempt: u32,
     pub max_attempts: u32,
     pub backoff_ms: u64,
-    /// No worker gets the task before this time, in milliseconds since the Unix epoch. The time is by the clock of the
-    /// node that answers the request.
+    /// No worker gets the task before this time, in milliseconds since the Unix epoch. The time refers to the clock of
+    /// the node that answers the request.
     pub not_before_ms: u64,
-    /// The worker that has the task, or had it when it ended.
+    /// The worker that holds the task. After the task has ended, this is its last worker.
     pub worker: Option<String>,
     pub progress: Option<Json>,
     pub result: Option<Json>,
     /// Why the last attempt failed.
     pub error: Option<String>,
-    /// The token of the last worker that ended its attempt.
+    /// The fencing token that was used most recently to report the end of an attempt.
     pub ended_under: Option<u64>,
-    /// The worker has to stop.
+    /// True if somebody asked to cancel the task. Its worker must stop.
     pub cancel: bool,
     /// The state of the worker's lease, as the answering node knows it. Missing if no worker has the task.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseState>,
-    /// Fields that may have changed, because this node reaches no quorum.
+    /// The fields that may be outdated because this node reaches no quorum.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stale: Vec<String>,
 }
 
-/// How a worker ends its work on a task.
+/// The outcome that a worker reports for its attempt.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Ended {
     Done {
@@ -93,8 +93,8 @@ impl Task {
         }
     }
 
-    /// The delay of a pending task, in ms, and the field whose write starts the delay. The delay does not depend on the
-    /// writer's time of day, because the writer's clock may be wrong.
+    /// Returns a field name and the delay of a pending task in ms. The delay starts when this field is written. A
+    /// duration is used instead of a time of day, because the writer's clock may be wrong.
     pub(super) fn delay(&self, fields: &Map<String, Json>) -> Option<(&'static str, u64)> {
         if fields.contains_key("not_before_ms") {
             return Some(("not_before_ms", self.backoff_ms()));
@@ -102,7 +102,7 @@ impl Task {
         fields.get("created_ms").map(|_| ("from_ms", self.not_before_ms.saturating_sub(self.created_ms)))
     }
 
-    /// Assigns the task to a worker for one lease.
+    /// Assigns the task to a worker for the duration of a lease.
     pub fn claim(&self, take: Take, now_ms: u64) -> Result<Decision, TaskError> {
         check_worker(&take.holder)?;
         self.check(self.state == TaskState::Pending, "claimed", "pending")?;
@@ -145,8 +145,8 @@ impl Task {
         Ok(Decision { token: Some(token), release: true, ..decision })
     }
 
-    /// True if the task already ended like this under this token. The worker then repeats its report because the answer
-    /// was lost.
+    /// True if this outcome is already recorded under this token. A worker repeats its report if the first answer was
+    /// lost.
     pub fn has_ended(&self, token: u64, ended: &Ended) -> bool {
         let is_so = match ended {
             Ended::Done { result } => {
@@ -175,13 +175,13 @@ impl Task {
         Ok(Decision { take: Some(take), release: true, ..decision })
     }
 
-    /// Cancels a task that no worker has.
+    /// Cancels a pending task.
     pub fn cancel(&self) -> Result<Decision, TaskError> {
         self.check(self.state == TaskState::Pending, "cancelled", "pending")?;
         Ok(self.becomes(TaskState::Cancelled, []))
     }
 
-    /// Puts a task back into the queue after all its attempts failed.
+    /// Puts a failed task back into the queue, and resets its number of attempts.
     pub fn retry(&self) -> Result<Decision, TaskError> {
         self.check(self.state == TaskState::Failed, "tried again", "failed")?;
         if self.cancel {
@@ -199,7 +199,7 @@ impl Task {
         Edit::Set { field: "progress".into(), value: progress }
     }
 
-    /// The pause before the next attempt, ms.
+    /// The pause before the next attempt, in ms.
     pub fn backoff_ms(&self) -> u64 {
         let doubled = self.attempt.saturating_sub(1).min(32);
         self.backoff_ms.saturating_mul(1 << doubled).min(BACKOFF_MAX.as_millis() as u64)
@@ -230,8 +230,8 @@ impl Task {
     }
 }
 
-/// Prepares a task from a backup. If a worker had it, it becomes pending, and the unfinished attempt does not count. If
-/// the task has a delay, the delay still ends at the same time.
+/// Adjusts the fields of a task that is restored from a backup. A claimed or running task becomes pending, and its
+/// unfinished attempt does not count. A delayed task keeps its original due time.
 pub fn restored(mut fields: Map<String, Json>, now_ms: u64) -> Map<String, Json> {
     let task = Task::of("", &fields, Vec::new());
     if fields.contains_key("from_ms") && fields.contains_key("created_ms") {
@@ -248,8 +248,8 @@ pub fn restored(mut fields: Map<String, Json>, now_ms: u64) -> Map<String, Json>
     fields
 }
 
-/// The fields that a quorum must decide for a restored task. `here`: the task's fields in this cluster. If anything was
-/// decided here already, nothing is decided again, so that a completed task does not start again.
+/// Builds the quorum decision for a restored task. `here` contains the task's current fields in this cluster. If this
+/// cluster has already decided one of these fields, the decision is empty. So a completed task does not start again.
 pub fn decision_of_backup(set: Vec<(String, Option<Json>)>, here: &Map<String, Json>) -> Decision {
     if DECIDED.iter().any(|field| here.contains_key(*field)) {
         return Decision::default();
@@ -286,7 +286,7 @@ mod tests {
         Task::of("t", fields.as_object().unwrap(), Vec::new())
     }
 
-    /// Applies a decision to a task. Panics if its tests fail.
+    /// Applies a decision to a task. Panics if the task does not meet the conditions in `decision.tests`.
     fn after(task: &Task, decision: &Decision) -> Task {
         let now = [("state", said(task.state)), ("attempt", counted(task.attempt))];
         for (field, value) in &decision.tests {

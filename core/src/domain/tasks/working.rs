@@ -1,4 +1,4 @@
-//! The workflow of a task: claim, start, end, cancel. A quorum makes sure that only one worker at a time has it.
+//! The workflow of a task: claim, start, end, cancel. A quorum ensures that only one worker at a time holds the task.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::domain::leases::{Grant, LockError, lease_of, read_lock, renew};
 use crate::domain::write::{WriteError, check_fence};
 use crate::engine::consensus::{AskError, Decision, Lock, Take};
 
-/// Number of attempts if the task changes during a decision.
+/// The maximum number of tries for one decision. A decision is retried if the task changed in the meantime.
 const TRIES_MAX: usize = 4;
 
 #[derive(Clone, Debug)]
@@ -20,7 +20,7 @@ pub struct Tasks<H> {
     pub host: H,
 }
 
-/// A claimed task. Pass the token to each resource that the work writes to. The resource must refuse lower tokens.
+/// A claimed task. Send the token with each write to an external resource. The resource must refuse lower tokens.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Claim<T> {
     pub task: Task,
@@ -32,7 +32,7 @@ pub struct Claim<T> {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Extended<T> {
     pub grant: Grant<T>,
-    /// True if the worker must stop and report that it did.
+    /// True if somebody asked to cancel the task. The worker must stop, and report the task as cancelled.
     pub cancel: bool,
 }
 
@@ -76,8 +76,9 @@ impl<H: Host> Tasks<H> {
         task
     }
 
-    /// Asks a quorum to give the task to this worker for one lease. Start the task after this returns. Stop before the
-    /// lease ends, unless it was extended. A [`LeaseKeeper`](crate::domain::leases::LeaseKeeper) warns in time.
+    /// Asks a quorum to give the task to this worker for the duration `lease`. Start the work only after this call
+    /// returns. Before the lease ends, either extend the lease or stop the work. A
+    /// [`LeaseKeeper`](crate::domain::leases::LeaseKeeper) warns you before the lease ends.
     pub async fn claim(&self, id: &str, worker: &str, lease: Duration) -> Result<Claim<H::Time>, TasksError> {
         let claimed = self.take(id, worker, lease).await;
         if let Err(TasksError::Task(TaskError::State { state, .. })) = &claimed
@@ -89,7 +90,7 @@ impl<H: Host> Tasks<H> {
         claimed
     }
 
-    /// Like [`Tasks::claim`], but does not look up the worker that has the task.
+    /// Works like [`Tasks::claim`]. But if the task is already claimed, this function does not look up its holder.
     pub async fn take(&self, id: &str, worker: &str, lease: Duration) -> Result<Claim<H::Time>, TasksError> {
         check_fence(&self.host)?;
         let request = self.host.draw();
@@ -130,8 +131,8 @@ impl<H: Host> Tasks<H> {
         }
     }
 
-    /// Cancels a task. If no worker has it and a quorum is reachable, the task is cancelled when this returns.
-    /// Otherwise it is cancelled when its worker hears of the request, or when that worker is lost.
+    /// Cancels a task. A pending task is cancelled at once, or as soon as a quorum is reachable. A claimed or running
+    /// task is cancelled when its worker learns of the request, or when that worker is lost.
     pub async fn cancel(&self, id: &str) -> Result<Task, TasksError> {
         let task = self.get(id)?;
         if !task.cancel && task.state.may_become(TaskState::Cancelled) {
@@ -147,12 +148,12 @@ impl<H: Host> Tasks<H> {
         }
     }
 
-    /// Puts a task back into the queue after all its attempts failed.
+    /// Puts a failed task back into the queue, and resets its number of attempts.
     pub async fn retry(&self, id: &str) -> Result<Task, TasksError> {
         Ok(self.decide(id, Task::retry).await?.0)
     }
 
-    /// Replaces an error about the task's state by `NotHolder` if the worker no longer has the task.
+    /// If the worker no longer holds the task, replaces a `TaskError::State` with `NotHolder`.
     async fn or_refused(&self, id: &str, token: u64, told: Result<Task, TasksError>) -> Result<Task, TasksError> {
         let Err(TasksError::Task(TaskError::State { .. })) = &told else { return told };
         let address = address(id)?;
@@ -164,7 +165,7 @@ impl<H: Host> Tasks<H> {
         }
     }
 
-    /// Asks a quorum to decide about the task as this node knows it. Retries if the task had changed.
+    /// Plans a decision from this node's copy of the task, and sends it to a quorum. Retries if the copy was outdated.
     pub(super) async fn decide(
         &self,
         id: &str,
@@ -196,15 +197,15 @@ impl<H: Host> Tasks<H> {
         Err(TasksError::Contended(id.to_owned()))
     }
 
-    /// Takes the task from its worker if this node saw the lease end. The task returns to the queue if attempts are
-    /// left.
+    /// Takes the task from its worker if this node has seen that the lease expired. The task returns to the queue if it
+    /// has attempts left.
     pub async fn take_back(&self, id: &str) -> Result<Task, TasksError> {
         let holder = self.host.look(|replica| replica.id().node.to_string());
         let take = Take { holder, lease: Duration::from_secs(1), request: self.host.draw() };
         Ok(self.decide(id, |task| task.lapse(take.clone())).await?.0)
     }
 
-    /// Cancels a task that no worker has.
+    /// Cancels a pending task.
     pub async fn discard(&self, id: &str) -> Result<Task, TasksError> {
         Ok(self.decide(id, Task::cancel).await?.0)
     }

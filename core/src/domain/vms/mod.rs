@@ -28,9 +28,9 @@ use crate::engine::consensus::{Decision, LeaseState, Take};
 use crate::ordered::{OrderedMap, OrderedSet};
 
 pub const COLLECTION: &str = "vms";
-/// The rule of the built-in schema that a VM breaks if two hosts report that they run it.
+/// The name of a rule in the built-in schema. The rule is violated if two hosts report that they run the same VM.
 pub const ONE_HOST: &str = "one host runs a vm";
-/// Most disks, interfaces and snapshots of one VM.
+/// The maximum number of disks of one VM. The same limit applies to its interfaces and to its snapshots.
 pub const PARTS_MAX: usize = 64;
 /// The state of a VM after its host's lease ended.
 pub const EXPIRED: &str = "expired";
@@ -94,7 +94,7 @@ pub struct VmSpec {
     pub network: OrderedMap<String, Json>,
 }
 
-/// A planned migration: the host that runs the VM, and the host that is to run it.
+/// A planned migration of a VM from its current host to a new host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 pub struct Migration {
@@ -115,7 +115,7 @@ impl Migration {
 pub struct Vm {
     pub id: String,
     pub power: Power,
-    /// The host that runs the VM, as a quorum decided. `None`: no host.
+    /// The host to which a quorum assigned the VM, if any.
     pub host: Option<String>,
     pub migration: Option<Migration>,
     pub size: Option<Size>,
@@ -125,7 +125,7 @@ pub struct Vm {
     pub snapshots: OrderedSet<String>,
     pub hidden_snapshots: OrderedSet<String>,
     pub restarts: i64,
-    /// The hosts that report that they run the VM. More than one means a split brain.
+    /// The hosts that report that they run the VM. If there are several, the VM has a split brain.
     pub running_on: OrderedSet<String>,
     /// The token under which each host in `running_on` runs the VM.
     pub running_under: OrderedMap<String, u64>,
@@ -216,7 +216,7 @@ impl Vm {
         self.running_on.len() > 1
     }
 
-    /// True if the lease of the last host ended before that host reported a stop. Another worker may run the VM.
+    /// True if the lease of the last host ended before that host reported a stop. Another worker can now take the VM.
     pub fn is_expired(&self) -> bool {
         match self.host {
             Some(_) => self.lease == Some(LeaseState::Expired),
@@ -229,8 +229,8 @@ impl Vm {
         if self.is_expired() { EXPIRED } else { self.power.name() }
     }
 
-    /// True if this host runs the VM under this token, so that it may report a stop. `None` if an older version started
-    /// the VM and recorded no token.
+    /// True if this host runs the VM under this token. Only such a host may report a stop. Returns `None` if an older
+    /// version of Folkmoot started the VM and recorded no token.
     pub fn runs_under(&self, host: &str, token: u64) -> Option<bool> {
         match self.running_under.get(host) {
             _ if !self.running_on.contains(host) => Some(false),
@@ -276,21 +276,21 @@ impl Vm {
         if from == to { Err(VmError::There(from)) } else { Ok(Migration { from, to: to.to_owned() }) }
     }
 
-    /// Assigns the VM to a worker for one lease. This ends an earlier migration.
+    /// Assigns the VM to a worker for the duration of a lease. Also clears any planned migration.
     pub fn run(take: Take) -> Decision {
         let set = vec![("host".to_owned(), Some(take.holder.as_str().into())), ("migration".to_owned(), None)];
         Decision { take: Some(take), set, ..Decision::default() }
     }
 
-    /// Takes the VM from a host whose lease ended. The VM reads as `expired` until another host runs it, or until the
-    /// last host reports a stop.
+    /// Takes the VM from a host whose lease ended. The VM has the state `expired` until another host runs it, or until
+    /// the last host reports a stop.
     pub fn lapse(&self, take: Take) -> Option<Decision> {
         let host = self.host.as_deref()?;
         let (tests, set) = (vec![("host".to_owned(), Some(host.into()))], vec![("host".to_owned(), None)]);
         Some(Decision { take: Some(take), tests, set, release: true, ..Decision::default() })
     }
 
-    /// Releases the VM for the worker that has it under this token.
+    /// Releases the VM. The decision applies only if this worker holds the VM under this token.
     pub fn free(worker: &str, token: u64) -> Decision {
         let (tests, set) = (vec![("host".to_owned(), Some(worker.into()))], vec![("host".to_owned(), None)]);
         Decision { token: Some(token), tests, set, release: true, ..Decision::default() }
@@ -300,14 +300,14 @@ impl Vm {
 /// Fields that only the host of a VM writes.
 pub const OF_ITS_HOST: [&str; 3] = ["power_state", "running_on", "running_under"];
 
-/// True if a host runs the VM, as a quorum decided or as a host reports.
+/// True if a quorum has assigned the VM to a host, or if a host reports that it runs the VM.
 pub fn is_run(fields: &Map<String, Json>) -> bool {
     let says_so = |field: &str| fields.get(field).is_some_and(|json| json != &json!([]) && !json.is_null());
     says_so("host") || says_so("running_on")
 }
 
-/// The fields after a write of the whole document. While a host runs the VM, the fields that only this host writes are
-/// kept, unless the write names them.
+/// Returns the fields to store when a write replaces the whole document. If a host runs the VM, the fields in
+/// [`OF_ITS_HOST`] keep their values, unless the write sets them.
 pub fn put_over(mut fields: Map<String, Json>, here: &Map<String, Json>) -> Map<String, Json> {
     if is_run(here) {
         for field in OF_ITS_HOST {
@@ -319,7 +319,8 @@ pub fn put_over(mut fields: Map<String, Json>, here: &Map<String, Json>) -> Map<
     fields
 }
 
-/// Prepares a VM from a backup: it is stopped and has no host. If no host ran the VM, its power state is unchanged.
+/// Adjusts the fields of a VM that is restored from a backup. If a host was running the VM, the VM becomes `stopped`
+/// and loses its host. Any other VM keeps its power state.
 pub fn restored(mut fields: Map<String, Json>) -> Map<String, Json> {
     if is_run(&fields) {
         fields.insert("power_state".to_owned(), Power::Stopped.name().into());
@@ -330,8 +331,8 @@ pub fn restored(mut fields: Map<String, Json>) -> Map<String, Json> {
     fields
 }
 
-/// The edits when a host starts a VM, or reports again that it runs. They write the power state even if it is `running`
-/// already. Otherwise a `stopped` that the previous host writes at the same time would win.
+/// Returns the edits that mark the VM as running on a host. The edits write the power state even if it is already
+/// `running`. The previous host may write `stopped` concurrently, and that write must not win.
 pub fn started(vm: &Vm, worker: &str, token: u64) -> Vec<Edit> {
     let field = || "power_state".to_owned();
     let anew = (vm.power == Power::Running).then(|| Edit::Unset { field: field() });
@@ -343,7 +344,8 @@ pub fn started(vm: &Vm, worker: &str, token: u64) -> Vec<Edit> {
     anew.into_iter().chain(runs).collect()
 }
 
-/// The edits when a host has stopped a VM. If another host reports that it runs the VM, the power state is unchanged.
+/// Returns the edits that mark the VM as stopped on a host. The power state stays unchanged if another host
+/// reports that it runs the VM.
 pub fn stopped(vm: &Vm, worker: &str) -> Vec<Edit> {
     let mut edits = vec![Edit::Remove { field: "running_on".into(), value: worker.into() }];
     if vm.running_under.contains_key(worker) {

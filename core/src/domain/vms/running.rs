@@ -1,5 +1,8 @@
-//! Runs each VM on one worker at a time. To start a VM, the workflow finds room, asks a quorum, and writes that the VM
-//! runs. To stop a VM, it writes that the VM is stopped, releases the room, and tells the quorum.
+//! Runs each VM on one worker at a time.
+//!
+//! To start a VM, the workflow reserves capacity, gets the lock from a quorum, and marks the VM as running. To stop a
+//! VM, it marks the VM as stopped, and then releases the capacity and the lock. In function names, *room* means
+//! reserved capacity.
 
 use std::time::Duration;
 
@@ -16,9 +19,9 @@ use crate::engine::Replica;
 use crate::engine::consensus::{AskError, Lock, Take};
 use crate::engine::hooks::Mutant;
 
-/// Interval at which a waiting request checks if the VM is free.
+/// The interval at which a waiting request checks if the VM is free.
 const LOOK: Duration = Duration::from_millis(100);
-/// Longest time that a request waits for a VM.
+/// The maximum time that a request waits for a VM.
 pub const WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// The virtual machines of the cluster.
@@ -40,8 +43,8 @@ pub struct VmRun<T> {
 /// The result of stopping a VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VmStop {
-    /// `None` if the VM is free. Otherwise the reason why the voters did not release it. The VM is then stopped, but
-    /// becomes free only when its lease ends.
+    /// The reason why the voters did not release the VM, or `None` if they released it. An unreleased VM is stopped,
+    /// but it becomes free only when its lease ends.
     pub unreleased: Option<DecideError>,
 }
 
@@ -74,10 +77,12 @@ impl<H: Host> Vms<H> {
         Self { host }
     }
 
-    /// Asks a quorum to let this worker run the VM for one lease. While another worker runs it, this waits for at most
-    /// `wait`. Start the VM after this returns. Stop it before the lease ends, unless the lease was renewed.
+    /// Asks a quorum to let this worker run the VM for the duration `lease`. If another worker runs the VM, the call
+    /// waits, with `wait` as its timeout. Start the VM only after the call returns. Before the lease ends, either renew
+    /// the lease or stop the VM.
     ///
-    /// If the worker has a capacity, it must have room for the VM. The VM keeps the room until it is stopped.
+    /// If the worker has a capacity limit, the VM must fit into the free capacity. The VM keeps its reservation until
+    /// it is stopped.
     pub async fn run(
         &self,
         id: &str,
@@ -88,7 +93,7 @@ impl<H: Host> Vms<H> {
         check_worker(worker)?;
         let deadline = self.host.clock() + wait.min(WAIT_MAX);
         loop {
-            // If the caller stops waiting, the attempt still runs to its end. Otherwise it could leave room reserved.
+            // The attempt finishes even if the caller stops waiting. An aborted attempt could leak a reservation.
             let (vms, id, worker) = (self.clone(), id.to_owned(), worker.to_owned());
             let attempt = self.host.to_end(async move { vms.attempt(&id, &worker, lease).await }).await;
             match attempt {
@@ -100,7 +105,7 @@ impl<H: Host> Vms<H> {
         }
     }
 
-    /// Returns when the VM may be free, or at the deadline.
+    /// Waits until the VM appears to be free, or until the deadline.
     async fn await_free(&self, address: &Address, deadline: H::Time) {
         let name = address.as_str();
         loop {
@@ -122,7 +127,7 @@ impl<H: Host> Vms<H> {
         let (Err(error), Some(placed)) = (&run, placed) else { return run };
         let runs_there = matches!(error, VmsError::Runs { worker: holder, .. } if holder == worker);
         if runs_there && !vm.running_on.contains(worker) {
-            // Another request has started the VM on this worker, and may be using this room.
+            // Another request has started the VM on this worker, and may be using this reservation.
             self.host.accounts().doubt(worker, &placed.thing);
         } else if let Err(error) = Capacities::on(self.host.clone()).withdraw(worker, &placed).await {
             tracing::warn!(id, worker, %error, "cannot release the room of a VM that did not start");
@@ -130,7 +135,7 @@ impl<H: Host> Vms<H> {
         run
     }
 
-    /// Makes room for the VM on the worker. Returns the placement, unless the VM already had room there.
+    /// Reserves capacity for the VM on the worker. Returns the reservation only if it is new.
     async fn find_room(&self, vm: &Vm, worker: &str) -> Result<Option<Placed>, VmsError> {
         let capacity = Capacities::on(self.host.clone());
         let read = match capacity.read(worker) {
@@ -153,7 +158,7 @@ impl<H: Host> Vms<H> {
         Ok(Some(placed).filter(|_| is_new))
     }
 
-    /// Releases VM room that is reserved but unused. Earlier processes and failed requests can leave such room.
+    /// Releases unused reservations of VMs. Earlier processes and failed requests can leave such reservations behind.
     pub async fn leave_unused_room(&self, read: &Capacity) -> Result<(), EscrowError> {
         let capacity = Capacities::on(self.host.clone());
         for placed in read.placements().0.iter().filter(|placed| capacity.is_left_behind(placed)) {
@@ -176,20 +181,22 @@ impl<H: Host> Vms<H> {
         Ok(())
     }
 
-    /// True if neither the document nor a quorum says that the VM runs on the worker, and no request is starting it.
+    /// True if the VM does not run on the worker, and no request is starting it. Checks the local
+    /// document first, and then asks a quorum.
     async fn is_unused(&self, placed: &Placed, worker: &str) -> Result<bool, EscrowError> {
         let Some((COLLECTION, id)) = placed.thing.split_once('/') else { return Ok(false) };
         let runs = self.get(id).is_ok_and(|vm| vm.running_on.contains(worker));
         if runs || !self.host.look(Replica::has_quorum) {
             return Ok(false);
         }
-        // The process that asked for the VM may have died before it wrote that the VM runs.
+        // A process may have got the lock, and then died before it marked the VM as running.
         let decided = read_decided(&self.host, &address(id)?).await?;
         let is_its_host = decided.fields.get("host").and_then(Json::as_str) == Some(worker);
         Ok(!is_its_host && !self.host.accounts().is_moving(&placed.thing))
     }
 
-    /// Releases the room of a VM. If that fails, the VM still counts as stopped, and an operator must release the room.
+    /// Releases the reservation of a VM. After a failure, the VM still counts as stopped, and an operator must release
+    /// the reservation.
     async fn leave_room(&self, id: &str, worker: &str) {
         match Capacities::on(self.host.clone()).release(worker, &thing(id)).await {
             Ok(_) | Err(EscrowError::NoWorker(_)) => {}
@@ -212,8 +219,8 @@ impl<H: Host> Vms<H> {
         };
         let grant = decided.grant.ok_or(DecideError::Ask(AskError::Unknown))?;
         let written = self.write(&address, started(&self.get(id)?, worker, grant.token)).await;
-        // The worker gets an error and does not start the VM, so release it for others. After `NotDurable` the others
-        // already read that the VM runs, so its lease must end first.
+        // If the write failed, the worker does not start the VM. So release the VM for other workers. `NotDurable` is
+        // an exception: other nodes already see the VM as running, so they must wait until the lease ends.
         if written.as_ref().is_err_and(|error| !matches!(error, WriteError::NotDurable(_))) {
             let _ = decide(&self.host, self.host.draw(), &address, &Vm::free(worker, grant.token)).await;
         }
@@ -225,8 +232,8 @@ impl<H: Host> Vms<H> {
         Ok(renew(&self.host, address(id)?.as_str(), token).await?)
     }
 
-    /// Reports that the worker has stopped the VM, and releases it for others. Without a quorum the VM is not released.
-    /// `token`: the one under which this worker ran the VM, even if another worker runs it by now.
+    /// Reports that the worker has stopped the VM, and releases the VM for others. The release needs a quorum. Pass the
+    /// token under which this worker ran the VM, even if another worker runs the VM now.
     pub async fn stop(&self, id: &str, worker: &str, token: u64) -> Result<VmStop, VmsError> {
         check_worker(worker)?;
         let (vms, id, worker) = (self.clone(), id.to_owned(), worker.to_owned());
@@ -261,15 +268,15 @@ impl<H: Host> Vms<H> {
         }
     }
 
-    /// Sets the migration target. That worker can run the VM once it is stopped here.
+    /// Sets the migration target. The worker `to` can run the VM after the current worker has stopped it.
     pub async fn migrate(&self, id: &str, token: u64, to: &str) -> Result<Migration, VmsError> {
         let migration = self.get(id)?.migrate(to)?;
         decide(&self.host, self.host.draw(), &address(id)?, &migration.decision(token)).await?;
         Ok(migration)
     }
 
-    /// Takes the VM from its host if this node saw the lease end. Returns false if no host runs the VM. In that case
-    /// the lock may belong to somebody else, and is not touched.
+    /// Takes the VM from its host if this node has seen that the lease expired. If no host runs the VM, returns false
+    /// and leaves the lock unchanged, because somebody else may hold it.
     pub async fn take_back(&self, id: &str) -> Result<bool, VmsError> {
         let holder = self.host.look(|replica| replica.id().node.to_string());
         let take = Take { holder, lease: Duration::from_secs(1), request: self.host.draw() };
@@ -296,7 +303,7 @@ impl<H: Host> Vms<H> {
     }
 }
 
-/// The name of a VM in the capacity of a worker.
+/// The name under which a VM reserves capacity on a worker.
 fn thing(id: &str) -> String {
     format!("{COLLECTION}/{id}")
 }

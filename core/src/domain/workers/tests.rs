@@ -106,7 +106,7 @@ fn the_worker_with_the_most_room_is_first_and_ids_break_ties() {
     let fleet = [offering("oak", 8, 4096), offering("ash", 8, 4096), offering("elm", 2, 65_536)];
     assert_eq!(ranked(&fleet, &OrderedMap::new(), Resources::new(1, 1024)), ["ash", "oak", "elm"]);
     assert_eq!(ranked(&fleet, &OrderedMap::new(), Resources::new(1, 4096)), ["elm", "ash", "oak"]);
-    // Resources in use are subtracted. A worker without room is left out.
+    // Resources in use are subtracted. A worker without enough free capacity is left out.
     let taken = [("ash".to_owned(), Resources::new(6, 0))].into();
     assert_eq!(ranked(&fleet, &taken, Resources::new(1, 1024)), ["oak", "ash", "elm"]);
     assert_eq!(ranked(&fleet, &taken, Resources::new(4, 1024)), ["oak"]);
@@ -121,7 +121,7 @@ fn work_goes_to_active_workers_that_have_what_it_needs() {
     fleet[1].alive = false;
     assert_eq!(ranked(&fleet, &OrderedMap::new(), Resources::new(1, 1)), ["elm"]);
     assert_eq!(ranked(&fleet, &OrderedMap::new(), Resources([("gpus".to_owned(), 1)].into())), [""; 0]);
-    // Work without needs goes to the worker with the fewest tasks.
+    // If the work needs no resources, the worker with the fewest tasks comes first.
     let idle = worker("yew", json!({ "status": "active" }));
     let busy = worker("box", json!({ "status": "active", "running_tasks": ["a"] }));
     assert_eq!(ranked(&[busy, idle], &OrderedMap::new(), Resources::default()), ["yew", "box"]);

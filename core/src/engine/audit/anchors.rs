@@ -1,9 +1,9 @@
-//! Stores the anchors of all members, including this node. An anchor is a signed chain head. Because many nodes store
-//! it, no single node can change it.
+//! Stores the anchors of all members, including this node. An anchor is the signed head of an audit chain. Many nodes
+//! store each anchor, so no single node can change it.
 //!
-//! Row keys in the tree `audit`: `01 | node (32) | index u64 BE | hash (32)`. They come between the keys of this node's
-//! chain and those of imported chains. The row's value is the anchor. If two anchors have the same index but different
-//! hashes, both are kept, because they prove a fork.
+//! Each anchor is a row in the tree `audit`, with the key `01 | node (32) | index u64 BE | hash (32)`. These keys sort
+//! after this node's chain and before the imported chains. If two anchors have the same index but different hashes,
+//! both are kept, because they prove a fork.
 
 use crate::ordered::OrderedMap;
 
@@ -12,12 +12,14 @@ use crate::clock::NodeId;
 use crate::history::audit::{Anchor, Hash};
 
 const PREFIX: u8 = 1;
-/// The most anchors to keep for one node. Above this limit, every second anchor of the older half is removed. So at one
-/// a minute, 64 anchors cover the last half hour completely, and several days with gaps. Each has 150 bytes.
+/// The maximum number of anchors to keep for another node. Above this limit, half of the older anchors are removed. A
+/// node publishes at most one anchor per minute, so the last half hour has no gaps. An anchor takes about 150 bytes.
 pub const ANCHORS_OF_NODE_MAX: usize = 64;
-/// The most anchors of this node itself: 300 KB. Old records are only deleted up to one of these anchors.
+/// The maximum number of its own anchors that this node keeps. Together they take about 300 KB. The node can delete old
+/// records only up to one of these anchors.
 pub const OWN_ANCHORS_MAX: usize = 2_048;
-/// The most nodes whose anchors are stored. With 64 anchors of 300 bytes in memory for each node: 80 MB.
+/// The maximum number of nodes whose anchors are stored. An anchor takes about 300 bytes in memory. With 64 anchors for
+/// each node, the total is about 80 MB.
 pub const NODES_MAX: usize = 4_096;
 
 #[derive(Debug, Default)]

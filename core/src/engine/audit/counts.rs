@@ -8,7 +8,8 @@ use crate::crdt::FieldKind;
 use crate::document::rule::Severity;
 use crate::history::audit::Kind;
 
-/// Policies that are counted separately: as many as can apply at once. All others share one name.
+/// The maximum number of policies with their own counter. It equals the number of policies that can be active at once.
+/// All further policies are counted under the name `others`.
 const POLICIES_MAX: usize = 256;
 const OTHERS: &str = "others";
 
@@ -17,14 +18,14 @@ const OTHERS: &str = "others";
 pub struct Counts {
     pub records: OrderedMap<Kind, u64>,
     pub detected: OrderedMap<(Class, Severity), u64>,
-    /// Resolutions, by strategy and outcome.
+    /// The number of resolutions for each strategy and outcome.
     pub resolutions: OrderedMap<(&'static str, &'static str), u64>,
-    /// Conflicts that began to wait for a decision.
+    /// The number of conflicts that needed a decision when they were detected.
     pub manual: u64,
     pub invariants: u64,
-    /// Conflicts for which a policy chose the resolver.
+    /// The number of times that each policy chose the resolver of a conflict.
     pub policies: OrderedMap<String, u64>,
-    /// Concurrent values, by the type of their field.
+    /// The number of merges of concurrent values, for each field type.
     pub merges: OrderedMap<&'static str, u64>,
 }
 

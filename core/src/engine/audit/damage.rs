@@ -1,5 +1,5 @@
-//! Records that a store was damaged and replaced. This node continues with its peers' data, and the record says what
-//! its disk had lost.
+//! Records that a store was damaged and replaced. The record describes the data that was lost. The node continues with
+//! data from its peers.
 
 use serde_json::{Map, Value as Json, json};
 
@@ -11,18 +11,18 @@ use crate::history::audit::{Entry, Finding, Kind};
 pub struct Loss {
     /// The damage that was found.
     pub reason: String,
-    /// The directory that contains the damaged store now, next to the new one.
+    /// The directory to which the damaged store was moved. It is next to the new store.
     pub set_aside: String,
-    /// The rows that could still be read, for some trees.
+    /// The numbers of rows that could still be read. Not every tree is listed.
     pub trees: Vec<ReadBack>,
 }
 
-/// The rows of one tree that could still be read.
+/// Counts the rows that could still be read from one tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadBack {
     pub tree: &'static str,
     pub rows: u64,
-    /// Rows that exist but cannot be trusted.
+    /// The number of rows that exist but cannot be trusted.
     pub bad: u64,
     /// True if all of the tree could be read, as far as the backend knows.
     pub whole: bool,

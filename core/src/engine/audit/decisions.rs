@@ -1,5 +1,5 @@
-//! Records changes to documents that the audit follows: notes about conflicts, policies and schemas. Each node records
-//! such a change when it arrives. The record names the author from the document, and the state before the change.
+//! Records changes to policies, schemas and conflict notes (`conflicts/<id>`). Each node records a change when it
+//! receives the change. The record names the author, and refers to the state before the change.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::history::audit::detail::{BEFORE, NODES, STRATEGY, VALUE};
 use crate::history::audit::{Kind, Mark};
 
 impl Replica {
-    /// Records a changed document if it is a note about a conflict, a policy or a schema.
+    /// Records the change if the document is a policy, a schema or a conflict note.
     pub(in crate::engine) fn record_document(&mut self, name: &Arc<str>, now: Now) {
         if !self.audit.awake {
             return;
@@ -36,7 +36,7 @@ impl Replica {
             Some(ESCALATED) => return self.record_escalated(id, name, &decision, now),
             _ => return,
         };
-        // If a decision was taken back, the note names both persons: the one who decided, and the one who took it back.
+        // If a decision was taken back, the note names two people. Record the person who took the decision back.
         let by = match kind {
             Kind::Reopened => text(&decision, "reopened_by"),
             Kind::Undone => text(&decision, "undone_by").or_else(|| text(&decision, "by")),
@@ -109,9 +109,10 @@ impl Replica {
         self.newest_of(name).map(|(dot, _)| self.state.replica_table.id(dot.slot()).node)
     }
 
-    /// The state before the last transaction that wrote the first of these documents. All ops of a transaction have the
-    /// same timestamp. So its first op is the one with the lowest seq among all ops in these documents with that
-    /// timestamp.
+    /// Returns a mark for the state just before the latest transaction that wrote `names[0]`.
+    ///
+    /// All ops of a transaction have the same replica and timestamp. This function searches all documents in `names`
+    /// for these ops. The op with the lowest seq is the start of the transaction.
     pub(super) fn mark_before(&self, names: &[&str]) -> Option<Mark> {
         let (newest, at) = self.newest_of(names.first()?)?;
         let documents = names.iter().filter_map(|name| self.state.document(name));

@@ -3,13 +3,13 @@
 //! | event | record |
 //! |---|---|
 //! | a conflict that waits for a decision, or is critical | `detected`, never grouped |
-//! | a conflict that a resolver settles | `detected` and `resolved`. Many are grouped |
-//! | a conflict that a resolver settles by restoring the earlier value | `detected` and `rolled_back` |
-//! | a conflict across documents | `detected`, and `resolved` when it ends. Many are grouped |
-//! | a waiting conflict that a write ended | `resolved`, with the writer as the actor |
-//! | a decision in `conflicts/<id>`, by any node | `resolved`, `reopened` or `undone`, with the actor that it names |
-//! | a note in `conflicts/<id>` that a conflict waited for too long | `escalated`, with the node that wrote the note |
-//! | a decision that changed the value of a settled conflict | `overruled` |
+//! | a resolver resolves a conflict | `detected` and `resolved`, grouped if there are many |
+//! | a resolver restores the value from before a conflict | `detected` and `rolled_back` |
+//! | a conflict across documents | `detected` at its start and `resolved` at its end, grouped if there are many |
+//! | a write ends a conflict that waited for a decision | `resolved`, with the writer as the actor |
+//! | any node writes a decision to `conflicts/<id>` | `resolved`, `reopened` or `undone`, with the decision's author |
+//! | a note in `conflicts/<id>` says that a conflict waited too long | `escalated`, with the node that wrote the note |
+//! | a decision changes the value that a resolver chose | `overruled` |
 //! | a change of `policies/…` or `schemas/…` | `policy_changed` |
 //! | a change of `members/…` | `member_changed`: joined, left, evicted, back |
 //! | an alarm, or a store that was rebuilt | `damage` |
@@ -34,7 +34,7 @@ pub(super) const MANUAL: &str = "manual";
 const WRITE: &str = "write";
 /// Resolvers that may restore the value that the field had before the concurrent writes.
 const GOING_BACK: [&str; 2] = ["rollback", "discard"];
-/// The most nodes that one record names.
+/// The maximum number of nodes that one record lists.
 const NODES_MAX: usize = 16;
 
 impl Replica {
@@ -46,12 +46,12 @@ impl Replica {
         self.record_found(conflict, conflict.status.waits() || conflict.severity == Severity::Critical, now);
     }
 
-    /// Records a conflict of a rule across documents. There can be thousands of them, so they may be grouped.
+    /// Records a conflict that may be one of thousands, such as a conflict across documents. The record may be grouped.
     pub(super) fn record_one_of_many(&mut self, conflict: &Conflict, now: Now) {
         self.record_found(conflict, false, now);
     }
 
-    /// If `always` is true, the conflict gets its own record even during a flood.
+    /// If `always` is true, the conflict gets its own record even if the rate limit is exceeded.
     fn record_found(&mut self, conflict: &Conflict, always: bool, now: Now) {
         if !self.audit.awake {
             return;
@@ -86,14 +86,14 @@ impl Replica {
         self.record(entry);
     }
 
-    /// Records that other changes settled a conflict, or that it waits again.
+    /// Records a change of a known conflict. Either a resolver chose a value, or the conflict needs a decision again.
     pub(super) fn record_turned(&mut self, before: &Conflict, conflict: &Conflict, now: Now) {
         match (before.status.waits(), conflict.status.waits()) {
             (_, false) if before.has_changed(conflict) => {
                 let (strategy, mono_ms) = (conflict.resolver.unwrap_or("none"), now.mono_ms());
                 self.audit.counts.resolved(strategy, "settled");
                 self.audit.counts.applied(conflict);
-                // A change of a policy can settle thousands of conflicts in one step.
+                // A change of a policy can resolve thousands of conflicts in one step.
                 match self.audit.flood.takes(1, mono_ms) {
                     true => self.record_settled(conflict, now),
                     false => self.audit.flood.group(Kind::Resolved, conflict, strategy, mono_ms),
@@ -139,8 +139,8 @@ impl Replica {
         }
     }
 
-    /// Records the end of a conflict across documents. `missed` is true if the conflict ended while no process could
-    /// record it. Then the writer is unknown.
+    /// Records the end of a conflict. The record may be grouped. `missed` is true if an earlier process stopped before
+    /// it recorded the end. In that case, the writer that ended the conflict is unknown.
     pub(super) fn record_end_of_many(&mut self, conflict: &Conflict, missed: bool, now: Now) {
         // The decision has its own record.
         if missed && self.decision(&conflict.id).is_some_and(|decision| by_somebody(&decision)) {
@@ -204,7 +204,7 @@ impl Replica {
     }
 }
 
-/// Returns true if the current value is the one from before the concurrent writes, and not that of a sibling.
+/// True if the resolver restored the value from before the concurrent writes, instead of choosing a sibling.
 fn went_back(conflict: &Conflict) -> bool {
     let is_shown = |sibling: &Sibling| Some(&sibling.value) == conflict.value.as_ref();
     let back = conflict.resolver.is_some_and(|resolver| GOING_BACK.contains(&resolver));
@@ -241,7 +241,7 @@ pub(super) fn text(fields: &Map<String, Json>, name: &str) -> Option<String> {
     fields.get(name).and_then(Json::as_str).filter(|text| !text.is_empty()).map(str::to_owned)
 }
 
-/// Removes empty members from the details of a record.
+/// Removes null values and empty arrays from the details of a record.
 pub(super) fn present(mut detail: Json) -> Json {
     if let Json::Object(members) = &mut detail {
         members.retain(|_, value| !value.is_null() && value.as_array().is_none_or(|items| !items.is_empty()));

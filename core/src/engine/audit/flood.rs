@@ -1,6 +1,8 @@
-//! Limits the number of records for conflicts. Resolvers settle conflicts as fast as writes arrive, and one rule over a
-//! collection can find thousands at once. The first few in each second get their own records. One more record
-//! summarizes all others: their number, their fields, and some of their ids.
+//! Limits the rate of audit records about conflicts.
+//!
+//! Conflicts can appear as fast as writes arrive. A single rule can also find thousands of conflicts at once. In each
+//! second, only the first conflicts get their own records. The remaining conflicts form a *group*, which gets one
+//! summary record. The summary contains the number of conflicts, their fields, and some of their ids.
 
 use crate::ordered::OrderedMap;
 
@@ -10,22 +12,23 @@ use crate::conflict::Conflict;
 use crate::history::audit::Kind;
 use crate::history::audit::detail::STRATEGY;
 
-/// The number of single records for each second, and for a burst after a quiet time. So a flood adds at most one record
-/// of about 600 bytes every 15 ms. The limit does not apply to conflicts within one document that wait for a decision.
+/// The maximum number of individual records per second. Each record takes about 600 bytes. After a quiet period, up to
+/// [`BURST`] records are allowed at once. A conflict within one document is exempt if it waits for a decision.
 pub const RECORDS_PER_S: u64 = 64;
 pub const BURST: u64 = 256;
 /// A group is closed after this time, in ms.
 pub const GROUP_MS: u64 = 1_000;
-/// The most fields that a group counts separately, and the most conflict ids that it lists. This is at most 8 KB.
+/// A group counts at most `FIELDS_MAX` fields separately, and lists at most `NAMED_MAX` conflict ids. These limits keep
+/// its record below 8 KB.
 const FIELDS_MAX: usize = 32;
 const NAMED_MAX: usize = 16;
 
 #[derive(Debug)]
 pub struct Flood {
-    /// Single records that may be written now, in thousandths.
+    /// The remaining budget of the rate limit. Each individual record costs 1,000 units.
     room: u64,
     filled_ms: u64,
-    /// A group of new conflicts, and a group of ended ones.
+    /// There are at most two groups: one for new conflicts and one for ended conflicts.
     groups: OrderedMap<Kind, Group>,
 }
 
@@ -35,7 +38,7 @@ struct Group {
     conflicts: u64,
     /// The number of conflicts by collection, field and resolver.
     by: OrderedMap<(String, String, &'static str), u64>,
-    /// Conflicts of all other fields.
+    /// The number of conflicts that are not counted in `by`, because that map was full.
     others: u64,
     named: Vec<String>,
 }
@@ -47,7 +50,8 @@ impl Default for Flood {
 }
 
 impl Flood {
-    /// Takes `records` from the limit. Returns false if there is no room for them. Then use [`Flood::group`].
+    /// Takes this number of records from the budget. Returns false if the budget is too small. In that case, the caller
+    /// must use [`Flood::group`].
     pub(super) fn takes(&mut self, records: u64, mono_ms: u64) -> bool {
         let passed = mono_ms.saturating_sub(self.filled_ms);
         self.filled_ms = mono_ms;
@@ -59,7 +63,7 @@ impl Flood {
         fits
     }
 
-    /// Adds a conflict that began or ended to the current group.
+    /// Adds a conflict to the current group for this kind of record.
     pub(super) fn group(&mut self, kind: Kind, conflict: &Conflict, strategy: &'static str, mono_ms: u64) {
         let group = self.groups.entry(kind).or_insert_with(|| Group { since_ms: mono_ms, ..Group::default() });
         group.conflicts += 1;

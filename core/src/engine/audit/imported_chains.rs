@@ -1,4 +1,4 @@
-//! Imported chains of other nodes. They are read-only and bounded.
+//! Stores audit chains that were imported from other nodes. They are read-only, and their total size is limited.
 
 use crate::ordered::OrderedMap;
 
@@ -8,7 +8,7 @@ use crate::history::audit::archive::{Archive, range_of};
 use crate::history::audit::row::{BASE_KEY, imported_key, key_of, split_imported};
 use crate::history::audit::{Anchor, Check, ImportError, Imported};
 
-/// Bytes of all imported chains. They are kept in memory, like this node's own chain.
+/// The maximum total size of all imported chains. They are kept in memory, like this node's own chain.
 pub const IMPORTED_BYTES_MAX: usize = 64 << 20;
 
 type ImportedRows = OrderedMap<Vec<u8>, Vec<u8>>;

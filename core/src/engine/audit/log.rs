@@ -1,7 +1,7 @@
 //! The audit's chain in memory. The disk stores the same rows.
 //!
-//! The number and the size of the records are limited, and [`retain`](super::retain) removes the oldest. If too many
-//! records wait for the disk, new records are dropped. The next record says how many were dropped.
+//! The number of records and their total size are limited. [`retain`](super::retain) removes the oldest records. If too
+//! many records wait for the disk, new records are dropped. A later record reports how many were dropped.
 
 use crate::ordered::OrderedMap;
 
@@ -20,14 +20,14 @@ use crate::history::audit::chain::Appended;
 use crate::history::audit::row::{own_range, split_imported};
 use crate::history::audit::{Anchor, Chain, Check, Entry, Imported, Index, Kind, RecordRef, Report, verify};
 
-/// Records that are kept in memory and on disk. At 500 bytes each, they take about 32 MB. [`BYTES_MAX`] limits the
-/// bytes as well.
+/// The maximum number of records to keep in memory and on disk. At 500 bytes each, they take about 32 MB. [`BYTES_MAX`]
+/// limits their total size.
 pub const RECORDS_MAX: usize = 65_536;
 pub const BYTES_MAX: usize = 32 << 20;
-/// Records that are not on disk yet. Above this limit, new records are only counted.
+/// The maximum number of records that may wait for the disk. Further records are counted and dropped.
 pub const UNSTORED_MAX: u64 = 8_192;
-/// After this many records, the node signs an anchor even if it does not publish it. Old records can only be cut off at
-/// anchors.
+/// The number of new records after which the node signs an anchor, even if it does not publish the anchor. The node
+/// needs these anchors because it can delete old records only up to an anchor.
 const MARK_RECORDS: u64 = 4_096;
 
 #[derive(Debug)]
@@ -43,17 +43,17 @@ pub struct Audit {
     pub(super) recorded_conflicts: RecordedConflicts,
     pub(super) flood: Flood,
     pub(in crate::engine) counts: Counts,
-    /// False until the start is complete. Nothing is recorded before that, because the events are already in the store.
+    /// False until startup is complete. Events during startup are not recorded, because they are already in the store.
     pub(super) awake: bool,
-    /// True once the changes that the previous process missed are recorded.
+    /// The previous process may have left some changes unrecorded. True once this process has recorded them.
     pub(super) recalled: bool,
-    /// The earliest time of the next published anchor, on the monotonic clock.
+    /// The earliest time to publish the next anchor, on the monotonic clock.
     pub(super) due_ms: u64,
-    /// The newest anchor in this node's member document, even if the write is still on its way.
+    /// The newest anchor that this node wrote to its member document. Other nodes may not have received it yet.
     pub(in crate::engine) published: Option<Anchor>,
     /// The newest signed anchor, if it is not published yet.
     pub(super) marked: Option<Anchor>,
-    /// The index of the newest record that has a signed anchor, by this process or an earlier one.
+    /// The index of the newest record that has an anchor. An earlier process may have signed this anchor.
     signed: u64,
     /// The newest index that is known to be on disk. `None` if there is none.
     stored: Option<u64>,
@@ -150,7 +150,7 @@ impl Audit {
         next.saturating_sub(self.stored.map_or(first, |stored| stored + 1)) >= UNSTORED_MAX
     }
 
-    /// The index of the newest record. The disk confirms it once the record is stored.
+    /// The index of the newest record. After the disk has stored the record, this index is passed to `on_audit_stored`.
     pub(in crate::engine) fn head(&self) -> Option<u64> {
         self.chain.head().map(|head| head.index)
     }
@@ -198,7 +198,7 @@ impl Replica {
         self.persistence.touch();
     }
 
-    /// Starts recording, because the start is complete. `loss` describes a damaged store, if there was one.
+    /// Starts recording at the end of startup. `loss` describes a damaged store, if there was one.
     pub(in crate::engine) fn wake_audit(&mut self, loss: Option<Loss>, now: Now) {
         self.audit.awake = true;
         let started = self.audit.chain.start(&self.config.incarnation, now.wall_ms);

@@ -1,4 +1,4 @@
-//! Reads the audit: pages, surveys, exports and verification. Nothing here changes it.
+//! Read-only access to the audit: pages of records, conflict statistics, exports and verification.
 
 use crate::ordered::OrderedSet;
 
@@ -17,15 +17,15 @@ use crate::history::audit::{
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 pub struct Verified {
     pub node: String,
-    /// True if no damage was found, at the start and now.
+    /// True if neither the check at startup nor the current check found damage.
     pub whole: bool,
-    /// The result of the check when this process loaded the rows.
+    /// The result of the check that the node ran at startup.
     pub at_start: Option<Report>,
     pub now: Report,
 }
 
 impl Audit {
-    /// Nodes with a chain on this node: this node itself, and those whose chains were imported.
+    /// Returns the ids of this node and of all nodes whose chains were imported.
     pub fn nodes(&self) -> OrderedSet<NodeId> {
         self.imported_chains.archive().chains().keys().copied().chain([self.chain.node()]).collect()
     }
@@ -41,7 +41,7 @@ impl Audit {
         self.bytes
     }
 
-    /// The first and the next index of a node's chain. `None` if this node does not have the chain.
+    /// Returns the half-open range of record indexes in the chain of `node`. `None` if the chain is not stored here.
     fn span_of(&self, node: &NodeId) -> Option<(u64, u64)> {
         match *node == self.chain.node() {
             true => Some(self.chain.span()),
@@ -49,7 +49,7 @@ impl Audit {
         }
     }
 
-    /// A page of a node's chain. `None` if this node does not have the chain.
+    /// Returns a page of records from the chain of `node`. `None` if the chain is not stored here.
     pub fn page(&self, node: &NodeId, query: &Query) -> Option<Page> {
         let span = self.span_of(node)?;
         match *node == self.chain.node() {
@@ -58,7 +58,7 @@ impl Audit {
         }
     }
 
-    /// The most frequent and the recurring conflicts, according to this node's own records.
+    /// Finds frequent and recurring conflicts in this node's own records.
     pub fn patterns(&self, window: Window) -> Patterns {
         let mut survey = Survey::new(window);
         let readable = self.records.values().filter_map(|row| RecordRef::decode(row).ok());
@@ -66,7 +66,7 @@ impl Audit {
         survey.finish()
     }
 
-    /// A node's chain as JSON lines, with all its stored anchors.
+    /// Exports the chain and the stored anchors of `node` as JSON lines.
     pub fn export(&self, node: &NodeId) -> Option<Result<Vec<String>, ExportError>> {
         self.span_of(node)?;
         let anchors: Vec<Anchor> = self.anchors.of(node).copied().collect();
@@ -92,7 +92,7 @@ impl Audit {
 }
 
 impl Replica {
-    /// Verifies a node's chain. `None` if this node does not have the chain.
+    /// Verifies the chain of `node`. Returns `None` if the chain is not stored here.
     pub fn verify_audit(&self, node: &NodeId) -> Option<Verified> {
         self.audit.verify(node, &|node, message, signature| self.keys.verify(node, message, signature))
     }

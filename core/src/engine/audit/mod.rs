@@ -2,20 +2,20 @@
 //!
 //! | file | purpose |
 //! |---|---|
-//! | [`log`], [`rows`] | the chain in memory, its limits, and its changes on their way to the disk |
+//! | [`log`], [`rows`] | hold the chain in memory, and buffer changes for the disk |
 //! | [`look`] | reads, exports and verifies chains |
 //! | [`retain`] | removes the oldest records |
 //! | [`flood`] | groups records of conflicts if there are many |
 //! | [`anchors`] | stores the signed chain heads of all members |
 //! | [`imported_chains`] | stores imported chains of other nodes |
 //! | [`events`], [`decisions`] | turn events into records |
-//! | [`recorded_conflicts`] | remembers recorded conflicts until they end, across restarts |
+//! | [`recorded_conflicts`] | remembers which open conflicts are already recorded, even after a restart |
 //! | [`damage`] | records that a damaged store was replaced |
 //! | [`publish`] | publishes this node's own anchor |
-//! | [`counts`] | counts the same events for metrics |
+//! | [`counts`] | counts events for metrics |
 //!
-//! Records are not replicated and change no digest. Only the newest anchor is replicated, as the field `audit` of
-//! `members/<node>`, at most once a minute.
+//! Records are not replicated and change no digest. Only the newest anchor is replicated. The node writes it to the
+//! field `audit` of `members/<node>` at most once a minute.
 
 pub mod anchors;
 pub mod counts;

@@ -8,20 +8,20 @@ use crate::engine::{Now, Replica};
 use crate::history::audit::Anchor;
 use crate::history::audit::chain::ANCHOR_MS;
 
-/// The field of a member's document.
+/// The field that holds the anchor in a member's document.
 pub const FIELD: &str = "audit";
-/// The delay of the first anchor after a start. So a starting node makes one write, not two, in its first seconds.
+/// The minimum delay between startup and the first anchor. It avoids an extra write while the node is starting.
 const FIRST_MS: u64 = 5_000;
-/// Anchors are spread over this time multiplied by the number of members. A node's id sets its delay. If 1,000 nodes
-/// start at once, they make 20 writes a second for 50 seconds, and not 1,000 at once.
+/// Nodes publish their anchors at different times within a window of `SPREAD_MS * members`. The id of a node determines
+/// its time in the window. If 1,000 nodes start together, their anchors are spread over 50 seconds.
 const SPREAD_MS: u64 = 50;
-/// The longest spread. It is less than a minute, so a node can still publish an anchor every minute.
+/// The maximum length of the window. It is less than a minute, so a node can still publish an anchor every minute.
 const SPREAD_MS_MAX: u64 = 50_000;
-/// The delay after a write was refused, for example because the clock fell behind.
+/// The retry delay if the write of an anchor is refused. This can happen if the clock has fallen behind.
 const AGAIN_MS: u64 = 1_000;
 
 impl Replica {
-    /// Sets the time of the first anchor: at least a minute after the last anchor of the previous process.
+    /// Schedules the first anchor. It comes at least a minute after the last anchor of the previous process.
     pub(super) fn plan_anchor(&mut self, now: Now) {
         let own = self.id.node;
         let last_ms = self.audit.anchors.of(&own).map(|anchor| anchor.at_ms).max().unwrap_or(0);
@@ -30,8 +30,8 @@ impl Replica {
         self.audit.published = self.published_anchor_of(&own);
     }
 
-    /// Writes an anchor into this node's member document if it is due. That is at most once a minute, and only if there
-    /// are new records. A quiet node writes nothing.
+    /// If an anchor is due, writes it to this node's member document. An anchor is due at most once a minute, and only
+    /// if there are new records.
     pub(in crate::engine) fn publish_anchor_if_due(&mut self, now: Now) {
         if !self.is_anchor_due(now) {
             return;
@@ -60,14 +60,14 @@ impl Replica {
         member && (audit.chain.anchor_due(u64::MAX) || audit.marked.is_some())
     }
 
-    /// This node's delay, which spreads the anchors of nodes that started at the same time.
+    /// The extra delay of this node. It keeps nodes that started together from publishing their anchors together.
     fn spread_ms(&self) -> u64 {
         let [high, low, ..] = self.id.node.0;
         let over_ms = (self.members.len() as u64 * SPREAD_MS).min(SPREAD_MS_MAX);
         (over_ms * u64::from(u16::from_be_bytes([high, low]))) >> 16
     }
 
-    /// The anchor in a member's document, if that member signed it.
+    /// Returns the anchor from a member's document. Returns `None` unless the anchor has that member's valid signature.
     fn published_anchor_of(&self, node: &NodeId) -> Option<Anchor> {
         let view = self.view(&format!("{}/{node}", crate::engine::members::member::COLLECTION))?;
         let anchor = view.fields.get(FIELD).and_then(Json::as_str).and_then(|hex| Anchor::from_hex(hex).ok())?;

@@ -1,11 +1,12 @@
-//! Remembers recorded conflicts until their end is recorded. These are the conflicts that wait for a decision, and
-//! those across documents.
+//! Remembers which conflicts the audit has already recorded. A conflict is forgotten once its end is recorded. Only two
+//! kinds are remembered: conflicts that wait for a decision, and conflicts across documents.
 //!
-//! A change is not always checked in the same step. A schema or a policy can affect a hundred thousand documents, which
-//! are checked in portions. Rules across documents are checked up to a second later. If the process dies in between,
-//! the next one must know which conflicts were recorded. The chain does not contain this information, because floods
-//! are recorded in groups and old records are removed. So these rows are written in the same step as the records. The
-//! rows are not audit evidence.
+//! A change is not always checked for conflicts at once. A schema or a policy can affect a hundred thousand documents,
+//! which are checked in chunks. Rules across documents are checked up to a second later. If the process dies before the
+//! check, the next process must know which conflicts were recorded.
+//!
+//! The chain lacks this information, because records can be grouped or removed. So each remembered conflict has its own
+//! row, which is written in the same step as the record. These rows are not audit evidence.
 //!
 //! Rows in the tree `audit` have the key `02 | id`. The value contains: version, collection (empty for a conflict
 //! within one document), document, field, rule.
@@ -23,12 +24,13 @@ const PREFIX: u8 = 2;
 const VERSION: u8 = 1;
 /// Used as the collection name for a conflict within one document.
 const WITHIN: &str = "";
-/// Conflicts that are remembered: 32 MB at 500 bytes each. Any others are recorded again after a restart.
+/// The maximum number of conflicts to remember. At 500 bytes each, they take about 32 MB. Any further conflicts are
+/// recorded again after a restart.
 pub const RECORDED_CONFLICTS_MAX: usize = 65_536;
 
 #[derive(Debug, Default)]
 pub struct RecordedConflicts {
-    /// The recorded conflicts, by the collection whose rules found them, and by id.
+    /// The recorded conflicts. The outer key is the collection whose rules found the conflict. The inner key is the id.
     told: OrderedMap<String, OrderedMap<String, Conflict>>,
     len: usize,
 }
@@ -86,7 +88,7 @@ impl RecordedConflicts {
     }
 }
 
-/// The parts of a conflict that the record of its end needs.
+/// Copies only the data that is needed to record the end of the conflict.
 fn remembered(conflict: &Conflict) -> Conflict {
     let field = conflict.field.clone();
     let (rule, status) = (conflict.rule.clone(), Status::Open);
@@ -118,7 +120,7 @@ fn decode(id: &str, row: &[u8]) -> Result<(String, Conflict), DecodeError> {
 }
 
 impl Replica {
-    /// Records the differences between the earlier and the current conflicts within one document.
+    /// Records how the conflicts within one document have changed.
     pub(in crate::engine) fn record_within(&mut self, difference: &Difference, now: Now) {
         if !self.audit.awake {
             return;
@@ -126,7 +128,7 @@ impl Replica {
         for (conflict, earlier) in &difference.found {
             let told = self.audit.recorded_conflicts.holds(WITHIN, &conflict.id);
             match earlier {
-                // An earlier process recorded this conflict. Its store was rebuilt since then.
+                // An earlier process recorded this conflict, and the store was rebuilt afterwards.
                 None if told => {}
                 None => self.record_detected(conflict, now),
                 Some(earlier) => self.record_turned(earlier, conflict, now),
@@ -143,8 +145,8 @@ impl Replica {
         }
     }
 
-    /// Runs once after a start. Records that conflicts within documents began or ended, if the previous process stopped
-    /// before it recorded this.
+    /// The previous process may have stopped before it recorded the start or the end of some conflicts. This function
+    /// adds the missing records for conflicts within one document. It runs once after startup.
     pub(super) fn recall_within(&mut self, now: Now) {
         if self.audit.recalled || self.lacks_documents() || self.conflicts.is_behind() {
             return;
@@ -169,7 +171,7 @@ impl Replica {
         self.persistence.touch();
     }
 
-    /// Records which conflicts began and ended, after the rules of a collection across documents were checked.
+    /// Records which conflicts across documents began or ended. Call this after checking the rules of a collection.
     pub(in crate::engine) fn record_across(&mut self, collection: &str, difference: &Difference, now: Now) {
         for (conflict, earlier) in &difference.found {
             if earlier.is_none() && !self.audit.recorded_conflicts.holds(collection, &conflict.id) {
@@ -185,7 +187,8 @@ impl Replica {
     }
 
     fn end_one(&mut self, collection: &str, conflict: &Conflict, missed: bool, now: Now) {
-        // The disk has stored nothing for days. Record the end when the disk works again, or at the next start.
+        // The buffer is full only if the disk has stored nothing for days. The end of the conflict is recorded when the
+        // disk works again, or at the next startup.
         if self.audit.rows.is_full() {
             return;
         }
@@ -194,7 +197,8 @@ impl Replica {
         self.persistence.touch();
     }
 
-    /// Ends conflicts that an earlier process recorded and that no longer exist.
+    /// Records the end of each remembered conflict that no longer exists. `stands` has the ids of the current
+    /// conflicts.
     fn end_missed(&mut self, collection: &str, stands: &OrderedSet<&str>, now: Now) {
         if self.lacks_documents() {
             return;
@@ -210,8 +214,8 @@ impl Replica {
         self.config.rebuilt && !self.met
     }
 
-    /// Ends the conflicts across documents of each collection that no longer has rules across documents. Such a
-    /// collection is not checked any more.
+    /// A collection may have lost its last rule across documents. Such a collection is no longer checked. So this
+    /// function records the end of the conflicts that the removed rules had found.
     pub(super) fn end_conflicts_without_rules(&mut self, now: Now) {
         let ruled = |collection: &String| collection == WITHIN || across::has_rules(&self.schemas.judge(collection));
         let gone: Vec<String> =

@@ -1,4 +1,4 @@
-//! Tests how a start handles the existing audit: known conflicts, missed changes, lost rows and deleted records.
+//! Tests the audit after a restart. The tests cover known conflicts, missed changes, lost rows and deleted records.
 
 use serde_json::json;
 
@@ -68,8 +68,8 @@ fn the_next_process_records_changes_that_were_not_judged_before_a_crash() {
     world.put(0, "vms/2", json!({ "n": 5 }));
     world.settle();
     assert_eq!((told(&world, 0, Kind::Detected), told(&world, 0, Kind::Resolved)), (1, 0));
-    // With the new rule, the first document becomes valid and the second invalid. A schema change checks its documents
-    // later, in portions.
+    // With the new rule, the first document becomes valid and the second becomes invalid. After a schema change, the
+    // node does not check the documents at once.
     world.put(0, "schemas/vms", json!({ "definition": rule("doc.n > 10") }));
     assert_eq!(told(&world, 0, Kind::Detected), 1, "nothing was judged yet");
     world.restart(0, None);

@@ -1,5 +1,6 @@
-//! Removes the oldest records if there are too many or if they are too old. The chain is only cut at one of this node's
-//! own anchors, as [`retention`](crate::history::audit::retention) requires. So the rest can still be verified.
+//! Removes the oldest records if there are too many or if they are too old. Such a removal is called a *cut*. A cut
+//! always ends at one of this node's own anchors, so the remaining records can still be verified. See
+//! [`retention`](crate::history::audit::retention).
 
 use super::log::{Audit, BYTES_MAX, RECORDS_MAX};
 use crate::engine::{Now, Replica};
@@ -11,29 +12,30 @@ const KEPT_RECORDS: usize = RECORDS_MAX / 4 * 3;
 const KEPT_BYTES: usize = BYTES_MAX / 4 * 3;
 /// The interval between checks for records that are too old, in ms.
 const LOOK_MS: u64 = 60_000;
-/// The shortest time between two cuts of old records, in ms. Each cut adds a record, so removing single records would
-/// never shrink the audit.
+/// The minimum time between two cuts of old records, in ms. Each cut adds a record. So the audit would never shrink if
+/// records were removed one at a time.
 const DAY_MS: u64 = 24 * 3_600_000;
 
 impl Audit {
-    /// Returns true if the oldest record is older than `keep_ms` and nothing was cut today.
+    /// Returns true if the oldest record is older than `keep_ms` and there was no cut in the last 24 hours.
     fn is_old(&self, keep_ms: u64, wall_ms: u64) -> bool {
         if self.chain.base().is_some_and(|base| wall_ms < base.cut_at_ms.saturating_add(DAY_MS)) {
             return false;
         }
         let first = self.records.get(&key_of(self.chain.span().0)[..]).and_then(|row| RecordRef::decode(row).ok());
-        // If the record does not decode, its age is unknown. The times of the anchors then show what is old enough.
+        // If the record cannot be decoded, its age is unknown. Try a cut anyway: the cut checks the anchors'
+        // timestamps.
         first.is_none_or(|record| record.at_ms.saturating_add(keep_ms) <= wall_ms)
     }
 
-    /// Each cut adds a record about itself. Returns true if a cut up to `last` removes at least one record of another
-    /// kind. Without this check, a quiet audit would remove one such record and add another every year, forever.
+    /// Each cut adds a `Retained` record. Returns true if a cut up to `last` would remove any other kind of record.
+    /// Without this check, an idle node would replace its `Retained` record with a new one every year.
     fn is_worth_cutting(&self, last: u64) -> bool {
         let upto = self.records.range(key_of(self.chain.span().0).to_vec()..=key_of(last).to_vec());
         upto.into_iter().any(|(_, row)| RecordRef::decode(row).map_or(true, |record| record.kind != Kind::Retained))
     }
 
-    /// The number of newest records to keep if there are too many.
+    /// The number of records that should remain after a full audit is cut.
     fn fitting(&self) -> usize {
         let mut bytes = 0;
         let newest = self.records.values().rev();
@@ -81,7 +83,7 @@ impl Replica {
         let check: Check<'_> = &|node, message, signature| keys.verify(node, message, signature);
         let by = own.to_string();
         let cut = audit.chain.cut(anchor, &row, &by, now.wall_ms, &|message| keys.sign(message), check);
-        // The row differs from the signed one. Keep the whole chain, so that somebody can examine it.
+        // The cut fails if the row does not match its anchor. Keep the whole chain, so that somebody can examine it.
         let Ok(cut) = cut else { return };
         audit.rows.put(cut.base_row.key.clone(), cut.base_row.bytes.clone());
         for key in cut.removals() {

@@ -2,9 +2,8 @@
 
 use crate::ordered::OrderedMap;
 
-/// The most changes that may wait for the disk. Records also have a lower limit of their own, see
-/// [`UNSTORED_MAX`](super::log::UNSTORED_MAX). `WAITING_MAX` has room for twice as many conflicts as a node remembers,
-/// and for a hundred thousand anchors.
+/// The maximum number of changes that may wait for the disk. It allows two changes for each remembered conflict, plus a
+/// hundred thousand anchors. Records have a separate, smaller limit: [`UNSTORED_MAX`](super::log::UNSTORED_MAX).
 pub const WAITING_MAX: usize = 1 << 18;
 
 /// The latest change of each key.
@@ -20,7 +19,7 @@ impl Rows {
         self.0.insert(key, None);
     }
 
-    /// Returns true if too many changes wait for the disk. Then do not add rows other than records.
+    /// Returns true if too many changes wait for the disk. While the buffer is full, callers may add only records.
     pub(super) fn is_full(&self) -> bool {
         self.0.len() >= WAITING_MAX
     }

@@ -13,7 +13,7 @@ pub(super) fn records(world: &TestCluster, node: usize, kinds: &[Kind]) -> Vec<R
     world.replica(node).audit().page(&world.id(node), &query).unwrap().records
 }
 
-/// During a partition, both sides write a different host for the VM. Only a person can decide.
+/// Creates a conflict that only a person can resolve. Each side of a partition writes a different host for the VM.
 fn contested(world: &mut TestCluster) {
     let manual = json!({ "type": "contested", "resolver": "manual" });
     world.put(0, "schemas/vms", json!({ "definition": { "fields": { "place": manual } } }));
@@ -117,7 +117,7 @@ fn a_restart_is_recorded_but_known_events_are_not_recorded_again() {
 fn a_node_anchors_once_a_minute_and_is_silent_when_nothing_is_new() {
     let mut world = TestCluster::new(2);
     let seqs = |world: &TestCluster| [0, 1].map(|node| world.replica(node).own_seq());
-    // Wait for the anchors of the start, and of the members that joined after it.
+    // Starting and joining both add records. Wait until the anchors for these records are published.
     (0..12).for_each(|_| world.settle());
     let quiet = seqs(&world);
     (0..20).for_each(|_| world.settle());
@@ -228,7 +228,7 @@ fn old_records_are_removed_even_if_there_are_few() {
     world.restart(0, None);
     world.settle();
     assert!(world.replica(0).verify_audit(&world.id(0)).unwrap().whole);
-    // Years later, only the records of cuts remain. They are not cut again.
+    // Years later, only `Retained` records remain. They cause no further cuts.
     (0..6).for_each(|_| (world.pass(year_ms / 2), (0..9).for_each(|_| world.settle())).1);
     assert!(records(&world, 0, &[Kind::PolicyChanged]).is_empty());
     let quiet = (first(&world), records(&world, 0, &[]).len());

@@ -9,12 +9,12 @@ use crate::ordered::OrderedMap;
 /// The interval between checks of rules over whole collections, in ms. Each check reads all documents of these
 /// collections.
 const ACROSS_MS: u64 = 1_000;
-/// Documents that may be read for each millisecond between two checks. If a check reads more, the next one starts
-/// later. At about 5 µs a document, the checks use at most a twentieth of a core.
+/// Limits the checks to this number of documents per millisecond, on average. If a check reads more, the next one
+/// starts later. At about 5 µs per document, the checks use at most a twentieth of a core.
 const READ_A_MS: u64 = 10;
 
 impl Replica {
-    /// Marks the collections whose rules must be checked again, because documents of this collection changed.
+    /// Marks all collections whose rules read the collection `changed`. These rules must be checked again.
     pub(super) fn note_due(&mut self, changed: &str) {
         if across::has_rules(&self.schemas.judge(changed)) {
             self.conflicts.due.insert(changed.into());
@@ -48,7 +48,7 @@ impl Replica {
         let documents = self.state.collection(collection);
         let shown =
             documents.filter_map(|(name, document)| Some((name.to_string(), self.show(name, document)?.fields)));
-        // Take one more than the rules may read, so that they notice when there are too many.
+        // Take one document more than the limit, so that the rules can detect that the collection is too large.
         shown.take(across::DOCUMENTS_MAX + 1).collect()
     }
 }

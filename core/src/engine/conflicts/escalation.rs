@@ -1,7 +1,7 @@
 //! Escalates conflicts that wait for too long.
 //!
-//! An escalation is recorded in a replicated document, `conflicts/<id>`. So all nodes read the same, and reading needs
-//! no clock. Among the nodes that reach each other, only one writes the document.
+//! An escalation is recorded in a replicated document, `conflicts/<id>`. So all nodes show the same escalations, and a
+//! read does not depend on the time. Among the nodes that reach each other, only one writes the document.
 
 use serde_json::{Value as Json, json};
 
@@ -13,9 +13,9 @@ use crate::engine::{Now, Replica};
 
 /// The collection of notes about conflicts.
 pub const COLLECTION: &str = "conflicts";
-/// Interval between two checks for overdue conflicts, ms.
+/// The interval between two checks for overdue conflicts, in ms.
 const LOOK_MS: u64 = 1_000;
-/// Most conflicts to escalate in one check. The next check escalates the rest.
+/// The maximum number of conflicts to escalate in one check. The next check escalates the rest.
 const AT_ONCE: usize = 64;
 /// The status in the note about an escalated conflict.
 pub const ESCALATED: &str = "escalated";
@@ -35,7 +35,7 @@ impl Replica {
         };
         let writes: Vec<(Address, Write)> = due.into_iter().filter_map(doing).collect();
         if !writes.is_empty() {
-            // A fenced node cannot write. The next check tries again.
+            // The write fails if this node is fenced. The next check tries again.
             let _ = self.write(&writes, false, now);
         }
     }
@@ -61,7 +61,7 @@ impl Replica {
         if due.peek().is_none() || !self.leads() { Vec::new() } else { due.cloned().collect() }
     }
 
-    /// The time since this node received the newest value of a conflict, ms.
+    /// The time since this node received the newest value of a conflict, in ms.
     fn waited_ms(&self, conflict: &Conflict, now: Now) -> Option<u64> {
         let age_ms = |sibling: &Sibling| {
             let (replica, seq) = sibling.dot.rsplit_once(':')?;
@@ -76,7 +76,7 @@ impl Replica {
         self.members.leads(&self.id.node, &self.peers)
     }
 
-    /// The escalation of a conflict that waited too long.
+    /// Reads the escalation action from the note about this conflict. `None` if the conflict was not escalated.
     pub(in crate::engine) fn escalation(&self, conflict: &str) -> Option<To> {
         let name = format!("{COLLECTION}/{conflict}");
         let view = self.merged(&name, self.state.document(&name)?)?;

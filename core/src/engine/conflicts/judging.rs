@@ -1,9 +1,10 @@
-//! Finds the conflicts of documents, which is called *judging*. Documents are judged when they change, and when schemas
-//! or policies do.
+//! Finds the conflicts of documents. This is called *judging*. A document is judged when it changes, and when its
+//! schema or a policy changes.
 //!
 //! Most changes affect few documents, which are judged in the same step. A catch-up or a new policy can affect a
-//! hundred thousand. These are judged in portions, between other inputs. Reads are still correct in the meantime,
-//! because they settle such documents themselves. Only the list of conflicts is late.
+//! hundred thousand documents. They are judged in portions, between other inputs. Reads are still correct in the
+//! meantime, because a read resolves the conflicts of a waiting document itself. Only the list of conflicts is out of
+//! date.
 
 use std::sync::Arc;
 
@@ -22,7 +23,7 @@ use crate::ordered::OrderedSet;
 use super::list::{Difference, Judged};
 use super::{SYSTEM, collection_of};
 
-/// The cost of merging siblings, in steps of 200 ns: half a second for 1 MB.
+/// The cost of merging one byte of siblings, in steps. A step takes about 200 ns, so 1 MB takes about half a second.
 const STEPS_PER_BYTE: u64 = 2;
 
 impl Replica {
@@ -53,7 +54,7 @@ impl Replica {
         self.enter_rivals(now);
     }
 
-    /// Judges all documents of a changed schema or policy again, in portions.
+    /// Queues the documents that are affected by a change of a schema or policy. They are judged later, in portions.
     pub(in crate::engine) fn judge_all(&mut self, collection: Option<&str>) {
         // Include documents whose siblings did not count as a conflict before.
         let contested = self.state.contested(collection).cloned();
@@ -108,13 +109,13 @@ impl Replica {
             None => self.schemas.judges().map(|(name, _)| name.into()).collect(),
         };
         collections.iter().for_each(|collection| self.note_due(collection));
-        // The conflicts of removed rules must end, too.
+        // If a rule was removed, its conflicts must end.
         let is_ruled = |name: &str| has_rules(&self.schemas.judge(name));
         let gone: Vec<Box<str>> = self.conflicts.across().filter(|name| !is_ruled(name)).cloned().collect();
         self.conflicts.due.extend(gone);
     }
 
-    /// Judges a document. Returns the steps that this took.
+    /// Judges a document. Returns the cost, in steps.
     fn judge_document(&mut self, name: &Arc<str>, now: Now) -> u64 {
         if self.config.hooks.planted(Mutant::JudgedOnce) && !self.conflicts.of(name).is_empty() {
             return 0;
@@ -144,7 +145,7 @@ impl Replica {
         let settlements = self.settle_view(name, &mut view, &spent);
         let mut found = within(name, &view, &settlements, &self.schemas.judge(collection_of(name)), &spent);
         for conflict in &mut found {
-            // Anybody can write a note, so it only counts if the policy demands the same action.
+            // Anybody can write an escalation note. So a note counts only if the policy demands the same action.
             let due = conflict.escalate.map(|escalate| escalate.to);
             if let Some(to) = due.filter(|to| self.escalation(&conflict.id) == Some(*to)) {
                 conflict.escalate(to);
@@ -159,8 +160,8 @@ impl Replica {
         }
     }
 
-    /// The conflicts that a new policy would change: each as it is and as it would be. The new policy applies before
-    /// the others.
+    /// The conflicts that a new policy would change. Each pair holds a conflict before and after the change. The new
+    /// policy takes precedence over the existing ones.
     pub fn preview(&self, policy: Policy) -> Vec<(Conflict, Conflict)> {
         let policies = self.schemas.policies.with_first(policy);
         let mut changed = Vec::new();
@@ -180,7 +181,7 @@ impl Replica {
         changed
     }
 
-    /// A planted bug: judges an op that waits for others as if it was applied.
+    /// A planted bug: treats an op as applied, although it still waits for other ops.
     pub(in crate::engine) fn judge_beyond(&mut self, name: &str) {
         let Some(conflict) = self.judged(name).into_iter().next() else { return };
         let conflicts = vec![Arc::new(Conflict { id: format!("{:032}", 0), ..(*conflict).clone() })];
@@ -212,7 +213,7 @@ impl Replica {
     }
 }
 
-/// The documents that can still be judged in this step, and the cost that they may have.
+/// The remaining budget for one portion: a number of documents, and a cost in steps.
 struct Portion {
     documents: usize,
     steps: u64,

@@ -1,4 +1,4 @@
-//! The list of conflicts: by id, by document, by collection.
+//! The list of conflicts, indexed by id, by document and by collection.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -11,13 +11,14 @@ use crate::ordered::{OrderedMap, OrderedSet};
 #[derive(Debug, Default)]
 pub struct Conflicts {
     by_id: OrderedMap<Box<str>, Arc<Conflict>>,
-    /// The result for each document with siblings or broken rules.
+    /// The result of judging each document that has siblings or broken rules.
     within: OrderedMap<Arc<str>, Judged>,
     /// Conflicts across documents, by collection.
     across: OrderedMap<Box<str>, Vec<Arc<Conflict>>>,
-    /// Documents that will be judged later, in portions: many changed at once, or a schema or policy changed.
+    /// Documents that will be judged later, in portions. Documents wait here if many of them changed at once, or if a
+    /// schema or policy changed.
     pub(super) waiting: OrderedSet<Arc<str>>,
-    /// Collections whose rules across documents must be checked again, because documents changed.
+    /// Collections that are affected by changed documents. Their rules across documents must be checked again.
     pub(super) due: OrderedSet<Box<str>>,
     /// The time of the next check of rules across documents.
     pub(super) look_at_ms: u64,
@@ -44,7 +45,7 @@ impl Judged {
 /// The changes of the list.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Difference {
-    /// The current conflicts, each with the earlier conflict of the same id.
+    /// The current conflicts. Each is paired with its previous version, if there is one.
     pub found: Vec<(Arc<Conflict>, Option<Arc<Conflict>>)>,
     pub ended: Vec<Arc<Conflict>>,
 }
@@ -85,7 +86,7 @@ impl Conflicts {
         !self.waiting.is_empty()
     }
 
-    /// The values that other values overruled.
+    /// The ledger of overruled values.
     pub fn ledger(&self) -> &Ledger {
         &self.ledger
     }

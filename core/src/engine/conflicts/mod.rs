@@ -6,7 +6,7 @@
 //! | `list` | the list of conflicts: by id, by document, by collection |
 //! | `judging` | finds the conflicts of documents after a change |
 //! | `across` | checks rules over whole collections, from time to time |
-//! | `reading` | reads documents and settles their conflicts |
+//! | `reading` | reads documents and resolves their conflicts |
 //! | [`escalation`] | acts on conflicts that wait for too long |
 //! | `rivals` | records overruled values in the ledger |
 

@@ -1,7 +1,8 @@
-//! Reads documents: merges their fields, then settles their conflicts.
+//! Reads documents: merges their fields, then resolves their conflicts.
 //!
-//! Settling a contested register means evaluating the conditions of policies and running a resolver. So the results are
-//! kept when a document is judged, and reads use them. If the document has changed since then, a read settles it again.
+//! To resolve (in the code: *settle*) a contested register, the node evaluates the policies and runs a resolver. This
+//! is expensive, so the node caches the results when it judges a document. Reads use the cached results. If the
+//! document has changed since it was judged, a read computes the results again.
 
 use crate::conflict::Policies;
 use crate::conflict::judge::{InForce, Settlement, put_settled};
@@ -22,7 +23,7 @@ impl Replica {
         Some(self.settled(name, document, merged))
     }
 
-    /// Settles the conflicts of a merged document.
+    /// Resolves the conflicts of a merged document.
     pub fn settled(&self, name: &str, document: &Document, mut view: DocumentView) -> DocumentView {
         if view.siblings.is_empty() {
             return view;
@@ -34,12 +35,12 @@ impl Replica {
         view
     }
 
-    /// A document with merged fields, before its conflicts are settled.
+    /// A document with merged fields, before its conflicts are resolved.
     pub fn merged(&self, name: &str, document: &Document) -> Option<DocumentView> {
         DocumentView::of(document, self.schemas.of(collection_of(name)).0, &self.state.replica_table)
     }
 
-    /// The results from when the document was judged. `None` if the document has changed since then, or if `document`
+    /// The cached results for a document. `None` if the document has changed since it was judged, or if `document`
     /// differs from the stored document.
     fn settlements_of(&self, name: &str, document: &Document) -> Option<&[Settlement]> {
         let is_judged = self.state.is_judged(name, document) || self.config.hooks.planted(Mutant::SettledOnce);
@@ -49,14 +50,14 @@ impl Replica {
         self.conflicts.settlements(name)
     }
 
-    /// Like [`Replica::show`], but settles all conflicts again.
+    /// Like [`Replica::show`], but does not use the cached results.
     pub fn show_anew(&self, name: &str, document: &Document) -> Option<DocumentView> {
         let mut view = self.merged(name, document)?;
         self.settle_view(name, &mut view, &Spent::default());
         Some(view)
     }
 
-    /// Settles the contested registers of a view, without the kept results.
+    /// Resolves the contested registers of a view. Does not use the cached results.
     pub(super) fn settle_view(&self, name: &str, view: &mut DocumentView, spent: &Spent) -> Vec<Settlement> {
         if view.siblings.is_empty() {
             return Vec::new();

@@ -37,8 +37,8 @@ impl Replica {
         self.persistence.touch();
     }
 
-    /// Records the values of registers that have several types. There is one value for each type, with the dot of its
-    /// newest entry.
+    /// Records the values of registers that have several types. Each type contributes one value. This value has the dot
+    /// of the newest entry of that type.
     fn enter_mixed(&mut self, name: &str, registers: &[Box<str>], now: Now) {
         let Some(view) = self.state.document(name).and_then(|document| self.show(name, document)) else { return };
         for register in registers {

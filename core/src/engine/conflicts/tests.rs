@@ -9,7 +9,7 @@ use crate::document::{Edit, Write};
 use crate::engine::Input;
 use crate::engine::test_cluster::TestCluster;
 
-/// Puts a policy in force on both nodes.
+/// Activates a policy on both nodes.
 fn policy(world: &mut TestCluster, rules: Json) {
     world.put(0, "policies/p", json!({ "definition": { "rules": rules } }));
     world.settle();

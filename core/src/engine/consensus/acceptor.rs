@@ -1,7 +1,7 @@
 //! A voter's promises and accepted values, for each register.
 //!
-//! An answer may leave this node only once its rows are on the disk. If a voter forgets a promise, two majorities can
-//! decide differently. The model in `tests/ballots` shows how.
+//! A voter may send an answer only after the promise or the accepted value is on its disk. If a voter forgets a
+//! promise, two majorities can decide differently. The model in `tests/ballots` shows how.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use super::guard::Guard;
 use super::number::Ballot;
 use crate::ordered::OrderedMap;
 
-/// A register's value, as its kind encodes it.
+/// The encoded value of a register. The encoding depends on the kind of register.
 pub type Value = Vec<u8>;
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
@@ -22,7 +22,7 @@ pub struct Accepted {
     pub value: Value,
 }
 
-/// A question of a proposer to a voter, about one register.
+/// A question from a proposer to a voter, about one register.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum Question {
     /// Asks the voter to refuse older ballots from now on, and to report the value that it accepted last.
@@ -97,7 +97,7 @@ impl Acceptor {
         self.registers.iter()
     }
 
-    /// The names of the registers that follow the name `after`, in order. With `None`: all names.
+    /// The names of the registers that follow the name `after`, in order. Returns all names if `after` is `None`.
     pub fn registers_after(&self, after: Option<&Arc<str>>) -> impl Iterator<Item = &Arc<str>> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         self.registers.range::<Arc<str>, _>((from, Bound::Unbounded)).map(|(register, _)| register)
@@ -107,7 +107,7 @@ impl Acceptor {
         self.registers.remove(register)
     }
 
-    /// The lock and the decided fields of this name, as this voter accepted them.
+    /// The lock and the decided fields that this voter accepted for `name`.
     pub fn guard(&self, name: &str) -> Option<Guard> {
         self.get(&format!("{GUARD}{name}"))?.guard()
     }
@@ -130,7 +130,7 @@ impl Acceptor {
         self.registers.insert(register.into(), held);
     }
 
-    /// Answers a question, and records any promise or accepted value. `version`: the version of the voters that the
+    /// Answers a question, and records any promise or accepted value. `version` is the version of the voters that the
     /// proposer knows.
     pub fn answer(&mut self, version: u64, register: &str, question: &Question) -> Answer {
         if version < self.version {
@@ -181,7 +181,7 @@ mod tests {
         let (first, second) = (ballot(1, 1), ballot(1, 2));
         assert_eq!(acceptor.answer(1, "r", &Question::Prepare { ballot: first }), Answer::Promised { accepted: None });
         assert_eq!(acceptor.answer(1, "r", &accept(first, 7)), Answer::Accepted);
-        // Accepting the value also promised this proposer its next ballot.
+        // When the voter accepted the value, it also promised the next ballot of this proposer.
         assert_eq!(
             acceptor.answer(1, "r", &Question::Prepare { ballot: second }),
             Answer::Refused { promised: first.next() }

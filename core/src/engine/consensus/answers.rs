@@ -1,4 +1,4 @@
-//! How this node answers as a voter, and checks later that accepted values were published.
+//! Answers questions as a voter. Later, checks that the accepted values were written into their documents.
 
 use std::sync::Arc;
 
@@ -10,9 +10,11 @@ use crate::clock::NodeId;
 use crate::engine::hooks::Mutant;
 use crate::engine::io::Now;
 
-/// The first voter checks its accepted values after this time. Each further voter waits this much longer, µs.
+/// The delay before the first voter checks that an accepted value was published, in µs. The second voter waits twice as
+/// long, and so on.
 const LOOK_US: u64 = 2_000_000;
-/// Most documents to check at once. The decided fields of any further document are published at its next quorum read.
+/// The maximum number of documents that wait for this check. Further documents are not checked. If they lack decided
+/// fields, the next quorum read publishes these fields.
 const PUBLISH_CHECKS_MAX: usize = 4_096;
 
 impl Consensus {
@@ -25,11 +27,12 @@ impl Consensus {
         cx: &Context<'_>,
     ) {
         let Some(voters) = &self.voters else { return };
-        // A proposer with newer voters sends them before its question.
+        // If a proposer knows a newer version of the voters, it sends that version before its question.
         if version > voters.version || version == voters.version && !self.is_voter(&self.id.node) {
             return;
         }
-        // New voters must have room for the registers of the old ones. Otherwise the change would never end.
+        // The limit is higher during a change of voters. The change can end only if the new voters store all registers
+        // of the old voters.
         let limits = &cx.config.limits;
         let most = limits.registers_max * if voters.next.is_some() { limits.voters } else { 1 };
         // Do not answer an evicted member. Until it learns of its eviction, it may propose values from old documents.
@@ -74,8 +77,9 @@ impl Consensus {
         }
     }
 
-    /// Watches a value that this voter accepted: the decided fields must appear in the document, and the holder must
-    /// renew the lock. The value may never be decided, so a takeover succeeds only if this exact holder has the lock.
+    /// Watches a value that this voter accepted. Its decided fields must appear in the document, and its holder must
+    /// renew the lock. It is possible that the value is never decided. So a takeover names the watched holder, and
+    /// succeeds only if that holder has the lock.
     fn watch_accepted(&mut self, register: &str, value: &[u8], now: Now) {
         let Some(name) = register.strip_prefix(GUARD) else { return };
         self.held.remove(name);
@@ -115,7 +119,8 @@ impl Consensus {
         }
     }
 
-    /// When this voter checks next. The voters check one after the other, so the first one usually does all the work.
+    /// The time of this voter's next check, in µs. The voters check one after the other, so the first one usually does
+    /// all the work.
     pub(super) fn next_look_us(&self, now: Now) -> u64 {
         now.mono_us + LOOK_US * (1 + self.place(&self.id.node).unwrap_or_default() as u64)
     }

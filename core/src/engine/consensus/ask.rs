@@ -5,7 +5,7 @@ use super::{Applied, Change, Fields, FieldsChange, FieldsVerdict, Guard, Voter, 
 use crate::document::codec::{decode_serde, encode_serde};
 
 pub const VOTERS: &str = "voters";
-/// Prefix of a document's register. It holds the document's lock and its decided fields.
+/// The prefix of the name of a document's register. The register holds the document's lock and its decided fields.
 pub const GUARD: &str = "guard/";
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -25,7 +25,7 @@ pub enum AskReply {
     /// The voters after this decision. Another node's change may have come first.
     Voters(Voters),
     Again,
-    /// A newer version of this program wrote the register. It was not changed.
+    /// A newer version of this program wrote the register. This request did not change it.
     Unreadable,
     /// The voters do not have the register, and this node may lack the document. Nothing was changed.
     Behind,
@@ -33,11 +33,11 @@ pub enum AskReply {
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum VotersChange {
-    /// Change from the voters `from` to `set`, unless the voters have changed since.
+    /// Begin to replace the voters with `set`. This does nothing if the current voters are no longer `from`.
     Begin { from: Voters, set: Vec<Voter> },
     /// The new set has accepted every register.
     Complete { from: Voters },
-    /// Begin a new epoch with the same voters. `round`: the highest ballot round so far.
+    /// Begin a new epoch with the same voters. `round` is the highest ballot round so far.
     Epoch { from: Voters, round: u64 },
 }
 
@@ -46,9 +46,9 @@ impl Change for VotersChange {
 
     fn apply(&self, current: Option<&[u8]>) -> Applied<Voters> {
         let (Self::Begin { from, .. } | Self::Complete { from } | Self::Epoch { from, .. }) = self;
-        // The first voters founded the cluster, so no ballot decided them.
+        // The register can be empty, because the founder of the cluster becomes the first voter without a ballot.
         let known: Option<Voters> = current.and_then(|value| decode_serde(value).ok());
-        // After a recovery, no ballot decided the voters either.
+        // The register can be outdated, because a recovery also sets the voters without a ballot.
         let now = known.filter(|known| known.version >= from.version).unwrap_or_else(|| from.clone());
         let next = match self {
             _ if now.version != from.version => None,
@@ -67,9 +67,9 @@ impl Change for VotersChange {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Asked {
     pub ask: Ask,
-    /// All new tokens and versions must be above this.
+    /// All new tokens and versions must be above this number.
     pub floor: u64,
-    /// The decided fields in the document. `None`: this node may lack the document.
+    /// The decided fields in the document. `None` if this node may lack the document.
     pub published: Option<Fields>,
 }
 

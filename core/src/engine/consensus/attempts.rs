@@ -17,22 +17,23 @@ use crate::engine::hooks::Mutant;
 use crate::engine::io::Event;
 use crate::engine::members::peer::{Peer, Peers};
 
-/// Most registers with a running request, and most requests that wait for one register.
+/// The maximum number of registers with a running request.
 const RUNNING_MAX: usize = 1_024;
+/// The maximum number of requests that wait for one register.
 const QUEUED_MAX: usize = 256;
-/// Promises kept for the next change of a register.
+/// The maximum number of promises that this node keeps. With a promise, the next change of a register skips `Prepare`.
 const PROMISES_MAX: usize = 1_024;
-/// If voters do not answer within this time, ask again in a later ballot, µs. This is twice the sync time of a slow
-/// disk.
+/// The timeout of one attempt, in µs. When it expires, the proposer retries with a later ballot. The timeout is twice
+/// the sync time of a slow disk.
 const ATTEMPT_US: u64 = 1_000_000;
-/// A request ends after this, µs.
+/// The timeout of a request, including all its attempts, in µs.
 const ASK_US: u64 = 5_000_000;
-/// Most open questions to send to a voter that comes back. Later attempts send the rest.
+/// The maximum number of open questions to send to a voter that reconnects. Later attempts send the rest.
 const ASKED_AGAIN_MAX: usize = 64;
-/// A proposer that lost to another one waits this long before it retries, µs. The time doubles on each loss, to at most
-/// 32 times this value.
+/// The base delay before a proposer retries a failed attempt, in µs. The delay doubles with each failure, up to 32
+/// times this value.
 const BACKOFF_US: u64 = 10_000;
-/// An attempt starts at most `1 << AHEAD_MAX` rounds after the last known one.
+/// An attempt starts at most `1 << AHEAD_MAX` rounds after the highest known round.
 const AHEAD_MAX: u32 = 10;
 
 #[derive(Debug)]
@@ -80,7 +81,7 @@ impl Consensus {
         self.ask(&format!("{GUARD}{name}"), ask, cx)
     }
 
-    /// Lets an acquisition take over a lock if this node watched it for a full lease without a renewal.
+    /// Allows an `Acquire` to take over the lock if this node saw no renewal for a full lease.
     fn note_expired(&self, name: &str, change: &mut LockChange, cx: &Context<'_>) {
         if let LockChange::Acquire { expired, .. } = change {
             let at_once = cx.planted(Mutant::LeaseNotAwaited);
@@ -111,7 +112,8 @@ impl Consensus {
         id
     }
 
-    /// The id of the next request. Read it before the call if the result may arrive during the call.
+    /// The id of the next request. The result of a request can arrive before `ask` returns, so some callers need the id
+    /// in advance.
     pub(super) fn next_ask(&self) -> AskId {
         AskId(self.asked + 1)
     }
@@ -139,8 +141,9 @@ impl Consensus {
         let Some(running) = self.running.get_mut(register) else { return };
         running.attempts += 1;
         running.due_us = cx.now.mono_us + ATTEMPT_US;
-        // During each pause, a busy proposer uses some more rounds. So each attempt starts further ahead than the last one.
-        // Otherwise frequent reads at one node would block the requests of all others.
+        // While this node waits to retry, a busy proposer advances by several rounds. So each attempt skips more rounds
+        // than the previous attempt. Without this, frequent reads at one node would block the requests of all other
+        // nodes.
         let ahead = 1 << (running.attempts - 1).min(AHEAD_MAX);
         let floor = if cx.planted(Mutant::TokenGoesBack) { 0 } else { floor };
         let ask = Asked { ask: running.at.ask.clone(), floor, published };
@@ -157,11 +160,11 @@ impl Consensus {
         self.put(register, &question, cx);
     }
 
-    /// The decided fields in the document of this register. `None`: this node may lack later ones, because it has not
-    /// caught up with a quorum of the voters yet.
+    /// The decided fields in the document of this register. Returns `None` if this node has not caught up with a quorum
+    /// of the voters yet, because its document may be outdated.
     ///
-    /// Voters free a register only when every member has its decided fields. But a member that was evicted, or whose disk
-    /// was set back, may come back with old documents.
+    /// Voters free a register only when every member has its decided fields. But a member that was evicted, or whose
+    /// disk was rolled back, may come back with old documents.
     fn published(&self, register: &str, voters: &Voters, cx: &Context<'_>) -> Option<Fields> {
         if !self.has_caught_up(voters, &cx.state.clock, cx.peers) && !cx.planted(Mutant::OldDocumentTrusted) {
             return None;
@@ -170,8 +173,9 @@ impl Consensus {
         Some(document.map(|document| Fields::published(document, &cx.state.replica_table)).unwrap_or_default())
     }
 
-    /// True if this node's `clock` covers all ops that a quorum of the voters had when their links came up. Always true
-    /// in the first epoch, because the voters have not freed any register yet.
+    /// True if this node has caught up with a quorum of the voters. It has caught up with a voter if `clock` covers the
+    /// ops in the voter's first report on the current link. Always true in the first epoch, because the voters have not
+    /// freed any register yet.
     pub(super) fn has_caught_up(&self, voters: &Voters, clock: &Clock, peers: &Peers) -> bool {
         let has_its_ops = |voter: &Voter| {
             let link = peers.get(&voter.node).and_then(Peer::established);
@@ -199,7 +203,7 @@ impl Consensus {
         }
     }
 
-    /// Sends the open questions to a voter that comes back.
+    /// Sends the open questions to a voter that reconnects.
     pub(in crate::engine) fn handle_peer_up(&mut self, peer: NodeId, cx: &Context<'_>) {
         let Some(voters) = self.voters.as_ref().filter(|voters| voters.at(&peer).next().is_some()) else { return };
         let version = voters.version;
@@ -234,8 +238,8 @@ impl Consensus {
         let is_current = self.voters.as_ref().is_some_and(|voters| voters.version == proposal.voters().version);
         match step {
             Step::Wait => self.give_up_hopeless(register, cx),
-            // The voters changed after they promised this ballot. They may have freed the register since, and forgotten
-            // later values.
+            // The version of the voters has changed since this ballot was promised. In the meantime, the voters may
+            // have freed the register and forgotten newer values.
             Step::Ask(_) if !is_current => self.try_later(register, cx),
             Step::Ask(question) => {
                 running.note_asked(&question);
@@ -256,7 +260,7 @@ impl Consensus {
     }
 
     fn keep_promise(&mut self, register: &Arc<str>, promise: Promise) {
-        // The next attempt may use this ballot. Count its round, so that no other attempt gets the same ballot.
+        // The next attempt may use this ballot. Mark its round as used, so that no other attempt gets the same ballot.
         self.round = self.round.max(promise.ballot.round);
         if self.promises.len() >= PROMISES_MAX && !self.promises.contains_key(register) {
             self.promises.pop_first();
@@ -282,7 +286,7 @@ impl Consensus {
         running.due_us = cx.now.mono_us + most_us / 2 + draw % (most_us / 2);
     }
 
-    /// Ends a request without a quorum. If voters were asked to accept a value, that value may still be decided.
+    /// Ends a request that got no decision. If voters were asked to accept a value, that value may still be decided.
     fn end_without(&mut self, register: &Arc<str>, error: AskError, cx: &Context<'_>) {
         let accepting = self.running.get(register).is_some_and(|running| running.accepting);
         self.end(register, Err(if accepting { AskError::Unknown } else { error }), cx);
@@ -324,7 +328,7 @@ impl Consensus {
         let Some(name) = register.strip_prefix(GUARD) else { return };
         self.watch.found(name, lock, cx.now.mono_us);
         if let Some(held) = lock.held.as_ref().filter(|held| held.unclaimed) {
-            // Only the new holder should ask now. Requests of the others would compete with its own.
+            // Only the new holder should ask now. Requests from the other waiters would compete with its request.
             self.say_to_neighbours(&BallotMessage::Passed { request: held.request }, cx);
             self.actions.push(Action::Emit(Event::LockPassed(held.request)));
         }

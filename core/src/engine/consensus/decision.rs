@@ -14,7 +14,7 @@ use crate::document::schema::{Schema, check_field_name};
 /// at all.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Decision {
-    /// Write only if these fields have these values. `None`: no value.
+    /// Write only if these fields have these values. `None` means that the field must have no value.
     pub tests: Vec<(String, Option<Json>)>,
     /// The new values. `None` removes a value.
     pub set: Vec<(String, Option<Json>)>,
@@ -31,7 +31,7 @@ pub struct Decision {
 pub struct Take {
     pub holder: String,
     pub lease: Duration,
-    /// A repeated request gets the same grant.
+    /// The id of the request. A repeated request with the same id gets the same grant.
     pub request: RequestId,
 }
 
@@ -45,7 +45,7 @@ pub enum Unfit {
 }
 
 impl Decision {
-    /// The change to send to the voters. `schema`: the schema of the document's collection.
+    /// The change to send to the voters. `schema` is the schema of the document's collection.
     pub fn change(&self, request: RequestId, schema: &Schema) -> Result<FieldsChange, Unfit> {
         let value = |(field, value): &(String, Option<Json>)| {
             check_field_name(field).map_err(|error| Unfit::Invalid(error.to_string()))?;

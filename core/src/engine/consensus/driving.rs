@@ -99,7 +99,7 @@ impl Replica {
             Action::Resigned(alarm) => {
                 self.alarm(alarm, now);
                 self.persistence.touch();
-                // From now on, this node reports its ops for the new store. Peers may only know the id of the old
+                // From now on, this node's reports belong to the new store. Peers may only know the id of the old
                 // store, so send them a new hello.
                 self.linked().into_iter().for_each(|peer| self.greet(peer));
             }

@@ -14,7 +14,7 @@ use crate::document::Document;
 use crate::document::decided::all_published;
 use crate::ordered::OrderedMap;
 
-/// Number of recent writes to remember, so that a repeated request is applied once.
+/// The number of recent writes that a register remembers, so that a repeated request is applied only once.
 pub const RECENT_MAX: usize = 16;
 
 /// A value in its canonical form, or `None` for no value.
@@ -25,7 +25,7 @@ pub struct Fields {
     /// Grows with every decided write.
     pub version: u64,
     values: OrderedMap<String, Decided>,
-    /// The last writes, with the version that each created.
+    /// The most recent writes. Each has its request id and the version that it created.
     recent: VecDeque<(RequestId, u64)>,
 }
 
@@ -39,10 +39,10 @@ pub struct Decided {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct FieldsChange {
     pub request: RequestId,
-    /// Acquires the document's lock together with the write. If the lock is not free, nothing is written. This is a
-    /// [`LockChange::Acquire`].
+    /// Acquires the document's lock together with the write. If the lock is not free, nothing is written. The change
+    /// must be a [`LockChange::Acquire`].
     pub take: Option<LockChange>,
-    /// The token under which the lock is held.
+    /// The fencing token of the writer, if the writer holds the lock.
     pub token: Option<u64>,
     /// Write only if these fields have these values.
     pub tests: Vec<(String, FieldValue)>,
@@ -66,7 +66,7 @@ pub enum FieldsOutcome {
     Differs(String),
     /// The register would be longer than [`VALUE_MAX`](super::message::VALUE_MAX).
     TooLarge,
-    /// An earlier attempt may have been applied, but too long ago to be remembered.
+    /// An earlier attempt may have been applied. The register no longer remembers writes that are so old.
     Unknown,
 }
 
@@ -78,7 +78,7 @@ pub struct FieldsVerdict {
 }
 
 impl Fields {
-    /// The decided fields as the document has them.
+    /// The decided fields that are stored in the document.
     pub fn published(document: &Document, replica_table: &ReplicaTable) -> Self {
         let decided = all_published(document, replica_table).map(|(field, decided)| {
             (field.to_owned(), Decided { version: decided.version, value: decided.value.map(<[u8]>::to_vec) })
@@ -97,7 +97,7 @@ impl Fields {
         self.values.is_empty()
     }
 
-    /// The last writes, with the version that each created.
+    /// The most recent writes. Each has its request id and the version that it created.
     pub fn recent(&self) -> impl Iterator<Item = (RequestId, u64)> {
         self.recent.iter().copied()
     }
@@ -122,8 +122,9 @@ impl FieldsChange {
         }
     }
 
-    /// Handles a repeated request that was already applied. The holder counts its lease from now, so the watchers must
-    /// restart their count. If the holder has lost the lock since then, the result is `NotHolder`.
+    /// Handles a repeated request that was already applied. The holder restarts its lease, so the nodes that watch the
+    /// lock must restart their timers. If the holder has lost the lock since the first request, the result is
+    /// `NotHolder`.
     fn done_again(&self, guard: &mut Guard) -> FieldsOutcome {
         let Some(take @ LockChange::Acquire { waiter, .. }) = self.take.as_ref().filter(|_| !self.release) else {
             return FieldsOutcome::Done;
@@ -249,7 +250,7 @@ mod tests {
         assert_eq!(guard.ask(&set(2, "b")), FieldsOutcome::Done);
         assert_eq!(guard.ask(&set(1, "a")), FieldsOutcome::Done);
         assert_eq!(host(&guard), Some(&b"b"[..]), "the second came after the first");
-        // After this many other writes the first is forgotten. It must not be applied a second time.
+        // After `RECENT_MAX` other writes, the first write is forgotten. It must not be applied a second time.
         (10..10 + RECENT_MAX as u128).for_each(|n| assert_eq!(guard.ask(&set(n, &n.to_string())), FieldsOutcome::Done));
         let again = FieldsChange { proposed: Some(1), ..set(1, "a") };
         assert_eq!(guard.ask(&again), FieldsOutcome::Unknown);

@@ -1,5 +1,5 @@
-//! The value of a document's register: its lock and its decided fields. Both share one register, so that writes with a
-//! token and changes of the holder have one order.
+//! The value of a document's register: its lock and its decided fields. They share one register, so that each write
+//! happens either before or after a change of the holder.
 
 use serde::{Deserialize, Serialize};
 
@@ -34,14 +34,14 @@ impl Guard {
         }
     }
 
-    /// A register that the voters do not have: it is new, or they freed it. Tokens above the floor are higher than all
-    /// earlier ones.
+    /// The initial value of a register that is new or was freed. Its tokens start above `floor`, so they are higher
+    /// than all earlier tokens.
     pub fn freed(floor: u64, mut published: Fields) -> Self {
         published.version = published.version.max(floor);
         Self { lock: Lock { token: floor, ..Lock::default() }, fields: published }
     }
 
-    /// Applies a change. Its tokens and versions are above `floor`.
+    /// Applies a change. All new tokens and versions are above `floor`.
     pub fn change<V>(mut self, floor: u64, change: impl FnOnce(&mut Self) -> V) -> Applied<V> {
         self.lock.floor = self.lock.floor.max(floor);
         let before = self.clone();

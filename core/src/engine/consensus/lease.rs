@@ -1,5 +1,5 @@
-//! Measures a lease at its holder. The holder uses its own clock, starts before its request, and stops using the lock
-//! before the lease ends. A node that wants the lock waits longer than the lease, see
+//! Measures a lease at its holder. The holder uses its own clock. It starts the timer before it sends its request. It
+//! stops using the lock before the lease ends. A node that wants the lock waits longer than the lease, see
 //! [`Holding::patience_us`](super::lock::Holding::patience_us).
 
 use std::ops::Add;
@@ -9,7 +9,7 @@ use std::time::Duration;
 const RENEW_AT: u32 = 3;
 /// The holder stops using the lock when a fifth of the lease is left, because stopping takes time.
 const STOP_BEFORE: u32 = 5;
-/// Wait this long before repeating a failed renewal.
+/// The delay before a failed renewal is retried.
 const AGAIN: Duration = Duration::from_millis(200);
 
 /// The next thing that a holder must do.
@@ -31,7 +31,7 @@ pub struct Lease<T> {
 }
 
 impl<T: Copy + Ord + Add<Duration, Output = T>> Lease<T> {
-    /// Starts a lease. `asked`: the time before the request was sent.
+    /// Starts a lease. `asked` is the time just before the request was sent.
     pub fn begun(asked: T, length: Duration) -> Self {
         let stop_at = asked + (length - length / STOP_BEFORE);
         Self { length, renew_at: asked + length / RENEW_AT, stop_at, ends_at: asked + length }
@@ -55,7 +55,7 @@ impl<T: Copy + Ord + Add<Duration, Output = T>> Lease<T> {
         self.ends_at
     }
 
-    /// The time of the next duty.
+    /// The time when the holder must next renew or stop.
     pub fn due(&self) -> T {
         self.renew_at.min(self.stop_at)
     }

@@ -4,10 +4,10 @@
 //! tokens below the highest one that it has seen. So only one holder at a time can write to the resource, despite clock
 //! errors, network failures and pauses (Kleppmann, "How to do distributed locking", 2016).
 //!
-//! The *lease* frees the lock of a dead holder. It is a duration, so wall clocks do not matter. The holder counts it
-//! from before its request, and stops early. A waiting node starts its count when it first reads the lock in its
-//! present state. It waits a tenth longer than the lease, then takes the lock. Waiting nodes form a queue. A released
-//! lock goes to the first of them, which must claim it.
+//! The *lease* frees the lock of a dead holder. It is a duration, so wall clocks do not matter. The holder starts its
+//! timer before it sends its request, and stops using the lock early. A waiting node starts its timer when it first
+//! reads the current state of the lock. It waits 10 % longer than the lease, then takes the lock. Waiting nodes form a
+//! queue. A released lock passes to the first node in the queue. This node must then claim the lock.
 
 use crate::ordered::OrderedMap;
 
@@ -15,19 +15,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
 
-/// Longest name of a lock, bytes. The lock of a document has the document's name.
+/// The maximum length of a lock's name, in bytes. The lock of a document has the document's name.
 pub const NAME_MAX: usize = COLLECTION_BYTES_MAX + 1 + ID_BYTES_MAX;
-/// Longest name of a holder, bytes.
+/// The maximum length of a holder's name, in bytes.
 pub const HOLDER_MAX: usize = 256;
-/// Shortest and longest lease, ms. A shorter lease would end at every network hiccup. A longer one would block the lock
-/// for too long after its holder died.
+/// The shortest and the longest allowed lease, in ms. A shorter lease would end at every brief network delay. A longer
+/// one would block the lock for too long after its holder died.
 pub const LEASE_MS_MIN: u64 = 100;
 pub const LEASE_MS_MAX: u64 = 24 * 3_600_000;
-/// Nodes that can wait for one lock.
+/// The maximum number of requests that can wait for one lock.
 pub const WAITERS_MAX: usize = 64;
-/// The next holder must claim a lock within this time, ms, or within its lease if that is shorter.
+/// The time limit for the next holder to claim a lock, in ms. If its lease is shorter, the lease is the limit.
 pub const CLAIM_MS: u64 = 1_000;
-/// Watchers wait `1 / DRIFT`, a tenth, longer than the lease, because monotonic clocks differ in speed. The speeds of
+/// Watchers add `1 / DRIFT` of the lease to their waiting time, because monotonic clocks differ in speed. The speeds of
 /// quartz clocks differ by about 0.1 %.
 pub const DRIFT: u64 = 10;
 
@@ -40,9 +40,9 @@ pub struct Lock {
     /// Grows whenever the holder changes.
     pub token: u64,
     pub held: Option<Holding>,
-    /// The queue, first come first. A free lock has none.
+    /// The waiting requests, oldest first. The queue of a free lock is empty.
     pub waiters: Vec<Waiter>,
-    /// All tokens are above this, see [`Voters::floor`](super::Voters::floor).
+    /// All new tokens are above this number. See [`Voters::floor`](super::Voters::floor).
     pub floor: u64,
 }
 
@@ -53,7 +53,7 @@ pub struct Holding {
     pub lease_ms: u64,
     /// Grows with every renewal. If it has not changed, the lock was not renewed.
     pub renewal: u64,
-    /// The lock passed to this holder, which has not claimed it yet.
+    /// True if the lock was passed to this holder, and the holder has not claimed it yet.
     pub unclaimed: bool,
 }
 
@@ -64,7 +64,7 @@ pub struct Waiter {
     pub lease_ms: u64,
 }
 
-/// A holding whose lease ended without a renewal. The token alone does not identify it: before a decision, voters may
+/// Identifies a grant whose lease ended without a renewal. The token alone is not enough: before a decision, voters may
 /// accept two requests with the same token.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Expired {
@@ -97,12 +97,12 @@ pub enum LockChange {
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum LockVerdict {
-    /// The lock now, after it was read, renewed, released or withdrawn.
+    /// The state of the lock after a `Read`, `Renew`, `Release` or `Withdraw`.
     Is(Lock),
     Granted(Lock),
     /// Somebody else holds the lock.
     Held(Lock),
-    /// The request is in the queue, behind `before` others.
+    /// The request is in the queue. `before` is the number of requests ahead of it.
     Waits {
         before: usize,
         lock: Lock,
@@ -129,7 +129,7 @@ impl Lock {
         self.held = Some(Holding { holder, request, lease_ms, renewal: 0, unclaimed });
     }
 
-    /// Passes the lock to the first in the queue, or frees it.
+    /// Passes the lock to the first waiter. Frees the lock if nobody waits.
     fn pass_to_next_waiter(&mut self) {
         self.held = None;
         if !self.waiters.is_empty() {
@@ -144,8 +144,8 @@ impl Lock {
             self.pass_to_next_waiter();
         }
         if let Some(held) = self.held.as_mut().filter(|held| held.is_of(waiter)) {
-            // The request was repeated, or the lock was passed on. The holder counts its lease from now, so the
-            // watchers must restart their count.
+            // The request was repeated, or the lock was passed to this waiter. The holder restarts its lease, so the
+            // watchers must restart their timers.
             (held.unclaimed, held.renewal) = (false, held.renewal + 1);
             return LockVerdict::Granted(self.clone());
         }
@@ -172,12 +172,12 @@ impl Holding {
         (self.request, &self.holder) == (waiter.request, &waiter.holder)
     }
 
-    /// Identifies this holding in a request that takes it over.
+    /// Identifies this grant. A request needs this value to take over the lock.
     pub fn expired(&self, token: u64) -> Expired {
         Expired { request: self.request, token, renewal: self.renewal }
     }
 
-    /// A watcher may take the lock after it has read the same state for this long, µs.
+    /// The time that a watcher must wait before it may take the lock, in µs. Each renewal restarts the wait.
     pub fn patience_us(&self) -> u64 {
         let lease_ms = if self.unclaimed { self.lease_ms.min(CLAIM_MS) } else { self.lease_ms };
         (lease_ms + lease_ms / DRIFT) * 1_000
@@ -214,7 +214,7 @@ impl LockChange {
     }
 }
 
-/// Remembers when this process first read each lock in its present state. A new process starts the count again.
+/// Remembers when this process first read each lock in its present state. After a restart, all timers start again.
 #[derive(Debug, Default)]
 pub struct Watch {
     seen: OrderedMap<String, Seen>,
@@ -225,8 +225,8 @@ pub struct Watch {
 struct Seen {
     holding: Expired,
     takeable_us: u64,
-    /// True if this process saw the grant or the renewal. Otherwise it found the lock held, and the lease may have
-    /// ended before.
+    /// True if this process saw the grant or the renewal. False if the lock was already held when this process first
+    /// read it. In that case, the lease may have ended already.
     witnessed: bool,
 }
 
@@ -243,8 +243,8 @@ pub enum LeaseState {
     Unknown,
 }
 
-/// Most locks to watch, about 10 MB. Above this, the watch forgets the half that could be taken first. A node that
-/// wants one of them starts its count again.
+/// The maximum number of watched locks. Together they take about 10 MB. At this limit, the node forgets half of the
+/// locks: those that expire first. The timer of a forgotten lock starts again when the node next reads the lock.
 pub const WATCHED_MAX: usize = 65_536;
 
 impl Watch {
@@ -285,18 +285,18 @@ impl Watch {
         self.seen.retain(|_, seen| seen.takeable_us > middle);
     }
 
-    /// The locks with this prefix whose leases ended before `until_us`, from what this process watched.
+    /// The watched locks whose names start with `prefix` and whose leases end by `until_us`.
     pub fn all_expired<'w>(&'w self, prefix: &'w str, until_us: u64) -> impl Iterator<Item = &'w str> + 'w {
         let named = self.seen.range(prefix.to_owned()..).take_while(move |(name, _)| name.starts_with(prefix));
         named.filter(move |(_, seen)| seen.takeable_us <= until_us).map(|(name, _)| name.as_str())
     }
 
-    /// When the lock may be taken if its state does not change, µs. `None` if it is not watched.
+    /// The time when the lock may be taken if its state does not change, in µs. `None` if the lock is not watched.
     pub fn takeable_us(&self, name: &str) -> Option<u64> {
         self.seen.get(name).map(|seen| seen.takeable_us)
     }
 
-    /// The lease state of a held lock, from what this process watched.
+    /// The lease state of a held lock, as far as this process knows.
     pub fn lease(&self, name: &str, now_us: u64) -> LeaseState {
         match self.seen.get(name) {
             Some(seen) if now_us >= seen.takeable_us => LeaseState::Expired,
@@ -305,7 +305,7 @@ impl Watch {
         }
     }
 
-    /// The holding whose lease has ended, from what this process watched.
+    /// The last grant of the lock that this process saw, if its lease has ended.
     pub fn expired(&self, name: &str, now_us: u64) -> Option<Expired> {
         self.seen.get(name).filter(|seen| now_us >= seen.takeable_us).map(|seen| seen.holding)
     }
@@ -316,7 +316,7 @@ mod tests {
     use super::super::tests::{acquire, queue, waiter};
     use super::*;
 
-    /// Request `n` takes over the expired holding of request `of`.
+    /// Request `n` takes over an expired lock. `of` is the request that held the lock.
     fn after(n: u128, of: u128, token: u64, renewal: u64) -> LockChange {
         let expired = Expired { request: RequestId(of), token, renewal };
         LockChange::Acquire { waiter: waiter(n), waits: true, expired: Some(expired) }

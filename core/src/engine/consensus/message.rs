@@ -10,14 +10,14 @@ use super::vote::NOMINATION_MAX;
 use super::{Answer, Ballot, Question, StoreId, Voters};
 use crate::document::codec::DecodeError;
 
-/// Longest name of a register, bytes.
+/// The maximum length of a register's name, in bytes.
 pub const REGISTER_MAX: usize = GUARD.len() + NAME_MAX;
-/// Longest value of a register, bytes.
+/// The maximum length of a register's value, in bytes.
 pub const VALUE_MAX: usize = 64 << 10;
-/// Messages with a later round are refused. At a million rounds a second, a cluster reaches this limit after a hundred
+/// All rounds must be below this limit. At a million rounds a second, a cluster reaches this limit after a hundred
 /// thousand years.
 pub const ROUND_MAX: u64 = 1 << 62;
-/// Most registers named in one message.
+/// The maximum number of register names in one message.
 pub const LISTED_MAX: usize = 256;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +37,7 @@ pub enum BallotMessage {
         store: StoreId,
         answer: Answer,
     },
-    /// Asks for the names of the registers after this one.
+    /// Asks for the names of the registers that follow the name `after`.
     List {
         version: u64,
         after: Option<String>,
@@ -52,13 +52,13 @@ pub enum BallotMessage {
     Nominate {
         conflict: String,
     },
-    /// `value`: the canonical form. `None` abstains.
+    /// The answer to `Nominate`. `value` is in canonical form. `None` means that the voter abstains.
     Nominated {
         conflict: String,
         store: StoreId,
         value: Option<Vec<u8>>,
     },
-    /// A lock passed to this request. The client that waits for the request must claim the lock.
+    /// A lock was passed to this request. The client that sent the request must claim the lock.
     Passed {
         request: RequestId,
     },

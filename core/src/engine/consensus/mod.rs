@@ -1,25 +1,25 @@
 //! Consensus: a majority of the voters makes each decision, so a split network cannot decide twice. Each register has
-//! its own single-decree, leaderless consensus, after Rystsov, "CASPaxos: Replicated State Machines without logs"
-//! (2018).
+//! its own single-decree, leaderless consensus. The algorithm is from Rystsov, "CASPaxos: Replicated State Machines
+//! without logs" (2018).
 //!
 //! | | |
 //! |---|---|
-//! | [`number`] | ballots, the numbers of attempts |
+//! | [`number`] | ballots, which identify attempts and put them in order |
 //! | [`voters`] | the nodes that decide, and how that set changes |
 //! | [`acceptor`] | the promises and accepted values of one voter |
 //! | [`proposal`] | one attempt to change one register, from the first question to the decision |
 //! | [`ask`] | the kinds of requests |
 //! | [`decision`] | a change of decided fields, as programs request it |
-//! | [`lock`], [`fields`], [`guard`] | locks with leases and fencing tokens; decided fields of a document; the register that holds both |
+//! | [`lock`], [`fields`], [`guard`] | locks; decided fields of a document; the register that holds both |
 //! | [`lease`] | measures a lease at its holder |
 //! | [`message`] | messages between nodes |
 //! | `state` | [`Consensus`], the state at one node, and its interface to the replica |
-//! | `attempts`, `answers` | how this node asks and tries again; how it answers as a voter |
+//! | `attempts`, `answers` | how this node sends and retries requests; how it answers as a voter |
 //! | `transfer` | the change from one set of voters to another |
 //! | [`sweep`] | frees unused registers |
-//! | `storage`, `rollback` | the rows on the disk; a voter whose disk went back in time |
-//! | `driving` | how the replica hands in events and carries out actions |
-//! | `publish`, [`vote`] | decided fields, written into their document; votes on conflicts |
+//! | `storage`, `rollback` | the rows on the disk; detects that a voter's disk was rolled back |
+//! | `driving` | how the replica passes in events and carries out actions |
+//! | `publish`, [`vote`] | writes decided fields into their document; votes on conflicts |
 //!
 //! [`Consensus`] does no I/O and never waits: it returns actions. The models in `tests/ballots` check ballots, voters,
 //! acceptors, proposals and locks. Where possible, they try every order of messages.

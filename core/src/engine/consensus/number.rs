@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::clock::ReplicaId;
 
 /// The number of one attempt to change one register. No two attempts share a ballot: each process counts its rounds
-/// upwards, and no two processes share a replica id (rule R4). This also holds for copies of a data directory.
+/// upwards, and no two processes share a replica id (rule R4 in `ARCHITECTURE.md`). This also holds for copies of a
+/// data directory.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Ballot {
     pub round: u64,

@@ -22,12 +22,12 @@ pub enum Applied<V> {
     Keep(V),
 }
 
-/// A ballot that a quorum promised to this proposer and that is still unused, with the value of the register.
+/// An unused ballot that a quorum promised to this proposer. The promise also holds the value of the register.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Promise {
     pub ballot: Ballot,
     pub value: Option<Value>,
-    /// The version of the voters that promised it.
+    /// The version of the voters that promised the ballot.
     pub version: u64,
 }
 
@@ -110,7 +110,8 @@ impl<C: Change> Proposal<C> {
         }
     }
 
-    /// Handles one voter's answer to the question of this ballot. `voter`: as authenticated by the connection.
+    /// Handles one voter's answer to the question of this ballot. The caller must have authenticated `voter` through
+    /// the connection.
     pub fn on_answer(&mut self, voter: Voter, answer: Answer) -> Step<C::Verdict> {
         if !self.voters.has(&voter) {
             return Step::Wait;
@@ -141,8 +142,8 @@ impl<C: Change> Proposal<C> {
         }
     }
 
-    /// True if the attempt cannot succeed: a voter refused, and the voters that agreed or can still agree are no
-    /// quorum. `answers`: true for the voters that can still answer.
+    /// True if the attempt cannot succeed after a refusal, because too few voters are left for a quorum. `answers`
+    /// returns true for the voters that can still answer.
     pub fn is_hopeless(&self, answers: impl Fn(&Voter) -> bool) -> bool {
         let said_yes = |voter: &Voter| match &self.phase {
             Phase::Preparing { answers } => answers.contains_key(voter),
@@ -258,7 +259,8 @@ mod tests {
                 cluster.0.get_mut(&voter(1)).unwrap().answer(1, "r", &accept);
             }
         }
-        // A proposer that sees the value gets it accepted before it returns it. Then everybody reads the same.
+        // If a proposer sees the value, it makes a quorum accept the value before returning it. So all later reads
+        // return the same value.
         assert_eq!(decided(cluster.propose(2, 2, Append(None), &[1, 2])).0, [1]);
         assert_eq!(decided(cluster.propose(3, 3, Append(None), &[2, 3])).0, [1]);
         // A proposer that does not see the value decides another one, and the first is lost.

@@ -1,7 +1,8 @@
 //! Writes decided fields into their document as ordinary entries, so that every node can read them.
 //!
-//! The node that asked for a decision writes it into the document. In case that node dies, each voter checks later that
-//! the document has the value that it accepted. If not, the voter asks a quorum for the decided value and writes it.
+//! The node that asked for a decision writes it into the document. But that node may die first. So each voter checks
+//! later that the accepted value is in the document. If the value is missing, the voter asks a quorum for the decided
+//! value and writes it.
 
 use super::ask::GUARD;
 use super::lock::RequestId;
@@ -48,15 +49,15 @@ impl Replica {
         names.filter(|name| self.state.is_visible(name)).map(str::to_owned).collect()
     }
 
-    /// Runs on every tick. If a value that this voter accepted is missing in the document, it asks a quorum for the
-    /// decided value.
+    /// Runs on every tick. If a value that this voter accepted is missing in the document, the voter asks a quorum for
+    /// the decided value.
     pub(super) fn publish_if_due(&mut self, now: Now) {
         let publish_checks = self.consensus.publish_checks.iter();
         let due = publish_checks.filter(|(_, due_us)| **due_us <= now.mono_us).map(|(name, _)| name.clone());
         for name in due.collect::<Vec<String>>() {
             let accepted = self.consensus.acceptor.guard(&name);
             if accepted.is_some_and(|guard| !self.unpublished(&name, &guard.fields).is_empty()) {
-                // The accepted value may not be decided, so ask a quorum.
+                // This voter does not know if the accepted value was decided, so it asks a quorum.
                 let again_us = self.consensus.next_look_us(now);
                 self.consensus.publish_checks.insert(name.clone(), again_us);
                 let read = Ask::Fields(FieldsChange::read(RequestId(0)));

@@ -2,9 +2,10 @@
 //! and returns as a new voter once the others admit it.
 //!
 //! The proof is an earlier report from the same store. In this report, the node named its own ops as durable, but they
-//! are missing on its disk now. Ops that only other nodes have are no proof: a node sends its ops before they are on
-//! its own disk, and a power cut may lose the last ones. Promises, however, are only sent once they are on the disk. If
-//! missing ops alone forced a resignation, a power cut on all nodes could cost the cluster its quorum for good.
+//! are missing on its disk now. Missing ops alone do not prove a rollback, even if other nodes have them. A node sends
+//! its ops before they are on its own disk, so a power cut may lose the last ones. Promises, however, are only sent
+//! once they are on the disk. If missing ops alone forced a resignation, a power cut on all nodes could leave the
+//! cluster without a quorum forever.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +17,7 @@ use crate::engine::hooks::Mutant;
 use crate::engine::replica::Replica;
 
 /// The last report of a node: the number of its own ops that are durable. Reports from its earlier starts are not
-/// needed: a disk from before the last start lacks all ops of that start.
+/// needed. A disk that was rolled back to an earlier start lacks all ops in the last report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DurabilityEvidence {
     /// The id of the node's acceptor store at that time.
@@ -30,8 +31,8 @@ impl Consensus {
         self.past.get(incarnation).copied().unwrap_or_default()
     }
 
-    /// True if a voter heard this node report ops that are missing on its disk now. A store created at this start
-    /// cannot have lost anything.
+    /// True if this node's disk lacks ops that the evidence reports as durable. A store created at this start cannot
+    /// have lost anything.
     fn was_set_back(&self, evidence: &DurabilityEvidence) -> bool {
         let incarnation = self.id.incarnation;
         let is_of_this_store = evidence.store == self.store() && evidence.store != StoreId(incarnation.0);
@@ -75,8 +76,8 @@ impl Replica {
         }
     }
 
-    /// The last report of a peer, to send back to it. Prefers the last report that the peer made as a voter: a rollback
-    /// can undo the peer's resignation, and the peer then returns with its old store id.
+    /// The last report of a peer. This node sends it back to the peer. Prefers the last report that the peer made as a
+    /// voter: a rollback can undo the peer's resignation, and the peer then returns with its old store id.
     pub(in crate::engine) fn evidence_of(&self, peer: &NodeId) -> Option<DurabilityEvidence> {
         let record = self.peers.get(peer)?;
         self.consensus.evidence.get(peer).copied().or(record.evidence)

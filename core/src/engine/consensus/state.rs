@@ -99,11 +99,11 @@ pub(in crate::engine) enum Action {
         id: AskId,
         outcome: Outcome,
     },
-    /// This node resigned as a voter for this reason. Tell the peers its new store id.
+    /// This node resigned as a voter. The alarm gives the reason. Tell the peers the new store id.
     Resigned(Alarm),
 }
 
-/// Counts since the start.
+/// Counters of requests and attempts since this process started.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BallotTally {
     pub decided: u64,
@@ -127,7 +127,7 @@ pub struct Consensus {
     pub(super) promises: OrderedMap<Arc<str>, Promise>,
     pub(super) watch: Watch,
     pub(super) transfer: Transfer,
-    /// The voters that are down, and when this node noticed it, ms of the monotonic clock.
+    /// The voters that are down. Each has the time when this node noticed the failure, in ms of the monotonic clock.
     pub(super) gone: OrderedMap<NodeId, u64>,
     pub(super) sweep: Sweep,
     /// The latest version of the voters that is on the disk. A former voter updates it only after it has removed its
@@ -135,17 +135,19 @@ pub struct Consensus {
     pub(super) version_on_disk: u64,
     /// The version of the voters in this node's heartbeats.
     pub(super) version_reported: u64,
-    /// Documents with values that this voter accepted, and when to check that they were published, µs.
+    /// The documents in which this voter must check that its accepted values were published. Each has the time of its
+    /// check, in µs.
     pub(super) publish_checks: OrderedMap<String, u64>,
     pub(super) votes: Votes,
-    /// The last report of each voter, to send back to that voter.
+    /// The last report of each voter. This node sends the report back, so that the voter can detect a rollback of its
+    /// disk.
     pub(super) evidence: OrderedMap<NodeId, DurabilityEvidence>,
-    /// For each earlier start of this node, the number of its ops on the disk when this start began.
+    /// The number of ops of each earlier incarnation of this node, as found on the disk at startup.
     pub(super) past: OrderedMap<Incarnation, u64>,
     pub(super) tally: BallotTally,
     pub(super) took: Timing,
-    /// Names of the held locks, as this voter accepted them. Without this set, listing the locks would read every
-    /// register.
+    /// The names of the held locks, according to the values that this voter accepted. Without this set, listing the
+    /// locks would read every register.
     pub(super) held: OrderedSet<Arc<str>>,
     /// Answers to send once the disk has their rows.
     pub(super) waiting: Vec<Due>,
@@ -157,9 +159,9 @@ impl Consensus {
         self.voters.as_ref()
     }
 
-    /// The version of the voters for a heartbeat: the latest one on the disk. A node that reports this version can
-    /// become a voter, and then others rely on its documents. So a non-voter reports it only after catching up with the
-    /// voters. `durable`: the ops on this node's disk.
+    /// The version of the voters to report in a heartbeat. Usually this is the latest version on the disk. A node that
+    /// reports this version can become a voter, and other nodes rely on the documents of a voter. So a non-voter
+    /// reports the version only after it has caught up with the voters. `durable` covers the ops on this node's disk.
     pub(in crate::engine) fn version_to_report(&mut self, durable: &Clock, peers: &Peers) -> u64 {
         let may_report = |voters: &Voters| voters.has(&self.own()) || self.has_caught_up(voters, durable, peers);
         if self.version_reported < self.version_on_disk && self.voters.as_ref().is_some_and(may_report) {
@@ -176,7 +178,7 @@ impl Consensus {
         &self.acceptor
     }
 
-    /// The voters that are down, and when this node noticed it, ms of the monotonic clock.
+    /// The voters that are down. Each has the time when this node noticed the failure, in ms of the monotonic clock.
     pub fn gone(&self) -> &OrderedMap<NodeId, u64> {
         &self.gone
     }
@@ -194,22 +196,22 @@ impl Consensus {
         &self.took
     }
 
-    /// The names of the held locks, as this voter accepted them, in order.
+    /// The sorted names of the held locks, according to the values that this voter accepted.
     pub fn locks_held(&self) -> &OrderedSet<Arc<str>> {
         &self.held
     }
 
-    /// True if somebody holds the lock with this name, as this voter accepted it.
+    /// True if the lock is held, according to the last value that this voter accepted.
     pub fn is_lock_held(&self, name: &str) -> bool {
         self.held.contains(name)
     }
 
-    /// True if the node is a voter with the store id of this node.
+    /// True if the voters include `node` with the local store id.
     pub fn is_voter(&self, node: &NodeId) -> bool {
         self.place(node).is_some()
     }
 
-    /// The position of the node among the voters, if it has this node's store id.
+    /// The position of `node` among the voters. `None` if the voters do not include `node` with the local store id.
     pub fn place(&self, node: &NodeId) -> Option<usize> {
         let own = Voter { node: *node, store: self.store() };
         self.voters.as_ref()?.all().iter().position(|voter| *voter == own)
@@ -245,13 +247,13 @@ impl Consensus {
         Err(if reached == 0 && has_lost_vote { AskError::LostVote } else { AskError::NoQuorum { reached, voters: of } })
     }
 
-    /// When the consensus needs the next tick, µs.
+    /// The time when the consensus needs the next tick, in µs.
     pub(in crate::engine) fn due_us(&self) -> u64 {
         let running = self.running.values().map(|running| running.due_us).min().unwrap_or(u64::MAX);
         running.min(self.votes.due_us()).min(self.sweep.due_us())
     }
 
-    /// `peer`: as authenticated by the connection.
+    /// Handles a message. `peer` is the sender that the connection authenticated.
     pub(in crate::engine) fn handle_message(&mut self, peer: NodeId, message: BallotMessage, cx: &Context<'_>) {
         match message {
             BallotMessage::Voters(voters) if peer == self.id.node => {

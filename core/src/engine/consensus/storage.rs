@@ -22,9 +22,9 @@ use crate::engine::disk::persist::{Tree, WriteBatch};
 use crate::engine::timing::Timing;
 use crate::ordered::{OrderedMap, OrderedSet};
 
-/// Most old registers to remove in one step, so that a step takes a few milliseconds.
+/// The maximum number of old registers to remove in one step. With this limit, a step takes a few milliseconds.
 const REMOVED_AT_ONCE: usize = 2_048;
-/// Most answers that wait for the disk. Further ones are dropped, and the proposer asks again.
+/// The maximum number of answers that wait for the disk. Further ones are dropped, and the proposer asks again.
 const WAITING_MAX: usize = 65_536;
 
 const STORE: &[u8] = b"store";
@@ -37,7 +37,7 @@ pub(super) struct Storage {
     pub id: StoreId,
     /// The id of the disk. A copy of the rows on another disk is another store.
     disk: u64,
-    /// The sum of the hashes of all rows except the row [`STORE`], which holds it.
+    /// The sum of the hashes of all rows except the row [`STORE`], which stores this sum.
     sum: u64,
     /// Rows to write; `None` removes one. Every write also updates [`STORE`].
     dirty: OrderedMap<Vec<u8>, Option<Vec<u8>>>,
@@ -70,8 +70,8 @@ impl Storage {
 }
 
 impl Consensus {
-    /// Loads the state from its rows. `disk`: the id of the disk with the rows. `durable`: the number of ops of each
-    /// replica on it.
+    /// Loads the state from its rows. `disk` is the id of the disk that holds the rows. `durable` gives, for each
+    /// replica, the number of ops on this disk.
     pub(in crate::engine) fn load(
         rows: OrderedMap<Vec<u8>, Vec<u8>>,
         disk: u64,
@@ -159,7 +159,7 @@ impl Consensus {
         evidence.into_iter().for_each(|(node, evidence)| self.keep_evidence(node, evidence));
     }
 
-    /// Stores a register that this voter changed. `before`: its old value.
+    /// Stores a register that this voter changed. `before` is its old value.
     pub(super) fn keep_register(&mut self, register: &str, before: Option<&RegisterRecord>) {
         let Some(held) = self.acceptor.get(register) else { return };
         self.storage.put(register_key(register), before, held);
@@ -191,7 +191,7 @@ impl Consensus {
         self.note_version_later();
     }
 
-    /// Updates `version_on_disk` when all rows up to now are on the disk.
+    /// Updates `version_on_disk` once all pending rows are on the disk.
     fn note_version_later(&mut self) {
         if let Some(voters) = self.voters.clone().filter(|_| !self.has_old_registers()) {
             // This node sends the message to itself.
@@ -205,7 +205,7 @@ impl Consensus {
         !self.acceptor.is_empty() && self.voters.as_ref().is_none_or(|voters| !voters.has(&self.own()))
     }
 
-    /// Removes some of the old registers. All at once could take seconds.
+    /// Removes some of the old registers. Removing all of them at once could take seconds.
     pub(super) fn remove_old_registers(&mut self) {
         let registers: Vec<Arc<str>> = self.acceptor.registers_after(None).take(REMOVED_AT_ONCE).cloned().collect();
         registers.iter().for_each(|register| self.remove_register(register));
@@ -221,14 +221,15 @@ impl Consensus {
         }
     }
 
-    /// Sends an answer once the disk has all rows up to now.
+    /// Sends an answer once all pending rows are on the disk.
     pub(super) fn answer_later(&mut self, to: NodeId, message: BallotMessage) {
         if self.waiting.len() < WAITING_MAX {
             self.waiting.push((to, message));
         }
     }
 
-    /// Adds the changed rows to a batch. Returns the answers that wait for them, for [`Consensus::handle_persisted`].
+    /// Adds the changed rows to a batch. Returns the answers that wait for these rows. Pass the answers to
+    /// [`Consensus::handle_persisted`] when the batch is on the disk.
     pub(in crate::engine) fn take_rows(&mut self, rows: &mut WriteBatch) -> Vec<Due> {
         self.storage.take_rows(rows);
         std::mem::take(&mut self.waiting)

@@ -4,21 +4,21 @@
 //! register is *idle* if all of these are true:
 //!
 //! - The lock is free, or its lease has ended. No client waits for the lock.
-//! - Every member has the decided fields on its disk, in their document, or has deleted the document.
+//! - Every member has either stored the decided fields in the document on its disk, or deleted the document.
 //! - No ballot of the current epoch used the register.
 //!
 //! A voter with many registers frees the idle ones in three steps:
 //!
 //! 1. The voters begin a new epoch. Its floor is above all earlier ballots and tokens.
-//! 2. The voter sends its idle registers to all voters. Each voter answers which of them are idle there, too, with the
-//!    same value or with none. After its answer, a voter refuses questions of earlier epochs.
+//! 2. The voter sends its idle registers to all voters. A voter agrees to free a register if its own copy is idle, too.
+//!    The copy must have the same value or no value. After its answer, a voter refuses questions of earlier epochs.
 //! 3. Each voter removes the registers on which all voters agreed, if they are still idle.
 //!
 //! Step 2 needs all voters. If a majority were enough, another voter could still have an older value, and a later
 //! ballot could choose that value. The garbage collection in Rystsov, "CASPaxos" (2018) also asks all acceptors.
 //!
-//! If a client uses a register after its removal, the tokens start above the floor. The decided fields are those in the
-//! document.
+//! If a client uses a register after its removal, the tokens start above the floor. The decided fields are restored
+//! from the document.
 
 use std::sync::Arc;
 
@@ -39,46 +39,49 @@ use crate::document::{CellRef, Document};
 use crate::engine::hooks::Mutant;
 use crate::ordered::{OrderedMap, OrderedSet};
 
-/// Most registers to check in one step, so that a step takes a few milliseconds.
+/// The maximum number of registers to check in one step. With this limit, a step takes a few milliseconds.
 const LOOKED_AT: usize = 2_048;
-/// The first voter starts its pass this long after the start of an epoch. Each further voter waits this much longer,
-/// µs.
+/// The delay between the start of an epoch and the first voter's pass over its registers, in µs. The second voter waits
+/// twice as long, and so on.
 const PASS_US: u64 = 2_000_000;
-/// Continue with the next registers if a voter does not answer within this time, µs.
+/// The timeout for the answers of the voters, in µs. When it expires, the pass continues with the next registers.
 const ANSWER_US: u64 = 1_000_000;
-/// The longest pause between two passes, µs. After this time, a voter that is over half full begins a new epoch.
+/// The longest pause between two passes, in µs. This is also the maximum age of an epoch if a voter has more than
+/// `registers_max / 2` registers.
 const PAUSE_US_MAX: u64 = 120_000_000;
 
-/// A register stays if its document is larger, because the check would take too long.
+/// The maximum size of a document to check, in bytes. Checking a larger document would take too long, so its register
+/// is not freed.
 const CHECKED_BYTES: usize = 64 << 10;
-/// Most registers to repair after one question.
+/// The maximum number of registers to repair after one question.
 const REPAIRED_AT_ONCE: usize = 16;
 
 /// An idle register at one voter.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Idle {
     pub register: String,
-    /// True if it has decided fields.
+    /// True if the register has decided fields.
     is_decided: bool,
-    /// A hash of the accepted value. `None`: this voter accepted none.
+    /// A hash of the accepted value. `None` if this voter accepted no value.
     value: Option<u128>,
 }
 
 #[derive(Debug, Default)]
 pub struct Sweep {
-    /// When this process learned of the current epoch, µs.
+    /// The time when this process learned of the current epoch, in µs.
     epoch_us: u64,
     /// The highest ballot round in a question to this voter.
     pub round: u64,
-    /// The lowest number of registers after a pass of this epoch. `None` before the end of the first pass.
+    /// The lowest number of registers that remained after any pass in this epoch. `None` before the end of the first
+    /// pass.
     kept: Option<usize>,
-    /// When the next step is due, µs.
+    /// The time of the next step, in µs.
     due_us: u64,
-    /// When the next pass is due, µs.
+    /// The time of the next pass, in µs.
     pass_us: u64,
     pass: Option<Pass>,
-    /// A clock that covers all ops that any member made before this epoch. `None`: this node does not have all of them
-    /// yet.
+    /// A clock that covers all ops that any member made before this epoch. `None` if this node does not have all of
+    /// them yet.
     earlier: Option<Clock>,
 }
 
@@ -97,13 +100,13 @@ impl Sweep {
         Self { epoch_us: now_us, kept: Some(0), ..Self::default() }
     }
 
-    /// Starts over for a new epoch. `place`: the position of this voter among the voters.
+    /// Starts over for a new epoch. `place` is the position of this voter among the voters.
     pub fn begin(&mut self, place: Option<usize>, now_us: u64) {
         let pass_us = now_us + PASS_US * (1 + place.unwrap_or_default() as u64);
         *self = Self { epoch_us: now_us, round: self.round, pass_us, due_us: now_us, ..Self::default() };
     }
 
-    /// When the current pass continues, µs.
+    /// The time when the current pass continues, in µs.
     pub fn due_us(&self) -> u64 {
         if self.pass.is_some() { self.due_us } else { u64::MAX }
     }
@@ -183,7 +186,8 @@ impl Consensus {
         voters.set.iter().for_each(|voter| self.say(voter.node, message.clone(), cx));
     }
 
-    /// The register, if it is idle at this voter. `is_decided`: another voter has decided fields in it.
+    /// The register, if it is idle at this voter. `is_decided` is true if the register has decided fields at another
+    /// voter.
     fn idle(&self, register: &str, is_decided: bool, all_have_earlier: bool, cx: &Context<'_>) -> Option<Idle> {
         let floor = self.voters.as_ref().filter(|_| register.starts_with(GUARD))?.floor();
         let early = cx.planted(Mutant::FreedEarly);
@@ -194,8 +198,8 @@ impl Consensus {
         let accepted = held.and_then(|held| held.accepted.as_ref());
         let Guard { lock, fields } = Guard::decode(accepted.map(|accepted| accepted.value.as_slice())).ok()?;
         // This voter accepted the last renewal before this epoch began. So count the lease from the start of the epoch.
-        // If the register has decided fields, the lock stays even after its lease: voters find the tasks and VMs of
-        // lost workers by their expired locks.
+        // If the register has decided fields, the lock stays even after its lease has ended. The reason is that voters
+        // find the tasks and VMs of lost workers by their expired locks.
         let is_decided = is_decided || !fields.is_empty();
         let is_over = |held: &Holding| !is_decided && cx.now.mono_us >= self.sweep.epoch_us + held.patience_us();
         let is_free = lock.waiters.is_empty() && lock.held.as_ref().is_none_or(is_over);
@@ -206,13 +210,13 @@ impl Consensus {
         is_idle.then(|| Idle { register: register.to_owned(), is_decided, value })
     }
 
-    /// True if every member has on its disk all ops that any member made before this epoch.
+    /// True if all ops from before this epoch are on the disk of every member.
     fn all_have_earlier(&mut self, cx: &Context<'_>) -> bool {
         let Some(version) = self.voters.as_ref().map(|voters| voters.version) else { return false };
         if self.sweep.earlier.is_none() {
             let (clock, replica_table) = (&cx.state.clock, &cx.state.replica_table);
-            // A member reports a version of the voters only after its disk has this version and all earlier ops of the
-            // member.
+            // Before a member reports a version of the voters, it writes this version and all its own earlier ops to
+            // its disk.
             let has_its_ops = |node: NodeId| {
                 cx.peers.get(&node).filter(|peer| peer.voters >= version).is_some_and(|peer| {
                     let mut own = peer.durable.iter().filter(|(slot, _)| replica_table.id(*slot).node == node);
@@ -261,7 +265,7 @@ impl Consensus {
         voters.is_some_and(|voters| voters.has(&self.own()) && voters.at(peer).next().is_some())
     }
 
-    /// `first`: the first register of the question.
+    /// Handles a voter's answer to `Idle`. `first` is the first register of the question.
     pub(super) fn on_agreed(
         &mut self,
         voter: Voter,
@@ -304,10 +308,11 @@ impl Consensus {
     }
 }
 
-/// Collections whose decided fields are kept also after their documents are deleted. They have few documents.
+/// In these collections, decided fields are kept even after their document is deleted. The collections have few
+/// documents.
 const KEPT: [&str; 3] = ["capacity/", "members/", "replicas/"];
 
-/// True if every member has these decided fields on its disk, in their document, or has deleted the document.
+/// True if every member has either stored these decided fields in the document on its disk, or deleted the document.
 fn is_settled(register: &str, fields: &Fields, all_have_earlier: bool, cx: &Context<'_>) -> bool {
     let Some(name) = register.strip_prefix(GUARD) else { return false };
     let is_stable = |cell: CellRef<'_>| cell.entries().all(|entry| cx.stable.covers(entry.dot));

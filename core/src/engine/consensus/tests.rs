@@ -60,7 +60,7 @@ impl TestCluster {
         })
     }
 
-    /// Sends a request and lets time pass until its result comes. Messages to `deaf` stay on the wires.
+    /// Sends a request and lets time pass until its result comes. Messages to `deaf` stay queued.
     fn until_told(&mut self, node: usize, name: &str, ask: Ask, deaf: &[usize]) -> Outcome {
         let id = self.ask(node, name, ask);
         for _ in 0..100 {
@@ -282,7 +282,7 @@ fn a_voter_with_a_new_store_is_admitted_again_and_learns_earlier_decisions() {
 
 #[test]
 fn a_voter_with_a_rolled_back_disk_resigns_and_is_admitted_again() {
-    // The others remember its reports, also after a restart.
+    // The others remember the voter's reports, even after a restart.
     for restarted in [&[][..], &[0, 2]] {
         let mut world = settled(3);
         let old = world.disk(1);
@@ -393,7 +393,7 @@ fn the_current_leader_finishes_an_interrupted_change_of_voters() {
     let mut world = settled(2);
     world.granted(0, acquire(1));
     let third = world.join_as("third");
-    // Each round delivers one message more before the links break.
+    // Each round delivers one more message than the previous round. Then the links break.
     for lost in 0..60 {
         world.drain_some(lost);
         world.pass(50);
@@ -404,7 +404,8 @@ fn the_current_leader_finishes_an_interrupted_change_of_voters() {
 }
 
 impl TestCluster {
-    /// Delivers this many messages. Then links with undelivered messages break and come back.
+    /// Delivers the given number of messages, then disconnects and reconnects the first node. Returns early if there
+    /// are too few messages.
     fn drain_some(&mut self, messages: usize) {
         for _ in 0..messages {
             let Some(pair) = self.wires.iter().find(|(_, wire)| !wire.is_empty()).map(|(pair, _)| *pair) else {

@@ -1,4 +1,4 @@
-//! Changes the set of voters. Before the old set ends, both sets accept the value of every register.
+//! Changes the set of voters. Before the change is complete, both sets accept the value of every register.
 
 use std::sync::Arc;
 
@@ -12,11 +12,11 @@ use crate::engine::io::Event;
 use crate::engine::members::detector::Liveness;
 use crate::ordered::{OrderedMap, OrderedSet};
 
-/// Most registers to transfer at once.
+/// The maximum number of registers to transfer at once.
 const AT_ONCE: usize = 16;
 
-/// The progress of a change of voters at the node that leads it. Each step can be repeated, so another node can
-/// continue in its place.
+/// The progress of a change of voters. Only the leader of the change tracks it. Each step can be repeated, so another
+/// node can take over.
 #[derive(Debug, Default)]
 pub struct Transfer {
     /// The version of the voters during this change.
@@ -24,8 +24,8 @@ pub struct Transfer {
     /// The progress of each old voter in listing its registers.
     listed: OrderedMap<Voter, Listing>,
     names: OrderedSet<String>,
-    /// Registers decided under these voters for any reason. The new set has accepted them too, so they need no
-    /// transfer.
+    /// The registers for which any request was decided during this change. The new set has accepted them too, so they
+    /// need no transfer.
     decided: OrderedSet<Arc<str>>,
     again: OrderedMap<AskId, String>,
     change: Option<AskId>,
@@ -33,12 +33,12 @@ pub struct Transfer {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Listing {
-    /// A pending request: the last name that was received, and the time of the request, µs.
+    /// A pending request: the last name that was received, and the time of the request, in µs.
     Asked(Option<String>, u64),
     Whole,
 }
 
-/// Ask a voter again if it does not list its registers within this time, µs.
+/// The time limit for a voter to list its registers, in µs. After this time, the request is repeated.
 const LIST_US: u64 = 1_000_000;
 
 impl Transfer {
@@ -92,8 +92,8 @@ impl Consensus {
         }
     }
 
-    /// Takes the next step towards the wanted set of voters. Usually only the leader of the nodes that see each other
-    /// does this. A voter with too many registers can also begin a change.
+    /// Takes the next step towards the wanted set of voters. Usually only the leader does this. A voter with too many
+    /// registers can also begin a change.
     pub(in crate::engine) fn adjust_voters(&mut self, cx: &Context<'_>) {
         let Some(voters) = self.voters.clone() else { return };
         self.note_gone(&voters, cx);
@@ -123,13 +123,13 @@ impl Consensus {
     /// Asks the voters to change the set of voters. Does nothing while another change is pending.
     pub(super) fn change_voters(&mut self, change: VotersChange, cx: &Context<'_>) {
         if self.transfer.change.is_none() {
-            // Set this first: the result may come during the call.
+            // Store the id first, because the result may arrive before `ask` returns.
             self.transfer.change = Some(self.next_ask());
             self.ask(VOTERS, Ask::Voters(change), cx);
         }
     }
 
-    /// Continues the work that must be complete before the old set ends. Returns true if all of it is done.
+    /// Continues to transfer the registers to the new set. Returns true if the transfer is complete.
     fn transfer(&mut self, voters: &Voters, cx: &Context<'_>) -> bool {
         if self.transfer.version != voters.version {
             self.transfer = Transfer { version: voters.version, ..Transfer::default() };
@@ -249,7 +249,8 @@ impl Consensus {
         })
     }
 
-    /// Records when each voter went down. After a start, this node counts from its first check.
+    /// Records when each voter went down. If a voter was already down when this node started, the time of the first
+    /// check is used.
     fn note_gone(&mut self, voters: &Voters, cx: &Context<'_>) {
         let is_down = |node: &NodeId| {
             *node != self.id.node && cx.peers.get(node).is_none_or(|peer| peer.liveness == Liveness::Down)
@@ -286,13 +287,14 @@ impl Consensus {
         replaced.or_else(|| voters.set.iter().find(is_lost).map(|gone| without(gone, None)))
     }
 
-    /// True if this voter has more than half of the registers that it can have.
+    /// True if this voter has more than half of the maximum number of registers.
     pub(super) fn is_crowded(&self, cx: &Context<'_>) -> bool {
         self.acceptor.len() > cx.config.limits.registers_max / 2
     }
 
-    /// True if the node can become a voter, or a voter with another store. It must have reported the current version of
-    /// the voters. Then it has caught up with them, and a former voter has removed its old registers.
+    /// True if the node can become a voter, or return as a voter with a new store. It must have reported the current
+    /// version of the voters. This report proves that the node has caught up with the voters and has removed any old
+    /// registers.
     fn is_ready(&self, node: &NodeId, voters: &Voters, cx: &Context<'_>) -> bool {
         let of_peer = || cx.peers.get(node).map_or(0, |peer| peer.voters);
         voters.version == if *node == self.id.node { self.version_reported } else { of_peer() }
@@ -309,8 +311,8 @@ impl Consensus {
         cx.members.present().filter_map(as_voter).collect()
     }
 
-    /// Adds two voters to an odd set, or one voter to an even set. So the new size is odd. An even set is slower than
-    /// the odd set below it, and does not tolerate more failures.
+    /// Adds two voters to an odd set, or one voter to an even set. So the new size is odd. An even size has no benefit:
+    /// four voters are slower than three, and do not tolerate more failures.
     fn grown_voters(&self, voters: &Voters, cx: &Context<'_>) -> Option<Vec<Voter>> {
         let candidates = self.candidates(voters, cx);
         let pair = if voters.set.len() % 2 == 1 { 2 } else { 1 };

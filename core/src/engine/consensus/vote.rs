@@ -1,9 +1,9 @@
-//! Votes of the voters on conflicts.
+//! Resolves conflicts by a vote among the voters.
 //!
-//! The leader of the nodes that see each other asks every voter for its nomination. Each voter nominates by its own
-//! policy. The leader proposes the most frequent nomination on the register of the conflict. The first value decided
-//! there is the outcome, even if other nodes proposed others. The outcome is then written over the siblings, like a
-//! person's resolution.
+//! Among the nodes that reach each other, one is the leader. It asks every voter to nominate a value. Each voter
+//! chooses by its own policy. The leader proposes the most frequent nomination as the value of the register for this
+//! conflict. The first decided value is the outcome, even if other nodes proposed different values. The outcome then
+//! replaces the siblings, as if a person had resolved the conflict.
 
 use crate::ordered::OrderedMap;
 
@@ -26,13 +26,13 @@ use crate::engine::replica::Replica;
 
 /// The field of `conflicts/<id>` that holds the outcome.
 pub const OUTCOME: &str = "vote";
-/// Most votes to run at once. The others wait.
+/// The maximum number of votes to run at once. The others wait.
 pub const VOTES_MAX: usize = 16;
-/// Longest nomination, bytes. A voter with a longer value abstains.
+/// The maximum length of a nomination, in bytes. A voter with a longer value abstains.
 pub const NOMINATION_MAX: usize = 16 << 10;
-/// Interval between searches for conflicts to vote on, µs.
+/// The interval between searches for conflicts that need a vote, in µs.
 const LOOK_US: u64 = 200_000;
-/// A vote without an outcome is repeated after this time, µs.
+/// The timeout of a vote, in µs. A vote that times out is repeated.
 const PATIENCE_US: u64 = 2_000_000;
 
 #[derive(Debug, Default)]
@@ -59,7 +59,7 @@ impl Consensus {
 }
 
 impl Votes {
-    /// When the next step is due, µs.
+    /// The time of the next step, in µs.
     pub(super) fn due_us(&self) -> u64 {
         match (self.decided.is_empty(), self.running.is_empty()) {
             // The next tick writes the outcomes.
@@ -71,7 +71,7 @@ impl Votes {
 }
 
 impl Replica {
-    /// Runs on every tick. If this node leads, it starts votes on the conflicts that wait for one.
+    /// Runs on every tick. If this node is the leader, it starts a vote on each conflict that needs one.
     pub(super) fn tick_votes(&mut self, now: Now) {
         if now.mono_us < self.consensus.votes.looked_us + LOOK_US {
             return;
@@ -141,7 +141,7 @@ impl Replica {
             return;
         }
         let Some(value) = most_nominated(vote.nominations.values().flatten()) else { return };
-        // Set this first: the result may come during the call.
+        // Store the id first, because the result may arrive before `ask_about` returns.
         vote.asked = Some(id);
         let first = FieldsChange {
             tests: vec![(OUTCOME.to_owned(), None)],
@@ -176,7 +176,8 @@ impl Replica {
         };
         let Ok(value) = Value::decode(&value).map(Value::into_json) else { return };
         if let Ok(writes) = self.settlement_of(conflict, value, now) {
-            // If this write fails, for example because this node is fenced, the next vote has the same outcome.
+            // This write can fail, for example if this node is fenced. The vote is then repeated, with the same
+            // outcome.
             let _ = self.write(&writes, false, now);
         }
     }
@@ -199,8 +200,8 @@ impl Replica {
     }
 }
 
-/// The most frequent value. If several are equally frequent, the lowest by bytes wins, so that all nodes choose the
-/// same.
+/// The most frequent value. If several are equally frequent, the first in byte order wins. So all nodes choose the same
+/// value.
 fn most_nominated<'v>(nominations: impl Iterator<Item = &'v Vec<u8>>) -> Option<Vec<u8>> {
     let mut counts: OrderedMap<&Vec<u8>, usize> = OrderedMap::new();
     nominations.for_each(|value| *counts.entry(value).or_default() += 1);

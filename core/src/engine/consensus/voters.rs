@@ -3,8 +3,8 @@
 //! The voters are a versioned set. A change goes through a joint version, in which a decision needs a majority of the
 //! old set and a majority of the new set (Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm",
 //! 2014, section 6). Acceptors refuse questions that name an older version than they know. So once a majority of the
-//! old set knows of the change, the old set can no longer decide alone. Before the old set ends, both sets accept the
-//! value of every register.
+//! old set knows of the change, the old set can no longer decide alone. Before the change is complete, both sets accept
+//! the value of every register.
 
 use std::fmt;
 use std::str::FromStr;
@@ -59,33 +59,34 @@ pub struct Voters {
     pub next: Option<Vec<Voter>>,
 }
 
-/// More voters make every decision slower and no safer.
+/// The maximum number of voters. More voters make every decision slower and no safer.
 pub const VOTERS_MAX: usize = 9;
 
-/// Number of versions in one epoch. All ballots, tokens and versions of decided fields in an epoch are above its floor.
+/// The number of versions of the voters in one epoch. See [`Voters::floor`].
 const EPOCH: u64 = 1 << 20;
 /// A recovery skips this many versions, because nobody knows which numbers the lost voters used.
 const RECOVERY: u64 = 1 << 44;
 
 impl Voters {
     /// Starts a new epoch with one voter that decides alone. An operator requests this when a majority is lost for
-    /// good. Decisions that only the lost voters know are forgotten. So new tokens and versions start above all that
-    /// the lost voters may have issued, see [`Voters::floor`].
+    /// good. Decisions that only the lost voters know are forgotten. So new tokens and versions start above any number
+    /// that the lost voters may have issued. See [`Voters::floor`].
     pub fn recovered_by(voter: Voter, known: Option<&Self>, wall_ms: u64) -> Self {
-        // If one backup is restored twice, only the time differs. The limit keeps tokens exact in JavaScript.
+        // Use the time, so that two recoveries from the same backup get different versions. The upper limit keeps
+        // tokens exact in JavaScript.
         let by_time = (wall_ms / 1_000).min(u32::MAX.into()) * EPOCH;
         let version = known.map_or(0, Self::floor).saturating_add(RECOVERY).max(by_time).saturating_add(1);
         Self { version, set: vec![voter], next: None }
     }
 
-    /// The same voters in a new epoch. `round`: the highest ballot round so far. Returns `None` during a change of
+    /// The same voters in a new epoch. `round` is the highest ballot round so far. Returns `None` during a change of
     /// voters.
     pub fn in_new_epoch(&self, round: u64) -> Option<Self> {
         let floor = (self.version.max(round) / EPOCH + 1) * EPOCH;
         self.next.is_none().then(|| Self { version: floor + 1, ..self.clone() })
     }
 
-    /// All ballots, tokens and versions of decided fields in this epoch are above this.
+    /// The lower bound of this epoch. All its ballots, tokens and field versions are above this number.
     pub fn floor(&self) -> u64 {
         self.version / EPOCH * EPOCH
     }
@@ -108,7 +109,7 @@ impl Voters {
         self.set.iter().chain(self.next.iter().flatten()).map(|voter| voter.node).collect()
     }
 
-    /// True if `has` is true for a majority of the voters, and during a change for a majority of each set.
+    /// True if `has` is true for a majority of the voters. During a change, both sets need such a majority.
     pub fn is_quorum(&self, has: impl Fn(&Voter) -> bool) -> bool {
         let majority = |set: &[Voter]| set.iter().filter(|voter| has(voter)).count() > set.len() / 2;
         majority(&self.set) && self.next.as_deref().is_none_or(majority)
@@ -118,12 +119,12 @@ impl Voters {
         self.set.contains(voter) || self.next.as_ref().is_some_and(|next| next.contains(voter))
     }
 
-    /// The voters at a node, with any store.
+    /// The voters that have this node id, whatever their store id is.
     pub fn at(&self, node: &NodeId) -> impl Iterator<Item = &Voter> {
         self.set.iter().chain(self.next.iter().flatten()).filter(move |voter| voter.node == *node)
     }
 
-    /// True if received voters are well-formed.
+    /// True if these voters are well-formed. Use it to check voters from another node.
     pub fn fits(&self) -> bool {
         let set = |set: &Vec<Voter>| {
             !set.is_empty() && set.len() <= VOTERS_MAX && set.windows(2).all(|pair| pair[0] < pair[1])
@@ -131,7 +132,8 @@ impl Voters {
         self.version > 0 && self.version < u64::MAX && set(&self.set) && self.next.iter().all(set)
     }
 
-    /// The first step to another set. `None` during a change, or if the set is the same or has an invalid size.
+    /// Begins a change to `set`. Returns `None` if another change is running, if `set` equals the current set, or if
+    /// its size is invalid.
     pub fn begin(&self, mut set: Vec<Voter>) -> Option<Self> {
         set.sort_unstable();
         set.dedup();

@@ -1,21 +1,21 @@
-//! The trees of a store, and batches of changes to them. They do not depend on the kind of disk.
+//! The trees of a store, and batches of changes to them. These types do not depend on the kind of disk.
 
 /// The trees of a store. Each is an ordered map from bytes to bytes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Tree {
     /// The live state: pages of packed cells.
     Cells,
-    /// Own batches that some member may not have yet.
+    /// The batches of this node that some member may not have yet.
     Outbox,
-    /// Clock, digests, replica table, identity of the cluster.
+    /// The clock, the digests, the replica table and the cluster id.
     Meta,
-    /// Batches by time, for time travel.
+    /// The ledger of overruled values.
     History,
     Audit,
     Checkpoints,
     /// The promises and votes of this node as a voter.
     Ballots,
-    /// Batches beyond a fence.
+    /// The batches that a fenced replica wrote after its fence.
     Quarantine,
 }
 

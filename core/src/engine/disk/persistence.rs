@@ -1,4 +1,4 @@
-//! Decides when to write to the disk. There is one write at a time, with everything that changed since the last one.
+//! Decides when to write to the disk. Only one write runs at a time. It contains all changes since the previous write.
 //! Changes wait while the disk is busy; this is the group commit.
 
 use std::collections::VecDeque;
@@ -18,13 +18,13 @@ pub struct Persistence {
     touched: bool,
     next_ticket: u64,
     in_flight: Option<InFlight>,
-    /// A write that failed, and when to try it again, ms.
+    /// The time of the next attempt in ms, and the write that failed.
     failed: Option<(u64, InFlight)>,
-    /// The last write failed, and an event reported it.
+    /// True if the last write failed. An event has reported the failure.
     troubled: bool,
     /// Changes of the outbox that were not yet handed to the disk.
     changed: WriteBatch,
-    /// Rows of the outbox, also those of earlier starts, oldest first.
+    /// The rows of the outbox, oldest first. This includes rows from earlier starts.
     outbox: VecDeque<OutboxRow>,
     outbox_batches_max: usize,
 }
@@ -38,7 +38,7 @@ struct InFlight {
     audit: Option<u64>,
     /// This node's answers as a voter. They are sent once this write is on the disk.
     answers: Vec<Due>,
-    /// Shared with the disk. If the write fails, these rows are written again.
+    /// The rows of this write. They are kept so that a failed write can be retried.
     rows: Arc<WriteBatch>,
 }
 
@@ -72,7 +72,7 @@ impl Persistence {
         self.touched = true;
     }
 
-    /// Removes own batches that every member has: `stable` covers them.
+    /// Removes a batch from the outbox once `stable` covers it, which means that every member has it.
     pub(in crate::engine) fn forget_batches(&mut self, stable: &Clock) {
         while self.outbox.front().is_some_and(|row| stable.covers(row.last)) {
             self.forget_oldest();
@@ -88,13 +88,13 @@ impl Persistence {
 }
 
 impl Replica {
-    /// Hands the disk everything that changed, unless it is busy.
+    /// Starts to write all changes to the disk, unless an earlier write is unfinished.
     pub(in crate::engine) fn persist_if_due(&mut self, now: Now) {
         let busy = self.persistence.in_flight.is_some() || self.persistence.failed.is_some();
         if busy || !self.persistence.touched {
             return;
         }
-        // A stored clock must end at the end of a batch.
+        // A stored clock must cover only whole batches.
         self.flush_group(now);
         self.persistence.touched = false;
         let mut rows = self.state.take_rows(self.cluster);
@@ -156,7 +156,7 @@ impl Replica {
         self.emit(Event::StorageFailed { reason });
     }
 
-    /// Tries a failed write again, before any later one, because later rows build on its rows.
+    /// Retries a failed write. Later writes must wait, because they depend on its rows.
     pub(in crate::engine) fn retry_persist(&mut self, now: Now) {
         if let Some((_, lost)) = self.persistence.failed.take_if(|(at_ms, _)| *at_ms <= now.mono_ms()) {
             self.output(Output::Persist { ticket: lost.ticket, rows: lost.rows.clone() });
@@ -178,7 +178,7 @@ impl Replica {
         self.persistence.touch();
     }
 
-    /// Founds a cluster after the start, unless this node has joined one in the meantime.
+    /// Creates a cluster while the node is running. Does nothing if the node already has a cluster.
     pub fn found(&mut self, cluster: ClusterId, now: Now) {
         if self.cluster.is_none() {
             self.adopt(cluster);
@@ -187,7 +187,7 @@ impl Replica {
         }
     }
 
-    /// The number of own batches that are kept for members that may not have them.
+    /// The number of batches in the outbox. This node keeps its batches there for members that may lack them.
     pub fn outbox_len(&self) -> usize {
         self.persistence.outbox.len()
     }

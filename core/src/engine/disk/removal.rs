@@ -1,10 +1,10 @@
-//! Deletes removal records and own batches that every member has.
+//! Deletes removal records and outbox batches once every member has them.
 
 use crate::engine::{Mutant, Now, Replica};
 
 impl Replica {
-    /// Drops removal records that are stable. If there are too many, the floor rises without waiting for members that
-    /// are away. Rule R3 makes this safe: when these members return, they compare their whole state.
+    /// Drops removal records that are stable. If there are too many, the collection floor rises without waiting for
+    /// members that are away. Rule R3 makes this safe: when these members return, they compare their whole state.
     pub(in crate::engine) fn collect_removals(&mut self, now: Now) {
         self.collect_due_us = now.mono_us + self.config.limits.collect_ms * 1_000;
         let stable = self.stable();

@@ -7,15 +7,15 @@
 //! | `meta` | `floor` | (slot, seq) pairs, varints |
 //! | `meta` | `digest` | clock digest, state digest, digest of the removal records, number of entries |
 //! | `cells` | document, 0, page id u32 BE | the page's bytes |
-//! | `history` | see [`ledger`] | a value that had a concurrent one |
-//! | `audit` | see [`row`](crate::history::audit::row) and [`anchors`](crate::engine::audit::anchors) | a record, an anchor |
+//! | `history` | see [`ledger`] | one of several concurrent values |
+//! | `audit` | see [`row`](crate::history::audit::row) | a record or an [anchor](crate::engine::audit::anchors) |
 //! | `ballots` | see [`consensus`](crate::engine::consensus) | the promises and votes of this node as a voter |
 //! | `outbox` | slot u32 BE, first seq u64 BE | a signed batch with full replica ids |
 //! | `aside` | slot u32 BE, first seq u64 BE | the same, for a batch beyond a fence |
 //! | `aside` | `wrote/` incarnation | empty. This incarnation of the node wrote into this store |
 //!
-//! The digests are written in the same atomic step as the pages. So the next start notices a page that was lost
-//! silently.
+//! The digests are written in the same atomic step as the pages. So if the disk silently loses a page, the node notices
+//! the loss at its next start.
 
 use std::sync::Arc;
 
@@ -38,7 +38,7 @@ pub(in crate::engine) struct DirtyRows {
     gone: Vec<Vec<u8>>,
     pub floor: bool,
     pub cluster: bool,
-    /// For each slot, the seq in the clock and the seq of the head that were last written.
+    /// The two seqs that were last written for each slot: the seq in the clock, and the seq of the chain's head.
     written: Vec<(u64, u64)>,
     compact_at: usize,
 }
@@ -71,7 +71,7 @@ fn page_key(name: &str, page: u32) -> Vec<u8> {
     key
 }
 
-/// The key in `meta` of the cluster's id, and the length of that id.
+/// The cluster id is stored under this key in `meta`.
 pub const CLUSTER: &[u8] = b"cluster";
 pub const CLUSTER_LEN: usize = 16;
 
@@ -79,7 +79,7 @@ fn replica_key(slot: Slot) -> Vec<u8> {
     [b"replica/".as_slice(), &slot.0.to_be_bytes()].concat()
 }
 
-/// The outbox row of the batch that starts at `first`.
+/// The outbox key of the batch that starts at `first`.
 pub(in crate::engine) fn outbox_key(slot: Slot, first: u64) -> Vec<u8> {
     [slot.0.to_be_bytes().as_slice(), &first.to_be_bytes()].concat()
 }
@@ -91,8 +91,8 @@ fn read_outbox_key(key: &[u8]) -> Result<(Slot, u64), DecodeError> {
     if slot.0 > Slot::MAX { Err(DecodeError::Bounds("a slot")) } else { Ok((slot, u64::from_be_bytes(first))) }
 }
 
-/// The own batches that can still be read from a damaged store, each with its replica. `meta` and `outbox` are the rows
-/// of these trees. Rows that do not decode are left out.
+/// Recovers this node's batches from a damaged store, and returns each with its replica id. `meta` and `outbox` contain
+/// the rows of the trees with these names. Rows that do not decode are left out.
 pub fn salvage_outbox(meta: &[(Vec<u8>, Vec<u8>)], outbox: Vec<(Vec<u8>, Vec<u8>)>) -> Vec<(ReplicaId, Vec<u8>)> {
     let id_of = |slot: Slot| {
         let key = replica_key(slot);
@@ -230,20 +230,21 @@ pub struct Loader {
 pub struct Loaded {
     pub state: State,
     pub cluster: Option<ClusterId>,
-    /// Own batches that some member may not have, oldest first.
+    /// The batches of this node that some member may not have, oldest first.
     pub(in crate::engine) outbox: Vec<OutboxRow>,
-    /// Values that others overruled.
+    /// The values that lost against concurrent values.
     pub(in crate::engine) ledger: Ledger,
     /// The rows of the audit. The replica reads them when it starts. They fit into memory, because a replica removes
     /// the oldest ones.
     pub(in crate::engine) audit: OrderedMap<Vec<u8>, Vec<u8>>,
-    /// The rows of the acceptor. There are none after damage to the store. The acceptor then starts as a new one.
+    /// The rows of the acceptor. If the store was damaged, this map is empty, and the node starts with a new acceptor.
     pub(in crate::engine) ballots: OrderedMap<Vec<u8>, Vec<u8>>,
-    /// Batches beyond a fence.
+    /// The batches that a fenced replica wrote after its fence.
     pub(in crate::engine) quarantine: OrderedMap<(Slot, u64), Vec<u8>>,
     /// The incarnations of this node that wrote into this store.
     pub(in crate::engine) wrote: OrderedSet<Incarnation>,
-    /// Own batches that were read from a damaged store. They are offered again after this node has caught up.
+    /// The batches of this node that were recovered from a damaged store. The node applies them again after it has
+    /// caught up.
     pub salvaged: Vec<(ReplicaId, Vec<u8>)>,
     /// Details about a store that was damaged.
     pub loss: Option<Loss>,
@@ -270,12 +271,12 @@ impl Loader {
                 None => self.quarantine_row(key, value),
             },
             Tree::History if ledger::is_key(key) => self.loaded.ledger.load(key, value),
-            // The audit reports its own damage. The state does not depend on it.
+            // The audit reports its own damage. The state does not depend on the audit.
             Tree::Audit => {
                 self.loaded.audit.insert(key.to_vec(), value.to_vec());
                 Ok(())
             }
-            // The state does not depend on these rows either. An acceptor with damaged rows starts as a new one.
+            // The state does not depend on these rows either. If they are damaged, the node starts with a new acceptor.
             Tree::Ballots => {
                 self.loaded.ballots.insert(key.to_vec(), value.to_vec());
                 Ok(())

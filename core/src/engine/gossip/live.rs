@@ -1,8 +1,9 @@
 //! The live path: applies batches as they arrive (rule R1).
 //!
 //! A batch is applied as a whole. Before that, the clock must cover the earlier batches of its replica and every dot
-//! that the batch supersedes. Until then the batch is parked, and the missing ops are pulled. If there is no room to
-//! park a batch, it is dropped. The clock then shows that its ops are missing, so a later catch-up brings them.
+//! that the batch supersedes. Until then the batch is parked, and the missing ops are pulled. If too many batches are
+//! parked already, the new batch is dropped. The clock then shows that its ops are missing, so a later catch-up brings
+//! them.
 
 use crate::ordered::OrderedMap;
 
@@ -41,7 +42,7 @@ impl Parked {
         self.bytes
     }
 
-    /// Returns `Some(true)` if the batch is new, and `None` if there is no room.
+    /// Returns `Some(true)` if the batch is new, and `None` if it would exceed a limit.
     fn insert(&mut self, key: (Slot, u64), batch: ParkedBatch, limits: &Limits, unbounded: bool) -> Option<bool> {
         let fits = unbounded
             || self.batches.len() < limits.parked_batches && self.bytes + batch.ops.len() <= limits.parked_bytes;
@@ -69,11 +70,11 @@ impl Parked {
 /// Why a batch was not applied.
 enum NotYet {
     Duplicate,
-    /// An earlier batch of the replica is missing, or a dot that the batch supersedes.
+    /// This node lacks an earlier batch of the replica, or a dot that the batch supersedes.
     Missing,
-    /// Its signature is wrong, or its replica is frozen or was discarded.
+    /// The signature of the batch is wrong, or its replica is frozen or was discarded.
     Refused,
-    /// It is beyond a fence and was quarantined. `true` if it is new here.
+    /// The batch is beyond a fence. The flag is true if this call added the batch to the quarantine.
     Quarantined(bool),
 }
 
@@ -158,8 +159,8 @@ impl Replica {
         Ok(())
     }
 
-    /// True if this node has every op that `op` supersedes. Earlier ops of the same replica count, because they may be
-    /// in the same batch. `seq`: the sequence number of `op`.
+    /// True if this node has every op that `op` supersedes. Earlier ops of the same replica count as present, because
+    /// they may be in the same batch. `seq`: the sequence number of `op`.
     fn may_supersede(&self, replica: Slot, seq: u64, op: &OpRef<'_>) -> bool {
         let earlier = |dot: &Dot| dot.slot() == replica && dot.seq() < seq;
         let hooks = &self.config.hooks;
@@ -177,7 +178,7 @@ impl Replica {
         let (head_seq, previous) = self.state.heads[batch.replica.index()];
         let hash = chain(&previous, &replica, batch.first, batch.count, &signed);
         // The signature also covers the previous batch. If this node does not know the hash of that batch, it cannot
-        // check the signature. The chain starts again here.
+        // check the signature. In that case, the chain restarts with the new batch.
         let checkable = head_seq + 1 == batch.first;
         if checkable && replica.node == from {
             let claim = Signed { replica, seq: batch.last(), hash, signature: batch.signature };
@@ -194,8 +195,9 @@ impl Replica {
         Ok(())
     }
 
-    /// Raises an alarm if two processes write as this node. The sign is an op of another replica of this node that is
-    /// newer than the start of this process. The ops of earlier starts are older.
+    /// Raises an alarm if two processes write as this node. An op reveals a second process if it comes from another
+    /// replica of this node and was written after this process started. An earlier run of this node cannot have written
+    /// such an op.
     pub(in crate::engine) fn check_twin(&mut self, replica: Slot, latest_ms: u64, now: Now) {
         let id = *self.state.replica_table.id(replica);
         let since_start = latest_ms > self.started_ms + self.config.max_clock_skew_ms;
@@ -227,7 +229,7 @@ impl Replica {
         }
     }
 
-    /// Returns true if the batch was parked now. Returns false if it was parked before, or if there is no room.
+    /// Returns true if the batch was parked now. Returns false if it was parked before, or if it would exceed a limit.
     pub(in crate::engine) fn park(&mut self, from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], now: Now) -> bool {
         let parked =
             ParkedBatch { count: batch.count, signature: batch.signature, ops: batch.encode_ops(ops, OwnSlots), from };
@@ -239,7 +241,7 @@ impl Replica {
         }
         self.tally.batches_dropped += u64::from(done.is_none());
         // If the author sent this batch after a gap, request the missing batches from the author. A missing superseded
-        // dot may still arrive from a third node. If it does not, reports show that it is missing.
+        // dot may still arrive from a third node. If that dot never arrives, the reports of the peers reveal the gap.
         let asks = !self.config.hooks.planted(Mutant::NeverAskedAgain);
         if asks
             && self.state.replica_table.id(batch.replica).node == from
@@ -250,8 +252,8 @@ impl Replica {
         done == Some(true)
     }
 
-    /// Applies own batches that were saved from a damaged store and that nobody else has. Members hear of them and pull
-    /// them.
+    /// Applies the batches that were recovered from a damaged store, unless a catch-up already brought them. The other
+    /// members then pull them from this node.
     pub(in crate::engine) fn offer_salvaged(&mut self, now: Now) {
         for (replica, row) in std::mem::take(&mut self.salvaged) {
             self.park_portable(self.id.node, replica, &row, now);

@@ -1,9 +1,9 @@
-//! Sends the ops written here: groups them for at most a millisecond, signs each group once, and sends it to every
+//! Sends this node's ops. The node groups them for at most a millisecond, signs each group once, and sends it to every
 //! neighbour.
 //!
-//! A transaction that is too large for one message, such as the deletion of a document with a million cells, is signed
-//! and stored like any other, but not sent. The receivers catch up by cells. They apply these in one step, so nobody
-//! sees a part of the transaction.
+//! A transaction can be too large for one message, for example if it deletes a document with a million cells. Such a
+//! transaction is signed and stored like any other, but it is not sent. Instead, the peers fetch the changed cells in a
+//! catch-up. They apply all cells in one step, so nobody sees a part of the transaction.
 
 use std::sync::Arc;
 
@@ -36,22 +36,24 @@ impl Group {
         self.count += 1;
     }
 
-    /// Returns true if a transaction of `ops` more ops still fits. A transaction is never split over two batches.
+    /// Returns true if a transaction still fits into the group. `ops` is the number of its ops. A transaction is never
+    /// split over two batches.
     pub fn has_room_for(&self, ops: usize, limits: &Limits) -> bool {
         self.count + ops <= limits.batch_ops && self.ops.len() < limits.group_bytes
     }
 }
 
-/// The longest batch that the outbox keeps. Ids of replicas take more space there than in a message.
+/// The maximum size of a batch in the outbox. Replica ids take more space there than in a message.
 const KEPT_BYTES_MAX: usize = 4 * BATCH_BYTES_MAX;
 
 impl Replica {
-    /// When the group must be sent. `None` if it is empty.
+    /// The time at which the group must be sent. `None` if the group is empty.
     pub(in crate::engine) fn group_due_us(&self) -> Option<u64> {
         (self.group.count > 0).then_some(self.group.sent_us + self.config.limits.group_us)
     }
 
-    /// Sends the first write after a pause at once. Writes that follow quickly are grouped.
+    /// Sends the group if it is full or due. After an idle period, the first write is sent at once. Writes that follow
+    /// quickly are grouped.
     pub(in crate::engine) fn flush_group_if_due(&mut self, now: Now) {
         let full = self.group.ops.len() >= self.config.limits.group_bytes;
         if full || self.group_due_us().is_some_and(|due| due <= now.mono_us) {
@@ -59,8 +61,8 @@ impl Replica {
         }
     }
 
-    /// Signs and sends the group. Call this before you show this node's clock to anybody, so that a clock always ends
-    /// at the end of a batch.
+    /// Signs and sends the group. Call this before you show this node's clock to anybody, so that the clock covers only
+    /// whole batches.
     pub(in crate::engine) fn flush_group(&mut self, now: Now) {
         self.flush(None, now);
     }
@@ -104,7 +106,8 @@ impl Replica {
         self.send_live(last, &to, Message::Batch { batch, prompt: group.prompt }.encode().into());
     }
 
-    /// Sends a batch that ends in `last` to those nodes of `to` that are linked and keep up. Returns their number.
+    /// Sends a batch to the nodes in `to`. Skips nodes that have no link or are lagging. `last` is the last dot of the
+    /// batch. Returns the number of receivers.
     pub(in crate::engine) fn send_live(&mut self, last: Dot, to: &[NodeId], message: Arc<[u8]>) -> usize {
         let mut sent = 0;
         for peer in to {

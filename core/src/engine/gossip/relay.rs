@@ -14,8 +14,8 @@ use crate::engine::{Event, Now, Output, Replica};
 const SPARE_LINK_MS: u64 = 10_000;
 
 impl Replica {
-    /// The members that this node needs links to: all of them, or in a large cluster its neighbours in the tree and the
-    /// voters.
+    /// The members that this node needs links to. In a small cluster, these are all other members. In a large cluster,
+    /// they are the voters and this node's neighbours in the tree.
     pub fn wanted_links(&self) -> OrderedSet<NodeId> {
         match &self.tree {
             Some(tree) => self.needed(tree),
@@ -23,7 +23,8 @@ impl Replica {
         }
     }
 
-    /// The neighbours in the tree, and the voters: this node asks each voter directly for decisions.
+    /// The neighbours in the tree, and the voters. The voters are needed because this node asks each voter directly for
+    /// decisions.
     fn needed(&self, tree: &Tree) -> OrderedSet<NodeId> {
         let voters = self.consensus.voters().map(|voters| voters.all()).unwrap_or_default();
         let voters =
@@ -63,7 +64,7 @@ impl Replica {
     /// Closes links that the tree does not need.
     pub(in crate::engine) fn close_spare_links(&mut self, now: Now) {
         let Some(tree) = &self.tree else { return };
-        // A voter keeps its links, because any node may ask it.
+        // A voter keeps its links, because any node may send it a request.
         if self.consensus.is_voter(&self.id.node) {
             return;
         }
@@ -77,8 +78,8 @@ impl Replica {
         }
     }
 
-    /// The nodes that this node sends a batch to. `from`: the node that it came from, or `None` for an own batch. Own
-    /// batches also go to neighbours that this node does not know as members yet.
+    /// The nodes that this node sends a batch to. `from` is the sender of the batch, or `None` if this node wrote it.
+    /// This node also sends its own batches to neighbours that it does not know as members yet.
     pub(in crate::engine) fn receivers(&self, from: Option<&NodeId>, origin: &NodeId) -> Vec<NodeId> {
         let strangers = |tree: &Tree| self.neighbours().filter(|id| !tree.knows(id)).collect::<Vec<_>>();
         match &self.tree {
@@ -109,7 +110,7 @@ impl Replica {
 }
 
 impl crate::engine::members::peer::Peer {
-    /// True if the peer was linked once and is down now. A peer that was never linked may be up.
+    /// True if the peer had a link earlier and is down now. A peer that was never linked may be up.
     fn gave_up(&self) -> bool {
         self.liveness == Liveness::Down && self.replica.is_some()
     }

@@ -1,16 +1,17 @@
-//! Decides which node forwards a batch to which, in a cluster too large for a full mesh.
+//! Chooses the route of a batch in a cluster that is too large for a full mesh.
 //!
 //! Members form *groups*: one for each region, or several for a large region. Within a group, all nodes are linked to
-//! each other. Between two groups, two pairs of *gateways* are linked, chosen by hash. A batch goes
+//! each other. Between two groups, two pairs of *gateways* are linked. A hash chooses the gateways. A batch takes this
+//! route:
 //!
 //! ```text
 //! origin ──▶ everyone of its group ──▶ (gateways) the gateways of every other group ──▶ everyone of theirs
 //! ```
 //!
-//! So a batch takes three hops, one of them between regions, and reaches each node about twice. Every pair of groups
-//! has its own gateways, which spreads the load. A node chooses the next hops by who sent it the batch, so the nodes
-//! need not agree on one tree. If their views of the members differ, they forward a little too much or too little, and
-//! receivers pull what they missed.
+//! So a batch takes three hops, and only one of them is between groups. It reaches each node about twice. Every pair of
+//! groups has its own gateways, which spreads the load. A node looks at the sender of a batch to choose the next hops,
+//! so the nodes need not agree on one tree. If their views of the members differ, they forward a little too much or too
+//! little. The receivers pull what they missed.
 
 use crate::ordered::{OrderedMap, OrderedSet};
 
@@ -18,7 +19,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::clock::NodeId;
 
-/// Pairs of gateways between two groups.
+/// The number of gateway pairs between two groups.
 const GATEWAYS: usize = 2;
 
 /// Region and number of a group.
@@ -81,7 +82,8 @@ impl Tree {
         self.mates.iter().chain(&self.beyond).copied().collect()
     }
 
-    /// The nodes that this node forwards a batch to. `from`: the node that it came from, or `None` for an own batch.
+    /// The nodes that this node forwards a batch to. `from` is the sender of the batch, or `None` if this node wrote
+    /// it.
     pub fn passes_on(&self, from: Option<&NodeId>, origin: &NodeId) -> Vec<NodeId> {
         let is_mate = |node: &NodeId| self.groups.get(node) == Some(&self.own);
         match from {
@@ -94,13 +96,14 @@ impl Tree {
         }
     }
 
-    /// Returns true if the tree contains this node.
+    /// Returns true if the tree contains `node`.
     pub fn knows(&self, node: &NodeId) -> bool {
         self.groups.contains_key(node)
     }
 }
 
-/// Rendezvous hashing. If there is one more group, only the nodes that join it move.
+/// Chooses a group by rendezvous hashing. When a group is added, a node either stays in its group or moves to the new
+/// one.
 fn group_of(node: &NodeId, count: usize) -> usize {
     (0..count).max_by_key(|group| xxh3_64_with_seed(&node.0, *group as u64)).unwrap_or(0)
 }

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-/// This node's opinion of a peer. Failure detection never evicts a member.
+/// The status of a peer, as this node sees it. Failure detection never evicts a member.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Liveness {
@@ -13,7 +13,7 @@ pub enum Liveness {
 }
 
 const INTERVALS_MAX: usize = 64;
-/// Assume at least this deviation. Networks are never more regular than a tenth of a second.
+/// The minimum standard deviation of the intervals. Expect this much jitter on any network.
 const DEVIATION_MS_MIN: f64 = 100.0;
 const PHI_SUSPECT: f64 = 3.0;
 const PHI_DOWN: f64 = 8.0;
@@ -44,17 +44,17 @@ impl Detector {
         }
     }
 
-    /// When the last heartbeat came, ms.
+    /// The arrival time of the last heartbeat, in ms.
     pub fn last_heard_ms(&self) -> u64 {
         self.last_ms
     }
 
-    /// -log10 of the probability that a live peer's heartbeat comes later than now. The tail of the normal distribution
-    /// uses the logistic approximation of Bowling et al. (2009).
+    /// Returns -log10(p), where p is the probability that the heartbeat of a live peer is at least this late. The tail
+    /// of the normal distribution uses the logistic approximation of Bowling et al. (2009).
     pub fn phi(&self, now_ms: u64) -> f64 {
         let n = self.intervals_ms.len() as f64;
         let expected = self.expected_ms as f64;
-        // An assumed interval keeps the estimate reasonable after few heartbeats.
+        // Count the expected interval as one more sample. This keeps the estimate reasonable while samples are few.
         let sum: f64 = self.intervals_ms.iter().map(|i| *i as f64).sum::<f64>() + expected;
         let mean = (sum / (n + 1.0)).max(expected);
         let variance = self.intervals_ms.iter().map(|i| (*i as f64 - mean).powi(2)).sum::<f64>() / (n + 1.0);

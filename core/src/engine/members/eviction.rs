@@ -1,5 +1,6 @@
-//! Evicts a lost member, so that nobody waits for it any more. A quorum must agree, so that the two sides of a split
-//! cannot evict each other. Then an ordinary write records the eviction, see [`departure`].
+//! Evicts a lost member, so that nobody waits for it any more. A quorum must agree, so that the two sides of a
+//! partition cannot evict each other. After the quorum has agreed, an ordinary write records the eviction, see
+//! [`departure`].
 
 use serde_json::json;
 
@@ -44,13 +45,14 @@ pub enum NotAgreed {
     },
 }
 
-/// The edit that records a departure, made by the member itself or by others.
+/// The edit that marks a member as gone. It is used both for leaving and for eviction.
 pub fn departure() -> Edit {
     Edit::Set { field: "status".into(), value: json!("left") }
 }
 
 impl Replica {
-    /// The document of the member, and the change to send to a quorum. Fails if this node hears from the member.
+    /// Returns the address of the member's document, and the change to send to a quorum. Fails if this node hears from
+    /// the member.
     pub fn plan_eviction(
         &self,
         member: &NodeId,
@@ -87,7 +89,7 @@ impl Replica {
         }
     }
 
-    /// True if the cluster counts this node as gone. A node that is still running then announces itself, see
+    /// True if the cluster counts this node as gone. If the node is still running, it announces itself again, see
     /// [`Replica::announce_self`].
     pub fn is_written_off(&self) -> bool {
         self.members().get(&self.id().node).is_some_and(|member| member.left)

@@ -44,7 +44,7 @@ impl Replica {
         self.peers.iter().filter(|(_, peer)| peer.link.is_some()).map(|(id, _)| *id).collect()
     }
 
-    /// Says hello on all links. A peer that has refused this node then decides again.
+    /// Says hello on all links. If a peer has refused this node, the hello makes it decide again.
     pub fn greet_all(&mut self) {
         self.linked().into_iter().for_each(|peer| self.greet(peer));
     }
@@ -71,11 +71,11 @@ impl Replica {
         let Some(record) = self.peers.get_mut(&peer) else { return };
         record.name = hello.name.clone();
         if record.replica.replace(hello.replica) != Some(hello.replica) {
-            // The peer was restarted, perhaps from an older disk. Its next report has all ops on its disk.
+            // The peer was restarted, perhaps from an older disk. Its next report will cover all ops on its disk.
             record.durable = Clock::new();
         }
         record.store = Some(hello.store);
-        // The peer may have another store than before.
+        // The peer may now have a different store.
         record.voters = 0;
         record.evidence_of_us = hello.evidence;
         let again = record.link.as_mut().is_some_and(|link| {
@@ -84,7 +84,7 @@ impl Replica {
         });
         match (self.cluster(), hello.cluster) {
             (Some(ours), Some(theirs)) if ours == theirs => {
-                // Another node may have replaced an evicted member under its name.
+                // If the peer was evicted, another node may have taken its name.
                 let has_left = self.members.get(&peer).is_some_and(|member| member.left);
                 if let Some(refusal) = self.refuses_member(peer, &hello.name).filter(|_| has_left) {
                     return self.refuse(peer, refusal);
@@ -131,7 +131,7 @@ impl Replica {
         let Some(link) = record.link.as_mut().filter(|link| !link.established) else { return };
         link.established = true;
         record.detector = super::detector::Detector::new(HEARTBEAT_MS, now.mono_ms());
-        // The digests of this heartbeat cover everything before it. Everything after it is sent live.
+        // The digests in this heartbeat cover all earlier ops. Later ops are sent as live batches.
         self.flush_group(now);
         self.send_heartbeat(peer);
         self.judge_peers(now);
@@ -241,7 +241,7 @@ impl Replica {
         if contact && own != digests {
             self.want_pull(peer, now);
         }
-        // This node notices silence when its own heartbeat is due. It notices at once when a silent peer speaks again.
+        // Liveness is normally updated when this node sends its heartbeats. Update it at once if a silent peer is back.
         if self.peers.get(&peer).is_some_and(|peer| peer.liveness != Liveness::Alive) {
             self.judge_peers(now);
         }
@@ -295,9 +295,10 @@ impl Replica {
         }
     }
 
-    /// True if this node should create the cluster for the hosts in its `--join` list: it is connected to all of them,
-    /// no peer has a cluster, and no peer with a lower id is ready to create one. `listed`: the other hosts in the
-    /// list, or `None` while one of them is not connected. Tells the peers if this node is ready.
+    /// True if this node should create the cluster for the hosts in its `--join` list. This node must be connected to
+    /// all these hosts. No peer may have a cluster, and no peer with a lower id may be ready to create one. `listed`
+    /// contains the other hosts in the list. It is `None` while one of them is not connected. This function also
+    /// informs the peers when this node's readiness changes.
     pub fn founds_for(&mut self, listed: Option<&[NodeId]>) -> bool {
         let of = |peer: &NodeId| {
             let link = self.peers.get(peer).and_then(|peer| peer.link.as_ref());
@@ -313,7 +314,8 @@ impl Replica {
             (false, true) => Founding::Ready,
             (false, false) => Founding::Waits,
         };
-        // Do not wait for peers that are not ready. They may never be, for example if their lists name no other host.
+        // Do not wait for peers that are not ready. A peer may never become ready, for example if its list names no
+        // other host.
         let is_first = linked.iter().filter(|peer| of(peer) == Founding::Ready).all(|peer| self.id.node < *peer);
         if std::mem::replace(&mut self.founding, founding) != founding {
             self.greet_all();
@@ -328,12 +330,12 @@ impl Replica {
         self.cluster().is_some() && (self.met || alone())
     }
 
-    /// Members that have not left and cannot be reached.
+    /// The current members that this node cannot reach.
     pub fn unreachable(&self) -> &[NodeId] {
         &self.unreachable
     }
 
-    /// Every peer met since the start, in order of ids.
+    /// All peers that this node has met since it started, sorted by id.
     pub fn peers(&self) -> impl Iterator<Item = (&NodeId, &Peer)> {
         self.peers.iter()
     }
@@ -352,13 +354,13 @@ impl Replica {
         self.neighbours().count()
     }
 
-    /// Number of nodes with everything in `clock` on their disks, including this node.
+    /// Counts the nodes that have stored all ops in `clock` on disk. This node counts too.
     pub fn replicated_clock(&self, clock: &Clock) -> usize {
         let here = usize::from(self.persistence.durable.covers_all(clock));
         here + self.peers.values().filter(|peer| peer.durable.covers_all(clock)).count()
     }
 
-    /// Number of nodes with this replica's ops up to `seq` on their disks, including this node.
+    /// Counts the nodes that have stored this replica's ops up to `seq` on disk. This node counts too.
     pub fn replicated(&self, seq: u64) -> usize {
         let here = usize::from(self.persistence.durable.get(self.slot) >= seq);
         let hearsay = self.config.hooks.planted(Mutant::HearsayAcknowledged);

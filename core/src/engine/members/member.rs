@@ -53,7 +53,8 @@ impl Members {
         self.iter().filter(|(_, member)| !member.left).map(|(id, _)| *id)
     }
 
-    /// True if this node leads: it sees no live member with a lower id. Each side of a partition has its own leader.
+    /// True if this node is the leader, which means that it sees no live member with a lower id. Each side of a
+    /// partition has its own leader.
     pub(in crate::engine) fn leads(&self, own: &NodeId, peers: &Peers) -> bool {
         let is_alive = |node: &NodeId| peers.get(node).is_some_and(|peer| peer.liveness == Liveness::Alive);
         !self.present().any(|node| node < *own && is_alive(&node))
@@ -122,7 +123,7 @@ impl Replica {
         self.write(&[(address, Write::Put(fields))], false, now).map(|_| ())
     }
 
-    /// Records that this node leaves for good, so that nobody waits for it.
+    /// Records that this node leaves permanently, so that nobody waits for it.
     pub fn announce_leaving(&mut self, now: Now) -> Result<Option<u64>, WriteError> {
         let address = self.member_address(self.id.node)?;
         self.write(&[(address, Write::Edits(vec![departure()]))], true, now).map(|written| written.seq)
@@ -144,10 +145,10 @@ impl Replica {
         self.hold_anchor(&node);
     }
 
-    /// The ops that every present member and every linked node has on its disk, as far as this node knows. A linked
-    /// node can be a new member, or an evicted one that comes back. A node that has not reported since this start
-    /// counts as having nothing. Without a full mesh, most members never report here, so removal records are
-    /// dropped only when their number reaches the limit.
+    /// The ops that are known to be on the disks of all current members and all linked nodes. A linked node can be a
+    /// new member, or an evicted one that comes back. A peer counts as having no ops until it sends its first report to
+    /// this process. Without a full mesh, most members never report to this node, so removal records are dropped only
+    /// when their number reaches the limit.
     pub fn stable(&self) -> Clock {
         let mut stable = self.persistence.durable.clone();
         for node in self.members.present().chain(self.neighbours()).filter(|node| *node != self.id.node) {
@@ -159,15 +160,15 @@ impl Replica {
         stable
     }
 
-    /// True if the replica ran on this host before. It belongs to an earlier start of this node, or to a lost node that
-    /// this node replaced under the same name.
+    /// True if the replica ran on this host before. Such a replica belongs to an earlier start of this node, or to a
+    /// lost node that this node replaced under the same name.
     pub fn is_predecessor(&self, replica: &ReplicaId) -> bool {
         let is_replaced = |member: &Member| member.left && member.name == self.config.name;
         let is_of_host = replica.node == self.id.node || self.members.get(&replica.node).is_some_and(is_replaced);
         is_of_host && *replica != self.id
     }
 
-    /// This node's opinion of a member.
+    /// The status of a member, as this node sees it.
     pub fn liveness(&self, node: &NodeId) -> Liveness {
         if *node == self.id.node {
             return Liveness::Alive;

@@ -10,7 +10,7 @@ use crate::engine::limits::{HEARTBEAT_MS, LINK_DOWN_MS};
 use crate::engine::message::Founding;
 use crate::ordered::OrderedMap;
 
-/// Every peer met since the start.
+/// All peers that this node has met since it started.
 pub type Peers = OrderedMap<NodeId, Peer>;
 
 #[derive(Debug)]
@@ -18,21 +18,22 @@ pub struct Peer {
     pub link: Option<Link>,
     pub detector: Detector,
     pub liveness: Liveness,
-    /// The ops that the peer reported as durable, on its own connection. Kept when the link breaks.
+    /// The ops that the peer itself reported as durable. This clock is kept when the link breaks.
     pub durable: Clock,
-    /// When this node began to lack reported ops, ms, and the ops reported then.
+    /// Set while this node lacks ops that the peer reported. Holds the time in ms at which the gap was noticed, and the
+    /// peer's durable clock at that time.
     pub missing: Option<(u64, Clock)>,
-    /// When the link went down, ms.
+    /// The time at which the link went down, in ms.
     pub link_down_ms: u64,
     pub name: String,
     pub replica: Option<ReplicaId>,
-    /// The store id of its acceptor.
+    /// The store id of the peer's acceptor.
     pub store: Option<StoreId>,
     /// The version of the voters in the peer's last heartbeat. See `Consensus::version_to_report`.
     pub voters: u64,
     /// The peer's last report of its own ops.
     pub evidence: Option<DurabilityEvidence>,
-    /// This node's last report that the peer remembers.
+    /// This node's last report of its own ops, as the peer remembers it.
     pub evidence_of_us: Option<DurabilityEvidence>,
 }
 
@@ -68,17 +69,17 @@ impl Peer {
     }
 }
 
-/// A connection to a peer. All of this is forgotten when the connection breaks.
+/// A connection to a peer. This state is dropped when the connection breaks.
 #[derive(Debug)]
 pub struct Link {
     pub id: LinkId,
-    /// When the link came up, ms.
+    /// The time at which the link came up, in ms.
     pub since_ms: u64,
     /// Both sides said hello and are in one cluster.
     pub established: bool,
     /// The peer said hello.
     pub greeted: bool,
-    /// From the last hello of the peer.
+    /// The peer's readiness to create a cluster, according to its last hello.
     pub founding: Founding,
     /// The peer sent its first heartbeat on this link. This node compares digests as soon as that heartbeat arrives.
     pub contacted: bool,
@@ -90,16 +91,17 @@ pub struct Link {
     pub told: Clock,
     /// All ops that the peer reported as durable on this link.
     pub reported: Clock,
-    /// All ops that the peer had on its disk when the link came up, or when it became a voter. `None`: it is no voter.
+    /// All ops that the peer had on its disk when the link came up, or when it became a voter. `None` if the peer is
+    /// not a voter.
     pub first_report: Option<Clock>,
-    /// Bytes of live batches from the peer since the last report to it.
+    /// The size of the live batches that the peer has sent since this node last reported to it.
     pub untold_bytes: usize,
-    /// The peer waits for a report (a write with `replicas:N`).
+    /// The peer waits for a report, because one of its writes asked for `replicas:N`.
     pub report_due: bool,
     window: VecDeque<(Dot, usize)>,
     window_bytes: usize,
     window_bytes_max: usize,
-    /// The window is full. The peer gets no live batches until it has caught up.
+    /// True if too many sent bytes are unacknowledged. The peer gets no live batches until it has caught up.
     pub lagging: bool,
 }
 

@@ -10,17 +10,18 @@ use crate::clock::{Clock, NodeId, ReplicaId};
 use crate::conflict::Conflict;
 use crate::ordered::{OrderedMap, OrderedSet};
 
-/// The most names of changed documents to remember until the report. They are shared with the state: 64 bytes each, 16
-/// MB.
+/// The maximum number of changed documents to remember for the report. Their names are shared with the state. Each
+/// takes 64 bytes, so together they take 16 MB.
 pub const CHANGED_MAX: usize = 1 << 18;
-/// The report is written this long after the last member came back. So a flapping link makes one long partition.
+/// The delay between the return of the last member and the report. Because of this delay, a link that fails repeatedly
+/// counts as one long partition.
 pub const SETTLE_MS: u64 = 2_000;
 /// Some changes of a member may never arrive, for instance those of a frozen replica. After this time, the report is
 /// written without them.
 pub const PATIENCE_MS: u64 = 30_000;
-/// The pause after a refused write, for instance because this node is fenced.
+/// The delay before a refused write of the report is retried. For example, a fenced node refuses the write.
 pub const AGAIN_MS: u64 = 1_000;
-/// The most conflicts to remember until a partition is reported. At 200 bytes each this takes 1 MB.
+/// The maximum number of conflicts to remember for the report. Each takes 200 bytes, so together they take 1 MB.
 pub const FOUND_MAX: usize = 4_096;
 
 #[derive(Debug, Default)]
@@ -32,11 +33,11 @@ pub struct Cuts {
     /// Conflicts found since a member came back, by id. They are kept here, because they may be resolved before the
     /// report.
     pub(super) found: OrderedMap<String, Found>,
-    /// The next report is not written before this time, ms.
+    /// The earliest time for the next report, in ms.
     pub(super) not_before_ms: u64,
 }
 
-/// A conflict in its state when this node found it.
+/// A conflict, as it was when this node found it.
 #[derive(Debug)]
 pub(super) struct Found {
     pub disputed: Disputed,
@@ -63,11 +64,11 @@ pub(super) struct Back {
     pub since_ms: u64,
     pub until_ms: u64,
     pub restarted: bool,
-    /// The clock from which to look for the other side's changes ...
+    /// The lower bound of the search for the other side's changes.
     pub low: Clock,
-    /// ... and the clock up to which the member had them.
+    /// The upper bound of the search: the clock that the member reported when it came back.
     pub high: Clock,
-    /// These changes have arrived, and this node has searched them.
+    /// True once the other side's changes have arrived and this node has found their documents.
     pub met: bool,
     pub changed: Changed,
 }
@@ -134,8 +135,8 @@ impl Cuts {
         self.found.entry(conflict.id.clone()).or_insert_with(|| Found::of(conflict));
     }
 
-    /// Returns true if the partition can be reported: the members stayed, and all their changes were received and
-    /// checked for conflicts.
+    /// Returns true if the partition can be reported. The members must have been back for `SETTLE_MS`. Their changes
+    /// must have been received and checked for conflicts, unless `PATIENCE_MS` has passed.
     pub(super) fn is_due(&self, judged: bool, now_ms: u64) -> bool {
         let Some(last_ms) = self.back.values().map(|back| back.until_ms).max() else { return false };
         let seen = judged && self.back.values().all(|back| back.met) || now_ms >= last_ms + PATIENCE_MS;

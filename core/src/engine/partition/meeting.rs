@@ -18,7 +18,8 @@ use crate::ordered::OrderedMap;
 
 /// Every node writes to these collections about itself, even during a partition.
 const OWN: [&str; 2] = [member::COLLECTION, COLLECTION];
-/// The most locks to remember when a partition begins: as many as in a large fleet, at 100 bytes each.
+/// The maximum number of locks to remember when a partition begins. It is enough for a large fleet. Each lock takes 100
+/// bytes.
 const TOKENS_MAX: usize = 4_096;
 
 impl Replica {
@@ -43,7 +44,7 @@ impl Replica {
         self.cuts.lose(peer, away);
     }
 
-    /// Notes a heartbeat. `contact`: it is the first on its link.
+    /// Notes a heartbeat. `contact` is true for the first heartbeat on its link.
     pub(in crate::engine) fn on_heard(&mut self, peer: NodeId, contact: bool, now: Now) {
         if self.cuts.is_empty() {
             return;
@@ -86,7 +87,7 @@ impl Replica {
         *node == self.id.node || (reached() && !self.cuts.is_apart(node))
     }
 
-    /// For members that came back: finds the documents that they had changed, once all these changes have arrived.
+    /// Finds the documents that each returning member had changed. Skips a member until all its changes have arrived.
     pub(in crate::engine) fn find_remote_changes(&mut self) {
         let came = |(_, back): &(&NodeId, &Back)| !back.met && self.state.clock.covers_all(&back.high);
         let came: Vec<NodeId> = self.cuts.back.iter().filter(came).map(|(node, _)| *node).collect();

@@ -1,5 +1,5 @@
-//! Reports of partitions. Once a partition is over, each node writes down which members it could not reach and for how
-//! long, the documents that either side had changed, and their conflicts.
+//! Reports of partitions. Once a partition is over, each node records which members it could not reach, and for how
+//! long. It also records the documents that either side changed, and their conflicts.
 //!
 //! | | |
 //! |---|---|

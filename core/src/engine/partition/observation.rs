@@ -1,5 +1,5 @@
-//! The report of a partition by one node. Its document is `partitions/<begin>-<short id of the node>`, with one value
-//! that is written once.
+//! The report of a partition by one node. Its document is `partitions/<begin>-<short id of the node>`. The document has
+//! one value, which is written once.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
@@ -7,9 +7,10 @@ use serde_json::{Map, Value as Json};
 use super::{COLLECTION, FIELD};
 use crate::clock::NodeId;
 
-/// The most names of each kind in one report. More are only counted. At 60 bytes each, and three kinds: 12 KB.
+/// The maximum length of each list of names in a report. Further names are only counted. A name takes about 60 bytes,
+/// so three full lists take 12 KB.
 pub const NAMES_MAX: usize = 64;
-/// The most members in one report. No node has more neighbours.
+/// The maximum number of members in one report. No node has more neighbours than this.
 pub const MEMBERS_MAX: usize = 512;
 
 /// A partition as one node saw it. The size of every field is bounded.
@@ -17,33 +18,34 @@ pub const MEMBERS_MAX: usize = 512;
 pub struct Observation {
     /// The node that reports. All members are named by their node ids.
     pub observer: String,
-    /// When the observer last heard of the first member that it lost, by its own clock, ms since the Unix epoch ...
+    /// The start of the partition: the last heartbeat from the member that was lost first. Times are in ms since the
+    /// Unix epoch, by the observer's clock.
     pub from_ms: u64,
-    /// ... and when it heard from the last of them again.
+    /// The end of the partition: the time at which the last member came back.
     pub until_ms: u64,
-    /// The members that it could not reach and that came back.
+    /// The members that were unreachable and then came back.
     pub lost: Vec<Lost>,
-    /// The members that it could reach all the time.
+    /// The members that the observer could reach all the time.
     pub reached: Vec<String>,
     /// The members that were still away at the time of the report.
     pub away: Vec<String>,
     /// True if the observer and the members that it could reach were a quorum.
     pub quorum: bool,
-    /// The number of documents that the observer's side had changed when the two sides met again ...
+    /// The number of documents that the observer's side changed during the partition.
     pub here: u64,
-    /// ... that the other side had changed ...
+    /// The number of documents that the other side changed.
     pub there: u64,
-    /// ... and that both had changed.
+    /// The number of documents that both sides changed.
     pub both: u64,
     /// Some names of documents that both sides had changed.
     #[serde(default)]
     pub diverged: Vec<String>,
-    /// The number of changed documents that are work: tasks, jobs, and others with fields that a quorum decides.
+    /// The number of changed work documents, such as tasks and jobs. A work document has fields that a quorum decides.
     #[serde(default)]
     pub work: u64,
     #[serde(default)]
     pub work_names: Vec<String>,
-    /// Locks that got another holder meanwhile, as far as this voter knows.
+    /// The locks that got a new holder during the partition. Only a voter knows about them.
     #[serde(default)]
     pub locks: Vec<Moved>,
     /// The number of conflicts between the writes of the two sides.
@@ -59,7 +61,7 @@ pub struct Lost {
     pub node: String,
     pub from_ms: u64,
     pub until_ms: u64,
-    /// It came back as another process, so it may have been down for a part of the time.
+    /// True if the member came back as a new process. It may have been down for a part of the time.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restarted: bool,
 }
@@ -87,7 +89,7 @@ impl Observation {
         Map::from_iter([(FIELD.to_owned(), observed)])
     }
 
-    /// Reads a document. Anybody may write one, so its values are checked.
+    /// Reads an observation from its document. The values are checked, because anybody may write such a document.
     pub fn of(fields: &Map<String, Json>) -> Option<Self> {
         let told = Self::deserialize(fields.get(FIELD)?).ok()?;
         let node = |id: &String| id.parse::<NodeId>().is_ok();
@@ -114,7 +116,7 @@ pub fn id(from_ms: u64, observer: &NodeId) -> String {
     format!("{from_ms:013}-{}", observer.short())
 }
 
-/// True if this observer wrote the document, by its short id.
+/// True if the document's name ends with the short id of `observer`.
 pub fn is_of(name: &str, observer: &NodeId) -> bool {
     let id = name.strip_prefix(COLLECTION).and_then(|rest| rest.strip_prefix('/'));
     id.and_then(|id| id.split_once('-')).is_some_and(|(_, by)| by == observer.short())

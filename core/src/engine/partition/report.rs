@@ -14,10 +14,10 @@ use crate::engine::members::detector::Liveness;
 use crate::engine::{Mutant, Now, Replica};
 use crate::ordered::OrderedMap;
 
-/// The most reports of one node to keep. A report is rarely larger than 4 KB. In a full mesh of 32 members, the reports
-/// take 8 MB.
+/// The maximum number of reports to keep for each node. A report is rarely larger than 4 KB. In a full mesh of 32
+/// members, the reports take 8 MB.
 pub const OBSERVATIONS_MAX: usize = 64;
-/// How many ids to try if several partitions began in one millisecond, because the clock was set back.
+/// The number of ids to try for a report. If the clock was set back, an earlier report may already have the same id.
 const IDS_TRIED: u64 = 64;
 
 impl Replica {
@@ -38,7 +38,7 @@ impl Replica {
         }
     }
 
-    /// The id of this node's report of a partition, if it is due.
+    /// Returns the id for this node's next partition report, or `None` if no report is due.
     pub(in crate::engine) fn observation_due(&self, now: Now) -> Option<String> {
         let member = || self.members.get(&self.id.node).is_some_and(|member| !member.left);
         if !self.cuts.is_due(!self.conflicts.is_behind(), now.mono_ms()) || self.cluster().is_none() || !member() {
@@ -75,7 +75,7 @@ impl Replica {
         self.cuts.tokens = if self.cuts.is_empty() { OrderedMap::new() } else { self.tokens() };
     }
 
-    /// The oldest of this node's own reports: they must be deleted to make room for the next one.
+    /// The old reports that this node must delete so that its next report does not exceed the limit.
     fn outdated(&self) -> Vec<String> {
         let names = self.state.collection(COLLECTION).map(|(name, _)| name);
         let own = names.filter(|name| observation::is_of(name, &self.id.node) && self.is_own(name));
@@ -84,7 +84,7 @@ impl Replica {
         own.into_iter().take(beyond).map(|name| name.to_string()).collect()
     }
 
-    /// Checks the full id, because the short ids of two nodes may be equal.
+    /// True if this node wrote the report. Compares the full node id, because the short ids of two nodes may be equal.
     fn is_own(&self, name: &str) -> bool {
         let told = self.view(name).and_then(|view| Observation::of(&view.fields));
         told.is_some_and(|told| told.observer == self.id.node.to_string())
@@ -136,7 +136,7 @@ impl Replica {
         self.consensus.voters().is_some_and(|voters| voters.is_quorum(|voter| reached(&voter.node)))
     }
 
-    /// The changed documents that are work, such as tasks: their number, and some names.
+    /// Counts the changed work documents, such as tasks. Also returns some of their names.
     fn work(&self, changed: &Changed) -> (u64, Vec<String>) {
         let mut decided = OrderedMap::new();
         let mut is_work = |name: &str| {
@@ -155,8 +155,8 @@ impl Replica {
         moved.take(NAMES_MAX).map(|(name, token)| Moved { name: name.to_string(), token: *token }).collect()
     }
 
-    /// Conflicts between the writes of the two sides: their number, and some of them. This includes conflicts that were
-    /// resolved since the sides met again.
+    /// Counts the conflicts between the writes of the two sides, and returns some of them. This includes conflicts that
+    /// were resolved since the sides met again.
     fn disputed(&self, changed: &Changed, both: &Names) -> (u64, Vec<Disputed>) {
         let Changed { here, there } = changed;
         let has = |side: &Names, found: &Found| found.documents.iter().any(|name| side.contains(name.as_str()));

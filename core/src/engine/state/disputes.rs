@@ -1,4 +1,5 @@
-//! Tracks the documents with competing values, and the documents to *judge*: to search for conflicts and resolve them.
+//! Tracks the documents with competing values, and the documents that must be judged. To *judge* a document means to
+//! find and resolve its conflicts.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -24,13 +25,14 @@ pub(in crate::engine) struct Rival {
 /// The state of one document's conflicts.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Dispute {
-    /// Registers that have siblings now.
+    /// The number of registers that have siblings now.
     contested: u32,
-    /// Some register has had values of several types. So each change may add or remove rivals.
+    /// Some register has had values of several types. So each change may add or remove competing values.
     mixed: bool,
-    /// The result of its last judgement is kept.
+    /// True if the result of the document's last judgement is cached.
     judged: bool,
-    /// The document or its rules changed, so it must be judged again. Listed in `disputed` if it changed.
+    /// True if the document must be judged again, because it or its rules changed. If the document itself changed, it
+    /// is also listed in `disputed`.
     stale: bool,
 }
 
@@ -110,8 +112,8 @@ impl State {
         }
     }
 
-    /// Documents that changed since the last call and have registers with values of several types, each with these
-    /// registers.
+    /// Returns the registers that have values of several types, grouped by document. Includes only documents that
+    /// changed since the last call.
     pub(in crate::engine) fn take_mixed(&mut self) -> Vec<(Arc<str>, Vec<Box<str>>)> {
         let changed: OrderedSet<Arc<str>> = std::mem::take(&mut self.mixed_changed).into_iter().collect();
         let registers = |name: Arc<str>| {
@@ -130,7 +132,8 @@ impl State {
         }
     }
 
-    /// Notes that the document was judged. `kept`: there is a result, so it must be judged again when it changes.
+    /// Notes that the document was judged. `kept` is true if a result was cached. In that case, the document must be
+    /// judged again when it changes.
     pub(in crate::engine) fn set_judged(&mut self, name: &str, kept: bool) {
         if let Some(at) = self.find(name) {
             let dispute = &mut self.stored[at as usize].dispute;
@@ -145,8 +148,8 @@ impl State {
         }
     }
 
-    /// Returns true if this is the stored document with this name, or a copy of it, and its last judgement is up to
-    /// date.
+    /// Returns true if the cached judgement of `name` is up to date and applies to `document`. It applies only to the
+    /// stored document and its copies.
     pub(in crate::engine) fn is_judged(&self, name: &str, document: &Document) -> bool {
         let stored = self.find(name).map(|at| &self.stored[at as usize]);
         stored.is_some_and(|stored| stored.dispute.judged && !stored.dispute.stale && stored.document.is_same(document))
@@ -160,7 +163,8 @@ impl State {
     }
 }
 
-/// The kind of a cell in which one value overrules others: a register, one key of a map, or a JSON value as a whole.
+/// Returns the kind of the cell if one of its values can overrule the others. Such a cell is a register, one key of a
+/// map, or a whole JSON value.
 fn register_kind(key: &CellKey<'_>) -> Option<FieldKind> {
     let kind = match FieldKind::from_tag(key.tag)? {
         FieldKind::Map => map::decode_key(key.sub)?.0,

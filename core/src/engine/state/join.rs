@@ -7,26 +7,26 @@ use crate::clock::{Clock, Dot};
 use crate::document::{CellRef, EntryRef};
 use crate::engine::Mutant;
 
-/// A peer's cell as a session staged it.
+/// A cell from a peer. It is buffered until the catch-up ends.
 #[derive(Clone, Debug)]
 pub struct StagedCell<'a> {
     pub key: &'a [u8],
-    /// In order of dots.
+    /// The entries, sorted by dot.
     pub entries: Vec<StagedEntry<'a>>,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct StagedEntry<'a> {
     pub entry: EntryRef<'a>,
-    /// Only the dot was sent, because the receiver's clock covered it. The receiver has the entry, or the entry is
-    /// dead.
+    /// Only the dot was sent, because the receiver's clock covered it. The receiver has the entry, or has already
+    /// removed it.
     pub is_known: bool,
 }
 
 impl State {
     /// Joins a peer's cells of one document. Call this for all documents of a session in one step, and then merge the
-    /// clocks (rule R2). An entry is dropped only if one side lacks it although that side's clock covers it. With
-    /// `complete`, cells that are not in `theirs` count as empty there.
+    /// clocks (rule R2). An entry is dropped only if one side lacks it although that side's clock covers it. If
+    /// `complete` is true, a cell that is missing from `theirs` counts as empty on the peer.
     pub fn join_document(&mut self, name: &str, theirs: &[StagedCell<'_>], their_clock: &Clock, complete: bool) {
         let at = self.find_or_create(name);
         let clock = std::mem::take(&mut self.clock);
@@ -52,7 +52,7 @@ impl State {
         self.release_if_empty(at);
     }
 
-    /// Ends a repair. The clock covered the restored dots all the time, so they enter the index in the middle.
+    /// Ends a repair. The restored dots are old, so they are inserted into the middle of the index.
     pub(in crate::engine) fn finish_repair(&mut self) {
         for (dot, at) in std::mem::take(&mut self.added) {
             self.index.insert(dot, at);
@@ -76,7 +76,8 @@ fn join_cell(own: CellRef<'_>, theirs: &[StagedEntry<'_>], clock: &Clock, their_
     }
 }
 
-/// Pairs the items of two lists that have the same dot. Both lists are in order of dots, and so are the pairs.
+/// Pairs each item of `a` with the item of `b` that has the same dot. Both lists must be sorted by dot. The result is
+/// sorted too.
 pub(super) fn paired<A, B>(
     a: impl Iterator<Item = (Dot, A)>,
     b: impl Iterator<Item = (Dot, B)>,

@@ -67,13 +67,13 @@ pub struct State {
     ordered: OrderedMap<Arc<str>, u32>,
     index: DotIndex,
     fingerprint: Fingerprint,
-    /// A sum like `fingerprint`, but over the removal records. It may differ between nodes that agree, but not between
-    /// memory and disk.
+    /// A sum like `fingerprint`, but over the removal records. Nodes with the same data may have different sums. On one
+    /// node, the sums in memory and on disk must be equal.
     pub(super) records: u128,
     counts: Counts,
     visible: OrderedMap<Box<str>, usize>,
     pub(super) dirty: DirtyRows,
-    /// Documents changed since the last [`State::take_changed`], in order, without immediate repeats.
+    /// Documents changed since the last [`State::take_changed`], in order, without consecutive duplicates.
     changed: Vec<Arc<str>>,
     added: Vec<(Dot, u32)>,
     /// Changed documents that have siblings, or had some when they were judged. Each is listed once until it is judged
@@ -85,7 +85,7 @@ pub struct State {
     pub(super) siblings: Vec<Rival>,
     /// Registers that have values of several types, by document.
     mixed: OrderedMap<Arc<str>, OrderedSet<Box<str>>>,
-    /// Documents with such registers that changed since the last [`State::take_mixed`].
+    /// The documents in `mixed` that changed since the last [`State::take_mixed`].
     mixed_changed: Vec<Arc<str>>,
     /// Buffers that are kept between calls, so that applying an op does not allocate new ones.
     scratch: Vec<u8>,
@@ -153,7 +153,7 @@ impl State {
         self.fingerprint.total()
     }
 
-    /// The digest of the clock, in global ids.
+    /// The digest of the clock. It is computed from replica ids, not from local slots.
     pub fn clock_digest(&self) -> u128 {
         let (seen, digest) = &self.clock_digest;
         let slots = self.clock.len().max(seen.len()) as u32;
@@ -192,8 +192,8 @@ impl State {
         std::mem::take(&mut self.changed)
     }
 
-    /// Applies one op: removes the entries that it supersedes, and adds its own (rule R5). The caller checks rule R1
-    /// before this call, and updates the clock after it.
+    /// Applies one op: removes the entries that it supersedes, and adds the op's own entry (rule R5). The caller checks
+    /// rule R1 before this call, and updates the clock after it.
     pub fn apply(&mut self, dot: Dot, op: &OpRef<'_>) {
         let at = self.find_or_create(op.document);
         let new = EntryRef { dot, at: op.at, value: op.value };
@@ -209,7 +209,7 @@ impl State {
         self.finish_join();
     }
 
-    /// Documents that may hold a dot above `low` and at most `high`.
+    /// Documents that may hold a dot in the range `(low, high]`.
     pub(super) fn documents_between(&self, low: &Clock, high: &Clock) -> Vec<u32> {
         self.index.documents_between(low, Some(high))
     }
@@ -225,7 +225,7 @@ impl State {
         (0..fingerprint::SHARDS).map(|shard| self.fingerprint.shard(shard) as u32).collect()
     }
 
-    /// Raises the floor to cover `stable` and drops the removal records at or below it.
+    /// Raises the floor to cover `stable` and drops the removal records that the new floor covers.
     pub fn raise_floor(&mut self, stable: &Clock) {
         if self.floor.covers_all(stable) {
             return;
@@ -251,8 +251,8 @@ impl State {
         self.changed.truncate(changed_before);
     }
 
-    /// The documents that may hold a dot that `clock` does not cover, in order of their names, shared with this state
-    /// until either changes.
+    /// The documents that may hold a dot above `clock`, sorted by name. The snapshot shares their memory with this
+    /// state (copy-on-write).
     pub fn snapshot_above(&self, clock: &Clock) -> Vec<(Arc<str>, Document)> {
         let mut documents = self.index.documents_between(clock, None);
         documents.sort_by(|a, b| self.stored[*a as usize].name.cmp(&self.stored[*b as usize].name));
@@ -265,7 +265,7 @@ impl State {
         self.ordered.iter().map(|(name, at)| (name.clone(), self.stored[*at as usize].document.clone())).collect()
     }
 
-    /// The name and the document behind a dirty row.
+    /// The document with the number `at`, and its name.
     pub(super) fn stored(&self, at: u32) -> &Stored {
         &self.stored[at as usize]
     }
@@ -284,7 +284,7 @@ impl State {
         self.changed.clear();
     }
 
-    /// Replaces the entries of a cell. `change` gets them, and writes the new ones into an empty buffer.
+    /// Replaces the entries of a cell. `change` gets the old entries, and writes the new ones into an empty buffer.
     pub(super) fn change_cell(&mut self, at: u32, key: &[u8], change: impl FnOnce(&[u8], &mut Vec<u8>)) {
         let (mut old, mut new) = (std::mem::take(&mut self.scratch_old), std::mem::take(&mut self.scratch));
         old.clear();
@@ -323,7 +323,7 @@ impl State {
     fn account(&mut self, at: u32, key: &[u8], old: &[u8], new: &[u8]) -> bool {
         let cell_hash = fingerprint::cell_hash(self.stored[at as usize].hash, key);
         let (old, new) = (CellRef { key, packed: old }, CellRef { key, packed: new });
-        // Entries with a value, before and after.
+        // The number of entries with a value, before and after the change.
         let (mut had, mut has) = (0u32, 0u32);
         for pair in paired(old.entries().map(|entry| (entry.dot, entry)), new.entries().map(|entry| (entry.dot, entry)))
         {
@@ -382,8 +382,8 @@ impl State {
         *count = if visible { *count + 1 } else { count.saturating_sub(1) };
     }
 
-    /// Adds the new dots since the last call to the index. Call this after the last [`State::join_document`] of a
-    /// session.
+    /// Updates the index with the dots that are new since the last call. Call this after the last
+    /// [`State::join_document`] of a session.
     pub fn finish_join(&mut self) {
         let mut added = std::mem::take(&mut self.added);
         if added.len() > 1 {
@@ -404,7 +404,7 @@ impl State {
             let entries = self.stored[at as usize].document.cells().flat_map(|cell| cell.entries());
             live.extend(entries.filter(|entry| entry.dot.slot() == slot).map(|entry| (entry.dot.seq(), at)));
         }
-        // Dots that were not pushed yet are in the cells already. Leave them out: they are pushed later.
+        // The cells may contain dots that are not in the index yet. Leave them out, because they are added later.
         let pushed = self.index.last(slot);
         live.retain(|(seq, _)| *seq <= pushed);
         self.index.compact(slot, live);

@@ -2,13 +2,13 @@
 //!
 //! The *meet* of two clocks covers the ops that both nodes have. If a shard has no dots above the meet, its entries
 //! must be the same on both nodes, however busy the cluster is. Every `Limits::self_check_ms`, each node compares the
-//! digests of these shards with one peer in turn. If anything differs, here or in a heartbeat with equal clocks, the
-//! node asks up to `ASKED_MAX` peers.
+//! digests of these shards with one peer. It chooses the peers in turn. If a digest differs, the node asks up to
+//! `ASKED_MAX` peers. It also asks them if a heartbeat shows the same clock but a different state.
 //!
-//! For each shard, the entries that a strict majority has are correct. The majority is computed over this node and the
-//! peers that it asked. A node in the minority takes the entries of the majority. Without a majority, both sides keep
-//! all entries of both. This loses nothing, but it may restore removed values, and the alarm says so. A repair that
-//! does not help is repeated with growing pauses.
+//! For each shard, a strict majority decides which entries are correct. The majority is computed over this node and the
+//! peers that it asked. A node in the minority takes the entries of the majority. Without a majority, the nodes keep
+//! the union of their entries. This loses nothing, but it may restore removed values, and the alarm says so. A repair
+//! that does not help is repeated with growing pauses.
 
 use crate::ordered::OrderedMap;
 
@@ -18,13 +18,13 @@ use crate::engine::fingerprint::{SHARDS, Shards};
 use crate::engine::message::{AskEntry, Message};
 use crate::engine::{Alarm, Mutant, Now, Replica};
 
-/// Peers asked at once when something differs.
+/// The maximum number of peers to ask when a digest differs.
 const ASKED_MAX: usize = 8;
 /// Answers that take longer than this are ignored.
 const PATIENCE_MS: u64 = 1_000;
-/// The pause after a repair doubles from here ...
+/// The pause after the first repair. It doubles with each further repair, until a check finds no difference.
 const PAUSE_MS: u64 = 200;
-/// ... up to here, as long as repairs find something.
+/// The maximum pause between two repairs.
 const PAUSE_MS_MAX: u64 = 60_000;
 
 /// The digests of a peer's shards. Shards with dots above the meet of both clocks are listed in `touched` and have no
@@ -44,7 +44,7 @@ pub struct Checker {
     last: Option<NodeId>,
     next_session: u64,
     round: Option<Round>,
-    /// How many rounds in a row found something to repair here.
+    /// The number of consecutive rounds that started a repair on this node.
     repairs: u32,
     not_before_ms: u64,
 }
@@ -102,7 +102,7 @@ impl Replica {
         }
     }
 
-    /// Handles a peer that has the same clock but another state.
+    /// Handles a peer that has the same clock but a different state.
     pub(in crate::engine) fn on_diverged(&mut self, peer: NodeId, now: Now) {
         self.alarm(Alarm::Diverged { peer: peer.into() }, now);
         self.ask_everyone(now);
@@ -162,8 +162,8 @@ impl Replica {
         self.flush_group(now);
         let mut meet = self.state.clock.clone();
         meet.meet(&said.clock);
-        // If the meet does not cover both floors, one side may have deleted removal records above the meet. Then
-        // nothing shows that their shards were touched.
+        // If the meet does not cover both floors, one side may have deleted removal records above the meet. Without
+        // these records, this node cannot tell which shards changed.
         let comparable = if meet.covers_all(&said.floor) && meet.covers_all(&self.state.floor) {
             let touched = self.touched_above(&meet);
             (0..SHARDS).filter(|shard| !touched.contains(*shard) && !said.touched.contains(*shard)).collect()
@@ -216,7 +216,7 @@ impl Replica {
         shards.sort_unstable();
         shards.dedup();
         for shard in shards {
-            // Ignore a peer's digest if the shard has changed here since.
+            // Ignore a peer's digest if the shard has changed on this node since the digest arrived.
             let counts = |answer: &Answer| answer.comparable.contains(shard) && answer.ours[shard] == now[shard];
             let votes: Vec<(NodeId, u32)> = round
                 .answers

@@ -1,11 +1,12 @@
-//! The cells of a catch-up session as bytes: documents in order of names, each with its cells in order of keys.
+//! Encodes the cells of a catch-up session. Documents are sorted by name, and their cells are sorted by key.
 //!
 //! ```text
 //! document: name (length, bytes; 0 = the one before) | cell key | entries: count, then for each
 //!     kind u8 (0 known, 1 removal, 2 value) | replica | seq | time u64, unless known | value, if any
 //! ```
 //!
-//! If the receiver's clock covers an entry, only the entry's dot is sent. The receiver has this entry, or it is dead.
+//! If the receiver's clock covers an entry, only the entry's dot is sent. The receiver either has this entry, or has
+//! already removed or replaced it.
 
 use crate::clock::{Clock, Dot, HybridTime, Slot};
 use crate::document::batch::{Naming, OwnSlots, PeerSlots, VALUE_BYTES_MAX, read_cell_name, write_cell_name};
@@ -13,7 +14,7 @@ use crate::document::codec::{DecodeError, Reader, Writer};
 use crate::document::{CellRef, EntryRef};
 use crate::engine::state::{StagedCell, StagedEntry};
 
-/// Writes cells for a receiver that had `clock`.
+/// Encodes cells for one receiver. `clock` is the clock of this receiver.
 #[derive(Debug)]
 pub struct ChunkWriter<'a> {
     pub writer: Writer,
@@ -45,7 +46,7 @@ impl<'a> ChunkWriter<'a> {
     }
 }
 
-/// The cells of one chunk, each with the name of its document. Ends after the first error.
+/// Iterates over the cells of one chunk, each with the name of its document. The iterator ends after the first error.
 pub fn read_cells<'a>(
     bytes: &'a [u8],
     table: &[Slot],
@@ -92,12 +93,12 @@ fn read_cell<'a>(r: &mut Reader<'a>, last: &mut &'a str, names: PeerSlots<'_>) -
     Ok(StagedCell { key, entries })
 }
 
-/// The cells of several chunks, which were checked when they arrived.
+/// Iterates over the cells of several chunks. Errors are ignored, because the chunks were checked when they arrived.
 pub fn staged_cells<'a>(chunks: &'a [Vec<u8>], table: &[Slot]) -> impl Iterator<Item = (&'a str, StagedCell<'a>)> {
     chunks.iter().flat_map(move |chunk| read_cells(chunk, table)).flatten()
 }
 
-/// Calls `each` once for every document in several chunks, with all its cells.
+/// Calls `each` once for every document in `chunks`, and passes all cells of the document.
 pub fn for_each_document<'a>(chunks: &'a [Vec<u8>], table: &[Slot], mut each: impl FnMut(&'a str, &[StagedCell<'a>])) {
     let mut cells = staged_cells(chunks, table).peekable();
     let mut staged = Vec::new();

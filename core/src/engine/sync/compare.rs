@@ -1,13 +1,13 @@
-//! Compares two states entry by entry, as far as both clocks cover them.
+//! Compares two states entry by entry. An entry is compared only if the clocks of both states cover it.
 //!
-//! If one side lacks an entry that its clock covers, there are two possible reasons: the entry is dead, or the disk or
-//! memory of that side lost it. [`iblt`](super::iblt) finds the entries that only one side has. The next step depends
-//! on why the states were compared:
+//! A state may lack an entry although its clock covers the entry. There are two possible reasons. Either the entry is
+//! *dead* (a later op removed or replaced it), or a fault of the disk or memory destroyed it. [`iblt`](super::iblt)
+//! finds the entries that only one side has. The next step depends on why the states were compared:
 //!
-//! - *In a catch-up below the sender's collection floor* (rule R3), the entries that only the asker has are dead.
+//! - *In a catch-up below the sender's collection floor* (rule R3), the entries that only the receiver has are dead.
 //!   [`State::strike`] drops them.
 //! - *In a repair*, [`State::repair_document`] adds the entries that only the sender has. With [`Repair::Take`],
-//!   [`State::strike`] also drops the entries that only the asker has.
+//!   [`State::strike`] also drops the entries that only the receiver has.
 
 use std::sync::Arc;
 
@@ -19,10 +19,10 @@ use crate::engine::fingerprint::{self, Shards};
 use crate::engine::state::{StagedCell, State};
 use crate::ordered::OrderedSet;
 
-/// The entries to compare: those that `meet` covers, in some shards or in all.
+/// Selects the entries to compare. The clock `meet` must cover them. If `shards` is set, they must be in these shards.
 #[derive(Clone, Debug)]
 pub struct Scope {
-    /// Salts the hashes of the entries. Each session has its own.
+    /// The salt for the hashes of the entries. Each session has its own salt.
     pub salt: u64,
     pub meet: Clock,
     /// Removal records above this clock are compared, too. `None`: no removal records are compared.
@@ -33,14 +33,14 @@ pub struct Scope {
 /// The entries to keep when a repair finds that two states have diverged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Repair {
-    /// Keep the sender's entries, because most of the nodes asked have them.
+    /// Keep the sender's entries. This node asked other nodes, and most of them agree with the sender.
     Take,
-    /// Keep the entries of both sides, because nobody knows whose are right. If one dot has two contents, both sides
-    /// keep the one with the later time. If the times are equal, they keep the one with the greater bytes.
+    /// Keep the entries of both sides, because nobody knows which side is right. If two different entries have the same
+    /// dot, both sides keep the later entry. If the times are equal, they keep the entry whose value sorts last.
     Union,
 }
 
-/// Entries that a repair brought and dropped.
+/// The numbers of entries that a repair added and dropped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Repaired {
     pub added: usize,
@@ -52,7 +52,7 @@ impl Scope {
         self.shards.as_ref().is_none_or(|shards| shards.contains(fingerprint::shard_of(document_hash)))
     }
 
-    /// Returns true if a removal record is compared.
+    /// Returns true if the comparison includes the removal record with this dot.
     fn holds_record(&self, dot: Dot) -> bool {
         self.records_above.as_ref().is_some_and(|floor| !floor.covers(dot))
     }
@@ -64,7 +64,8 @@ impl Scope {
 }
 
 impl State {
-    /// Documents in the scope's shards, shared with this state until either changes.
+    /// Returns copies of the documents in the scope's shards. A copy shares memory with its original until one of them
+    /// changes.
     pub(in crate::engine) fn snapshot_in(&self, scope: &Scope) -> Vec<(Arc<str>, Document)> {
         self.snapshot().into_iter().filter(|(name, _)| scope.holds(fingerprint::document_hash(name))).collect()
     }
@@ -102,8 +103,8 @@ impl State {
         items
     }
 
-    /// Drops the entries with these hashes, and returns their number. `unchanged`: only from documents that did not
-    /// change since the comparison.
+    /// Drops the entries whose hashes are in `dead`, and returns how many were dropped. If `unchanged` is true, skips
+    /// the documents that have changed since the comparison.
     pub(in crate::engine) fn strike(&mut self, scope: &Scope, dead: &OrderedSet<u64>, unchanged: bool) -> usize {
         let mut doomed: Vec<(Arc<str>, Vec<u8>, Dot)> = Vec::new();
         let documents = self.names_from(std::ops::Bound::Unbounded);
@@ -121,8 +122,9 @@ impl State {
         doomed.len()
     }
 
-    /// Drops entries that arrived live during the session, if the sender's clock covers them and it did not send them.
-    /// These entries are dead at the sender, which may have no removal records of them any more.
+    /// Checks the entries that arrived by gossip during the session. Drops such an entry if the sender's clock covers
+    /// it but the sender did not send it. The entry is dead at the sender, and its removal record may already be
+    /// deleted.
     pub(in crate::engine) fn strike_since(&mut self, asked: &Clock, theirs: &Clock, sent: &OrderedSet<Dot>) -> usize {
         let mut doomed: Vec<(u32, Vec<u8>, Dot)> = Vec::new();
         for at in self.documents_between(asked, theirs) {
@@ -139,7 +141,7 @@ impl State {
         doomed.len()
     }
 
-    /// Adds the sender's entries of one document that this state lacks, and counts them in `repaired`.
+    /// Repairs one document: adds the entries in `theirs` that this state lacks. Counts the changes in `repaired`.
     pub(in crate::engine) fn repair_document(
         &mut self,
         name: &str,
@@ -159,7 +161,7 @@ impl State {
                     continue;
                 }
                 if ours.is_some() {
-                    // Remove the old entry first, because the digest only notices dots that come and go.
+                    // Remove the old entry first, because the digest changes only when a dot is added or removed.
                     self.remove_entry(at, cell.key, entry.dot);
                     repaired.dropped += 1;
                 }

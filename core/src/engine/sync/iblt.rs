@@ -4,11 +4,11 @@
 //! There is an endless sequence of symbols. An item is part of symbol `i` with probability `2 / (2 + i)` (section 4.1).
 //! One side sends its symbols in blocks. The other side subtracts its own symbols, and *peels*: a symbol with a single
 //! item reveals this item, which is then removed from all other symbols. Symbol 0 has every item, so the difference is
-//! complete once symbol 0 is empty. This takes about 1.35 symbols for each difference.
+//! complete once symbol 0 is empty. This takes about 1.35 symbols for each item in the difference.
 //!
-//! Items are 64-bit hashes with a salt for each session. So nobody can prepare items that do not peel, and a hash
-//! collision in one session does not repeat in the next. With blocks that grow by half and 1 M items on each side, a
-//! difference of 1 / 100 / 10,000 items takes 57 B / 2.8 KB / 205 KB.
+//! Items are 64-bit hashes, and each session uses a new salt. So an attacker cannot prepare items that make peeling
+//! fail, and a hash collision does not repeat in the next session. With a million items on each side, a difference of
+//! one item takes 57 bytes of symbols. A difference of 100 items takes 2.8 KB, and one of 10,000 items takes 205 KB.
 
 use crate::ordered::OrderedMap;
 
@@ -16,21 +16,21 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::document::codec::{DecodeError, Reader, Writer};
 
-/// The number of symbols in the first block, and the most in any block.
+/// The first block has `BLOCK_MIN` symbols. No block has more than `BLOCK_MAX` symbols.
 const BLOCK_MIN: usize = 4;
 const BLOCK_MAX: usize = 4096;
 
-/// A comparison is given up after this many symbols. They are enough for a difference of 190,000 items, and take 3.6
-/// MB.
+/// The maximum number of symbols in one comparison. Together they take 3.6 MB, and can reveal a difference of 190,000
+/// items.
 pub const SYMBOLS_MAX: usize = 1 << 18;
 
-/// The length of the block after the first `have` symbols.
+/// Returns the length of the next block. `have` is the number of symbols in all earlier blocks.
 pub fn next_block(have: usize) -> usize {
     (have / 2).clamp(BLOCK_MIN, BLOCK_MAX).min(SYMBOLS_MAX.saturating_sub(have))
 }
 
-/// The xor of the items in this symbol, the xor of their checks, and their number. After the subtraction, the number is
-/// negative if this side has more of them.
+/// A symbol summarizes some items. It stores the xor of the items, the xor of their checksums, and their count. The
+/// decoder subtracts its own symbol from a received one. So the count can become negative.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Symbol {
     items: u64,
@@ -50,7 +50,7 @@ impl Symbol {
     }
 }
 
-/// The symbols that contain one item, in rising order. The first is symbol 0.
+/// Generates the indexes of the symbols that contain a given item, in ascending order. The first index is 0.
 #[derive(Clone, Copy, Debug)]
 struct SymbolMapping {
     next: u64,
@@ -59,12 +59,12 @@ struct SymbolMapping {
 
 impl SymbolMapping {
     fn of(item: u64) -> Self {
-        // An odd state never reaches zero under the multiplier below.
+        // Make the state odd, so that the multiplication in `step` never gives zero.
         Self { next: 0, random: item | 1 }
     }
 
-    /// Moves on to the next symbol that contains the item. The gap is drawn by inverting its distribution function
-    /// (section 4.2).
+    /// Moves on to the next symbol that contains the item. The gap to this symbol is pseudo-random. It is computed with
+    /// the inverse of its distribution function (section 4.2).
     fn step(&mut self) {
         self.random = self.random.wrapping_mul(0xda94_2042_e4dd_58b5);
         // A double in (0, 1] holds these 53 bits exactly. Square root, division and rounding are exactly defined in
@@ -106,7 +106,7 @@ impl Encoder {
         self.made
     }
 
-    /// The next `count` symbols. Each call goes through all items, so blocks should grow.
+    /// Returns the next `count` symbols. Each call goes through all items, so prefer a few large blocks.
     pub fn block(&mut self, count: usize) -> Vec<Symbol> {
         let (start, end) = (self.made as u64, (self.made + count) as u64);
         let mut symbols = vec![Symbol::default(); count];
@@ -124,9 +124,9 @@ impl Encoder {
 /// The difference of two sets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Difference {
-    /// Only the side that sent the symbols has these.
+    /// The items that only the sender of the symbols has.
     pub theirs: Vec<u64>,
-    /// Only this side has these.
+    /// The items that only this side has.
     pub ours: Vec<u64>,
 }
 
@@ -135,8 +135,8 @@ pub struct Difference {
 pub struct Decoder {
     own: Encoder,
     symbols: Vec<Symbol>,
-    /// The items of the difference that were found. For each: the side that has it (1 theirs, -1 ours), and its next
-    /// symbol.
+    /// The items of the difference that were found so far. Each item maps to its side and its next symbol. The side is
+    /// 1 if the sender has the item, and -1 if this side has it.
     found: OrderedMap<u64, (i64, SymbolMapping)>,
 }
 
@@ -178,9 +178,9 @@ impl Decoder {
         Ok(known.then(|| self.difference()))
     }
 
-    /// Looks for symbols with a single item, and removes that item from all symbols, until there are no such symbols.
-    /// Each item found makes the difference smaller, so this ends if the symbols are valid. Otherwise it returns an
-    /// error.
+    /// Finds a symbol with a single item, and removes that item from all symbols. Repeats this until no such symbol is
+    /// left. With valid symbols, the loop ends because each step makes the difference smaller. Returns an error if the
+    /// symbols contradict each other.
     fn peel(&mut self, mut look_at: Vec<usize>) -> Result<(), Undecodable> {
         while let Some(at) = look_at.pop() {
             let symbol = self.symbols[at];
@@ -211,8 +211,8 @@ impl Decoder {
     }
 }
 
-/// Writes symbols `start..` of a set with `items` items. Each takes 12 bytes, plus the difference between its count and
-/// the expected count.
+/// Encodes a block of symbols. `start` is the index of the first symbol, and `items` is the size of the set. Each
+/// symbol takes 12 bytes and a varint. The varint is the symbol's count minus the expected count.
 pub fn write_symbols(w: &mut Writer, symbols: &[Symbol], start: usize, items: usize) {
     for (at, symbol) in symbols.iter().enumerate() {
         let off = symbol.count.wrapping_sub(expected(start + at, items));
@@ -250,7 +250,7 @@ mod tests {
         xxh3_64_with_seed(&n.to_le_bytes(), 7)
     }
 
-    /// The difference that is found with encoded symbols, and the size of these symbols in bytes.
+    /// Compares two sets. Returns their difference, and the size of the encoded symbols in bytes.
     fn compare(theirs: &[u64], ours: &[u64]) -> (Difference, usize) {
         let (mut encoder, mut decoder) = (Encoder::new(theirs.iter().copied()), Decoder::new(ours.iter().copied()));
         let mut bytes = 0;
@@ -290,7 +290,7 @@ mod tests {
             let symbol = |(items, checks, count): (u64, u32, i8)| Symbol { items, checks, count: count.into() };
             let noise: Vec<Symbol> = noise.into_iter().map(symbol).collect();
             let _ = decoder.take(&noise);
-            // Valid single items, in symbols where they do not belong.
+            // Each symbol contains a single valid item, but the item does not belong in this symbol.
             let single = |n| Symbol { items: hash(n), checks: check_of(hash(n)), count: 1 };
             let _ = decoder.take(&(0..50).map(|n| single(n % 5)).collect::<Vec<_>>());
         }

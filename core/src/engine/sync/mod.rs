@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`pull`], [`serve`] | the two sides of a catch-up |
 //! | [`chunk`] | the cells that a catch-up sends |
-//! | [`reconcile`], [`compare`], [`iblt`] | find the differences between two states, at a cost that grows with the difference |
+//! | [`reconcile`], [`compare`], [`iblt`] | find the differences between two states |
 //! | [`check`] | detect and repair states that differ although their clocks are equal |
 
 pub mod check;

@@ -2,9 +2,9 @@
 //!
 //! Chunks are staged until the last one has arrived. Readers do not see them before that. Then one step joins all
 //! staged cells to the current state, and merges the clocks afterwards. If the link breaks and comes back in time, the
-//! session continues at the same chunk. Otherwise the staged chunks are dropped, and the state stays as it was.
+//! session continues at the same chunk. If the link stays down, the staged chunks are dropped and nothing changes.
 //!
-//! A repair compares the states first. So does a catch-up if removal records may be missing. See
+//! A repair compares the states first. A catch-up compares them only if removal records may be missing. See
 //! [`reconcile`](super::reconcile).
 
 use std::ops::Bound;
@@ -19,14 +19,14 @@ use crate::engine::message::{AskEntry, ClockEntry, Message, Mode};
 use crate::engine::{Event, Limits, LinkId, Mutant, Now, Replica};
 use crate::ordered::{OrderedMap, OrderedSet};
 
-/// The pause before asking a peer again that refused a session or let one stall.
+/// The delay before a retry, if a peer refused a session or stopped answering.
 const RETRY_MS: u64 = 500;
 
-/// There is one session at a time. Other peers wait.
+/// Schedules the catch-ups and repairs of this node. Only one session runs at a time, and the others wait.
 #[derive(Debug)]
 pub struct Puller {
     wanted: OrderedSet<NodeId>,
-    /// Peers that refused a session or let one stall, and when to ask them again.
+    /// The time of the next attempt for each peer that refused a session or stopped answering.
     retries_ms: OrderedMap<NodeId, u64>,
     /// The next repair.
     repair: Option<(NodeId, Shards, Repair)>,
@@ -54,7 +54,7 @@ pub(in crate::engine) struct Pull {
     pub start: Option<Start>,
     /// Set while the states are compared.
     pub decoder: Option<Decoder>,
-    /// The entries that were compared, and those that only this side has.
+    /// The scope of the comparison, and the hashes of the entries that only this side has.
     pub compared: Option<(Scope, OrderedSet<u64>)>,
     /// The chunks as they arrived, with the peer's slots.
     pub staged: Vec<Vec<u8>>,
@@ -86,7 +86,7 @@ impl Puller {
         }
     }
 
-    /// The peer being pulled from, and the bytes staged so far.
+    /// Returns the peer of the current session, and the number of bytes staged so far.
     pub fn current(&self) -> Option<(NodeId, usize)> {
         self.current.as_ref().map(|pull| (pull.peer, pull.staged_bytes))
     }
@@ -118,7 +118,7 @@ impl Aim {
 }
 
 impl Pull {
-    /// True if the peer keeps the chunks that this pull still lacks. A comparison starts again from the beginning.
+    /// True if the session can continue after its link broke. A repair or an unfinished comparison must start again.
     fn resumable(&self) -> bool {
         self.aim == Aim::CatchUp && self.start.is_some() && self.decoder.is_none()
     }
@@ -131,7 +131,7 @@ impl Replica {
 
     /// Catches up with `peer` as soon as no other session runs.
     pub(in crate::engine) fn want_pull(&mut self, peer: NodeId, now: Now) {
-        // Nobody answers a request whose link went down.
+        // If the link of an earlier request went down, that request gets no answer. So it does not count here.
         let asked = |pull: &Pull| pull.peer == peer && pull.start.is_none() && pull.link.is_some();
         let asked_already = self.puller.current.as_ref().is_some_and(asked);
         if !asked_already {
@@ -277,7 +277,7 @@ impl Replica {
             document.clone_into(&mut pull.last.0);
             cell.key.clone_into(&mut pull.last.1);
         }
-        // A peer that sends empty chunks could keep the session open for ever. Only the last one may be empty.
+        // A peer that sends empty chunks could keep the session open for ever. Only the last chunk may be empty.
         if cells == 0 && !last {
             return Err(DecodeError::Bounds("the cells of a chunk"));
         }
@@ -362,7 +362,7 @@ impl Replica {
         self.start_pull(now);
     }
 
-    /// Looks for ops that another process wrote as this node.
+    /// Looks for ops that another process wrote with the identity of this node.
     fn look_for_twins(&mut self, chunks: &[Vec<u8>], start: &Start, table: &[Slot], now: Now) {
         let (node, own, clock) = (self.id.node, self.slot, &self.state.clock);
         let twin =
@@ -391,8 +391,8 @@ impl Replica {
         cells
     }
 
-    /// Joins this node's documents between two documents that the peer sent. In a complete catch-up, the peer has no
-    /// cells of these documents.
+    /// Handles the local documents whose names lie between `after` and `before`. The peer did not send them. In a
+    /// complete catch-up, this means that the peer has no cells of them. So each is joined with an empty document.
     fn join_unmentioned(&mut self, after: &str, before: Option<&str>, start: &Start) {
         if !start.complete {
             return;
@@ -404,8 +404,8 @@ impl Replica {
         }
     }
 
-    /// The peer ended the session. If the session had started, ask again at once. Otherwise the peer is busy with other
-    /// sessions, so ask again later.
+    /// Called when the peer ends a session. If the catch-up had started, this node asks again at once. If it had not
+    /// started, the peer is busy, so this node asks again later.
     pub(in crate::engine) fn on_sync_gone(&mut self, peer: NodeId, session: u64, now: Now) {
         if let Some(started) = self.pull_mut(peer, session).map(|pull| pull.start.is_some()) {
             let is_repair = self.puller.current.take().is_some_and(|pull| pull.aim != Aim::CatchUp);
@@ -432,7 +432,7 @@ impl Replica {
         }
     }
 
-    /// Ends sessions that stalled or waited too long for their link, and asks peers again when it is time.
+    /// Ends a session that stalled or waited too long for its link. Also starts the retries that are due.
     pub(in crate::engine) fn check_pulls(&mut self, now: Now) {
         if let Some(pull) = &self.puller.current {
             let Limits { session_stall_ms, session_resume_ms, .. } = self.config.limits;

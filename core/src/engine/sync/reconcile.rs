@@ -1,7 +1,7 @@
-//! The side that asked compares its entries with the peer's, before the peer sends any cells.
+//! The receiving side of a comparison. It compares its entries with the peer's entries before the peer sends any cells.
 //!
-//! The peer sends symbols until this side knows which entries only one of the two has. In a catch-up below the peer's
-//! floor (rule R3), the entries that only this side has are dead. A repair fetches the entries that only the peer has.
+//! The peer sends symbols until this side knows which entries differ. In a catch-up below the peer's collection floor
+//! (rule R3), the entries that only this side has are dead. A repair fetches the entries that only the peer has.
 //! [`check`](super::check) decides whether the repair also drops the entries that only this side has.
 
 use super::chunk::for_each_document;
@@ -56,7 +56,7 @@ impl Replica {
         self.send(peer, &Message::SyncFound { session, whole: false, wanted });
     }
 
-    /// The two states differ too much to find all differences.
+    /// Called when the comparison fails because the two states differ too much.
     fn on_no_difference(&mut self, peer: NodeId, session: u64, now: Now) {
         let Some(pull) = self.pull_mut(peer, session) else { return };
         pull.decoder = None;
@@ -85,8 +85,8 @@ impl Replica {
         let (Some(start), Some((scope, ours))) = (&pull.start, &pull.compared) else { return };
         self.flush_group(now);
         let mut repaired = Repaired::default();
-        // If the meet does not cover both floors, an entry may be missing for a good reason: it was removed, and its
-        // removal record was deleted.
+        // Repair only if `scope.meet` covers the collection floors of both sides. If it does not, a missing entry may
+        // be harmless. An op may have removed the entry, and the removal record may have been deleted since.
         if scope.meet.covers_all(&self.state.floor) && scope.meet.covers_all(&start.floor) {
             if how == Repair::Take {
                 repaired.dropped += self.state.strike(scope, ours, true);

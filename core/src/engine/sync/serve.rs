@@ -15,7 +15,7 @@ use crate::engine::message::{AskEntry, ClockEntry, Message, Mode};
 use crate::engine::{Alarm, Mutant, Now, Replica};
 use crate::ordered::{OrderedMap, OrderedSet};
 
-/// The sessions this node serves: one for each peer, at most `Limits::serves`.
+/// The sessions that this node serves. There is at most one for each peer, and at most `Limits::serves` in total.
 #[derive(Debug, Default)]
 pub struct Server {
     serves: OrderedMap<NodeId, Serve>,
@@ -27,13 +27,13 @@ pub struct Server {
 #[derive(Debug)]
 struct Serve {
     session: u64,
-    /// The receiver's clock. Of entries that it covers, only the dots are sent.
+    /// The receiver's clock. If it covers an entry, only the dot of this entry is sent.
     clock: Clock,
     /// Set while the states are compared. No cells are sent before the comparison ends.
     comparing: Option<Comparing>,
     choice: Choice,
     documents: Vec<(Arc<str>, Document)>,
-    /// The next document, and the last of its cells that was sent.
+    /// The next chunk starts in the document at index `at`, after the cell with the key `after`.
     at: usize,
     after: Option<Vec<u8>>,
     /// Chunks that the receiver has not acknowledged. The first of them has the number `acked`.
@@ -59,11 +59,11 @@ struct Comparing {
     encoder: Encoder,
 }
 
-/// Most comparisons to serve at the same time. Each takes 24 bytes for every entry.
+/// The maximum number of comparisons that this node serves at the same time. A comparison takes 24 bytes per entry.
 const COMPARISONS_MAX: usize = 2;
 
-/// The most comparisons for one peer in one period. Each reads the whole state. A repair that halves its
-/// shards again and again takes 13 in a row.
+/// The maximum number of comparisons for one peer in one period. Each comparison reads the whole state. A single repair
+/// can need 13 comparisons in a row, because it retries with half of its shards after each failure.
 const COMPARISONS_PER_PERIOD: u32 = 26;
 const COMPARISON_PERIOD_MS: u64 = 10_000;
 
@@ -92,7 +92,7 @@ impl Server {
 }
 
 impl Serve {
-    /// The next chunk, with `true` if it is the last one. `None` after the last.
+    /// Returns the next chunk, and a flag that is true for the last chunk. Returns `None` if no chunk is left.
     fn next_chunk(&mut self, chunk_bytes: usize) -> Option<(bool, Vec<u8>)> {
         if self.finished {
             return None;
@@ -134,8 +134,8 @@ impl Serve {
 }
 
 impl Replica {
-    /// Ends the comparisons of peers whose links are down, if another peer needs their place. A peer that comes back
-    /// hears that its session is gone, and asks again.
+    /// If `COMPARISONS_MAX` is reached, ends the comparisons of disconnected peers. When such a peer reconnects, it
+    /// must ask for a new session.
     fn drop_lost_comparisons(&mut self) {
         let comparing = self.server.serves.values().filter(|serve| serve.comparing.is_some()).count();
         if comparing >= COMPARISONS_MAX {
@@ -159,8 +159,8 @@ impl Replica {
             self.resume_serve(peer, session, chunk, now);
             return;
         }
-        // Do not answer a repeated request. The second answer would come from another snapshot, and the receiver would
-        // use its chunks with the clock of the first answer.
+        // Do not answer a repeated request. The second answer would come from another snapshot. The receiver would
+        // combine the chunks of the second answer with the clock of the first.
         if self.server.serves.get(&peer).is_some_and(|serve| serve.session == session) {
             return;
         }
@@ -177,7 +177,7 @@ impl Replica {
         let (documents, choice) = match mode {
             Mode::Incremental => (self.state.snapshot_above(&theirs), Choice::News),
             Mode::Complete => (self.state.snapshot(), Choice::All),
-            // The comparison decides which of its cells are sent.
+            // The comparison decides which cells of this snapshot are sent.
             Mode::Compare => (self.state.snapshot_in(&scope), Choice::All),
         };
         let comparing =
@@ -207,7 +207,7 @@ impl Replica {
         self.pump_chunks(peer);
     }
 
-    /// The way to serve a peer that has the clock `theirs`. `None` if it cannot be served now.
+    /// Chooses how to serve a peer that has the clock `theirs`. Returns `None` if the peer cannot be served now.
     fn mode_for(&mut self, peer: NodeId, theirs: &Clock, is_repair: bool, now: Now) -> Option<Mode> {
         if self.would_leak_to(theirs) {
             return None;
@@ -235,7 +235,7 @@ impl Replica {
         Some(serve)
     }
 
-    /// Sends the next symbols of a comparison, if there is one.
+    /// Sends the next block of symbols, if a comparison with `peer` is running.
     fn send_symbols(&mut self, peer: NodeId) {
         let Some(serve) = self.server.serves.get_mut(&peer) else { return };
         let (session, Some(Comparing { encoder, .. })) = (serve.session, &mut serve.comparing) else { return };
@@ -276,7 +276,7 @@ impl Replica {
                 .documents
                 .retain(|(name, _)| cells.range((name.clone(), Vec::new())..).next().is_some_and(|c| c.0 == *name));
             serve.choice = Choice::Wanted(cells);
-            // The receiver lacks these entries although its clock covers them.
+            // The receiver lacks these entries although its clock covers them. Use an empty clock to send them in full.
             serve.clock = Clock::new();
         } else if !whole {
             serve.choice = Choice::News;
@@ -296,7 +296,7 @@ impl Replica {
             .collect()
     }
 
-    /// Looks for a fork: a replica with equal seqs, but different hashes.
+    /// Looks for a fork. In a fork, this node and the peer have the same seq for a replica, but different hashes.
     pub(in crate::engine) fn check_asked_clock(&mut self, peer: NodeId, clock: &[AskEntry], now: Now) {
         for entry in clock {
             self.check_own_replica(peer, entry.slot, entry.seq, now);
@@ -375,7 +375,7 @@ impl Replica {
         self.server.serves.retain(|_, serve| now.mono_ms() < serve.touched_ms + resume_ms);
     }
 
-    /// The sessions served now.
+    /// The sessions that this node is serving.
     pub fn server(&self) -> &Server {
         &self.server
     }

@@ -1,4 +1,4 @@
-//! Tests of states that differ although they must not, and of members below the collection floor.
+//! Tests the repair of diverged states, and the catch-up of members that are below the collection floor.
 
 use serde_json::json;
 
@@ -152,7 +152,7 @@ fn a_member_below_the_floor_gets_only_the_difference_and_no_removed_value_return
     assert!(sent < 20_000, "{sent} bytes were sent");
 }
 
-/// A node that has just asked its peer for a catch-up. From here on, the test plays the part of the peer.
+/// Returns a cluster in which node 1 has just asked node 0 for a catch-up. The test then answers in place of node 0.
 fn asking(mode: Mode) -> (TestCluster, NodeId, u64) {
     let mut world = world_of(2);
     let (peer, now) = (world.id(0), world.now);

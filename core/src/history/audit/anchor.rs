@@ -1,12 +1,12 @@
-//! Anchors: signed statements of a node about its chain at a certain record.
+//! Anchors. In an anchor, a node signs the index and the hash of one record of its chain.
 //!
 //! ```text
 //! anchor     version u8 | node (32) | index varint | hash (32) | at_ms varint | signature (64)
 //! signed     blake3(tag of an anchor, node | index u64 BE | hash | at_ms u64 BE)
 //! ```
 //!
-//! An anchor is meant to be stored by other nodes, so that the node itself cannot change its chain unnoticed. This
-//! module does not know how anchors are distributed.
+//! Other nodes store the anchor. So they can detect if the signer changes its chain later. This module does not
+//! distribute anchors.
 
 use super::hash::{Hash, Tag, from_hex, to_hex};
 use super::row::INDEX_MAX;
@@ -46,7 +46,7 @@ impl Anchor {
         Tag::Anchor.hash(&self.fields())
     }
 
-    /// Everything except the signature. Each field has a fixed length.
+    /// Encodes all fields except the signature. Each field has a fixed length.
     pub(super) fn fields(&self) -> [u8; 80] {
         let mut bytes = [0; 80];
         bytes[..32].copy_from_slice(&self.node.0);
@@ -86,7 +86,7 @@ impl Anchor {
     }
 
     pub fn from_hex(text: &str) -> Result<Self, DecodeError> {
-        // At most 1 + 32 + 10 + 32 + 10 + 64 bytes, with two digits each.
+        // An anchor has at most 1 + 32 + 10 + 32 + 10 + 64 bytes. Each byte takes two hex digits.
         let bytes = Some(text).filter(|text| text.len() <= 2 * 149).and_then(from_hex);
         Self::decode(&bytes.ok_or(DecodeError::Bounds("an anchor's hex digits"))?)
     }
@@ -115,7 +115,7 @@ mod tests {
         assert!(Anchor::from_hex(&"0".repeat(1_000)).is_err());
     }
 
-    /// The same key signs other 32-byte hashes, such as those of batches. They must not pass as anchors.
+    /// The same key also signs other 32-byte hashes, such as batch hashes. These signatures must be invalid in anchors.
     #[test]
     fn a_signature_without_the_anchor_tag_is_invalid() {
         let alice = Signer::new(1);

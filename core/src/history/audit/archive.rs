@@ -1,4 +1,4 @@
-//! Imported chains of other nodes. They are read-only, and separate from each other and from this node's own chain.
+//! Imported chains of other nodes. They are read-only. Each is stored separately from all other chains.
 
 use super::anchor::{Anchor, Check};
 use super::chain::Head;
@@ -21,7 +21,7 @@ pub struct ImportedChain {
 }
 
 impl ImportedChain {
-    /// The first index and the one after the last, for [`Query::page`](super::Query::page).
+    /// Returns the range of stored indexes, for [`Query::page`](super::Query::page). The end is exclusive.
     pub fn span(&self) -> (u64, u64) {
         (self.first, self.head.map_or(self.first, |head| head.index + 1))
     }
@@ -40,8 +40,8 @@ impl Archive {
         Self { own, chains: OrderedMap::new() }
     }
 
-    /// Loads imported rows, sorted by key. Other rows are skipped. Returns a report for each chain, which lists any
-    /// damage. `seen` is called with every readable record and its node.
+    /// Loads the imported chains. `rows` must be sorted by key. Rows that belong to no imported chain are skipped. Also
+    /// returns a damage report for each chain. `seen` is called with every readable record and its node.
     pub fn load<K: AsRef<[u8]>, V: AsRef<[u8]>>(
         own: NodeId,
         rows: impl IntoIterator<Item = (K, V)>,
@@ -61,9 +61,9 @@ impl Archive {
         (Self { own, chains }, reports)
     }
 
-    /// Imports a chain like [`import`](super::import()). If a chain of this node is stored already, the new one must
-    /// contain the newest stored record. So an import cannot hide records of an earlier import. The caller must remove
-    /// the node's range and store the new rows in one step.
+    /// Imports a chain like [`import`](super::import()). If the archive already has a chain of the same node, the new
+    /// chain must contain the newest record of the old chain. So an import cannot hide records of an earlier import. In
+    /// one atomic step, the caller must remove the old rows (see [`range_of`]) and store the new rows.
     pub fn import<L: AsRef<str>>(
         &mut self,
         lines: impl IntoIterator<Item = L>,
@@ -85,13 +85,13 @@ impl Archive {
         &self.chains
     }
 
-    /// Removes a node's chain. The caller must also remove the keys in its [`range_of`].
+    /// Removes a node's chain. The caller must also remove its rows. [`range_of`] returns their key range.
     pub fn remove(&mut self, node: &NodeId) -> bool {
         self.chains.remove(node).is_some()
     }
 }
 
-/// The keys of a node's imported chain: the first one, and the one after the last.
+/// Returns the key range of a node's imported chain. The end is exclusive.
 pub fn range_of(node: &NodeId) -> (Vec<u8>, Vec<u8>) {
     // Within a chain, every key starts with the byte 0.
     (imported_key(node, &[0]), imported_key(node, &[1]))

@@ -2,7 +2,7 @@
 //!
 //! [`Chain::append`] returns a row to store and moves the head. Call [`Chain::stored`] once the row is durable. Only
 //! stored records are anchored, so a crash that loses the newest rows does not contradict an anchor. A process starts
-//! with [`Chain::load`], or with [`Chain::resume`], which does not read every row. Then it appends [`Chain::start`].
+//! with [`Chain::load`], or with [`Chain::resume`], which does not read every row. Then it calls [`Chain::start`].
 
 use std::collections::VecDeque;
 
@@ -19,13 +19,14 @@ use super::row::{BASE_KEY, INDEX_MAX, Row, key_of};
 use super::walk::Walk;
 use crate::clock::{Incarnation, NodeId};
 
-/// An anchor is due after this many new records, or after this time if there is a new record. An attacker can change
-/// the records after the last anchor. More frequent anchors leave fewer such records, but cost 150 bytes each.
+/// An anchor is due after `ANCHOR_RECORDS` new records. It is also due after `ANCHOR_MS`, if there is any new record.
+/// An attacker can change the records that follow the last anchor. More frequent anchors leave fewer such records, but
+/// each anchor takes 150 bytes.
 pub const ANCHOR_RECORDS: u64 = 256;
 pub const ANCHOR_MS: u64 = 60_000;
 
-/// The chain remembers the hashes of this many records that are not on disk yet (2.6 MB), and forgets older hashes.
-/// This delays anchors, but loses no records.
+/// The chain remembers the hash of each record that is not on disk yet. This is the maximum number of such hashes
+/// (2.6 MB). Above the limit, the chain forgets the oldest hashes. Anchors may then be late, but no record is lost.
 const UNSTORED_MAX: usize = 65_536;
 
 /// The newest record.
@@ -57,8 +58,8 @@ pub struct Appended {
     pub row: Row,
 }
 
-/// The rows to store and the keys to remove when old records are removed. Store first, then remove. The two steps need
-/// not be atomic.
+/// A cut removes old records from the chain. The caller must first store the new rows, and then remove the old keys.
+/// The two steps need not be atomic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cut {
     pub base: Base,
@@ -96,9 +97,9 @@ impl Chain {
         Self { node, base: None, head: None, durable: None, unstored: VecDeque::new(), anchored: None }
     }
 
-    /// Loads a whole chain, sorted by key, and reports any damage. Even if there is damage, the chain continues after
-    /// its last row. Otherwise an attacker could stop the audit by damaging it. `seen` is called with every readable
-    /// record.
+    /// Loads a whole chain and reports any damage. `rows` must be sorted by key. Even a damaged chain accepts new
+    /// records after its last row, so that an attacker cannot stop the audit by damaging it. `seen` is called with
+    /// every readable record.
     pub fn load<K: AsRef<[u8]>, V: AsRef<[u8]>>(
         node: NodeId,
         rows: impl IntoIterator<Item = (K, V)>,
@@ -115,13 +116,12 @@ impl Chain {
         (Self::at(node, base, head), walk.finish())
     }
 
-    /// Continues after the last row without reading the others. A normal start needs nothing more. `base` is the value
-    /// at [`BASE_KEY`], and `last` is the last row of [`own_range`](super::row::own_range).
+    /// Opens a chain from its base and its last row only. This is enough for a normal start. `base` is the value at
+    /// [`BASE_KEY`], and `last` is the last row of [`own_range`](super::row::own_range).
     pub fn resume(node: NodeId, base: Option<&[u8]>, last: Option<(&[u8], &[u8])>, check: Check<'_>) -> (Self, Report) {
         let base = base.map(|bytes| (BASE_KEY, bytes));
         let last = last.filter(|(key, _)| *key != BASE_KEY);
-        // The rows between the base and the last row are not read. So the first record need not follow the base
-        // directly.
+        // The rows between the base and the last row are not read. So the walk must not report them as missing.
         let mut walk = Walk::somewhere(node, check);
         for (key, bytes) in base.into_iter().chain(last) {
             walk.row(key, bytes);
@@ -142,12 +142,12 @@ impl Chain {
         self.base.as_ref()
     }
 
-    /// The newest record. If all stored records were removed, the last removed one.
+    /// Returns the newest record. If all records were removed, returns the last removed record.
     pub fn head(&self) -> Option<Head> {
         self.head
     }
 
-    /// The index of the oldest stored record, and the index of the next new one.
+    /// Returns the index of the oldest stored record, and the index that the next record will get.
     pub fn span(&self) -> (u64, u64) {
         let first = self.base.map_or(0, |base| base.anchor.index + 1);
         (first, self.head.map_or(first, |head| head.index + 1))
@@ -205,7 +205,7 @@ impl Chain {
         Some(Anchor::sign(self.node, durable.index, durable.hash, at_ms, sign))
     }
 
-    /// Registers an anchor of an earlier process.
+    /// Registers an anchor that this node signed before it restarted.
     pub fn anchored(&mut self, anchor: &Anchor) {
         let newer = self.anchored.is_none_or(|(index, _)| index < anchor.index);
         if anchor.node == self.node && newer && self.head.is_some_and(|head| anchor.index <= head.index) {

@@ -1,15 +1,15 @@
-//! The details of a record: a JSON value of limited size. Equal values always have the same text.
+//! The detail of a record is a JSON value of limited size. Equal values are always encoded as the same text.
 //!
-//! The audit itself reads only the members with the names below. All other members are for people.
+//! The audit itself reads only the JSON keys that are defined below. All other keys are for human readers.
 
 use serde_json::{Map, Value, json};
 
 /// The maximum size of a detail as text. The limit keeps a record small, even if its document is large.
 pub const DETAIL_BYTES_MAX: usize = 64 << 10;
-/// The deepest nesting of a detail. JSON parsers stop at 128, and every detail must be readable.
+/// The maximum nesting depth of a detail. It must stay below 128, because JSON parsers refuse deeper values.
 pub const DETAIL_DEPTH_MAX: usize = 32;
 
-/// The nodes that wrote the concurrent values, as printed ids.
+/// The ids of the nodes that wrote the concurrent values, as text.
 pub const NODES: &str = "nodes";
 /// The new value.
 pub const VALUE: &str = "value";
@@ -26,8 +26,8 @@ pub const CUT: &str = "cut";
 /// `CUT_NAME_BYTES_MAX`.
 const CUT_NAMES_MAX: usize = 16;
 const CUT_NAME_BYTES_MAX: usize = 64;
-/// Space that is reserved for the list of omitted members: 16 names of 64 bytes, with 6 bytes for each escaped byte,
-/// and the numbers.
+/// The number of bytes reserved for the list of omitted members. The list has up to 16 names of 64 bytes, and two
+/// numbers. JSON escaping can turn each byte of a name into 6 bytes.
 const CUT_RESERVE: usize = 8 << 10;
 
 /// The text of `value`, shortened to the limits. The keys of objects are sorted, and numbers have their shortest form.

@@ -23,7 +23,7 @@ fn row(index: &Option<u64>) -> String {
     index.map_or("a row that is not a record".to_owned(), |index| format!("record {index}"))
 }
 
-/// Iterates over the lines, without line breaks: a header, the anchors, the records, and an end.
+/// Iterates over the lines of an export: a header, the anchors, the records, and an end line. They have no line breaks.
 pub struct Export<'a, I: Iterator> {
     node: NodeId,
     rows: Peekable<I>,
@@ -40,7 +40,7 @@ impl<I: Iterator> fmt::Debug for Export<'_, I> {
     }
 }
 
-/// Exports the rows of `node`'s chain, sorted by key, with its anchors from other nodes.
+/// Exports the chain of `node`. `rows` must be sorted by key. `anchors` are the chain's anchors that other nodes store.
 pub fn export<K: AsRef<[u8]>, V: AsRef<[u8]>, R>(node: NodeId, rows: R, anchors: &[Anchor]) -> Export<'_, R::IntoIter>
 where
     R: IntoIterator<Item = (K, V)>,
@@ -89,7 +89,7 @@ impl<K: AsRef<[u8]>, V: AsRef<[u8]>, I: Iterator<Item = (K, V)>> Export<'_, I> {
     }
 }
 
-/// Our own lines always serialize. If one does not, that is a bug. It gives an empty line, which every import refuses.
+/// Serializes a line. Only a bug can make this fail. In that case, the result is an empty line, which imports refuse.
 fn text_of(line: &Line) -> String {
     serde_json::to_string(line).unwrap_or_default()
 }

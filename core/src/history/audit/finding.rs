@@ -1,4 +1,4 @@
-//! Findings about a chain, and the part of it that anchors prove.
+//! The result of checking a chain: which faults it has, and which records its anchors prove.
 
 use serde::{Deserialize, Serialize};
 
@@ -73,7 +73,7 @@ fn explained(started: &Option<u64>) -> String {
     started.map(explained).unwrap_or_default()
 }
 
-/// Records from the first to the last.
+/// A range of record indexes. Both ends are included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(inline))]
 pub struct Span {
@@ -93,13 +93,14 @@ pub struct Report {
     pub last: Option<u64>,
     /// The number of anchors that match the chain.
     pub anchors: u64,
-    /// The number of anchors for records that were removed before the base. They cannot be checked any more.
+    /// The number of anchors that are older than the base. They cannot be checked, because their records were removed.
     pub anchors_before_base: u64,
-    /// The newest anchor of a record that this copy does not have yet: the copy is older. In a node's own chain, this
-    /// is a finding instead.
+    /// The index of the newest anchored record, if this copy of the chain is too old to contain it. If a node's own
+    /// chain lacks an anchored record, the report has a finding instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub later: Option<u64>,
-    /// Records that are proven by matching anchors and linked without a gap. All other records may have been changed.
+    /// The ranges of proven records. A record is proven if an unbroken series of hashes links it to a matching anchor.
+    /// All other records may have been changed.
     pub proven: Vec<Span>,
     pub findings: Vec<Finding>,
     /// The number of findings that are not listed.

@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::patterns::Flapping;
 
-/// Bytes of a flapping value that are shown.
+/// The maximum number of bytes that a report shows of a flapping value.
 const SHOWN_BYTES_MAX: usize = 200;
 
 /// A value that a field had. It is identified by its hash, and only its beginning is stored.
@@ -30,7 +30,7 @@ impl Seen {
 pub(super) struct FlapDetector {
     last: Seen,
     before: Option<Seen>,
-    /// How many times in a row the value changed back to the previous one, in the current series.
+    /// The length of the current series of returns. A return is a change back to the previous value.
     returns: u64,
     /// The highest value of `returns` so far.
     longest: u64,

@@ -3,7 +3,7 @@
 
 use crate::clock::NodeId;
 
-/// 32 bytes of blake3.
+/// A blake3 hash.
 pub type Hash = [u8; 32];
 
 /// The purpose of a hash. Its tag is hashed first. Each tag ends with a zero byte, so no tag is a prefix of another.
@@ -14,7 +14,7 @@ pub(super) enum Tag {
     Record,
     Anchor,
     Base,
-    /// Bytes found where a record should be.
+    /// The hash of a row that is not a valid record.
     Debris,
 }
 
@@ -34,8 +34,8 @@ impl Tag {
     }
 }
 
-/// The hash that the first record of `node` refers to. It depends on the node, so a chain cannot pass as that of
-/// another node.
+/// The hash that the first record of `node` refers to. It depends on the node, so the chain of one node is never valid
+/// for another node.
 pub(super) fn genesis(node: &NodeId) -> Hash {
     Tag::Genesis.hash(&node.0)
 }

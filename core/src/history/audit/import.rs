@@ -1,4 +1,4 @@
-//! Imports an exported chain: the result, and the errors. [`reader`](super::reader) reads the lines.
+//! Imports an exported chain. This module defines the result and the errors. [`reader`](super::reader) reads the lines.
 
 use super::anchor::{Anchor, Check};
 use super::chain::Head;
@@ -9,7 +9,7 @@ use super::retention::Base;
 use super::row::Row;
 use crate::clock::NodeId;
 
-/// An import can have this many anchors (10 MB). With one anchor for 256 records, they cover 16 million records.
+/// The maximum number of anchors in an import (10 MB). At one anchor per 256 records, they cover 16 million records.
 pub const ANCHORS_MAX: usize = 65_536;
 
 /// A chain that was read completely and has no damage.
@@ -17,14 +17,14 @@ pub const ANCHORS_MAX: usize = 65_536;
 pub struct Imported {
     pub node: NodeId,
     pub base: Option<Base>,
-    /// The newest record. If the chain contains only a base, the last removed record.
+    /// The newest record. If the chain contains only a base, this is the last removed record.
     pub head: Option<Head>,
     pub anchors: Vec<Anchor>,
-    /// The part of the chain that anchors prove. There are no findings.
+    /// Shows which records the anchors prove. This report never has findings.
     pub report: Report,
 }
 
-/// The export was refused. The caller must discard all rows that it has received.
+/// The import failed. The caller must discard all rows that it has received.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ImportError {
     #[error("line {line} is not a line of an exported audit: {error}")]
@@ -61,8 +61,8 @@ pub enum ImportError {
     NotBeyond { held: u64 },
 }
 
-/// Reads the lines of an export, and checks them against the anchors in the file and those in `known`. Calls `keep`
-/// with each row. The keys differ from those of this node's own chain.
+/// Reads the lines of an export. Checks them against the anchors in the file and the anchors in `known`. Calls `keep`
+/// with each row. The keys of these rows never collide with the keys of this node's own chain.
 ///
 /// The anchors in a file do not prove that the author of the file is honest. So pass anchors from other sources as
 /// `known`. If the import fails, discard all rows that `keep` has received.
@@ -197,7 +197,7 @@ mod tests {
         assert!(imported.report.is_whole() && imported.report.proves(3));
         let (newest, _) = read(&lines(&world), &world.anchors).unwrap();
         assert_eq!(newest.report.later, None, "there is no later anchor");
-        // If an export does not reach its own anchors, it was cut off, even if somebody forged its end line.
+        // The export lacks a record that one of its own anchors names. So it was truncated, despite its valid end line.
         older.anchors.clone_from(&world.anchors);
         let gone = Finding::Truncated { stored: Some(3), anchored: 8, started: None };
         assert_eq!(read(&lines(&older), &[]).unwrap_err(), ImportError::Found { line: 8, finding: gone });

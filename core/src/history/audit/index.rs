@@ -1,8 +1,8 @@
-//! An index with a digest of each record. It excludes most records that do not match a query, without reading them.
+//! An index that stores a digest of each record. Queries use it to skip most records that do not match.
 //!
-//! A digest has 40 bytes, so a million records take 40 MB. A query with any combination of conditions scans all
-//! digests, which takes about 8 ms for a million. An ordered map for each condition would take as much memory and
-//! support only that condition. Names are stored as 32-bit hashes. If a digest matches, the record itself is read and
+//! A digest takes at most 40 bytes, so a million digests take at most 40 MB. Every query scans all digests, whatever
+//! its conditions are. Scanning a million digests takes about 8 ms. An ordered map would take as much memory, but would
+//! support only one condition. Names are stored as 32-bit hashes. If a digest matches, the record itself is read and
 //! checked.
 
 use std::collections::VecDeque;
@@ -12,10 +12,10 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::kind::Kind;
 use super::record::RecordRef;
 
-/// Digests that are kept by default: 40 MB for the newest million records. Older records must be read for each query.
+/// The default for the maximum number of digests (up to 40 MB). Older records have no digest, so queries read them.
 pub const INDEX_RECORDS_MAX: usize = 1 << 20;
 
-/// The longest gap that is filled with unknown digests. After a longer one, the index starts again.
+/// The maximum length of a gap that is filled with placeholder digests. A longer gap clears the index.
 const GAP_MAX: u64 = 4_096;
 
 /// The conditions of a query, hashed. `None` means no condition.
@@ -99,7 +99,7 @@ impl Default for Index {
 }
 
 impl Index {
-    /// Keeps the newest `records_max` digests, 40 bytes each.
+    /// Creates an index that keeps the digests of the newest `records_max` records.
     pub fn new(records_max: usize) -> Self {
         Self { first: 0, digests: VecDeque::new(), records_max: records_max.max(1) }
     }
@@ -127,7 +127,7 @@ impl Index {
         self.digests.push_back(digest);
     }
 
-    /// Removes the digests before `first`, because the chain was cut there.
+    /// Removes the digests before `first`. Call this after old records were removed from the chain.
     pub fn cut(&mut self, first: u64) {
         let gone = first.saturating_sub(self.first).min(self.digests.len() as u64);
         self.digests.drain(..gone as usize);
@@ -147,8 +147,8 @@ impl Index {
         self.first + self.digests.len() as u64
     }
 
-    /// The first record in `from..until` that may match, or the last one if `newest_first` is true. Records outside the
-    /// index may always match.
+    /// Returns the first record in `from..until` that may match. Searches backwards if `newest_first` is true. A record
+    /// without a digest always counts as a possible match.
     pub(super) fn next(&self, from: u64, until: u64, newest_first: bool, probe: &Probe) -> Option<u64> {
         let may = |index: u64| {
             let digest = index.checked_sub(self.first).and_then(|place| self.digests.get(place as usize));

@@ -4,12 +4,12 @@ use crate::crdt::named::named;
 
 named! {
     /// The kind of an event. Its code is stored on disk and included in hashes. Never change a code, only add new ones.
-    /// The code 4 is free.
+    /// The code 4 is unused.
     #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
     #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(inline, rename_all = "snake_case"))]
     pub enum Kind as "kind" {
-        /// A process started. The record names its incarnation. Records that the previous process had not stored yet
-        /// may be missing before this one.
+        /// A process started. The record names the new incarnation. If the previous process had not stored its last
+        /// records, they are lost.
         Started = 1 => "started",
         /// A conflict was found.
         Detected = 2 => "detected",
@@ -29,7 +29,7 @@ named! {
         Damage = 11 => "damage",
         /// Old records were removed, up to an anchor.
         Retained = 12 => "retained",
-        /// A conflict waited for too long, and the action of its policy was taken.
+        /// A conflict stayed open for too long, so the node took the action that the policy defines for this case.
         Escalated = 13 => "escalated",
     }
 }

@@ -10,7 +10,8 @@ use super::{Hash, Kind};
 /// The version of this format.
 pub(super) const FORMAT: u32 = 1;
 
-/// The longest line: a detail of 64 KiB, four texts of 1 KiB with 6 bytes for each escaped byte, and the rest.
+/// The maximum length of a line. It is enough for a detail of 64 KiB, four texts of 1 KiB, and the other fields. JSON
+/// escaping can make the texts six times as long.
 pub const LINE_BYTES_MAX: usize = 128 << 10;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -18,11 +19,11 @@ pub const LINE_BYTES_MAX: usize = 128 << 10;
 pub(super) enum Line {
     /// The first line.
     Header(Header),
-    /// Then the anchors, encoded in hex.
+    /// An anchor, encoded in hex. The anchors follow the header.
     Anchor(String),
-    /// Then the records, in order.
+    /// A record. The records follow the anchors, in the order of the chain.
     Record(Box<RecordLine>),
-    /// The last line. A file without it was cut short.
+    /// The last line. If it is missing, the file was truncated.
     End(End),
 }
 
@@ -83,7 +84,7 @@ impl RecordLine {
         }
     }
 
-    /// The entry, the previous hash, and the record's own hash, as the line claims them.
+    /// Returns the entry, the previous hash, and the record's own hash. The hashes are not verified.
     pub(super) fn read(self) -> Option<(Entry, Hash, Hash)> {
         let kind: Kind = self.kind.parse().ok()?;
         let (previous, hash) = (hash_from_hex(&self.previous)?, hash_from_hex(&self.hash)?);

@@ -1,4 +1,4 @@
-//! Marks: the state before a change. If a change can be undone, its record contains a mark.
+//! A mark identifies the state before a change. If a change can be undone, its record contains a mark.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -9,16 +9,16 @@ use super::record::Record;
 use crate::clock::{HybridTime, ReplicaId};
 use crate::ordered::OrderedMap;
 
-/// The maximum number of replicas in a mark. Each takes 100 bytes, so a larger clock does not fit into a record's
-/// detail. The mark then contains only the time.
+/// The maximum number of replicas in a mark. Each replica takes 100 bytes, and the mark must fit into a record's
+/// detail. If the clock has more replicas, the mark contains only the time.
 pub const MARK_REPLICAS_MAX: usize = 512;
 
 /// A state to go back to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mark {
     pub at: HybridTime,
-    /// The highest seq of each replica. `None` if there were too many replicas or if the clock is unknown. Then only
-    /// the time is left to find the state.
+    /// The highest seq of each replica. `None` if there were too many replicas or if the clock is unknown. Without a
+    /// clock, only the time `at` identifies the state.
     pub clock: Option<OrderedMap<ReplicaId, u64>>,
 }
 
@@ -27,7 +27,7 @@ impl Mark {
         Self { at, clock: Some(clock).filter(|clock| clock.len() <= MARK_REPLICAS_MAX) }
     }
 
-    /// The JSON form for the member [`BEFORE`] of a detail.
+    /// Returns the mark as JSON. A detail stores it under the key [`BEFORE`].
     pub fn to_value(&self) -> Value {
         let mut value = json!({ "at": self.at.0 });
         if let Some(clock) = &self.clock {
@@ -47,7 +47,7 @@ impl Mark {
     }
 }
 
-/// A record with a mark, so that its change can be undone.
+/// A record whose change can be undone, together with its mark.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RollbackPoint {
     pub record: Record,
@@ -74,7 +74,8 @@ impl RollbackPoint {
     }
 }
 
-/// Kinds that change documents or rules, and therefore have a mark. Use them for [`Query::kinds`](super::Query::kinds).
+/// Records of these kinds describe a change of documents or rules, so they have a mark. Use this list as
+/// [`Query::kinds`](super::Query::kinds).
 pub const ROLLBACK_KINDS: [Kind; 6] =
     [Kind::Resolved, Kind::Overruled, Kind::RolledBack, Kind::PolicyChanged, Kind::Reopened, Kind::Undone];
 

@@ -3,8 +3,8 @@
 //!
 //! Each [`Record`] contains the hash of the previous one, so a changed record no longer matches the next one. That
 //! alone is not enough, because an attacker with write access to the disk can compute all hashes again. So a node
-//! regularly signs the head of its chain, an [`Anchor`], and gives it to other nodes. From then on, [`verify()`]
-//! detects every change to the records that the anchor covers.
+//! regularly signs the head of its chain, and gives this [`Anchor`] to other nodes. From then on, [`verify()`] detects
+//! every change to the records that the anchor covers.
 //!
 //! | module | purpose |
 //! |---|---|

@@ -1,5 +1,5 @@
-//! Tests that every change to a stored chain up to its last anchor is detected, even if the attacker computes all
-//! hashes again.
+//! These tests change the anchored part of a stored chain. Every change must be detected, even if the attacker
+//! computes all hashes again.
 
 use proptest::prelude::*;
 use serde_json::json;
@@ -79,7 +79,7 @@ enum Mutation {
     SwapAndRewrite(prop::sample::Index),
 }
 
-/// Changes without new hashes.
+/// Generates mutations that do not recompute any hash.
 fn any_raw_edit() -> impl Strategy<Value = Mutation> {
     use Mutation::*;
     let any_at = any::<prop::sample::Index>;
@@ -115,7 +115,7 @@ impl Mutation {
         let key = row::key_of(LAST_ANCHOR);
         let anchored = rows.iter().position(|(other, _)| *other == key).map_or(rows.len(), |place| place + 1);
         let first = usize::from(world.chain.base().is_some());
-        // Changes without new hashes may also hit the base. Forgeries only affect records.
+        // Raw edits may also change the base. Mutations that recompute hashes change only records.
         let any = |index: &prop::sample::Index| index.index(anchored);
         let record = |index: &prop::sample::Index| first + index.index(anchored - first);
         let index_of = |place: usize| row::index_of(&rows[place].0).unwrap();
@@ -181,7 +181,7 @@ proptest! {
         prop_assert_eq!(found.is_whole(), forged == rows, "{:?}", found);
     }
 
-    /// Records that a report calls proven are unchanged, whatever else was changed.
+    /// If a report lists a record as proven, this record is unchanged. Changes to other records do not matter.
     #[test]
     fn proven_records_are_unchanged(
         first in any_mutation(), more in prop::collection::vec(any_raw_edit(), 0..3), with_base in any::<bool>(),

@@ -5,13 +5,14 @@ use serde::{Deserialize, Serialize};
 /// The records to examine, and the thresholds for patterns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Window {
-    /// The first millisecond.
+    /// The start of the time range, inclusive.
     pub from_ms: u64,
-    /// The end, not included.
+    /// The end of the time range, exclusive.
     pub until_ms: u64,
     /// A field of a collection counts as recurring if it has at least this many conflicts.
     pub recurring: u64,
-    /// A field is flapping if its settled value changed back this many times in a row. `a`, `b`, `a` is one time.
+    /// A field is flapping if its resolved value changed back at least this many times in a row. In the series `a`,
+    /// `b`, `a`, the value changes back once.
     pub flaps: u64,
     /// The maximum number of entries in each list.
     pub top: usize,
@@ -40,7 +41,7 @@ pub struct FieldCount {
     pub count: u64,
 }
 
-/// Two nodes with concurrent writes, and how often they had them.
+/// Two nodes, and the number of conflicts between their writes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(inline))]
 pub struct PairCount {
@@ -48,7 +49,7 @@ pub struct PairCount {
     pub count: u64,
 }
 
-/// A field whose settled value keeps changing between two values.
+/// A field whose resolved value keeps changing between two values.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(inline))]
 pub struct Flapping {
@@ -59,7 +60,7 @@ pub struct Flapping {
     pub returns: u64,
 }
 
-/// The patterns of a window. Lists are sorted by count, then by name.
+/// The patterns that were found in a time range. Lists are sorted by count, then by name.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(rename = "AuditPatterns"))]
 pub struct Patterns {
@@ -67,17 +68,19 @@ pub struct Patterns {
     pub detected: u64,
     pub resolved: u64,
     pub documents: Vec<Count>,
-    /// Fields of documents.
+    /// The fields with the most conflicts, counted per document.
     pub fields: Vec<FieldCount>,
     pub pairs: Vec<PairCount>,
-    /// Fields of collections with at least as many conflicts as the window's `recurring`.
+    /// The fields with recurring conflicts, counted per collection. A field is listed if its count reaches the
+    /// threshold `recurring`.
     pub recurring: Vec<FieldCount>,
     pub flapping: Vec<Flapping>,
     pub strategies: Vec<Count>,
-    /// The share of settled conflicts that a person settled. 0 if none was settled.
+    /// The number of manually resolved conflicts, divided by the number of all resolved conflicts. It is 0 if no
+    /// conflict was resolved.
     pub manual_share: f64,
     /// The highest possible error of a count. Counts can be too low if there were too many names to store.
     pub short_by: u64,
-    /// Settled values that were not checked for flapping, because there were too many fields to store.
+    /// The number of resolved values that were not checked for flapping, because there were too many fields to track.
     pub unwatched: u64,
 }

@@ -6,8 +6,7 @@ use super::record::{Record, RecordRef};
 
 /// The maximum number of records in a page.
 pub const PAGE_RECORDS_MAX: usize = 1_000;
-/// A page ends as soon as its records reach this total size. A thousand records of the maximum size would
-/// have 68 MB.
+/// A page ends as soon as its records reach this total size. Without this limit, a page could take 68 MB.
 pub const PAGE_BYTES_MAX: usize = 4 << 20;
 /// At most this many rows are read for one page, including rows that do not match. Without this limit, a query for
 /// records outside the index could read the whole disk.
@@ -19,20 +18,20 @@ pub struct Query {
     pub conflict: Option<String>,
     /// `collection/id`.
     pub document: Option<String>,
-    /// The start of a document's name: `vms/` for a collection.
+    /// A prefix of the document's name. For example, `vms/` selects a collection.
     pub document_prefix: Option<String>,
     pub field: Option<String>,
     /// Any of these kinds. An empty list matches all kinds.
     pub kinds: Vec<Kind>,
     pub actor: Option<String>,
-    /// The first millisecond.
+    /// The start of the time range, inclusive.
     pub from_ms: Option<u64>,
-    /// The end, not included.
+    /// The end of the time range, exclusive.
     pub until_ms: Option<u64>,
     pub newest_first: bool,
-    /// Records of one page, up to [`PAGE_RECORDS_MAX`]. 0 stands for this maximum.
+    /// The maximum number of records in a page. It is capped at [`PAGE_RECORDS_MAX`]. The value 0 selects this cap.
     pub limit: usize,
-    /// The end of the previous page, from [`Page::next`].
+    /// The position where the page starts. Use [`Page::next`] of the previous page.
     pub cursor: Option<u64>,
 }
 
@@ -76,9 +75,9 @@ impl Query {
             && self.until_ms.is_none_or(|until| record.at_ms < until)
     }
 
-    /// Returns one page. `span` contains the chain's first index and the one after its last. `index` must belong to the
-    /// same chain. `read` returns the stored row at an index. New records do not shift later pages, because a cursor is
-    /// an index of the chain.
+    /// Returns one page. `span` is the range of the chain's record indexes, with an exclusive end. `index` must hold
+    /// the digests of the same chain. `read` returns the stored row of a record. New records do not shift later pages,
+    /// because a cursor is a fixed position in the chain.
     pub fn page(&self, span: (u64, u64), index: &Index, read: &dyn Fn(u64) -> Option<Vec<u8>>) -> Page {
         let probe = self.probe();
         let limit = if self.limit == 0 { PAGE_RECORDS_MAX } else { self.limit.min(PAGE_RECORDS_MAX) };
@@ -101,7 +100,7 @@ impl Query {
         page
     }
 
-    /// Reads the row at `at` and adds its record to the page if it matches. Returns the bytes of the added record.
+    /// Reads the record at `at`. If the record matches, adds it to the page and returns its size in bytes.
     fn look_at(&self, at: u64, read: &dyn Fn(u64) -> Option<Vec<u8>>, page: &mut Page) -> usize {
         let row = read(at);
         let decoded = row.as_deref().and_then(|row| RecordRef::decode(row).ok());

@@ -59,7 +59,7 @@ impl<L: AsRef<str>, I: Iterator<Item = L>> Reader<I> {
             return Err(ImportError::NotBeyond { held: held.index });
         }
         let (base, head) = (walk.base(), walk.head());
-        // An anchor from `known` may be newer than the export. An anchor in the file must not be beyond its end.
+        // An anchor from `known` may be newer than the last record of the file. An anchor in the file must not be.
         let report = walk.finish_copy(own);
         match report.findings.first() {
             Some(finding) => Err(ImportError::Found { line: self.line, finding: finding.clone() }),

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The hash is stored with the record. So two kinds of changes can be distinguished. If bytes were changed, the
-//! record's own hash is wrong. If the whole record was exchanged, it no longer matches its neighbours.
+//! record's own hash is wrong. If the whole record was replaced, it no longer matches its neighbours.
 
 use serde_json::Value;
 
@@ -59,8 +59,8 @@ impl Entry {
         Self { detail, ..self }
     }
 
-    /// Encodes the row at `index` after a record with the hash `previous`. Returns the row and its hash. Texts that are
-    /// too long are cut and marked.
+    /// Encodes this entry as the record at `index`. `previous` is the hash of the record before it. Returns the row and
+    /// its hash. A text that is too long is truncated, and ends with a note that says so.
     pub(super) fn encode(&self, index: u64, previous: &Hash) -> (Vec<u8>, Hash) {
         let mut body = Writer { bytes: Vec::with_capacity(256) };
         body.u8(VERSION);
@@ -79,7 +79,7 @@ impl Entry {
     }
 }
 
-/// Returns `text`, or its beginning and its original length if it is too long.
+/// Truncates `text` if it is too long. A truncated text ends with a note that gives the original length.
 fn bounded(text: &str) -> std::borrow::Cow<'_, str> {
     if text.len() <= TEXT_BYTES_MAX {
         return text.into();
@@ -92,7 +92,7 @@ fn bounded(text: &str) -> std::borrow::Cow<'_, str> {
 /// A stored record whose hash was checked.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Record {
-    /// The place in the chain. The first record has 0.
+    /// The position in the chain, starting at 0.
     pub index: u64,
     pub at_ms: u64,
     pub kind: Kind,

@@ -1,8 +1,8 @@
-//! Removes old records so that the rest can still be verified.
+//! Removes old records. The remaining records can still be verified.
 //!
 //! Records are only removed up to an anchor. This anchor becomes the *base* of the chain, and the first remaining
-//! record refers to its hash. The node signs the base again, with a separate tag. Otherwise anybody could turn an
-//! anchor into a base and so hide old records, because anchors are public.
+//! record refers to its hash. The node adds a second signature to the base, with a separate tag. Anchors are public. So
+//! without the second signature, anybody could turn an anchor into a base and hide old records.
 
 use super::anchor::{Anchor, Check, Sign};
 use super::hash::Tag;
@@ -10,7 +10,7 @@ use crate::document::codec::{DecodeError, Reader, Writer};
 
 const VERSION: u8 = 1;
 
-/// The anchor that the chain starts after.
+/// The anchor of the last removed record. The remaining chain starts after this record.
 ///
 /// ```text
 /// base       version u8 | anchor slice | cut_at_ms varint | signature (64)
@@ -19,7 +19,7 @@ const VERSION: u8 = 1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Base {
     pub anchor: Anchor,
-    /// The time of the cut.
+    /// The time when the old records were removed.
     pub cut_at_ms: u64,
     pub signature: [u8; 64],
 }
@@ -67,24 +67,26 @@ impl Base {
 /// The limits for the age and the number of records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retention {
-    /// Records are removed once they are covered by an anchor of this age. Choose twice the age of the oldest events
-    /// that people still ask about.
+    /// When an anchor reaches this age, the records that it covers are removed. Choose twice the age of the oldest
+    /// events that people still ask about.
     pub keep_ms: u64,
-    /// With more records, the oldest are removed regardless of their age. A record takes 140 bytes plus its detail.
+    /// The maximum number of records. Above this limit, the oldest records are removed regardless of their age. A
+    /// record takes 140 bytes plus its detail.
     pub records_max: u64,
 }
 
 impl Default for Retention {
-    /// A year, and two million records: about 500 MB.
+    /// Keeps records for a year, but at most two million of them. Two million records take about 500 MB.
     fn default() -> Self {
         Self { keep_ms: 365 * 24 * 3_600_000, records_max: 2_000_000 }
     }
 }
 
 impl Retention {
-    /// Returns the anchor to cut at. There are two candidates: the newest anchor that is old enough, and the first one
-    /// that leaves few enough records. The one that removes more wins. `None` if nothing is due, or if there is no
-    /// suitable anchor. `anchors` must be verified anchors of this node, in any order.
+    /// Returns the anchor up to which records should be removed. The age limit selects the newest anchor that is at
+    /// least `keep_ms` old. The count limit selects the oldest anchor that leaves at most `records_max` records. The
+    /// newer of these two anchors is returned. Returns `None` if no limit is reached, or if there is no suitable
+    /// anchor. `anchors` must be verified anchors of this node, in any order.
     pub fn due<'a>(&self, anchors: &'a [Anchor], head: u64, now_ms: u64) -> Option<&'a Anchor> {
         let written = || anchors.iter().filter(|anchor| anchor.index <= head);
         let old = written().filter(|a| a.at_ms.saturating_add(self.keep_ms) <= now_ms).max_by_key(|a| a.index);

@@ -1,4 +1,4 @@
-//! The keys of audit chains in their tree.
+//! The keys under which audit chains are stored.
 //!
 //! ```text
 //! 00                         the base, once old records were dropped
@@ -10,8 +10,8 @@
 
 use crate::clock::NodeId;
 
-/// The highest index of a record whose key still starts with 0. A million records a second reach it after two thousand
-/// years.
+/// The maximum index of a record. Up to this index, every key starts with the byte 0. At a million records per second,
+/// a chain would reach this index after two thousand years.
 pub const INDEX_MAX: u64 = (1 << 56) - 1;
 
 /// The key of the base.
@@ -36,12 +36,12 @@ pub fn index_of(key: &[u8]) -> Option<u64> {
     (index <= INDEX_MAX).then_some(index)
 }
 
-/// The keys of this node's own chain: the first one, and the one after the last.
+/// Returns the key range of this node's own chain. The end is exclusive.
 pub fn own_range() -> (Vec<u8>, Vec<u8>) {
     (vec![0], vec![1])
 }
 
-/// The key under which `key` of an imported chain of `node` is stored.
+/// Returns the store key for a row that was imported from `node`. `key` is the row's key in the original chain.
 pub fn imported_key(node: &NodeId, key: &[u8]) -> Vec<u8> {
     [&[IMPORTED][..], &node.0, key].concat()
 }

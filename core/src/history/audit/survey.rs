@@ -1,8 +1,8 @@
-//! Finds patterns: the most frequent conflicts, recurring ones, and how they are settled.
+//! Finds patterns in the audit: which conflicts are frequent, which recur, and how they are resolved.
 //!
-//! Add the records one by one, in the order of the chain. The result is sorted, and equal records give equal results.
-//! [`detail`](super::detail) defines the JSON keys that are read from the detail of a record. A record without them is
-//! still counted where possible.
+//! Add the records one by one, in the order of the chain. The result is sorted and deterministic.
+//! [`detail`](super::detail) defines the JSON keys that are read from the detail of a record. If a record lacks these
+//! keys, it is still included in the counts that do not need them.
 
 use serde_json::Value;
 
@@ -17,8 +17,8 @@ use crate::ordered::{OrderedMap, OrderedSet};
 /// The strategy name for a decision by a person.
 const MANUAL: &str = "manual";
 
-/// Pairs are counted among at most this many nodes of a conflict. This gives up to 28 pairs. A conflict with more
-/// nodes says little about a single pair.
+/// The maximum number of nodes per conflict that are used to count pairs. Eight nodes form 28 pairs. A conflict with
+/// more nodes says little about a single pair.
 const NODES_MAX: usize = 8;
 /// The maximum length of a node's or strategy's name. A printed node id has 52 bytes.
 const NAME_BYTES_MAX: usize = 128;
@@ -34,8 +34,7 @@ pub struct Survey {
     pairs: Tally<(String, String)>,
     strategies: Tally<String>,
     manual: u64,
-    /// The conflicts that have not ended, at most [`KEYS_MAX`]. If such a conflict is recorded again, it does not count
-    /// twice.
+    /// The ids of up to [`KEYS_MAX`] open conflicts. If such a conflict is recorded again, it does not count twice.
     open: OrderedSet<String>,
     /// The value changes of each field. Only the first [`KEYS_MAX`] fields are stored.
     detectors: OrderedMap<(String, String), FlapDetector>,

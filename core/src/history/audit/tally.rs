@@ -1,12 +1,13 @@
 //! Counts the most frequent keys in limited memory (Misra and Gries, "Finding repeated elements", 1982).
 //!
-//! If there is no room for a new key, all stored counts are reduced by one instead, and keys with a count of 0 are
-//! removed. So a count can be too low, by at most the number of these reductions, see [`Tally::short_by`]. Frequent
+//! A full tally does not add a new key. Instead, it reduces all counts by one, and removes the keys whose count reaches
+//! zero. So a count can be too low. The error is at most the number of reductions, see [`Tally::short_by`]. Frequent
 //! keys always stay.
 
 use crate::ordered::OrderedMap;
 
-/// Keys in one tally. At about 150 bytes each, they take 2.5 MB, or 34 MB if all names have the maximum length.
+/// The maximum number of keys in one tally. At about 150 bytes each, they take 2.5 MB. If all names have the maximum
+/// length, they take 34 MB.
 pub const KEYS_MAX: usize = 16_384;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,13 +42,13 @@ impl<K: Ord + Clone> Tally<K> {
         }
     }
 
-    /// The highest possible error of a count. Counts are never too high. 0 if there was room for all keys.
+    /// The highest possible error of a count. It is 0 if all keys fit into the tally. Counts are never too high.
     pub fn short_by(&self) -> u64 {
         self.short_by
     }
 
-    /// Up to `most` keys with counts of at least `least`. The highest counts come first, and equal ones are sorted by
-    /// key.
+    /// Returns the most frequent keys, sorted by descending count and then by key. `most` is the maximum number of
+    /// keys. `least` is the minimum count.
     pub fn top(&self, most: usize, least: u64) -> Vec<(K, u64)> {
         let counted = self.counts.iter().filter(|(_, count)| **count >= least);
         let mut sorted: Vec<(&K, u64)> = counted.map(|(key, count)| (key, *count)).collect();

@@ -98,7 +98,7 @@ impl TestChain {
     }
 }
 
-/// Returns the n-th entry of a varied series.
+/// Returns a test entry whose fields depend on `n`.
 pub fn entry(n: u64) -> Entry {
     let kind = Kind::ALL[1 + n as usize % 9];
     Entry::new(kind, ["alice", "policy/vms", "bob"][n as usize % 3], 1_000 + n * 10)

@@ -5,9 +5,9 @@ use super::finding::Report;
 use super::walk::Walk;
 use crate::clock::NodeId;
 
-/// Checks the rows of `node`'s chain, sorted by key, against each other and against `anchors`. Up to the last anchor,
-/// the report contains every record that was deleted, edited, exchanged, reordered or cut off. After the last anchor,
-/// an attacker can hide changes by computing the hashes again.
+/// Checks the rows of `node`'s chain against each other and against `anchors`. `rows` must be sorted by key. Up to the
+/// last anchor, the report names every record that was deleted, edited, replaced, reordered or cut off. In later
+/// records, an attacker can hide changes by computing the hashes again.
 ///
 /// Get the anchors from other nodes, and not from the disk that you want to check.
 pub fn verify<K: AsRef<[u8]>, V: AsRef<[u8]>>(
@@ -19,8 +19,8 @@ pub fn verify<K: AsRef<[u8]>, V: AsRef<[u8]>>(
     walked(node, rows, anchors, check).finish()
 }
 
-/// Like [`verify`], but for a copy of a chain. The node may have added records since it was copied. So anchors after
-/// the copy's last record are not a finding. [`Report::later`] contains the newest of them.
+/// Like [`verify`], but for a copy of a chain. The node may have added records since the copy was made. So anchors
+/// after the copy's last record are not a fault. [`Report::later`] contains the index of the newest such anchor.
 pub fn verify_copy<K: AsRef<[u8]>, V: AsRef<[u8]>>(
     node: NodeId,
     rows: impl IntoIterator<Item = (K, V)>,

@@ -1,4 +1,4 @@
-//! Checks the rows of a chain in a single pass, sorted by key, against its anchors.
+//! Checks the rows of a chain against its anchors, in a single pass. The rows must be sorted by key.
 //!
 //! An anchor proves its record. The record's `previous` hash proves the one before it, and so on, back to the base or
 //! to the first broken link. So the walk remembers where the current unbroken *run* of records started. Each matching
@@ -18,7 +18,7 @@ use crate::clock::NodeId;
 pub struct Walk<'a> {
     node: NodeId,
     check: Check<'a>,
-    /// Verified anchors, sorted by index, one for each index. Those before `anchor_at` are done.
+    /// The verified anchors, sorted by index. No index occurs twice. `anchor_at` points to the next anchor to check.
     anchors: Vec<Anchor>,
     anchor_at: usize,
     base: Option<Base>,
@@ -66,7 +66,7 @@ impl<'a> Walk<'a> {
         walk
     }
 
-    /// A walk that may start at any record. Missing records between the base and the first one are not a gap.
+    /// Creates a walk that may start at any record. Earlier records are not reported as missing.
     pub(super) fn somewhere(node: NodeId, check: Check<'a>) -> Self {
         Self { anywhere: true, ..Self::new(node, &[], check) }
     }
@@ -92,7 +92,7 @@ impl<'a> Walk<'a> {
         self.base
     }
 
-    /// The last row so far, or the base.
+    /// The last row that was checked so far. Before the first record, this is the base.
     pub fn head(&self) -> Option<Head> {
         self.head
     }
@@ -147,7 +147,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Returns true if `index` is not below the expected one. Notes the records that were skipped.
+    /// Returns true if `index` is at least the expected index. Reports skipped records as deleted.
     fn in_order(&mut self, index: u64) -> bool {
         if self.base.is_some_and(|base| index <= base.anchor.index) {
             self.leftover(index);
@@ -205,7 +205,7 @@ impl<'a> Walk<'a> {
         Some(record)
     }
 
-    /// Notes a row without a valid record. It is then unknown which hash the next record must refer to.
+    /// Reports a row that has no valid record. The `previous` hash of the next record cannot be checked.
     fn broken<T>(&mut self, finding: Finding, index: u64, bytes: &[u8]) -> Option<T> {
         self.report.note(finding);
         (self.head, self.link) = (Some(Head { index, hash: debris(bytes) }), None);
@@ -249,8 +249,8 @@ impl<'a> Walk<'a> {
         self.report
     }
 
-    /// Finishes the check of a copy, whose original may have continued. So anchors of later records are not a finding.
-    /// `own` is the newest anchor in the copy itself. If the copy does not reach it, the copy was cut off.
+    /// Finishes the check of a copy. The original chain may have grown, so anchors of later records are not a fault.
+    /// `own` is the index of the newest anchor in the copy itself. A copy that ends before this index was truncated.
     pub fn finish_copy(mut self, own: Option<u64>) -> Report {
         match self.beyond() {
             Some(_) if own > self.last() => self.cut_off(own.unwrap_or_default()),
@@ -264,7 +264,7 @@ impl<'a> Walk<'a> {
         self.report.last.or(self.report.base)
     }
 
-    /// The newest anchored record, if it comes after the last one in these rows.
+    /// Returns the index of the newest anchored record, if the checked rows end before this record.
     fn beyond(&self) -> Option<u64> {
         self.anchors.last().map(|anchor| anchor.index).filter(|anchored| Some(*anchored) > self.last())
     }

@@ -6,7 +6,7 @@ use super::{Verdict, wrong};
 use crate::engine::{Now, Replica};
 use crate::sim::workload::COLLECTION;
 
-/// The check reads the ages as they will be after this time.
+/// The check adds this offset to the current time before it reads the ages.
 const LATER_MS: u64 = 60_000;
 
 /// Checks the field `beat`, which many clients write.

@@ -11,7 +11,7 @@ pub fn agree<'a>(replicas: impl Iterator<Item = &'a Replica>) -> bool {
     differing(replicas.map(Replica::digests)).is_none()
 }
 
-/// All entries with a value, under keys that mean the same on every node.
+/// All entries that have a value. The keys contain replica ids instead of slots, so they are the same on every node.
 type Content = OrderedMap<(String, Vec<u8>, ReplicaId, u64), (u64, Vec<u8>)>;
 
 fn content(replica: &Replica) -> Content {

@@ -1,8 +1,8 @@
-//! The audit on a node's disk is the one that the node signed. It matches every anchor that any node holds of it. No
-//! record up to the last anchor is missing, edited or moved. A conflict that lasts is reported once, even across
-//! restarts.
+//! Checks that a node's disk has the audit that the node signed. The audit matches all of its anchors, including the
+//! copies on other nodes. No record up to the last anchor is missing, edited or moved. A conflict that lasts is
+//! reported once, even across restarts.
 //!
-//! The caller must leave out disks that lost or changed data, hosts that ran twice, and members that lie.
+//! The caller must leave out disks that lost or changed data, hosts that were cloned, and members that lie.
 
 use crate::ordered::OrderedSet;
 
@@ -13,7 +13,7 @@ use crate::engine::keys::Keys;
 use crate::history::audit::row::own_range;
 use crate::history::audit::{Anchor, Kind, RecordRef, Report, verify};
 
-/// Checks the rows of a node's tree `audit` against the anchors that `holders` have of it.
+/// Checks the audit rows of `node` against its anchors. The anchors come from `holders`.
 pub fn check<'a>(
     node: NodeId,
     keys: &dyn Keys,
@@ -36,7 +36,8 @@ pub fn check<'a>(
     }
 }
 
-/// No conflict of a rule is reported twice without a resolution in between. Such a conflict has the same id each time.
+/// Checks conflicts that come from a violated rule. Such a conflict has the same id each time. It must be resolved
+/// before it is reported again.
 fn check_reported_once<'a>(rows: impl Iterator<Item = &'a [u8]>) -> Verdict {
     let mut open = OrderedSet::new();
     for record in rows.filter_map(|row| RecordRef::decode(row).ok()) {

@@ -1,7 +1,7 @@
 //! Capacity stays within its limits. A quorum gives each replica a right to a part of a worker's capacity. All rights
 //! together are within the worker's limits, and so are the placements in every read. The acknowledged placements of a
-//! replica are within its right. Each acknowledged placement counts, with two exceptions: it was released, or its right
-//! was reclaimed by a node that did not know the placement.
+//! replica are within its right. An acknowledged placement counts as used capacity until it is released. It also stops
+//! counting if a node reclaims the right without knowing of the placement.
 
 use crate::ordered::{OrderedMap, OrderedSet};
 
@@ -16,10 +16,10 @@ pub type Key = (usize, String, u64);
 struct Known {
     thing: String,
     amounts: Amounts,
-    /// The disk it was written to.
+    /// The disk that the placement was written to.
     disk: DiskEpoch,
     acknowledged: bool,
-    /// A client asked for its release, or it was placed again with another size.
+    /// True if a client asked to release the thing, or if the thing was placed again with another size.
     released: bool,
     /// The replica is placing the thing again.
     replaced: bool,
@@ -60,8 +60,8 @@ impl History {
         self.check_sum(worker)
     }
 
-    /// Checks the rights that were reclaimed. A host knows all acknowledged placements on its own disk. If it reclaims
-    /// their right, it must keep all of them as settled placements.
+    /// Checks the rights that were reclaimed. A host knows all acknowledged placements on its own disk. When the host
+    /// reclaims a right, it must keep the right's placements from that disk in `Escrow::settled`.
     fn check_settled(&self, worker: usize, before: &Escrow, after: &Escrow) -> Verdict {
         for (replica, right) in before.rights.iter().filter(|(replica, _)| !after.rights.contains_key(*replica)) {
             let Some(reclaimers) = self.reclaimers.get(&(worker, replica.clone())) else { continue };
@@ -88,8 +88,8 @@ impl History {
         self.placed.insert((worker, replica, n), known);
     }
 
-    /// A replica places a thing again. The earlier placement may stop counting at any time from now on. `gives_up`: the
-    /// new placement failed, so the earlier one counts again.
+    /// A replica places a thing again. The earlier placement may stop counting at any time from now on. If `gives_up`
+    /// is true, the new placement failed, so the earlier one counts again.
     pub fn replaces(&mut self, worker: usize, replica: &str, thing: &str, gives_up: bool) {
         let mut all = self.placed.range_mut((worker, replica.to_owned(), 0)..=(worker, replica.to_owned(), u64::MAX));
         if let Some((_, last)) = all.rfind(|(_, known)| known.thing == thing) {
@@ -112,13 +112,14 @@ impl History {
         self.reclaimers.entry((worker, replica.to_owned())).or_default().insert(knows);
     }
 
-    /// The placements of a replica under its right that must count.
+    /// Returns the replica's placements that must still count as used capacity, starting at the number `from`.
     fn standing(&self, worker: usize, replica: &str, from: u64) -> impl Iterator<Item = &Known> {
         let key = |n| (worker, replica.to_owned(), n);
         self.placed.range(key(from)..=key(u64::MAX)).map(|(_, known)| known).filter(|known| known.stays())
     }
 
-    /// All acknowledged placements under the current rights, together with all settled ones, are within the limits.
+    /// Checks that the sum of all placements is within the limits. The sum includes the acknowledged placements of the
+    /// current rights, and the placements that were kept from reclaimed rights.
     fn check_sum(&self, worker: usize) -> Verdict {
         let Some((_, escrow)) = self.decided.get(&worker) else { return Ok(()) };
         let mut all: Amounts = escrow.settled().map(|(_, _, placement)| &placement.amounts).sum();
@@ -149,7 +150,8 @@ impl History {
         }
     }
 
-    /// After healing, every acknowledged placement counts. `stays`: the disks of the hosts that are still there.
+    /// Checks that every acknowledged placement counts as used capacity after all faults have ended. `stays` lists the
+    /// disks of the remaining hosts.
     pub fn check_end(&self, worker: usize, read: &Capacity, stays: &[DiskEpoch]) -> Verdict {
         let (counts, _) = read.placements();
         for ((_, replica, n), known) in self.placed.range((worker, String::new(), 0)..(worker + 1, String::new(), 0)) {

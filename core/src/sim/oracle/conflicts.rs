@@ -1,5 +1,6 @@
 //! Conflicts depend on the state alone. Nodes with equal clocks list the same conflicts, with the same ids and results.
-//! The list that a node keeps up to date equals a list made from scratch. Every overruled value is in the ledger.
+//! A node updates its list incrementally. The result equals a list that is computed from scratch. Every overruled value
+//! is in the ledger.
 
 use std::ops::Bound;
 
@@ -9,7 +10,7 @@ use crate::document::{Document, DocumentView};
 use crate::engine::Replica;
 use crate::ordered::OrderedMap;
 
-/// All conflicts of a node, by id. Two conflicts with one id are an error.
+/// All conflicts of a node, by id. Two conflicts with the same id are an error.
 fn listed(replica: &Replica) -> Result<OrderedMap<&str, &Conflict>, Violation> {
     let mut by_id = OrderedMap::new();
     for conflict in replica.conflicts().iter() {
@@ -49,8 +50,8 @@ pub fn check_list(replica: &Replica) -> Verdict {
     Ok(())
 }
 
-/// Like [`check_list`], but only for documents with conflicts. While some documents wait to be judged, only reads are
-/// checked.
+/// Like [`check_list`], but only for documents with conflicts. If the node's conflict list is not up to date, only
+/// reads are checked.
 pub fn check_open(replica: &Replica) -> Verdict {
     for conflict in replica.conflicts().within() {
         let anew = replica.judged(&conflict.document);
@@ -74,7 +75,7 @@ fn check_read(replica: &Replica, name: &str, document: &Document) -> Verdict {
     wrong("conflicts", format!("a read of {name} returns {read:?}, but resolving it again gives {anew:?}"))
 }
 
-/// Checks that the ledger has every sibling in these documents.
+/// Checks that the ledger contains all siblings of the named documents.
 pub fn check_ledger(replica: &Replica, names: &[std::sync::Arc<str>]) -> Verdict {
     let ledger = replica.conflicts().ledger();
     for conflict in names.iter().flat_map(|name| replica.conflicts().of(name)) {

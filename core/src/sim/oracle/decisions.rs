@@ -1,6 +1,6 @@
-//! The decisions of a quorum about a document form one history. Each version has one content, whichever node reports
-//! it. A write is applied once, and only if its tests were true just before. A write with an old token is refused once
-//! another holder has a newer one. Nodes read only decided values.
+//! The decisions of a quorum about a document form one history. All nodes report the same content for a version. A
+//! write is applied once, and only if its tests were true just before. A write with an old token is refused once
+//! another holder has a newer token. Nodes read only decided values.
 
 use crate::ordered::{OrderedMap, OrderedSet};
 
@@ -20,12 +20,12 @@ pub struct Asked {
     token: u64,
 }
 
-/// The decisions that any client was told, by document.
+/// The decisions that clients received, by document.
 #[derive(Debug, Default)]
 pub struct History {
     documents: OrderedMap<String, Decided>,
-    /// Collections in which a quorum was asked about every document at the end. Their documents must show the last
-    /// decision.
+    /// The collections whose documents were all read through a quorum at the end of the run. These documents must show
+    /// the last decision.
     pub complete: Vec<&'static str>,
 }
 
@@ -49,7 +49,7 @@ impl History {
         self.documents.get(document).is_some_and(|decided| decided.version > 0)
     }
 
-    /// The decided fields of a document, by version, as far as any client was told.
+    /// The decided fields of a document, by version. Includes only the versions that a client received.
     pub fn of(&self, document: &str) -> impl Iterator<Item = (u64, &Fields)> {
         let decided = self.documents.get(document).into_iter();
         decided.flat_map(|decided| &decided.contents).map(|(version, fields)| (*version, fields))
@@ -85,7 +85,7 @@ impl History {
         decided.check_outcome(asked, verdict)
     }
 
-    /// A node reads only values that were decided. In complete collections, it reads the last ones.
+    /// Checks that a node reads only decided values. For the collections in `complete`, it must read the latest values.
     pub fn check_published(&self, replica: &Replica) -> Verdict {
         for (at, Decided { contents, .. }) in &self.documents {
             let Some(shown) = replica.state().document(at).filter(|shown| exists(shown)) else { continue };

@@ -1,5 +1,5 @@
-//! An acknowledged write is not lost while its acknowledged durability holds. A disk that was not tampered with has the
-//! write at the next start. After healing, every node has it.
+//! An acknowledged write survives as long as one of the disks that acknowledged it is intact. Such a disk has the write
+//! at the next start. After all faults have ended, every node has the write.
 
 use std::slice;
 

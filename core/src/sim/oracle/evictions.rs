@@ -1,5 +1,5 @@
 //! A member counts as gone only if it left, or if a quorum agreed to evict it. A side without a quorum evicts nobody.
-//! The oracle looks for that quorum at the voters, and does not trust the node that reports it.
+//! The oracle checks the state of the voters directly. It does not trust the node that reports the eviction.
 
 use std::sync::Arc;
 
@@ -23,8 +23,8 @@ impl History {
         self.gone.insert(member);
     }
 
-    /// A node was told that the eviction was decided at this version. `voters`: all sets of voters since the node
-    /// asked.
+    /// Checks that a quorum really accepted the eviction at `version`. `voters` lists every set of voters that has
+    /// existed since the request.
     pub fn agreed(
         &mut self,
         member: NodeId,
@@ -42,8 +42,8 @@ impl History {
         Ok(())
     }
 
-    /// Checks the changed documents of members. If a document marks its member as gone, the member has left, or a
-    /// quorum agreed to evict it.
+    /// Checks the changed documents of members. If a document marks its member as gone, the member must have left, or a
+    /// quorum must have agreed to evict it.
     pub fn check(&self, replica: &Replica, changed: &[Arc<str>]) -> Verdict {
         let ids = changed.iter().filter_map(|name| name.strip_prefix(COLLECTION)?.strip_prefix('/')?.parse().ok());
         let mut gone = ids.filter(|id: &NodeId| replica.members().get(id).is_some_and(|member| member.left));
@@ -54,8 +54,8 @@ impl History {
     }
 }
 
-/// True if the replica is this voter, with the same store for its promises, and has not accepted the eviction. A voter
-/// that is down, or that has a new store, may have accepted it.
+/// True if `replica` proves that `voter` has not accepted the eviction. For this proof, the replica must have the
+/// voter's node id and store. A voter that is down or has a new store may have accepted the eviction.
 fn lacks(replica: &Replica, voter: &Voter, address: &Address, version: u64) -> bool {
     let ballots = replica.ballots();
     if replica.id().node != voter.node || ballots.store() != voter.store {

@@ -21,7 +21,7 @@ impl Resources {
         overtaken
     }
 
-    /// The holder under this token, if any client was told.
+    /// Returns the holder of this token, or `None` if no client has received an answer that names the holder.
     pub fn holder(&self, name: &str, token: u64) -> Option<&str> {
         self.holders.get(&(name.to_owned(), token)).map(String::as_str)
     }

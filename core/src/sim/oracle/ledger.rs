@@ -11,7 +11,7 @@ use crate::clock::{Dot, HybridTime, ReplicaId, Slot};
 use crate::document::{CellKey, CellRef, Document};
 use crate::engine::{Replica, fingerprint};
 
-/// A dot with the replica's number in the ledger. Unlike a slot, this number is the same for all nodes.
+/// A dot that identifies its replica by a number from the ledger. Unlike a slot, this number is the same for all nodes.
 pub type GlobalDot = (u32, u64);
 
 #[derive(Clone, Debug, Default)]
@@ -23,15 +23,15 @@ pub struct Op {
     pub lives: bool,
     pub kills: SmallVec<[GlobalDot; 2]>,
     pub killed_by: SmallVec<[GlobalDot; 2]>,
-    /// The last op of its transaction.
+    /// True if this is the last op of its transaction.
     pub ends: bool,
     content: u64,
-    /// When it was written; 0 if that is not measured.
+    /// The time when the op was written, or 0 if the op is excluded from measurements.
     pub at_us: u64,
     pub cell: String,
 }
 
-/// Copies of documents by name. A copy shares its pages with the node until one of them changes.
+/// Copies of documents by name. A copy shares its pages with the original until either document changes.
 pub type Copies = OrderedMap<String, Document>;
 
 /// The entries of some documents, by document, cell and dot.
@@ -88,8 +88,9 @@ impl Ledger {
         format!("{:?}:{} of {cell}", self.replicas[dot.0 as usize], dot.1)
     }
 
-    /// Records the transaction that `replica` just made. `from` and `copies` are the replica's seq and documents before
-    /// the transaction. A replica's seqs have no gaps, so every seq after `from` belongs to the transaction.
+    /// Records the transaction that `replica` just made. `from` is the replica's seq before the transaction. `copies`
+    /// has the documents as they were at that time. A replica's seqs have no gaps, so every seq after `from` belongs to
+    /// the transaction.
     pub fn record(&mut self, replica: &Replica, from: u64, copies: &Copies, at_us: u64) -> Verdict {
         let me = self.number(&replica.id());
         let to = replica.own_seq();
@@ -180,7 +181,7 @@ impl Ledger {
     }
 }
 
-/// Copies the documents `names` of a node. A document that does not exist is empty.
+/// Copies the named documents of a node. The copy of a missing document is empty.
 pub fn copies(replica: &Replica, names: &[String]) -> Copies {
     let copy = |name: &String| replica.state().document(name).cloned().unwrap_or_default();
     names.iter().map(|name| (name.clone(), copy(name))).collect()

@@ -1,5 +1,5 @@
-//! Decisions about locks and voters are unique. A lock has one holder for each token. No answer contains an older state
-//! than any client knew when the question was asked. All nodes agree on the voters of a version.
+//! Decisions about locks and voters are unique. A lock has one holder for each token. An answer is at least as new as
+//! every answer that arrived before the question was asked. All nodes agree on the voters of a version.
 
 use crate::ordered::OrderedMap;
 
@@ -9,13 +9,13 @@ use crate::engine::consensus::acceptor::Value;
 use crate::engine::consensus::lock::{Lock, LockVerdict, RequestId};
 use crate::engine::consensus::{Ballot, Voters};
 
-/// The progress of a lock: its token, then the renewals under it. It only grows.
+/// The progress of a lock, as `(token, number of renewals with this token)`. The pair never decreases.
 pub type Place = (u64, u64);
 
 #[derive(Debug, Default)]
 pub struct History {
     places: OrderedMap<usize, Place>,
-    /// The request that was granted each token, by lock and token.
+    /// The request that received each token, by lock and token.
     granted: OrderedMap<(usize, u64), RequestId>,
     voters: OrderedMap<u64, Voters>,
 }
@@ -33,7 +33,8 @@ impl History {
         self.places.get(&lock).copied()
     }
 
-    /// A client was told the state of a lock. `floor`: the state that was known when it asked.
+    /// Checks and records an answer about a lock. `floor` is the newest state that any client knew at the time of the
+    /// request.
     pub fn told(
         &mut self,
         lock: usize,
@@ -64,12 +65,12 @@ impl History {
         Ok(())
     }
 
-    /// The voters of this version and of all later ones that nodes took as current.
+    /// Returns the recorded sets of voters whose version is at least `version`.
     pub fn voters_since(&self, version: u64) -> impl Iterator<Item = &Voters> {
         self.voters.range(version..).map(|(_, voters)| voters)
     }
 
-    /// A node takes these voters as current.
+    /// Records the set of voters that a node now uses. Fails if a different set has the same version.
     pub fn voters(&mut self, voters: &Voters) -> Verdict {
         let known = self.voters.entry(voters.version).or_insert_with(|| voters.clone());
         if known == voters {

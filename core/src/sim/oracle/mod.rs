@@ -1,24 +1,24 @@
-//! Oracles check the invariants that must always hold, one file for each. They use only the public interface of a
-//! replica, and keep their own record of all writes ([`ledger`]).
+//! Oracles check the invariants that must always hold. Each oracle has its own file. Oracles use only the public
+//! interface of a replica, and keep their own record of all writes ([`ledger`]).
 //!
 //! | invariant | checked by |
 //! |---|---|
-//! | at every step, the state is the join of the ops in the clock, however they arrived | [`state`] |
+//! | at every step, the state equals the result of merging all ops that the clock covers | [`state`] |
 //! | a batch is visible as a whole or not at all | [`state`] |
 //! | no dot is issued twice with different content, and a node's own clock has no gaps | [`ledger`] |
-//! | an acknowledged write is not lost while its durability holds | [`durability`] |
+//! | an acknowledged write survives while a disk that acknowledged it is intact | [`durability`] |
 //! | a removed entry does not come back | [`removal`] |
 //! | a reader with a session does not go back in time | [`session`] |
-//! | a counter is the sum of the increments its clock covers | [`counter`] |
+//! | a counter is the sum of the increments that the clock covers | [`counter`] |
 //! | conflicts follow from the state, and every overruled value is in the node's `history::ledger` | [`conflicts`] |
-//! | the audit on a disk is the one that was anchored | [`audit`] |
+//! | the audit on a disk matches its anchors | [`audit`] |
 //! | one holder for each token, one set of voters for each version, one value for each ballot | [`locks`] |
 //! | the decisions of a quorum form one history, and nodes read only decided values | [`decisions`] |
 //! | only one host runs a VM: the one that a quorum chose | [`vms`] |
 //! | only a quorum evicts members | [`evictions`] |
 //! | tasks change state only as allowed, each has one worker at a time, and every task ends | [`tasks`] |
 //! | all nodes report the same partitions, and a planned partition is among them | [`partitions`] |
-//! | placements stay within a worker's limits, and acknowledged placements count | [`capacity`] |
+//! | placements stay within a worker's limits, and acknowledged placements are not lost | [`capacity`] |
 //! | a node that knows of a fence applies no writes beyond it, unless another member did so earlier | [`replicas`] |
 //! | the age of a value does not depend on the clock of its writer | [`ages`] |
 //! | buffers are bounded | [`bounds`] |
@@ -77,7 +77,7 @@ pub(super) fn wrong(oracle: &'static str, text: impl Into<String>) -> Verdict {
     Err(Violation { oracle, text: text.into() })
 }
 
-/// The first value, and the first later one that differs from it. `None` if all are equal.
+/// Compares all values with the first value, and returns the first unequal pair. Returns `None` if all are equal.
 fn differing<T: PartialEq>(mut accounts: impl Iterator<Item = T>) -> Option<(T, T)> {
     let first = accounts.next()?;
     let other = accounts.find(|other| *other != first)?;

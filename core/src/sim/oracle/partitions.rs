@@ -1,5 +1,5 @@
-//! All nodes report the same partitions. A planned partition is among them, with the members of each side and the
-//! documents that both sides wrote.
+//! All nodes report the same partitions. If the scenario plans a partition, the nodes must report it. The report lists
+//! the members of each side and the documents that both sides wrote.
 
 use crate::ordered::OrderedSet;
 
@@ -20,8 +20,8 @@ pub struct Cut {
     pub sides: Vec<OrderedSet<NodeId>>,
 }
 
-/// Writes this soon after the start of the cut, and this shortly before its end, do not count, µs. The early ones may
-/// have spread before some nodes were cut off. The late ones may reach the nodes of their own side only after the cut.
+/// The margins at the start and at the end of the cut, µs. The check ignores writes within these margins. Early writes
+/// may have spread before some nodes were cut off. Late writes may reach their own side only after the cut has ended.
 const MARGIN_US: (u64, u64) = (1_000_000, 2_500_000);
 /// Nodes notice a cut at different times, and their clocks differ. The reported times may be wrong by this much, ms.
 const BLUR_MS: u64 = 2_500;
@@ -69,7 +69,7 @@ pub fn check_planned(cut: &Cut, replica: &Replica, ledger: &Ledger) -> Verdict {
     }
 }
 
-/// Documents in which each side wrote a value during the cut that nothing has superseded.
+/// Returns the documents that every side wrote during the cut. Superseded values do not count.
 fn written_on_both_sides(cut: &Cut, ledger: &Ledger) -> OrderedSet<String> {
     let during = (cut.from_us + MARGIN_US.0)..cut.until_us.saturating_sub(MARGIN_US.1);
     let mut of_sides = cut.sides.iter().map(|side| {

@@ -1,5 +1,5 @@
-//! A removed entry never comes back. Once it is dead at a node, it stays dead there. This oracle does not use the
-//! ledger, so a bug in the ledger cannot hide a violation.
+//! After a node has removed an entry, the entry never comes back at this node. This oracle does not use the ledger, so
+//! a bug in the ledger cannot hide a violation.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use super::{Verdict, wrong};
 use crate::engine::Replica;
 use crate::ordered::{OrderedMap, OrderedSet};
 
-/// The entries that were alive when the observer last looked, and all entries that it saw disappear.
+/// Tracks the entries that existed at the last check, and all entries that have disappeared so far.
 #[derive(Debug, Default)]
 pub struct RemovedEntries {
     alive: OrderedMap<String, OrderedSet<GlobalDot>>,
@@ -16,7 +16,8 @@ pub struct RemovedEntries {
 }
 
 impl RemovedEntries {
-    /// Returns the entries of a document that disappeared since the last call. Fails with an entry that came back.
+    /// Returns the entries of a document that disappeared since the last call. If a removed entry came back, returns
+    /// its dot as the error.
     pub fn look(&mut self, name: &str, replica: &Replica, slots: &Slots) -> Result<Vec<GlobalDot>, GlobalDot> {
         let document = replica.state().document(name);
         let entries = document.iter().flat_map(|document| document.cells()).flat_map(|cell| cell.valued());

@@ -1,5 +1,5 @@
 //! A node that knows of a fence applies no writes beyond it. There is one exception: another member may have applied
-//! such writes before it learned of the fence. Nodes take over the state of that member as a whole.
+//! such writes before it learned of the fence. Nodes copy the whole state of that member, including these writes.
 
 use crate::ordered::OrderedMap;
 
@@ -24,7 +24,7 @@ struct FencedReplica {
 }
 
 impl FencedWrites {
-    /// Starts to watch this replica. `seq`: its highest seq that any other member has applied.
+    /// Starts to watch this replica. Other members have applied its ops up to `seq` at most.
     pub fn follow(&mut self, replica: ReplicaId, seq: u64) {
         self.replicas.entry(replica).or_insert(FencedReplica { highest: seq, ..FencedReplica::default() });
     }

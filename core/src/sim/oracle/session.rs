@@ -1,5 +1,6 @@
-//! A reader with a session never goes back in time. A node that covers the session shows no entry that the session saw
-//! removed. It has every entry that the session saw alive, unless a later write superseded it.
+//! A client with a session never reads an older state than before. A node answers only if its clock covers the clock of
+//! the session. If the client saw that an entry was removed, the node must not show this entry. The node must have
+//! every other entry that the client saw, unless a later write superseded it.
 
 use crate::ordered::OrderedMap;
 
@@ -12,7 +13,7 @@ use crate::engine::Replica;
 /// The history that one client has seen.
 #[derive(Debug, Default)]
 pub struct Session {
-    /// The join of the clocks of all its reads.
+    /// The merged clock of all reads and writes of the client.
     clock: OrderedMap<u32, u64>,
     seen: RemovedEntries,
     pub home: usize,
@@ -28,7 +29,7 @@ impl Session {
         self.clock.iter().all(|(replica, seq)| shadow.covers((*replica, *seq)))
     }
 
-    /// Reads a document at a node that covers the session.
+    /// Reads a document at a node whose clock covers the clock of the session.
     pub fn read(&mut self, name: &str, replica: &Replica, shadow: &Shadow, ledger: &Ledger) -> Verdict {
         let gone = match self.seen.look(name, replica, shadow.slots()) {
             Ok(gone) => gone,

@@ -1,9 +1,9 @@
-//! The central oracle. At every step, a node's state is the join of the ops in its clock. It does not matter whether
-//! the ops were written there, arrived in a batch, or came with a catch-up.
+//! The central oracle. At every step, a node's state equals the result of merging all ops that its clock covers. It
+//! does not matter whether the ops were written locally, arrived in a batch, or came with a catch-up.
 //!
 //! After each input, the oracle checks the digest of the state. Each op that enters the clock changes the expected
 //! digest: its own entry is added, and the entries that it supersedes are subtracted. After each catch-up and each
-//! start, it checks every entry, and removal records too.
+//! start, the oracle checks every entry, including removal records.
 
 use super::ledger::{GlobalDot, Ledger, Slots};
 use super::{Verdict, wrong};
@@ -31,7 +31,7 @@ impl Shadow {
         Ok(shadow)
     }
 
-    /// Learns the numbers of replicas that the node met.
+    /// Looks up the ledger's number for each replica that is new to the node.
     pub fn follow_slots(&mut self, replica: &Replica, ledger: &mut Ledger) {
         self.slots.follow(replica, ledger);
     }
@@ -53,7 +53,7 @@ impl Shadow {
         self.slots.slot(dot.0).is_some_and(|slot| self.clock.get(slot) >= dot.1)
     }
 
-    /// Follows the node's clock, and compares the digests.
+    /// Advances the expected state to the node's clock. Then compares the expected digest with the node's digest.
     pub fn check(&mut self, replica: &Replica, ledger: &mut Ledger) -> Verdict {
         if self.clock.compare(&replica.state().clock) != Order::Equal {
             self.slots.follow(replica, ledger);

@@ -15,8 +15,8 @@ fn state(fields: &Fields) -> TaskState {
     Task::of("", &decided, Vec::new()).state
 }
 
-/// Checks that each change of state is allowed, and that a final state never changes. Some decisions in between may be
-/// missing, because no client was told of them.
+/// Checks that each change of state is allowed, and that a final state never changes. The history may have gaps,
+/// because it contains only the decisions that a client received.
 pub fn check(task: &str, history: &History) -> Verdict {
     let (mut last, mut ended) = (None::<(u64, TaskState)>, None::<(u64, TaskState)>);
     for (version, fields) in history.of(task) {

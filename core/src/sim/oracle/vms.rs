@@ -1,5 +1,5 @@
-//! A VM has one owner. Two hosts never run it at once. The host that a quorum decided on
-//! is the holder of the VM's lock. Once another host has started the VM, writes of the earlier owner are refused.
+//! A VM has one owner. Two hosts never run it at the same time. A quorum chooses the host, and this host holds the VM's
+//! lock. Once another host has started the VM, writes of the earlier owner are refused.
 
 use crate::ordered::OrderedMap;
 
@@ -17,7 +17,7 @@ pub struct History {
 }
 
 impl History {
-    /// A quorum decided about a VM.
+    /// Checks and records a quorum's decision about a VM.
     pub fn decided(&mut self, vm: &str, guard: &Guard) -> Verdict {
         self.told_lock(vm, &guard.lock)?;
         check_host(vm, guard)
@@ -27,7 +27,7 @@ impl History {
         self.disks.held("vms", vm, lock)
     }
 
-    /// A VM may be listed as running on a host only under a token that the host was granted.
+    /// Checks each host that is listed as running the VM. The listed token must have been granted to this host.
     pub fn check_read(&self, name: &str, vm: &Vm) -> Verdict {
         for (worker, token) in &vm.running_under {
             if self.disks.holder(name, *token) != Some(worker) {
@@ -46,8 +46,8 @@ impl History {
         self.begun.get(vm).copied()
     }
 
-    /// A host starts the VM, or renews its lease on it. `others`: other hosts that run it, and paused hosts whose lease
-    /// has not ended.
+    /// Records that a host starts the VM or renews its lease. `others` lists the other hosts that run the VM, including
+    /// paused hosts whose lease has not ended.
     pub fn runs(&mut self, vm: &str, host: usize, token: u64, others: &[(usize, u64)]) -> Verdict {
         if let Some((other, under)) = others.first() {
             return wrong("vms", format!("{vm} runs on w{host} under {token} and on w{other} under {under} at once"));
@@ -60,8 +60,8 @@ impl History {
         }
     }
 
-    /// A VM writes to its disk. Returns true if the disk refused that. It must refuse once another host has started the
-    /// VM.
+    /// A VM writes to its disk. Returns true if the disk refused the write. The disk must refuse it once another host
+    /// has started the VM.
     pub fn write(&mut self, vm: &str, host: usize, token: u64) -> Result<bool, Violation> {
         let overtaken = self.disks.write(vm, token);
         if !overtaken && self.last(vm) != Some((host, token)) {
@@ -77,7 +77,7 @@ impl History {
     }
 }
 
-/// The host that a quorum decided on is the holder of the lock. Without a holder there is no host.
+/// Checks that the decided field `host` names the holder of the lock. If the lock is free, the field must name no host.
 fn check_host(vm: &str, guard: &Guard) -> Verdict {
     let host = guard.fields.get("host").and_then(|bytes| Value::decode(bytes).ok()).map(Value::into_json);
     let holder = guard.lock.held.as_ref().map(|held| held.holder.as_str());

@@ -52,7 +52,7 @@ fn a_decision_is_visible_at_once_on_the_asking_node_and_later_everywhere() {
     assert_eq!(world.host(1), "ash");
     world.settle();
     assert!((0..3).all(|node| world.host(node) == "ash"));
-    // Both read "ash" and want to change it. Only one succeeds.
+    // Two nodes read "ash" and want to change it. Only one succeeds.
     let first = world.ask_fields(0, if_host(Some("ash"), set(2, "oak")));
     let second = world.ask_fields(2, if_host(Some("ash"), set(3, "elm")));
     world.settle();
@@ -74,7 +74,7 @@ fn a_node_decides_again_after_others_decided_often() {
     for n in 2..30 {
         assert_eq!(world.outcome(1, set(n, &format!("h{n}"))), FieldsOutcome::Done);
     }
-    // The others' ballots voided the promise that node 0 got with its first decision.
+    // Node 0 got a promise with its first decision. The later ballots of node 1 made this promise invalid.
     assert_eq!(world.outcome(0, set(30, "oak")), FieldsOutcome::Done);
 }
 
@@ -125,7 +125,7 @@ fn a_decision_needs_the_token_while_the_document_is_locked() {
     assert_eq!(world.outcome(1, set(2, "oak")), FieldsOutcome::Held);
     assert_eq!(world.outcome(1, FieldsChange { token: Some(7), ..set(3, "oak") }), FieldsOutcome::NotHolder);
     assert_eq!(world.outcome(1, FieldsChange { token: Some(1), ..set(4, "oak") }), FieldsOutcome::Done);
-    // The lease ends for the others. The next holder makes the old token invalid.
+    // Another node waits until the lease ends. The next holder makes the old token invalid.
     assert_eq!(world.outcome(2, FieldsChange { take: Some(acquire(2)), ..set(5, "elm") }), FieldsOutcome::Held);
     world.live(25);
     assert_eq!(world.outcome(2, FieldsChange { take: Some(acquire(2)), ..set(6, "elm") }), FieldsOutcome::Done);

@@ -13,7 +13,7 @@ use crate::engine::consensus::{
 use crate::engine::members::eviction::departure;
 use crate::engine::test_cluster::TestCluster;
 
-/// In these tests, a voter with more registers than this frees unused ones.
+/// The limit of registers in these tests. Above this limit, a voter frees unused registers.
 const FEW: usize = 8;
 
 fn world() -> TestCluster {
@@ -100,7 +100,7 @@ fn voters_free_no_register_while_a_voter_is_unreachable() {
     assert!(world.take(2, "l", acquire(2)) > held);
 }
 
-/// Sets the decided field `host`, if it has the value `from` now.
+/// Sets the decided field `host`, if its current value is `from`.
 fn moves(request: u128, from: Option<&str>, to: &str) -> FieldsChange {
     let host = |host: &str| Value::encode_json(&json!(host));
     FieldsChange {
@@ -122,7 +122,7 @@ impl TestCluster {
         assert_eq!(self.decide(node, &name, moves(1, None, "ash"), deaf).outcome, FieldsOutcome::Done);
     }
 
-    /// Lets time pass, but messages to `deaf` stay on the wires.
+    /// Lets time pass, but messages to `deaf` stay queued.
     fn live_but(&mut self, deaf: &[usize], steps: usize) {
         for _ in 0..steps {
             self.drain_but(deaf);
@@ -153,7 +153,7 @@ fn decided_fields_stay_when_voters_free_their_register() {
     let stale = world.decide(1, "vms/7", moves(2, None, "oak"), &[]).outcome;
     assert_eq!(stale, FieldsOutcome::Differs("host".to_owned()));
     assert_eq!(world.decide(2, "vms/7", moves(3, Some("ash"), "elm"), &[]).outcome, FieldsOutcome::Done);
-    // A lock alone brings the register back, with the decided fields.
+    // Acquiring the lock is enough to create the register again, with its decided fields.
     world.take(0, "vms/8", acquire(1));
     assert_eq!(world.decide(0, "vms/8", moves(4, None, "oak"), &[]).outcome, FieldsOutcome::Held);
     world.settle();
@@ -350,7 +350,7 @@ fn a_late_answer_does_not_count_for_the_next_registers() {
 }
 
 impl TestCluster {
-    /// Lets time pass, but loses all batches and cells on these wires.
+    /// Lets time pass, but drops all batches and cells on the links for which `is_cut` is true.
     fn live_without_documents(&mut self, is_cut: impl Fn(usize, usize) -> bool, steps: usize) {
         for _ in 0..steps {
             while let Some(((from, to), wire)) = self.wires.iter_mut().find(|(_, wire)| !wire.is_empty()) {

@@ -5,7 +5,7 @@ use serde_json::{Value as Json, json};
 use crate::document::{Edit, Write};
 use crate::engine::test_cluster::TestCluster;
 
-/// Three nodes, and a field whose conflicts are voted on. `more`: further settings of the field.
+/// Creates three nodes and a field whose conflicts are resolved by a vote. `more` holds further settings of the field.
 fn world(more: Json) -> TestCluster {
     let mut world = TestCluster::new(3);
     let mut field = json!({ "type": "contested", "resolver": "vote" });

@@ -14,10 +14,10 @@ use crate::engine::replica::Replica;
 #[derive(Clone, Debug)]
 pub struct ReplicaStatus {
     pub replica: ReplicaId,
-    /// The last of its ops that this node applied.
+    /// This node has applied the replica's ops up to this seq.
     pub seq: u64,
     pub fence: Option<Fence>,
-    /// The last op that its node reported, while the replica is fenced.
+    /// The last seq that the fenced node reported. Set only if this seq is beyond the fence.
     pub told: Option<u64>,
     pub quarantine: QuarantineSize,
 }
@@ -39,8 +39,8 @@ impl Replica {
         self.fences.by_slot.get(&slot)
     }
 
-    /// The fence that stops this node from writing `more` ops, if any. A fence stops the node if the node's last op
-    /// would be beyond the fence after this write.
+    /// Returns the fence that forbids a write, if there is one. `more` is the number of ops in the write. The write is
+    /// forbidden if it would leave this node with ops of its own beyond the fence.
     pub fn fenced(&self, more: usize) -> Option<&Fence> {
         let reach = |slot: Slot| {
             let more = if slot == self.slot { more as u64 } else { 0 };
@@ -77,7 +77,7 @@ impl Replica {
         if self.fences.by_slot.get(&slot).is_some_and(|known| known.version >= fence.version) {
             return;
         }
-        // The node still has the ops that it reported before the fence was known.
+        // The fenced node still has the ops that it reported before the fence was known.
         let told = self.peers.get(&replica.node).map_or(0, |peer| peer.durable.get(slot));
         if fence.bars(told) {
             self.fences.told.insert(slot, told);
@@ -104,7 +104,7 @@ impl Replica {
     }
 
     /// Runs on every tick, as a separate step. Applies the quarantined batches of released replicas, and pulls the
-    /// dropped ones.
+    /// batches that did not fit into the quarantine.
     pub fn take_in_released(&mut self, now: Now) {
         std::mem::take(&mut self.fences.released).into_iter().for_each(|slot| self.release(slot, now));
     }
@@ -125,7 +125,7 @@ impl Replica {
         }
     }
 
-    /// Quarantines a live batch. Returns true if it is new here.
+    /// Quarantines a live batch. Returns true if the batch was added.
     pub(in crate::engine) fn quarantine(&mut self, batch: &Batch<'_>, ops: &[OpRef<'_>]) -> bool {
         let mut writer = OpWriter::new(batch.replica, FullIds { replica_table: &self.state.replica_table });
         ops.iter().zip(batch.first..).for_each(|(op, seq)| writer.push(seq, op));
@@ -152,13 +152,13 @@ impl Replica {
         }
     }
 
-    /// True if the peer is fenced, and its clock `theirs` covers ops beyond the fence that this node has not applied.
+    /// True if the peer has ops beyond its fence, and this node has not applied them. `theirs` is the peer's clock.
     pub(in crate::engine) fn is_held_back(&self, peer: &NodeId, theirs: &Clock) -> bool {
         let mut beyond = self.fences.beyond(&self.state.replica_table, peer, theirs, &self.state.clock);
         beyond.next().is_some() && !self.config.hooks.planted(Mutant::FenceIgnored)
     }
 
-    /// True if this node is fenced and would give quarantined ops to a peer at this clock.
+    /// True if a catch-up from this node would include ops beyond its own fence. `theirs` is the peer's clock.
     pub(in crate::engine) fn would_leak_to(&self, theirs: &Clock) -> bool {
         let mut beyond = self.fences.beyond(&self.state.replica_table, &self.id.node, &self.state.clock, theirs);
         let wrote = |slot: Slot| self.fences.wrote.contains(&self.state.replica_table.id(slot).incarnation);

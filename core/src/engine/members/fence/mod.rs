@@ -1,16 +1,17 @@
-//! Fences: a quorum fences a replica at a seq. Its later writes are quarantined until they are released or discarded.
+//! A quorum can fence a replica at a seq. The replica's later writes are *beyond the fence*. They are quarantined until
+//! they are released or discarded.
 //!
 //! A replica is one incarnation of a node. A fence is one decided field of `replicas/<incarnation>`, so all nodes read
 //! the same fence. [`Fence`] is the decision, [`quarantine`] holds the quarantined batches, and [`enforcement`]
 //! enforces the fence:
 //!
-//! - Live batches of a fenced replica that end beyond the fence are quarantined, no matter which node forwarded them.
-//! - While the fenced node's state reflects later ops, no node catches up from it. A state cannot be taken in part,
-//!   because later ops removed the values that they superseded.
-//! - Another member may have applied later ops before it heard of the fence. The others catch up from it, so that all
-//!   members end with the same state. Only new writes can revert those ops.
+//! - A live batch is quarantined if its last op is beyond the fence. It does not matter which node forwarded it.
+//! - No node catches up from the fenced node while its state contains ops beyond the fence. A catch-up cannot leave
+//!   these ops out, because they have already removed the values that they superseded.
+//! - Another member may have applied later ops before it heard of the fence. The others catch up from that member, so
+//!   that all members end with the same state. Only new writes can revert those ops.
 //! - Once the fenced node hears of the fence, it accepts no writes and gives its state to nobody. If the later writes
-//!   are discarded, it moves its store aside at its next start and catches up from the others.
+//!   are discarded, the node moves its store aside at its next start and catches up from the others.
 
 mod enforcement;
 mod quarantine;
@@ -54,9 +55,9 @@ pub enum FenceState {
 pub struct Fence {
     /// `<node id>/<incarnation>`.
     pub replica: String,
-    /// The number of this decision about the replica. The latest one is in force.
+    /// The sequence number of this decision. For each replica, the decision with the highest number applies.
     pub version: u64,
-    /// The last op that the others accept.
+    /// The seq of the last op that the other nodes accept.
     pub seq: u64,
     pub state: FenceState,
     /// The author of the decision. Only for display.
@@ -67,12 +68,12 @@ pub struct Fence {
 }
 
 impl Fence {
-    /// True if ops up to `last` are beyond the fence.
+    /// True if the fence blocks the op with the seq `last`.
     pub fn bars(&self, last: u64) -> bool {
         self.state != FenceState::Released && last > self.seq
     }
 
-    /// True if `next` may follow. A discard is final.
+    /// True if a fence may change from `before` to the state `next`. A discard is final.
     pub fn may_become(before: Option<&Fence>, next: FenceState) -> bool {
         match (before.map(|fence| fence.state), next) {
             (None | Some(FenceState::Released), next) => next == FenceState::Fenced,
@@ -87,12 +88,12 @@ impl Fence {
         Address::new(COLLECTION, id.rsplit('/').next().unwrap_or_default())
     }
 
-    /// The fence in the document `name`. `None` if it has no fence or a malformed one.
+    /// The fence in the document `name`. `None` if the fence is missing or malformed.
     pub fn of_view(name: &str, view: &DocumentView) -> Option<(ReplicaId, Fence)> {
         Self::of_json(name, view.fields.get(FIELD)?.clone())
     }
 
-    /// The fence in decided fields. They may not be in the document yet.
+    /// Reads the fence from the fields that a quorum decided. These fields may not be in the document yet.
     pub fn of_decided(name: &str, fields: &Fields) -> Option<(ReplicaId, Fence)> {
         Self::of_json(name, Value::decode(fields.get(FIELD)?).ok()?.into_json())
     }
@@ -104,7 +105,7 @@ impl Fence {
         (is_its_own && fence.seq <= Dot::SEQ_MAX).then_some((replica, fence))
     }
 
-    /// The change to send to a quorum: set `next`, if `known` is still in force.
+    /// The change to send to a quorum. It sets the fence to `next` if the current fence is still `known`.
     pub fn change(request: RequestId, known: Option<&Fence>, next: &Fence) -> FieldsChange {
         let value = |fence: &Fence| Value::encode_json(&serde_json::to_value(fence).unwrap_or_default());
         FieldsChange {
@@ -120,18 +121,18 @@ impl Fence {
 pub struct Fences {
     by_slot: OrderedMap<Slot, Fence>,
     pub(in crate::engine) quarantine: Quarantine,
-    /// For each fenced replica, the last op beyond the fence that its node reported.
+    /// The last seq that the node of each fenced replica reported. Only seqs beyond the fence are listed.
     told: OrderedMap<Slot, u64>,
     /// Released replicas whose quarantined batches are not applied yet.
     released: OrderedSet<Slot>,
-    /// The replicas of this node that wrote into this store. Ops of its other replicas came from peers, so their fences
-    /// do not stop this node.
+    /// The replicas of this node that wrote into this store. If another replica of this node wrote ops, they reached
+    /// this store through peers. So a fence on such a replica does not stop this node.
     wrote: OrderedSet<Incarnation>,
-    /// This process's own incarnation, until its row for `wrote` is on the disk.
+    /// The incarnation of this process. It becomes `None` once its `wrote/` row is handed to the disk.
     untold: Option<Incarnation>,
 }
 
-/// Prefix of the keys of the rows for `wrote`.
+/// The key prefix of the rows that store `Fences::wrote`.
 pub(in crate::engine) const WROTE: &[u8] = b"wrote/";
 
 impl Fences {
@@ -152,7 +153,7 @@ impl Fences {
         self.quarantine.take_rows(rows);
     }
 
-    /// The state of the fence that bars ops of a replica up to `last`, if any.
+    /// Returns the state of the replica's fence if the fence blocks the op with the seq `last`.
     pub fn bars(&self, slot: Slot, last: u64) -> Option<FenceState> {
         self.by_slot.get(&slot).filter(|fence| fence.bars(last)).map(|fence| fence.state)
     }
@@ -186,8 +187,8 @@ impl Fences {
 }
 
 impl Loaded {
-    /// Returns a reason if this node must start with an empty store: a quorum discarded writes that the node made in
-    /// this store.
+    /// Returns a reason if this node must start with an empty store. This is necessary if a quorum discarded writes
+    /// that the node made in this store.
     pub fn discarded(&self, node: &NodeId) -> Option<String> {
         let schema = builtin(COLLECTION).cloned().unwrap_or_default();
         let prefix = format!("{COLLECTION}/");

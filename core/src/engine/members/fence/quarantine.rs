@@ -10,8 +10,8 @@ use crate::engine::disk::persist::{Tree, WriteBatch};
 use crate::engine::disk::rows::{PortableBatch, outbox_key};
 use crate::engine::limits::Limits;
 
-/// Ordered by replica and first seq. A batch that does not fit is dropped. If the replica is released, the batch is
-/// pulled from a peer that has it.
+/// The quarantined batches, ordered by replica and first seq. A batch that does not fit is dropped. If the replica is
+/// released later, this node pulls the dropped ops from a peer.
 #[derive(Debug, Default)]
 pub struct Quarantine {
     batches: OrderedMap<(Slot, u64), Vec<u8>>,
@@ -26,7 +26,7 @@ pub struct Quarantine {
 pub struct QuarantineSize {
     pub batches: usize,
     pub bytes: usize,
-    /// Batches dropped since this start, because there was no room.
+    /// The number of batches that did not fit into the quarantine since this node started.
     pub dropped: u64,
 }
 
@@ -37,7 +37,7 @@ impl Quarantine {
         Self { batches, bytes, ..Self::default() }
     }
 
-    /// Adds a batch. Returns `false` if it is already here, or there is no room.
+    /// Adds a batch. Returns `false` if the batch is already here or the quarantine is full.
     pub(super) fn keep(&mut self, slot: Slot, batch: &PortableBatch<'_>, limits: &Limits) -> bool {
         let key = (slot, batch.first);
         if self.batches.contains_key(&key) {
@@ -87,7 +87,7 @@ impl Quarantine {
         QuarantineSize { batches: rows.count(), bytes, dropped: self.dropped.get(&slot).copied().unwrap_or_default() }
     }
 
-    /// Adds the changed rows to a batch.
+    /// Adds the changed rows to `rows`.
     pub(in crate::engine) fn take_rows(&mut self, rows: &mut WriteBatch) {
         for (slot, first) in std::mem::take(&mut self.changed) {
             match self.batches.get(&(slot, first)) {

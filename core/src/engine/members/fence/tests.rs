@@ -24,7 +24,7 @@ impl TestCluster {
         self.fence_unheard_by(&[], by, replica, state);
     }
 
-    /// Messages to `deaf` stay on the wires.
+    /// Like `fence`, but does not deliver messages to the nodes in `deaf` yet.
     fn fence_unheard_by(&mut self, deaf: &[usize], by: usize, replica: &ReplicaId, state: FenceState) {
         let name = Fence::address(replica).unwrap();
         let ReplicaStatus { seq, fence: known, .. } = self.status(by, replica);
@@ -46,7 +46,7 @@ impl TestCluster {
         self.replica(node).replicas().find(|status| status.replica == *replica).unwrap()
     }
 
-    /// Number of the replica's batches that each of these nodes quarantines.
+    /// Counts the replica's quarantined batches on each of `nodes`.
     fn quarantined<const N: usize>(&self, nodes: [usize; N], replica: &ReplicaId) -> [usize; N] {
         nodes.map(|node| self.status(node, replica).quarantine.batches)
     }
@@ -55,7 +55,7 @@ impl TestCluster {
         nodes.map(|node| self.get(node, "docs/a")["n"].as_i64().unwrap())
     }
 
-    /// `n` nodes. The third has written.
+    /// Creates a cluster of `n` nodes, in which the third node has made one write.
     fn with_writer(n: usize) -> (TestCluster, ReplicaId) {
         let mut world = TestCluster::new(n);
         world.settle();
@@ -162,7 +162,7 @@ fn discarded_writes_are_lost_and_their_node_rebuilds_its_store_from_peers() {
 fn writes_stay_everywhere_if_a_member_applied_them_before_it_knew_the_fence() {
     let (mut world, replica) = TestCluster::with_writer(4);
     world.partition(&[0, 1], &[FENCED, 3]);
-    // The cut must leave a majority of the three voters with the first two nodes.
+    // After the partition, the first two nodes must still reach a majority of the three voters.
     let (reached, voters) = world.replica(0).voters_reached();
     assert!(reached * 2 > voters, "{reached} of {voters}");
     world.fence(0, &replica, FenceState::Fenced);
