@@ -58,7 +58,9 @@ impl World {
 
     pub fn figures(&mut self) -> Figures {
         let (applied, received) = self.batches();
-        let (applied, received) = (applied - self.spread.applied_before, received - self.spread.received_before);
+        // A restarted node counts from zero again.
+        let applied = applied.saturating_sub(self.spread.applied_before);
+        let received = received.saturating_sub(self.spread.received_before);
         let delays = &mut self.spread.delays_us;
         delays.sort_unstable();
         let at = |share: f64| {

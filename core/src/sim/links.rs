@@ -75,7 +75,8 @@ impl World {
                 self.close_end(link, host, "replaced by a newer link");
             }
         }
-        let link = self.network.open((a, self.hosts[a].generation), (b, self.hosts[b].generation));
+        let end = |host: usize| (host, self.hosts[host].generation, self.hosts[host].node);
+        let link = self.network.open(end(a), end(b));
         self.happened(a, Some(b), What::Link, link ^ (b as u64) << 32, || format!("link {link} opened"));
         for (host, peer) in [(a, b), (b, a)] {
             let peer = self.hosts[peer].node;
@@ -137,6 +138,7 @@ impl World {
             return;
         };
         let (side, from) = (open.side(to), open.other(to));
+        let peer = open.nodes[1 - side];
         if !open.open[side] || open.generations[side] != self.hosts[to].generation {
             return;
         }
@@ -145,7 +147,6 @@ impl World {
             self.close_end(link, to, "the peer speaks an older version");
             return;
         }
-        let peer = self.hosts[from].node;
         self.input(to, Input::Message { peer, link: LinkId(link), bytes: bytes.to_vec() });
     }
 
@@ -157,6 +158,7 @@ impl World {
         if !open.open[side] {
             return;
         }
+        let peer = open.nodes[1 - side];
         let same_generation = open.generations[side] == self.hosts[host].generation;
         self.happened(host, Some(other), What::Link, link, || format!("link {link} closed: {why}"));
         if !self.network.close(link, host) {
@@ -169,7 +171,6 @@ impl World {
             }
         }
         if same_generation {
-            let peer = self.hosts[other].node;
             self.input(host, Input::LinkDown { peer, link: LinkId(link) });
         }
     }

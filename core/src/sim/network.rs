@@ -9,14 +9,17 @@ use std::sync::Arc;
 
 use super::rng::Rng;
 use super::scenario::Network as Settings;
+use crate::clock::NodeId;
 use crate::ordered::{OrderedMap, OrderedSet};
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Link {
     /// The indexes of the two hosts, in ascending order.
     pub ends: [usize; 2],
     /// The generation of each host when the link opened. A later process of the host cannot use the link.
     pub generations: [u64; 2],
+    /// The node at each end when the link opened. A host that is replaced later runs another node.
+    pub nodes: [NodeId; 2],
     /// For each end, `true` while it considers the link open.
     pub open: [bool; 2],
     /// Arrival time of the last message in each direction.
@@ -125,14 +128,16 @@ impl Network {
         (ms * 1_000.0 * self.faults.factor) as u64
     }
 
-    pub fn open(&mut self, a: (usize, u64), b: (usize, u64)) -> u64 {
+    pub fn open(&mut self, a: (usize, u64, NodeId), b: (usize, u64, NodeId)) -> u64 {
         self.next += 1;
-        let ((low, low_generation), (high, high_generation)) = (a.min(b), a.max(b));
+        let ((low, low_generation, low_node), (high, high_generation, high_node)) = (a.min(b), a.max(b));
         let link = Link {
             ends: [low, high],
             generations: [low_generation, high_generation],
+            nodes: [low_node, high_node],
             open: [true; 2],
-            ..Link::default()
+            arrives_us: [0; 2],
+            stuck: Default::default(),
         };
         self.links.insert(self.next, link);
         for host in [low, high] {

@@ -213,7 +213,7 @@ fn went_back(conflict: &Conflict) -> bool {
 
 /// Returns true if the note says that a person or a node ended the conflict.
 fn by_somebody(decision: &Map<String, Json>) -> bool {
-    decision["status"] == "resolved" || decision["status"] == "undone"
+    decision.get("status").is_some_and(|status| status == "resolved" || status == "undone")
 }
 
 fn about(entry: Entry, conflict: &Conflict) -> Entry {

@@ -71,6 +71,17 @@ fn a_map_key_with_two_types_is_still_a_conflict_after_a_restart() {
 }
 
 #[test]
+fn a_conflict_can_end_while_its_note_has_no_status() {
+    let mut world = TestCluster::new(2);
+    contested(&mut world, 1);
+    let note = format!("conflicts/{}", listed(&world, 0)[0].id);
+    world.set(0, &note, "document", "vms/0");
+    world.set(0, "vms/0", "power_state", "paused");
+    world.settle();
+    assert_eq!(listed(&world, 1), []);
+}
+
+#[test]
 fn a_new_policy_is_judged_in_portions_but_applies_to_reads_at_once() {
     let mut world = TestCluster::new(2);
     const MANY: usize = 1_000;

@@ -439,6 +439,8 @@ impl Replica {
             let patience_ms = if pull.link.is_some() { session_stall_ms } else { session_resume_ms };
             if now.mono_ms() >= pull.touched_ms + patience_ms {
                 if pull.aim == Aim::CatchUp {
+                    // Ask the other peers first. Otherwise a peer that never answers could block all catch-ups.
+                    self.puller.wanted.remove(&pull.peer);
                     self.puller.retries_ms.insert(pull.peer, now.mono_ms() + RETRY_MS);
                 }
                 self.puller.current = None;

@@ -190,3 +190,18 @@ fn repeated_comparisons_of_one_peer_are_rate_limited() {
     let served = (1..=60).filter(|session| ask(&mut world, *session) == Some(*session)).count();
     assert!((13..60).contains(&served), "{served} of 60");
 }
+
+#[test]
+fn a_peer_that_stalls_a_catch_up_is_not_asked_again_before_the_others() {
+    let mut world = world_of(3);
+    let (stalls, other) = (world.id(0).min(world.id(1)), world.id(0).max(world.id(1)));
+    let (mut now, replica) = (world.now, &mut world.nodes[2].replica);
+    replica.want_pull(stalls, now);
+    let session = replica.puller.current.as_ref().unwrap().session;
+    replica.on_sync_start(stalls, session, Mode::Incremental, &[], &[], now);
+    replica.want_pull(stalls, now);
+    replica.want_pull(other, now);
+    now.mono_us += replica.config().limits.session_stall_ms * 1_000;
+    replica.check_pulls(now);
+    assert_eq!(replica.puller().current(), Some((other, 0)));
+}
