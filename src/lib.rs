@@ -32,13 +32,13 @@
 //! # }
 //! ```
 //!
-//! `examples/embed.rs` shows two nodes. To run one as a daemon or look at the HTTP API, see the README; to change
-//! Folkmoot, see ARCHITECTURE.md.
+//! `examples/embed.rs` shows two nodes. The README explains the daemon and the HTTP API. Read ARCHITECTURE.md if you
+//! want to change Folkmoot.
 //!
 //! # Layers
 //!
-//! The lowest layer comes first. Each layer imports only lower ones. The layers up to [`engine`] use no I/O, no clock,
-//! no randomness and no async. Together with the simulator, they are the crate `folkmoot-core`.
+//! The table starts with the lowest layer. Each layer imports only lower ones. The layers up to [`engine`] use no I/O,
+//! no clock, no randomness and no async. Together with the simulator, they are the crate `folkmoot-core`.
 //!
 //! | | |
 //! |---|---|
@@ -49,7 +49,7 @@
 //! | [`history`] | the ledger of overruled values, and the signed audit log of findings and decisions |
 //! | [`engine`] | the replica: inputs and a time go in, outputs come out |
 //! | [`domain`] | workers, tasks, VMs, agents, capacity, knowledge, partitions, and their workflows |
-//! | [`sim`] | the same replica under virtual time, faults and oracles |
+//! | [`sim`] | the simulator: it runs the replica in virtual time, injects faults, and checks the results |
 //! | [`store`], [`net`], [`telemetry`] | disks; links; logs and metrics |
 //! | [`node`] | a running node, and the handles that programs use |
 //! | [`contract`] | requests and responses of the HTTP API |

@@ -1,4 +1,4 @@
-//! `/v1/advisor`: a model learns from the cluster's decisions on conflicts, and advises on new ones.
+//! `/v1/advisor`: a model learns from the cluster's decisions on conflicts, and advises on new conflicts.
 //!
 //! The model is the field `definition` of the document `advisor/model`. So it replicates like any document.
 
@@ -52,7 +52,7 @@ async fn explain(ask: Ask, AdvisorQuestion { conflict }: AdvisorQuestion) -> Out
     }
 }
 
-/// Checks a model that a client writes as an ordinary document, because every node reads the model.
+/// Validates a model that a client writes as an ordinary document. An invalid model would reach every node.
 pub(super) fn guard(write: &DocumentWrite) -> Result<(), Problem> {
     if write.address.collection() != ADVISOR {
         return Ok(());

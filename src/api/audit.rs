@@ -1,4 +1,4 @@
-//! `/v1/audit`: a verifiable chain of records of what this node found and decided.
+//! `/v1/audit`: the records of what this node found and decided. They form a verifiable chain.
 
 use axum::body::Body;
 use axum::http::{HeaderValue, header};
@@ -74,15 +74,15 @@ pub(super) fn operations(api: &mut Operations) {
         .problems(&[Kind::BadAudit, Kind::AuditTampered, Kind::AuditHeld]);
 }
 
-/// Hex digits of a conflict's id, and the fewest that a request may give.
+/// The number of hex digits in the id of a conflict. A request may shorten the id to `ID_LEN_MIN` digits.
 const ID_LEN: usize = 32;
 const ID_LEN_MIN: usize = 4;
-/// The most pages to search for an id that is given by its first digits. A node's own audit has fewer pages.
+/// The maximum number of pages to read when searching for an id prefix. A node's own audit has fewer pages.
 const PAGES_MAX: usize = 80;
-/// If several ids begin with the given digits, the error lists at most this many.
+/// The maximum number of ids that the error lists if a prefix is ambiguous.
 const CANDIDATES_MAX: usize = 5;
 
-/// The whole id of the conflict in the request. An unknown id stays as it is, and finds no records.
+/// Expands the parameter `conflict` to a full id. An unknown id is returned unexpanded, and matches no records.
 async fn conflict(ask: &Ask) -> Result<Option<String>, Problem> {
     let Some(typed) = ask.params.text(&CONFLICT) else { return Ok(None) };
     let refuse = |says: String| Problem::new(Kind::BadParameter, says).with("parameter", "conflict");
@@ -97,7 +97,7 @@ async fn conflict(ask: &Ask) -> Result<Option<String>, Problem> {
         return Ok(Some(prefix));
     }
     let (node, of, start) = (ask.node.clone(), ask.params.text(&NODE).map(str::to_owned), prefix.clone());
-    // This may read a whole audit. So it runs on a thread where no other request waits.
+    // The search may read a whole audit. It runs on a separate thread, so that it does not block other requests.
     let found = tokio::task::spawn_blocking(move || conflicts_with_prefix(&node, of.as_deref(), &start)).await;
     let lost = |_| Problem::new(Kind::Internal, "the search for the id ended without a result");
     let found = found.map_err(lost)??;
@@ -108,7 +108,7 @@ async fn conflict(ask: &Ask) -> Result<Option<String>, Problem> {
     }
 }
 
-/// Finds the conflicts in an audit whose ids begin with `prefix`.
+/// Searches an audit for conflict ids that begin with `prefix`.
 fn conflicts_with_prefix(node: &Node, of: Option<&str>, prefix: &str) -> Result<Vec<String>, AuditError> {
     let mut found = crate::ordered::OrderedSet::new();
     let mut query = Query { newest_first: true, ..Query::default() };

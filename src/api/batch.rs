@@ -42,7 +42,7 @@ async fn write(ask: Ask) -> Outcome<Receipt> {
     })
 }
 
-/// The index of the write that failed, if a single write failed.
+/// The index of the write that failed. Returns `None` if the error concerns the whole batch.
 fn index_of(error: &WriteError) -> Option<usize> {
     match error {
         WriteError::NotFound { index, .. }

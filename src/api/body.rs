@@ -13,15 +13,15 @@ use super::openapi::Shape;
 use super::problem::{Kind, Problem};
 use crate::document::number::check_numbers;
 
-/// Largest body, in bytes.
+/// The maximum size of a body, unless the body consists of JSON lines.
 pub(super) const BODY_BYTES_MAX: usize = 8 << 20;
-/// Largest body of JSON lines. A whole audit of 65,536 records has 34 MiB.
+/// The maximum size of a body that consists of JSON lines. A whole audit of 65,536 records has 34 MiB.
 pub(super) const LINES_BYTES_MAX: usize = 48 << 20;
 pub(super) const JSON: &str = "application/json";
 /// The media type for one JSON value on each line.
 pub(super) const JSON_LINES: &str = "application/x-ndjson";
-/// The most bytes of all bodies together: six JSON bodies of the largest size. Parsed JSON takes several times the
-/// memory of its text, so many large requests at once would fill the memory.
+/// The maximum total size of all bodies in memory. It is enough for six JSON bodies of the largest size. Parsed JSON
+/// takes several times the memory of its text, so many large requests at once would fill the memory.
 pub(super) const BODIES_BYTES_MAX: usize = LINES_BYTES_MAX;
 /// A body up to this size needs no permit, so that small requests get through while large ones are slow.
 const SMALL_BODY_BYTES: usize = 16 << 10;
@@ -32,10 +32,10 @@ const ROOM_TIME_MAX: Duration = Duration::from_secs(2);
 const DISCARDED_BYTES_MAX: usize = 8 * BODY_BYTES_MAX;
 const DISCARD_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// A media type, and the form of such a body.
+/// A media type and the schema of its body.
 pub(super) type Accepted = (&'static str, Shape);
 
-/// A received body. While it lives, its bytes count against [`BODIES_BYTES_MAX`].
+/// A received body. Until it is dropped, its bytes count against [`BODIES_BYTES_MAX`].
 #[derive(Debug)]
 pub(super) struct Received {
     pub media: &'static str,
@@ -63,7 +63,7 @@ impl Received {
         self.json()
     }
 
-    /// Reads each line as JSON. Empty lines do not count.
+    /// Reads each line as JSON. Skips empty lines.
     pub fn json_lines<T: DeserializeOwned>(&self) -> Result<Vec<T>, Problem> {
         let mut lines = Vec::new();
         for (at, line) in
@@ -123,8 +123,8 @@ pub(super) async fn receive(
 #[derive(Debug, Clone)]
 pub(super) struct BodyRoom {
     bytes: Arc<Semaphore>,
-    /// The permit of the one body that may continue without room. Otherwise many half-received bodies would wait for
-    /// each other.
+    /// An extra permit that lets one body continue when the shared memory is full. Without this permit, half-received
+    /// bodies could block each other.
     last: Arc<Semaphore>,
 }
 
@@ -133,7 +133,7 @@ impl BodyRoom {
         Self { bytes: Arc::new(Semaphore::new(bytes)), last: Arc::new(Semaphore::new(1)) }
     }
 
-    /// Waits until `bytes` are free, or until it gets the permit `last`. The flag is true in the second case.
+    /// Waits for `bytes` of free memory or for the extra permit `last`. The returned flag is true for the extra permit.
     async fn take(&self, bytes: usize) -> Option<(OwnedSemaphorePermit, bool)> {
         let many = u32::try_from(bytes).ok()?;
         if let Ok(room) = Arc::clone(&self.bytes).try_acquire_many_owned(many) {
@@ -154,8 +154,8 @@ struct Taken {
     last: Option<OwnedSemaphorePermit>,
 }
 
-/// Reads the body. Takes room only for bytes that have arrived. So a client that announces a large body and sends
-/// nothing takes no room from others.
+/// Reads the body. Reserves memory only for bytes that have arrived. So a client cannot block others just by announcing
+/// a large body.
 async fn read(body: Body, announced: usize, most: usize, room: &BodyRoom) -> Result<(Vec<u8>, Taken), Problem> {
     let mut bytes = Vec::with_capacity(announced.min(64 << 10));
     let mut taken = Taken::default();
@@ -187,8 +187,8 @@ async fn read(body: Body, announced: usize, most: usize, room: &BodyRoom) -> Res
     Ok((bytes, taken))
 }
 
-/// Reads and drops more of a body. If the connection closes while the client still sends, the client gets a reset
-/// instead of the answer.
+/// Reads and drops the rest of a body, within limits. If the connection closes while the client still sends, the client
+/// gets a reset instead of the answer.
 async fn discard(mut chunks: BodyDataStream) {
     let mut left = DISCARDED_BYTES_MAX;
     let reading = async {
@@ -217,7 +217,7 @@ fn announced_bytes(headers: &HeaderMap) -> Result<Option<usize>, Problem> {
 const DEFAULT_FORM_TYPE: &str = "application/x-www-form-urlencoded";
 
 /// Returns the media type of the body, one of `accepts`. A request may leave out the type if `accepts` has only one
-/// entry. If `accepts` is JSON and JSON lines, the default is JSON.
+/// entry. It may also do so if the only choices are JSON and JSON lines. In this case, the default is JSON.
 fn media_type(headers: &HeaderMap, accepts: &'static [Accepted]) -> Result<&'static str, Problem> {
     let refuse = |what: String| {
         let names: Vec<_> = accepts.iter().map(|(media, _)| *media).collect();
@@ -253,7 +253,7 @@ mod tests {
 
     static FIELDS: [Accepted; 1] = [(JSON, TEXT)];
 
-    /// Parses every file of the fuzzer's corpus, cut off at each byte.
+    /// Parses every prefix of every file in the fuzzer's corpus.
     #[test]
     fn no_body_of_the_corpus_makes_a_reader_panic() {
         let corpus = concat!(env!("CARGO_MANIFEST_DIR"), "/fuzz/corpus/body");

@@ -1,4 +1,4 @@
-//! `/v1/capacity`: limits of workers, and the things that are placed on them.
+//! `/v1/capacity`: the capacity limits of workers, and the reservations on these workers.
 
 use super::operation::{Ask, Operations, Outcome};
 use super::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};

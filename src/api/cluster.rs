@@ -14,7 +14,7 @@ use crate::contract::{Block, Blocked, ClusterView, Evicted, Left, Peers};
 use crate::engine::members::eviction::NotLost;
 use crate::node::EvictError;
 
-/// Peers that can be blocked at once.
+/// The maximum number of peers that can be blocked at once.
 const BLOCKED_MAX: usize = 1_000;
 
 pub(super) fn operations(api: &mut Operations) {

@@ -1,18 +1,18 @@
-//! Entity tags and the conditions made of them (RFC 9110, sections 8.8.3 and 13.1).
+//! Entity tags and conditional requests (RFC 9110, sections 8.8.3 and 13.1).
 
 use axum::http::{HeaderMap, HeaderName, header};
 
 use super::problem::{Kind, Problem};
 use crate::node::IfMatch;
 
-/// The most tags in one condition.
+/// The maximum number of tags in one condition.
 const TAGS_MAX: usize = 64;
 
 pub(super) fn quoted(etag: &str) -> String {
     format!("\"{etag}\"")
 }
 
-/// Reads `If-Match` or `If-None-Match`. Weak tags never match an `If-Match`, so they are left out there.
+/// Reads `If-Match` or `If-None-Match`. Drops weak tags from `If-Match`, because they never match.
 pub(super) fn of(headers: &HeaderMap, name: &HeaderName) -> Result<Option<IfMatch>, Problem> {
     let malformed = || {
         let detail = format!("the header {name} is malformed: send `*` or at most {TAGS_MAX} tags like \"abc\"");
@@ -43,7 +43,8 @@ pub(super) fn matches(condition: &IfMatch, etag: &str) -> bool {
     }
 }
 
-/// The conditions of a write: what must match, and whether the document must not exist yet.
+/// Reads the conditions of a write. Returns the `If-Match` condition and a flag. The flag is true if the document must
+/// not exist yet.
 pub(super) fn of_write(headers: &HeaderMap) -> Result<(Option<IfMatch>, bool), Problem> {
     let if_match = of(headers, &header::IF_MATCH)?;
     match of(headers, &header::IF_NONE_MATCH)? {
@@ -64,7 +65,7 @@ pub(super) fn of_batch(text: &str) -> IfMatch {
     }
 }
 
-/// Adds the tags of a header to `tags`. The flag of a weak tag is true.
+/// Adds the tags of a header to `tags`. Each tag comes with a flag that is true if the tag is weak.
 fn tags_of<'a>(text: &'a str, tags: &mut Vec<(bool, &'a str)>) -> Option<()> {
     let mut rest = text;
     loop {

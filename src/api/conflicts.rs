@@ -13,7 +13,7 @@ use crate::crdt::Resolver;
 use crate::document::rule::Severity;
 use crate::node::{ConflictFilter, Resolution, ResolveError, Resolved};
 
-/// Longest name of the person or program that asks, in bytes.
+/// The maximum length of `by`, which names the person or program that sends a request.
 const BY_BYTES_MAX: usize = 128;
 
 static STATUS: Parameter =
@@ -28,8 +28,8 @@ static DOCUMENT: Parameter = Parameter::text("document", 600, "Only values of th
 pub(super) static BY: Parameter =
     Parameter::text("by", 128, "The name of the person or program that asks, for the record.");
 
-/// The longest time that a list waits until it reflects a new policy. Milliseconds are enough, unless there are
-/// hundreds of thousands of conflicts.
+/// The maximum time that a request waits for the node to apply a new policy to all conflicts. The node needs only
+/// milliseconds, unless there are hundreds of thousands of conflicts.
 pub(super) const JUDGED_WAIT: Duration = Duration::from_secs(1);
 
 const SETTLES: &[Kind] = &[Kind::NoSuchConflict, Kind::NotFound, Kind::NotSettled, Kind::DoesNotFit];
@@ -103,7 +103,7 @@ fn chosen(resolution: contract::Resolution) -> Result<Resolution, Problem> {
     }
 }
 
-/// Checks the name of the person or program that asks. The name is stored with the decision.
+/// Checks the name of the person or program that sends the request. The name is stored with the decision.
 pub(super) fn by(given: Option<&str>) -> Result<&str, Problem> {
     match given {
         None => Ok("api"),

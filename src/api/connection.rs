@@ -1,7 +1,7 @@
 //! A client connection: its state, its deadlines, and whether the client is still there.
 //!
-//! hyper speaks HTTP. [`Socket`] notices when a client is slow, [`Activity`] records the state of the connection, and
-//! [`serve`] closes the connection when a deadline passes.
+//! The crate `hyper` implements HTTP. [`Socket`] notices when a client is slow, [`Activity`] records the state of the
+//! connection, and [`serve`] closes the connection when a deadline passes.
 
 use std::io;
 use std::pin::Pin;
@@ -20,38 +20,38 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
 
-/// Deadline from the first byte of a request to the end of its headers.
+/// The maximum time from the first byte of a request to the end of its headers.
 const HEAD_TIME_MAX: Duration = Duration::from_secs(10);
-/// A connection may stay this long without a request. A request in progress does not count as idle time.
+/// The maximum time that a connection may be idle. A request in progress does not count as idle time.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(60);
-/// A client that reads nothing for this long has stopped reading.
+/// The server closes the connection if the client reads no pending data within this time.
 const STALL_TIME_MAX: Duration = Duration::from_secs(30);
-/// A client must read an answer within this time, plus one second for each `ANSWER_BYTES_PER_S`.
+/// A client must read an answer within this time. It gets one more second per `ANSWER_BYTES_PER_S` bytes.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(30);
 const ANSWER_BYTES_PER_S: u64 = 256 << 10;
-/// Largest request head: the gate's limits for URL and headers, and the text between them.
+/// The maximum size of a request head. It covers the limits for the URL and the headers in `gate.rs`, plus separators.
 const HEAD_BYTES_MAX: usize = 48 << 10;
 
-/// After the last answer, the server reads and drops up to this many bytes. If it closed the connection before it has
-/// read all bytes, the client would get a reset, and might lose the answer.
+/// After the last answer, the server reads and drops up to this many bytes. Closing a connection with unread bytes
+/// causes a TCP reset, and the client might lose the answer.
 const LINGER_BYTES_MAX: usize = 64 << 20;
 const LINGER_TIME_MAX: Duration = Duration::from_secs(5);
-/// A client that is silent for this long has nothing more to send.
+/// After a silence of this length, the server assumes that the client has nothing more to send.
 const LINGER_SILENCE_MAX: Duration = Duration::from_millis(100);
 
 /// How often to check the connection of a client that waits for an answer.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// A client that shut down its sending side may still wait for its answer, or may be gone. To find out, the server
-/// sends a probe after this time, and then at doubling intervals. Every HTTP client ignores a probe: it is an interim
-/// answer, or a comment between two events.
+/// sends a probe after this time, and then at doubling intervals. A probe is a `100 Continue` answer, or a comment in
+/// an event stream. HTTP clients ignore both.
 const PROBE_AFTER: Duration = Duration::from_secs(1);
 const INTERIM_ANSWER: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 const EMPTY_COMMENT: &[u8] = b"2\r\n:\n\r\n";
 
-/// How long to wait for the TCP reset after a probe. A closed connection sends it within one round trip.
+/// How long to wait for the TCP reset after a probe. If the client has closed, the reset arrives within one round trip.
 const REFUSAL_TIME_MAX: Duration = Duration::from_millis(200);
 
-/// Serves a connection until the client ends it, takes too long, or the API ends.
+/// Serves a connection until the client closes it, a deadline passes, or the API stops.
 pub(super) async fn serve<S, B>(
     stream: Arc<TcpStream>,
     activity: Arc<Activity>,
@@ -96,7 +96,8 @@ pub(super) async fn serve<S, B>(
     }
 }
 
-/// Ends the sending side of the connection. Then reads until the client has ended too, is silent, or has sent too much.
+/// Shuts down the sending side of the connection. Then reads and drops data until the client closes its side, stays
+/// silent, or exceeds a limit.
 async fn linger(mut socket: Socket) {
     let _ = rustix::net::shutdown(&*socket.stream, rustix::net::Shutdown::Write);
     let (mut bytes, mut left) = (vec![0; 16 << 10], LINGER_BYTES_MAX);
@@ -113,7 +114,7 @@ async fn linger(mut socket: Socket) {
 /// The state of a connection.
 #[derive(Debug)]
 pub(super) struct Activity {
-    /// Weak, so that the connection closes as soon as nobody serves it.
+    /// The reference is weak, so that the connection closes as soon as nobody serves it.
     stream: Weak<TcpStream>,
     state: Mutex<State>,
 }
@@ -122,9 +123,9 @@ pub(super) struct Activity {
 struct State {
     doing: ConnectionState,
     since: Instant,
-    /// The time since which the client has read none of the written data. `None` if it reads.
+    /// The time at which the client stopped reading. It is `None` while the client keeps reading.
     stalled: Option<Instant>,
-    /// True if the current request allows probes. HTTP/1.0 clients know neither interim answers nor chunks.
+    /// True if the current request allows probes. HTTP/1.0 clients support neither interim answers nor chunks.
     takes_probes: bool,
 }
 
@@ -151,8 +152,8 @@ impl Activity {
         Arc::new(Self { stream: Arc::downgrade(stream), state })
     }
 
-    /// Returns true if the client closed the connection before its answer. A client that only shut down its sending
-    /// side still reads. A probe tells the two cases apart: it fails only on a closed connection.
+    /// Returns true if the client closed the connection before it got the answer. A client that only shut down its
+    /// sending side still reads. A probe tells the two cases apart: it fails only on a closed connection.
     pub async fn client_left(&self) -> bool {
         let Some(stream) = self.stream.upgrade() else { return true };
         if !is_read_closed(&stream) {
@@ -192,8 +193,8 @@ impl Activity {
         !matches!(self.state.lock().doing, ConnectionState::Idle | ConnectionState::Head)
     }
 
-    /// The time since which this connection may be closed to make room for a new one. `None` while its request or
-    /// answer holds a permit.
+    /// Returns the time at which the connection entered its current state. Returns `None` while its request or answer
+    /// holds a permit. A connection with a permit must not be replaced by a new one.
     pub fn replaceable_since(&self) -> Option<Instant> {
         let state = self.state.lock();
         match state.doing {
@@ -217,12 +218,12 @@ impl Activity {
     }
 }
 
-/// A request and its answer, up to the last byte.
+/// Represents a request until the last byte of its answer is sent.
 #[derive(Debug)]
 pub(super) struct Exchange(Arc<Activity>);
 
 impl Exchange {
-    /// Records that an answer of `len` bytes is being sent. Without a length it is a stream of events.
+    /// Records that an answer of `len` bytes is being sent. If `len` is `None`, the answer is a stream of events.
     pub fn answer(&self, len: Option<u64>, holds_room: bool) {
         let time = |len: u64| ANSWER_TIME_MAX + Duration::from_secs(len / ANSWER_BYTES_PER_S);
         self.0.turn(match len {
@@ -243,7 +244,7 @@ struct Guard {
     stream: Arc<TcpStream>,
     activity: Arc<Activity>,
     timer: Pin<Box<Sleep>>,
-    /// The start of the connection state for which `next_look` and `next_probe` were set.
+    /// The last seen value of `State::since`. When this value changes, `next_look` and `next_probe` are reset.
     since: Instant,
     next_look: Instant,
     next_probe: Instant,
@@ -256,7 +257,7 @@ impl Guard {
         Self { stream, activity, timer, since: now, next_look: now, next_probe: now }
     }
 
-    /// Is ready when the connection must end, and returns the reason.
+    /// Returns `Ready` with the reason when the connection must end.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<&'static str> {
         loop {
             let due = self.due();
@@ -305,7 +306,7 @@ impl Guard {
         if !matches!(self.stream.take_error(), Ok(None)) {
             return Some("the client is gone");
         }
-        // While nothing is stalled, hyper has sent everything that it wrote. So the probe cannot land inside a message.
+        // Unless the connection is stalled, hyper has no unsent data. So the probe cannot land inside a message.
         if is_read_closed(&self.stream) && takes_probes && stalled.is_none() && now >= self.next_probe {
             if !matches!(self.stream.try_write(probe), Ok(len) if len == probe.len()) {
                 return Some("the client is gone");
@@ -451,7 +452,7 @@ mod tests {
     async fn a_client_that_is_still_sending_gets_the_last_answer() {
         let (mut client, stream) = pair().await;
         let client = tokio::spawn(async move {
-            // More than the buffers of both sides hold.
+            // Send more data than fits into the socket buffers of both sides.
             client.write_all(&vec![7; 32 << 20]).await.unwrap();
             let mut answer = String::new();
             client.read_to_string(&mut answer).await.map(|_| answer)

@@ -43,8 +43,8 @@ pub(super) static UPSERT: Parameter =
     Parameter::flag("upsert", "Create the document if it is missing. Without this, the answer is 404.");
 static PREFIX: Parameter = Parameter::text("prefix", ID_BYTES_MAX, "Only ids that start with this text.");
 
-/// Largest page of a list, in bytes. A page that would be larger ends earlier and says where to continue. Pages are
-/// smaller while slow clients hold much of the memory for answers.
+/// The maximum size of one page of a list. A page that reaches this size says where to continue. Pages are smaller
+/// while slow clients hold much of the memory for answers.
 const PAGE_BYTES_MAX: usize = 16 << 20;
 
 const JSON_PATCH: &str = "application/json-patch+json";
@@ -203,10 +203,10 @@ async fn list(ask: Ask) -> Outcome {
     Ok(Raw(page(items, next, &ask.clock_now(), share)))
 }
 
-/// Fills the page with as many items as fit into `share`, but with at least one.
+/// Fills the page with as many items as fit into `share`. The first item is included even if it does not fit.
 fn page(items: Vec<(String, Shown)>, next: Option<String>, clock: &Token, share: Share) -> Response {
     let clock_json = json!(clock.to_string()).to_string();
-    // After the items come the clock and an id. Each character of the id may need an escape.
+    // Leave space for the clock and for the id in `next`. Each character of the id may need an escape.
     let items_bytes_max = share.len.saturating_sub(clock_json.len() + 2 * ID_BYTES_MAX + 64);
     let mut body = String::from("{\"items\":[");
     let mut last: Option<String> = None;
@@ -226,7 +226,7 @@ fn page(items: Vec<(String, Shown)>, next: Option<String>, clock: &Token, share:
     }
     let next = if cut { last } else { next };
     body.push_str(&format!("],\"next\":{},\"clock\":{clock_json}}}", json!(next)));
-    // The buffer grew by doubling. Shrink it, because it lives until the client has read it.
+    // The buffer grew by doubling. Shrink it, because it stays in memory until the client has read the answer.
     body.shrink_to_fit();
     let mut response = answer(clock, &()).0;
     // If the first document alone is larger than the share, `Operation::held` reserves memory for the whole answer.

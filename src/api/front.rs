@@ -1,11 +1,11 @@
 //! The front accepts connections, answers `/healthz`, and hands all other requests to workers.
 //!
-//! It runs on its own thread, which never computes or holds a lock for long. So health checks are answered while
-//! requests keep all workers busy, and requests do not delay the node's own tasks.
+//! It runs on its own thread, which does no long computations and holds locks only briefly. So it answers health checks
+//! even while all workers are busy. Requests also do not delay the node's own tasks.
 //!
-//! The front accepts every new connection. If the maximum number of connections is open, it first closes the ones that
-//! have waited longest for a request, a body or a small answer. It never closes a connection that holds a permit
-//! ([`super::room`]).
+//! The front accepts every new connection. At the connection limit, it first closes the connections that have waited
+//! longest for their clients. Such a client is idle, is still sending its request, or has not read a small answer. The
+//! front never closes a connection that holds a permit ([`super::room`]).
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -32,14 +32,14 @@ use super::health;
 use super::problem::{Kind, Problem};
 use super::room::Share;
 
-/// When there is no place for a new connection, the front closes 1/32 of all connections at once, because each search
-/// for the oldest ones scans all connections.
+/// At the connection limit, the front closes 1/32 of all connections at once. Closing them one by one would be slow,
+/// because finding the oldest connection needs a full scan.
 const REPLACED_PART: usize = 32;
 /// How long to wait when the process has no free file descriptor.
 const NO_DESCRIPTOR_PAUSE: Duration = Duration::from_millis(10);
-/// Threads for health checks that read the node's state, and so may have to wait for it.
+/// The maximum number of threads for health checks. A check may block while it reads the node's state.
 const CHECKS_MAX: usize = 8;
-/// How long running requests may continue after the API is told to stop.
+/// When the API shuts down, requests in progress must finish within this time.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Serves until `stopping` turns true or its sender is gone. Blocks its thread.
@@ -153,7 +153,7 @@ impl Dispatch {
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(activity);
         let answering = TowerToHyperService::new(self.router).call(request);
-        // The set is dropped with this future when the client disconnects. That cancels the request.
+        // If the client disconnects, this future is dropped. Dropping its `JoinSet` cancels the request.
         let mut task = JoinSet::new();
         match &*path {
             health::ALIVE => return answering.await.map(|answer| Outgoing::of(answer, exchange)),
@@ -367,7 +367,7 @@ mod tests {
         const ROOM: usize = 64 << 20;
         let room = AnswerRoom::new(ROOM, 16);
         let server = Server::within(RequestLimits { answers: room.clone(), ..RequestLimits::of(256) }).await;
-        // More than the kernel buffers for a client that does not read.
+        // The page must be too large to fit into the kernel's socket buffers.
         let text = "x".repeat(900_000);
         for n in 10..30 {
             let path = format!("/v1/docs/vms/{n}?durability=memory");

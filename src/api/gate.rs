@@ -1,5 +1,6 @@
-//! Every request passes the gate, even if its path is unknown. The gate checks the host and the size of the head. It
-//! counts the answer, adds the session's clock, and answers if a handler panics.
+//! Every request passes the gate, even if its path is unknown. The gate checks the host and the size of the request
+//! head. It records metrics and adds the session's clock to the answer. If a handler panics, the gate answers with an
+//! error.
 
 use std::panic::AssertUnwindSafe;
 use std::time::Instant;
@@ -16,7 +17,7 @@ use super::problem::{Kind, Problem};
 use super::routes::operations;
 use super::serve::Api;
 
-/// An id has at most 512 bytes, and three times as many when encoded. The rest is for parameters.
+/// An id has at most 512 bytes. Percent-encoding can triple this size. The rest of the limit is for parameters.
 const URL_BYTES_MAX: usize = 8 << 10;
 const HEADERS_BYTES_MAX: usize = 32 << 10;
 
@@ -55,7 +56,8 @@ fn admit(api: &Api, request: &Request) -> Result<(), Problem> {
     host::check(api.is_open, request.uri(), request.headers())
 }
 
-/// Returns the label of a metric, from a fixed set. Otherwise clients could create any number of series.
+/// Returns the route label for the metrics. The set of labels is fixed, so that clients cannot create an unlimited
+/// number of time series.
 fn route_of(request: &Request) -> &'static str {
     let matched = request.extensions().get::<MatchedPath>().map(MatchedPath::as_str);
     let operation = matched.and_then(|path| operations().find(|operation| operation.path == path));
@@ -100,7 +102,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let (_running, stopping) = tokio::sync::watch::channel(false);
         let api = Api::new(node(false).await, address, RequestLimits::of(64), stopping);
-        // The compiler must not know that this always panics, or the handler would have no type.
+        // The compiler must not know that the handler always panics, or the handler would have no type.
         let boom = move || async move { assert_eq!(address.port(), 0, "on purpose") };
         let router = axum::Router::new()
             .route("/boom", axum::routing::get(boom))

@@ -10,10 +10,10 @@ use super::problem::{Kind, Problem};
 use crate::contract::{Health, Ready};
 use crate::telemetry::Metrics;
 
-/// The front answers this path itself, however busy the node is.
+/// The thread that accepts connections answers this path itself, even if the node is busy. See `front.rs`.
 pub(super) const ALIVE: &str = "/healthz";
 
-/// Health checks need no permit.
+/// True for the paths of health checks and metrics. Requests for these paths need no permit.
 pub(super) fn is_check(path: &str) -> bool {
     [ALIVE, "/readyz", "/metrics"].contains(&path)
 }

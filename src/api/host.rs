@@ -1,8 +1,9 @@
 //! Refuses requests that were not meant for this API.
 //!
-//! A web page can make a browser send requests to a loopback port. Two checks refuse them. The `Host` must be an
-//! address or a name of this API: a page that rebinds its own name to 127.0.0.1 still sends its own name. The `Origin`,
-//! which browsers add to cross-site writes, must be this API itself.
+//! A web page can make a browser send requests to a loopback port. Two checks refuse such requests. First, the `Host`
+//! must be an address or a name of this API. This check stops DNS rebinding: if an attacker's domain resolves to
+//! 127.0.0.1, the browser still sends that domain as `Host`. Second, an `Origin` header must name this API. Browsers
+//! add this header to cross-site writes.
 
 use std::net::IpAddr;
 
@@ -10,14 +11,14 @@ use axum::http::{HeaderMap, HeaderName, Uri, header};
 
 use super::problem::{Kind, Problem};
 
-/// `is_open` means that the API listens beyond loopback. Then any IP address is accepted as `Host`, because a page can
-/// rebind names, but not addresses.
+/// `is_open` means that the API listens on a non-loopback address. Such an API accepts any IP address as `Host`,
+/// because DNS rebinding works only with names.
 pub(super) fn check(is_open: bool, uri: &Uri, headers: &HeaderMap) -> Result<(), Problem> {
     let host = single(headers, header::HOST)?;
     let Some(host) = host.or(uri.authority().map(|authority| authority.as_str())) else {
         return Err(Problem::new(Kind::BadRequest, "the Host header is missing: HTTP/1.1 requires it"));
     };
-    // A request in absolute form names its host in the URL, too. Both must be right.
+    // A request in absolute form names its host in the URL, too. Check both the URL and the header.
     let target = uri.authority().map_or(host, |authority| authority.as_str());
     if !names_this(is_open, host) || !names_this(is_open, target) {
         let shown: String = host.chars().take(80).collect();
@@ -55,7 +56,7 @@ fn single(headers: &HeaderMap, name: HeaderName) -> Result<Option<&str>, Problem
         .map_err(|_| Problem::new(Kind::BadRequest, format!("the header {name} holds bytes beyond ASCII")))
 }
 
-/// Cuts `:port` off. `None` if the port is malformed.
+/// Removes `:port` from the host. Returns `None` if the port is malformed.
 fn without_port(host: &str) -> Option<&str> {
     let end = match host.strip_prefix('[') {
         Some(rest) => rest.find(']')? + 2,

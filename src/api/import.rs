@@ -1,4 +1,4 @@
-//! `POST /v1/import`: restores documents of a backup, each by itself.
+//! `POST /v1/import`: restores documents from a backup. Each document is restored independently.
 
 use futures::{StreamExt, stream};
 
@@ -13,9 +13,9 @@ use crate::document::Address;
 use crate::domain::capacity;
 use crate::node::{DocumentWrite, Durability, Missing, RestoreError, WriteBody};
 
-/// How many documents wait for a quorum at the same time.
+/// The maximum number of documents that wait for a quorum at the same time.
 const AT_ONCE: usize = 128;
-/// Problems of the node, not of a single document.
+/// These problems affect the whole node, so they make the whole import fail.
 const OF_THE_NODE: [Kind; 5] = [Kind::Internal, Kind::Storage, Kind::StorageFull, Kind::Fenced, Kind::ShuttingDown];
 
 pub(super) fn operations(api: &mut Operations) {
@@ -67,7 +67,7 @@ async fn import(ask: Ask) -> Outcome {
             Err(problem) => refused.push(RefusedDocument { index, document, cause: problem.detail().to_owned() }),
         }
     }
-    // An empty write waits until everything before it is durable.
+    // An empty write waits until all earlier writes are durable.
     ask.node.write(Vec::new(), durability).await?;
     let clock = ask.clock_now();
     let imported = Imported { documents: count - refused.len(), refused, kept, clock: clock.to_string() };

@@ -1,5 +1,5 @@
 //! `/v1/knowledge`: items that agents share. A new item is added even if it repeats or contradicts other items. The
-//! answer lists these items.
+//! answer lists the repeated or contradicted items.
 
 use serde_json::{Map, Value, json};
 

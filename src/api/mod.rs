@@ -1,14 +1,14 @@
-//! Layer 9: one node over HTTP.
+//! Layer 9: the HTTP API of a node.
 //!
 //! Each resource has a file, such as [`docs`]. The file lists its operations as data ([`operation::Operation`]). The
-//! types of a handler say which body it takes and what it answers with. The router, the checks and `/openapi.json`
-//! are all made from these lists ([`routes`]), so they cannot disagree.
+//! signature of a handler defines the types of the request body and of the answer. The router, the checks and
+//! `/openapi.json` are all made from these lists ([`routes`]), so they cannot disagree.
 //!
 //! A request passes [`front`] (its own thread) → [`connection`] (deadlines) → [`gate`] (host and size) → [`operation`]
-//! (parameters, the session's clock, permits) → the handler. Every step answers errors as
+//! (parameters, the session's clock, permits) → the handler. Every step reports errors as
 //! [`Problem`](problem::Problem)s. [`room`] limits what all clients together can use.
 //!
-//! The node decides what a write means, not the API. Start with [`docs`].
+//! The API does not decide what a write means. The node does. To learn this layer, read [`docs`] first.
 
 mod advisor;
 mod agents;
@@ -49,7 +49,7 @@ mod workers;
 #[cfg(test)]
 mod server;
 
-/// Reads bytes as each kind of body.
+/// Passes `bytes` to each parser of request bodies. The fuzzer uses this function.
 #[cfg(any(test, feature = "mutants"))]
 pub fn read_any_body(bytes: &[u8]) {
     let _ = serde_json::from_slice::<wire::Batch>(bytes);

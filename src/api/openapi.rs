@@ -1,4 +1,4 @@
-//! `/openapi.json`: describes the API, from the same lists as the router.
+//! `/openapi.json`: describes the API. The description and the router are built from the same lists of operations.
 
 use crate::ordered::OrderedMap;
 

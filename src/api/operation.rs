@@ -33,10 +33,10 @@ use crate::ordered::OrderedSet;
 pub(super) const CLOCK: HeaderName = HeaderName::from_static("folkmoot-clock");
 const CLOCK_BYTES_MAX: usize = 8 << 10;
 const WAIT_MS_DEFAULT: u64 = 2_000;
-/// The longest wait that a request may ask for: for its session's clock, a lock or a task.
+/// The maximum time that a request may wait for its session's clock, for a lock or for a task.
 pub const WAIT_MS_MAX: u64 = 30_000;
-/// Deadline from the end of the head to the start of the answer. A request may wait for its session's clock (30 s), for
-/// its body (20 s), and then for a lock, a task or the disk (30 s). The rest is time for the voters to answer.
+/// The maximum time between the request head and the start of the answer. It covers the waits for the session's clock
+/// (30 s), for the body (20 s), and for a lock, a task or the disk (30 s). The remaining time is for the voters.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(100);
 
 pub(super) static CONSISTENCY: Parameter = Parameter::one_of(
@@ -58,7 +58,7 @@ pub(super) type Outcome<T = Raw> = Result<T, Problem>;
 /// An operation as data. The router, the checks and the API's description are made from it.
 pub(super) struct Operation {
     pub method: Method,
-    /// In axum's notation; `{*id}` takes the rest of the path.
+    /// The path in axum's notation. `{*id}` matches the rest of the path.
     pub path: &'static str,
     pub id: &'static str,
     pub says: &'static str,
@@ -79,12 +79,12 @@ type HandlerFn = Box<dyn Fn(Ask) -> BoxFuture<'static, Result<Response, Problem>
 /// Collects the operations of all resources.
 pub(super) struct Operations {
     pub all: Vec<Operation>,
-    /// [`Operation::session`] of the operations that are added next.
+    /// Each new operation gets this value as its [`Operation::session`].
     pub session: bool,
 }
 
 impl Operations {
-    /// Adds an operation, such as `GET /v1/vms`. The handler's types say what its body and its answer are.
+    /// Adds an operation, such as `GET /v1/vms`. The handler's signature defines the types of body and answer.
     pub fn on<B, T: Answer, H: Handler<B, T>>(
         &mut self,
         route: &'static str,
@@ -138,12 +138,12 @@ impl Operation {
         self
     }
 
-    /// Takes a JSON body of this type. The handler parses it itself.
+    /// Declares a JSON body of type `T`. The handler must parse the body.
     pub fn body<T: JsonSchema>(&mut self) -> &mut Self {
         self.accepts(&[(JSON, openapi::of::<T>())])
     }
 
-    /// Takes a body of this type, as JSON or as TOML.
+    /// Declares a body of type `T`, as JSON or as TOML.
     pub fn body_or_toml<T: JsonSchema>(&mut self) -> &mut Self {
         let toml = |media| (media, SCHEMA_TEXT);
         self.accepts(&[(JSON, openapi::of::<T>()), toml("application/toml"), toml("text/x-toml")])
@@ -154,7 +154,7 @@ impl Operation {
         self
     }
 
-    /// The form of a [`Raw`] answer in JSON.
+    /// Declares that the [`Raw`] answer is JSON of type `T`.
     pub fn gives<T: JsonSchema>(&mut self) -> &mut Self {
         self.gives_as(JSON, openapi::of::<T>())
     }
@@ -221,7 +221,7 @@ where
 
 /// The answer of a handler that succeeded.
 pub(super) trait Answer {
-    /// Its form in the API's description.
+    /// The schema of the answer in the API's description.
     const SHAPE: Shape;
 
     fn respond(self, ask: &Asked) -> Response;
@@ -305,7 +305,7 @@ impl Asked {
         self.received()?.object()
     }
 
-    /// Answers a write with more than the receipt. `body` makes the answer from the receipt.
+    /// Builds a custom answer to a write. The function `body` turns the receipt into the body of the answer.
     pub fn written_with<T: Serialize>(&self, receipt: Receipt, body: impl FnOnce(contract::Receipt) -> T) -> Raw {
         let clock = self.clock_with(&receipt.token);
         answer(&clock, &body(wire::receipt(receipt, &clock)))
@@ -316,8 +316,8 @@ impl Asked {
         self.body.as_ref().ok_or_else(missing)
     }
 
-    /// Call this before the request waits for other nodes. It gives back the permit, so that a request that only needs
-    /// this node can use it.
+    /// Call this before the request waits for other nodes. The request gives back its permit for local work, so that
+    /// another request can use this permit.
     pub async fn wait_for_others(&self) -> Result<(), Problem> {
         self.turn.enter(&self.api.rooms.others).await
     }
@@ -337,13 +337,13 @@ impl Asked {
         Ok(Duration::from_millis(wait_ms))
     }
 
-    /// The session's clock, advanced to everything that this node has. It covers more than the documents in the answer,
-    /// because the answer also shows which documents do not exist.
+    /// Returns the session's clock, advanced to cover all writes that this node has. Covering only the returned
+    /// documents is not enough, because an answer also shows which documents do not exist.
     pub fn clock_now(&self) -> Token {
         self.clock_with(&self.node.token())
     }
 
-    /// The session's clock after an answer that shows `seen`.
+    /// Returns the session's clock, advanced to cover `seen`.
     pub fn clock_with(&self, seen: &Token) -> Token {
         let mut clock = self.clock.clone();
         clock.merge(seen);
@@ -411,7 +411,7 @@ impl Operation {
             [] => None,
             accepts => Some(body::receive(&parts.headers, body, accepts, &api.rooms.bodies).await?),
         };
-        // Take the permit last. Waiting for a clock or for a slow client must not hold it.
+        // Take the permit last. A request must not hold it while waiting for a clock or for a slow client.
         match params.durability(&DURABILITY) {
             _ if health::is_check(self.path) => {}
             Some(Durability::Replicas(2..)) => turn.enter(&api.rooms.others).await?,
@@ -480,7 +480,7 @@ pub(super) fn clock_of(headers: &HeaderMap) -> Result<Token, Problem> {
     if text.is_empty() { Ok(Token::default()) } else { Ok(text.parse()?) }
 }
 
-/// The decoded pieces of `path` where `template` has names. The router has already matched the two.
+/// Extracts and decodes the path parameters. The router has already checked that `path` matches `template`.
 fn captured(template: &str, path: &str) -> Result<Vec<String>, Problem> {
     let mut pieces = Vec::new();
     let mut rest = path;

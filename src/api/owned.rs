@@ -1,5 +1,5 @@
 //! Some documents can only be changed by dedicated operations, such as those of `folkmoot capacity`. A plain write to
-//! such a document is refused, and the problem names the command to use.
+//! such a document is refused. The error response names the command to use.
 
 use serde_json::{Map, Value};
 
@@ -24,8 +24,8 @@ pub(super) fn guard(node: &Node, write: &DocumentWrite) -> Result<(), Problem> {
     }
 }
 
-/// Returns the field `definition` from a write to a schema, a policy or a model. `None` if the write deletes the
-/// document. Refuses a patch, and recommends the command `instead` in the error.
+/// Returns the field `definition` that a write sets in a schema, a policy or a model. Returns `None` if the write
+/// deletes the document. Refuses a patch. The argument `instead` is the command that the error recommends.
 pub(super) fn definition(write: &DocumentWrite, kind: Kind, instead: &str) -> Result<Option<String>, Problem> {
     let refuse = |what: &str| Problem::new(kind, format!("{} {what}: use {instead}", write.address));
     match &write.body {
@@ -38,7 +38,7 @@ pub(super) fn definition(write: &DocumentWrite, kind: Kind, instead: &str) -> Re
     }
 }
 
-/// Refuses a patch of quorum fields that only the document's own operations may decide.
+/// Refuses a patch of quorum fields if the document has dedicated operations for these fields.
 pub(super) fn guard_decision(address: &Address) -> Result<(), Problem> {
     match address.collection() {
         capacity::COLLECTION => Err(refused(address, "capacity")),
@@ -49,7 +49,8 @@ pub(super) fn guard_decision(address: &Address) -> Result<(), Problem> {
     }
 }
 
-/// Refuses a lock that belongs to a document: the document's own operations take and release it.
+/// Refuses direct use of a lock that belongs to a document, such as a VM. Only the dedicated operations of the document
+/// may acquire and release the lock.
 pub(super) fn guard_lock(name: &str) -> Result<(), Problem> {
     match Address::parse(name) {
         Ok(address) => guard_decision(&address),
@@ -65,7 +66,7 @@ pub(super) async fn define(ask: &Ask, address: Address, definition: Value) -> Ou
     Ok(ask.node.write(vec![write], ask.durability()).await?)
 }
 
-/// Names the place of the error in a schema or a policy.
+/// Builds the problem for an invalid schema or policy. The problem includes the line and column of the error.
 pub(super) fn not_valid(kind: Kind, what: &str, error: &SchemaError) -> Problem {
     let problem = Problem::new(kind, format!("the {what} is not valid, at {error}"));
     problem.with("line", error.line).with("column", error.column)

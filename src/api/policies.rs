@@ -17,7 +17,7 @@ use crate::document::{Address, SchemaError};
 use crate::engine::schemas::POLICIES;
 use crate::node::{DocumentWrite, Node, Receipt};
 
-/// The most policies in one list.
+/// The maximum number of policies in one list.
 const LIST_MAX: usize = 1_000;
 
 pub(super) fn operations(api: &mut Operations) {
@@ -89,7 +89,7 @@ fn fits(node: &Node, name: &str, policy: &Policy) -> Result<(), Problem> {
     Err(Problem::new(Kind::BadPolicy, detail))
 }
 
-/// Checks a policy that a client writes as an ordinary document, because every node reads the policy.
+/// Checks a policy that a client writes as an ordinary document. An invalid policy would affect every node.
 pub(super) fn guard(node: &Node, write: &DocumentWrite) -> Result<(), Problem> {
     if write.address.collection() != POLICIES {
         return Ok(());

@@ -13,10 +13,11 @@ use crate::node::{
 /// The media type of a problem.
 pub const MEDIA_TYPE: &str = "application/problem+json";
 
-/// Makes [`Kind`] from one table: variant, status, name in the `type`, title.
+/// Generates [`Kind`] from a table. The columns are the variant, the HTTP status, the name used in `type`, and the
+/// title.
 macro_rules! kinds {
     ($($kind:ident $status:literal $name:literal $title:literal,)*) => {
-        /// Every kind of problem this API answers with. The `type` is stable: programs match on it.
+        /// The kinds of problems that this API returns. Programs rely on the `type` of a problem, so it never changes.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Kind {
             $($kind,)*
@@ -93,7 +94,7 @@ kinds! {
     StorageFull 507 "storage-full" "The disk is full",
 }
 
-/// Problems that any operation may answer with.
+/// Any operation can return these problems.
 pub(super) const ANY: &[Kind] = &[
     Kind::BadRequest,
     Kind::BadParameter,
@@ -107,14 +108,14 @@ pub(super) const ANY: &[Kind] = &[
     Kind::Busy,
     Kind::TimedOut,
 ];
-/// Problems of operations that take a body.
+/// Operations that take a body can return these problems.
 pub(super) const OF_BODIES: &[Kind] = &[Kind::BadJson, Kind::BodyTimeout, Kind::BodyTooLarge, Kind::MediaType];
-/// Problems of a node that has to write.
+/// Operations that write can return these problems.
 pub(super) const OF_WRITES: &[Kind] = &[Kind::Storage, Kind::StorageFull, Kind::Fenced, Kind::ShuttingDown];
-/// Problems of writes for which the client chooses the durability, besides [`OF_WRITES`].
+/// If the client chooses the durability, a write can return these problems in addition to [`OF_WRITES`].
 pub(super) const OF_DURABLE_WRITES: &[Kind] =
     &[Kind::PreconditionFailed, Kind::BodyTooLarge, Kind::Held, Kind::NotReplicated];
-/// Problems of asking a majority of the voters.
+/// Operations that need a quorum can return these problems.
 pub(super) const OF_QUORUMS: &[Kind] = &[Kind::NoQuorum, Kind::Undecided, Kind::TooNew];
 
 impl Kind {
@@ -131,7 +132,7 @@ impl Kind {
     }
 }
 
-/// A problem: its kind, and a detail that names the cause and what to do.
+/// An error response. Its `detail` explains the cause and tells the user what to do.
 #[derive(Debug, Clone)]
 pub struct Problem {
     kind: Kind,
@@ -153,28 +154,29 @@ impl Problem {
         &self.detail
     }
 
-    /// Adds a member that programs can read, e.g. `field` or `index`.
+    /// Adds a JSON property for programs to read, such as `field` or `index`.
     #[must_use]
     pub fn with(mut self, name: &str, value: impl Into<Value>) -> Self {
         self.members.insert(name.to_owned(), value.into());
         self
     }
 
-    /// Names the write of a batch that failed.
+    /// Records which write of a batch failed.
     #[must_use]
     pub fn at(mut self, index: usize) -> Self {
         self.detail = format!("write {index}: {}", self.detail);
         self.with("index", index)
     }
 
-    /// Sets the session's clock after the answer. For example, the session now knows that a document is missing.
+    /// Sets the session clock that the response carries. An error can reveal state too: for example, it can show that a
+    /// document is missing.
     #[must_use]
     pub fn seen(mut self, clock: Token) -> Self {
         self.seen = Some(clock);
         self
     }
 
-    /// The answer. `instance` is the path that was asked.
+    /// Builds the HTTP response. `instance` is the path of the request.
     pub(super) fn render(&self, instance: &str) -> Response<Body> {
         let mut body = self.members.clone();
         body.insert("type".into(), self.kind.urn().into());
@@ -357,7 +359,8 @@ mod tests {
     #[test]
     fn a_storage_error_says_whether_the_write_was_applied() {
         let said = |error: WriteError| Problem::from(error).detail;
-        // The store's own text describes its disk batch. The problem must describe only the client's write.
+        // The store's error message describes a batch of disk writes. The problem must describe only the client's
+        // write.
         let error = StoreError::Full { cause: "No space left on device".into(), changed: Changed::Nothing };
         let trouble = StorageTrouble { is_full: true, cause: error.cause() };
         let refused = said(WriteError::Storage(trouble.clone()));

@@ -1,4 +1,4 @@
-//! Query parameters. Each operation declares its own, and refuses all others.
+//! Parses query parameters. Each operation declares its parameters and refuses all others.
 
 use crate::ordered::OrderedMap;
 
@@ -6,15 +6,15 @@ use super::problem::{Kind, Problem};
 use crate::engine::consensus::lock::NAME_MAX;
 use crate::node::Durability;
 
-/// The number of items on a page by default.
+/// The default number of items on a page.
 const LIMIT_DEFAULT: u64 = 100;
 const LIMIT_MAX: u64 = 1_000;
 
-/// `NAME_MAX` is the limit for the names of locks, which are the longest names in any list.
+/// Lock names are the longest names in any list. So this parameter uses their length limit, `NAME_MAX`.
 pub(super) static AFTER: Parameter =
     Parameter::text("after", NAME_MAX, "Continue after this item: the `next` of the previous page.");
 
-/// For lists of numbered items, the newest first.
+/// The paging parameter for lists of numbered items. These lists start with the newest item.
 pub(super) static BEFORE: Parameter =
     Parameter::number("before", "Continue before this number: the `next` of the previous page.");
 
@@ -24,7 +24,7 @@ pub(super) static LIMIT: Parameter = Parameter {
     says: "The most items on the page (default 100). A page can have fewer items and still have a `next`.",
 };
 
-/// A query parameter as the API documents and checks it.
+/// The definition of a query parameter. The API uses it for documentation and validation.
 #[derive(Debug)]
 pub(super) struct Parameter {
     pub name: &'static str,
@@ -42,7 +42,7 @@ pub(super) enum Takes {
     Durability,
 }
 
-/// The parameters of one request, checked. Values that were not given are `None`.
+/// The validated parameters of one request.
 #[derive(Debug, Default)]
 pub(super) struct Params {
     values: OrderedMap<&'static str, String>,
@@ -83,7 +83,7 @@ impl Params {
         self.text(parameter)?.parse().ok()
     }
 
-    /// The most items of the page.
+    /// The maximum number of items on the page.
     pub fn limit(&self) -> usize {
         self.integer(&LIMIT).unwrap_or(LIMIT_DEFAULT) as usize
     }
@@ -145,7 +145,7 @@ fn undecodable(name: &str) -> Problem {
     Problem::new(Kind::BadParameter, format!("`{shown}` has percent-escapes that are not UTF-8: encode it as UTF-8"))
 }
 
-/// Percent-decoded text. `None` if an escape is broken or the bytes are not UTF-8.
+/// Decodes percent-encoded text. Returns `None` if an escape is invalid or the bytes are not UTF-8.
 pub(super) fn decoded(text: &str, plus_is_space: bool) -> Option<String> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();

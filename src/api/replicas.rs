@@ -1,4 +1,4 @@
-//! `/v1/replicas`: the incarnations of nodes, and their fences.
+//! `/v1/replicas`: lists and fences replicas.
 
 use super::conflicts::{BY, by};
 use super::operation::{Ask, Operations, Outcome};
@@ -10,7 +10,7 @@ use crate::node::FenceError;
 const DECIDES: &[&[Kind]] = &[OF_WRITES, OF_QUORUMS, &[Kind::NotFound, Kind::BadFence, Kind::WrongState, Kind::Held]];
 
 static OF: Parameter = Parameter::text("of", 256, "Only replicas of this member, by its node id or its name.");
-/// Longest reason for a fence.
+/// The maximum length of the reason for a fence.
 const REASON_BYTES_MAX: usize = 1_024;
 
 pub(super) fn operations(api: &mut Operations) {
@@ -73,8 +73,8 @@ async fn discard(ask: Ask) -> Outcome<Replica> {
     Ok(ask.node.replicas().discard(ask.name(), by, &reason).await?)
 }
 
-/// Checks the reason before the node asks a quorum, because the reason is stored permanently. Returns the name of the
-/// person or program that asks.
+/// Prepares a request to the quorum. Checks the length of the reason, because the reason is stored permanently. Returns
+/// the name of the person or program that sent the request.
 async fn begin<'a>(ask: &'a Ask, reason: &str) -> Result<&'a str, Problem> {
     let by = by(ask.params.text(&BY))?;
     if reason.len() > REASON_BYTES_MAX {

@@ -1,9 +1,9 @@
-//! Rooms limit how much of this node all clients together can use. Each kind of request has a room with a fixed number
-//! of permits. If a room is full, the request is refused and the client may try again. So no kind of request can use up
-//! what the others need.
+//! Limits the resources that clients can use on this node. Each kind of request has its own fixed pool of permits. The
+//! code calls such a pool a *room*. If no permit is free, the request is refused, and the client may try again. So one
+//! kind of request cannot block the other kinds.
 //!
-//! A connection without a permit can be closed to make place for a new one ([`super::front`]). There are fewer permits
-//! than connections, so a health check always finds a place.
+//! To accept a new connection, [`super::front`] may close a connection that holds no permit. There are fewer permits
+//! than connections, so a health check can always connect.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,36 +15,36 @@ use super::body::{BODIES_BYTES_MAX, BodyRoom};
 use super::connection::Activity;
 use super::problem::{Kind, Problem};
 
-/// Connections that may be open at once.
+/// The maximum number of open connections.
 const CONNECTIONS_MAX: usize = 2_048;
-/// Bytes of all answers that are being sent: four of the largest pages.
+/// The maximum total size of the answers that are being sent. It is enough for four pages of the maximum size.
 const ANSWERS_BYTES_MAX: usize = 64 << 20;
-/// An answer up to this size needs no permit, so that small answers get through while large ones are slow.
+/// An answer up to this size needs no permit. So slow readers of large answers cannot block small answers.
 pub(super) const SMALL_ANSWER_BYTES: usize = 64 << 10;
-/// How long a request waits for a permit.
+/// The maximum time that a request waits for a permit.
 const ENTER_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// All rooms of one API.
+/// The resource limits of one API server.
 #[derive(Debug, Clone)]
 pub(super) struct RequestLimits {
     pub connections: usize,
-    /// For requests that only need this node.
+    /// Limits the requests that need only this node.
     pub work: RequestLimit,
-    /// For requests that wait for other nodes: voters, or the disks of replicas.
+    /// Limits the requests that wait for other nodes to vote or to store a write.
     pub others: RequestLimit,
-    /// For requests with a wait: for a lock, for a task, or until this node has caught up with the session.
+    /// Limits the requests that wait for a lock, a task or the session's clock.
     pub patient: RequestLimit,
     pub watches: RequestLimit,
-    /// Bytes of request bodies.
+    /// Limits the total size of request bodies.
     pub bodies: BodyRoom,
     pub answers: AnswerRoom,
-    /// Watches have bytes of their own, so that slow watches do not take them from other answers.
+    /// Watch events have a separate memory budget, so slow watches cannot block other answers.
     pub events: AnswerRoom,
 }
 
 impl RequestLimits {
-    /// Sizes the rooms by the limit of open files. Clients get at most half of the file descriptors. The rest is for
-    /// the node's peers and its store.
+    /// Derives the limits from the number of files that this process may open. Clients get at most half of the file
+    /// descriptors. The rest is for the node's peers and its store.
     pub fn of_this_process() -> Self {
         let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
         let spare = descriptors.map_or(CONNECTIONS_MAX, |most| usize::try_from(most / 2).unwrap_or(usize::MAX));
@@ -57,7 +57,8 @@ impl RequestLimits {
         Self::of(spare.min(CONNECTIONS_MAX))
     }
 
-    /// At most three quarters of the connections can hold a permit. So some can always be replaced.
+    /// At most three quarters of the connections can hold a permit. The server can close the others to accept new
+    /// connections.
     pub fn of(connections: usize) -> Self {
         let share = |sixteenths: usize| (connections * sixteenths / 16).max(1);
         Self {
@@ -78,7 +79,7 @@ impl RequestLimits {
 pub(super) struct RequestLimit {
     free: Arc<Semaphore>,
     max: usize,
-    /// Names the requests that fill the room, for the text of a refusal.
+    /// Describes these requests in the error message that a client gets when no permit is free.
     full: &'static str,
 }
 
@@ -87,7 +88,7 @@ impl RequestLimit {
         Self { free: Arc::new(Semaphore::new(max)), max, full }
     }
 
-    /// Waits up to a second for a permit. Gives a `busy` problem if there is none.
+    /// Waits up to a second for a permit. Returns a `busy` problem if no permit becomes free.
     pub async fn enter(&self) -> Result<OwnedSemaphorePermit, Problem> {
         let entering = tokio::time::timeout(ENTER_TIME_MAX, Arc::clone(&self.free).acquire_owned());
         entering.await.ok().and_then(Result::ok).ok_or_else(|| {
@@ -96,8 +97,8 @@ impl RequestLimit {
     }
 }
 
-/// The permit that a request holds. The connection records whether it has a permit, because the front closes only
-/// connections without one to make place.
+/// The permit that a request holds. The connection records whether it has a permit. When the server must close a
+/// connection to accept a new one, it chooses a connection without a permit.
 #[derive(Debug)]
 pub(super) struct RequestPermit {
     activity: Option<Arc<Activity>>,
@@ -109,7 +110,7 @@ impl RequestPermit {
         Self { activity, room: Mutex::default() }
     }
 
-    /// Gives back the current permit, and waits for one in another room.
+    /// Releases the current permit, and waits for a permit from `room`.
     pub async fn enter(&self, room: &RequestLimit) -> Result<(), Problem> {
         self.leave();
         let permit = room.enter().await?;
@@ -128,11 +129,11 @@ impl RequestPermit {
         }
     }
 
-    /// Runs `undo` if the client closed its connection before the answer. The token in the answer is then lost. Without
-    /// `undo`, the lock or task would stay taken for its whole lease.
+    /// Runs `undo` if the client disconnected before it got the answer. Such a client never learns its fencing token.
+    /// Without `undo`, the lock or task would stay taken for its whole lease.
     pub async fn undo_if_left(&self, undo: impl Future<Output = ()> + Send + 'static) {
         let Some(activity) = self.activity.clone() else { return };
-        // Use another task, because the end of the connection also ends this request.
+        // Spawn a Tokio task, because this request is cancelled when the connection closes.
         let undoing = tokio::spawn(async move {
             if activity.client_left().await {
                 undo.await;
@@ -141,7 +142,7 @@ impl RequestPermit {
         let _ = undoing.await;
     }
 
-    /// Takes the permit out, for an answer that lasts longer than the request, such as a stream.
+    /// Hands the permit to the caller. A stream needs this, because it continues after the request handler returns.
     pub fn take(&self) -> Option<OwnedSemaphorePermit> {
         self.room.lock().take()
     }
@@ -153,12 +154,12 @@ impl Drop for RequestPermit {
     }
 }
 
-/// Bytes of answers that clients have not read yet.
+/// The memory budget for answers that clients have not read yet.
 #[derive(Debug, Clone)]
 pub(super) struct AnswerRoom {
     free: Arc<Semaphore>,
     bytes: usize,
-    /// Every large answer takes at least this many bytes. This limits the number of large answers.
+    /// Every large answer reserves at least this many bytes. This minimum limits the number of large answers.
     least: usize,
 }
 
@@ -167,18 +168,19 @@ impl AnswerRoom {
         Self { free: Arc::new(Semaphore::new(bytes)), bytes, least: (bytes / answers).max(SMALL_ANSWER_BYTES) }
     }
 
-    /// Reserves `len` bytes for an answer. `None` if too few are free. A small answer needs none.
+    /// Reserves `len` bytes for an answer. Returns `None` if too few bytes are free. A small answer needs no
+    /// reservation.
     pub fn take(&self, len: usize) -> Option<Share> {
         if len <= SMALL_ANSWER_BYTES {
             return Some(Share::small(len));
         }
-        // An answer larger than the whole room may be sent alone.
+        // An answer that exceeds the whole budget can still be sent, but only if nothing else is reserved.
         let weight = len.clamp(self.least, self.bytes);
         let taken = Arc::clone(&self.free).try_acquire_many_owned(u32::try_from(weight).ok()?).ok()?;
         Some(Share { len, least: self.least, taken: Some(taken) })
     }
 
-    /// Reserves at most `most` bytes for a page. Each page gets at most a quarter of the free bytes. So pages become
+    /// Reserves up to `most` bytes for a page. Each page gets at most a quarter of the free bytes. So pages become
     /// smaller while clients are slow, and the next client still gets a page.
     pub fn take_page(&self, most: usize) -> Share {
         let quarter = self.free.available_permits() / 4;
@@ -188,10 +190,10 @@ impl AnswerRoom {
     }
 }
 
-/// The bytes reserved for one answer. Dropping this frees them.
+/// The bytes that are reserved for one answer. They are freed when this value is dropped.
 #[derive(Debug)]
 pub(super) struct Share {
-    /// How many bytes the answer may have.
+    /// The maximum size of the answer, in bytes.
     pub len: usize,
     least: usize,
     taken: Option<OwnedSemaphorePermit>,

@@ -1,4 +1,4 @@
-//! The list of all operations, and the router made from it.
+//! Lists all operations, and builds the router from this list.
 
 use std::sync::LazyLock;
 

@@ -19,7 +19,7 @@ use crate::engine::conflicts::SYSTEM;
 use crate::engine::schemas::{COLLECTION, DEFINITION, Origin};
 use crate::node::{DocumentWrite, Receipt};
 
-/// The most declared schemas in one list.
+/// The maximum number of declared schemas in one list.
 const LIST_MAX: usize = 1_000;
 
 pub(super) fn operations(api: &mut Operations) {
@@ -84,7 +84,8 @@ async fn put(ask: Ask) -> Outcome<Receipt> {
     owned::define(&ask, Address::new(COLLECTION, ask.name())?, schema.to_json()).await
 }
 
-/// Invalid JSON or TOML gives a 400. A valid text that is not a schema gives a 422. Both problems name the line.
+/// Returns status 400 if the body is not valid JSON or TOML. Returns status 422 if the body parses but is not a valid
+/// schema. Both errors include the line number.
 fn parse(collection: &str, received: &Received) -> Result<Schema, Problem> {
     let text = received.text()?;
     let schema = if received.media == JSON {
@@ -112,7 +113,7 @@ fn check(collection: &str, schema: &Schema, text: &str) -> Result<(), Problem> {
     check_expressions(schema, text)
 }
 
-/// Checks the expressions of a schema. The problem names the line on which a bad expression begins.
+/// Checks the expressions of a schema. An error includes the line on which the invalid expression begins.
 fn check_expressions(schema: &Schema, text: &str) -> Result<(), Problem> {
     Judge::check(schema).map_err(|bad| {
         let begin = bad.text.lines().next().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Serves the API until it is told to stop.
+//! Starts and stops the API server.
 
 use std::io;
 use std::net::SocketAddr;
@@ -12,15 +12,15 @@ use super::routes::router;
 use crate::node::Node;
 use crate::telemetry::Metrics;
 
-/// The state that all requests share. A cheap handle.
+/// The state that all requests share. It is cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) struct Api {
     pub node: Node,
     pub metrics: Metrics,
-    /// Other hosts can reach this API.
+    /// True if other hosts can reach this API.
     pub is_open: bool,
     pub rooms: RequestLimits,
-    /// Turns true when the API ends. Open streams end, too.
+    /// Becomes true when the API stops. This signal also ends the open streams.
     pub stopping: watch::Receiver<bool>,
 }
 
@@ -32,10 +32,10 @@ impl Api {
     }
 }
 
-/// Serves `node` on `listener` until `shutdown` is ready. Then it takes no new requests, ends the watches, and returns
-/// when the running requests are answered, or after five seconds.
+/// Serves the API of `node` on `listener` until `shutdown` completes. After that, the server accepts no new requests
+/// and ends all watches. It waits up to five seconds for running requests to finish.
 ///
-/// The API has neither tokens nor TLS. Everybody who can reach the port can read and write everything.
+/// The API has neither authentication nor TLS. Everybody who can reach the port can read and write everything.
 pub async fn serve(
     node: Node,
     listener: TcpListener,

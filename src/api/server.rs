@@ -1,4 +1,4 @@
-//! For tests: the API on a real socket, and a client that sends exactly the given bytes.
+//! Test helpers that serve the API on a real socket. The test client sends exactly the given bytes.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -21,10 +21,10 @@ pub(super) struct Server {
     task: JoinHandle<std::io::Result<()>>,
 }
 
-/// Longer than any wait of a test, so that a hang becomes a failure.
+/// This timeout turns a hang into a test failure. It is longer than any expected wait.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A clock with write 7 of a replica that no node here knows.
+/// A clock that contains write 7 of an unknown replica.
 pub(super) const FOREIGN_CLOCK: &str = "AQkJCQkJBw";
 
 /// Starts a node that keeps everything in memory.
@@ -60,7 +60,7 @@ impl Server {
         tokio::time::timeout(PATIENCE, self.task).await.unwrap().unwrap().unwrap();
     }
 
-    /// A request with a JSON body.
+    /// Sends a request with a JSON body.
     pub async fn json(&self, method: &str, path: &str, body: Value) -> Answer {
         self.ask(method, path, &[("content-type", "application/json")], body.to_string().as_bytes()).await
     }
@@ -77,14 +77,14 @@ impl Server {
         send(self.address, bytes).await
     }
 
-    /// A client that has sent `head` (the first line and the headers) and reads nothing yet.
+    /// Connects and sends `head`, which is the request line and the headers. Does not read the answer.
     pub async fn begin(&self, head: &str) -> TcpStream {
         let mut stream = TcpStream::connect(self.address).await.unwrap();
         stream.write_all(head.replace("HOST", &self.address.to_string()).as_bytes()).await.unwrap();
         stream
     }
 
-    /// An open stream of server-sent events.
+    /// Opens a stream of server-sent events.
     pub async fn events(&self, path: &str, headers: &str) -> Events {
         let mut stream = TcpStream::connect(self.address).await.unwrap();
         let head = format!("GET {path} HTTP/1.1\r\nhost: {}\r\n{headers}\r\n", self.address);
@@ -112,7 +112,7 @@ pub(super) async fn ask(
     send(address, &bytes).await.expect("an answer")
 }
 
-/// Sends `bytes`, and reads the answer to the end. `None` if the answer is not HTTP.
+/// Sends `bytes`, and reads the whole answer. Returns `None` if the answer is not HTTP.
 async fn send(address: SocketAddr, bytes: &[u8]) -> Option<Answer> {
     let mut received = Vec::new();
     let exchange = async {
@@ -158,7 +158,7 @@ impl Answer {
             .unwrap_or_else(|error| panic!("{error}: {}", String::from_utf8_lossy(&self.body)))
     }
 
-    /// Asserts a well-formed problem of this kind, and gives its detail.
+    /// Asserts that the answer is a well-formed problem of this kind. Returns its `detail`.
     #[track_caller]
     pub fn problem(&self, kind: &str) -> String {
         let body = self.value();
@@ -180,7 +180,7 @@ pub(super) struct Events {
 pub(super) type SentEvent = (String, String, Value);
 
 impl Events {
-    /// The next event; `None` when the stream ended.
+    /// Returns the next event, or `None` if the stream has ended.
     pub async fn next(&mut self) -> Option<SentEvent> {
         tokio::time::timeout(PATIENCE, self.read()).await.expect("an event, or the end")
     }
@@ -196,7 +196,7 @@ impl Events {
         }
     }
 
-    /// Removes the next complete event from the received text. Skips the frames of the chunked encoding around it.
+    /// Removes the next complete event from the received text. Skips the HTTP chunk headers between events.
     fn take(&mut self) -> Option<SentEvent> {
         let start = self.text.find("event: ")?;
         let end = start + self.text[start..].find("\n\n")?;

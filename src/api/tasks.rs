@@ -1,4 +1,4 @@
-//! `/v1/tasks` and `/v1/queues`: tasks, each with one worker at a time.
+//! `/v1/tasks` and `/v1/queues`: manages tasks. A task has one worker at a time.
 
 use std::time::Duration;
 

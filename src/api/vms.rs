@@ -1,4 +1,4 @@
-//! `/v1/vms`: virtual machines, each run by one worker at a time.
+//! `/v1/vms`: manages virtual machines. A VM runs on one worker at a time.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
-//! `GET /v1/watch`: sends changes as server-sent events, as they become visible at this node.
+//! `GET /v1/watch`: sends a server-sent event whenever a change becomes visible at this node.
 //!
-//! The stream never skips a change silently. Its first event is `ready`, with the position where it starts. Every
-//! change carries a position from which a client can resume. A client that is too slow gets `gap` as the last event.
+//! The stream never skips a change silently. The first event is `ready`, which carries the start position. Every change
+//! carries a position from which a client can resume. A client that is too slow gets `gap` as the last event.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -38,10 +38,10 @@ static SINCE: Parameter = Parameter::text(
 static CONFLICTS: Parameter =
     Parameter::flag("conflicts", "Also report when conflicts begin and end, as `conflict` and `conflict-ended`.");
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
-/// After this time without a change, the stream sends a comment. The comment keeps proxies from closing the stream, and
-/// reveals dead clients.
+/// If nothing changes for this long, the stream sends a comment. The comment keeps proxies from closing the stream. It
+/// also lets the server detect dead clients.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
-/// How long to wait for memory before a large event is built again.
+/// If no memory is free for a large event, the stream waits this long and then tries again.
 const ROOM_PAUSE: Duration = Duration::from_millis(250);
 
 pub(super) fn operations(api: &mut Operations) {
@@ -68,7 +68,7 @@ async fn watch(ask: Ask) -> Outcome {
     let (start, told) = subject.follow(since)?;
     let events = events(subject, start, told, ask.api.rooms.events.clone(), ask.api.stopping.clone());
     let place = ask.turn.take();
-    // This task reads the changes. The front only passes them on.
+    // This task reads the changes. The connection thread only forwards the finished events.
     let (sender, mut receiver) = mpsc::channel(1);
     tokio::spawn(async move {
         let _place = place;
@@ -97,7 +97,7 @@ fn since(ask: &Ask) -> Result<Option<Position>, Problem> {
     Ok(text.map(str::parse).transpose()?)
 }
 
-/// The selection that a client watches.
+/// Describes which changes a client watches.
 struct Subject {
     node: Node,
     prefix: String,
@@ -105,14 +105,15 @@ struct Subject {
 }
 
 impl Subject {
-    /// Returns the changes after `since`, or from now on, and the position where they begin.
+    /// Returns the start position and the stream of later changes. The start is `since`, or by default the newest
+    /// position.
     fn follow(&self, since: Option<Position>) -> Result<(Position, BoxStream<'static, WatchEvent>), WatchError> {
         let start = since.unwrap_or_else(|| self.node.newest_position());
         Ok((start, self.node.watch_all(&self.prefix, Some(start), self.conflicts)?))
     }
 }
 
-/// Turns changes after `start` into events. The stream ends when the API stops, or when it has lost changes.
+/// Turns the changes after `start` into events. The stream ends if it loses changes or if the API stops.
 fn events(
     subject: Subject,
     start: Position,
@@ -145,8 +146,8 @@ fn events(
                 yield Bytes::from_owner(Unsent { event, _share: share });
                 continue;
             }
-            // Slow clients hold the memory for large events. Drop this event, and build it again later from the last
-            // position, so that it uses no memory while it waits.
+            // Slow clients have used up the memory for large events. Drop this event, so that it uses no memory during
+            // the pause. After the pause, resume from the last position and build the event again.
             drop(event);
             tokio::time::sleep(ROOM_PAUSE).await;
             let Ok((_, again)) = subject.follow(Some(last)) else { break };
@@ -157,7 +158,7 @@ fn events(
     }
 }
 
-/// An event, with the memory that it holds until it is sent.
+/// An event and its memory reservation. The reservation lasts until the event is sent.
 struct Unsent {
     event: String,
     _share: Share,
@@ -183,7 +184,7 @@ fn event(Change { position, address, document }: Change) -> String {
     }
 }
 
-/// JSON text contains no line break, so the data fits on one line.
+/// Formats a server-sent event. Compact JSON contains no line break, so the data fits on one line.
 fn named(name: &str, position: Option<Position>, data: &impl Serialize) -> String {
     let id = position.map(|position| format!("id: {position}\n")).unwrap_or_default();
     format!("event: {name}\n{id}data: {}\n\n", wire::text(data))

@@ -9,7 +9,7 @@ use crate::contract::{self, Document, Splice, Verb};
 use crate::document::{Address, Edit};
 use crate::node::{DocumentWrite, IfMatch, Missing, Receipt, Shown, Token, WriteBody};
 
-/// JSON text of an answer. Does not copy the values first. Writing these types as JSON never fails.
+/// Serializes an answer as JSON, without copying its values first. Serialization never fails for the API's types.
 pub(super) fn text(answer: &impl Serialize) -> String {
     serde_json::to_string(answer).unwrap_or_default()
 }
@@ -34,7 +34,7 @@ pub(super) fn receipt(receipt: Receipt, clock: &Token) -> contract::Receipt {
     contract::Receipt { dot, clock: clock.to_string(), durability, version }
 }
 
-/// An operation of a patch that is exactly one edit.
+/// A validated operation of a patch. It contains exactly one edit.
 #[derive(Debug, Deserialize)]
 #[serde(try_from = "contract::Op")]
 pub(super) struct Op(pub Edit);
@@ -78,7 +78,7 @@ impl<const MAX: usize> Indexed<Op, MAX> {
 
 pub(super) type Batch = contract::Batch<BatchWrite>;
 
-/// A checked write of a batch. `upsert` is `None` if the parameter of the request applies.
+/// A validated write of a batch. If `upsert` is `None`, the request's `upsert` parameter applies.
 #[derive(Debug, Deserialize)]
 #[serde(try_from = "contract::BatchWrite<Op>")]
 pub(super) struct BatchWrite {

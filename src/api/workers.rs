@@ -1,4 +1,4 @@
-//! `/v1/workers` and `/v1/assign`: workers, and which of them fit a piece of work.
+//! `/v1/workers` and `/v1/assign`: manages workers, and finds suitable workers for a piece of work.
 
 use super::operation::{Ask, Operations, Outcome};
 use super::problem::{Kind, OF_WRITES, Problem};
@@ -17,7 +17,7 @@ static STATUS: Parameter = Parameter::one_of(
 static ACTIVE: Parameter =
     Parameter::flag("active", "Only workers that accept work and are alive by this node's clock.");
 static LABELS: Parameter = Parameter::text("labels", 4_096, "Only workers with these labels: `zone=eu,disk=ssd`.");
-/// The most workers in one answer of `/v1/assign`.
+/// The maximum number of workers in one answer of `/v1/assign`.
 const CANDIDATES_MAX: usize = 1_000;
 
 pub(super) fn operations(api: &mut Operations) {

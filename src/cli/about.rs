@@ -23,7 +23,7 @@ Examples:
   folkmoot config show --origin
   FOLKMOOT_STORE=redb folkmoot config show --origin --name w7 --json")]
 pub struct ShowArgs {
-    /// Also print the source of each value: a flag, a variable, a file and its line, or the default
+    /// Also print the source of each value: a flag, an environment variable, a line of a file, or the default
     #[arg(long)]
     origin: bool,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! `advisor`: learns from decisions on conflicts, and suggests one.
+//! `advisor`: learns from past decisions, and suggests how to resolve a conflict.
 
 use clap::Subcommand;
 use serde::Serialize;
@@ -14,8 +14,9 @@ use crate::terminal::output::{Block, Output, many, word};
 
 /// Suggest how to resolve conflicts, based on past decisions.
 ///
-/// The advisor suggests a strategy for a new conflict, or abstains. If the resolver of a field is `advisor`, the
-/// suggestion resolves the conflict. For other fields it is only shown next to conflicts that wait for a person.
+/// For a new conflict, the advisor suggests a strategy or gives no advice. If the resolver of a field is `advisor`, the
+/// suggestion resolves the conflict. For other fields, the suggestion is only displayed. You see it next to conflicts
+/// that a person must resolve.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
@@ -33,11 +34,11 @@ pub enum AdvisorCommand {
     Show,
     /// Train a model on all recorded decisions, and use it at all nodes
     Train {
-        /// Your name, for the record [default: $USER]
+        /// The name to record as the author of the model [default: $USER]
         #[arg(long)]
         by: Option<String>,
     },
-    /// Show how accurate the advice is on decisions that were not in the training
+    /// Show the accuracy of the advice, measured on decisions that were not used for training
     Eval,
     /// Show the advice on a conflict, and the reasons for it
     Explain {

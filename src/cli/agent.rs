@@ -13,7 +13,7 @@ use crate::terminal::output::{Output, word};
 /// Manage the agents of a task, and send messages between them.
 ///
 /// Every write of an agent is also a heartbeat. An agent that is silent for 15 s counts as gone. Messages have the same
-/// order on every node. The last 256 of each agent are kept.
+/// order on every node. The last 256 messages of each agent are kept.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
@@ -43,7 +43,7 @@ pub enum AgentCommand {
         /// The new role: any text
         #[arg(long)]
         role: Option<String>,
-        /// Keys to change; null removes a key
+        /// The keys to change, as a JSON object. The value null removes a key
         #[arg(long, value_name = "JSON", default_value = "{}")]
         data: String,
     },
@@ -53,18 +53,18 @@ pub enum AgentCommand {
     Send {
         /// The task
         task: String,
-        /// The agent that sends it
+        /// The agent that sends the message
         from: String,
-        /// The message: JSON if it is valid JSON, else text
+        /// The message. If it is not valid JSON, it is sent as text
         body: String,
         /// The receiver [default: all agents of the task]
         #[arg(long, value_name = "AGENT")]
         to: Option<String>,
-        /// An id of your own. With it you can safely send the message again if no answer came
+        /// A message id that you choose. If you get no answer, you can safely send the message again with the same id
         #[arg(long)]
         id: Option<String>,
     },
-    /// List the messages to an agent, and the messages of other agents to all
+    /// List the messages for an agent, including broadcasts from other agents
     Inbox {
         #[command(flatten)]
         agent: AgentArgs,
@@ -105,10 +105,10 @@ pub struct AgentArgs {
 
 #[derive(Debug, Args)]
 pub struct PageArgs {
-    /// Continue after this position. The previous command printed it
+    /// Continue after this position. Use the position that the previous call printed
     #[arg(long, value_name = "PLACE")]
     since: Option<String>,
-    /// The most messages to list
+    /// The maximum number of messages to list
     #[arg(long, default_value_t = 100)]
     limit: u64,
 }
@@ -164,8 +164,8 @@ pub async fn agent(Ask { api, command }: Ask<AgentCommand>, output: Output) -> R
     }
 }
 
-/// Warns if the agent has not joined the task, because its name may be misspelt. Without a name, warns if the task has
-/// no agents. This is not an error: an agent can still join.
+/// Warns if the agent has not joined the task, because its name may be misspelt. If `name` is `None`, the function
+/// warns about a task without agents. Neither case is an error, because an agent can join later.
 async fn say_if_unknown(agents: AgentClient<'_>, task: &str, name: Option<&str>, output: Output) {
     let Ok(known) = agents.list(task).await else { return };
     if !known.items.iter().any(|known| name.is_none_or(|name| known.agent == name)) {
@@ -180,7 +180,7 @@ fn line(agent: &Agent) -> String {
     format!("{}\t{there}\t{}\t{}", word(&agent.agent), text(&agent.role), text(&agent.state))
 }
 
-/// Prints one page, and the place to continue after.
+/// Prints one page of messages. Also prints the position from which the user can continue.
 fn show(read: &Messages, output: Output) -> Result<(), Error> {
     if output.json {
         return output.compact(read);

@@ -1,4 +1,4 @@
-//! The commands, and the function that runs each.
+//! Defines the commands, and calls the function of the chosen command.
 
 use std::process::ExitCode;
 
@@ -64,8 +64,8 @@ enum Command {
     Replay(replay::ReplayArgs),
     /// Show the cluster as this node sees it.
     ///
-    /// Shows the members and their state, how many of this node's writes each of them has, digests, counts and alerts.
-    /// Also shows whether the network is split.
+    /// Shows the state of each member, and how many of this node's writes the member has. Also shows digests, the
+    /// amount of data, alerts, and whether the network is split.
     Status(ApiArg),
     Get(read::GetArgs),
     Ls(read::LsArgs),
@@ -74,11 +74,11 @@ enum Command {
     /// Delete a document.
     Del(write::WriteArgs),
     Incr(write::IncrArgs),
-    /// Add elements to a set. An add wins over a concurrent remove. Creates the document and the set if they are
-    /// missing.
+    /// Add elements to a set. If an element is added and removed concurrently, it stays in the set. A missing document
+    /// or set is created.
     ///
-    /// If no schema declares the field, a list becomes a set: its elements are sorted, and duplicates are removed. To
-    /// append to a list, use `patch --json-patch` with the path `/FIELD/-`.
+    /// If the field holds a list and no schema declares the field, the list becomes a set. Its elements are sorted, and
+    /// duplicates are removed. To append to a list, use `patch --json-patch` with the path `/FIELD/-`.
     #[command(after_long_help = "\
 Examples:
   folkmoot add vms/vm-1 labels gpu eu

@@ -11,8 +11,8 @@ use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Output, Text};
 
-// A command with subcommands that ask a node. This is not a doc comment, because clap would print it as the help of
-// every such command. `command` must be the last field: clap takes the help from the type of the last field.
+// A command whose subcommands send requests to a node. This is not a doc comment, because clap would print it as the
+// help of every such command. `command` must be the last field: clap takes the help from the type of the last field.
 #[derive(Debug, Args)]
 pub struct Ask<C: Subcommand> {
     #[command(flatten)]
@@ -27,7 +27,7 @@ pub struct Id {
     pub id: String,
 }
 
-/// A hold on a lock, a VM or a task.
+/// Identifies a lock, a VM or a task that the caller holds.
 #[derive(Debug, Args)]
 pub struct HoldArgs {
     /// The id or the name
@@ -40,7 +40,7 @@ pub struct HoldArgs {
 /// A worker's claim on a VM or a task.
 #[derive(Debug, Args)]
 pub struct ClaimArgs {
-    /// The worker that gets it
+    /// The worker that gets the lease
     #[arg(long)]
     pub worker: String,
     /// The length of the lease
@@ -64,7 +64,7 @@ pub fn lease(state: Option<LeaseState>) -> &'static str {
 }
 
 impl Output {
-    /// Prints an answer as JSON, or as the text that `text` makes of it.
+    /// Prints an answer as JSON or as plain text. The closure `text` produces the plain text.
     pub fn answer<A: Serialize, T: Text>(self, answer: A, text: impl FnOnce(&A) -> T) -> Result<(), Error> {
         self.either(&answer, || text(&answer))
     }
@@ -87,7 +87,7 @@ impl Output {
     }
 }
 
-/// Reads all pages of a list. `page` takes the position to continue after.
+/// Reads all pages of a list. The closure `page` fetches the page after a given position.
 pub async fn each<I>(
     mut page: impl AsyncFnMut(Option<String>) -> Result<Page<I>, client::Error>,
     mut show: impl FnMut(I) -> Result<(), Error>,

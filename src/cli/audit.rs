@@ -1,4 +1,4 @@
-//! `audit`: the record of what a node found and decided, and checks that nobody changed it.
+//! `audit`: reads the record of what a node found and decided. Also verifies that nobody changed this record.
 
 mod verify;
 
@@ -22,8 +22,8 @@ use crate::terminal::output::{Block, Output, Table, many, word};
 /// Read and verify the audit.
 ///
 /// Each node records the conflicts that it found, how they were resolved, and who changed policies and members. The
-/// records form a chain. Nodes store each other's signed heads of the chain (anchors), so a later change of a record is
-/// detected.
+/// records form a chain. Each node signs the newest record of its chain, and the other nodes store this signature.
+/// Such a signature is called an anchor. Anchors reveal if somebody changes a record later.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
@@ -39,24 +39,24 @@ Examples:
 
 Exit code 8: somebody changed the chain (verify, import).")]
 pub enum AuditCommand {
-    /// Print the last records, then new ones as they come
+    /// Print the most recent records, and keep printing new records
     Tail {
-        /// The number of last records to print
+        /// The number of recent records to print
         #[arg(short = 'n', long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(..=PAGE))]
         lines: u64,
-        /// Print the last records and exit
+        /// Print the most recent records and exit
         #[arg(long)]
         once: bool,
     },
     /// Print the records that meet every condition
     Query {
-        /// Only records of this conflict: its id, or at least its first 4 digits
+        /// Only records of this conflict. Give its id, or at least the first 4 digits of the id
         #[arg(long, value_name = "ID")]
         conflict: Option<String>,
         /// Only records of this document, as in vms/vm-1
         #[arg(long)]
         document: Option<String>,
-        /// Only records of documents whose names start with this, as in vms/
+        /// Only records of documents whose names start with this prefix, such as vms/
         #[arg(long)]
         prefix: Option<String>,
         /// Only records of this field
@@ -73,7 +73,7 @@ pub enum AuditCommand {
         /// Print the newest records first
         #[arg(long)]
         newest: bool,
-        /// The most records to print
+        /// The maximum number of records to print
         #[arg(long)]
         limit: Option<u64>,
         /// Read the imported audit of another node, given by its id
@@ -82,28 +82,29 @@ pub enum AuditCommand {
     },
     /// Look for records that were deleted, edited, reordered or cut off
     Verify {
-        /// The file of an exported chain. It is checked against the anchors in the file and on the node [default: check
+        /// A file with an exported chain. The check uses both the file's anchors and the node's anchors [default: check
         /// the node's own chain]
         file: Option<PathBuf>,
-        /// Ask no node. This proves only that the file is consistent: its author could have changed all of it
+        /// Do not contact a node. The check then proves only that the file is consistent. Its author could have
+        /// rewritten the whole file
         #[arg(long, requires = "file")]
         offline: bool,
         /// Read the imported audit of another node, given by its id
         #[arg(long, conflicts_with = "file")]
         node: Option<String>,
-        /// Require that the chain reaches the newest known anchor of its node. Without this option, an older copy is
+        /// Fail if the chain ends before its newest known anchor. Without this option, an older copy of the chain is
         /// accepted
         #[arg(long, conflicts_with = "offline")]
         complete: bool,
     },
-    /// Show the fields with the most conflicts, recurring conflicts, and who resolves them
+    /// Show which fields have the most conflicts, which conflicts recur, and how conflicts are resolved
     Patterns(Period),
     /// List the changes for which the audit also describes the state before the change
     ///
-    /// The column `clock` says how exactly the earlier state is known. `exact`: the record has the clock of that state.
-    /// `time only`: the record only has the time when this node wrote it.
+    /// The column `clock` shows how precisely the earlier state is known. `exact` means that the record has the clock
+    /// of that state. `time only` means that only the time of the record is known.
     RollbackPoints {
-        /// The most records to print
+        /// The maximum number of records to print
         #[arg(long, default_value_t = 100)]
         limit: u64,
     },
@@ -122,10 +123,10 @@ pub enum AuditCommand {
 
 #[derive(Debug, Args)]
 pub struct Period {
-    /// Only records since this time: milliseconds since 1970, or an age, as in 10m
+    /// Only records since this time. Give milliseconds since 1970, or an age such as 10m
     #[arg(long, value_name = "MS", value_parser = moment)]
     since_ms: Option<u64>,
-    /// Only records before this time: milliseconds since 1970, or an age, as in 2h
+    /// Only records before this time. Give milliseconds since 1970, or an age such as 2h
     #[arg(long, value_name = "MS", value_parser = moment)]
     until_ms: Option<u64>,
 }
@@ -147,7 +148,7 @@ fn moment(text: &str) -> Result<u64, String> {
 
 /// `tail` asks for new records at this interval.
 const TAIL_EVERY: Duration = Duration::from_secs(1);
-/// The most records that a node gives at once.
+/// The maximum number of records that a node returns in one answer.
 const PAGE: u64 = 1_000;
 
 pub async fn audit(Ask { api, command }: Ask<AuditCommand>, output: Output) -> Result<(), Error> {
@@ -194,7 +195,7 @@ async fn tail(client: &Client, lines: u64, once: bool, output: Output) -> Result
     let mut newest = client.audit().records(&last).await?.items;
     newest.reverse();
     head(output)?;
-    // With `-n 0`, the last record only says where new ones start.
+    // With `-n 0`, the last record is not printed. Its index is still needed to find the new records.
     newest.iter().take(lines as usize).try_for_each(|record| show(record, output))?;
     let mut next = newest.last().map_or(0, |record| record.index + 1);
     if once {
@@ -222,7 +223,7 @@ async fn print(client: &Client, mut asked: AuditQuery, mut left: u64, output: Ou
             show(record, output)?;
             left -= 1;
         }
-        // The node returned the whole id. Use it for the next pages, so that the node need not search for it again.
+        // The node returned the full conflict id. Use it for the next pages, to avoid another search by prefix.
         asked.conflict = page.conflict.or(asked.conflict);
         asked.after = page.next;
         if asked.after.is_none() {

@@ -1,4 +1,4 @@
-//! `capacity`: the limits of workers, and what is placed on them.
+//! `capacity`: manages the resource limits and reservations of workers.
 
 use clap::{Args, Subcommand};
 
@@ -8,7 +8,8 @@ use crate::domain::capacity::Amounts;
 use crate::terminal::exit::Error;
 use crate::terminal::output::Output;
 
-/// Reserve capacity on workers. The limits hold even if both sides of a network partition reserve at the same time.
+/// Reserve capacity on workers. The limits are enforced even if both sides of a network partition make
+/// reservations.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
@@ -48,13 +49,13 @@ pub enum CapacityCommand {
         /// The name of the reservation, as in vms/7
         thing: String,
     },
-    /// Give back the part of this node's right that it does not use
+    /// Give back the unused part of this node's right to a worker's capacity
     GiveBack(WorkerArg),
     /// Take back the rights of a replica that is gone. Needs a quorum
     Reclaim {
         /// The worker
         worker: String,
-        /// The replica, as `folkmoot replica ls` names it
+        /// The replica's id, as shown by `folkmoot replica ls`
         replica: String,
     },
     /// Show a worker
@@ -116,7 +117,7 @@ fn line(Capacity { worker, used, limits, .. }: &Capacity) -> String {
     format!("{worker}\t{}\tof {}", list_of(used), list_of(limits))
 }
 
-/// `cpus=2 memory_mb=512`.
+/// Formats amounts as `cpus=2 memory_mb=512`.
 fn list_of(amounts: &Amounts) -> String {
     let text = amounts.iter().map(|(resource, amount)| format!("{resource}={amount}")).collect::<Vec<_>>().join(" ");
     if text.is_empty() { "nothing".to_owned() } else { text }

@@ -1,7 +1,7 @@
 //! Reads a node's settings from flags, `FOLKMOOT_*` variables, `folkmoot.toml` and defaults, in this order of priority.
 //!
-//! Each value remembers its source, for errors and for `config show --origin`. Unknown keys are errors, so that a
-//! misspelt key does not go unnoticed.
+//! The source of each value is recorded. Error messages and `config show --origin` show this source. Unknown keys are
+//! errors, so that the user notices a misspelt key.
 
 use std::path::{Path, PathBuf};
 
@@ -14,7 +14,7 @@ use crate::terminal::exit::Error;
 
 const FILE_DEFAULT: &str = "folkmoot.toml";
 const VARIABLE_PREFIX: &str = "FOLKMOOT_";
-/// Variables of this program that are not settings of a node.
+/// This program uses these environment variables, but they are not settings of a node.
 const OTHER_VARIABLES: [&str; 2] = ["FOLKMOOT_CONFIG", "FOLKMOOT_TRACES"];
 /// Kubernetes sets these variables in every pod if a service is called `folkmoot`.
 const FOREIGN_PREFIXES: [&str; 2] = ["FOLKMOOT_SERVICE_", "FOLKMOOT_PORT"];
@@ -63,7 +63,7 @@ pub fn defaults(host_name: &str, data_dir: &Path) -> Layer {
     DEFAULTS.into_iter().map(given).collect()
 }
 
-/// Reads `FOLKMOOT_*`. Lists are separated by commas; an empty variable counts as not set.
+/// Reads the `FOLKMOOT_*` variables. Commas separate the items of a list. An empty variable counts as not set.
 pub fn from_variables(variables: &[(String, String)]) -> Result<Layer, Error> {
     let mut layer = Layer::new();
     for (name, value) in variables {
@@ -81,7 +81,7 @@ pub fn from_variables(variables: &[(String, String)]) -> Result<Layer, Error> {
     Ok(layer)
 }
 
-/// Reads a TOML file of top-level keys.
+/// Reads a TOML file. All keys must be at the top level.
 pub fn from_file(path: &Path, text: &str) -> Result<Layer, Error> {
     let origin = |at: usize| format!("{}:{}", path.display(), line_of(text, at));
     let wrong = |at: usize, cause: String| Error::Usage(format!("{}: {cause}", origin(at)));
@@ -141,7 +141,8 @@ fn host_name() -> String {
     sysinfo::System::host_name().ok().filter(|name| !name.is_empty()).unwrap_or_else(|| String::from("node"))
 }
 
-/// `/var/lib/folkmoot` for root, else `$XDG_DATA_HOME/folkmoot`, else `~/.local/share/folkmoot`.
+/// The user root gets `/var/lib/folkmoot`. Other users get `$XDG_DATA_HOME/folkmoot`, or `~/.local/share/folkmoot` if
+/// this variable is not set.
 fn data_dir_default() -> PathBuf {
     if rustix::process::geteuid().is_root() {
         return PathBuf::from("/var/lib/folkmoot");

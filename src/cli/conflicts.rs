@@ -17,8 +17,8 @@ use crate::terminal::output::{Output, Table, word, word_of};
 
 /// List and resolve conflicts, and undo decisions.
 ///
-/// A conflict means that values were written concurrently, or that a rule of a schema is violated. Conflicts that a
-/// resolver settled are listed, too, because you can restore the overruled values.
+/// A conflict means that values were written concurrently, or that a rule of a schema is violated. The list also
+/// includes automatically resolved conflicts, because you can restore their overruled values.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
@@ -49,11 +49,11 @@ pub enum ConflictsCommand {
         /// Only conflicts whose newest value is at least this old
         #[arg(long, value_name = "MS")]
         older_than_ms: Option<u64>,
-        /// End with exit code 5 if any of them waits for a decision
+        /// Exit with code 5 if any listed conflict waits for a decision
         #[arg(long)]
         check: bool,
     },
-    /// Show a conflict, or how it ended
+    /// Show a conflict. If it has ended, show its outcome
     Show {
         /// The conflict's id, or its first digits
         id: String,
@@ -62,10 +62,10 @@ pub enum ConflictsCommand {
     Resolve {
         /// The conflict's id, or its first digits
         id: String,
-        /// Take the sibling with this dot
+        /// Choose the sibling that has this write id (dot)
         #[arg(long, value_name = "DOT", conflicts_with_all = ["value", "resolver"])]
         choose: Option<String>,
-        /// Write this value: JSON if it is valid JSON, else text
+        /// Write this value. If it is not valid JSON, it is written as text
         #[arg(long, conflicts_with = "resolver")]
         value: Option<String>,
         /// Write the result of this resolver
@@ -74,7 +74,7 @@ pub enum ConflictsCommand {
         /// Show what would be written, and write nothing
         #[arg(long)]
         preview: bool,
-        /// Your name, for the record [default: $USER]
+        /// The name to record as the author of this change [default: $USER]
         #[arg(long)]
         by: Option<String>,
     },
@@ -82,19 +82,19 @@ pub enum ConflictsCommand {
     Reopen {
         /// The conflict's id, or its first digits
         id: String,
-        /// Your name, for the record [default: $USER]
+        /// The name to record as the author of this change [default: $USER]
         #[arg(long)]
         by: Option<String>,
     },
     /// Restore an overruled value, as a new write
     Undo {
-        /// The conflict, or the dot of the value
+        /// The conflict's id, or the write id (dot) of the value to restore
         #[arg(value_name = "ID|DOT")]
         id: String,
-        /// The dot of the value, if several were overruled
+        /// The write id (dot) of the value to restore. Use it if several values were overruled
         #[arg(long, value_name = "DOT")]
         dot: Option<String>,
-        /// Your name, for the record [default: $USER]
+        /// The name to record as the author of this change [default: $USER]
         #[arg(long)]
         by: Option<String>,
     },
@@ -103,7 +103,7 @@ pub enum ConflictsCommand {
         /// Only values of this document
         #[arg(value_name = "DOCUMENT")]
         document: Option<Address>,
-        /// The most values to list
+        /// The maximum number of values to list
         #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=1_000))]
         limit: u64,
     },
@@ -187,7 +187,7 @@ async fn list(client: &Client, mut filter: ConflictFilter, check: bool, output: 
     }
 }
 
-/// The field, or the violated rule.
+/// Returns the name of the conflicting field or of the violated rule.
 fn place(conflict: &Conflict) -> &str {
     conflict.field.as_deref().or(conflict.rule.as_deref()).unwrap_or_default()
 }
@@ -199,9 +199,9 @@ fn wrote(done: &Resolved) -> String {
     format!("{verb} {} to {} of {}", done.value, word(field), word(&done.conflict.document))
 }
 
-/// Hexadecimal digits of a whole id.
+/// The number of hexadecimal digits in a full id.
 const ID_LEN: usize = 32;
-/// Fewer digits match too many conflicts.
+/// The minimum length of a shortened id. A shorter prefix would match too many conflicts.
 const PREFIX_LEN_MIN: usize = 4;
 /// An error about an ambiguous prefix names at most this many ids.
 const CANDIDATES_MAX: usize = 8;
@@ -211,12 +211,13 @@ const CANDIDATES_MAX: usize = 8;
 pub(super) enum IdSource {
     /// Conflicts that exist now.
     Listed,
-    /// Conflicts with a note of a decision.
+    /// Conflicts for which a decision was recorded.
     Decided,
 }
 
-/// Completes an id from its first digits. The first place with a match decides. Text without a match, and text that is
-/// not hexadecimal (such as a dot), is returned for the node to check.
+/// Expands a shortened id to the full id. Searches `places` in order, and stops at the first place that has a match.
+/// Returns the input itself if nothing matches or if the input is not hexadecimal (a write id, for example). The node
+/// validates such input later.
 pub(super) async fn whole(client: &Client, typed: &str, places: &[IdSource]) -> Result<String, Error> {
     let is_hex = !typed.is_empty() && typed.bytes().all(|b| b.is_ascii_hexdigit());
     if typed.is_empty() {
@@ -241,13 +242,13 @@ pub(super) async fn whole(client: &Client, typed: &str, places: &[IdSource]) -> 
     Ok(prefix)
 }
 
-/// Returns ids with this prefix, and their documents. The limit is one above [`CANDIDATES_MAX`], so that the error
-/// message can say that there are more.
+/// Returns the ids that have this prefix, each with its document. Fetches one id more than [`CANDIDATES_MAX`], so that
+/// the error message can say whether more ids match.
 async fn candidates(client: &Client, prefix: &str, place: IdSource) -> Result<Vec<(String, String)>, Error> {
     let limit = CANDIDATES_MAX + 1;
     let mut found: Vec<(String, String)> = match place {
         IdSource::Listed => {
-            // The ids that start with the prefix are the first ids after the prefix.
+            // The list is sorted by id. So a page that starts after the prefix has the matching ids first.
             let filter = ConflictFilter { after: Some(prefix.to_owned()), ..ConflictFilter::default() };
             let page = client.conflicts().list(&filter, limit).await?;
             let about = |of: &Conflict| format!("{} {}", word(&of.document), word(self::place(of)));

@@ -1,4 +1,4 @@
-//! Runs a node with its API until it is told to stop.
+//! Runs a node and its API server.
 
 use std::fs::File;
 use std::io::Read;
@@ -18,18 +18,19 @@ use crate::net::{is_open, parse_swarm_key};
 use crate::node::{Builder, Node, NodeSettings, Ready, RunError};
 use crate::ordered::OrderedSet;
 
-/// A joining node waits this long for a refusal before it reports that it is ready.
+/// The time to wait for the cluster to accept or refuse this node. After the wait, the node reports that it is ready.
 const REFUSAL_WAIT: Duration = Duration::from_millis(1_500);
 
-/// Orders for a running node. Only the newest one counts.
+/// Commands for a running node. The node acts only on the newest value.
 #[derive(Debug, Clone, Default)]
 pub struct Orders {
     pub stop: bool,
-    /// Settings from a reload.
+    /// The new settings, if they were reloaded.
     pub settings: Option<NodeSettings>,
 }
 
-/// Runs a node until it is told to stop, leaves its cluster, or is refused as a member. Calls `ready` once it serves.
+/// Runs a node until it gets a stop command, leaves its cluster, or is refused as a member. Calls `ready` when the API
+/// accepts requests.
 pub async fn run(
     Config { settings, given }: Config,
     ready: impl FnOnce(&Ready) + Send,
@@ -77,7 +78,7 @@ pub async fn run(
                     Ok(Orders { stop: false, settings: new }) => {
                         new.iter().for_each(|new| reload(&node, &settings, new));
                     }
-                    // The sender is gone, so no more orders can arrive.
+                    // Either a stop was requested, or the sender is gone and no more commands can arrive.
                     Ok(_) | Err(_) => break Ok(()),
                 }
             }
@@ -91,8 +92,8 @@ pub async fn run(
     outcome
 }
 
-/// Many systems start a process with a limit of 1,024 file descriptors, but allow it to raise the limit. Clients, peers
-/// and the store share them.
+/// Clients, peers and the store all need file descriptors. Many systems start a process with a limit of 1,024, but
+/// allow the process to raise this limit.
 fn raise_descriptor_limit() {
     let limit = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
@@ -101,7 +102,7 @@ fn raise_descriptor_limit() {
 }
 
 /// Applies the new key and the new list of allowed nodes. Logs which settings now apply, and which need a restart.
-/// `started` are the settings that the node was started with.
+/// `started` contains the settings from the start of the node.
 fn reload(node: &Node, started: &NodeSettings, new: &NodeSettings) {
     let (key, allowed) = match (swarm_key(new), allowed(new)) {
         (Ok(key), Ok(allowed)) => (key, allowed),
@@ -128,7 +129,7 @@ fn reload(node: &Node, started: &NodeSettings, new: &NodeSettings) {
     }
 }
 
-/// The changed settings that need a restart.
+/// Returns the keys of the settings that have changed and need a restart.
 fn changed(started: &NodeSettings, new: &NodeSettings) -> Vec<String> {
     let values = |settings: &NodeSettings| serde_json::to_value(settings).unwrap_or_default();
     let (started, new) = (values(started), values(new));
@@ -163,7 +164,7 @@ fn swarm_key(settings: &NodeSettings) -> Result<Option<[u8; 32]>, RunError> {
     settings.psk.as_deref().map(read_swarm_key).transpose()
 }
 
-/// No swarm key is longer than this.
+/// The maximum size of a swarm key file.
 const KEY_FILE_BYTES_MAX: u64 = 4 << 10;
 
 fn read_swarm_key(path: &Path) -> Result<[u8; 32], RunError> {
@@ -182,7 +183,7 @@ fn read_swarm_key(path: &Path) -> Result<[u8; 32], RunError> {
     parse_swarm_key(&text).map_err(|error| RunError::Settings(format!("{shown}: {error}")))
 }
 
-/// The nodes that may connect. `None`: every node that has the key.
+/// Returns the nodes that may connect. `None` means that every node with the key may connect.
 fn allowed(settings: &NodeSettings) -> Result<Option<OrderedSet<NodeId>>, RunError> {
     let nodes = settings.allow.iter().map(|text| text.parse::<NodeId>().map_err(|error| wrong(&error)));
     Ok(Some(nodes.collect::<Result<OrderedSet<NodeId>, _>>()?).filter(|nodes| !nodes.is_empty()))

@@ -14,8 +14,9 @@ use crate::terminal::exit::Error;
 /// The largest body that a node accepts.
 const BODY_BYTES_MAX: u64 = 8 << 20;
 
-/// Parses a value: JSON if it is valid JSON, else a string. `5` is a number; `"5"` and `five` are strings. Invalid JSON
-/// that starts like an object or a list is an error, because it is probably a typing error.
+/// Parses the text as JSON. Text that is not valid JSON becomes a string. So `5` is a number, but `"5"` and `five` are
+/// strings. There is one exception: text that starts like an object or a list must be valid JSON. This rule catches
+/// typing errors.
 pub fn value(text: &str) -> Result<Value, Error> {
     let meant_json = ["{", "[{", "[[", "[\""].iter().any(|start| text.starts_with(start));
     match serde_json::from_str(text) {
@@ -28,7 +29,7 @@ pub fn value(text: &str) -> Result<Value, Error> {
     }
 }
 
-/// The name of a collection.
+/// Validates the name of a collection.
 pub fn collection(name: &str) -> Result<String, AddressError> {
     check_collection(name).map(|()| name.to_owned())
 }
@@ -38,7 +39,7 @@ fn exact(text: &str) -> Result<(), Error> {
     check_numbers(text.as_bytes()).map_err(|error| Error::Usage(error.to_string()))
 }
 
-/// A body given as an argument: JSON, or `-` to read it from stdin.
+/// Parses an argument as a JSON body. If the argument is `-`, the body is read from stdin.
 pub fn body(argument: &str) -> Result<Value, Error> {
     let (text, place) = match argument {
         "-" => (Cow::Owned(stdin()?), "stdin"),
@@ -48,12 +49,12 @@ pub fn body(argument: &str) -> Result<Value, Error> {
     serde_json::from_str(&text).map_err(|error| Error::Usage(format!("{place} is not valid JSON: {error}")))
 }
 
-/// A body that must be an object of fields.
+/// Parses a body that must be an object of fields.
 pub fn fields(argument: &str) -> Result<Map<String, Value>, Error> {
     in_form(body(argument)?, "an object of fields, as in '{\"status\":\"idle\"}'")
 }
 
-/// A body that must be a list of operations.
+/// Parses a body that must be a list of operations.
 pub fn operations(argument: &str) -> Result<Vec<Value>, Error> {
     in_form(body(argument)?, "a list of operations")
 }

@@ -9,10 +9,10 @@ use crate::domain::knowledge::Finding;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Output, word, word_of};
 
-/// Share facts of agents, and find duplicates and contradictions.
+/// Share facts among agents, and find duplicates and contradictions.
 ///
-/// An item is a text with a type and a source. Items of one type are compared. Duplicates, contradictions and overlaps
-/// are reported, but never refused.
+/// An item is a text with a type and a source. Items of the same type are compared. Duplicates, contradictions and
+/// overlaps are reported, but never refused.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
@@ -26,22 +26,22 @@ pub enum KnowledgeCommand {
     Add {
         /// The text of the item
         content: String,
-        /// The type of the item. Only items of one type are compared
+        /// The type of the item. Only items of the same type are compared
         #[arg(long = "type", value_name = "TYPE", default_value = "fact")]
         kind: String,
         /// The agent or person that the item comes from
         #[arg(long)]
         source: Option<String>,
-        /// From 0, a guess, to 1, certain [default: 1]
+        /// The confidence in the item, from 0 (a guess) to 1 (certain) [default: 1]
         #[arg(long, value_parser = confidence, allow_negative_numbers = true)]
         confidence: Option<f64>,
-        /// A larger number asks others to read it sooner
+        /// The urgency of the item. A larger number means that others should read the item sooner
         #[arg(long, allow_hyphen_values = true)]
         urgency: Option<i64>,
-        /// A larger number means that it matters more
+        /// The priority of the item. A larger number means that the item is more important
         #[arg(long, allow_hyphen_values = true)]
         priority: Option<i64>,
-        /// The new item's id [default: one that sorts by time]
+        /// The new item's id [default: a generated id that sorts by time]
         #[arg(long)]
         id: Option<String>,
     },
@@ -57,7 +57,7 @@ pub enum KnowledgeCommand {
         #[arg(long)]
         text: Option<String>,
     },
-    /// List the items that repeat or contradict a text or another item
+    /// Compare a text or an item with the stored items, and list duplicates and contradictions
     Similar {
         /// The text to compare
         #[arg(required_unless_present = "id", conflicts_with = "id")]
@@ -74,7 +74,7 @@ pub enum KnowledgeCommand {
         /// Only findings of this class
         #[arg(long, value_parser = ["contradiction", "duplicate", "overlap"])]
         class: Option<String>,
-        /// The most findings to list
+        /// The maximum number of findings to list
         #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=1_000))]
         limit: u64,
     },
@@ -88,7 +88,7 @@ pub async fn knowledge(Ask { api, command }: Ask<KnowledgeCommand>, output: Outp
             let item = KnowledgeItem { id, kind, content, source, confidence, urgency, priority, embedding: None };
             let added = knowledge.add(&item).await?;
             output.either(&added, || added.id.as_str())?;
-            // Only the id is data. The findings go to stderr.
+            // Only the id goes to stdout. The findings go to stderr.
             added.findings.iter().for_each(|finding| output.say(line(finding)));
             Ok(())
         }
@@ -122,12 +122,12 @@ fn confidence(text: &str) -> Result<f64, String> {
     text.parse().ok().filter(|share| (0.0..=1.0).contains(share)).ok_or_else(refuse)
 }
 
-/// The item that the finding is about, and the finding.
+/// Formats a finding as a line that starts with the id of its item.
 fn line_of(found: &KnowledgeFound) -> String {
     format!("{}\t{}", word(&found.id), line(&found.finding))
 }
 
-/// The class, the score, the other item and the reason.
+/// Formats a finding as four columns: the class, the score, the other item and the reason.
 fn line(finding: &Finding) -> String {
     let Finding { id, class, score, why } = finding;
     let why = if why.opposed.is_empty() { &why.shared } else { &why.opposed };

@@ -29,20 +29,20 @@ The lock of a VM is called vms/ID: `folkmoot vm run` acquires it.
 
 Without a quorum, every change is refused with exit code 7.")]
 pub enum LockCommand {
-    /// Acquire a lock for a lease, and print its token
+    /// Acquire a lock for a limited time, and print its fencing token
     Acquire {
         /// The lock's name
         name: String,
-        /// The name of the holder, for people [default: $USER]
+        /// The holder's name, which is shown to other users [default: $USER]
         #[arg(long)]
         holder: Option<String>,
         /// The length of the lease
         #[arg(long, value_name = "TIME", default_value = "30s")]
         lease: Millis,
-        /// Wait at most this long while somebody else holds the lock (up to 30s)
+        /// The maximum time to wait if somebody else holds the lock (up to 30s)
         #[arg(long, value_name = "TIME", default_value = "0s")]
         wait: Millis,
-        /// 32 random hex digits. If you repeat the command with the same digits, you get the same grant
+        /// A request id of 32 random hex digits. If you repeat the command with the same id, you get the same token
         #[arg(long, value_name = "HEX")]
         request: Option<String>,
     },
@@ -52,7 +52,7 @@ pub enum LockCommand {
     Release(HoldArgs),
     /// List the locks that somebody holds. The node must be a voter
     Ls,
-    /// Show the holder of a lock, and how many wait for it
+    /// Show the holder of a lock, and the number of waiting clients
     Show(Id),
 }
 

@@ -15,7 +15,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Set up this command", &["completions", "version"]),
 ];
 
-/// The template of the help. clap itself cannot group commands.
+/// Builds the help template. It is needed because clap cannot group commands.
 pub fn template<C: Subcommand>() -> String {
     let program = C::augment_subcommands(Command::new("folkmoot"));
     let (heading, literal) = (program.get_styles().get_header(), program.get_styles().get_literal());

@@ -12,7 +12,7 @@ use crate::terminal::output::{Block, Output, many, word};
 /// Show what happened during a network partition, after it is over.
 ///
 /// Each node writes a report a few seconds after it reaches the others again. Every node combines the same reports, so
-/// all nodes print the same.
+/// all nodes print the same result.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
@@ -65,7 +65,7 @@ fn line(partition: &PartitionSummary) -> String {
     )
 }
 
-/// The whole report, for people.
+/// Formats the whole report as human-readable text.
 fn told(partition: &Partition) -> Block {
     let named = |id: &String| word(partition.names.get(id).unwrap_or(id)).into_owned();
     let all = |ids: &[String]| ids.iter().map(named).collect::<Vec<_>>().join(", ");

@@ -19,7 +19,7 @@ use crate::terminal::output::{Block, Output, many, word};
 /// Test and activate rules that choose how conflicts are resolved.
 ///
 /// A policy is an ordered list of rules. The first rule that matches a conflict names its resolver. Policies are
-/// replicated: if you put one on a node, it applies on all nodes.
+/// replicated: a policy that you store on one node applies on all nodes.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
@@ -158,7 +158,7 @@ fn test(policy: &Path, cases: &Path, output: Output) -> Result<(), Error> {
     if failed > 0 { Err(Error::Failed(failures())) } else { Ok(()) }
 }
 
-/// An expected or actual value, as text. An empty rule means none.
+/// Formats an expected or actual value. Null and an empty rule name are shown as `none`.
 fn named(what: &str, value: &Value) -> String {
     let none = value.is_null() || what == "rule" && value == "";
     if none { "none".to_owned() } else { value.to_string() }

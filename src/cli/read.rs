@@ -15,8 +15,8 @@ use crate::terminal::output::{Output, many};
 /// Read a document.
 ///
 /// Prints the fields. Concurrent values and expired fields are listed on stderr. A field expires when nobody writes it
-/// within its ttl_ms. With --json, prints the node's whole answer: fields, siblings, clock, expired_fields, and the
-/// ETag for --if-match.
+/// within its ttl_ms. With --json, the command prints the node's whole answer: fields, siblings, clock, expired_fields,
+/// and the ETag for --if-match.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -24,20 +24,21 @@ Examples:
   folkmoot get vms/vm-1 --json | jq .siblings
   folkmoot get tasks/t-9 --clock \"$CLOCK\"      at least as new as an earlier answer")]
 pub struct GetArgs {
-    /// collection/id
+    /// The document's name, as collection/id
     #[arg(value_name = "DOCUMENT")]
     address: Address,
-    /// local: this node's state. session: wait for --clock. quorum: ask a majority for the quorum fields
+    /// The consistency level. `local` reads this node's state. `session` waits until the node has caught up with
+    /// --clock. `quorum` reads the quorum fields from a majority of the voters
     #[arg(long, value_name = "LEVEL")]
     consistency: Option<String>,
-    /// The Folkmoot-Clock of an earlier answer. The node waits up to 2 s until it has caught up
+    /// The Folkmoot-Clock of an earlier answer. The node waits up to 2 s to catch up with this clock
     #[arg(long, value_name = "CLOCK")]
     clock: Option<String>,
     #[command(flatten)]
     api: ApiArg,
 }
 
-/// A document on one line. A third column names expired fields.
+/// Formats a document as one line. If fields have expired, a third column lists them.
 pub fn line(name: &str, document: &Document) -> String {
     let fields = serde_json::to_string(&document.fields).unwrap_or_default();
     match &document.expired_fields[..] {
@@ -66,7 +67,7 @@ pub async fn get(args: GetArgs, output: Output) -> Result<(), Error> {
     output.pretty(&document.fields)
 }
 
-/// The different values of the siblings. `None` if all are the same.
+/// Returns the distinct values of the siblings, or `None` if all values are equal.
 fn disagreeing(siblings: &[Sibling]) -> Option<Vec<String>> {
     let mut values: Vec<String> = Vec::new();
     for value in siblings.iter().map(|sibling| sibling.value.to_string()) {
@@ -77,7 +78,7 @@ fn disagreeing(siblings: &[Sibling]) -> Option<Vec<String>> {
     (values.len() > 1).then_some(values)
 }
 
-/// List the collections, or the documents of one of them.
+/// List the collections, or the documents of one collection.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -89,13 +90,13 @@ Examples:
 Prints one document per line, in the order of the ids: its id and its fields, separated by a tab. If fields expired
 (ttl_ms), another column names them. With --json, prints one object per line.")]
 pub struct LsArgs {
-    /// The collection. Without it, list the collections and the number of documents in each
+    /// The collection. If you omit it, the command lists all collections with their document counts
     #[arg(value_parser = input::collection)]
     collection: Option<String>,
     /// Only ids that start with this text
     #[arg(long, requires = "collection")]
     prefix: Option<String>,
-    /// The most documents to list [default: all]
+    /// The maximum number of documents to list [default: all]
     #[arg(long, value_name = "N", requires = "collection")]
     limit: Option<u64>,
     /// Start after this id

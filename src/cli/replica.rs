@@ -1,4 +1,4 @@
-//! `replica`: the incarnations of nodes, and how a quorum fences one.
+//! `replica`: lists and fences replicas.
 
 use crate::ordered::OrderedSet;
 
@@ -15,9 +15,10 @@ use crate::terminal::output::{Block, Output, Table, word};
 
 /// List replicas, or fence one whose writes cannot be trusted.
 ///
-/// Each start of a node creates a replica. When a quorum fences a replica at a seq, every node quarantines its later
-/// writes until you release or discard them. A member may apply some of these writes before it learns of the fence.
-/// Such writes stay: overwrite them if they are wrong.
+/// Each start of a node creates a replica. Each write of a replica has a sequence number (seq). A quorum can fence the
+/// replica at one of these numbers. Every node then quarantines the replica's later writes until you release or discard
+/// them. A member may apply some of these writes before it learns of the fence. Such writes stay: overwrite them if
+/// they are wrong.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
@@ -28,9 +29,9 @@ Examples:
   folkmoot replica release 4f2c
   folkmoot replica discard 4f2c --yes       discard its quarantined writes")]
 pub enum ReplicaCommand {
-    /// List the replicas, the last write that this node has of each, and their fences
+    /// List the replicas. For each replica, show its fence and its last write that reached this node
     Ls {
-        /// Only replicas of this member, by its name or its node id
+        /// Only replicas of this member. Give its name or its node id
         #[arg(long, value_name = "NODE")]
         of: Option<String>,
     },
@@ -39,11 +40,11 @@ pub enum ReplicaCommand {
         /// The replica's id, or its first digits
         id: String,
     },
-    /// Quarantine the writes of a replica after a seq. Needs a quorum
+    /// Quarantine a replica's writes that come after a given sequence number. Needs a quorum
     Fence {
         #[command(flatten)]
         decision: Decision,
-        /// The last write to accept [default: the last one that this node has]
+        /// The sequence number of the last write to accept [default: the last write that this node has]
         #[arg(long)]
         seq: Option<u64>,
     },
@@ -53,7 +54,7 @@ pub enum ReplicaCommand {
     Discard {
         #[command(flatten)]
         decision: Decision,
-        /// Do it. Without this option, only show what would happen
+        /// Really discard the writes. Without this option, the command only shows what would happen
         #[arg(long)]
         yes: bool,
     },
@@ -63,7 +64,7 @@ pub enum ReplicaCommand {
 pub struct Decision {
     /// The replica's id, or its first digits
     id: String,
-    /// The reason, for the record
+    /// The reason, which is stored with the decision
     #[arg(long, default_value = "")]
     reason: String,
 }

@@ -48,7 +48,7 @@ To accept peers from other hosts, a node needs --psk, --allow, or --insecure.";
 pub struct RunArgs {
     #[command(flatten)]
     pub settings: SettingArgs,
-    /// Stop when stdin ends. Then this process also ends if its parent crashes.
+    /// Stop when stdin is closed. With this option, the process also ends if its parent crashes.
     #[arg(long, hide = true)]
     pub exit_with_parent: bool,
 }
@@ -57,8 +57,8 @@ pub struct RunArgs {
 #[derive(Debug, Clone, Default, Args, Serialize)]
 #[command(next_help_heading = "Settings")]
 pub struct SettingArgs {
-    /// The directory of the node's key and store; created if missing [default: $XDG_DATA_HOME/folkmoot, for root
-    /// /var/lib/folkmoot]
+    /// The directory for the node's key and data. It is created if it is missing [default: $XDG_DATA_HOME/folkmoot, or
+    /// /var/lib/folkmoot for the user root]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
     /// The node's name, unique in its cluster. It is also the id of the host's worker [default: the host's name]
@@ -67,40 +67,43 @@ pub struct SettingArgs {
     /// Publish this host's CPU, memory, disk, load and uptime every 2 s [default: on]
     #[arg(long, value_name = "on|off")]
     host_report: Option<String>,
-    /// Find peers on the local network by multicast DNS [default: auto: on, unless every listener is on loopback]
+    /// Find peers on the local network by multicast DNS. `auto` means on, unless the node listens only on loopback
+    /// addresses [default: auto]
     #[arg(long, value_name = "on|off|auto")]
     mdns: Option<String>,
-    /// Listen here for peers; may be repeated [default: /ip4/127.0.0.1/tcp/7118]
+    /// Listen for peers on this address. You can repeat this option [default: /ip4/127.0.0.1/tcp/7118]
     #[arg(long, value_name = "MULTIADDR")]
     listen: Vec<String>,
-    /// Serve the HTTP API here [default: 127.0.0.1:7117]
+    /// Serve the HTTP API on this address [default: 127.0.0.1:7117]
     #[arg(long, value_name = "ADDR")]
     api: Option<String>,
-    /// Join the cluster of the node at this address; may be repeated. If all hosts are new and have the same list, they
-    /// create one cluster
+    /// Join the cluster of the node at this address. You can repeat this option. If all hosts are new and have the same
+    /// list of addresses, they create one cluster together
     #[arg(long, value_name = "MULTIADDR")]
     join: Vec<String>,
     /// A libp2p swarm key; only peers with the same key can connect
     #[arg(long, value_name = "FILE")]
     psk: Option<String>,
-    /// Accept connections only from this node; may be repeated [default: every node with the key of --psk]
+    /// Accept connections only from the given node. Repeat this option to allow more nodes [default: every node with
+    /// the key of --psk]
     #[arg(long, value_name = "NODE")]
     allow: Vec<String>,
     /// The store: sled, redb, or memory (all data is lost when the node stops) [default: sled]
     #[arg(long, value_name = "sled|redb|memory")]
     store: Option<String>,
-    /// The name of this host's region. In a cluster of more than 32 members, the members of a region forward changes
-    /// from other regions to each other [default: none]
+    /// The name of this host's region. It matters in a cluster of more than 32 members. A member that gets a change
+    /// from another region forwards it within its own region [default: none]
     #[arg(long, value_name = "NAME")]
     region: Option<String>,
     /// Let tests cut this node's connections, through /v1/chaos
     #[arg(long)]
     chaos: bool,
-    /// Let other hosts reach the API, and let peers connect without --psk or --allow: anyone can then read and write
+    /// Let other hosts reach the API, and let peers connect without --psk or --allow. Anyone can then read and write
     #[arg(long)]
     insecure: bool,
-    /// Raise an alarm if the time of a write is this far ahead of this host's clock. Use twice the error of your time
-    /// synchronization. With a higher value, a wrong clock is found later [default: 500]
+    /// The maximum time by which a write's timestamp may be ahead of this host's clock. A larger difference raises an
+    /// alarm. Use twice the expected error of your clocks. With a higher value, it takes longer to detect a wrong clock
+    /// [default: 500]
     #[arg(long, value_name = "MS")]
     max_clock_skew_ms: Option<String>,
     /// Replace a voter with another member if the voter is unreachable for this many seconds [default: 120]
@@ -141,7 +144,8 @@ impl SettingArgs {
 pub async fn run(args: RunArgs, output: Output) -> Result<(), Error> {
     let config = args.settings.load()?;
     let filter = start_log(&config.settings.log)?;
-    // Create the receiver before a thread reads stdin. Stdin may end at once, and a receiver misses earlier orders.
+    // Create the receiver before a thread reads stdin, because stdin may close at once. A receiver that is created
+    // later would miss the stop command.
     let (orders, told) = watch::channel(Orders::default());
     let orders = Arc::new(orders);
     if args.exit_with_parent {
@@ -171,8 +175,8 @@ fn announce(ready: &Ready, output: Output) {
     let _ = output.either(&Line { event: "ready", ready }, text);
 }
 
-/// Returns `None` if the process already has a log, for example in a test or an embedding program. That log stays
-/// unchanged.
+/// Sets up logging. Returns `None` if the process already has a logger, for example in a test or in a program that
+/// embeds the node. The existing logger stays unchanged.
 fn start_log(filter: &str) -> Result<Option<LogFilter>, Error> {
     match log::init(&quieted(filter)) {
         Ok(filter) => Ok(Some(filter)),
@@ -181,13 +185,13 @@ fn start_log(filter: &str) -> Result<Option<LogFilter>, Error> {
     }
 }
 
-/// Some libraries log a lot at `info`, so lower their level unless the filter names them.
+/// Lowers the log level of libp2p, which logs a lot at `info`. A filter that mentions libp2p stays unchanged.
 fn quieted(filter: &str) -> String {
     let quiet = if filter.contains("libp2p") { "" } else { ",libp2p_swarm=warn,libp2p_kad=error,libp2p_mdns=error" };
     format!("{filter}{quiet}")
 }
 
-/// The usual exit code of a process that Ctrl-C ended.
+/// The usual exit code after Ctrl-C.
 const INTERRUPTED: i32 = 130;
 
 /// Handles signals for as long as the process lives.
@@ -199,7 +203,7 @@ async fn handle_signals(
 ) {
     loop {
         match signals.next().await {
-            // This loses no write that was acknowledged as durable.
+            // Exiting at once is safe: all writes that were acknowledged as durable are already on disk.
             SignalAction::Interrupt if orders.borrow().stop => std::process::exit(INTERRUPTED),
             SignalAction::Stop | SignalAction::Interrupt | SignalAction::Hangup => {
                 orders.send_modify(|orders| orders.stop = true)

@@ -1,6 +1,6 @@
 //! The settings of a node: their keys, their defaults, and how text becomes a value.
 //!
-//! Flags, variables and the file all give text or a list of texts. So the same rules apply to all of them.
+//! Every source (flag, variable or file) provides a string or a list of strings. So all sources use the same parsers.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use crate::ordered::OrderedMap;
 use crate::store::StoreKind;
 use crate::terminal::exit::Error;
 
-/// Every key and its default, in the order in which `config show` prints them. The first two defaults vary by host.
+/// The keys and their defaults. `config show` prints them in this order. The first two defaults depend on the host.
 pub const DEFAULTS: [(&str, Option<&str>); 16] = [
     ("data_dir", None),
     ("name", None),
@@ -38,17 +38,18 @@ pub fn keys() -> impl Iterator<Item = &'static str> {
     DEFAULTS.into_iter().map(|(key, _)| key)
 }
 
-/// The texts of a setting, and their source: `default`, a flag, a variable, or a file and its line.
+/// The unparsed values of a setting, and their source. The source is `default`, a flag, a variable, or a line of a
+/// file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Given {
     pub texts: Vec<String>,
     pub origin: String,
 }
 
-/// The settings from one source, or from all.
+/// The settings from one source, or the merged settings from all sources.
 pub type Layer = OrderedMap<&'static str, Given>;
 
-/// Parses the settings. `given` must contain every key. The defaults ensure this.
+/// Parses the settings. `given` must contain every key, so it should include the defaults.
 pub fn read(given: &Layer) -> Result<NodeSettings, Error> {
     Ok(NodeSettings {
         data_dir: one(given, "data_dir", path)?,
@@ -74,7 +75,7 @@ fn one<T>(given: &Layer, key: &str, parse: fn(&str) -> Result<T, String>) -> Res
     list(given, key, parse)?.pop().ok_or_else(|| Error::Usage(format!("{key}: give one value")))
 }
 
-/// Parses each text of a setting. An error names the source of the value.
+/// Parses each value of a setting. An error names the source of the value.
 fn list<T>(given: &Layer, key: &str, parse: fn(&str) -> Result<T, String>) -> Result<Vec<T>, Error> {
     let Some(Given { texts, origin }) = given.get(key) else { return Ok(Vec::new()) };
     let parse = |text: &String| parse(text).map_err(|cause| Error::Usage(format!("{origin}: {key}: {cause}")));
@@ -123,7 +124,7 @@ fn multiaddr(text: &str) -> Result<String, String> {
     text.parse::<Multiaddr>().map(|_| text.to_owned()).map_err(wrong)
 }
 
-/// Accepts all forms that clients accept, so that `run` and the other commands can use the same FOLKMOOT_API.
+/// Accepts the same address formats as the client. So `run` and the other commands can share FOLKMOOT_API.
 fn socket(text: &str) -> Result<SocketAddr, String> {
     let bare = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
     if let Ok(port) = bare.parse::<u16>() {
@@ -151,7 +152,7 @@ fn skew(text: &str) -> Result<u64, String> {
     }
 }
 
-/// With a shorter time, the cluster would replace a voter that only restarts.
+/// With a shorter time, the cluster would replace a voter during an ordinary restart.
 const REPLACE_AFTER_S_MIN: u64 = 5;
 
 fn patience(text: &str) -> Result<u64, String> {

@@ -47,11 +47,11 @@ fn headline(view: &ClusterView) -> String {
     )
 }
 
-/// Lists the addresses where a node without a cluster tries to join, with the last errors.
+/// Lists the addresses through which the node tries to join a cluster. Shows the last error for each address.
 fn joining(view: &ClusterView) -> String {
     let line = |seed: &JoiningView| match &seed.last_error {
         Some(error) => {
-            // The transport repeats the address, because it may have tried several for one peer.
+            // The transport's error starts with the address, because a peer can have several addresses.
             let error = error.strip_prefix(&format!("{}: ", seed.address)).unwrap_or(error);
             format!("\n  cannot join at {}: {}", word(&seed.address), word(error))
         }
@@ -76,7 +76,7 @@ fn members(members: &[MemberView]) -> Table {
     table
 }
 
-/// The time since `at_ms`, in words.
+/// Formats the time that has passed since `at_ms`.
 fn ago(at_ms: u64) -> String {
     let seconds = (Timestamp::now().as_millisecond() as u64).saturating_sub(at_ms) / 1_000;
     match seconds {
@@ -95,7 +95,7 @@ pub enum PeersCommand {
     Evict {
         /// The node id or the name of the member
         member: String,
-        /// Do it. Without this option, only show what would happen
+        /// Really remove the member. Without this option, the command only shows what would happen
         #[arg(long)]
         yes: bool,
     },
@@ -151,7 +151,7 @@ fn named(view: &ClusterView, member: &str) -> Result<String, Error> {
 /// The other nodes stop waiting for it. Its data stays on its disk. To come back, it must join again.
 #[derive(Debug, Clone, Args)]
 pub struct LeaveArgs {
-    /// Do it. Without this option, only show what would happen
+    /// Really leave the cluster. Without this option, the command only shows what would happen
     #[arg(long)]
     yes: bool,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! `task` and `queue`: work that one worker at a time does.
+//! `task` and `queue`: manages tasks. A task has one worker at a time.
 
 use clap::{Args, Subcommand};
 
@@ -24,16 +24,15 @@ pub struct SpecArgs {
     /// The task fails permanently after this many attempts
     #[arg(long, value_name = "N", default_value_t = 5)]
     max_attempts: u32,
-    /// The pause before the second attempt. It doubles before each further one
+    /// The pause before the second attempt. The pause doubles with each further attempt
     #[arg(long, value_name = "TIME", default_value = "1s")]
     backoff: Millis,
-    /// Do not hand out the task before this time has passed
+    /// The delay before a worker can claim the new task
     #[arg(long, value_name = "TIME", default_value = "0s")]
     delay: Millis,
 }
 
 impl SpecArgs {
-    /// Makes the description of a task in this queue.
     fn of(self, queue: String) -> Result<TaskSpec, Error> {
         let Self { payload, priority, max_attempts, backoff, delay } = self;
         let payload = input::value(&payload)?;
@@ -64,7 +63,7 @@ pub enum TaskCommand {
     Create {
         /// The new task's id
         id: String,
-        /// The queue that hands it out
+        /// The queue of the new task
         #[arg(long, default_value = "default")]
         queue: String,
         #[command(flatten)]
@@ -79,13 +78,13 @@ pub enum TaskCommand {
     },
     /// Renew the lease
     Extend(HoldArgs),
-    /// Report that the worker has begun
+    /// Report that the worker has started the task
     Start(HoldArgs),
     /// Report the worker's progress, as JSON
     Progress {
         /// The task's id
         id: String,
-        /// The progress, in any form
+        /// The progress, as any JSON value
         #[arg(value_name = "JSON")]
         progress: String,
     },
@@ -101,10 +100,10 @@ pub enum TaskCommand {
     Fail {
         #[command(flatten)]
         held: HoldArgs,
-        /// Why it failed
+        /// The reason why the attempt failed
         #[arg(long, value_name = "TEXT")]
         error: String,
-        /// Do not try it again
+        /// Do not try the task again
         #[arg(long)]
         no_retry: bool,
     },
@@ -112,11 +111,11 @@ pub enum TaskCommand {
     GiveBack {
         #[command(flatten)]
         held: HoldArgs,
-        /// The worker stopped because the task has to be cancelled
+        /// Report that the worker stopped because somebody asked to cancel the task
         #[arg(long)]
         cancelled: bool,
     },
-    /// Cancel a task. A worker that has it is told to stop
+    /// Cancel a task. If a worker has claimed the task, the worker is asked to stop
     Cancel(Id),
     /// Put a failed task back into its queue
     Retry(Id),
@@ -127,7 +126,7 @@ pub enum TaskCommand {
         /// Only tasks of this queue
         #[arg(long)]
         queue: Option<String>,
-        /// pending, claimed, running, done, failed or cancelled
+        /// Only tasks in this state: pending, claimed, running, done, failed or cancelled
         #[arg(long)]
         state: Option<String>,
     },
@@ -187,7 +186,8 @@ fn line(task: &Task) -> String {
     format!("{id}\t{queue}\t{state}\t{attempt}/{max_attempts}\t{worker}\t{error}{}", ask::lease(task.lease))
 }
 
-/// Add tasks to queues, and claim the next one. High priorities come first, then old tasks
+/// Add tasks to queues, and claim the next task. Tasks with a higher priority come first. Among tasks of equal
+/// priority, the oldest comes first
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
@@ -212,7 +212,7 @@ pub enum QueueCommand {
         queue: String,
         #[command(flatten)]
         claim: ClaimArgs,
-        /// Wait at most this long for a task (up to 30s)
+        /// The maximum time to wait for a task (up to 30s)
         #[arg(long, value_name = "TIME", default_value = "0s")]
         wait: Millis,
     },
@@ -248,7 +248,7 @@ pub async fn queue(Ask { api, command }: Ask<QueueCommand>, output: Output) -> R
     }
 }
 
-/// The number of tasks in each state that has any, as in `3 pending, 1 running`.
+/// Formats the number of tasks in each state, as in `3 pending, 1 running`. Omits states without tasks.
 fn counts(queue: &Queue) -> String {
     let mut some: Vec<_> = queue.tasks.iter().filter(|(_, count)| **count > 0).collect();
     some.sort_by_key(|(state, _)| state.name());

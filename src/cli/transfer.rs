@@ -30,7 +30,7 @@ Examples:
   folkmoot export > fleet.jsonl
   folkmoot export vms tasks | gzip > some.jsonl.gz")]
 pub struct ExportArgs {
-    /// Only these collections [default: all but the cluster's own]
+    /// Export only these collections [default: all, except the collections that describe the cluster]
     #[arg(value_parser = input::collection)]
     collections: Vec<String>,
     #[command(flatten)]
@@ -40,14 +40,15 @@ pub struct ExportArgs {
 /// Restore the documents of an export.
 ///
 /// Existing documents get the exported values; other documents do not change. Schemas are written first, wherever they
-/// are in the file. If a document cannot be written, the import names it and continues, and the exit code is not 0. You
-/// can run the same import again.
+/// are in the file. If a document cannot be written, the import reports it and continues. In this case, the exit code
+/// is not 0. You can safely run the same import again.
 ///
-/// Fields that a quorum decides are decided again. Restored VMs are stopped, and restored tasks that a worker had are
-/// pending. Tokens are not restored: in a new cluster they start over. VMs, tasks and locks that somebody holds in this
-/// cluster do not change. Fields that accept no older value, such as a counter that only grows, keep their current
-/// value, and the import names them. A field whose ttl_ms had run out is written again, so it
-/// counts as current.
+/// A quorum must approve the restored values of quorum fields. VMs are restored as stopped. Tasks that a worker had
+/// claimed are restored as pending. Fencing tokens are not restored: a new cluster counts them from the beginning. If
+/// somebody holds a VM, a task or a lock in this cluster, the import does not change it.
+///
+/// Some fields cannot go back to an older value, such as a counter that only grows. These fields keep their current
+/// value, and the import reports them. An expired field is written again, so its ttl_ms starts again.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -109,9 +110,9 @@ fn schemas_first(mut collections: Vec<String>) -> Vec<String> {
 /// Small chunks keep each request short, even if a quorum has to decide every document.
 const CHUNK_BYTES_MAX: usize = 1 << 20;
 const CHUNK_LEN_MAX: usize = 250;
-/// A node accepts at most this much in one request.
+/// The maximum number of bytes that a node accepts in one import request.
 const LINE_BYTES_MAX: usize = 48 << 20;
-/// If a node does not accept a chunk, the chunk is sent at most this many times. Sending it twice does no harm.
+/// The maximum number of attempts to send a chunk. Sending a chunk twice does no harm.
 const TRIES_MAX: u32 = 5;
 const PAUSE: Duration = Duration::from_secs(1);
 /// The summary names at most this many documents, and counts the rest.
@@ -121,7 +122,7 @@ pub async fn import(args: ImportArgs, output: Output) -> Result<(), Error> {
     let client = args.api.client()?;
     let mut lines = Lines::open(&args.file)?;
     let mut summary = Summary::default();
-    // A schema must apply before the documents of its collection are written.
+    // A schema must be active before the documents of its collection are written.
     for of_schemas in [true, false] {
         let (mut chunk, mut bytes) = (Vec::new(), 0);
         lines.rewind()?;
@@ -159,11 +160,11 @@ fn parse(text: &[u8]) -> Result<Exported, String> {
         return Err(format!("it is over {LINE_BYTES_MAX} bytes"));
     }
     check_numbers(text).map_err(|error| error.to_string())?;
-    // The node checks the names. Some names work in a body but not in a URL.
+    // Leave the check of the names to the node. Some names are valid in a body but not in a URL.
     serde_json::from_slice(text).map_err(|error| format!("it is not a document: {error}"))
 }
 
-/// The lines of a file with their numbers. The file can be read several times.
+/// Reads a file line by line, and counts the lines. The file can be read several times.
 #[derive(Debug)]
 struct Lines {
     file: BufReader<File>,
@@ -196,7 +197,8 @@ impl Lines {
         self.file.seek(SeekFrom::Start(self.start)).map(drop).map_err(|error| self.unreadable(&error))
     }
 
-    /// Reads the next line. Cuts a line that is too long, but leaves it longer than allowed, so that it is refused.
+    /// Reads the next line. A line that is too long is truncated to one byte over the limit, so `parse` still refuses
+    /// it.
     fn next(&mut self) -> Result<Option<(u64, Vec<u8>)>, Error> {
         let mut line = Vec::new();
         let read = (&mut self.file).take(LINE_BYTES_MAX as u64 + 1).read_until(b'\n', &mut line);
@@ -233,7 +235,7 @@ async fn send(
     let first = *first;
     match post(client, &lines).await {
         Ok(imported) => summary.take(&lines, imported),
-        // At least one document is too long or too deeply nested for a request. Send each alone to find it.
+        // At least one document is too long or too deeply nested. To find it, send the documents one by one.
         Err(client::Error::Refused(problem)) if matches!(problem.status, 400 | 413 | 422) => match &lines[..] {
             [(number, line)] => summary.refuse(*number, Some(line), &problem.to_string()),
             _ => {
@@ -269,12 +271,12 @@ async fn post(client: &Client, lines: &[(u64, Exported)]) -> Result<Imported, cl
 struct Summary {
     documents: u64,
     refused: u64,
-    /// The refused lines that are not documents.
+    /// The number of lines that were refused because they are not documents.
     malformed: u64,
     kept: u64,
-    /// The first lines that were refused, as text and as JSON.
+    /// Reports on the first refused lines. Each report is stored as text and as JSON.
     problems: Vec<(String, Value)>,
-    /// The first documents with fields that differ from the file, as text and as JSON.
+    /// Reports on the first documents in which a field kept its current value. The format is the same as in `problems`.
     differing: Vec<(String, Value)>,
 }
 

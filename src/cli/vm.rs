@@ -1,4 +1,4 @@
-//! `vm`: virtual machines. One worker at a time runs each of them.
+//! `vm`: manages virtual machines. Each VM runs on only one worker at a time.
 
 use clap::Subcommand;
 use serde_json::json;
@@ -12,7 +12,7 @@ use crate::sim::duration::Millis;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Output, word_of};
 
-/// Create VMs, and let one worker at a time run each of them.
+/// Create and manage VMs. Each VM runs on only one worker at a time.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
@@ -37,7 +37,7 @@ pub enum VmCommand {
         /// The memory in MiB
         #[arg(long)]
         memory_mb: u64,
-        /// A disk and its size in MiB; repeat it for more
+        /// A disk and its size in MiB. You can repeat this option
         #[arg(long = "disk", value_name = "ID=MIB", value_parser = amount)]
         disks: Vec<(String, u64)>,
         /// The network interfaces, as a JSON object
@@ -50,25 +50,25 @@ pub enum VmCommand {
         id: String,
         #[command(flatten)]
         claim: ClaimArgs,
-        /// Wait at most this long while another worker runs it (up to 30s)
+        /// The maximum time to wait if another worker runs the VM (up to 30s)
         #[arg(long, value_name = "TIME", default_value = "0s")]
         wait: Millis,
     },
     /// Renew the lease
     Renew(HoldArgs),
-    /// Report that the worker stopped the VM. Then another can run it
+    /// Report that the worker stopped the VM, so that another worker can run it
     Stop {
         #[command(flatten)]
         held: HoldArgs,
-        /// The worker that ran it
+        /// The worker that ran the VM
         #[arg(long)]
         worker: String,
     },
-    /// Set the migration target. It can start the VM after you stop it here
+    /// Choose the next worker. It can start the VM after the current worker has stopped the VM
     Migrate {
         #[command(flatten)]
         held: HoldArgs,
-        /// The worker that runs it next
+        /// The worker that will run the VM next
         #[arg(long, value_name = "WORKER")]
         to: String,
     },

@@ -14,8 +14,8 @@ use crate::terminal::output::{Output, word};
 /// Follow changes as they happen.
 ///
 /// Prints one change per line. With --json, `event` is put, delete, conflict or conflict-ended. If the connection
-/// breaks, the command continues after the last change. If the node no longer has the next changes, the command reports
-/// this and exits with 1.
+/// breaks, the command reconnects and continues where it stopped. If the node no longer has the missed changes, the
+/// command reports the gap and exits with code 1.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -23,7 +23,7 @@ Examples:
   folkmoot watch vms/ --json | jq .fields.power_state
   folkmoot watch tasks/run-7/ --since \"$LAST_ID\" --limit 100")]
 pub struct WatchArgs {
-    /// Only documents whose collection/id starts with this
+    /// Watch only documents whose collection/id starts with this prefix
     prefix: Option<String>,
     /// Continue after this event id
     #[arg(long, value_name = "ID")]

@@ -1,4 +1,4 @@
-//! `worker`: registers and lists workers, and finds those that fit a piece of work.
+//! `worker`: registers and lists workers, and finds suitable workers for a job.
 
 use crate::ordered::OrderedMap;
 
@@ -11,7 +11,7 @@ use crate::domain::workers::{REASONS, Resources, Selector, WorkerSpec};
 use crate::terminal::exit::Error;
 use crate::terminal::output::Output;
 
-/// Register and list workers, and find those that fit some work.
+/// Register and list workers, and find suitable workers for a job.
 ///
 /// A node sends heartbeats for the worker of its own host. Other workers register, and then send a heartbeat every few
 /// seconds. A worker that is silent for 15 s gets no work.
@@ -28,19 +28,20 @@ Examples:
 pub enum WorkerCommand {
     /// Register a worker with its capacity and labels
     Register(SpecArgs),
-    /// Change a worker's capacity and labels without a heartbeat
+    /// Change a worker's capacity and labels. This does not count as a heartbeat
     Update(SpecArgs),
     /// Send a heartbeat
     Heartbeat {
         /// The worker's id
         id: String,
-        /// All tasks that it runs; `--running ''` means none. New ones count as started, missing ones as finished
+        /// All tasks that the worker runs now; `--running ''` means none. A newly listed task counts as started. A task
+        /// that is no longer listed counts as finished
         #[arg(long, value_name = "TASKS", value_delimiter = ',')]
         running: Option<Vec<String>>,
     },
-    /// Give a worker no new work
+    /// Stop giving new work to a worker
     Drain(Id),
-    /// Give a drained worker work again
+    /// Let a drained worker get new work again
     Undrain(Id),
     /// Report that a worker is gone
     Leave(Id),
@@ -48,7 +49,7 @@ pub enum WorkerCommand {
     Show(Id),
     /// List the workers
     Ls {
-        /// Only workers that are alive and take work
+        /// Only workers that are alive and accept new work
         #[arg(long)]
         active: bool,
         /// Only workers with this status
@@ -58,14 +59,14 @@ pub enum WorkerCommand {
         #[arg(long, value_name = "NAME=VALUE,…")]
         labels: Option<String>,
     },
-    /// List the active workers that fit a piece of work, the one with the most room first
+    /// List the active workers that can run a job. The worker with the most free capacity comes first
     Assign {
         #[command(flatten)]
         needs: ResourceArgs,
         /// Only workers with these labels
         #[arg(long, value_name = "NAME=VALUE,…")]
         labels: Option<Selector>,
-        /// The most workers to list
+        /// The maximum number of workers to list
         #[arg(long, default_value_t = 10)]
         limit: usize,
     },
@@ -79,7 +80,7 @@ pub struct ResourceArgs {
     /// The memory in MiB
     #[arg(long)]
     memory_mb: Option<u64>,
-    /// Another resource, in whole numbers; repeat it for more
+    /// Another resource and its amount, as a whole number. You can repeat this option
     #[arg(long = "resource", value_name = "NAME=AMOUNT", value_parser = amount)]
     resources: Vec<(String, u64)>,
 }
@@ -98,16 +99,16 @@ pub struct SpecArgs {
     id: String,
     #[command(flatten)]
     capacity: ResourceArgs,
-    /// A label; repeat it for more
+    /// Set a label. You can repeat this option
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = label)]
     labels: Vec<(String, String)>,
-    /// Remove a label; repeat it for more
+    /// Remove a label. You can repeat this option
     #[arg(long = "no-label", value_name = "NAME")]
     no_labels: Vec<String>,
 }
 
 impl SpecArgs {
-    /// The worker's id, and its new capacity and labels. The resources that are named here replace all earlier ones.
+    /// Returns the worker's id and its new settings. If any resources are given, they replace all earlier resources.
     fn spec(self) -> (String, WorkerSpec) {
         let set = self.labels.into_iter().map(|(name, value)| (name, Some(value)));
         let unset = self.no_labels.into_iter().map(|name| (name, None));

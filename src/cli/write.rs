@@ -1,4 +1,4 @@
-//! `put`, `patch`, `del`, `incr`, `add`, `rm`: one write each, and its receipt.
+//! `put`, `patch`, `del`, `incr`, `add`, `rm`: each command sends one write and prints its receipt.
 
 use clap::Args;
 use serde_json::Value;
@@ -12,20 +12,20 @@ use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
 use crate::terminal::output::Output;
 
-/// The document, and the options of all writes.
+/// The arguments that all write commands share.
 #[derive(Debug, Args)]
 pub struct WriteArgs {
     /// collection/id
     #[arg(value_name = "DOCUMENT")]
     address: Address,
-    /// Wait until the write is in this node's memory, on its disk (local, the default), on N disks, or decided by a
-    /// quorum
+    /// The durability that the write needs. `memory`: it is in the node's memory. `local` (the default): it is on the
+    /// node's disk. `replicas:N`: it is on N disks. `quorum`: a quorum has decided it
     #[arg(long, value_name = "memory|local|replicas:N|quorum")]
     durability: Option<Durability>,
-    /// Write only if the document's ETag is still this one (exit code 5 if not)
+    /// Write only if the document still has this ETag (exit code 5 if not)
     #[arg(long, value_name = "ETAG")]
     if_match: Option<String>,
-    /// The Folkmoot-Clock of an earlier answer. The node waits until it has caught up
+    /// The Folkmoot-Clock of an earlier answer. The node waits until it has all writes up to this clock
     #[arg(long, value_name = "CLOCK")]
     clock: Option<String>,
     #[command(flatten)]
@@ -65,7 +65,7 @@ pub struct PatchArgs {
     /// The patch is a list of operations: set, incr, add, remove
     #[arg(long)]
     ops: bool,
-    /// Create the document if it is missing (otherwise the exit code is 4)
+    /// Create the document if it is missing. Without this option, a missing document gives exit code 4
     #[arg(long)]
     upsert: bool,
     /// For --durability quorum: the token of the document's lock
@@ -73,8 +73,7 @@ pub struct PatchArgs {
     token: Option<u64>,
 }
 
-/// Add a number to a counter. Concurrent increments all count. Creates the document and the counter if they are
-/// missing.
+/// Add a number to a counter. Concurrent increments add up. Creates the document and the counter if they are missing.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -92,14 +91,14 @@ pub struct IncrArgs {
     by: i64,
 }
 
-/// The set and the elements of `add` and `rm`.
+/// The arguments of `add` and `rm`.
 #[derive(Debug, Args)]
 pub struct ElementsArgs {
     #[command(flatten)]
     write: WriteArgs,
     /// The set
     field: String,
-    /// The elements: JSON if they are valid JSON, else text
+    /// The elements. An element that is valid JSON is read as JSON. Any other element is read as text
     #[arg(required = true)]
     elements: Vec<String>,
 }
@@ -157,7 +156,7 @@ impl WriteArgs {
     }
 }
 
-/// The receipt as text. With --json, it also contains the id of the write.
+/// Formats the receipt as text. The text omits the write id, which only --json shows.
 fn describe(Receipt { dot, durability, version, .. }: &Receipt) -> String {
     match (version, dot) {
         (Some(version), _) => format!("decided by a quorum, version {version}"),

@@ -11,12 +11,12 @@ pub fn path(address: &Address) -> String {
     format!("/v1/docs/{}/{}", address.collection(), encode(address.id(), true))
 }
 
-/// A name as one segment of a path. An empty name would make the path of another resource.
+/// Encodes a name as one path segment. Refuses an empty name, because the path would point to another resource.
 pub fn segment(name: &str) -> Result<String, Error> {
     if name.is_empty() { Err(Error::Name("a name is empty")) } else { Ok(encode(name, false)) }
 }
 
-/// Percent-encodes all bytes except the unreserved ones of RFC 3986. With `keep_slash`, `/` also stays.
+/// Percent-encodes all bytes except the unreserved characters of RFC 3986. With `keep_slash`, `/` is not encoded.
 pub fn encode(text: &str, keep_slash: bool) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -29,7 +29,8 @@ pub fn encode(text: &str, keep_slash: bool) -> String {
     out
 }
 
-/// Writes a request as a query string: `?a=b&c=d`, or nothing. Members that are null or false are left out.
+/// Formats a request as a query string, such as `?a=b&c=d`. Fields that are null or false are left out. If no field
+/// remains, the string is empty.
 pub fn query(request: &impl Serialize) -> String {
     let pair = |(name, value): (&String, &Value)| match value {
         Value::Null | Value::Bool(false) => None,

@@ -1,4 +1,4 @@
-//! Documents.
+//! Reads, lists and writes documents.
 
 use std::time::Duration;
 
@@ -10,30 +10,30 @@ use super::{Body, Client, DocumentClient, Error, Terms};
 use crate::contract::{Document, Listing, Op, Receipt};
 use crate::node::Durability;
 
-/// Most documents that a node returns at once.
+/// The maximum number of documents in one page.
 const PAGE_LEN_MAX: u64 = 1_000;
-/// Number of attempts for one page if the connection breaks.
+/// The maximum number of attempts to read one page if the connection breaks.
 const PAGE_TRIES: u32 = 3;
 
 #[derive(Debug, Clone, Default)]
 pub struct WriteOptions {
     pub durability: Option<Durability>,
-    /// True if a patch creates a document that is missing.
+    /// If true, a patch creates the document if it is missing.
     pub upsert: bool,
-    /// With `quorum`: the token of the document's lock.
+    /// The token of the document's lock. It is used with the durability `quorum`.
     pub token: Option<u64>,
     pub terms: Terms,
 }
 
 impl DocumentClient<'_> {
-    /// Reads a document with its tag. `consistency` is `session`, `local` or `quorum`.
+    /// Reads a document with its ETag. `consistency` is `session`, `local` or `quorum`.
     pub async fn get(self, address: &Address, consistency: Option<String>, terms: &Terms) -> Result<Document, Error> {
         let query = query(&json!({ "consistency": consistency }));
         let answer = self.0.send(Method::GET, &format!("{}{query}", path(address)), None, terms).await?;
         Ok(Document { etag: answer.etag.clone(), ..self.0.parse(&answer)? })
     }
 
-    /// All documents of a collection whose ids start with `prefix`, in the order of their ids.
+    /// Lists the documents of a collection, sorted by id. With `prefix`, lists only the ids that start with it.
     pub fn list(self, collection: &str, prefix: Option<String>) -> Pages {
         Pages::new(collection, prefix)
     }
@@ -48,12 +48,12 @@ impl DocumentClient<'_> {
         self.write(Method::PUT, address, Some(Body::json(Value::Object(fields))), options).await
     }
 
-    /// Changes single fields.
+    /// Changes individual fields.
     pub async fn edit(self, address: &Address, ops: &[Op], options: &WriteOptions) -> Result<Receipt, Error> {
         self.patch(address, Body::operations(json!(ops)), options).await
     }
 
-    /// Changes a document by a patch of any kind.
+    /// Applies a merge patch, a JSON Patch or a list of operations to a document.
     pub async fn patch(self, address: &Address, patch: Body, options: &WriteOptions) -> Result<Receipt, Error> {
         self.write(Method::PATCH, address, Some(patch), options).await
     }
@@ -95,7 +95,7 @@ impl Pages {
         self
     }
 
-    /// The next page of at most `wanted` documents; `None` after the last.
+    /// Reads the next page, which has at most `wanted` documents. Returns `None` after the last page.
     pub async fn next(&mut self, client: &Client, wanted: u64) -> Result<Option<Vec<Document>>, Error> {
         if self.done {
             return Ok(None);

@@ -26,7 +26,7 @@ pub enum Error {
     /// The request was sent, but no complete answer came back. A write may have been applied.
     #[error("{api} did not answer: {cause}{}", if *is_write { UNKNOWN } else { "" })]
     NoAnswer { api: String, cause: String, is_write: bool },
-    /// The node answered with an error. The text of the problem says if a write may have been applied.
+    /// The node answered with an error. If a write may have been applied, the error message says so.
     #[error("{0}")]
     Refused(Problem),
     /// The answer does not have the expected form.
@@ -54,7 +54,7 @@ impl Error {
     }
 }
 
-/// The reason why a node refused a request: problem+json of RFC 9457.
+/// The reason why a node refused a request. The format is problem+json (RFC 9457).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Problem {
@@ -66,8 +66,8 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// Reads an error answer. If the body is not a problem document, for example a proxy's page, its beginning is
-    /// quoted.
+    /// Parses an error answer. The body may have another format, such as the error page of a proxy. In that case,
+    /// `detail` contains the beginning of the body.
     pub fn parse(status: u16, body: &[u8]) -> Self {
         match serde_json::from_slice::<Self>(body) {
             Ok(problem) if !problem.title.is_empty() || !problem.detail.is_empty() => Self { status, ..problem },
@@ -83,7 +83,7 @@ impl Problem {
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The detail of a known kind says everything that its title says.
+        // For a known kind of problem, the title adds nothing to the detail.
         match (self.kind == UNTYPED, self.detail.is_empty()) {
             (true, false) => write!(f, "{}: {}", self.title, self.detail),
             (false, false) => f.write_str(&self.detail),

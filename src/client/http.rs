@@ -17,16 +17,16 @@ use crate::document::address::has_dot_segment;
 pub const API_DEFAULT: &str = "http://127.0.0.1:7117";
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longer than the node's own timeouts (2 s for a clock, 10 s for `replicas:N`, 30 s for its disk), so that the client
-/// gets the node's error. If a request asks the node to wait, that time is added.
+/// This timeout is longer than the node's own timeouts, so the client gets the node's error message. The node waits 2 s
+/// for a clock, 10 s for `replicas:N` and 30 s for its disk. The `wait_ms` of a request extends this timeout.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(45);
-/// A node sends comments on an idle event stream more often than this. If a stream is silent for longer, its connection
-/// is broken.
+/// If an event stream is silent for longer than this limit, its connection is broken. On an idle stream, a node sends
+/// keep-alive comments at shorter intervals.
 const STREAM_SILENCE_MAX: Duration = Duration::from_secs(60);
-/// Largest answer. A page of 1,000 documents is much smaller.
+/// The maximum size of an answer. A page of 1,000 documents is much smaller.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 
-/// The API of a node. Cheap to clone: the clones share their connections.
+/// A client for the API of one node. It is cheap to clone, and the clones share their connections.
 #[derive(Debug, Clone)]
 pub struct Client {
     http: reqwest::Client,
@@ -37,7 +37,7 @@ pub struct Client {
 pub struct Body {
     media: &'static str,
     text: String,
-    /// The time that the request asks the node to wait before it answers.
+    /// The request allows the node to wait this long before it answers.
     wait: Duration,
 }
 
@@ -65,7 +65,7 @@ impl Body {
         Self::of("application/vnd.folkmoot.ops+json", value.to_string())
     }
 
-    /// JSON lines, as they are.
+    /// A body in the JSON Lines format. The text is sent unchanged.
     pub fn lines(text: String) -> Self {
         Self::of("application/x-ndjson", text)
     }
@@ -74,7 +74,7 @@ impl Body {
 /// A request's optional headers.
 #[derive(Debug, Clone, Default)]
 pub struct Terms {
-    /// Wait until the node has everything that this clock covers.
+    /// The node waits until it has all writes up to this clock.
     pub clock: Option<String>,
     pub if_match: Option<String>,
 }
@@ -108,13 +108,13 @@ impl Client {
         self.send(Method::GET, path, None, &Terms::default()).await
     }
 
-    /// GETs a JSON answer of a known shape.
+    /// Sends a GET request, and parses the JSON answer as `T`.
     pub async fn read<T: DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
         self.parse(&self.get(path).await?)
     }
 
-    /// Sends a request of a known type, and reads an answer of a known type. A GET sends its request in the query,
-    /// and other methods as JSON. `()` sends nothing.
+    /// Sends `request`, and parses the answer as `T`. A GET sends `request` in the query string. Other methods send it
+    /// as a JSON body. Pass `()` if there are no arguments.
     pub async fn call<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -168,7 +168,7 @@ impl Client {
         Ok(Answer { clock, etag, body: self.body(response).await? })
     }
 
-    /// Opens an event stream, an answer without an end. It has no total timeout, only a limit on silence.
+    /// Opens an event stream. The stream has no total timeout, but it fails if the node is silent for too long.
     pub async fn open(&self, path: &str, last_event: Option<&str>) -> Result<Response, Error> {
         let mut request = self.http.get(self.url(path)?).header("accept", "text/event-stream");
         if let Some(id) = last_event {
@@ -180,7 +180,7 @@ impl Client {
         self.accepted(sent).await
     }
 
-    /// The next part of a streamed answer; `None` at its end.
+    /// Reads the next part of a streamed answer. Returns `None` at the end of the stream.
     pub async fn next(&self, stream: &mut Response) -> Result<Option<Bytes>, Error> {
         match tokio::time::timeout(STREAM_SILENCE_MAX, stream.chunk()).await {
             Ok(chunk) => chunk.map_err(|error| self.unanswered(&error)),
@@ -198,9 +198,9 @@ impl Client {
         Error::Answer { api: self.base.clone(), cause: cause.to_string() }
     }
 
-    /// Reads an answer as JSON of a known shape.
+    /// Parses the JSON body of an answer as `T`.
     pub fn parse<T: DeserializeOwned>(&self, answer: &Answer) -> Result<T, Error> {
-        // Some answers, for example to DELETE, have no body. They read as null.
+        // Some answers have no body, for example after a DELETE. Treat an empty body as null.
         let bytes: &[u8] = if answer.body.is_empty() { b"null" } else { &answer.body };
         serde_json::from_slice(bytes).map_err(|error| self.malformed(error))
     }
@@ -247,7 +247,7 @@ impl Client {
     }
 }
 
-/// `http://host:port` without a trailing slash. A number alone is a port of this host.
+/// Converts `api` to `http://host:port`, without a trailing slash. A plain number means a port on this host.
 fn base_url(api: &str) -> Result<String, Error> {
     let trimmed = api.trim().trim_end_matches('/');
     if let Ok(port) = trimmed.strip_prefix("http://").unwrap_or(trimmed).parse::<u16>() {
@@ -274,7 +274,7 @@ fn causes(error: &(dyn std::error::Error + 'static)) -> impl Iterator<Item = Str
     std::iter::successors(Some(error), |error| error.source()).map(ToString::to_string)
 }
 
-/// An error with all its causes, because the outermost one rarely explains the problem.
+/// Formats an error with all its causes, because the outermost error rarely explains the problem.
 fn chain(error: &(dyn std::error::Error + 'static)) -> String {
     let add = |text: String, cause: String| if text.contains(&cause) { text } else { format!("{text}: {cause}") };
     causes(error).reduce(add).unwrap_or_default()

@@ -1,4 +1,4 @@
-//! A client of one node's HTTP API. The command line and the lab use it, and other programs can: see
+//! A client of one node's HTTP API. The command line and the lab use it. Other programs can use it too: see
 //! `examples/client.rs`.
 //!
 //! `resources` lists the operations, and `http` sends them.

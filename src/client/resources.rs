@@ -53,7 +53,7 @@ macro_rules! resources {
 resources! {
     /// The documents of a cluster. See the README for what each kind of write means.
     DocumentClient = documents {
-        /// Writes several documents, all or none.
+        /// Writes several documents atomically.
         batch(batch: &Batch) -> Receipt = POST "/v1/batch" batch;
     }
 
@@ -61,7 +61,7 @@ resources! {
     VmClient = vms {
         create[id](spec: &VmSpec) -> Receipt = POST "/v1/vms/{id}" spec;
         get[id] -> Vm = GET "/v1/vms/{id}";
-        /// A page of VMs after this id.
+        /// Returns a page of VMs. The page starts after the given id.
         list(after: Option<String>) -> Vms = GET "/v1/vms" json!({ "after": after });
         run[id](request: &VmRunRequest) -> VmRun = POST "/v1/vms/{id}/run" request;
         renew[id](token: u64) -> VmRun = PUT "/v1/vms/{id}/run" Token { token };
@@ -80,10 +80,11 @@ resources! {
         undrain[id] -> Receipt = DELETE "/v1/workers/{id}/drain";
         leave[id] -> Receipt = DELETE "/v1/workers/{id}";
         get[id] -> Worker = GET "/v1/workers/{id}";
-        /// A page of workers after this id. `labels` selects workers, as in `zone=eu,disk=ssd`.
+        /// Returns a page of workers. The page starts after the given id. `labels` is a filter, such as
+        /// `zone=eu,disk=ssd`.
         list(active: bool, status: Option<String>, labels: Option<String>, after: Option<String>) -> Workers
             = GET "/v1/workers" json!({ "active": active, "status": status, "labels": labels, "after": after });
-        /// The active workers that fit a piece of work. Reserves nothing.
+        /// Lists the active workers that can run a job. Reserves nothing.
         assign(needs: &WorkNeeds) -> Assignment = POST "/v1/assign" needs;
     }
 
@@ -91,7 +92,7 @@ resources! {
     TaskClient = tasks {
         create[id](spec: &TaskSpec) -> Receipt = POST "/v1/tasks/{id}" spec;
         get[id] -> Task = GET "/v1/tasks/{id}";
-        /// A page of tasks after this id: all tasks, or the tasks of one queue or state.
+        /// Returns a page of tasks. The page starts after the given id. `queue` and `state` are optional filters.
         list(queue: Option<String>, state: Option<String>, after: Option<String>) -> Tasks
             = GET "/v1/tasks" json!({ "queue": queue, "state": state, "after": after });
         claim[id](request: &TaskClaimRequest) -> TaskClaim = POST "/v1/tasks/{id}/claim" request;
@@ -124,10 +125,10 @@ resources! {
         get[task, agent] -> Agent = GET "/v1/tasks/{task}/agents/{agent}";
         list[task] -> Agents = GET "/v1/tasks/{task}/agents";
         send[task, agent](letter: &Letter) -> Sent = POST "/v1/tasks/{task}/agents/{agent}/messages" letter;
-        /// Messages to one agent, after a position.
+        /// Returns the messages that were sent to one agent after the position `since`.
         inbox[task, agent](since: Option<String>, limit: u64) -> Messages
             = GET "/v1/tasks/{task}/agents/{agent}/messages" json!({ "since": since, "limit": limit });
-        /// All messages of the task, after a position.
+        /// Returns the messages of all agents of the task, starting after the position `since`.
         messages[task](since: Option<String>, limit: u64) -> Messages
             = GET "/v1/tasks/{task}/messages" json!({ "since": since, "limit": limit });
     }
@@ -138,7 +139,7 @@ resources! {
         renew[name](token: u64) -> LockGrant = PUT "/v1/locks/{name}" Token { token };
         release[name](token: u64) -> LockReleased = DELETE "/v1/locks/{name}" Token { token };
         get[name] -> Lock = GET "/v1/locks/{name}";
-        /// A page of held locks after this name.
+        /// Returns a page of the locks that are held. The page starts after the given name.
         list(after: Option<String>) -> Locks = GET "/v1/locks" json!({ "after": after });
     }
 
@@ -146,7 +147,7 @@ resources! {
     CapacityClient = capacity {
         set[worker](limits: &Amounts) -> Capacity = PUT "/v1/capacity/{worker}" limits;
         get[worker] -> Capacity = GET "/v1/capacity/{worker}";
-        /// A page of workers after this one.
+        /// Returns a page of worker capacities. The page starts after the given worker.
         list(after: Option<String>) -> Capacities = GET "/v1/capacity" json!({ "after": after });
         place[worker, thing](amounts: &Amounts) -> Placed = PUT "/v1/capacity/{worker}/placements/{thing}" amounts;
         release[worker, thing] -> Released = DELETE "/v1/capacity/{worker}/placements/{thing}";
@@ -163,13 +164,13 @@ resources! {
             "older_than_ms": filter.older_than_ms, "after": filter.after, "limit": limit,
         });
         get[id] -> Conflict = GET "/v1/conflicts/{id}";
-        /// Settles a conflict. With `preview` nothing is written.
+        /// Resolves a conflict. With `preview`, nothing is written.
         resolve[id](request: &Resolution, preview: bool) -> Resolved
             = POST "/v1/conflicts/{id}/resolve?preview={preview}" request;
         reopen[id](by: &By) -> Reopened = POST "/v1/conflicts/{id}/reopen" by;
-        /// Restores an overruled value. `id`: a conflict, or the dot of a value in the ledger.
+        /// Restores an overruled value. `id` is the id of a conflict, or the dot of a value in the ledger.
         undo[id](request: &Undo) -> Resolved = POST "/v1/conflicts/{id}/undo" request;
-        /// A page of the node's ledger: values of this document, or of all.
+        /// Returns a page of the node's ledger. With `document`, returns only the values of that document.
         ledger(document: Option<String>, limit: u64) -> Ledger
             = GET "/v1/ledger" json!({ "document": document, "limit": limit });
     }
@@ -181,9 +182,9 @@ resources! {
         put[name](definition: &Policy) -> Receipt = PUT "/v1/policies/{name}" definition;
     }
 
-    /// Finished partitions.
+    /// The network partitions that have ended.
     PartitionClient = partitions {
-        /// A page of partitions before this id, the newest first.
+        /// Returns a page of partitions, the newest first. With `before`, returns only partitions older than that id.
         list(before: Option<String>, limit: Option<usize>) -> Partitions
             = GET "/v1/partitions" json!({ "before": before, "limit": limit });
         get[id] -> Partition = GET "/v1/partitions/{id}";
@@ -201,15 +202,16 @@ resources! {
         add(item: &KnowledgeItem) -> KnowledgeAdded = POST "/v1/knowledge" item;
         list(filter: &KnowledgeFilter) -> KnowledgeListing = GET "/v1/knowledge" filter;
         similar(question: &KnowledgeQuestion) -> KnowledgeSimilar = POST "/v1/knowledge/similar" question;
-        /// Findings of the node since its start: the newest, or those before a number.
+        /// Returns the newest findings since the node started. With `before`, returns only findings with lower numbers.
         findings(class: Option<String>, before: Option<u64>, limit: u64) -> KnowledgeFindings
             = GET "/v1/knowledge/findings" json!({ "class": class, "before": before, "limit": limit });
     }
 
-    /// The replicas of a cluster. An id may be shortened to its first digits. `by` is recorded.
+    /// The replicas of a cluster. An id may be shortened to its first digits. `by` is recorded as the author of a
+    /// change.
     ReplicaClient = replicas {
         get[id] -> Replica = GET "/v1/replicas/{id}";
-        /// A page of replicas after this id: all, or those of one node.
+        /// Returns a page of replicas. The page starts after the given id. `of` selects the replicas of one node.
         list(of: Option<String>, after: Option<String>) -> Replicas
             = GET "/v1/replicas" json!({ "of": of, "after": after });
         fence[id, by](fence: &NewFence) -> Replica = POST "/v1/replicas/{id}/fence?by={by}" fence;
@@ -217,14 +219,14 @@ resources! {
         discard[id, by](reason: String) -> Replica = POST "/v1/replicas/{id}/discard?by={by}" FenceReason { reason };
     }
 
-    /// The audit of a node, and the chains it imported. See `docs/audit.md` for what a chain proves.
+    /// The audit chain of a node, and the chains that it imported. See `docs/audit.md` for what a chain proves.
     AuditClient = audit {
         records(asked: &AuditQuery) -> AuditPage = GET "/v1/audit" asked;
         /// Verifies the node's own chain, or one that it imported.
         verify(node: Option<String>) -> AuditReport = GET "/v1/audit/verify" json!({ "node": node });
-        /// The anchors of all members that the node has.
+        /// Returns the anchors that this node stores, from all members.
         anchors -> AuditAnchors = GET "/v1/audit/anchors";
-        /// Patterns in the conflicts of a period: `since_ms` and `until_ms` of the query.
+        /// Finds patterns in the conflicts between `period.since_ms` and `period.until_ms`.
         patterns(period: &AuditQuery) -> Patterns = GET "/v1/audit/patterns" period;
         rollback_points(limit: u64) -> RollbackPoints = GET "/v1/audit/rollback-points" json!({ "limit": limit });
     }
@@ -233,9 +235,9 @@ resources! {
     MemberClient = members {
         peers -> Peers = GET "/v1/peers";
         voters -> Voters = GET "/v1/voters";
-        /// Declares a majority of the voters lost. Read `docs/locks.md` first.
+        /// Declares that a majority of the voters is lost. Read `docs/locks.md` first.
         recover(version: u64) -> Voters = POST "/v1/voters/recover" VotersVersion { version };
-        /// Asks a quorum to evict a lost member from the cluster. `by` is recorded.
+        /// Asks a quorum to evict a lost member from the cluster. `by` is recorded as the author of the request.
         evict[node, by] -> Evicted = DELETE "/v1/peers/{node}?by={by}";
         /// Removes the node from its cluster permanently.
         leave -> Left = POST "/v1/leave";
@@ -243,7 +245,7 @@ resources! {
 }
 
 impl PolicyClient<'_> {
-    /// A page of the conflicts that a policy would change, after this id.
+    /// Returns a page of the conflicts that a policy would change. The page starts after the given id.
     pub async fn preview(self, definition: &Policy, after: Option<String>) -> Result<PolicyPreview, Error> {
         let query = query(&json!({ "limit": 1_000, "after": after }));
         self.0.call(Method::POST, &format!("/v1/policies/preview{query}"), definition).await
@@ -251,7 +253,7 @@ impl PolicyClient<'_> {
 }
 
 impl AuditClient<'_> {
-    /// A chain as JSON lines.
+    /// Exports an audit chain as JSON lines.
     pub async fn export(self, node: Option<String>) -> Result<String, Error> {
         let answer = self.0.get(&format!("/v1/audit/export{}", query(&json!({ "node": node })))).await?;
         Ok(String::from_utf8_lossy(&answer.body).into_owned())

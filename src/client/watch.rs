@@ -17,9 +17,9 @@ const BACKOFF_MAX: Duration = Duration::from_secs(8);
 /// The changes to watch.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct WatchOptions {
-    /// Only documents whose `collection/id` starts with this.
+    /// Watch only documents whose `collection/id` starts with this prefix.
     pub prefix: Option<String>,
-    /// Continue after this position. Without it, the watch begins now.
+    /// Continue after this position. If no position is given, the watch begins now.
     pub since: Option<String>,
     /// Also report when conflicts begin and end.
     pub conflicts: bool,
@@ -58,8 +58,8 @@ impl Watch {
         self.next_or_retry(|_, _| ()).await
     }
 
-    /// Waits for the next change. Before each pause after a failure, `on_retry` gets the error and the length of the
-    /// pause.
+    /// Waits for the next change. After a failure, the watch pauses and tries again. Before each pause, it calls
+    /// `on_retry` with the error and the length of the pause.
     pub async fn next_or_retry(&mut self, mut on_retry: impl FnMut(&Error, Duration)) -> Result<Event, WatchError> {
         loop {
             if let Some(message) = self.ready.pop_front() {
@@ -138,11 +138,11 @@ impl Message {
     }
 }
 
-/// Largest event. A larger one means a broken or hostile stream.
+/// The maximum size of an event. A larger event means that the stream is broken or hostile.
 const EVENT_BYTES_MAX: usize = 16 << 20;
 
-/// Turns the bytes of an event stream into messages (WHATWG HTML, "Server-sent events"). The bytes can arrive in any
-/// pieces.
+/// Turns the bytes of an event stream into messages (WHATWG HTML, "Server-sent events"). The bytes can arrive in chunks
+/// of any size.
 #[derive(Debug, Default)]
 pub struct Parser {
     line: Vec<u8>,
@@ -190,8 +190,8 @@ impl Parser {
             }
             "event" => self.event.name = value.to_owned(),
             "id" => self.event.id = Some(value.to_owned()),
-            // This is a comment (`:` first, to keep the connection alive), `retry`, or a field of a later version. Do
-            // not add up the bytes of comments: a stream of comments is not one long event.
+            // This line is a keep-alive comment, a `retry` field or an unknown field. Reset the byte count, so that
+            // many comments in a row do not count as one large event.
             _ if !self.has_data => self.bytes = 0,
             _ => {}
         }
@@ -214,7 +214,7 @@ mod tests {
     use crate::client::http::tests::serve;
     use crate::contract::DocumentDeleted;
 
-    /// Sends one event for each connection: the one after the given id.
+    /// Sends only one change per connection: the change that follows `Last-Event-ID`.
     fn one_event_at_a_time(connections: Arc<AtomicUsize>) -> Router {
         Router::new().route(
             "/v1/watch",

@@ -1,4 +1,4 @@
-//! `/v1/advisor`: advice that was learned from decisions on conflicts.
+//! `/v1/advisor`: the advisor learns from earlier decisions, and suggests how to resolve conflicts.
 
 use crate::ordered::OrderedMap;
 
@@ -14,7 +14,7 @@ use crate::crdt::Resolver;
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Advisor {
     pub on: bool,
-    /// Why it is off.
+    /// The reason why the advisor is off.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
     /// The number of recorded decisions.
@@ -25,7 +25,7 @@ pub struct Advisor {
     /// The rating of a model that was trained on the earlier decisions and tested on the later ones.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub evaluation: Option<AdvisorRating>,
-    /// The rating of the active model on the decisions since its training.
+    /// The rating of the active model. It covers the decisions that were made after the model was trained.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since: Option<AdvisorRating>,
 }
@@ -40,17 +40,17 @@ pub struct AdvisorModel {
     pub learned_from: usize,
     pub held_out: usize,
     pub strategies: Vec<String>,
-    /// The shares of earlier choices, by field and strategy.
+    /// For each field, the fraction of earlier decisions that chose each strategy.
     pub habits: OrderedMap<String, OrderedMap<String, f64>>,
 }
 
-/// The accuracy of the advice on decisions that were not in the training. `decisions`, `answered` and `right` are
-/// counts.
+/// The accuracy of the advice, measured on decisions that were not used for training. The fields `decisions`,
+/// `answered` and `right` are counts.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct AdvisorRating {
     #[schemars(range(min = 0, max = 1))]
     pub coverage: f64,
-    /// The share of right answers. Null if nothing was answered.
+    /// The fraction of answers that were correct. Null if the advisor gave no answers.
     pub accuracy: Option<f64>,
     #[serde(flatten)]
     #[schemars(with = "Map<String, Value>")]
@@ -109,7 +109,8 @@ pub struct AdvisorExplanation {
     pub case: Case,
 }
 
-/// The features of the case that decided between the two best strategies, the strongest first.
+/// The advisor compares the two best strategies. These lists show the features for and against its
+/// choice. The strongest feature comes first.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct AdvisorVoices {
     #[schemars(with = "Option<String>")]

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::Receipt;
 use crate::domain::agents::{self, Agent};
 
-/// Joins a task.
+/// A request to join a task.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AgentRole {
@@ -24,10 +24,10 @@ pub struct Agents {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Letter {
-    /// Null: all agents of the task.
+    /// The recipient. Null means all agents of the task.
     pub to: Option<String>,
     pub body: Value,
-    /// If you choose an id, you can safely send the message again when no answer came.
+    /// The id of the message. If you set an id, you can safely repeat a request that got no answer.
     pub id: Option<String>,
 }
 
@@ -42,17 +42,17 @@ pub struct Sent {
 pub struct Message {
     pub id: String,
     pub from: String,
-    /// Null: all agents of the task.
+    /// The recipient. Null means all agents of the task.
     pub to: Option<String>,
     pub body: Value,
     pub at_ms: u64,
 }
 
-/// A page of messages, in the order that all nodes have.
+/// A page of messages. Their order is the same on all nodes.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Messages {
     pub items: Vec<Message>,
-    /// To continue, send it as `since`.
+    /// To get the next messages, send this value as `since`.
     pub next: String,
     /// True if there are more messages.
     pub more: bool,

@@ -8,26 +8,26 @@ use crate::history::audit::finding::Span;
 use crate::history::audit::mark::Summary;
 use crate::history::audit::{Anchor, RecordLine};
 
-/// Selects records. Missing conditions match all records.
+/// A filter for records. A condition that is not set matches all records.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct AuditQuery {
-    /// Another node, whose audit was imported.
+    /// The id of another node. The query reads the audit that was imported from that node.
     pub node: Option<String>,
     /// The id of a conflict, or its first digits.
     pub conflict: Option<String>,
-    /// `collection/id`.
+    /// The name of a document, as `collection/id`.
     pub document: Option<String>,
-    /// The start of a document's name: `vms/` for a collection.
+    /// A prefix of document names. For example, `vms/` selects a whole collection.
     pub prefix: Option<String>,
     pub field: Option<String>,
-    /// Kinds, separated by commas.
+    /// The kinds of records, separated by commas.
     pub kind: Option<String>,
     pub actor: Option<String>,
     pub since_ms: Option<u64>,
     pub until_ms: Option<u64>,
-    /// The newest first.
+    /// If true, the newest record comes first.
     pub newest: bool,
-    /// The `next` of the previous page.
+    /// The value of `next` from the previous page.
     pub after: Option<u64>,
     pub limit: Option<u64>,
 }
@@ -36,7 +36,7 @@ pub struct AuditQuery {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct AuditPage {
     pub items: Vec<RecordLine>,
-    /// A page may be short, or empty, and still have a next one.
+    /// The position of the next page. More pages can follow even if this page is short or empty.
     pub next: Option<u64>,
     /// The conflict's id in full, if the request names a conflict.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -50,7 +50,7 @@ pub struct AuditPage {
 pub struct AuditReport {
     #[serde(flatten)]
     pub verified: Verified,
-    /// The findings in words.
+    /// The findings as readable text.
     pub says: Vec<String>,
 }
 
@@ -69,7 +69,7 @@ pub struct AuditAnchors {
     pub items: Vec<AuditAnchor>,
 }
 
-/// A page of changes for which the audit also describes the state before the change, the newest first.
+/// A page of rollback points, the newest first. Each point is a change. The audit also has the state before it.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct RollbackPoints {
     pub items: Vec<Summary>,
@@ -83,7 +83,7 @@ pub struct AuditImported {
     pub records: u64,
     pub anchors: usize,
     pub proven: Vec<Span>,
-    /// The newest anchored record after the end of the chain.
+    /// The index of the newest anchored record. It is set only if the imported chain ends before that record.
     pub later: Option<u64>,
 }
 

@@ -14,15 +14,15 @@ pub use crate::domain::capacity::{Reclaimed, Released as Release};
 pub struct Capacity {
     pub worker: String,
     pub limits: Amounts,
-    /// The part of the limits that no replica has a right to.
+    /// The capacity that is not reserved for any replica.
     pub free: Amounts,
     pub used: Amounts,
-    /// The part of the limits that each replica has a right to.
+    /// The capacity that is reserved for each replica. Such a reservation is called a right.
     pub rights: OrderedMap<String, Amounts>,
     pub placements: Vec<Placed>,
-    /// Placements that do not count, because the right of their replica was taken back.
+    /// The placements that no longer count, because the capacity of their replica was reclaimed.
     pub void: Vec<Placed>,
-    /// Limits and rights may be out of date, because this node reaches no quorum.
+    /// True if this node reaches no quorum, so the limits and rights may be out of date.
     pub stale: bool,
 }
 
@@ -36,7 +36,7 @@ impl From<capacity::Capacity> for Capacity {
     }
 }
 
-/// A page of workers that have limits, in the order of their names.
+/// A page of capacities, sorted by worker name. It lists only workers that have limits.
 pub type Capacities = Page<Capacity>;
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
@@ -50,7 +50,7 @@ pub struct GivenBack {
     pub given: Amounts,
 }
 
-/// Takes back the right of a replica that is gone.
+/// A request to reclaim the capacity that is reserved for a lost replica.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CapacityReclaim {

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-// A node of another version may leave out some fields. Missing fields read as empty.
+// A node of another version may leave out some fields. Missing fields get their default values.
 /// A cluster as one node sees it.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Cluster")]
@@ -19,10 +19,10 @@ pub struct ClusterView {
     /// Null until the node creates or joins a cluster.
     #[serde(default)]
     pub cluster_id: Option<String>,
-    /// Addresses where a node without a cluster tries to join.
+    /// The addresses that the node contacts while it tries to join a cluster.
     #[serde(default)]
     pub joining: Vec<JoiningView>,
-    /// The node cannot reach some member that has not left.
+    /// True if any current member is unreachable from this node.
     #[serde(default)]
     pub partitioned: bool,
     #[serde(default)]
@@ -31,7 +31,7 @@ pub struct ClusterView {
     pub state_digest: String,
     #[serde(default)]
     pub members: Vec<MemberView>,
-    /// Visible documents of each collection.
+    /// The number of visible documents in each collection.
     #[serde(default)]
     pub collections: OrderedMap<String, u64>,
     #[serde(default)]
@@ -42,12 +42,12 @@ pub struct ClusterView {
     pub entries: u64,
     #[serde(default)]
     pub removal_records: u64,
-    /// Estimated memory of the state.
+    /// The estimated size of the state in memory.
     #[serde(default)]
     pub bytes: u64,
     #[serde(default)]
     pub parked_batches: u64,
-    /// Replicas in the clock: a node writes as a new one after each start.
+    /// The number of replicas in the clock. Each start of a node creates a new replica.
     #[serde(default)]
     pub replicas: u64,
     #[serde(default)]
@@ -62,7 +62,7 @@ pub struct ClusterView {
     pub uptime_ms: u64,
 }
 
-/// An address where a node tries to join.
+/// An address that a node contacts to join a cluster.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct JoiningView {
@@ -121,13 +121,13 @@ pub struct PeerView {
     pub bytes_in: u64,
     pub bytes_out: u64,
     pub queue_bytes: u64,
-    /// Sent, but not yet reported to be on the peer's disk.
+    /// The number of bytes that were sent to the peer, but are not yet confirmed to be on its disk.
     pub window_bytes: u64,
     pub lagging: bool,
     pub last_error: Option<String>,
 }
 
-/// The id of a member that a quorum took out of the cluster.
+/// The id of a member that a quorum evicted from the cluster.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Evicted {
     pub evicted: String,
@@ -141,8 +141,9 @@ pub struct Left {
     pub node: String,
 }
 
-// Generic, because the API reads the ids with another list type. If an id is invalid, its error contains the index.
-/// Cuts a node off from exactly these peers.
+// This type is generic, because the API parses the ids into its own list type.
+// The errors of that list type contain the index of the invalid id.
+/// A request to cut a node off from these peers. The list replaces any earlier list.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Block")]

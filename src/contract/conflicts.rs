@@ -13,14 +13,14 @@ use crate::document::rule::Severity;
 /// Concurrent values of a field, or a violated rule.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Conflict {
-    /// The same on every node.
+    /// The id of the conflict. It is the same on every node.
     pub id: String,
-    /// `collection/id`. If several documents are involved, the first of them.
+    /// The document, as `collection/id`. If the conflict involves several documents, this is the first one.
     pub document: String,
     /// The other documents that are involved.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub others: Vec<String>,
-    /// The field, or `field.key` of a map.
+    /// The name of the field. For a key of a map, the form is `field.key`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub field: Option<String>,
     /// The violated rule.
@@ -32,26 +32,28 @@ pub struct Conflict {
     pub severity: String,
     #[schemars(extend("enum" = Status::ALL.map(Status::name)))]
     pub status: String,
-    /// A measure of its size: siblings, fields, kinds of values, invariants.
+    /// The complexity of the conflict. It grows with the number of siblings, conflicting fields and JSON types. It is
+    /// also higher if the schema has invariants.
     pub score: u32,
-    /// The resolver that settled it, or that leaves it to a person.
+    /// The resolver that resolved the conflict, or that left the decision to a person.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resolver: Option<String>,
-    /// `policy@version/rule`, if a policy chose the resolver.
+    /// The policy rule that chose the resolver, as `policy@version/rule`. Absent if no policy chose the resolver.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policy: Option<String>,
-    /// The policy escalates the conflict after `after_ms` of waiting. `to` has the same values as `escalated`.
+    /// The planned escalation. It happens when the conflict has waited for `after_ms`. The field `to` has
+    /// the same possible values as `escalated`.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<Map<String, Value>>")]
     pub escalate: Option<Escalate>,
-    /// `notify`, `vote`, `manual` or `freeze`, if the conflict waited for too long.
+    /// The kind of escalation: `notify`, `vote`, `manual` or `freeze`. It is set once the conflict has waited too long.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<String>")]
     pub escalated: Option<To>,
     /// The value that readers see.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub value: Option<Value>,
-    /// The newest first.
+    /// The concurrent values, the newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub siblings: Vec<Sibling>,
     /// Changes that some siblings made, but that are missing from the merged value.
@@ -59,7 +61,8 @@ pub struct Conflict {
     pub overruled: Vec<Overruled>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
-    /// The advisor's suggestion if the conflict waits for a person, or the reason if the advisor settled it.
+    /// If the conflict waits for a person, this is the advisor's suggestion. If the advisor resolved the conflict, this
+    /// is the advice that was applied.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advice: Option<Advice>,
 }
@@ -80,7 +83,7 @@ pub struct Conflicts {
     pub behind: bool,
 }
 
-/// Resolves a conflict, by exactly one of `choose`, `value` and `resolver`.
+/// A request to resolve a conflict. Set exactly one of `choose`, `value` and `resolver`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Resolution {
@@ -89,7 +92,7 @@ pub struct Resolution {
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub value: Option<Value>,
     pub resolver: Option<String>,
-    /// The person or program that resolves it, for the record.
+    /// The person or program that resolves the conflict. This name is recorded.
     pub by: Option<String>,
 }
 
@@ -102,7 +105,7 @@ pub struct Resolved {
     pub receipt: Option<Receipt>,
 }
 
-/// Names the person or program that asks, for the record.
+/// The person or program that sends the request. This name is recorded.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct By {
@@ -117,7 +120,7 @@ pub struct Reopened {
     pub conflict: Option<String>,
 }
 
-/// Brings an overruled value back.
+/// A request to restore an overruled value.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Undo {
@@ -134,15 +137,15 @@ pub struct LedgerItem {
     pub field: String,
     pub dot: String,
     pub value: Value,
-    /// When it was written, in milliseconds since the Unix epoch.
+    /// The time when the value was written, in milliseconds since the Unix epoch.
     pub at: u64,
-    /// When this node saw the concurrent values.
+    /// The time when this node saw the concurrent values.
     pub seen_ms: u64,
-    /// The dot of the value that readers saw. Null if that value was a merge of several.
+    /// The dot of the value that readers saw. Null if they saw a merge of several values.
     pub winner: Option<String>,
     #[schemars(extend("enum" = ["stood", "kept", "merged", "overruled", "waits"]))]
     pub outcome: String,
-    /// The outcome in words.
+    /// The outcome as readable text.
     pub says: String,
     /// The field's current value.
     pub now: Value,
@@ -151,7 +154,7 @@ pub struct LedgerItem {
     pub policy: Option<String>,
 }
 
-/// A page of the ledger, the newest first.
+/// A page of the ledger. The newest item comes first.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Ledger {
     pub items: Vec<LedgerItem>,

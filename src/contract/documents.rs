@@ -8,34 +8,35 @@ use serde_json::{Map, Value};
 
 use super::{Indexed, Sibling, present};
 
-/// Most operations in one patch, and most edits in one write.
+/// The maximum number of operations in one patch. The same limit applies to the edits in one write.
 pub const PATCH_OPS_MAX: usize = 1_000;
-/// Most writes in one batch, and most documents in one import.
+/// The maximum number of writes in one batch. The same limit applies to the documents in one import.
 pub const WRITES_MAX: usize = 1_000;
 
-/// A document as one node has it.
+/// A document as one node sees it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Document {
-    /// Absent in a list, whose collection is known.
+    /// The collection of the document. Absent in a list, because the request already names the collection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub collection: Option<String>,
     pub id: String,
     pub fields: Map<String, Value>,
-    /// Fields with more than one live value, and these values, the newest first.
+    /// The concurrent values of each field that has more than one value. The newest value comes first.
     pub siblings: OrderedMap<String, Vec<Sibling>>,
-    /// True if a field outlived its time to live. Absent if no field has one.
+    /// True if at least one field has expired. Absent if no field has a `ttl_ms`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expired: Option<bool>,
     /// Fields whose newest write is older than their `ttl_ms`. They keep their last values.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub expired_fields: Vec<String>,
-    /// Fields that a quorum decides and that may have changed, because this node reaches no quorum.
+    /// The fields that may be out of date. A quorum decides these fields, and this node reaches no quorum.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stale: Vec<String>,
     /// Fields that no schema declares.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub inferred: Vec<String>,
-    /// The document's tag, in a list. When one document is read, the header `ETag` has it.
+    /// The ETag of the document. Only lists have this field. A read of a single document returns the header `ETag`
+    /// instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub etag: Option<String>,
     /// The session's clock after this answer. Absent in a list, which has one clock for all documents.
@@ -47,12 +48,13 @@ pub struct Document {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Listing {
     pub items: Vec<Document>,
-    /// The id to continue after; null on the last page.
+    /// To get the next page, send this id as `after`. Null on the last page.
     pub next: Option<String>,
     pub clock: String,
 }
 
-/// An edit of a field: `field` and exactly one of the verbs. `key` goes with `set`, `unset` and `incr`.
+/// An edit of a field. It needs `field` and exactly one operation, such as `set` or `add`. `key` is allowed only with
+/// `set`, `unset` and `incr`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Op {
@@ -61,7 +63,7 @@ pub struct Op {
     pub key: Option<String>,
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub set: Option<Value>,
-    /// Only `true`.
+    /// The only allowed value is `true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unset: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -86,7 +88,7 @@ pub struct Splice {
 }
 
 // This type is generic, because the API parses each write into its own type, which also checks the write.
-/// Writes that are applied all or not at all.
+/// A list of writes. Either all of them are applied, or none.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Batch")]
@@ -95,7 +97,7 @@ pub struct Batch<W = BatchWrite> {
     pub writes: Indexed<W, WRITES_MAX>,
 }
 
-/// A write of a batch. A put takes `fields`, a patch either `fields` or `ops`, a delete neither.
+/// A write in a batch. A put takes `fields`. A patch takes either `fields` or `ops`. A delete takes neither.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "BatchWrite")]
@@ -107,10 +109,10 @@ pub struct BatchWrite<O = Op> {
     pub fields: Option<Map<String, Value>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ops: Option<Indexed<O, PATCH_OPS_MAX>>,
-    /// A tag, or `*`.
+    /// The ETag that the document must have, or `*` for any ETag.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub if_match: Option<String>,
-    /// Overrides the parameter `upsert` of the request for this write.
+    /// If set, this write uses this value instead of the request's `upsert` parameter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upsert: Option<bool>,
 }
@@ -139,7 +141,8 @@ pub struct Exported {
     pub collection: String,
     pub id: String,
     pub fields: Map<String, Value>,
-    /// Fields whose `ttl_ms` had run out. An import writes them again, so they count as current.
+    /// The fields that had expired at the time of the backup. An import writes them again, which restarts their
+    /// `ttl_ms`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub expired_fields: Vec<String>,
 }
@@ -158,7 +161,7 @@ pub struct Imported {
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct RefusedDocument {
-    /// Its place in the request.
+    /// The index of the document in the request.
     pub index: usize,
     pub document: String,
     pub cause: String,
@@ -166,7 +169,7 @@ pub struct RefusedDocument {
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct KeptFields {
-    /// The document's place in the request.
+    /// The index of the document in the request.
     pub index: usize,
     pub document: String,
     /// The fields that differ from the backup.

@@ -3,14 +3,14 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// The process answers.
+/// The process is running and responds to requests.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Health {
     #[schemars(extend("const" = "ok"))]
     pub status: String,
 }
 
-/// The node is ready for requests. If it is not ready, the answer is a problem with the same fields.
+/// The node is ready for requests. A node that is not ready returns an error (problem+json) with the same fields.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Ready {
     #[schemars(extend("const" = true))]

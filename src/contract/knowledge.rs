@@ -12,20 +12,20 @@ use crate::domain::knowledge::item::EMBEDDING_MAX;
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct KnowledgeItem {
-    /// The id must be new. An item without an id gets one that sorts by time.
+    /// The id must be new. If you give no id, the node generates one. Generated ids sort by time.
     pub id: Option<String>,
-    /// Only items of one type are compared.
+    /// The type of the item. An item is compared only with items of the same type.
     #[serde(rename = "type")]
     pub kind: String,
     pub content: String,
     pub source: Option<String>,
-    /// 0 is a guess, 1 is certain. Null is refused, because many programs write a NaN as null.
+    /// The confidence, from 0 (a guess) to 1 (certain). Null is refused, because many programs write a NaN as null.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "f64", range(min = 0, max = 1))]
     pub confidence: Option<f64>,
-    /// How soon others should read it; larger is sooner.
+    /// The urgency of the item. A larger number means that other agents should read it sooner.
     pub urgency: Option<i64>,
-    /// How important it is; larger is more important.
+    /// The importance of the item. A larger number means a more important item.
     pub priority: Option<i64>,
     #[schemars(length(max = EMBEDDING_MAX))]
     pub embedding: Option<Vec<f32>>,
@@ -39,7 +39,7 @@ pub struct KnowledgeAdded {
     pub receipt: Receipt,
 }
 
-/// Selects items. Missing conditions match all items.
+/// A filter for items. A condition that is not set matches all items.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct KnowledgeFilter {
     #[serde(rename = "type")]
@@ -47,7 +47,7 @@ pub struct KnowledgeFilter {
     pub source: Option<String>,
     /// The content must contain all these words, ignoring case.
     pub text: Option<String>,
-    /// Only ids after this one.
+    /// The list starts after this id.
     pub after: Option<String>,
 }
 
@@ -56,7 +56,7 @@ pub struct KnowledgeFilter {
 pub struct KnowledgeListing {
     /// The fields of each document, and its `id`.
     pub items: Vec<Map<String, Value>>,
-    /// The id to continue after; null on the last page.
+    /// To get the next page, send this id as `after`. Null on the last page.
     pub next: Option<String>,
 }
 
@@ -71,7 +71,7 @@ pub struct KnowledgeQuestion {
     // This accepts any JSON, because `Item::from_json` gives better error messages than serde.
     #[schemars(with = "Option<Vec<f32>>", length(max = EMBEDDING_MAX))]
     pub embedding: Option<Value>,
-    /// Compare only items that were written at most this long before or after the item.
+    /// Two items are compared only if their write times differ by at most this many milliseconds.
     pub window_ms: Option<u64>,
     #[schemars(range(min = 0, max = 1))]
     pub duplicate: Option<f64>,
@@ -92,7 +92,7 @@ pub struct KnowledgeSimilar {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct KnowledgeFindings {
     pub items: Vec<KnowledgeFound>,
-    /// The number to continue before; null on the last page.
+    /// To get the next page, send this number as `before`. Null on the last page.
     pub next: Option<u64>,
     pub index: KnowledgeIndex,
 }
@@ -106,16 +106,16 @@ pub struct KnowledgeFound {
     pub id: String,
     #[serde(flatten)]
     pub finding: Finding,
-    /// When this node found it, ms.
+    /// The time when this node made the finding, in milliseconds since the Unix epoch.
     pub seen_ms: u64,
 }
 
-/// The items that a node compares.
+/// The state of the index that a node uses to compare items.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct KnowledgeIndex {
     pub items: usize,
-    /// Items that are not compared, because there was no room for them.
+    /// The number of items that are not compared, because the index was full.
     pub left_out: usize,
-    /// False shortly after a start, until all items are read.
+    /// True once the node has read all items after its start.
     pub whole: bool,
 }

@@ -1,4 +1,4 @@
-//! Lists: pages, and lists of limited length in requests.
+//! List types: pages for answers, and lists with a maximum length for requests.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -58,7 +58,7 @@ impl<'de, T: Deserialize<'de>, const MAX: usize> Deserialize<'de> for Indexed<T,
     }
 }
 
-/// The schema is named with the plural of the item's name: `Ops` is a list of `Op`.
+/// The name of the schema is the plural of the item's name. For example, `Ops` is a list of `Op`.
 impl<T: JsonSchema, const MAX: usize> JsonSchema for Indexed<T, MAX> {
     fn inline_schema() -> bool {
         T::inline_schema()

@@ -13,11 +13,11 @@ pub struct LockRequest {
     pub holder: String,
     #[schemars(range(min = 100, max = 86_400_000))]
     pub lease_ms: u64,
-    /// How long to wait in the queue while another holds the lock.
+    /// The maximum time to wait in the queue if somebody else holds the lock.
     #[serde(default)]
     #[schemars(range(max = 30_000))]
     pub wait_ms: u64,
-    /// 32 hex digits, drawn at random. A second request with the same digits gets the same grant.
+    /// A random request id of 32 hex digits. A second request with the same id gets the same grant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<String>,
 }
@@ -29,7 +29,7 @@ pub struct LockGrant {
     pub token: u64,
     pub holder: String,
     pub name: String,
-    /// The rest of the lease, counted from before the request was sent to the voters.
+    /// The remaining time of the lease. The node starts to count before it sends the request to the voters.
     pub expires_in_ms: u64,
 }
 
@@ -40,7 +40,7 @@ pub struct LockReleased {
     pub name: String,
 }
 
-/// A lock as a quorum, or one voter, knows it.
+/// The state of a lock, as reported by a quorum or by a single voter.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Lock {
     pub name: String,
@@ -50,12 +50,12 @@ pub struct Lock {
     pub lease_ms: Option<u64>,
     /// The state of the lease, as the answering node knows it.
     pub lease: Option<LeaseState>,
-    /// The holders that wait for the lock, in their order.
+    /// The names of the clients that wait for the lock, in queue order.
     pub waiting: Vec<String>,
 }
 
 impl Lock {
-    /// Shows a lock. `lease` is the state of its lease, as far as this node knows.
+    /// Converts a lock to its API form. `lease` is the state of its lease, as far as this node knows.
     pub fn of(name: &str, lock: &consensus::Lock, lease: LeaseState) -> Self {
         let held = lock.held.as_ref();
         Self {
@@ -73,35 +73,35 @@ impl Lock {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Locks {
     pub items: Vec<Lock>,
-    /// The name to continue after; null on the last page.
+    /// To get the next page, send this name as `after`. Null on the last page.
     pub next: Option<String>,
-    /// False if the node is not a voter. Then the list is empty.
+    /// True if the node is a voter. A node that is not a voter returns an empty list.
     pub is_voter: bool,
-    /// The list may be out of date, because this node reaches no quorum.
+    /// True if this node reaches no quorum, so the list may be out of date.
     pub stale: bool,
 }
 
-/// The nodes that decide by a majority, as one node knows them.
+/// The voters of the cluster, as one node sees them.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Voters {
-    /// 0 until the node has reached its cluster.
+    /// The version of the voter list. It is 0 until the node has reached its cluster.
     pub version: u64,
     /// Node ids.
     pub voters: Vec<String>,
     pub changing: bool,
     pub is_voter: bool,
-    /// The node reaches a majority of the voters.
+    /// True if the node reaches a majority of the voters.
     pub quorum: bool,
 }
 
-/// Declares a majority of the voters lost. `version` is the version of the voters that `GET /v1/voters` shows.
+/// Declares that a majority of the voters is lost. Copy `version` from the answer to `GET /v1/voters`.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VotersVersion {
     pub version: u64,
 }
 
-/// Results of a node's ballots since its start.
+/// The number of ballots with each result since the node started.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, JsonSchema)]
 pub struct Ballots {
     pub decided: u64,

@@ -1,7 +1,7 @@
 //! Requests and responses of the HTTP API, one file for each resource.
 //!
-//! The API reads and writes these types, and its description is generated from them. The client and the command line
-//! also use them. So each type is defined once.
+//! The API, the client and the command line share these types, so each type is defined only once. The OpenAPI
+//! description is generated from them.
 
 mod advisor;
 mod agents;

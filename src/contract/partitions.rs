@@ -1,4 +1,4 @@
-//! `/v1/partitions`: reports on times when members could not reach each other.
+//! `/v1/partitions`: reports about periods in which members could not reach each other.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::Page;
 use crate::domain::partitions::Partition;
 
-/// A partition in short.
+/// The summary of a partition.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct PartitionSummary {
     pub id: String,

@@ -13,7 +13,7 @@ use crate::conflict::sample::{Sample, Tried};
 #[schemars(rename = "Policy")]
 pub struct NamedPolicy {
     pub name: String,
-    /// Changes with every change of the policy.
+    /// The version changes whenever the policy changes.
     pub version: String,
     pub definition: Policy,
 }
@@ -25,11 +25,11 @@ pub struct Policies {
     pub items: Vec<NamedPolicy>,
 }
 
-/// A policy, and conflicts to try it on.
+/// A request to test a policy on sample conflicts.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PolicyTest {
-    /// Parsed separately, so that an error names its place in the policy.
+    /// The policy to test. It is parsed separately, so that an error can point to a position in the policy.
     #[schemars(with = "Policy")]
     pub policy: Value,
     #[schemars(with = "Vec<Map<String, Value>>")]
@@ -39,13 +39,14 @@ pub struct PolicyTest {
 #[derive(Debug, Clone, Serialize, JsonSchema)]
 pub struct PolicyTested {
     pub passed: bool,
-    /// Each case has `passed`. `missed` lists the wrong results: `what` (`value`, `rule` or `resolver`), `expected` and
-    /// `came` (the actual result).
+    /// The result of each case, with the fields `passed` and `missed`. `missed` lists the wrong results. In each of
+    /// them, `what` is `value`, `rule` or `resolver`. `expected` is the expected result, and `came` is the actual
+    /// result.
     #[schemars(with = "Vec<Map<String, Value>>")]
     pub cases: Vec<Tried>,
 }
 
-/// A conflict that a policy would change. Its new rule has the policy name `previewed`.
+/// A conflict that a policy would change. In the field `then`, this policy has the name `previewed`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct PolicyChange {
     pub now: Conflict,
@@ -58,7 +59,7 @@ pub struct PolicyPreview {
     pub changed: Vec<PolicyChange>,
     /// The number of conflicts that would change, on all pages.
     pub count: u64,
-    /// The number of conflicts to which policies apply. Violated rules of schemas are not among them.
+    /// The number of conflicts to which policies apply. Violations of schema rules are not counted.
     pub of: u64,
     pub next: Option<String>,
 }

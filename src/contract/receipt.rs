@@ -12,7 +12,7 @@ pub struct Receipt {
     pub clock: String,
     /// The durability that was reached.
     pub durability: String,
-    /// If a quorum decided the write: the number of decisions about the document so far.
+    /// The number of quorum decisions about the document so far. Present only if a quorum decided this write.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
 }

@@ -11,10 +11,11 @@ use crate::engine::members::fence::Fence;
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct NewFence {
-    /// The last op of the replica that is accepted. The default is the last op that this node has.
+    /// The replica's ops are accepted up to this seq. The default is the highest seq that this node has from the
+    /// replica.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub seq: Option<u64>,
-    /// For the record.
+    /// The reason, which is recorded with the decision.
     #[schemars(length(max = 1_024))]
     pub reason: String,
 }
@@ -23,7 +24,7 @@ pub struct NewFence {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct FenceReason {
-    /// For the record.
+    /// The reason, which is recorded with the decision.
     #[schemars(length(max = 1_024))]
     pub reason: String,
 }
@@ -36,14 +37,14 @@ pub struct Replica {
     pub node: String,
     /// The name of the member. Empty if the node is not a member.
     pub name: String,
-    /// The last op of the replica that this node has applied.
+    /// This node has applied the replica's ops up to this seq.
     pub seq: u64,
     /// The last decision about the replica: `replica`, `version`, `seq` (the last accepted op), `state` (`fenced`,
     /// `released` or `discarded`), `by`, `reason` and `at_ms`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<Map<String, Value>>")]
     pub fence: Option<Fence>,
-    /// The last op of the fenced replica, as its own node reported it.
+    /// The highest seq of the fenced replica, as reported by the replica's own node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub told: Option<u64>,
     pub aside: Aside,
@@ -54,7 +55,7 @@ pub struct Replica {
 pub struct Aside {
     pub batches: u64,
     pub bytes: u64,
-    /// Batches that were dropped since the node's start, because the quarantine was full.
+    /// The number of batches that were dropped because the quarantine was full. The count begins when the node starts.
     pub dropped: u64,
 }
 

@@ -44,7 +44,7 @@ pub struct CollectionSchema {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "SchemaListing")]
 pub struct CollectionSchemas {
-    /// In the order of their collections.
+    /// The schemas, sorted by collection name.
     pub items: Vec<CollectionSchema>,
     pub clock: String,
 }

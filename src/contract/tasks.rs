@@ -95,7 +95,7 @@ pub struct QueueClaimRequest {
     pub worker: String,
     #[schemars(range(min = 100, max = 86_400_000))]
     pub lease_ms: u64,
-    /// How long to wait while the queue has no task to hand out.
+    /// The maximum time to wait if the queue has no available task.
     #[serde(default)]
     #[schemars(range(max = 30_000))]
     pub wait_ms: u64,
@@ -116,10 +116,10 @@ pub struct Queue {
     pub tasks: OrderedMap<TaskState, u64>,
 }
 
-/// The queues that hold a task, in the order of their names.
+/// The queues that have at least one task, sorted by name.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Queues {
     pub items: Vec<Queue>,
-    /// The numbers may be out of date, because this node reaches no quorum.
+    /// True if this node reaches no quorum, so the numbers may be out of date.
     pub stale: bool,
 }

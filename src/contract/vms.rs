@@ -10,14 +10,14 @@ use super::Page;
 use crate::domain::vms::{self, Migration, Power, Size};
 use crate::engine::consensus::LeaseState;
 
-/// Requests the right to run a VM, for a worker.
+/// A request to let a worker run a VM.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VmRunRequest {
     pub worker: String,
     #[schemars(range(min = 100, max = 86_400_000))]
     pub lease_ms: u64,
-    /// How long to wait while another worker runs it.
+    /// The maximum time to wait if another worker runs the VM.
     #[serde(default)]
     #[schemars(range(max = 30_000))]
     pub wait_ms: u64,
@@ -44,12 +44,12 @@ pub struct VmStopRequest {
 pub struct VmStopped {
     /// True if another worker can run the VM now.
     pub released: bool,
-    /// The reason why the VM was not released. Its lease then runs out by itself.
+    /// The reason why the VM was not released. A lease that is not released runs out by itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
 }
 
-/// Sets the migration target: the worker that can run the VM after the current host has stopped it.
+/// Sets the migration target. This worker can run the VM after the current host has stopped the VM.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VmMigration {
@@ -57,7 +57,7 @@ pub struct VmMigration {
     pub to: String,
 }
 
-/// Adds a disk, or makes it larger.
+/// Adds a disk, or makes an existing disk larger.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VmDisk {
@@ -84,12 +84,12 @@ pub enum VmState {
     Expired,
 }
 
-/// A VM as one node has it.
+/// A VM as one node sees it.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Vm {
     pub id: String,
     pub power: VmState,
-    /// The worker that runs it, as a quorum decided.
+    /// The worker that a quorum has allowed to run the VM.
     pub host: Option<String>,
     pub migration: Option<Migration>,
     pub size: Option<Size>,
@@ -100,15 +100,15 @@ pub struct Vm {
     pub snapshots: OrderedSet<String>,
     pub hidden_snapshots: OrderedSet<String>,
     pub restarts: i64,
-    /// The workers that report to run it.
+    /// The workers that report that they run the VM.
     pub running_on: OrderedSet<String>,
-    /// The token of each worker that reports to run it.
+    /// The fencing token of each worker that reports that it runs the VM.
     pub running_under: OrderedMap<String, u64>,
     /// The host's lease, as the answering node knows it.
     pub lease: Option<LeaseState>,
-    /// True if more than one worker reports to run it.
+    /// True if several workers report that they run the VM.
     pub split: bool,
-    /// Fields that may have changed, because this node reaches no quorum.
+    /// The fields that may be out of date, because this node reaches no quorum.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stale: Vec<String>,
 }

@@ -5,8 +5,9 @@ use serde::{Deserialize, Serialize};
 
 use super::Document;
 
-/// An event of a watch. In the stream, `event` is the name of the event, and the other members are its data. The stream
-/// also has `ready`, with the `position` where it begins, and `gap`, which ends it if changes were lost.
+/// An event of a watch. In the stream, `event` is the name of the event, and the other fields are its data. The stream
+/// has two more kinds of events. `ready` gives the `position` where the stream begins. `gap` ends the stream if changes
+/// were lost.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 #[schemars(rename = "Change")]
@@ -23,7 +24,7 @@ pub struct DocumentPut {
     pub collection: String,
     #[serde(flatten)]
     pub document: Document,
-    /// A watch can continue after it.
+    /// The position of this event. Use it to resume a watch.
     pub position: String,
 }
 
@@ -31,7 +32,7 @@ pub struct DocumentPut {
 pub struct DocumentDeleted {
     pub collection: String,
     pub id: String,
-    /// A watch can continue after it.
+    /// The position of this event. Use it to resume a watch.
     pub position: String,
 }
 
@@ -39,16 +40,16 @@ pub struct DocumentDeleted {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ConflictNote {
     pub id: String,
-    /// `collection/id`.
+    /// The document, as `collection/id`.
     pub document: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub field: Option<String>,
-    /// The violated rule, if the conflict is about one.
+    /// The violated rule. Present only if the conflict is a rule violation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rule: Option<String>,
     pub class: String,
     pub severity: String,
     pub status: String,
-    /// A watch can continue after it.
+    /// The position of this event. Use it to resume a watch.
     pub position: String,
 }

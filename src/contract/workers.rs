@@ -1,4 +1,4 @@
-//! `/v1/workers` and `/v1/assign`: workers, and which of them fit a piece of work.
+//! `/v1/workers` and `/v1/assign`: manage workers, and find suitable workers for a job.
 
 use crate::ordered::OrderedSet;
 
@@ -13,7 +13,7 @@ use crate::domain::workers::{self, Resources, Selector};
 pub struct Worker {
     #[serde(flatten)]
     pub worker: workers::Worker,
-    /// `status` and `alive` in one word.
+    /// A single word that summarizes `status` and `alive`.
     #[schemars(extend("enum" = workers::STATES))]
     pub state: String,
 }
@@ -31,13 +31,13 @@ pub type Workers = Page<Worker>;
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct WorkerHeartbeat {
-    /// All tasks that the worker runs. Without this list, its tasks do not change.
+    /// All tasks that the worker runs. If this list is absent, the recorded tasks of the worker do not change.
     #[serde(default)]
     #[schemars(length(max = workers::RUNNING_MAX))]
     pub running_tasks: Option<OrderedSet<String>>,
 }
 
-/// Asks for workers that fit a piece of work.
+/// A request to find suitable workers for a job.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct WorkNeeds {

@@ -1,4 +1,4 @@
-//! `folkmoot cluster`: a cluster of real node processes on this machine, and a live table of them.
+//! `folkmoot cluster`: runs a cluster of node processes on this machine, and shows their state in a live table.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,8 +17,9 @@ use crate::terminal::signals::Signals;
 /// Run a cluster of node processes on this machine.
 ///
 /// The first node creates the cluster, and the others join it. Ctrl-C stops all nodes. They also stop when this command
-/// is killed. If one node ends early, the others continue: the command prints the last messages of that node, and later
-/// exits with 1. Data stays in --dir. To continue with it, start the cluster there again.
+/// is killed. If one node ends early, the others continue. The command prints the last messages of that node. If the
+/// node failed, the command later exits with code 1. The data stays in --dir. To reuse the data, start the cluster with
+/// the same --dir.
 #[derive(Debug, Clone, Args)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -50,14 +51,14 @@ pub struct ClusterArgs {
 
 #[derive(Debug, Clone, Subcommand)]
 enum ClusterCommand {
-    /// Declare a majority of the voters lost, and let one node decide alone
+    /// Declare that a majority of the voters is lost, and let one node decide alone
     ///
-    /// Use this only if the lost voters never come back. If they still run on the other side of a network partition,
-    /// both sides decide independently: for example, two holders can get the same lock. Run it on a voter, if one is
-    /// left. The cluster forgets decisions that this node did not take part in. New tokens are higher than all old
-    /// ones. The audit records the recovery.
+    /// Use this only if the lost voters will never come back. If they still run on the other side of a network
+    /// partition, both sides decide independently: for example, two holders can get the same lock. Run this command on
+    /// a voter, if one is left. The cluster forgets decisions that this node did not take part in. New tokens are
+    /// higher than all old ones. The audit records the recovery.
     Recover {
-        /// The version of the voters, as `folkmoot --json voters` shows it
+        /// The version of the list of voters, as `folkmoot --json voters` shows it
         #[arg(long, value_name = "N")]
         version: u64,
         #[command(flatten)]
@@ -100,7 +101,7 @@ pub async fn cluster(args: ClusterArgs, output: Output) -> Result<(), Error> {
     }
 }
 
-/// Creates the directory to use. A temporary one is removed when the second value is dropped.
+/// Creates the named directory, or a temporary one. Dropping the returned `TempDir` removes the temporary directory.
 pub fn directory(named: Option<PathBuf>) -> Result<(PathBuf, Option<tempfile::TempDir>), Error> {
     if let Some(dir) = named {
         std::fs::create_dir_all(&dir)
@@ -113,7 +114,8 @@ pub fn directory(named: Option<PathBuf>) -> Result<(PathBuf, Option<tempfile::Te
     Ok((temporary.path().to_owned(), Some(temporary)))
 }
 
-/// The table is drawn this often on a terminal. Elsewhere a line comes at every change, and at least every `QUIET_MAX`.
+/// The interval between two updates of the table. If stdout is not a terminal, the table is printed only after a
+/// change, or after `QUIET_MAX` without output.
 const REFRESH: Duration = Duration::from_millis(500);
 const QUIET_MAX: Duration = Duration::from_secs(10);
 const VIEW_TIMEOUT: Duration = Duration::from_secs(2);
@@ -143,8 +145,8 @@ async fn watch(cluster: &mut LocalCluster, signals: &mut Signals, output: Output
         }
         let mut rows = Vec::new();
         for process in &cluster.processes {
-            // Do not ask a process that has ended: another process may use its port now. A node that is busy or shuts
-            // down counts as silent.
+            // Do not ask a process that has ended: another process may use its port now. A node that does not answer in
+            // time is shown as `silent`.
             let asked = async || timeout(VIEW_TIMEOUT, ClusterView::read(&process.client)).await.ok()?.ok();
             rows.push((process, if process.runs() { asked().await } else { None }));
         }
@@ -152,7 +154,7 @@ async fn watch(cluster: &mut LocalCluster, signals: &mut Signals, output: Output
     }
 }
 
-/// Draws the rows: in place on a terminal, else as lines.
+/// Shows the table. On a terminal, each table overwrites the previous one. In a file or pipe, tables are appended.
 struct Screen {
     output: Output,
     lines_drawn: usize,
@@ -186,8 +188,8 @@ impl Screen {
     }
 }
 
-/// When one of these values changes, a new line is printed. Digests and counts are left out, because they change too
-/// often.
+/// The state of the nodes as JSON. Any change of this state causes new output. Digests and counts are left out, because
+/// they change too often.
 fn facts(rows: &[(&Process, Option<ClusterView>)]) -> Value {
     let one = |(process, view): &(&Process, Option<ClusterView>)| {
         json!({

@@ -1,4 +1,4 @@
-//! Reads whole collections over HTTP, and sends writes of the core as one batch.
+//! Reads whole collections over HTTP, and sends batches of [`Write`] values.
 
 use crate::ordered::OrderedMap;
 
@@ -18,8 +18,8 @@ pub async fn read(client: &Client, collection: &str) -> Result<OrderedMap<String
     Ok(documents)
 }
 
-/// A write that creates or replaces a document. Panics if the name or the fields are invalid: only this program chooses
-/// them.
+/// A write that creates or replaces a document. Panics if the name or the fields are invalid. The lab builds both
+/// itself, so an invalid value is a bug.
 pub fn put(document: &str, fields: Value) -> (Address, Write) {
     let Value::Object(fields) = fields else { panic!("the fields of {document} are not an object: {fields}") };
     (address(document), Write::Put(fields))
@@ -29,7 +29,7 @@ pub fn address(document: &str) -> Address {
     Address::parse(document).unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// Does all writes or none. `durability` is the API's parameter.
+/// Sends the writes as one atomic batch. `durability` is passed to the API as a query parameter.
 pub async fn send(client: &Client, writes: &[(Address, Write)], durability: &str) -> Result<Answer, client::Error> {
     let writes = writes.iter().cloned().map(request).collect();
     let body = Body::json(json!(Batch { writes: Indexed(writes) }));

@@ -1,5 +1,5 @@
-//! Node processes of this same executable. `cluster`, `demo` and `bench` run them on loopback, `chaos` in network
-//! namespaces.
+//! Starts nodes as child processes of this executable. `cluster`, `demo` and `bench` run them on the loopback
+//! interface. `chaos` runs them in network namespaces.
 //!
 //! Each node watches its stdin. When this process ends, the kernel closes that pipe, and the node ends too. Each node
 //! has its own process group. So Ctrl-C reaches only this process, which then shuts the nodes down cleanly.
@@ -32,18 +32,19 @@ const READY_LINE_BYTES_MAX: u64 = 64 << 10;
 const LOG_TAIL_BYTES_MAX: u64 = 8 << 10;
 const LOG_TAIL_LINES_MAX: usize = 12;
 
-/// How the processes are started.
+/// The settings for starting the node processes.
 #[derive(Debug, Clone, Default)]
 pub struct Plan {
     pub names: Vec<String>,
     /// Holds one data dir and one log for each node.
     pub dir: PathBuf,
-    /// Node i serves its API on this + 2i and listens for peers on the port after. By default the system chooses.
+    /// Node i serves its API on port `base_port + 2i`, and listens for peers on the next port. With `None`, the
+    /// operating system chooses free ports.
     pub base_port: Option<u16>,
     pub store: Option<String>,
     pub chaos: bool,
     pub host_report: bool,
-    /// The namespace of each node. Empty if all run on loopback.
+    /// The namespace of each node. The list is empty if all nodes run on loopback.
     pub seats: Vec<HostNetwork>,
 }
 
@@ -71,16 +72,16 @@ pub struct LocalCluster {
 }
 
 impl LocalCluster {
-    /// Starts the nodes and waits until each serves. One starts alone, and the others join it.
+    /// Starts the nodes and waits until all are ready. The first node starts alone, and the others join it.
     pub async fn start(plan: &Plan) -> Result<Self, Error> {
         for name in &plan.names {
-            // An earlier cluster in this directory left its messages there.
+            // Remove any log that an earlier cluster left in this directory.
             let _ = std::fs::remove_file(plan.dir.join(format!("{name}.log")));
         }
         let (index, first) = start_first(plan).await?;
         let join = first.ready.listen.first().cloned();
         let others = (0..plan.names.len()).filter(|other| *other != index);
-        // When one fails the others are dropped here, which kills them.
+        // If one node fails to start, the others are dropped here, which kills them.
         let mut processes = try_join_all(others.map(|other| Process::start(plan, other, join.as_deref()))).await?;
         processes.insert(index, first);
         Ok(Self { processes })
@@ -90,7 +91,7 @@ impl LocalCluster {
         self.processes.iter().map(|process| process.client.clone()).collect()
     }
 
-    /// Cuts every connection between the two groups, on both sides. Needs `chaos`.
+    /// Cuts every connection between the two groups, on both sides. Requires `Plan::chaos`.
     pub async fn split(&self, left: &[usize], right: &[usize]) -> Result<(), Error> {
         let block = |here: usize, there: &[usize]| {
             let peers = there.iter().map(|index| self.processes[*index].ready.node.clone()).collect();
@@ -107,7 +108,7 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Waits until `good` holds for the views, and gives the time it took and the views that were good.
+    /// Waits until `good` accepts the views of the nodes. Returns the elapsed time and the accepted views.
     pub async fn wait_until(
         &self,
         what: &str,
@@ -125,21 +126,21 @@ impl LocalCluster {
         self.wait_until("equal digests on all nodes", limit, all_equal).await
     }
 
-    /// Waits until every node sees every other alive.
+    /// Waits until every node reports that all other nodes are alive.
     pub async fn wait_joined(&self, limit: Duration) -> Result<(), Error> {
         let nodes = self.processes.len();
         self.wait_until("all nodes are connected", limit, |views| all_met(views, nodes)).await.map(drop)
     }
 
-    /// The bytes that all nodes have sent to their peers, less an earlier count. `None` if one of the nodes does not
-    /// count them.
+    /// The total number of bytes that the nodes have sent to their peers, minus `earlier`. Returns `None` if a node
+    /// lacks this metric.
     pub async fn bytes_sent(&self, earlier: u64) -> Result<Option<u64>, Error> {
         let pages = try_join_all(self.processes.iter().map(|process| process.client.get("/metrics"))).await?;
         let sent: Option<u64> = pages.iter().map(|page| sum_of(&String::from_utf8_lossy(&page.body), SENT)).sum();
         Ok(sent.map(|sent| sent.saturating_sub(earlier)))
     }
 
-    /// Stops all nodes. Fails if some did not end by themselves.
+    /// Stops all nodes. Fails if a node had to be killed.
     pub async fn stop(mut self) -> Result<(), Error> {
         let killed = stop(self.processes.iter_mut().map(|process| &mut process.child).collect()).await;
         match killed.iter().map(|index| self.processes[*index].name.as_str()).collect::<Vec<_>>() {
@@ -149,9 +150,9 @@ impl LocalCluster {
     }
 }
 
-/// Starts the node that the others join. If an earlier cluster left its data, this must be a node with data: a node
-/// without data would create another cluster. A node that has left the cluster, or whose store is damaged, does not
-/// start alone.
+/// Starts the node that the others join. If an earlier cluster left its data, the first node must be one that has data.
+/// A node without data would create another cluster. A node that has left the cluster, or whose store is damaged, does
+/// not start alone.
 async fn start_first(plan: &Plan) -> Result<(usize, Process), Error> {
     let has_data = |index: &usize| plan.dir.join(&plan.names[*index]).join("store").exists();
     let mut failed = None;
@@ -167,7 +168,7 @@ async fn start_first(plan: &Plan) -> Result<(usize, Process), Error> {
     }
 }
 
-/// Bytes of messages a node has sent to its peers since it started.
+/// The metric that counts the message bytes that a node has sent to its peers.
 const SENT: &str = "folkmoot_net_out_bytes_total";
 
 /// Adds up all the series of one counter in a Prometheus text page.
@@ -182,10 +183,10 @@ pub fn all_met(views: &[ClusterView], nodes: usize) -> bool {
     views.iter().all(|view| view.alive() >= nodes && !view.partitioned)
 }
 
-/// Short enough to measure how fast nodes become equal, and long enough to put little load on them.
+/// The polling interval. It is short enough to measure how fast nodes converge, but puts little load on them.
 const POLL: Duration = Duration::from_millis(10);
 
-/// Calls `ask` until it returns an answer. `what` names the answer in the error.
+/// Calls `ask` until it returns an answer. `what` describes the expected state, for the timeout error.
 pub async fn until<T>(
     what: &str,
     limit: Duration,
@@ -213,7 +214,7 @@ pub async fn until_signal<T>(work: impl Future<Output = Result<T, Error>>) -> Re
     }
 }
 
-/// Runs each part on a task of its own, and gives their results. The first error ends the others.
+/// Runs each future in its own task, and returns the results. The first error cancels the other tasks.
 pub async fn spawn_all<T: Send + 'static>(
     parts: impl IntoIterator<Item = impl Future<Output = Result<T, Error>> + Send + 'static>,
 ) -> Result<Vec<T>, Error> {
@@ -230,8 +231,8 @@ const VOTERS_MAX: usize = 5;
 /// Members become voters within seconds. A busy machine takes longer.
 const VOTERS_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Waits until all nodes know as many voters as a cluster of this size has. With fewer, the smaller side of a split
-/// could have the majority.
+/// Waits until the cluster has chosen all its voters, and every node knows them. With fewer voters, the smaller side of
+/// a partition could have a quorum.
 pub async fn wait_for_voters(clients: &[Client]) -> Result<(), Error> {
     let nodes = clients.len().min(VOTERS_MAX);
     let expected = nodes - usize::from(nodes.is_multiple_of(2));
@@ -245,7 +246,7 @@ pub async fn wait_for_voters(clients: &[Client]) -> Result<(), Error> {
 }
 
 impl Process {
-    /// Starts node `index` and waits until it serves.
+    /// Starts node `index` and waits until it is ready.
     pub async fn start(plan: &Plan, index: usize, join: Option<&str>) -> Result<Self, Error> {
         let name = plan.names[index].clone();
         let log = plan.dir.join(format!("{name}.log"));
@@ -276,12 +277,12 @@ impl Process {
         Some((status, log_tail(&self.log)))
     }
 
-    /// True until the process was seen to have ended.
+    /// True until a call such as `ended` detects that the process has exited.
     pub fn runs(&self) -> bool {
         self.id().is_some()
     }
 
-    /// `None` once the process was seen to have ended.
+    /// The process id, or `None` after the exit of the process was detected.
     pub fn id(&self) -> Option<u32> {
         self.child.id()
     }
@@ -296,13 +297,13 @@ impl Process {
     }
 }
 
-/// This executable.
+/// The path of this executable.
 pub fn program() -> Result<PathBuf, Error> {
     std::env::current_exe().map_err(|error| Error::Failed(format!("cannot find this program: {error}")))
 }
 
-/// Starts a child that ends with this process, and writes its messages to `log`. The child gets its settings as
-/// arguments only: the variables that begin with `settings` are removed.
+/// Starts a child process that ends when this process ends. The child's stderr goes to `log`. The child inherits no
+/// environment variables with the prefix `settings`, so only its arguments configure it.
 pub fn spawn(mut command: Command, settings: &str, log: &Path) -> Result<Child, Error> {
     for (variable, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with(settings)) {
         command.env_remove(variable);
@@ -366,7 +367,7 @@ fn arguments(plan: &Plan, index: usize, join: Option<&str>) -> Result<Vec<String
     Ok(arguments)
 }
 
-/// Reads the ready line, and keeps the pipe drained after it.
+/// Reads the ready line, and discards all later output so that the pipe never fills up.
 async fn ready_line(stdout: Option<ChildStdout>) -> Result<Ready, String> {
     let mut lines = BufReader::new(stdout.ok_or("has no stdout")?);
     let mut line = String::new();

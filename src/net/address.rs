@@ -9,9 +9,10 @@ use super::config::Error;
 use super::key;
 use crate::clock::NodeId;
 
-/// Addresses kept per peer. A host with more interfaces is still reachable on some of these.
+/// The maximum number of addresses to keep for one peer. A host with more addresses is still reachable through the ones
+/// that are kept.
 pub(super) const ADDRESSES_MAX: usize = 16;
-/// A longer text is refused.
+/// The maximum length of an address.
 const ADDRESS_BYTES_MAX: usize = 512;
 
 /// Splits `/ip4/…/tcp/…/p2p/<id>` into the address and the id.
@@ -72,8 +73,9 @@ pub fn is_open(listen: &str) -> bool {
     parse(listen).map_or(true, |(address, _)| !is_loopback(&address))
 }
 
-/// Selects the claimed addresses of a peer that this node can dial. A loopback address of another host leads back to
-/// this host, so it is dropped if the peer connected from another host (`met_at`).
+/// Filters the addresses that a peer announces, and keeps the ones that this node can dial. `met_at` is the address
+/// that the peer connected from. If the peer is on another host, its loopback addresses are dropped: they would lead
+/// back to this host.
 pub(super) fn worth_dialling(
     claimed: impl IntoIterator<Item = Multiaddr>,
     met_at: Option<&Multiaddr>,
@@ -94,7 +96,7 @@ pub(super) fn worth_dialling(
     kept
 }
 
-/// The port an address ends in, TCP or UDP.
+/// The TCP or UDP port of an address.
 pub(super) fn port(address: &Multiaddr) -> Option<u16> {
     address.iter().find_map(|part| match part {
         Protocol::Tcp(port) | Protocol::Udp(port) => Some(port),
@@ -102,7 +104,7 @@ pub(super) fn port(address: &Multiaddr) -> Option<u16> {
     })
 }
 
-/// The socket that a listener on a TCP address binds.
+/// Converts a TCP multiaddr to a socket address.
 pub(super) fn tcp_socket(address: &Multiaddr) -> Option<SocketAddr> {
     match address.iter().nth(1)? {
         Protocol::Tcp(port) => Some(SocketAddr::new(ip(address)?, port)),

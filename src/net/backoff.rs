@@ -1,15 +1,15 @@
-//! The wait before the next attempt.
+//! Computes how long to wait before dialling a peer again.
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-/// The longest wait while a partition is known.
+/// The longest wait during a known partition.
 pub(super) const URGENT_MS_MAX: u64 = 1_000;
-/// The longest wait before the first attempt after a link was lost. The random wait makes it rare that both ends dial
-/// at the same time.
+/// The longest wait before the first attempt after a link was lost. The wait is random, so the two nodes rarely dial at
+/// the same time.
 pub(super) const FIRST_JITTER_MS: u64 = 50;
 
-/// Exponential, with jitter.
+/// Exponential backoff with jitter.
 #[derive(Debug)]
 pub(super) struct Backoff {
     ms_min: u64,
@@ -22,7 +22,7 @@ impl Backoff {
         Self { ms_min, ms_max, random: SmallRng::seed_from_u64(random) }
     }
 
-    /// The wait after this number of failures in a row.
+    /// The time to wait, in ms. `failures` is the number of consecutive failed attempts.
     pub fn wait(&mut self, failures: u32, urgent: bool) -> u64 {
         if failures == 0 {
             return self.random.random_range(0..FIRST_JITTER_MS);

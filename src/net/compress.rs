@@ -1,17 +1,17 @@
-//! Compresses frames with LZ4 where that saves bytes.
+//! Compresses frames with LZ4 if this makes them smaller.
 
-/// Smaller frames are not compressed. The checksum and the overhead of LZ4 would outweigh the gain.
+/// Frames up to this size are not compressed. The checksum and the overhead of LZ4 would outweigh the gain.
 pub(super) const COMPRESS_BYTES_MIN: usize = 1_024;
-/// After this many frames in a row that did not shrink by a tenth, most frames are not tried. Signed and encrypted
-/// content never shrinks.
+/// A *miss* is a frame that shrinks by less than 10 %. After this many consecutive misses, the compressor skips most
+/// frames. Signed and encrypted content never shrinks.
 const MISSES_MAX: u32 = 8;
-/// After `MISSES_MAX` misses, only one in this many frames is tried, until a frame shrinks again.
+/// After `MISSES_MAX` misses, the compressor tries only one of every `TRY_EVERY` frames, until a frame shrinks again.
 const TRY_EVERY: u32 = 32;
 
 /// The result of an attempt to compress a frame.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Outcome<'a> {
-    /// Not tried: the frame is too small, or recent frames did not shrink.
+    /// Compression was skipped because the frame is too small, or recent frames did not shrink.
     Skipped,
     DidNotPay,
     Paid(&'a [u8]),
@@ -48,7 +48,7 @@ impl Compressor {
         }
     }
 
-    /// Frees the memory of a huge frame.
+    /// Frees the output buffer if it has grown beyond `bytes_max`.
     pub fn trim(&mut self, bytes_max: usize) {
         if self.output.capacity() > bytes_max {
             self.output = Vec::new();
@@ -56,8 +56,8 @@ impl Compressor {
     }
 }
 
-/// The largest size that an LZ4 block of this length can decompress to (255 literals per byte of length). A frame that
-/// claims more is refused before memory is allocated for it.
+/// The maximum size of an LZ4 block after decompression. Each compressed byte can expand to at most 255 bytes. A frame
+/// that claims a larger size is refused before memory is allocated for it.
 pub(super) fn raw_bytes_possible(compressed: usize) -> usize {
     compressed.saturating_mul(255).saturating_add(64)
 }

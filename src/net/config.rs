@@ -1,4 +1,4 @@
-//! The configuration of the transport, its limits, and the errors of its start.
+//! The configuration of the transport, its limits, and its startup errors.
 
 use std::fmt;
 use std::time::Duration;
@@ -11,17 +11,19 @@ use crate::ordered::OrderedSet;
 pub struct Config {
     /// The ed25519 seed. Its public key is this node's [`NodeId`].
     pub secret_key: [u8; 32],
-    /// Multiaddrs to listen on, e.g. `/ip4/0.0.0.0/tcp/7700`. Port 0 takes a free one and keeps it across restarts of
-    /// the transport. Empty: this node only dials.
+    /// Multiaddrs to listen on, e.g. `/ip4/0.0.0.0/tcp/7700`. With port 0, the transport picks a free port and keeps it
+    /// when the transport restarts. If the list is empty, this node only makes outgoing connections.
     pub listen: Vec<String>,
-    /// Multiaddrs to dial until they answer, and again whenever they are not linked. If one ends in `/p2p/<id>`, only
-    /// that node is accepted there. Otherwise every node that passes the pre-shared key and the allow list is accepted.
+    /// Multiaddrs that this node dials whenever it has no link to them. If an address ends in `/p2p/<id>`, only that
+    /// node is accepted there. An address without an id can lead to any node. The pre-shared key and the allow list
+    /// still apply.
     pub seeds: Vec<String>,
-    /// The pre-shared key of a private network. A node without it cannot even start a handshake. TCP only.
+    /// The pre-shared key of a private network. A node without it cannot even start a handshake. The key works only
+    /// with TCP.
     pub psk: Option<[u8; 32]>,
-    /// Only these nodes are dialled and accepted. `None` accepts every node that passes the pre-shared key.
+    /// Only these nodes are dialled and accepted. `None` accepts every node. The pre-shared key still applies.
     pub allow: Option<OrderedSet<NodeId>>,
-    /// Find nodes on the local network by multicast. Stays off while every listen address is loopback.
+    /// Find nodes on the local network by multicast. This has no effect if the node listens only on loopback addresses.
     pub mdns: bool,
     /// Find nodes beyond the local network through the nodes that are already connected.
     pub kademlia: bool,
@@ -29,7 +31,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// A node that listens on a free loopback port, knows nobody and looks for nobody.
+    /// The settings for a node that listens on a free loopback port. It has no seeds, and discovery is off.
     pub fn loopback(secret_key: [u8; 32]) -> Self {
         Self {
             secret_key,
@@ -51,34 +53,40 @@ impl fmt::Debug for Config {
     }
 }
 
-/// Established connections, both directions. Twice the usual number of neighbours leaves room for reconnects.
+/// The maximum number of established connections, incoming and outgoing together. It is twice the usual number of
+/// neighbours, to allow for reconnects.
 pub(super) const CONNECTIONS_MAX: u32 = 512;
-/// Connections to one peer. Above 1, because a peer that restarts dials again before this node has noticed.
+/// The maximum number of connections to one peer. It must be above 1, because a restarted peer can dial before this
+/// node notices that the old connection is dead.
 pub(super) const CONNECTIONS_PER_PEER_MAX: u32 = 4;
-/// Handshakes in progress, for each direction. A lower limit slows a flood of strangers, but also a mass reconnect.
+/// The maximum number of concurrent handshakes in each direction. A lower limit would protect better against a flood of
+/// unknown peers. But it would cause delays when many members reconnect at once.
 pub(super) const PENDING_MAX: u32 = 128;
-/// Events that wait for the node. Above this number, the links stop reading, and TCP slows the senders down.
+/// The maximum number of events in the node's inbox. When the inbox is full, the links stop reading, and TCP slows the
+/// senders down.
 pub(super) const INBOX_EVENTS_MAX: usize = 4_096;
-/// Known peers: members in the book (see `dial`), seeds, and discovered or connected peers. Above this number,
-/// strangers are forgotten first.
+/// The maximum number of peers that this node remembers. Members, seeds and strangers all count (see `dial`). At the
+/// limit, the node forgets strangers first.
 pub(super) const PEERS_KNOWN_MAX: usize = 4_096;
 
 /// The configurable limits on memory and time for each link.
 ///
 /// The memory of the transport is at most `CONNECTIONS_MAX × (queue_bytes_max + 4 × message_bytes_max) +
-/// inbox_bytes_max`, plus libp2p's own buffers. It reaches this only if every peer stalls and floods at once. The
-/// largest of libp2p's buffers is yamux's receive window: 256 KiB per stream, growing with the measured bandwidth.
-/// libp2p allows up to 1 GiB per connection for this window, and the limit cannot be lowered. So a hostile peer that
-/// passes the pre-shared key and the allow list could make the window grow and then fill it.
+/// inbox_bytes_max`, plus libp2p's own buffers. It reaches this maximum only if all peers stop reading and also flood
+/// this node. The largest of libp2p's buffers is yamux's receive window: 256 KiB per stream at first. The window grows
+/// with the measured bandwidth. libp2p allows up to 1 GiB per connection for this window, and the limit cannot be
+/// lowered. So a hostile peer could make the window grow and then fill it. The pre-shared key and the allow list
+/// restrict who can try this attack.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// The largest message, for sending and receiving. If a peer sends a larger one, its link is closed. Keep this
+    /// The maximum size of a sent or received message. If a peer sends a larger one, its link is closed. Keep this
     /// below 1 GiB.
     pub message_bytes_max: usize,
-    /// The most bytes that wait to be sent to one peer. If there are more, the link is closed, and the slow peer must
-    /// catch up again.
+    /// The maximum size of the send queue for one peer, in bytes. If the queue overflows, the link is closed, and the
+    /// slow peer must catch up again.
     pub queue_bytes_max: usize,
-    /// The most bytes of messages that wait for the node. One message always fits.
+    /// The maximum total size of the messages in the node's inbox, in bytes. An empty inbox also accepts a larger
+    /// message.
     pub inbox_bytes_max: usize,
     /// A link is closed if its peer reads nothing for this long.
     pub write_stall_max: Duration,
@@ -101,7 +109,7 @@ impl Default for Limits {
     }
 }
 
-/// The reason why the transport did not start. Nothing was started.
+/// The reason why the transport did not start. No part of the transport is left running.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("`{address}` is not a multiaddr ({reason}); write it like /ip4/10.0.0.7/tcp/7700")]

@@ -1,12 +1,12 @@
 //! Decides which peers to dial, and when. The caller passes in the time and the random seed. Nothing here touches the
 //! network.
 //!
-//! The node dials the *book* (the members that the replica wants links with) and the *seeds* (the addresses in the
-//! configuration) for ever. It also dials *strangers*: peers that were discovered or that dialled this node. It forgets
-//! strangers after some time without success. Each failed attempt doubles the wait, with jitter, so that a fleet does
-//! not dial in step. While a partition is known (`urgent`), no wait is longer than a second. An attempt succeeds when a
-//! link has lived for a while. A connection alone proves nothing, because a peer that refuses this node accepts the
-//! connection first.
+//! The *book* lists the members that the replica wants links with. The *seeds* are the addresses in the configuration.
+//! The node keeps dialling both groups. It also dials *strangers*: peers that were discovered or that dialled this
+//! node. It forgets strangers that stay unreachable. Each failed attempt doubles the wait. Jitter keeps the nodes from
+//! all dialling at once. During a known partition (`urgent`), no wait is longer than a second. An attempt succeeds when
+//! its link has stayed up for `STABLE_MS`. A connection alone proves nothing, because a peer can accept the connection
+//! and then refuse this node.
 
 use crate::ordered::{OrderedMap, OrderedSet};
 
@@ -19,23 +19,23 @@ use super::config::{Limits, PEERS_KNOWN_MAX};
 use super::event::{PeerInfo, PeerState};
 use crate::clock::NodeId;
 
-/// A link that lived for a shorter time counts as a failed attempt. Otherwise, if a peer closes every link at once,
-/// this node would dial it again and again without a pause.
+/// A link that closes within this time counts as a failed attempt. So this node also backs off from a peer that closes
+/// every link at once.
 const STABLE_MS: u64 = 2_000;
-/// A stranger that was out of reach for this long is forgotten.
+/// The node forgets a stranger that has been unreachable for this long.
 const STRANGER_MS_MAX: u64 = 600_000;
 /// With this many links to strangers, the node dials no more strangers.
 const STRANGER_LINKS_MAX: usize = 32;
-/// Most attempts at the same time.
+/// The maximum number of concurrent attempts.
 const DIALS_MAX: usize = 64;
-/// At most one failure per peer is logged in this time.
+/// The minimum time between two logged failures of the same peer.
 const TELL_EVERY_MS: u64 = 10_000;
 
 /// The target of an attempt.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Target {
     Peer(NodeId),
-    /// A seed whose id is unknown: its index in the configuration.
+    /// A seed whose id is unknown. The value is its index in the configuration.
     Seed(usize),
 }
 
@@ -62,7 +62,7 @@ pub(super) struct Planner {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Progress {
-    /// To be dialled at this time.
+    /// The next attempt is due at the given time.
     Waiting { at: u64 },
     /// An attempt is under way.
     Dialling { since: u64 },
@@ -85,7 +85,7 @@ struct Peer {
     book: Option<Vec<Multiaddr>>,
     found: Vec<Multiaddr>,
     attempts: Attempts,
-    /// The end of its last link, or the time when this node first learned of it.
+    /// The time when the peer's last link ended, or when this node first learned of the peer.
     seen_at: u64,
 }
 
@@ -94,7 +94,7 @@ struct Seed {
     address: Multiaddr,
     /// The id in the configuration. It never changes.
     configured: Option<NodeId>,
-    /// The id that answered at this address, until another one does.
+    /// The id of the node that last answered at this address.
     learned: Option<NodeId>,
     is_self: bool,
     attempts: Attempts,
@@ -183,13 +183,13 @@ impl Planner {
         }
         for attempts in self.all_attempts() {
             if let Some(at) = attempts.waits_until() {
-                // The old times have jitter, so their remainders spread the attempts over the next second.
+                // The planned times are already random. So the modulo spreads the attempts over the next second.
                 attempts.hasten(now + at % URGENT_MS_MAX);
             }
         }
     }
 
-    /// The reason why this peer may not have a link with this node. `None` if it may.
+    /// Returns why this node refuses links with the peer, or `None` if the peer is allowed.
     pub fn refusal(&self, peer: &NodeId) -> Option<&'static str> {
         if *peer == self.local {
             Some("is this node itself")
@@ -206,7 +206,7 @@ impl Planner {
         self.refusal(peer).is_none()
     }
 
-    /// True if this node itself opens links with this peer. A node without any link dials spared members, too.
+    /// True if this node wants to open a link to the peer. A node without any link also dials the members in `spared`.
     pub fn wants_link(&self, peer: &NodeId) -> bool {
         self.admits(peer) && (!self.spared.contains(peer) || self.is_alone())
     }
@@ -215,7 +215,7 @@ impl Planner {
         self.linked().next().is_none()
     }
 
-    // Reports of the network.
+    // Events from the network.
 
     /// Other nodes say that the peer listens at these addresses.
     pub fn on_discovered(&mut self, id: NodeId, addresses: Vec<Multiaddr>, now: u64) {
@@ -227,13 +227,13 @@ impl Planner {
         if fresh.is_empty() {
             return;
         }
-        // The newest first, because a peer can move.
+        // Put the newest addresses first, because a peer can move.
         peer.found.splice(0..0, fresh);
         peer.found.truncate(ADDRESSES_MAX);
         peer.attempts.hasten(now + FIRST_JITTER_MS);
     }
 
-    /// A connection is open. Either side may have dialled it. If this node did, `target` is the target of its attempt.
+    /// A connection is open. If this node dialled, `target` is the target of that attempt.
     pub fn on_connected(&mut self, id: NodeId, target: Option<&Target>, now: u64) {
         if let Some(Target::Seed(index)) = target
             && let Some(seed) = self.seeds.get_mut(*index)
@@ -275,7 +275,7 @@ impl Planner {
         match peer.attempts.progress {
             Progress::Linked { .. } => self.on_link_down(id, false, reason, now),
             Progress::Connected { lost } => {
-                // The end of the lost link was counted already.
+                // If the connection had a link, `on_link_down` has already updated the count.
                 peer.attempts.failures += u32::from(!lost);
                 peer.attempts.last_error = Some(reason.to_owned());
                 self.wait(id, now);
@@ -290,11 +290,11 @@ impl Planner {
         peer.attempts.progress = Progress::Waiting { at };
     }
 
-    /// An attempt failed. Returns `true` if this should be logged. A seed that is this node itself is not logged,
-    /// because a list of seeds often contains this node.
+    /// An attempt failed. Returns `true` if the failure should be logged. Reaching this node itself is not logged,
+    /// because a list of seeds often contains the node's own address.
     pub fn on_failed(&mut self, target: &Target, reason: &str, now: u64) -> bool {
         let is_self = matches!(target, Target::Seed(index) if self.seeds.get(*index).is_some_and(|seed| seed.is_self));
-        // Always dial seeds often. If all of them lost their disks, they create a new cluster unless a member calls.
+        // Always dial seeds often. If all seeds lose their disks and no member dials them, they create a new cluster.
         let urgent = self.urgent || !matches!(target, Target::Peer(id) if !self.is_seed(id));
         let attempts = match target {
             Target::Peer(id) => self.peers.get_mut(id).map(|peer| &mut peer.attempts),
@@ -304,7 +304,7 @@ impl Planner {
         let Progress::Dialling { since } = attempts.progress else { return false };
         attempts.failures += 1;
         attempts.last_error = Some(reason.to_owned());
-        // Counted from the start of the attempt, because an attempt that hung for a second has already waited.
+        // The wait starts when the attempt starts. So the duration of a slow attempt counts as part of the wait.
         let at = since + self.backoff.wait(attempts.failures, urgent);
         attempts.progress = Progress::Waiting { at: at.max(now + FIRST_JITTER_MS) };
         let tell = !is_self && attempts.told_at.is_none_or(|told| now >= told + TELL_EVERY_MS);
@@ -314,7 +314,7 @@ impl Planner {
         tell
     }
 
-    /// Another node answered at this address. It may be a host that lost its disk, and with it its id.
+    /// Another node answered at this address. It may be a host that lost its disk and now has a new id.
     pub fn on_wrong_peer(&mut self, expected: NodeId, address: &Multiaddr, obtained: NodeId, now: u64) {
         if let Some(peer) = self.peers.get_mut(&expected) {
             peer.found.retain(|found| found != address);
@@ -345,7 +345,7 @@ impl Planner {
 
     // Decisions.
 
-    /// The dials that are due. They count as under way from now on.
+    /// Returns the dials that are due, and marks them as in progress.
     pub fn due(&mut self, now: u64) -> Vec<Dial> {
         self.forget(now);
         let under_way = self.all_attempts().filter(|a| matches!(a.progress, Progress::Dialling { .. })).count();
@@ -381,14 +381,14 @@ impl Planner {
         peers.chain(seeds.filter_map(|seed| seed.attempts.waits_until())).min()
     }
 
-    /// The nodes at the addresses of the seeds, without this node. `None` until all of them are linked.
+    /// The ids of all seeds except this node. Returns `None` until this node has a link to each of them.
     pub fn seed_peers(&self) -> Option<Vec<NodeId>> {
         let others = self.seeds.iter().filter(|seed| !seed.is_self);
         others.map(|seed| seed.peer().filter(|peer| self.peers.get(peer).is_some_and(Peer::is_linked))).collect()
     }
 
     /// The seeds with their last errors. If the id of a seed is known, errors of that peer count, too. This node's own
-    /// address is left out, unless the list has no other.
+    /// address is left out, unless it is the only seed.
     pub fn seeds(&self) -> Vec<(String, Option<String>)> {
         let error = |seed: &Seed| {
             let peer = seed.peer().and_then(|id| self.peers.get(&id)).and_then(|peer| peer.attempts.last_error.clone());
@@ -448,7 +448,7 @@ impl Planner {
         addresses
     }
 
-    /// The peer's row. `None` for this node, and for an unknown peer if there is no room.
+    /// Finds or adds the peer. Returns `None` if `id` is this node, or if the table is too full to add the peer.
     fn entry(&mut self, id: NodeId, now: u64) -> Option<&mut Peer> {
         if id == self.local {
             return None;
@@ -506,7 +506,7 @@ impl Attempts {
         }
     }
 
-    /// Moves the next attempt forward to `to`, if it is planned for later.
+    /// Ensures that a waiting attempt is due no later than `to`.
     fn hasten(&mut self, to: u64) {
         if let Progress::Waiting { at } = &mut self.progress {
             *at = to.min(*at);

@@ -3,14 +3,15 @@
 use crate::clock::NodeId;
 pub use crate::engine::LinkId;
 
-/// The id of a link is never used again in a process, even after a restart of the transport. Each link gives one
-/// `LinkUp`, then its `Message`s in the order they were sent, then one `LinkDown`. The `LinkUp` of a peer's next link
-/// comes after the `LinkDown` of the previous one.
+/// An event of the transport. A process never reuses a link id, even after a restart of the transport. Each link
+/// produces one `LinkUp`, then its `Message`s in the order they were sent, then one `LinkDown`. The `LinkUp` of a
+/// peer's next link comes after the `LinkDown` of the previous one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// [`Handle::listen_addresses`](super::Handle::listen_addresses) has a new address.
     Listening,
-    /// `address` is the peer's end of the connection. If the peer dialled, its port is not the one it listens on.
+    /// `address` is the peer's end of the connection. If the peer dialled, the address does not contain the peer's
+    /// listening port.
     LinkUp { peer: NodeId, link: LinkId, address: String },
     /// Messages that were in flight are lost.
     LinkDown { peer: NodeId, link: LinkId, reason: String },
@@ -24,9 +25,10 @@ pub enum PeerState {
     Linked,
     /// A dial or its handshake is in progress.
     Dialling,
-    /// Will be dialled again.
+    /// The peer will be dialled again later.
     Waiting,
-    /// Known, but not to be dialled: blocked, not on the allow list, or without an address.
+    /// The peer is known, but this node does not dial it. The peer is blocked, is not on the allow list, or has no
+    /// address.
     Idle,
 }
 
@@ -37,7 +39,7 @@ pub struct PeerInfo {
     pub state: PeerState,
     pub blocked: bool,
     pub addresses: Vec<String>,
-    /// Bytes of messages since this process started.
+    /// The total size of the messages received from this peer since this process started.
     pub bytes_in: u64,
     pub bytes_out: u64,
     /// Bytes that wait to be sent.

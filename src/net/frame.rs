@@ -7,22 +7,23 @@
 //! payload = (length: u32 le | message[length])+
 //! ```
 //!
-//! Noise already protects the bytes on the wire. The checksum finds an LZ4 block that was built wrongly and still
-//! decompresses. Nothing here trusts a length: before memory is taken for it, each length is compared with the limit
-//! and with the bytes that have arrived.
+//! Noise already protects the bytes on the wire. The checksum detects an LZ4 block that was built wrongly but still
+//! decompresses. The decoder does not trust any length field. Before it allocates memory, it checks the length against
+//! the limit and against the number of bytes received.
 
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::compress::{Compressor, Outcome, raw_bytes_possible};
 
-/// Messages share a frame up to this size. A larger frame would only delay its first message.
+/// The maximum payload size of a frame that contains several messages. A larger frame would only delay its first
+/// message.
 pub(super) const FRAME_BYTES: usize = 16 << 10;
 pub(super) const HEADER_BYTES: usize = 5;
 const PREFIX_BYTES: usize = 4;
 const COMPRESSED_HEADER_BYTES: usize = 12;
 const COMPRESSED: u8 = 1;
 
-/// The way in which bytes break the format. The peer is cut off, and nothing of the frame is delivered.
+/// The reason why a frame is invalid. The peer is disconnected, and nothing of the frame is delivered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Malformed {
     #[error("a frame of {bytes} bytes where at most {max} are allowed")]
@@ -71,7 +72,7 @@ impl Encoder {
         self.payload.extend_from_slice(message);
     }
 
-    /// The frame of the messages pushed since the last one.
+    /// Builds a frame from the messages that were pushed since the previous call.
     pub fn finish(&mut self) -> Encoded<'_> {
         self.trim();
         self.wire.clear();
@@ -96,7 +97,7 @@ impl Encoder {
         Encoded { wire: &self.wire, payload_bytes, compression_tried, compression_paid }
     }
 
-    /// Frees the memory of a huge message when the next usual one comes.
+    /// Shrinks the buffers that a huge message has enlarged. Does nothing until a frame has a normal size again.
     fn trim(&mut self) {
         const KEEP_BYTES: usize = 8 * FRAME_BYTES;
         if self.payload.len() > FRAME_BYTES || self.wire.capacity() <= KEEP_BYTES {
@@ -108,10 +109,10 @@ impl Encoder {
     }
 }
 
-/// The first bytes of a frame, checked.
+/// The validated header of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Header {
-    /// Bytes that follow.
+    /// The number of bytes after the header.
     pub body_bytes: usize,
     compressed: bool,
 }
@@ -191,7 +192,7 @@ fn split(payload: &[u8], message_bytes_max: usize) -> Result<(&[u8], &[u8]), Mal
     rest.split_at_checked(bytes).ok_or(Malformed::Truncated { beyond: bytes.saturating_sub(rest.len()) })
 }
 
-/// The messages of a payload, in the order they were sent. Ends at the first one that breaks the format.
+/// The messages of a payload, in the order they were sent. The iterator stops at the first malformed message.
 pub(super) fn messages(mut payload: &[u8], message_bytes_max: usize) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (message, rest) = split(payload, message_bytes_max).ok()?;
@@ -214,7 +215,7 @@ mod tests {
         let body = body.get(..header.body_bytes).ok_or(Malformed::Truncated { beyond: 0 })?;
         let mut scratch = Vec::new();
         let decoded = messages(open(header, body, &mut scratch, MAX)?, MAX).map(<[u8]>::to_vec).collect();
-        // The memory depends on the bytes that are there, not on the claimed length.
+        // The allocated memory depends on the actual size of the body, not on the claimed length.
         assert!(scratch.capacity() <= raw_bytes_possible(body.len()));
         Ok(decoded)
     }
@@ -306,7 +307,7 @@ mod tests {
             let at = random() % changed.len();
             let bit = 1 << (random() % 8);
             changed[at] ^= bit;
-            // Some changes of an LZ4 block result in the same bytes. Only these may pass.
+            // A changed LZ4 block can still decompress to the original bytes. Every other change must be refused.
             if let Ok(messages) = decode(&changed) {
                 assert_eq!(encode(&messages), good, "byte {at}, bit {bit}");
             }

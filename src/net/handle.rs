@@ -13,8 +13,8 @@ use super::statistics::Statistics;
 use crate::clock::NodeId;
 use crate::ordered::{OrderedMap, OrderedSet};
 
-/// A handle is cheap to clone. Only `shutdown` waits. The transport stops when the receiver of its events is dropped,
-/// not when the handles are dropped.
+/// A handle is cheap to clone. All its methods except `shutdown` return at once. The transport stops when the receiver
+/// of its events is dropped, not when the handles are dropped.
 #[derive(Debug, Clone)]
 pub struct Handle {
     pub(super) shared: Arc<Shared>,
@@ -24,13 +24,13 @@ pub struct Handle {
 /// The reason why a message was not queued. Nothing of it was sent.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
-    /// Harmless: the link ended, and its `LinkDown` was sent or will be.
+    /// The link has ended. This error is harmless. The node has received or will receive `LinkDown`.
     #[error("that link with {peer} is not open")]
     UnknownLink { peer: NodeId },
     /// The link is being closed; `LinkDown` follows.
     #[error("{queued} bytes already wait for {peer}, which is too slow; the link is closed, and catch-up starts over")]
     QueueFull { peer: NodeId, queued: usize },
-    /// A mistake of the caller; the link stays open.
+    /// The caller passed a message above the size limit. The link stays open.
     #[error("a message of {bytes} bytes, where at most {max} can be sent; split it")]
     TooLarge { bytes: usize, max: usize },
 }
@@ -67,8 +67,9 @@ impl Handle {
         }
     }
 
-    /// Replaces the book: the peers that this node dials for ever, with their multiaddrs. A peer may have no address
-    /// here, because this node also tries the addresses that it discovers. Invalid addresses are ignored.
+    /// Replaces the address book, which maps peers to their multiaddrs. This node never gives up dialling these peers.
+    /// A peer needs no address in the book, because this node also tries the addresses that it discovers. Invalid
+    /// addresses are ignored.
     pub fn set_book(&self, peers: OrderedMap<NodeId, Vec<String>>) {
         let book = peers
             .into_iter()
@@ -87,14 +88,15 @@ impl Handle {
         self.shared.wake.notify_one();
     }
 
-    /// Sets the members that this node dials only while it has no link at all. They can still connect.
+    /// Sets the members that this node normally does not dial. It dials them only while it has no link to any peer.
+    /// They can still connect to this node.
     pub fn set_spared(&self, peers: OrderedSet<NodeId>) {
         self.shared.planner.lock().spared = peers;
         self.shared.wake.notify_one();
     }
 
-    /// Replaces the set of blocked peers: their connections are closed and refused, in both directions, at once. A peer
-    /// that leaves the set is dialled at once.
+    /// Replaces the set of blocked peers. Their connections are closed at once, and new connections are refused in both
+    /// directions. A peer that leaves the set is dialled at once.
     pub fn set_blocked(&self, peers: OrderedSet<NodeId>) {
         for peer in &peers {
             if let Some(sender) = self.shared.sender(peer) {
@@ -122,7 +124,8 @@ impl Handle {
         self.shared.psk.as_ref().map(|current| *current.lock() = key).is_some()
     }
 
-    /// While a partition is known, this node dials each peer again after at most 1 s.
+    /// Turns urgent mode on or off. In this mode, a failed dial is retried within 1 s. The node uses the mode while it
+    /// knows of a partition.
     pub fn urgent(&self, urgent: bool) {
         self.shared.planner.lock().set_urgent(urgent, self.shared.now_ms());
         self.shared.wake.notify_one();
@@ -145,7 +148,7 @@ impl Handle {
                     info.state = PeerState::Linked;
                     info.queue_bytes = sender.queued_bytes();
                 }
-                // The node has not got `LinkUp` yet, so it cannot send on this link.
+                // The node has not received `LinkUp` yet, so it cannot send on this link.
                 None if info.state == PeerState::Linked => info.state = PeerState::Dialling,
                 None => {}
             }
@@ -153,12 +156,12 @@ impl Handle {
         peers
     }
 
-    /// The nodes at the `--join` addresses, without this node. `None` until all of them are linked.
+    /// The nodes at the `--join` addresses, except this node. Returns `None` until all of them are linked.
     pub fn seed_peers(&self) -> Option<Vec<NodeId>> {
         self.shared.planner.lock().seed_peers()
     }
 
-    /// The addresses where this node tries to join, each with the error of the last attempt, if it failed.
+    /// The addresses where this node tries to join. If the last attempt at an address failed, its error is included.
     pub fn seeds(&self) -> Vec<(String, Option<String>)> {
         self.shared.planner.lock().seeds()
     }

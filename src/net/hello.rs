@@ -1,13 +1,15 @@
-//! The greeting by which two nodes agree on one link.
+//! The greeting that two nodes exchange to agree on one link.
 //!
-//! Two nodes can have several connections with each other: both dialled at the same time, or one node has lost an old
-//! connection and the other node has not noticed. Only the node with the *smaller id* opens links, one attempt at a
-//! time. It does not matter which node dialled. The opener names its current link, and the other node answers:
+//! Two nodes can have several connections with each other. This happens if both dial at the same time, or if only one
+//! of them notices the loss of an old connection. Only the node with the *smaller id* opens links, one attempt at a
+//! time. It does not matter which node dialled. The *opener* names its current link. The other node, the *acceptor*,
+//! gives one of two answers:
 //!
-//! - Both have the same living link: **keep** it, and close the new connection.
+//! - If both nodes have the same open link, they **keep** it and close the new connection.
 //! - Otherwise the new link **replaces** the old one at both ends.
 //!
-//! So a simultaneous dial does not make a link flap, and a link that one side has lost never blocks the next.
+//! So a link stays up when both nodes dial at the same time. If one node has lost a link, that link never blocks a new
+//! one.
 
 use std::io;
 use std::iter::{Once, once};
@@ -29,7 +31,7 @@ pub(super) type Nonce = u64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Hello {
-    /// From the opener: a new link, and the one it would replace.
+    /// From the opener: `nonce` names the new link, and `current` names the link that it would replace.
     Open { nonce: Nonce, current: Nonce },
     /// From the acceptor: the new link replaces the old one.
     Accept { nonce: Nonce },
@@ -70,7 +72,7 @@ impl Hello {
         }
     }
 
-    /// The acceptor's answer to `Open`, given the living link it has with that peer.
+    /// The acceptor's answer to `Open`. `my_current` names the acceptor's open link with that peer, if there is one.
     pub fn answer(nonce: Nonce, their_current: Nonce, my_current: Option<Nonce>) -> Self {
         match my_current {
             Some(mine) if mine == their_current => Self::Keep { nonce },
@@ -79,19 +81,19 @@ impl Hello {
     }
 }
 
-/// Exchanges greetings on a new stream, as a libp2p upgrade. The opener sends these two nonces. The acceptor sends
+/// Exchanges greetings on a new stream, as a libp2p upgrade. The opener sends `nonce` and `current`. The acceptor sends
 /// nothing here, because [`Pairing`](super::pairing::Pairing) decides on its answer.
 ///
-/// `libp2p-stream` does not fit. It picks any connection of a peer, so a new link could be opened on the dead half of
-/// an old connection. It does not say on which connection a stream came in. It drops streams that are accepted slowly.
-/// And it keeps a sender for every connection there ever was.
+/// The crate `libp2p-stream` is not suitable here. It picks any connection of a peer, even one that is dead at the
+/// other end. It does not report on which connection a stream arrived. It drops streams that are not accepted quickly.
+/// It also never frees the senders of closed connections.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Greet {
     pub nonce: Nonce,
     pub current: Nonce,
 }
 
-/// A new stream, with the peer's greeting. `None` if the peer broke the protocol.
+/// A new stream, with the peer's greeting. `hello` is `None` if the peer violated the protocol.
 #[derive(Debug)]
 pub(super) struct Greeting {
     pub stream: Stream,

@@ -1,4 +1,4 @@
-//! The channel from the links to the node, with a limit on events and on bytes.
+//! The channel from the links to the node. It limits both the number of queued events and their total size.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use super::event::Event;
 /// The size of an event without its message.
 const EVENT_BYTES: usize = 128;
 
-/// An event, and the bytes that it takes in the inbox until the node receives it.
+/// An event and a permit. The permit reserves space in the inbox until the node receives the event.
 type Waiting = (Event, Option<OwnedSemaphorePermit>);
 
 #[derive(Debug)]
@@ -26,7 +26,7 @@ pub struct Events {
 }
 
 impl Events {
-    /// The next event. `None` after the end of the transport.
+    /// The next event. Returns `None` after the transport has stopped.
     pub async fn recv(&mut self) -> Option<Event> {
         self.receiver.recv().await.map(|(event, _)| event)
     }
@@ -43,7 +43,8 @@ impl Inbox {
         (Self { sender, free_bytes: Arc::new(Semaphore::new(bytes_max)), bytes_max }, Events { receiver })
     }
 
-    /// Waits until there is room. If the future is dropped, the event is lost. The other events keep their order.
+    /// Queues the event, and waits if the inbox is full. If the future is dropped, the event is lost. The other events
+    /// keep their order.
     pub async fn push(&self, event: Event) -> Result<(), Closed> {
         let size = match &event {
             Event::Message { bytes, .. } => EVENT_BYTES + bytes.len(),
@@ -59,7 +60,8 @@ impl Inbox {
         self.sender.send((event, Some(taken))).await.map_err(|_| Closed)
     }
 
-    /// For small events: ignores the limit on bytes. False if there is no room for the event now.
+    /// Queues a small event without waiting, and ignores the limit on bytes. Returns false if the inbox is full or
+    /// closed.
     pub fn try_push(&self, event: Event) -> bool {
         self.sender.try_send((event, None)).is_ok()
     }

@@ -56,7 +56,7 @@ pub fn parse_swarm_key(text: &str) -> Result<[u8; 32], SwarmKeyError> {
 
 fn parse_hex(line: &str) -> Result<[u8; 32], SwarmKeyError> {
     let length = line.chars().count();
-    // Show no more of a key than the wrong digit, because errors end up in logs.
+    // Errors end up in logs. So show only the invalid character, and never the rest of the key.
     if let Some((at, found)) = line.chars().enumerate().find(|(_, c)| !c.is_ascii_hexdigit()) {
         return Err(SwarmKeyError::Digit { found, column: at + 1 });
     }

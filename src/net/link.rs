@@ -1,7 +1,7 @@
-//! The life of one link: up, messages both ways, down.
+//! Runs one link: starts it, carries messages in both directions, and ends it.
 //!
 //! A link has three tasks: a reader, a writer, and a watcher that starts and stops the other two. Only the watcher
-//! reports `LinkUp` and `LinkDown`. It waits for the end of the reader before `LinkDown`, so the events keep their
+//! reports `LinkUp` and `LinkDown`. It reports `LinkDown` only after the reader has stopped, so the events keep their
 //! order.
 
 use std::sync::Arc;
@@ -23,11 +23,11 @@ use crate::clock::NodeId;
 
 /// The buffer for a frame grows in steps of this size, as the frame arrives.
 const READ_BYTES: usize = 64 << 10;
-/// The time to read the last bytes of a lost connection.
+/// After a connection is lost, the reader gets this much time to read the remaining bytes.
 const LOST_GRACE: Duration = Duration::from_millis(500);
 const CLOSED: &str = "the peer closed the link";
 
-/// The context that all links of one run of the transport share.
+/// The shared context of all links. Each restart of the transport creates a new `Run`.
 #[derive(Debug, Clone)]
 pub(super) struct Run {
     pub shared: Arc<Shared>,
@@ -35,7 +35,7 @@ pub(super) struct Run {
     pub ended: mpsc::Sender<Ended>,
     /// Ends every link of the run.
     pub closing: watch::Receiver<Closing>,
-    /// Each link holds a clone until it has reported its end, so that the supervisor can wait for the last one.
+    /// Each link holds a clone until it has reported its end. This lets the supervisor wait for all links.
     pub _alive: mpsc::Sender<()>,
 }
 
@@ -47,18 +47,18 @@ pub(super) struct Start {
     pub stream: Stream,
     /// The answer that the acceptor still has to send.
     pub greeting: Option<Hello>,
-    /// The task of the link that this one replaces. Its `LinkDown` must be reported first.
+    /// The task of the old link, if the new link replaces one. The old link must report `LinkDown` first.
     pub after: Option<JoinHandle<()>>,
 }
 
-/// A report to the loop that a link has ended.
+/// Tells the swarm loop that a link has ended.
 pub(super) type Ended = (NodeId, LinkId, End);
 
 /// How a link ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct End {
     pub reason: String,
-    /// The peer broke the protocol. Its connection is closed, too.
+    /// True if the peer violated the protocol. In that case, the connection is closed together with the link.
     pub hostile: bool,
 }
 
@@ -137,7 +137,8 @@ async fn live(start: Start, run: &Run, sender: &Arc<LinkSender>, queue: Queue) -
     end
 }
 
-/// The reason in the request to close the link, if any. It is more precise than the error of the broken stream.
+/// If the link was asked to close, returns the reason given. This reason is more precise than the error of the broken
+/// stream.
 fn lost_because(sender: &LinkSender) -> Option<String> {
     match &*sender.closing.borrow() {
         Closing::Lost(reason) | Closing::Now(reason) => Some(reason.clone()),
@@ -162,8 +163,8 @@ async fn told_to_end(closing: &mut watch::Receiver<Closing>) -> String {
     }
 }
 
-/// Reads until the stream ends or breaks the protocol. Waits while the inbox is full, which makes the peer's writer
-/// wait.
+/// Reads until the stream ends or the peer violates the protocol. Reading pauses while the inbox is full, so the peer's
+/// writer must wait too.
 async fn read(reader: ReadHalf<Stream>, peer: NodeId, sender: Arc<LinkSender>, run: Run) -> End {
     let counters = &run.shared.counters;
     let max = run.shared.config.limits.message_bytes_max;
@@ -217,7 +218,7 @@ fn broke(error: &std::io::Error) -> End {
     })
 }
 
-/// False if the stream ended where a frame would begin.
+/// Reads the header of a frame. Returns false if the stream ended between two frames.
 async fn read_head(reader: &mut BufReader<ReadHalf<Stream>>, head: &mut [u8; HEADER_BYTES]) -> std::io::Result<bool> {
     if reader.read(&mut head[..1]).await? == 0 {
         return Ok(false);
@@ -226,7 +227,7 @@ async fn read_head(reader: &mut BufReader<ReadHalf<Stream>>, head: &mut [u8; HEA
     Ok(true)
 }
 
-/// Takes memory for the bytes that arrive, not for the length that the peer claims.
+/// Allocates memory only for the bytes that arrive, not for the length that the peer claims.
 async fn read_body(reader: &mut BufReader<ReadHalf<Stream>>, body: &mut Vec<u8>, bytes: usize) -> std::io::Result<()> {
     body.clear();
     while body.len() < bytes {
@@ -237,8 +238,9 @@ async fn read_body(reader: &mut BufReader<ReadHalf<Stream>>, body: &mut Vec<u8>,
     Ok(())
 }
 
-/// Writes frames until the link closes. A frame contains the messages that are queued when it starts, and never waits
-/// for more. Further messages queue up while a frame is written. An empty queue flushes the stream at once.
+/// Writes frames until the link closes. The writer builds each frame from the messages that are already queued, and
+/// never waits for more. New messages queue up while a frame is written. The writer flushes the stream as soon as the
+/// queue is empty.
 async fn write(mut writer: WriteHalf<Stream>, mut queue: Queue, sender: Arc<LinkSender>, run: Run) -> End {
     let stall_max = run.shared.config.limits.write_stall_max;
     let mut encoder = Encoder::default();

@@ -1,4 +1,4 @@
-//! The sending end of a link: a queue bounded in bytes, and the switch that closes the link.
+//! The sending end of a link. It has a queue with a limit in bytes, and a signal that closes the link.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::clock::NodeId;
 /// The overhead of a queued message: its pointer, its reference counts, its prefix on the wire.
 const MESSAGE_BYTES: usize = 64;
 
-/// A request to close a link. The variants are in order of strength: a request replaces only a weaker one.
+/// A request to close a link. The variants are ordered from weakest to strongest. A request replaces only a weaker one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Closing {
     #[default]
@@ -24,7 +24,8 @@ pub(super) enum Closing {
     Now(String),
 }
 
-/// Asks a link to close. A request cannot be taken back, and of two requests of the same kind the first reason counts.
+/// Asks a link to close. A request cannot be taken back. If two requests have the same kind, the link keeps the reason
+/// of the first request.
 pub(super) fn ask_to_close(switch: &watch::Sender<Closing>, closing: Closing) {
     switch.send_if_modified(|current| {
         let stronger = std::mem::discriminant(current) != std::mem::discriminant(&closing) && closing > *current;
@@ -35,7 +36,7 @@ pub(super) fn ask_to_close(switch: &watch::Sender<Closing>, closing: Closing) {
     });
 }
 
-/// Bytes of messages between this node and one peer, over all their links.
+/// The total size of the messages exchanged with one peer. It includes earlier links with that peer.
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
     pub bytes_in: Counter,
@@ -52,7 +53,7 @@ pub(super) struct LinkSender {
     queue_bytes_max: usize,
 }
 
-/// A message, and the bytes that it takes in the queue until it is written.
+/// A message and a permit. The permit reserves space in the queue until the message is written.
 pub(super) type Queued = (Arc<[u8]>, OwnedSemaphorePermit);
 
 impl LinkSender {
@@ -63,7 +64,8 @@ impl LinkSender {
         (Self { link, closing: watch::Sender::default(), traffic, queue, free_bytes, queue_bytes_max }, receiver)
     }
 
-    /// An empty queue takes any message. Otherwise the bytes are limited, so the channel itself needs no limit.
+    /// Queues a message if it fits into the free bytes. An empty queue accepts a message of any size. Because the bytes
+    /// are limited, the channel itself can be unbounded.
     pub fn push(&self, peer: NodeId, message: Arc<[u8]>) -> Result<(), SendError> {
         let cost = (message.len() + MESSAGE_BYTES).min(self.queue_bytes_max) as u32;
         let taken = self.free_bytes.clone().try_acquire_many_owned(cost);

@@ -1,15 +1,16 @@
 //! Layer 7: authenticated, encrypted links between nodes, over libp2p.
 //!
-//! The transport moves opaque messages. Nothing in `net` knows what a document, a clock or a member is. Nothing in it
-//! selects neighbours: the node passes in a *book* of peers to dial, and receives [`Event`]s.
+//! The transport moves opaque messages. Nothing in `net` knows what a document, a clock or a member is. The transport
+//! does not select neighbours either. The node passes in an address book (the *book*) with the peers to dial, and
+//! receives [`Event`]s.
 //!
 //! A **link** is one long-lived stream with one peer, numbered by a [`LinkId`]. Two nodes can have several connections
-//! with each other, but at most one link, and both agree on its connection ([`hello`]). The messages of a link arrive
-//! in order, after its `LinkUp` and before its `LinkDown`. Messages that were in flight when it broke are lost, and the
-//! layer above asks for them again.
+//! with each other, but at most one link. They agree on which connection carries the link ([`hello`]). The messages of
+//! a link arrive in order, after its `LinkUp` and before its `LinkDown`. When a link breaks, the messages in flight are
+//! lost. The layer above asks for them again.
 //!
 //! Read in this order: [`event`] and [`handle`] (the interface for the node), [`frame`] (bytes on the wire), [`link`]
-//! (the life of one link), [`pairing`] (the connection that carries it), [`dial`] (the peers to dial, and the times),
+//! (the life of one link), [`pairing`] (the connection that carries a link), [`dial`] (which peers to dial, and when),
 //! [`names`] (host names in addresses), [`swarm`] (the loop that owns everything), [`supervisor`] (restarts that loop).
 
 mod address;

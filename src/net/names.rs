@@ -1,5 +1,5 @@
 //! Resolves host names in addresses through the operating system, at every dial. So names in `/etc/hosts` work without
-//! a DNS server, and a changed DNS record is used from the next attempt on.
+//! a DNS server, and the next dial already uses a changed DNS record.
 
 use std::io;
 use std::net::{IpAddr, ToSocketAddrs};
@@ -73,10 +73,10 @@ impl<O: Send + 'static> Transport for Named<O> {
     }
 }
 
-/// A kind of IP addresses: its name, and a test for an address.
+/// An address family: its name, and a function that tests if an IP address belongs to the family.
 type Family = (&'static str, fn(&IpAddr) -> bool);
 
-/// The name in front of an address, and the kind of IP addresses that it stands for.
+/// If the address starts with a host name, returns that name and the requested address family.
 fn named(address: &Multiaddr) -> Option<(String, Family)> {
     match address.iter().next()? {
         Protocol::Dns(name) => Some((name.into_owned(), ("IP", |_| true))),
@@ -86,8 +86,9 @@ fn named(address: &Multiaddr) -> Option<(String, Family)> {
     }
 }
 
-/// Asks the operating system. Each look-up has its own thread, because it may take half a minute, and the runtime
-/// cannot end while one of its own threads is blocked. There are at most as many threads as dials.
+/// Resolves a name through the operating system, which may take half a minute. The runtime cannot shut down while one
+/// of its threads is blocked. So each look-up runs on a separate thread outside the runtime. There are at most as many
+/// threads as dials.
 async fn look_up(name: &str) -> io::Result<Vec<IpAddr>> {
     let (answer, answered) = tokio::sync::oneshot::channel();
     let host = name.to_owned();
@@ -113,7 +114,7 @@ mod tests {
 
     #[test]
     fn only_a_name_at_the_front_is_looked_up() {
-        // The name, and whether it may stand for an IPv4 and for an IPv6 address.
+        // Returns the host name and two flags: IPv4 is allowed, and IPv6 is allowed.
         let of = |text: &str| {
             let (name, (_, has)) = named(&text.parse().unwrap())?;
             Some((name, ["127.0.0.1", "::1"].map(|ip| has(&ip.parse().unwrap()))))

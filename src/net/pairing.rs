@@ -32,14 +32,14 @@ use super::swarm::chain;
 use crate::clock::NodeId;
 use crate::ordered::{OrderedMap, OrderedSet};
 
-/// A connection without a link for this long is closed.
+/// A connection is closed if it has carried no link for this long.
 const LINKLESS_MAX: Duration = Duration::from_secs(10);
-/// A connection that answered no ping in this time is dead.
+/// A connection counts as dead if the peer has answered no ping for this long.
 const SILENT_MAX: Duration = Duration::from_secs(8);
-/// An attempt without an answer for this long may be replaced by an attempt on another connection.
+/// The time to wait for the answer to a greeting. After this time, the node may try another connection.
 const ATTEMPT_PATIENCE: Duration = Duration::from_millis(500);
-/// A link that lived at least this long is opened again on the same connection. Otherwise the connection is closed too,
-/// and the planner waits before it dials again.
+/// The minimum lifetime of a healthy link. When a healthy link ends, it is reopened on the same connection. If a link
+/// ends sooner, the connection is closed too, and the planner waits before it dials again.
 const REOPEN_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -47,7 +47,7 @@ struct Connection {
     peer: NodeId,
     peer_id: PeerId,
     address: Multiaddr,
-    /// The time when it was opened, or when it last lost its link.
+    /// The time when the connection was opened, or when it last lost its link.
     since: Instant,
     heard: Instant,
     answers_pings: bool,
@@ -79,7 +79,7 @@ pub(super) struct Pairing {
     connections: OrderedMap<ConnectionId, Connection>,
     attempts: OrderedMap<NodeId, Attempt>,
     links: OrderedMap<NodeId, Link>,
-    /// Orders for libp2p. They need no waker: the task that polls the swarm queues them itself, before it polls again.
+    /// Commands for libp2p. They need no waker, because the same task queues them and then polls the swarm.
     orders: VecDeque<ToSwarm<Infallible, Greet>>,
 }
 
@@ -253,8 +253,8 @@ impl Pairing {
         }
     }
 
-    /// Opens links on connections that were not tried yet. Some peers connected before this node wanted a link with
-    /// them.
+    /// Opens links on connections that were not tried yet. This is needed because a peer may connect before this node
+    /// wants a link with it.
     pub fn try_wanted(&mut self) {
         let untried = self.connections.values().filter(|one| !one.tried).map(|connection| connection.peer);
         let peers: OrderedSet<NodeId> = untried.filter(|peer| self.living(peer).is_none()).collect();
@@ -284,7 +284,6 @@ impl Pairing {
         self.attempts.insert(peer, Attempt { connection: *id, nonce, since: Instant::now() });
     }
 
-    /// The peer broke the protocol.
     fn on_protocol_error(&mut self, id: ConnectionId) {
         self.run.shared.counters.malformed.add(1);
         self.drop_attempt(id);
@@ -339,7 +338,7 @@ impl Pairing {
         self.next_attempt(peer);
     }
 
-    /// Starts a link on this stream. `greeting`: the answer that the peer waits for.
+    /// Starts a link on this stream. If this node is the acceptor, `greeting` is the answer that it must still send.
     fn establish(&mut self, id: ConnectionId, peer: NodeId, stream: Stream, nonce: Nonce, greeting: Option<Hello>) {
         let address = self.address(&id).map(Multiaddr::to_string).unwrap_or_default();
         let now = self.run.shared.now_ms();
@@ -373,8 +372,8 @@ impl Pairing {
         self.attempts.retain(|_, attempt| attempt.connection != id);
     }
 
-    /// Closes dead and unused connections. `paused`: the loop itself did not run for a while, so silence proves
-    /// nothing.
+    /// Closes dead and unused connections. `paused` is true if the swarm loop did not run for a while. In that case,
+    /// missing ping answers do not prove that a connection is dead.
     pub fn on_tick(&mut self, paused: bool) {
         let mut useless = Vec::new();
         for (id, connection) in &mut self.connections {

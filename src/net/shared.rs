@@ -1,5 +1,5 @@
-//! The state that the handle, the loop and the links share. It outlives the loop: a restarted transport finds the book,
-//! the blocked peers, the counters and the ports here.
+//! The shared state of the handle, the swarm loop and the links. It outlives the loop. So the address book, the blocked
+//! peers, the counters and the ports survive a restart of the transport.
 
 use std::fmt;
 use std::sync::Arc;
@@ -23,12 +23,12 @@ pub(super) type SwarmKey = Arc<Mutex<[u8; 32]>>;
 
 pub(super) struct Shared {
     pub config: Config,
-    /// `None` if this network has no key. That cannot change while the transport runs.
+    /// `None` if this network has no key. A running transport can replace its key, but cannot add or remove it.
     pub psk: Option<SwarmKey>,
     pub local: NodeId,
     pub planner: Mutex<Planner>,
     /// The listen addresses of the configuration. A port 0 is replaced by the port that the system chose, so that a
-    /// restarted listener keeps it.
+    /// restarted listener uses the same port.
     pub listen: Mutex<Vec<Multiaddr>>,
     /// The addresses where this node listens now, each ending in `/p2p/<id>`.
     pub listening: Mutex<Vec<String>>,
@@ -74,7 +74,7 @@ impl Shared {
         }
     }
 
-    /// The time for the planner.
+    /// The milliseconds since the transport first started. The planner uses them as its clock.
     pub fn now_ms(&self) -> u64 {
         self.started.elapsed().as_millis() as u64
     }
@@ -109,7 +109,7 @@ impl Shared {
         self.peers.read().get(peer)?.sender.clone()
     }
 
-    /// Traffic so far and the open link, if any.
+    /// Returns the traffic counters of `peer`, and the sender of its link if a link is open.
     pub fn seen(&self, peer: &NodeId) -> Option<(Arc<Traffic>, Option<Arc<LinkSender>>)> {
         self.peers.read().get(peer).map(|peer| (peer.traffic.clone(), peer.sender.clone()))
     }

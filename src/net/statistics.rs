@@ -25,7 +25,7 @@ macro_rules! counters {
 }
 
 counters! {
-    /// Bytes of frames, as read from the streams. Noise, yamux and TCP add their own.
+    /// The total size of the frames read from the streams. It excludes the overhead of Noise, yamux and TCP.
     bytes_in,
     bytes_out,
     frames_in,
@@ -41,15 +41,16 @@ counters! {
     compression_paid,
     /// Payload bytes of the frames that were sent compressed.
     compression_raw_bytes,
-    /// Bytes that these frames took on the wire.
+    /// The total size on the wire of the frames that were sent compressed.
     compression_wire_bytes,
     links_up,
     links_down,
     dials,
     dials_failed,
-    /// Inbound connections that did not pass: wrong key, blocked, not allowed, over a limit, not our protocol.
+    /// The number of refused inbound connections. The causes are a wrong key, a blocked peer, a peer that is not
+    /// allowed, a connection limit, or an unknown protocol.
     refused,
-    /// Frames and greetings that broke the rules. Each closed its connection.
+    /// The number of invalid frames and greetings. The node closed the connection in each case.
     malformed,
     queue_overflows,
     write_stalls,

@@ -1,4 +1,4 @@
-//! Restarts the transport when its loop panics, so that the node goes on.
+//! Restarts the transport when its loop panics, so that the node keeps running.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,18 +17,19 @@ use super::link_sender::{Closing, ask_to_close};
 use super::shared::Shared;
 use super::swarm::{Loop, check_free};
 
-/// The most queued reports of ended links. The loop never waits for the links, so there is no deadlock.
+/// The capacity of the channel on which links report their end. The loop never waits for the links, so there is no
+/// deadlock.
 const ENDED_MAX: usize = 1_024;
 const RESTART_MS_MIN: u64 = 100;
 const RESTART_MS_MAX: u64 = 10_000;
-/// After a run of at least this length, the next restart is quick again.
+/// If the transport ran at least this long before it failed, the restart delay is reset to its minimum.
 const GOOD_RUN: Duration = Duration::from_secs(30);
-/// After a shutdown, the links have this long to report their end. The wait is limited, because the node may no longer
-/// receive events.
+/// A shutdown waits at most this long for the links to report their end. The wait is limited, because the node may no
+/// longer receive events.
 const LAST_WORDS: Duration = Duration::from_millis(200);
 
 /// Starts the transport on the current tokio runtime. Returns an error if the configuration is wrong or a port is
-/// taken. Later trouble is logged.
+/// taken. Errors after the start are logged.
 pub fn start(config: Config) -> Result<(Handle, Events), Error> {
     tokio::runtime::Handle::try_current().map_err(|_| Error::NoRuntime)?;
     let listen = config.listen.iter().map(|text| Ok(address::parse(text)?.0)).collect::<Result<Vec<_>, Error>>()?;
@@ -87,12 +88,12 @@ async fn wait(shared: &Shared, inbox: &Inbox, ms: u64) -> bool {
     false
 }
 
-/// The transport from its start to a shutdown or a panic.
+/// A single run of the transport, from its start to a shutdown or a panic.
 struct TransportRun {
     body: Loop,
     /// Ends all links.
     closing: Arc<watch::Sender<Closing>>,
-    /// Ends when the last link has reported its end.
+    /// This channel closes when the last link has reported its end.
     last_alive: mpsc::Receiver<()>,
 }
 
@@ -106,10 +107,11 @@ impl TransportRun {
         Ok(Self { body: Loop::new(run, ended_seen, closing.clone())?, closing, last_alive })
     }
 
-    /// Returns the reason if the loop panicked. By then, every link was reported as down.
+    /// Runs the loop. If the loop panics, waits until every link is reported as down, and returns the reason for the
+    /// panic.
     async fn run(mut self) -> Result<(), String> {
-        // A panic can interrupt a change of the loop's own state, but this state ends with the loop. The shared state
-        // stays valid: it is behind locks, no call panics while it holds a lock, and the planner is reset.
+        // A panic can leave the loop's own state inconsistent, but that state is dropped with the loop. The shared
+        // state stays valid: it is behind locks, no call panics while it holds a lock, and the planner is reset.
         let end = tokio::spawn(self.body.run()).await.map_err(|panic| format!("a bug: {panic}"));
         let reason = match &end {
             Ok(()) => "this node shuts down".to_owned(),

@@ -27,9 +27,9 @@ use super::transport::{self, Behaviour, BehaviourEvent};
 use crate::ordered::OrderedMap;
 
 const TICK: Duration = Duration::from_millis(500);
-/// How long `shutdown` flushes.
+/// The maximum time that `shutdown` spends on sending queued messages.
 const FLUSH_MAX: Duration = Duration::from_secs(2);
-/// Kademlia looks for more peers this often.
+/// The interval between two Kademlia searches for more peers.
 const WALK_EVERY: Duration = Duration::from_secs(60);
 /// Kademlia looks for more peers only while there are fewer links than this.
 const WALK_LINKS_MAX: usize = 16;
@@ -41,7 +41,7 @@ pub(super) struct Loop {
     closing: Arc<watch::Sender<Closing>>,
     ended: mpsc::Receiver<Ended>,
     dials: HashMap<ConnectionId, Dial>,
-    /// The index in [`Shared::listen`] of each open listener.
+    /// Maps each open listener to its index in [`Shared::listen`].
     listeners: HashMap<ListenerId, usize>,
     /// True if a new address must still be reported, because the node was busy.
     owes_listening: bool,
@@ -51,7 +51,7 @@ pub(super) struct Loop {
 }
 
 /// Fails if a port is in use. libp2p listens with `SO_REUSEPORT`, so two processes on one port would share their
-/// connections without an error. So this function binds each port once without that option.
+/// connections without an error. To detect a used port, this function binds each port once without that option.
 pub(super) fn check_free(addresses: &[Multiaddr]) -> Result<(), Error> {
     for address in addresses {
         if let Some(socket) = address::tcp_socket(address).filter(|socket| socket.port() != 0) {
@@ -105,7 +105,8 @@ impl Loop {
         &mut self.swarm.behaviour_mut().pairing
     }
 
-    /// Returns after a shutdown, or when the node no longer listens. It can also panic.
+    /// Returns after a shutdown, or when the node drops its event receiver. If the loop panics, the supervisor restarts
+    /// it.
     pub async fn run(mut self) {
         let mut ticker = tokio::time::interval(TICK);
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -127,7 +128,8 @@ impl Loop {
         }
     }
 
-    /// After a request to stop, flushes the links. Returns true when this is done.
+    /// After a request to stop, flushes the links. Returns true when all links and connections are closed, or when
+    /// [`FLUSH_MAX`] has passed.
     fn has_stopped(&mut self) -> bool {
         assert!(!self.shared.crash.swap(false, Relaxed), "crashed for a test");
         if self.flushing_since.is_none() && self.shared.stop.load(Relaxed) {
@@ -326,7 +328,7 @@ impl Loop {
     }
 }
 
-/// An error with its causes, without repetitions.
+/// Formats an error and its causes as one text. Skips any cause that the text already contains.
 pub(super) fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -348,7 +350,7 @@ fn explain(error: &DialError) -> String {
     told.join("; ")
 }
 
-/// The last cause. The errors that libp2p wraps around it name only the layers of libp2p.
+/// Describes the underlying I/O error. Omits libp2p's wrapper error, which adds no useful detail.
 fn deepest(error: &libp2p::TransportError<std::io::Error>) -> String {
     let libp2p::TransportError::Other(error) = error else { return error.to_string() };
     let text = chain(error);

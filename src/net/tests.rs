@@ -9,7 +9,7 @@ use super::{Config, Error, Event, Events, Handle, Limits, LinkId, PeerState, Sen
 use crate::clock::NodeId;
 use crate::ordered::{OrderedMap, OrderedSet};
 
-/// Long enough for a loaded machine. Each wait ends as soon as its condition holds.
+/// The time limit for each wait. It is long enough for a busy machine. Each wait ends as soon as its condition holds.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 struct Node {
@@ -65,7 +65,7 @@ impl Node {
         reason().unwrap()
     }
 
-    /// Waits until identify has reported the addresses of `peer`.
+    /// Waits until libp2p's `identify` protocol has reported the addresses of `peer`.
     async fn can_dial(&self, peer: NodeId) {
         wait_until(|| self.handle.peers().iter().any(|row| row.peer == peer && !row.addresses.is_empty())).await;
     }
@@ -274,8 +274,8 @@ async fn a_crashed_transport_reports_its_links_and_comes_back_on_its_port() {
     assert_eq!(alice.handle.statistics().restarts, 1);
 }
 
-/// Bob does not read his events at all. Alice's queue fills up to its bound and no further; the link is closed, and a
-/// third node does not notice any of it.
+/// Bob does not read his events at all. Alice's queue fills up to its limit, and then the link is closed. A third node
+/// is not affected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_receiver_uses_bounded_memory_and_delays_no_other_peer() {
     const QUEUE: usize = 4 << 20;
@@ -304,7 +304,8 @@ async fn a_slow_receiver_uses_bounded_memory_and_delays_no_other_peer() {
     });
     let refused = refused.await.expect("the queue is bounded");
     assert!(matches!(refused, SendError::QueueFull { peer, .. } if peer == bob.id), "{refused}");
-    // Bob holds his inbox and one frame in the reader. The rest is in flight, in windows and sockets.
+    // Bob stores only the messages in his inbox and one frame in his reader. The other messages wait in stream and
+    // socket buffers.
     let waiting = bob.events.receiver.len() * noise.len();
     assert!(waiting <= INBOX + noise.len(), "{waiting}");
     alice.handle.send(carol.id, to_carol, vec![9]).unwrap();
@@ -402,7 +403,7 @@ async fn shutdown_sends_what_is_queued() {
 
 #[tokio::test]
 async fn a_seed_without_an_id_is_found_later_and_found_again() {
-    // A port below those that the system assigns. Otherwise another test could take it before this one listens on it.
+    // Choose a port below the range that the system assigns, so that no other test gets the port by chance.
     let is_free = |port: &u16| std::net::TcpListener::bind(("127.0.0.1", *port)).is_ok();
     let port = (9_000..10_000).find(is_free).expect("a free port");
     let address = format!("/ip4/127.0.0.1/tcp/{port}");

@@ -23,14 +23,15 @@ use super::names::Named;
 use super::pairing::Pairing;
 use super::shared::{Shared, SwarmKey};
 
-/// The time limit for a TCP connection. The system sends a lost SYN again after 1 s, and later after longer pauses.
-/// This limit ends the attempt before the longer pauses. So during a known partition, a SYN is sent about every second,
-/// however long the network was cut.
+/// The time limit for opening a TCP connection. The system resends a lost SYN after 1 s, and then at longer intervals.
+/// This limit ends the attempt before the intervals grow. So during a known partition, a SYN is sent about every
+/// second, even if the partition lasts long.
 const CONNECT_MAX: Duration = Duration::from_millis(1_500);
-/// From the first byte to an authenticated, multiplexed connection.
+/// The time limit for setting up an authenticated, multiplexed connection.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
-/// Streams of one connection: the link, ping, identify, the queries of kademlia, and streams that are being closed.
-/// Each may contain 256 KiB that were not read. Half of them may be new streams whose greeting is not complete.
+/// The maximum number of streams on one connection. The link, `ping`, `identify` and Kademlia queries all use streams.
+/// Streams that are being closed also count. Each stream may buffer 256 KiB of unread data. Half of the streams may be
+/// new streams whose greeting is not complete.
 const STREAMS_MAX: usize = 64;
 const PING_EVERY: Duration = Duration::from_secs(2);
 const PING_MAX: Duration = Duration::from_secs(5);
@@ -38,7 +39,8 @@ const PING_MAX: Duration = Duration::from_secs(5);
 #[derive(NetworkBehaviour)]
 #[behaviour(prelude = "libp2p::swarm::derive_prelude")]
 pub(super) struct Behaviour {
-    // These two come first, so that the other behaviours never see a connection that these two refuse.
+    // `limits` and `pairing` can refuse a connection. They come first, so that the other behaviours never see a refused
+    // connection.
     limits: connection_limits::Behaviour,
     pub pairing: Pairing,
     ping: ping::Behaviour,
@@ -95,7 +97,7 @@ where
     Ok(TransportTimeout::new(boxed, HANDSHAKE_MAX).map_err(move |error| in_time(error, late())).boxed())
 }
 
-/// Converts the error. A timeout gets the text `late`, which says whether the connect or the handshake timed out.
+/// Converts the error. For a timeout, the message is the argument `late`. It names the step that timed out.
 fn in_time<E: std::error::Error + Send + Sync + 'static>(error: TransportTimeoutError<E>, late: String) -> io::Error {
     match error {
         TransportTimeoutError::Timeout => io::Error::new(io::ErrorKind::TimedOut, late),
@@ -146,7 +148,7 @@ fn mdns_behaviour(shared: &Shared, peer: PeerId) -> Option<mdns::tokio::Behaviou
     if !shared.config.mdns || shared.listen.lock().iter().all(is_loopback) {
         return None;
     }
-    // A node also starts on a host without multicast.
+    // Only log the error, because a node must be able to start on a host without multicast.
     mdns::tokio::Behaviour::new(mdns::Config::default(), peer)
         .inspect_err(|error| tracing::warn!(%error, "no peers will be found by multicast"))
         .ok()

@@ -21,9 +21,10 @@ use crate::contract::{Advisor, AdvisorExplanation, AdvisorModel, AdvisorRating};
 use crate::document::{Address, AddressError};
 use crate::engine::schemas::{ADVISOR, ADVISOR_MODEL, DEFINITION};
 
-/// Most decision documents to read. At about 20 µs each, this takes two seconds.
+/// The maximum number of decision documents to read. Each takes about 20 µs, so all of them take two seconds.
 const DOCUMENTS_MAX: usize = 100_000;
-/// To rate a model, this share of the latest decisions is the test data. The earlier decisions are the training data.
+/// The fraction of the decisions that is used to test a model. The latest decisions are the test data, and the earlier
+/// ones are the training data.
 const LATER: f64 = 0.3;
 
 #[derive(Debug, thiserror::Error)]
@@ -70,7 +71,7 @@ impl Node {
         Ok(((&trained_model).into(), receipt))
     }
 
-    /// The advisor's answer about a current conflict, whatever resolver the conflict has.
+    /// Asks the advisor about a current conflict. The advisor does not have to be the resolver of that conflict.
     pub fn explain_conflict(&self, id: &str) -> Result<AdvisorExplanation, AdvisorError> {
         let replica = self.inner.replica.read();
         let trained_model = replica.advisor().ok_or(AdvisorError::Off)?;
@@ -98,7 +99,7 @@ impl Node {
                 ((rated.decisions > 0).then(|| rated.into()), None)
             }
             None if decisions < DECISIONS_MIN => (None, Some(TooFew::Decisions { have: decisions }.to_string())),
-            // The training itself reports whether one strategy has enough decisions.
+            // Only the total is checked here. The training checks the number of decisions per strategy.
             None => (None, Some(format!("there is no model yet, but {decisions} decisions to train one"))),
         };
         Advisor {
@@ -132,7 +133,7 @@ impl Node {
         Ok(trained_model)
     }
 
-    /// The number of stored decisions, and the latest of them.
+    /// Returns the number of stored decisions, and a list of the latest [`DECISIONS_MAX`] decisions.
     fn decisions(&self) -> (usize, Vec<Recorded>) {
         let (mut count, mut kept) = (0, Vec::new());
         let documents = self.documents(COLLECTION, None).take(DOCUMENTS_MAX);
@@ -157,7 +158,7 @@ impl Node {
 }
 
 /// Trains on the earlier decisions, and tests with the later ones. The later decisions have no influence on the
-/// training. `None` if there are too few earlier ones.
+/// training. Returns `None` if there are too few decisions to train on.
 fn evaluation(recorded: &mut [Recorded]) -> Option<Evaluation> {
     let earlier = split_by_time(told(recorded, usize::MAX).0, LATER).0.len();
     let (mut decisions, _): (_, Habits) = told(recorded, earlier);

@@ -1,8 +1,10 @@
-//! The agents of a task, for programs. [`domain::agents`](crate::domain::agents) describes how their documents merge.
+//! The Rust API for the agents of a task. [`domain::agents`](crate::domain::agents) describes how their documents
+//! merge.
 //!
-//! A reader keeps its position among the messages as a [`Token`]: the last message seen of each replica. The token
-//! works at any node. The reader also gets messages that arrive late after a partition, and gets no message twice. With
-//! more than [`ENTRIES_MAX`](super::token::ENTRIES_MAX) replicas, some messages are repeated.
+//! A reader keeps its position among the messages as a [`Token`]. For each replica, the token records the last message
+//! that the reader has seen. The token works at any node. The reader also gets messages that arrive late after a
+//! partition, and gets no message twice. There is one exception: with more than
+//! [`ENTRIES_MAX`](super::token::ENTRIES_MAX) replicas, some messages are repeated.
 
 use std::ops::Bound;
 
@@ -17,7 +19,7 @@ use crate::domain::agents::{
 };
 use crate::engine::state::State;
 
-/// Most agents to read for one task. Both sides of a partition may have added the maximum.
+/// The maximum number of agents to read for one task. Each side of a partition may have added [`AGENTS_MAX`] agents.
 const READ_MAX: usize = 2 * AGENTS_MAX;
 
 #[derive(Clone, Debug)]
@@ -26,7 +28,7 @@ pub struct Agents {
     task: String,
 }
 
-/// Messages in order, and the position after them.
+/// A page of sorted messages, and the position where the next page starts.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Inbox {
     pub messages: Vec<Message>,
@@ -54,7 +56,8 @@ impl Node {
 }
 
 impl Agents {
-    /// Lets the agent join. It must write something before its heartbeat expires. Every write counts as a heartbeat.
+    /// Adds the agent to the task. The agent must write something before its heartbeat expires. Every write counts as a
+    /// heartbeat.
     pub async fn join(&self, agent: &str, role: Option<&str>) -> Result<Receipt, AgentsError> {
         let now_ms = self.node.wall_ms();
         let change = |_| {
@@ -70,7 +73,7 @@ impl Agents {
         self.edit(agent, |now| Ok(now.change(change, now_ms)?)).await
     }
 
-    /// Sends a message, and returns its id. If no answer came, send the message again with the same id.
+    /// Sends a message, and returns its id. If you do not know whether a call succeeded, repeat it with the same id.
     pub async fn send(&self, from: &str, letter: &Letter, id: Option<&str>) -> Result<(String, Receipt), AgentsError> {
         let id = id.map_or_else(|| format!("{:016x}", rand::random::<u64>()), str::to_owned);
         let now_ms = self.node.wall_ms();
@@ -101,7 +104,7 @@ impl Agents {
         shown.map(|shown| self.read(agent, &shown)).ok_or_else(|| self.not_found(agent))
     }
 
-    /// The agents that this node knows, by name. Includes those that left.
+    /// The agents that this node knows, sorted by name. The list includes agents that have left.
     pub fn list(&self) -> Result<Vec<Agent>, AgentsError> {
         let now = self.node.now();
         let replica = self.node.inner.replica.read();
@@ -111,12 +114,12 @@ impl Agents {
         Ok(self.documents(replica.state()).into_iter().filter_map(read).collect())
     }
 
-    /// All messages of the task that `since` does not cover, at most `limit`.
+    /// Returns the task's messages after the position `since`. `limit` is the page size.
     pub fn messages(&self, since: &Token, limit: usize) -> Inbox {
         self.page(since, limit, |_| true)
     }
 
-    /// The messages for one agent: those sent to it, and those that others sent to all.
+    /// Returns the messages that were sent to `agent`, and the broadcasts of the other agents.
     pub fn inbox(&self, agent: &str, since: &Token, limit: usize) -> Inbox {
         self.page(since, limit, |message| message.is_for(agent))
     }
@@ -155,7 +158,7 @@ impl Agents {
         AgentsError::NotFound { task: self.task.clone(), agent: agent.to_owned() }
     }
 
-    /// Edits an agent that joined before.
+    /// Edits an agent that has already joined.
     async fn edit(
         &self,
         agent: &str,
@@ -169,8 +172,8 @@ impl Agents {
     }
 }
 
-/// The first `limit` messages that `since` does not cover. The page also gets all further messages that its `next`
-/// token covers, because the next page would skip them.
+/// The first `limit` messages that `since` does not cover. The resulting `next` token may also cover further messages.
+/// The next page would skip those messages, so this page includes them.
 fn page(all: Vec<Message>, since: &Token, limit: usize) -> Inbox {
     let mut inbox = Inbox { next: since.clone(), ..Inbox::default() };
     for message in all {
@@ -223,7 +226,7 @@ mod tests {
         assert_eq!(agents.inbox("bob", &read.next, 9).messages, []);
         agents.send("ada", &letter(None, "more"), None).await.unwrap();
         assert_eq!(bodies(&agents.inbox("bob", &read.next, 9)), ["more"]);
-        // Page by page, the result is the same.
+        // Reading page by page gives the same messages.
         let (mut seen, mut place) = (Vec::new(), none);
         loop {
             let page = agents.messages(&place, 1);
@@ -256,7 +259,7 @@ mod tests {
         assert_eq!(bodies(&late), ["2-3"]);
         assert_eq!(bodies(&page(both.clone(), &Token::default(), 9)), ["1-1", "2-3", "1-5"]);
         assert_eq!(page(both, &late.next, 9).messages, []);
-        // A page never skips an earlier write of a replica. Messages of one time are sorted by their ids.
+        // A page never skips an earlier write of a replica. Messages with the same timestamp are sorted by their ids.
         let together = page(vec![message(1, 9, 10), message(1, 8, 10), message(1, 10, 10)], &Token::default(), 1);
         assert_eq!((bodies(&together), together.more), (vec!["1-9", "1-8"], true));
     }

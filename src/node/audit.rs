@@ -38,17 +38,18 @@ impl Node {
         self.audited(node, |replica, id| replica.audit().page(id, query))
     }
 
-    /// Checks an audit against all anchors of it that this node knows.
+    /// Checks an audit against its anchors. Uses all anchors that this node knows.
     pub fn verify_audit(&self, node: Option<&str>) -> Result<Verified, AuditError> {
         self.audited(node, Replica::verify_audit)
     }
 
-    /// The most frequent conflicts, and the conflicts that return.
+    /// The most frequent conflicts, and the conflicts that occur repeatedly.
     pub fn audit_patterns(&self, window: Window) -> Patterns {
         self.inner.replica.read().audit().patterns(window)
     }
 
-    /// The records that say which state a change replaced, the newest first. Also returns the cursor of the next page.
+    /// Lists the rollback points, newest first, and returns the cursor of the next page. A rollback point is an audit
+    /// record that names the state before a change.
     pub fn rollback_points(
         &self,
         limit: usize,
@@ -69,7 +70,7 @@ impl Node {
         Ok(self.inner.with_replica(|replica, now| replica.import_audit(text, now))?)
     }
 
-    /// The known anchors of one node or of all.
+    /// Returns the known anchors of `node`. If `node` is `None`, returns the anchors of all nodes.
     pub fn audit_anchors(&self, node: Option<&str>) -> Result<Vec<Anchor>, AuditError> {
         let id = node.map(str::parse::<NodeId>).transpose()?;
         let replica = self.inner.replica.read();

@@ -17,19 +17,21 @@ use crate::engine::timing::Timing;
 use crate::engine::{Now, Replica};
 use crate::ordered::OrderedMap;
 
-/// A waiter that misses more notifications than this asks for the lock itself.
+/// The capacity of the channel that announces lock grants. If a waiter misses an announcement because the channel
+/// overflowed, it asks the voters for the lock again.
 const PASSED_MAX: usize = 256;
 
-/// Interval at which a voter checks for ended leases.
+/// Interval at which a voter checks for expired leases.
 const EVERY: Duration = Duration::from_millis(500);
-/// The first voter takes back an expired lock at once. Each further voter waits this much longer.
+/// The first voter takes back an expired lock at once. Each further voter waits this much longer than the voter before
+/// it.
 const APART_US: u64 = 1_000_000;
 
 /// The tasks that wait for answers.
 #[derive(Debug)]
 pub(super) struct Asks {
     waiting: Mutex<OrderedMap<AskId, oneshot::Sender<Outcome>>>,
-    /// The requests that were given a lock while they waited.
+    /// Announces the id of a waiting request when that request gets its lock.
     pub passed: broadcast::Sender<RequestId>,
     /// The time from the request of a lock to its grant, in microseconds.
     pub lock_waits: Mutex<Timing>,
@@ -54,7 +56,8 @@ impl Inner {
     /// Sends a request and returns its outcome.
     pub async fn ask(&self, ask: impl FnOnce(&mut Replica, Now) -> AskId) -> Outcome {
         let (told, outcome) = oneshot::channel();
-        // The answer also needs the replica's lock, so it cannot arrive before the waiter is registered.
+        // Delivering the answer also needs the replica's lock. So the waiter is always registered before the answer
+        // arrives.
         self.with_replica(|replica, now| {
             let id = ask(replica, now);
             self.asks.waiting.lock().insert(id, told);
@@ -84,9 +87,9 @@ impl Node {
         Ballots { decided, no_quorum, unknown, refused, overtaken }
     }
 
-    /// The held locks after the name `after`, in order of names, and the name to continue after. The list shows the
-    /// state that this node accepted as a voter. Other nodes return nothing, and a voter that was away may return old
-    /// states. To ask a quorum, use [`Lock::read`].
+    /// Returns a page of the held locks, sorted by name, and the cursor of the next page. Pass that cursor as `after`.
+    /// The list shows the state that this node accepted as a voter. A node that is not a voter returns an empty list. A
+    /// voter that was offline may return outdated locks. To ask a quorum, use [`Lock::read`].
     ///
     /// [`Lock::read`]: super::Lock::read
     pub fn locks_held(&self, after: Option<&str>, limit: usize) -> (Vec<LockStatus>, Option<String>) {
@@ -96,22 +99,23 @@ impl Node {
         page(held.filter_map(|name| self.lock_accepted(&replica, name)), limit, |lock| &lock.name)
     }
 
-    /// A lock in the state that this node accepted as a voter.
+    /// Returns the state of a lock, as this node last accepted it in a vote.
     pub(super) fn lock_accepted(&self, replica: &Replica, name: &str) -> Option<LockStatus> {
         let accepted = replica.ballots().acceptor().get(&format!("{GUARD}{name}"))?.accepted.as_ref()?;
         let lock = Guard::decode(Some(&accepted.value)).ok()?.lock;
         Some(LockStatus::of(name, &lock, replica.lease(name, self.now())))
     }
 
-    /// When a lock can be taken, if this node watches its lease.
+    /// Returns the earliest time at which another holder can take the lock. Returns `None` if this node does not watch
+    /// the lease.
     pub(super) fn lock_takeable(&self, name: &str) -> Option<Instant> {
         let at_us = self.inner.replica.read().ballots().watch().takeable_us(name)?;
         let now_us = self.now().mono_us;
         Some(Instant::now() + Duration::from_micros(at_us.saturating_sub(now_us)))
     }
 
-    /// Finds the expired locks in a collection that this voter should take back now. Returns the id of each locked
-    /// document, and the length of its lease in milliseconds.
+    /// Finds the expired locks that this voter should take back now. Searches only `collection`. Returns the id of each
+    /// locked document, and the length of its lease in milliseconds.
     pub(super) fn lapsed(&self, collection: &str) -> Vec<(String, Option<u64>)> {
         let now_us = self.now().mono_us;
         let replica = self.inner.replica.read();

@@ -30,7 +30,7 @@ pub struct Builder {
     name: String,
     data_dir: Option<PathBuf>,
     store: StoreKind,
-    /// The secret key is set at the start.
+    /// [`Builder::start`] fills in the secret key.
     network: net::Config,
     insecure: bool,
     chaos: bool,
@@ -61,26 +61,27 @@ impl Node {
 }
 
 impl Builder {
-    /// The name of the node, for people. If another live node has this name, the cluster refuses this node.
+    /// Sets the human-readable name of the node. If another live node has this name, the cluster refuses this node.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = name.into();
         self
     }
 
-    /// Keeps the key and the store in this directory. Without one, everything is lost when the process ends.
+    /// Keeps the key and the store in this directory. Without a data directory, everything is lost when the process
+    /// ends.
     pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.data_dir = Some(dir.into());
         self
     }
 
-    /// The kind of store. sled is the default. redb opens large stores faster. With `Memory`, only the
-    /// key of the node is on the disk.
+    /// Selects the kind of store. The default is `Sled`. `Redb` opens large stores faster. With `Memory`, only the key
+    /// of the node is on the disk.
     pub fn store(mut self, kind: StoreKind) -> Self {
         self.store = kind;
         self
     }
 
-    /// Adds a multiaddr to listen on. Without an address to listen on or to join, the node has no network.
+    /// Adds a multiaddr to listen on. If you call neither `listen` nor `join`, the node has no network.
     pub fn listen(mut self, address: impl Into<String>) -> Self {
         self.network.listen.push(address.into());
         self
@@ -105,8 +106,8 @@ impl Builder {
         self
     }
 
-    /// Lets the node accept peers from other hosts without a pre-shared key and without a list of allowed nodes.
-    /// Anybody who reaches the node can then read and change everything.
+    /// Lets the node accept peers from other hosts, even if it has neither a pre-shared key nor an allow list. Anybody
+    /// who reaches the node can then read and change everything.
     pub fn insecure(mut self, on: bool) -> Self {
         self.insecure = on;
         self
@@ -124,21 +125,22 @@ impl Builder {
         self
     }
 
-    /// Publishes this host's figures as `workers/<name>`.
+    /// Publishes this host's measurements as `workers/<name>`.
     pub fn host_report(mut self, on: bool) -> Self {
         self.host_report = on;
         self
     }
 
-    /// The location of the host, as any text. In a cluster of more than 32 members, members of the same region forward
-    /// data from other regions to each other.
+    /// The location of the host, as free text. It matters in a cluster of more than 32 members. There, a member that
+    /// receives data from another region forwards it within its own region.
     pub fn region(mut self, region: impl Into<String>) -> Self {
         self.region = region.into();
         self
     }
 
-    /// If the timestamp of a write is ahead of this host's clock by more than this, the node applies the write and raises
-    /// an alarm. Use twice the error of your time synchronization. With a larger value, a wrong clock is found later.
+    /// Sets how far the timestamp of a write may be ahead of this host's clock. Above this limit, the node still
+    /// applies the write, but raises an alarm. Use twice the maximum error of your time synchronization. With a larger
+    /// value, it takes longer to detect a wrong clock.
     pub fn max_clock_skew_ms(mut self, ms: u64) -> Self {
         self.max_clock_skew_ms = ms;
         self
@@ -151,9 +153,9 @@ impl Builder {
         self
     }
 
-    /// Registers a resolver for fields with `resolver = "custom"` and `custom = "<name>"`. It runs at the first read
-    /// after a change of the document, and its result must depend only on its case. Register it on every node. A node
-    /// without it reports the conflict as unresolved.
+    /// Registers a resolver for fields with `resolver = "custom"` and `custom = "<name>"`. The resolver runs at the
+    /// first read after a change of the document. Its result must depend only on the [`Case`] that it receives.
+    /// Register the resolver on every node. A node without the resolver reports the conflict as unresolved.
     pub fn resolver(
         mut self,
         name: impl Into<String>,
@@ -196,7 +198,7 @@ impl Builder {
         engines.start(&inner, store, dir, keys);
         // Carries out the first outputs of the replica: rows to store, and the first timer.
         inner.with_replica(|_, _| ());
-        // Dial the members that the store knows.
+        // Dial the members that were loaded from the store.
         inner.write_book(&inner.replica.read());
         if let Some(events) = events {
             tokio::spawn(run_network(inner.clone(), events));
@@ -271,8 +273,8 @@ impl Builder {
 }
 
 impl Node {
-    /// Waits for the addresses of the listeners, because other nodes need them. They are known shortly after the ports
-    /// are bound.
+    /// Waits for the addresses of the listeners, because other nodes need them. The addresses are known shortly after
+    /// the ports are bound.
     async fn wait_listening(&self, wanted: usize) {
         const WAIT: Duration = Duration::from_secs(2);
         let Some(net) = &self.inner.effects.net else { return };
@@ -287,10 +289,11 @@ impl Node {
         self.announce_again();
     }
 
-    /// Announces the current addresses. With a wildcard they become known one by one, and an interface that comes up
-    /// adds more. Announces nothing if another node has taken over this node's name: see [`Node::refused`].
+    /// Announces the current addresses. If the node listens on a wildcard address, it learns its real addresses one by
+    /// one. A new network interface can add more addresses later. Announces nothing if another node has taken over this
+    /// node's name: see [`Node::refused`].
     pub(super) fn announce_again(&self) {
-        // Locked until the write is done, so that older addresses cannot replace newer ones.
+        // Hold this lock until the write is done, so that older addresses cannot replace newer ones.
         let announced = self.inner.announced_api.lock();
         let Some(api) = announced.as_deref().filter(|_| !self.inner.is_stopping()) else { return };
         if let Some(by) = self.replaced_by() {
@@ -305,7 +308,8 @@ impl Node {
         }
     }
 
-    /// Searches for a cluster on the LAN for a short time before it creates a new one.
+    /// Searches for a cluster on the LAN for a short time. Fails if it finds a cluster, and creates a new cluster if it
+    /// finds none.
     async fn found_unless_met(&self) -> Result<(), RunError> {
         const LOOK: Duration = Duration::from_millis(1_500);
         let mut refused = self.inner.refused.subscribe();

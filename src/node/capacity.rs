@@ -1,5 +1,5 @@
-//! The capacity of workers, for programs. [`domain::capacity`](crate::domain::capacity) explains how the limits are
-//! kept.
+//! The Rust API for the capacity of workers. [`domain::capacity`](crate::domain::capacity) explains how the limits are
+//! enforced.
 
 use std::time::Duration;
 
@@ -14,12 +14,13 @@ use crate::domain::capacity::{self, Amounts, COLLECTION, Capacity, Escrow};
 pub use crate::domain::capacity::{EscrowError, Reclaimed, Released};
 use crate::ordered::OrderedMap;
 
-/// The metric counts the void placements of at most this many workers. More would make a scrape slow.
+/// The maximum number of workers that the metric `folkmoot_capacity_void` covers. More workers would slow down a
+/// scrape.
 const COUNTED_MAX: usize = 256;
 /// Interval of the periodic work on capacities. A release by another node takes effect within this time.
 const EVERY: Duration = Duration::from_millis(500);
-/// Most workers to handle in one interval. The next interval continues with the next workers. So a thousand workers
-/// take less than ten seconds.
+/// The maximum number of workers to handle in one interval. The next interval continues with the next workers. So a
+/// thousand workers take less than ten seconds.
 const WORKERS_AT_ONCE: usize = 64;
 
 workflows_on_node! {
@@ -34,8 +35,8 @@ impl Node {
 }
 
 impl Capacities {
-    /// The capacities that this node knows, sorted by worker, after the worker `after`. Capacities that this version
-    /// cannot read are left out.
+    /// The capacities that this node knows, sorted by worker. `after` is the last worker of the previous page.
+    /// Capacities that this version cannot read are left out.
     pub fn list(&self, after: Option<&str>, limit: usize) -> (Vec<Capacity>, Option<String>) {
         let (items, next) = self.host.list(COLLECTION, "", after, limit);
         let items = items.iter();
@@ -43,11 +44,12 @@ impl Capacities {
         (read.filter_map(Result::ok).collect(), next)
     }
 
-    /// Asks a quorum to set the limits of a worker. They must cover the amounts already allotted.
+    /// Asks a quorum to set the limits of a worker. The limits must not be lower than the amounts that are already
+    /// allotted.
     pub async fn set_limits(&self, worker: &str, limits: &Amounts) -> Result<Escrow, EscrowError> {
         limits.check()?;
         if self.read(worker).is_err() {
-            // Without a quorum, this would create a document without limits.
+            // Check for a quorum first. Without a quorum, the new document would be left without limits.
             self.host.inner.replica.read().check_quorum().map_err(DecideError::from)?;
             self.host.create(Address::new(COLLECTION, worker)?, Map::new()).await?;
         }

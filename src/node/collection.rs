@@ -1,8 +1,8 @@
 //! A typed view of one collection, for programs that embed a node. Documents are Rust values.
 //!
 //! A write sends only differences: a field that did not change is not written, and a counter is incremented by the
-//! difference. So concurrent writes to other fields survive. A `Vec` is one value. Declare its field as an `orset` in
-//! the collection's schema if concurrent writers add elements.
+//! difference. So concurrent writes to other fields survive. A `Vec` is one value. If concurrent writers add elements
+//! to a `Vec`, declare the field as an `orset` in the collection's schema.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -28,7 +28,7 @@ pub struct Collection<T> {
     of: PhantomData<fn() -> T>,
 }
 
-/// The reason why a typed call failed. Nothing was written, unless the [`WriteError`] says that something was.
+/// The reason why a typed call failed. Nothing was written, unless the [`WriteError`] says that the write was applied.
 #[derive(Debug, thiserror::Error)]
 pub enum CollectionError {
     #[error(transparent)]
@@ -60,20 +60,20 @@ impl<T> fmt::Debug for Collection<T> {
 }
 
 impl<T: Serialize + DeserializeOwned> Collection<T> {
-    /// Sets what writes wait for. The default is the local disk.
+    /// Sets the durability of writes. By default, a write waits until it is on the local disk.
     pub fn durability(mut self, durability: Durability) -> Self {
         self.durability = durability;
         self
     }
 
     /// Returns the document as this node knows it, or `None` if it does not exist. Expired fields (`ttl_ms`) keep their
-    /// last values: [`Collection::expired`] names them.
+    /// last values. [`Collection::expired`] lists these fields.
     pub fn get(&self, id: &str) -> Result<Option<T>, CollectionError> {
         let shown = self.node.read(&self.address(id)?).document;
         shown.map(|shown| decode(id, shown)).transpose()
     }
 
-    /// The fields of a document whose newest write is older than their time to live.
+    /// Lists the expired fields of a document. A field expires if nobody writes it within its time to live.
     pub fn expired(&self, id: &str) -> Result<Vec<String>, CollectionError> {
         Ok(self.node.read(&self.address(id)?).document.map(|shown| shown.expired).unwrap_or_default())
     }
@@ -83,8 +83,8 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
         self.write(id, WriteBody::Put(encode(id, value)?)).await
     }
 
-    /// Changes the document with a function of its value. If another writer on this node changes the document first,
-    /// the function runs again.
+    /// Reads the document, passes it to the function `change`, and writes the result. If another writer on this node
+    /// changes the document first, the function runs again.
     pub async fn update(&self, id: &str, mut change: impl FnMut(&mut T)) -> Result<Receipt, CollectionError> {
         let change = |shown: Option<Shown>| {
             let shown = shown.ok_or_else(|| CollectionError::NotFound { id: id.to_owned() })?;
@@ -112,8 +112,8 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
         documents.map(|(id, shown)| decode(&id, shown).map(|value| (id, value))).collect()
     }
 
-    /// The changes of documents from now on, with their ids. `None` means deleted. The stream ends only if the reader
-    /// was too slow and missed changes.
+    /// Streams all future changes. Each item has the id of a document and its new value. The value is `None` if the
+    /// document was deleted. The stream ends only if the reader was too slow and missed changes.
     pub fn watch(
         &self,
     ) -> Result<impl Stream<Item = (String, Result<Option<T>, CollectionError>)> + Unpin + use<T>, WatchError> {
@@ -142,8 +142,8 @@ fn decode<T: DeserializeOwned>(id: &str, shown: Shown) -> Result<T, CollectionEr
 }
 
 fn encode<T: Serialize>(id: &str, value: &T) -> Result<Map<String, Json>, CollectionError> {
-    // serde_json silently writes an infinite number or NaN as null, but CEL keeps it. So convert the value to CEL to
-    // find it.
+    // serde_json silently writes an infinite number or NaN as null, but CEL keeps such numbers. So convert the value to
+    // CEL to find them.
     if let Some(field) = cel::to_value(value).ok().and_then(|value| not_finite(&value)) {
         return Err(CollectionError::NotFinite { id: id.to_owned(), field });
     }

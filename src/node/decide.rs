@@ -1,4 +1,5 @@
-//! Decided fields: they change only if a majority of the voters agrees, one decision after another.
+//! Reads and changes decided fields. Such a field changes only if a majority of the voters agrees. The voters make one
+//! decision at a time.
 
 use std::time::Instant;
 
@@ -23,7 +24,8 @@ impl Node {
         deciding::decide(self, self.draw(), address, decision).await
     }
 
-    /// Asks a quorum for the decided fields of a document. Later reads at this node show at least this state.
+    /// Asks a quorum for the decided fields of a document. Later reads at this node show the returned state or a newer
+    /// one.
     pub async fn read_decided(&self, address: &Address) -> Result<Decided, DecideError> {
         deciding::read_decided(self, address).await
     }
@@ -41,8 +43,8 @@ impl DocumentWrite {
     }
 }
 
-/// Accepts a merge patch, operations that set and unset fields, or a JSON Patch that tests, adds, replaces and removes
-/// fields.
+/// Converts a merge patch, a list of edits or a JSON Patch into a decision. Edits may only set or unset fields. A JSON
+/// Patch may only use `test`, `add`, `replace` and `remove`.
 fn of_patch(body: &WriteBody) -> Result<Decision, DecideError> {
     let mut decision = Decision::default();
     match body {

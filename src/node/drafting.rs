@@ -1,4 +1,5 @@
-//! Limits large writes, which can take seconds of processor time. Each of three queues plans one write at a time.
+//! Limits large writes, which can take seconds of processor time. There are three queues. In each queue, only one write
+//! is planned at a time.
 
 use std::time::Duration;
 
@@ -6,15 +7,15 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::write::WriteError;
 
-/// If the body of a write and the documents that it changes have at most this many bytes together, the write uses the
-/// queue for small writes. So it does not wait for large ones.
+/// The maximum size of a small write. The size includes the body and the documents that the write changes. Small writes
+/// have their own queue, so they do not wait for large writes.
 const SMALL_BYTES: usize = 64 << 10;
-/// Larger writes to a collection with fields of the type `text` or `json` have a queue of their own, so that they do
-/// not delay other writes. It takes about 30 ms to merge 1 KiB into such a field.
+/// It takes about 30 ms to merge 1 KiB into a field of the type `text` or `json`. If a collection has such fields, a
+/// write with a body above this size uses a separate queue. So it does not delay other writes.
 const TEXT_BYTES: usize = 4 << 10;
-/// Most bytes of the bodies that wait in one queue: two of the largest imports.
+/// The maximum total size of the bodies that wait in one queue. It is enough for two imports of the maximum size.
 const WAITING_BYTES_MAX: usize = 96 << 20;
-/// A waiting write counts for at least this much.
+/// A waiting write counts as at least this many bytes.
 const WAITING_BYTES_MIN: usize = 16 << 10;
 const WAIT: Duration = Duration::from_secs(30);
 
@@ -40,8 +41,9 @@ impl Default for Drafting {
 }
 
 impl Drafting {
-    /// Waits until the caller may plan a write. `body`: its size. `stored`: the size of the documents that it changes.
-    /// `has_texts`: their schemas declare a field of the type `text` or `json`.
+    /// Waits until the caller may plan a write. `body` is the size of the write. `stored` is the size of the documents
+    /// that it changes. `has_texts` is true if the schemas of these documents declare a field of the type `text` or
+    /// `json`.
     pub async fn turn(&self, body: usize, stored: usize, has_texts: bool) -> Result<SemaphorePermit<'_>, WriteError> {
         let busy = || WriteError::Busy { detail: "this node is busy with other large writes".to_owned() };
         let turns = match body + stored {

@@ -21,10 +21,10 @@ use crate::net;
 use crate::ordered::OrderedMap;
 use crate::store::{DataDir, Durability, Store, StoreError};
 
-/// Refuse writes if fewer bytes are free on the disk. The store needs this room to finish its work.
+/// The node refuses writes if the free disk space falls below this size. The store needs this space to finish its work.
 pub const FREE_BYTES_MIN: u64 = 48 << 20;
-/// Most signatures that wait for verification. Further ones are skipped. The hash of a batch covers all earlier
-/// batches, so the next verified signature also covers the skipped ones.
+/// The maximum number of signatures that wait for verification. If the queue is full, new signatures are skipped. The
+/// hash of a batch covers all earlier batches, so the next verified signature also covers the skipped ones.
 const CLAIMS_MAX: usize = 4_096;
 
 /// Channels to the network, the disk, the signature thread and the timer.
@@ -36,13 +36,13 @@ pub(super) struct Effects {
     wake_us: watch::Sender<u64>,
 }
 
-/// A write to the disk. The replica sends the next one only after the answer to the last.
+/// A write to the disk. The replica sends a new job only after it has the result of the previous job.
 struct DiskJob {
     ticket: Ticket,
     rows: Arc<WriteBatch>,
 }
 
-/// The receivers of [`Effects`]. They start once the node exists.
+/// The other ends of the channels in [`Effects`]. The threads that use them start once the node exists.
 pub(super) struct Engines {
     jobs: mpsc::Receiver<DiskJob>,
     disk_done: watch::Sender<bool>,
@@ -60,7 +60,7 @@ impl Effects {
         (effects, Engines { jobs, disk_done: done, claims: claimed, wake_us: woken })
     }
 
-    /// Closes the network. Then waits until the disk has finished its work, and closes it.
+    /// Closes the network. Then waits until the disk thread has finished its writes and closed the store.
     pub async fn stop(&self) {
         if let Some(net) = &self.net {
             net.clone().shutdown().await;
@@ -71,7 +71,7 @@ impl Effects {
 }
 
 impl Engines {
-    /// Starts the threads for the disk and for signatures, and the timer.
+    /// Starts the disk thread, the signature thread and the timer.
     pub fn start(self, inner: &Arc<Inner>, store: Option<Store>, dir: Option<DataDir>, keys: Arc<dyn Keys>) {
         let disk = inner.clone();
         let Self { jobs, disk_done, claims, wake_us } = self;
@@ -125,7 +125,7 @@ async fn run_timer(inner: std::sync::Weak<Inner>, mut wake_us: watch::Receiver<u
                 let Some(node) = inner.upgrade() else { return };
                 node.input(Input::Tick);
                 drop(node);
-                // The tick usually schedules the next wake-up. Otherwise wait until the replica schedules one.
+                // The tick usually schedules the next wake-up. If it did not, wait until the replica schedules one.
                 if *wake_us.borrow() == at_us && wake_us.changed().await.is_err() {
                     return;
                 }
@@ -163,7 +163,7 @@ impl Inner {
         self.with_replica_for(Holder::of_input(&input), |replica, now| replica.handle(input, now));
     }
 
-    /// Carries out one output. The replica is locked meanwhile, so this must not block.
+    /// Carries out one output. The replica is locked during the call, so this function must not block.
     pub fn carry_out(&self, output: Output, replica: &Replica) {
         match output {
             Output::Send { peer, link, message } => {
@@ -255,8 +255,8 @@ impl Inner {
         self.moved();
     }
 
-    /// Logs a conflict as a warning if it waits for a person. A conflict that a resolver settled is logged at the debug
-    /// level.
+    /// Logs a conflict as a warning if it waits for a person. A conflict that was resolved automatically is logged at
+    /// the debug level.
     fn on_conflict(&self, conflict: &Conflict) {
         self.ring.push_conflict(conflict, false);
         if conflict.rule.as_deref() == Some(ONE_HOST) {
@@ -270,8 +270,8 @@ impl Inner {
         }
     }
 
-    /// Passes the members to the transport. The transport keeps dialling the members that the replica wants links to.
-    /// It dials the others only while this node has no link at all.
+    /// Passes the members to the transport. The replica selects the members that need a link, and the transport keeps
+    /// dialling them. The transport dials the other members only while this node has no link at all.
     pub fn write_book(&self, replica: &Replica) {
         let Some(net) = &self.effects.net else { return };
         let wanted = replica.wanted_links();

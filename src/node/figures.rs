@@ -12,7 +12,7 @@ use crate::net;
 pub use crate::telemetry::{Figure, FigureKind};
 
 impl Node {
-    /// All metrics in a fixed order. Metrics with the same name are together.
+    /// All metrics in a fixed order. Metrics with the same name are next to each other.
     pub fn figures(&self) -> Vec<Figure> {
         let mut figures = self.engine_figures();
         let splits = self.inner.split_brains.load(Ordering::Relaxed);
@@ -78,7 +78,7 @@ impl Node {
     }
 }
 
-/// Counts written, applied, sent and caught-up data since the start.
+/// The counters for writes, gossip and catch-up since the node started.
 fn traffic_figures(replica: &Replica) -> Vec<Figure> {
     let tally = replica.tally();
     vec![
@@ -113,7 +113,7 @@ fn traffic_figures(replica: &Replica) -> Vec<Figure> {
     ]
 }
 
-/// Counts conflicts and audit records since the start. Older ones in the store do not count.
+/// Counts conflicts and audit records since the start. The counters exclude records from earlier runs.
 fn conflict_figures(replica: &Replica) -> Vec<Figure> {
     let counts = replica.audit().counts();
     let waiting = replica.conflicts().iter().filter(|conflict| conflict.status.waits()).count();
@@ -149,7 +149,7 @@ fn conflict_figures(replica: &Replica) -> Vec<Figure> {
     figures
 }
 
-/// Counts requests of this node to the quorum since the start.
+/// Counts the quorum requests that this node has made since it started.
 fn ballot_figures(replica: &Replica) -> Vec<Figure> {
     let (booth, tally) = (replica.ballots(), replica.ballots().tally());
     let outcome = |outcome: &str, count: u64| {

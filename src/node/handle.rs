@@ -48,19 +48,20 @@ pub(super) struct Inner {
     pub ring: Ring,
     /// Requests to the quorum.
     pub asks: Asks,
-    /// Changes whenever a waiter should check again: after progress of clocks, disks and reports, and after failures.
+    /// Changes whenever a waiter should check its condition again. For example, a clock has advanced, a disk write has
+    /// finished, a peer has sent a report, or something has failed.
     pub progress: watch::Sender<u64>,
     /// True if some documents were not checked under the current rules yet. The list of conflicts is then slightly
     /// outdated.
     pub judging: watch::Sender<bool>,
-    /// The highest seq of this replica on this disk.
+    /// This replica's ops up to this seq are on the local disk.
     pub durable: AtomicU64,
-    /// A recent copy of the clock that every member has.
+    /// A recent copy of the stable clock. It covers the ops that every member has on its disk.
     pub stable: RwLock<Clock>,
     pub trouble: Mutex<Option<String>>,
     pub disk_is_full: AtomicBool,
     pub refused: watch::Sender<Option<Refusal>>,
-    /// The address of the API in this node's member document, once there is one.
+    /// The address of the API in this node's member document. It is `None` before the first announcement.
     pub announced_api: Mutex<Option<String>>,
     /// True if the node must first hear from its cluster, because it is new or its store was rebuilt.
     pub awaits_contact: AtomicBool,
@@ -68,7 +69,7 @@ pub(super) struct Inner {
     /// The index of waiting tasks.
     pub queue_index: std::sync::Mutex<QueueIndex>,
     pub accounts: Accounts<Instant>,
-    /// Number of VMs that were found running on two hosts since the start.
+    /// Counts the VMs that were found running on two hosts at once. The count begins when the node starts.
     pub split_brains: AtomicU64,
     /// Locked while the advisor is trained on this node.
     pub training: tokio::sync::Mutex<()>,
@@ -84,7 +85,8 @@ pub enum LeaveError {
     ShuttingDown,
     #[error("this node could not record its departure: {detail}; it is still a member")]
     Storage { detail: String },
-    /// The members know that this node leaves, but it still runs.
+    /// The members know that this node is leaving, but the node could not save this on its disk. The node keeps
+    /// running.
     #[error(
         "the other members know that this node leaves, but it could not save this on its own disk: {0}. Try again when \
          the disk works"
@@ -159,8 +161,8 @@ impl Inner {
         self.progress.send_modify(|count| *count += 1);
     }
 
-    /// Waits until `holds` is true, for at most `wait`, and returns the last result. `holds` is checked again only when
-    /// [`Inner::progress`] changes, and at the timeout.
+    /// Waits until `holds()` returns true or the timeout `wait` expires. Returns the last result of `holds()`. The
+    /// condition is checked again only when [`Inner::progress`] changes, and at the timeout.
     pub async fn wait_until(&self, wait: Duration, holds: impl Fn() -> bool) -> bool {
         let mut progress = self.progress.subscribe();
         let held = async { while !holds() && progress.changed().await.is_ok() {} };
@@ -184,7 +186,7 @@ impl Inner {
         self.durable.load(Ordering::Acquire) >= seq
     }
 
-    /// Waits until `is_durable`, or until the store fails.
+    /// Waits until `is_durable()` returns true, or until the store fails.
     pub async fn wait_durable(&self, is_durable: impl Fn() -> bool, wait: Duration) -> Result<(), StorageTrouble> {
         self.wait_until(wait, || is_durable() || self.trouble.lock().is_some()).await;
         if is_durable() {
@@ -196,7 +198,7 @@ impl Inner {
         Err(StorageTrouble { is_full, cause })
     }
 
-    /// Maps the short replica keys of tokens to slots.
+    /// Tokens identify each replica by a short key. Returns a map from these keys to the slots of the replica table.
     pub fn replica_keys(&self, replica_table: &ReplicaTable) -> Arc<FxHashMap<u64, Slot>> {
         let mut keys = self.keys.lock();
         if keys.0 != replica_table.len() {
@@ -207,7 +209,7 @@ impl Inner {
     }
 }
 
-/// The time of this host's clock, milliseconds since 1970.
+/// The time of this host's clock, in milliseconds since 1970.
 pub(super) fn wall_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
@@ -217,7 +219,7 @@ impl Node {
         self.inner.id.node
     }
 
-    /// The replica id of this start.
+    /// The id of the current replica. Each start of the node creates a new replica.
     pub fn replica(&self) -> ReplicaId {
         self.inner.id
     }
@@ -226,7 +228,7 @@ impl Node {
         &self.inner.name
     }
 
-    /// The addresses where peers can reach this node, as multiaddrs with its id.
+    /// The addresses where peers can reach this node, as multiaddrs that end in the node's id.
     pub fn listen_addresses(&self) -> Vec<String> {
         self.inner.effects.net.as_ref().map(crate::net::Handle::listen_addresses).unwrap_or_default()
     }
@@ -235,7 +237,7 @@ impl Node {
         self.inner.now()
     }
 
-    /// The time of this host's clock, milliseconds since 1970.
+    /// The time of this host's clock, in milliseconds since 1970.
     pub fn wall_ms(&self) -> u64 {
         self.now().wall_ms
     }
@@ -245,13 +247,13 @@ impl Node {
     }
 
     /// Replaces the list of nodes that may connect. Returns false and changes nothing if the node was started without
-    /// one.
+    /// such a list.
     pub fn set_allowed(&self, nodes: impl IntoIterator<Item = NodeId>) -> bool {
         self.inner.effects.net.as_ref().is_some_and(|net| net.set_allowed(nodes.into_iter().collect()))
     }
 
     /// Replaces the pre-shared key for new connections. Returns false and changes nothing if the node was started
-    /// without one.
+    /// without a key.
     pub fn set_pre_shared_key(&self, key: [u8; 32]) -> bool {
         self.inner.effects.net.as_ref().is_some_and(|net| net.set_pre_shared_key(key))
     }
@@ -263,7 +265,7 @@ impl Node {
         }
     }
 
-    /// Removes from a token the entries that every member already has.
+    /// Shortens a token. An entry is removed if every member already has the writes that it covers.
     pub fn compact(&self, token: &mut Token) {
         let replica = self.inner.replica.read();
         let keys = self.inner.replica_keys(&replica.state().replica_table);
@@ -291,8 +293,8 @@ impl Node {
         reasons
     }
 
-    /// Leaves the cluster permanently: informs the members, waits until one of them has the message on its disk, and
-    /// stops.
+    /// Leaves the cluster permanently. The node informs the members, and waits until one of them has saved the message
+    /// on its disk. Then the node stops.
     pub async fn leave(&self) -> Result<(), LeaveError> {
         if self.inner.is_stopping() {
             return Err(LeaveError::ShuttingDown);
@@ -311,7 +313,7 @@ impl Node {
             }
         });
         let (farewell, inner) = (farewell?, self.inner.clone());
-        // The members know that this node leaves. So it stops even if the client disconnects.
+        // The members know that this node is leaving. So the node must stop even if the client disconnects.
         self.to_end(async move {
             if let Some(seq) = farewell {
                 let durable = inner.wait_durable(|| inner.is_durable(seq), Duration::from_secs(5)).await;
@@ -341,7 +343,8 @@ impl Node {
         }
     }
 
-    /// Stops the node within 10 s. Refuses new writes, and sends the written ones to the disk and to the neighbours.
+    /// Stops the node within 10 s. Refuses new writes, and sends the already accepted writes to the disk and to the
+    /// neighbours.
     pub async fn shutdown(&self) {
         self.inner.stopping.send_replace(true);
         self.inner.flush_to_disk(Duration::from_secs(5)).await;

@@ -1,14 +1,14 @@
-//! The knowledge of a node: an index of the collection `knowledge` that finds related items.
+//! An index of the collection `knowledge`. The node uses the index to find related items.
 //!
-//! The index follows the changes of documents on its own thread, so no write waits for it. Each new or changed item is
-//! compared with the others. A duplicate, a contradiction or an overlap is a *finding*. Findings never prevent an item
-//! from being stored.
+//! A separate thread updates the index when documents change, so no write waits for the index. Each new or changed item
+//! is compared with the others. A duplicate, a contradiction or an overlap is a *finding*. Findings never prevent an
+//! item from being stored.
 //!
 //! | bound | |
 //! |---|---|
-//! | [`ITEMS_MAX`], [`BYTES_MAX`] | size of the index; other items are stored and listed, but not compared |
-//! | [`FINDINGS_MAX`] | the latest findings that are kept |
-//! | [`LOOKED_AT_MAX`] | documents that one page of a query reads |
+//! | [`ITEMS_MAX`], [`BYTES_MAX`] | size of the index; items that do not fit are stored and listed, but not compared |
+//! | [`FINDINGS_MAX`] | the number of findings to keep; the oldest are dropped |
+//! | [`LOOKED_AT_MAX`] | the number of documents that a query reads for one page |
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -27,16 +27,17 @@ use crate::ordered::OrderedSet;
 
 pub const COLLECTION: &str = "knowledge";
 
-/// Items in the index. At a kilobyte each they take 100 MB, and a comparison takes about 3 ms.
+/// The maximum number of items in the index. With items of one kilobyte, a full index takes 100 MB. Comparing an item
+/// with a full index takes about 3 ms.
 pub const ITEMS_MAX: usize = 100_000;
-/// Size of the texts and embeddings in the index.
+/// The maximum total size of the texts and embeddings in the index.
 pub const BYTES_MAX: usize = 256 << 20;
-/// Findings that are kept: a few megabytes, and more than a person reads.
+/// The maximum number of findings to keep. Together they take a few megabytes.
 pub const FINDINGS_MAX: usize = 10_000;
-/// Documents that one page of a query reads, at about 10 µs each.
+/// The maximum number of documents that a query reads for one page. Each document takes about 10 µs.
 pub const LOOKED_AT_MAX: usize = 10_000;
 
-/// Changes that are processed at a time.
+/// The maximum number of changes to process at a time.
 const CHANGES: usize = 64;
 
 /// The index and the findings of a node.
@@ -54,11 +55,12 @@ struct KnowledgeState {
     bytes: usize,
     /// Items that did not fit into the index.
     left_out: OrderedSet<String>,
-    /// Items that were compared with the others. An item that was there at the start is compared only after it changes.
+    /// Items that were compared with the others. An item that existed before the node started is compared only after it
+    /// changes.
     compared: OrderedSet<String>,
     /// True if the whole collection was read.
     whole: bool,
-    /// The newest comes first.
+    /// The newest finding comes first.
     findings: VecDeque<KnowledgeFound>,
     /// The number of the newest finding.
     found: u64,
@@ -87,8 +89,8 @@ pub enum KnowledgeError {
 }
 
 impl Node {
-    /// Adds an item and returns the findings. Duplicates and contradictions are also accepted. The default id sorts by
-    /// time.
+    /// Adds an item and returns the findings. Duplicates and contradictions are also accepted. If `id` is `None`, the
+    /// node generates an id. Generated ids sort by creation time.
     pub async fn add_knowledge(
         &self,
         id: Option<String>,
@@ -107,14 +109,15 @@ impl Node {
         Ok(Added { id, receipt, findings })
     }
 
-    /// Compares an item with others of its type. The most similar comes first. The item does not have to be stored.
+    /// Compares an item with others of its type. The closest match comes first. You can also pass an item that is not
+    /// stored.
     pub async fn similar_knowledge(&self, item: Item, options: Options) -> Result<Vec<Finding>, KnowledgeError> {
         item.check()?;
         let node = self.clone();
         blocking(move || node.inner.known.state.read().index.similar(&item, &options)).await
     }
 
-    /// A stored item, to compare it with others.
+    /// Reads a stored item in the form that [`Node::similar_knowledge`] accepts.
     pub fn knowledge_item(&self, id: &str) -> Result<Item, KnowledgeError> {
         let name = format!("{COLLECTION}/{id}");
         let (view, at_ms) = {
@@ -125,8 +128,8 @@ impl Node {
         Ok(Item::from_json(id, at_ms, &Json::Object(fields))?)
     }
 
-    /// A page of items. It may have fewer than `limit` items and still a `next`, because a page reads at most
-    /// [`LOOKED_AT_MAX`] documents.
+    /// Returns a page of items. Each call reads at most [`LOOKED_AT_MAX`] documents. So a page can have fewer than
+    /// `limit` items even if it is not the last page.
     pub async fn knowledge(&self, filter: KnowledgeFilter, limit: usize) -> Result<KnowledgeListing, KnowledgeError> {
         let node = self.clone();
         blocking(move || node.page_of_knowledge(&filter, limit)).await
@@ -190,8 +193,8 @@ impl Node {
         similar
     }
 
-    /// Reads the whole collection, at the start or if changes came too fast. It does not compare the items with each
-    /// other, because that would take minutes.
+    /// Reads the whole collection into the index. This function runs when the node starts, and after the watch has
+    /// missed changes. It does not compare the items with each other, because that would take minutes.
     fn take_in_all(&self) {
         let known = &self.inner.known;
         let mut state = known.state.write();
@@ -239,7 +242,7 @@ async fn keep_up(node: &Node) {
     }
 }
 
-/// When the content was written, by the clock of its writer.
+/// The time at which the content was written, according to the writer's clock.
 fn written_ms(replica: &Replica, name: &str) -> u64 {
     let document = replica.state().document(name);
     let cells = document.into_iter().flat_map(|document| document.cells_of("content"));

@@ -1,4 +1,5 @@
-//! Locks, for programs. The token makes a lock safe. The lease only frees the lock of a dead holder. See [`Lock`].
+//! The Rust API for locks. The fencing token makes a lock safe. The lease only frees the lock of a dead holder. See
+//! [`Lock`].
 
 use std::time::{Duration, Instant};
 
@@ -14,19 +15,19 @@ use crate::engine::consensus::AskError;
 use crate::engine::consensus::decision::{check_holder, check_lease, check_lock};
 use crate::engine::consensus::lock::{LockChange, LockVerdict, RequestId, Waiter};
 
-/// Longest time to wait for a lock.
+/// The maximum time to wait for a lock.
 pub const WAIT_MAX: Duration = Duration::from_secs(600);
 /// A waiting request checks the lock at least this often, in case the notification was lost.
 const LOOK: Duration = Duration::from_millis(400);
 /// After a call of [`Lock::acquire_as`] is dropped, its request keeps its place in the queue for this long.
 const RETURN_TIME: Duration = Duration::from_secs(5);
 
-/// A cluster-wide lock, by its name.
+/// A named, cluster-wide lock.
 ///
 /// A majority of the voters grants the lock to one holder at a time. **Check the token.** A holder that was paused for
 /// longer than its lease does not know that somebody else may have the lock. No lock service can prevent this. So pass
-/// the *token* to the protected resource, and make it refuse tokens below the highest one that it has seen. Without
-/// this check, two holders can still write at the same time, although rarely.
+/// the *token* to the protected resource. The resource must refuse any token below the highest one that it has seen.
+/// Without this check, two holders can still write at the same time, although rarely.
 #[derive(Clone, Debug)]
 pub struct Lock {
     node: Node,
@@ -112,12 +113,12 @@ impl Lock {
         }
     }
 
-    /// Renews the lease. It counts from now.
+    /// Renews the lease. The new lease starts now.
     pub async fn renew(&self, token: u64) -> Result<Grant, LockError> {
         leases::renew(&self.node, &self.name, token).await
     }
 
-    /// Renews the lock until you drop the returned guard. `lease`: the requested lease.
+    /// Renews the lock until you drop the returned guard. `lease` is the duration that you requested for the grant.
     pub fn keep(&self, grant: &Grant, lease: Duration) -> LockGuard {
         keep(&self.node, grant, lease)
     }
@@ -143,8 +144,8 @@ impl Lock {
     }
 }
 
-/// A place in the queue. A caller that stops waiting gives up its place. If it may repeat the request, it has
-/// [`RETURN_TIME`] to do so.
+/// A place in the queue. A caller that stops waiting gives up its place. If the caller may repeat the request, the
+/// place is first kept for [`RETURN_TIME`].
 struct Place<'a> {
     lock: &'a Lock,
     request: RequestId,
@@ -156,8 +157,8 @@ struct Place<'a> {
 impl Place<'_> {
     async fn leave(&mut self) {
         if std::mem::take(&mut self.taken) {
-            // Without a quorum, the request stays in the queue. When the lock passes to it, nobody claims the lock, and
-            // the next request gets it after a second.
+            // Without a quorum, the request stays in the queue. When its turn comes, nobody claims the lock. After a
+            // second, the lock passes to the next request.
             let _ = self.lock.ask(LockChange::Withdraw { request: self.request, release: true }).await;
         }
     }
@@ -171,8 +172,8 @@ impl Drop for Place<'_> {
                 if returns {
                     tokio::time::sleep(RETURN_TIME).await;
                 }
-                // A caller that repeated its request may hold the lock by now, so do not release it then. If that
-                // caller still waits, its next check puts it back into the queue.
+                // A caller that repeated its request may hold the lock by now. So do not release the lock if `returns`
+                // is true. A caller that still waits rejoins the queue at its next check.
                 lock.ask(LockChange::Withdraw { request, release: !returns }).await
             });
         }
@@ -187,7 +188,8 @@ pub struct LockGuard {
     keeper: tokio::task::JoinHandle<()>,
 }
 
-/// Renews a lock until the returned guard is dropped, and reports a loss before another holder can get the lock.
+/// Renews a lock until the returned guard is dropped. If the lease cannot be renewed, the guard reports the loss before
+/// another holder can get the lock.
 pub(super) fn keep(node: &Node, grant: &Grant, lease: Duration) -> LockGuard {
     let (told, lost) = watch::channel(None);
     let mut keeper = LeaseKeeper::of(node.clone(), grant, lease);
@@ -202,12 +204,12 @@ pub(super) fn keep(node: &Node, grant: &Grant, lease: Duration) -> LockGuard {
 }
 
 impl LockGuard {
-    /// Returns when the lock is lost. If the lease cannot be renewed, this returns while at least a fifth of the lease
-    /// is left.
+    /// Returns when the lock is lost. If the lease cannot be renewed, this method returns before the lease ends. At
+    /// least a fifth of the lease is left at that moment.
     pub async fn lost(&mut self) -> Lost {
         match self.lost.wait_for(Option::is_some).await.map(|lost| lost.clone()) {
             Ok(Some(lost)) => lost,
-            // The node has stopped, and so has the keeper.
+            // The node has stopped, so the task that renews the lease has ended too.
             _ => Lost::Taken(LockError::Invalid("the node was shut down".to_owned())),
         }
     }

@@ -1,5 +1,5 @@
-//! Tells whether the cluster admits this node. Removes lost members on request of an operator: evicts one, or replaces
-//! a lost majority of the voters.
+//! Checks whether the cluster admits this node. Also lets an operator evict a lost member, or replace a lost majority
+//! of the voters.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::engine::members::eviction::{NotAgreed, NotLost, departure};
 use crate::engine::message::Refusal;
 use crate::ordered::OrderedMap;
 
-/// If a peer says that the name of this node is taken, ask again this often. The owner of the name may have died a
+/// The number of retries after a peer says that the name of this node is taken. The owner of the name may have died a
 /// moment ago, and the peer needs up to two seconds to notice that.
 const NAME_RETRIES: u32 = 5;
 const NAME_RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -63,7 +63,7 @@ pub(super) async fn come_back(node: Node) {
     }
 }
 
-/// Creates the cluster of new hosts that start with the same `--join` list. A node creates it only if every host in the
+/// Creates a cluster when several new hosts start with the same `--join` list. A node does so only if every host in the
 /// list has answered that it has no cluster. So a host that lost its disk never creates a second cluster while the
 /// others are unreachable.
 pub(super) async fn found_with_others(node: Node) {
@@ -86,7 +86,7 @@ pub(super) async fn found_with_others(node: Node) {
     }
 }
 
-/// Evicts a dead member with the same name as this node. This node replaces it. The member must be unreachable for
+/// Evicts a dead member with the same name as this node. This node takes its place. The member must be unreachable for
 /// about ten seconds, so that a restart or a short partition evicts nobody.
 pub(super) async fn replace_namesakes(node: Node) {
     const EVERY: Duration = Duration::from_secs(2);
@@ -129,8 +129,8 @@ impl Node {
         replica.unreachable().iter().filter(is_namesake).copied().collect()
     }
 
-    /// Waits up to `wait` for a refusal of a new node. Returns `None` if the node was admitted, if no peer answered
-    /// yet, or if it was a member before.
+    /// Waits up to `wait` to learn whether the cluster refuses this new node. Returns `None` if the node was admitted
+    /// or was already a member. Also returns `None` if no peer has answered yet.
     pub async fn admission(&self, wait: Duration) -> Option<RunError> {
         let known = || self.inner.replica.read().cluster().is_some();
         let is_refused = || self.inner.refused.borrow().is_some();
@@ -189,9 +189,9 @@ impl Node {
         is_alone && replica.config().joins
     }
 
-    /// Removes a lost member from the cluster. Other nodes no longer wait for it, and no longer keep removal records
-    /// for it. A quorum must agree, so that two sides cannot evict each other. If the member returns, it is treated
-    /// like a new one.
+    /// Removes a lost member from the cluster. Other nodes no longer wait for this member, and no longer keep removal
+    /// records for it. A quorum must agree, so that the two sides of a partition cannot evict each other. If the member
+    /// returns, it is treated like a new one.
     pub async fn evict(&self, member: NodeId, by: &str) -> Result<(), EvictError> {
         let (request, now) = (self.draw(), self.now());
         let (address, change) = self.inner.replica.read().plan_eviction(&member, by, request, now)?;
@@ -214,7 +214,7 @@ impl Node {
     }
 
     /// Replaces a lost majority of the voters. From now on this node decides alone, until others become voters.
-    /// `version`: the version of the voters that the operator saw. Decisions that only the lost voters knew are
+    /// `version` is the version of the voters that the operator saw. Decisions that only the lost voters knew are
     /// forgotten. New tokens are higher than all earlier ones. **If the other voters still run, both sides decide.**
     pub fn recover_voters(&self, version: u64) -> Result<Voters, RecoverError> {
         self.inner.with_replica(|replica, now| {

@@ -1,9 +1,9 @@
-//! Layer 8: a node. It drives one [`Replica`](crate::engine::Replica) with a real clock, disk and network, and offers
-//! it to programs as a [`Node`].
+//! Layer 8: a node. It drives one [`Replica`](crate::engine::Replica) with a real clock, disk and network. Programs use
+//! the replica through a [`Node`].
 //!
-//! [`builder`] starts a node, [`driver`] carries out the outputs of the replica, and [`handle`] is what programs hold.
-//! `read`, `write` and `watch` are its main methods. `lock` and `decide` need a quorum. [`collection`] offers documents
-//! as Rust values, and [`token`] lets a session move between nodes.
+//! [`builder`] starts a node. [`driver`] carries out the outputs of the replica. [`handle`] defines [`Node`], whose
+//! main methods are `read`, `write` and `watch`. `lock` and `decide` need a quorum. [`collection`] offers documents as
+//! Rust values, and [`token`] lets a session move between nodes.
 //!
 //! The replica has one lock. A write holds it for about a microsecond, and reads share it. No thread waits for a disk,
 //! a peer or a client while it holds the lock.

@@ -1,4 +1,4 @@
-//! Opens a data directory. It checks the whole store, and moves a damaged store aside.
+//! Opens a data directory. Checks the whole store, and moves a damaged store aside.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,8 @@ use crate::engine::disk::rows::{CLUSTER, CLUSTER_LEN, salvage_outbox};
 use crate::engine::{LoadError, Loaded, Loader};
 use crate::store::{self, Durability, OpenError, Salvaged, Store, StoreError, StoreKind};
 
-/// Most bytes to save from one tree of a damaged store. An outbox exceeds this only after days without peers.
+/// The maximum number of bytes to recover from one tree of a damaged store. An outbox exceeds this only after days
+/// without peers.
 const SALVAGED_BYTES_MAX: usize = 256 << 20;
 
 /// An intact store, or a new one that replaces a damaged store.
@@ -19,7 +20,7 @@ pub(super) struct Opened {
     /// `None` if the node keeps everything in memory.
     pub store: Option<Store>,
     pub loaded: Loaded,
-    /// Where the damaged store was moved.
+    /// The new path of the damaged store.
     pub set_aside: Option<PathBuf>,
 }
 
@@ -34,8 +35,8 @@ enum LoadFailure {
     Fatal(RunError),
 }
 
-/// `can_rebuild`: peers can provide the state. Without peers, a damaged store stays in place and the node does not
-/// start. An empty store would make the data look deleted.
+/// `can_rebuild` is true if peers can provide the state. Without peers, a damaged store stays in place and the node
+/// does not start. An empty store would make the data look deleted.
 pub(super) fn open(dir: &Path, kind: StoreKind, node: &NodeId, can_rebuild: bool) -> Result<Opened, RunError> {
     let (reason, discarded) = match open_and_load(dir, kind) {
         Ok((store, loaded)) => match loaded.discarded(node) {
@@ -129,7 +130,7 @@ fn load(store: &Store) -> Result<Loaded, LoadFailure> {
     loader.finish().map_err(|error| LoadFailure::Damaged(error.to_string()))
 }
 
-/// Reads the intact rows of a tree, at most [`SALVAGED_BYTES_MAX`] bytes. Adds their number to `trees`.
+/// Reads the intact rows of a tree, at most [`SALVAGED_BYTES_MAX`] bytes. Adds the number of rows to `trees`.
 fn salvage(set_aside: &Path, kind: StoreKind, tree: Tree, trees: &mut Vec<ReadBack>) -> Vec<(Vec<u8>, Vec<u8>)> {
     let (mut rows, mut bytes) = (Vec::new(), 0);
     let read = store::salvage(set_aside, kind, tree, &mut |key, value| {

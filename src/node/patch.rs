@@ -8,14 +8,14 @@ use json_patch::jsonptr::Pointer;
 use json_patch::{Patch, PatchOperation};
 use serde_json::Value;
 
-/// Limits the bytes that one patch copies or measures, as a multiple of the largest document size. Otherwise a thousand
-/// short operations could take half a minute.
+/// Limits the bytes that one patch copies or measures. The limit is this factor times the maximum document size.
+/// Without a limit, a thousand short operations could take half a minute.
 const WORK_MAX: usize = 4;
-/// Deepest nesting after a patch. JSON text is refused from 128 levels.
+/// The maximum nesting depth after a patch. The JSON parser refuses text with 128 or more levels.
 pub const DEPTH_MAX: usize = 100;
 
-/// Applies `patch` to `document`. Its JSON text never exceeds `bytes_max`. After an error, discard the document,
-/// because earlier operations may have changed it.
+/// Applies `patch` to `document`. The JSON text of the document never exceeds `bytes_max`. After an error, discard the
+/// document, because earlier operations may have changed it.
 pub fn apply_patch(document: &mut Value, patch: &Patch, bytes_max: usize) -> Result<(), String> {
     let mut bytes = text_bytes(document);
     let mut work = 0;
@@ -54,7 +54,7 @@ pub fn apply_patch(document: &mut Value, patch: &Patch, bytes_max: usize) -> Res
     Ok(())
 }
 
-/// Counts the array elements that the operation moves. An insertion or a removal moves all elements behind it.
+/// Counts the array elements that the operation moves. An insertion or a removal moves all elements that follow.
 fn elements_beside(document: &Value, operation: &PatchOperation) -> usize {
     let places = match operation {
         PatchOperation::Replace(_) | PatchOperation::Test(_) => vec![],

@@ -15,7 +15,7 @@ use crate::domain::vms;
 use crate::engine::{Now, Replica};
 use crate::ordered::OrderedSet;
 
-/// Largest document after a JSON Patch, as text. A request has the same limit.
+/// The maximum size of a document's JSON text after a JSON Patch. A request has the same limit.
 const PATCHED_BYTES_MAX: usize = 8 << 20;
 
 /// Refuses writes of a frozen field, unless they come with the decision that resolves its conflict.
@@ -52,7 +52,7 @@ pub(super) fn refuse_frozen(
     Ok(())
 }
 
-/// A document before a write, and how to read it.
+/// Gives access to a document as it was before a write.
 pub(super) struct Before<'a> {
     pub exists: bool,
     /// The document as readers see it.
@@ -81,8 +81,8 @@ impl<'a> Before<'a> {
     }
 }
 
-/// Checks the preconditions of a write, and applies its patch. `body`: a copy of `write.body`. Copy a large body before
-/// you lock the replica.
+/// Checks the preconditions of a write, and applies its patch. `body` is a copy of `write.body`. Copy a large body
+/// before you lock the replica.
 pub(super) fn resolve(
     before: &Before<'_>,
     index: usize,
@@ -153,8 +153,8 @@ fn patched(patch: WriteBody, shown: &DocumentView) -> Result<Map<String, Json>, 
     }
 }
 
-/// The edits for values that a patch names but does not change. A patch writes only differences, but these values must
-/// also be written: this resolves concurrent values, and renews a field with a time to live.
+/// Returns edits for the values that a patch sets but does not change. Normally, a patch writes only differences. But
+/// an unchanged value must be written if this resolves a conflict or renews the field's time to live.
 fn repeated(patch: &WriteBody, patched: &Map<String, Json>, shown: &DocumentView) -> Vec<Edit> {
     let mut edits = Vec::new();
     for (field, key) in named(patch) {
@@ -179,7 +179,7 @@ fn repeated(patch: &WriteBody, patched: &Map<String, Json>, shown: &DocumentView
     edits
 }
 
-/// The fields that a patch sets, or their keys.
+/// The fields that a patch sets. If the patch sets a key inside a field, the result also names that key.
 fn named(patch: &WriteBody) -> OrderedSet<(String, Option<String>)> {
     match patch {
         WriteBody::MergePatch(Json::Object(patch)) => {
@@ -205,8 +205,9 @@ fn named(patch: &WriteBody) -> OrderedSet<(String, Option<String>)> {
     }
 }
 
-/// Resets the values that the patch did not change from `shown` (after conflict resolution) to `merged` (before it).
-/// Otherwise the write would store a resolver's choice as if the client had written it.
+/// `shown` has the values after conflict resolution, and `merged` has the values before it. If the patch did not change
+/// a value, this function replaces it with the value from `merged`. Without this step, the write would store a
+/// resolver's choice as if the client had written it.
 fn keep_merged(patched: &mut Map<String, Json>, shown: &Map<String, Json>, merged: &Map<String, Json>) {
     for (name, value) in patched {
         match (shown.get(name), merged.get(name)) {

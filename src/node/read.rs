@@ -1,5 +1,5 @@
-//! Reads at this node. They share the replica's lock, and can wait until the node has everything that a session has
-//! seen.
+//! Reads documents at this node. Readers share the replica's lock. A reader can wait until the node has everything that
+//! a session has seen.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::document::{self, Address, Document, DocumentView, Schema};
 use crate::engine::schemas::Origin;
 use crate::engine::{Now, Replica};
 
-/// Largest total size of the documents in one list, as stored. The whole list is read into memory.
+/// The maximum stored size of all documents in one list. The whole list is read into memory.
 const LISTING_BYTES_MAX: usize = 16 << 20;
 
 /// A document as this node reads it.
@@ -54,9 +54,10 @@ pub struct Behind {
     pub reason: String,
 }
 
-/// A list releases the lock after this many documents, so that writers can continue.
+/// A list request releases the lock after this many documents, so that writers can continue.
 const LISTED_AT_ONCE: usize = 256;
-/// A list also releases the lock after this many bytes. A larger document is copied first and read without the lock.
+/// A list request also releases the lock after this many bytes. A larger document is copied first and read without the
+/// lock.
 const BYTES_AT_ONCE: usize = 64 << 10;
 
 /// A copy of a document with everything that is needed to read it. The copy shares its pages with the original.
@@ -68,7 +69,7 @@ pub(super) struct Copied {
     replica_table: ReplicaTable,
 }
 
-/// The reason why a list stopped.
+/// The reason why `list_some` stopped.
 enum Stop {
     End,
     /// Writers need the lock. Continue after this name.
@@ -79,7 +80,7 @@ enum Stop {
     Full,
 }
 
-/// The documents that a list has collected.
+/// The documents that a list request has collected.
 struct Page {
     shown: Vec<(String, Shown)>,
     limit: usize,
@@ -101,7 +102,8 @@ impl Page {
 }
 
 impl Inner {
-    /// Loads the texts and JSON values of a document if needed. Call it before reading them under the replica's lock.
+    /// Loads the texts and JSON values of a document if needed. Call this function before you read these values under
+    /// the replica's lock.
     pub fn warm(&self, name: &str) {
         let replica = self.replica.read();
         let replica_table = &replica.state().replica_table;
@@ -141,7 +143,7 @@ impl Copied {
     }
 }
 
-/// A copy of a document that is slow to read; `None` for most documents.
+/// Copies a document if it is slow to read. Returns `None` for all other documents.
 fn copy_if_large(replica: &Replica, name: &str, document: &Document) -> Option<Copied> {
     let takes_long = document.bytes() > BYTES_AT_ONCE || is_cold(document, &replica.state().replica_table);
     takes_long.then(|| Copied::new(replica, name, document))
@@ -161,8 +163,9 @@ impl Node {
         Read { document: self.inner.show_copied(&copied, now), token }
     }
 
-    /// The documents of a collection whose id starts with `prefix`, in order, after the id `after`. Returns at most
-    /// `limit`, and fewer if they are large. Also returns the id to continue after, if there may be more.
+    /// Lists the documents of a collection whose ids start with `prefix`. The list is sorted by id and starts after the
+    /// id `after`. It has at most `limit` documents, and fewer if they are large. If there may be more documents, the
+    /// second result is the value of `after` for the next page.
     pub fn list(
         &self,
         collection: &str,
@@ -203,8 +206,8 @@ impl Node {
         (items, next)
     }
 
-    /// All documents of a collection after the id `after`, in order of ids. They are read page by page, so that writers
-    /// do not wait long.
+    /// Iterates over the documents of a collection, sorted by id. Starts after the id `after`. The documents are read
+    /// page by page, so that writers do not wait long.
     pub(super) fn documents(&self, collection: &str, after: Option<&str>) -> impl Iterator<Item = (String, Shown)> {
         const PAGE: usize = 256;
         let (mut after, mut is_over) = (after.map(str::to_owned), false);
@@ -237,8 +240,8 @@ impl Node {
         Stop::End
     }
 
-    /// A token for everything that this node has and some member may lack. A session that reads a list depends on all
-    /// of these writes, because it also learns which documents are not in the list.
+    /// A token for all writes at this node that another member may still lack. A session that reads a list depends on
+    /// all of these writes, because it also learns which documents are not in the list.
     pub fn token(&self) -> Token {
         let (replica, stable) = (self.inner.replica.read(), self.inner.stable.read());
         let mut token = Token::default();
@@ -287,7 +290,7 @@ impl Node {
     }
 }
 
-/// The first `limit` items, and the id to continue after if there are more.
+/// Returns the first `limit` items. If more items follow, also returns the id of the last returned item.
 pub(super) fn page<T>(
     items: impl IntoIterator<Item = T>,
     limit: usize,

@@ -1,4 +1,4 @@
-//! Replicas, for operators: list them, and ask a quorum to fence one. See [`fence`](crate::engine::members::fence).
+//! Lets operators list replicas, and ask a quorum to fence one. See [`fence`](crate::engine::members::fence).
 
 use serde_json::json;
 
@@ -59,8 +59,8 @@ impl Node {
 }
 
 impl Replicas {
-    /// At most `limit` replicas after the id `after`, in the order of ids, and the id to continue after. `of` selects
-    /// the replicas of one node, by its id or its name.
+    /// Lists at most `limit` replicas, sorted by id. Starts after the id `after`, and also returns the value of `after`
+    /// for the next page. If `of` is the id or name of a node, only the replicas of that node are listed.
     pub fn list(&self, of: Option<&str>, after: Option<&str>, limit: usize) -> (Vec<Replica>, Option<String>) {
         let replica = self.node.inner.replica.read();
         let mut all: Vec<Replica> = replica.replicas().map(|status| shown(&replica, status)).collect();
@@ -92,8 +92,8 @@ impl Replicas {
         }
     }
 
-    /// Fences a replica: all nodes quarantine its writes after `seq` until they are released or discarded. The default
-    /// `seq` is the last op that this node applied.
+    /// Fences a replica: all nodes quarantine its writes after `seq`. The writes stay in quarantine until they are
+    /// released or discarded. By default, `seq` is the replica's highest seq that this node has applied.
     pub async fn fence(&self, id: &str, seq: Option<u64>, by: &str, reason: &str) -> Result<Replica, FenceError> {
         self.decide(id, FenceState::Fenced, seq, by, reason).await
     }
@@ -104,7 +104,7 @@ impl Replicas {
     }
 
     /// Discards the quarantined writes. At its next start, the replica's node moves its store aside and copies the
-    /// state of the others, so its later writes are also lost. **This cannot be undone.**
+    /// state of the other nodes. So the later writes of that node are also lost. **This cannot be undone.**
     pub async fn discard(&self, id: &str, by: &str, reason: &str) -> Result<Replica, FenceError> {
         self.decide(id, FenceState::Discarded, None, by, reason).await
     }

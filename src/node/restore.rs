@@ -36,7 +36,7 @@ pub enum RestoreError {
 
 impl Node {
     /// Restores one exported document, and returns the names of the fields that differ from the backup. The document is
-    /// in memory when this returns. To wait for the disk, call [`Node::write`] without writes.
+    /// in memory when this returns. To wait for the disk, call [`Node::write`] with an empty list.
     pub async fn restore(&self, address: &Address, exported: Map<String, Json>) -> Result<Vec<String>, RestoreError> {
         if address.collection() == capacity::COLLECTION {
             return self.restore_limits(address, &exported).await.map(|()| Vec::new());
@@ -78,7 +78,7 @@ impl Node {
         Ok(kept)
     }
 
-    /// Restores the limits of a worker's capacity. The nodes request new rights within them.
+    /// Restores the limits of a worker's capacity. The nodes request new rights within these limits.
     async fn restore_limits(&self, address: &Address, exported: &Map<String, Json>) -> Result<(), RestoreError> {
         let limits = Escrow::of(exported.get(capacity::ESCROW)).map_err(EscrowError::from)?.limits;
         let here = self.capacity().read(address.id()).map(|capacity| capacity.escrow.limits);
@@ -92,7 +92,7 @@ impl Node {
         self.read(address).document.map(|shown| shown.view.fields).unwrap_or_default()
     }
 
-    /// Restores the fields that merge. If a field does not accept an older value, it keeps its present one.
+    /// Restores the fields that merge. If a field does not accept an older value, the field keeps its current value.
     async fn write_back(&self, address: &Address, wanted: &Map<String, Json>) -> Result<(), RestoreError> {
         let (mut stays, mut tries) = (self.decided_fields(address), 0);
         while tries < TRIES_MAX {
@@ -140,7 +140,8 @@ impl Node {
         wanted
     }
 
-    /// Splits a document that is too large for one write into steps. Each step adds a part to the previous one.
+    /// Plans the steps to restore a document that is too large for one write. Each step contains the previous step and
+    /// one more part of the document.
     fn parts(&self, address: &Address, wanted: &Map<String, Json>) -> Vec<Map<String, Json>> {
         let sets = self.fields_of(address, FieldKind::is_set);
         let mut parts = Vec::new();
@@ -177,7 +178,7 @@ impl Node {
         self.fields_of(address, |kind| kind == FieldKind::Quorum)
     }
 
-    /// The names of the declared fields whose type passes `wanted`.
+    /// The names of the declared fields whose type matches the predicate `wanted`.
     fn fields_of(&self, address: &Address, wanted: impl Fn(FieldKind) -> bool) -> OrderedSet<String> {
         let replica = self.inner.replica.read();
         let fields = replica.schema(address.collection()).0.fields.iter();
@@ -198,8 +199,8 @@ impl Node {
     }
 }
 
-/// The field that refused a write because it does not accept an older value; `None` if the write failed for another
-/// reason.
+/// If a write failed because a field does not accept an older value, returns that field. Returns `None` for all other
+/// errors.
 fn not_taken_back(error: &WriteError, here: &Map<String, Json>) -> Option<String> {
     let path = match error {
         WriteError::Frozen { field, .. }
@@ -218,11 +219,11 @@ fn not_taken_back(error: &WriteError, here: &Map<String, Json>) -> Option<String
     here.keys().filter(is_of).max_by_key(|field| field.len()).cloned()
 }
 
-/// The fields whose values differ between `wanted` and `here`, in order.
+/// The fields whose values differ between `wanted` and `here`, sorted by name.
 fn differing(wanted: &Map<String, Json>, here: &Map<String, Json>) -> Vec<String> {
     let names: OrderedSet<&String> = wanted.keys().chain(here.keys()).collect();
     let differs = |field: &&String| match (wanted.get(*field), here.get(*field)) {
-        // Compare arrays without their order: sets have no order, and a file written by hand may use any.
+        // Ignore the order of the elements. Sets have no order, so a handwritten file may list them in any order.
         (Some(Json::Array(a)), Some(Json::Array(b))) => {
             a != b
                 && OrderedSet::from_iter(a.iter().map(Json::to_string))

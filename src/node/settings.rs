@@ -1,4 +1,4 @@
-//! The settings of a node, its ready message, and the errors at its start.
+//! The settings, the ready message and the startup errors of a node.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -12,16 +12,16 @@ pub struct NodeSettings {
     pub data_dir: PathBuf,
     /// The name of the node in the cluster, and of its document `workers/<name>`.
     pub name: String,
-    /// Publish this host's figures every 2 s.
+    /// Publish this host's metrics every 2 s.
     pub host_report: bool,
-    /// Search for peers on the LAN. `None`: only if a listener is not on loopback.
+    /// Search for peers on the LAN. With `None`, the node searches only if it listens on a non-loopback address.
     pub mdns: Option<bool>,
-    /// Multiaddrs to listen on for peers.
+    /// The multiaddrs on which this node accepts connections from peers.
     pub listen: Vec<String>,
     /// The address of the HTTP API.
     pub api: SocketAddr,
-    /// Multiaddrs of nodes whose cluster to join. If empty, the node creates a cluster or continues with its stored
-    /// one.
+    /// The multiaddrs of nodes in the cluster that this node should join. If the list is empty, the node stays in its
+    /// previous cluster. If it has no previous cluster, it creates one.
     pub join: Vec<String>,
     /// A libp2p swarm key file. Peers need the same key to connect.
     pub psk: Option<PathBuf>,
@@ -29,21 +29,21 @@ pub struct NodeSettings {
     pub allow: Vec<String>,
     /// `sled`, `redb` or `memory`.
     pub store: String,
-    /// The location of the host, as any text. Optional.
+    /// The location of the host, as free text. Optional.
     pub region: String,
     /// Enable `/v1/chaos`, which cuts connections on request.
     pub chaos: bool,
-    /// Let other hosts use the API, and connect as peers without `psk` or `allow`.
+    /// Let other hosts use the API. Also let them connect as peers without `psk` or `allow`.
     pub insecure: bool,
     /// Raise an alarm if the time of a write is this far ahead of this host's clock. The node applies the write anyway.
     pub max_clock_skew_ms: u64,
-    /// Replace a voter that is unreachable for this long, in seconds.
+    /// Replace a voter after it has been unreachable for this many seconds.
     pub replace_voters_after_s: u64,
     /// The log filter, as in `info,folkmoot=debug`.
     pub log: String,
 }
 
-/// The ready line of `folkmoot run --json`.
+/// The line that `folkmoot run --json` prints when the node is ready.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, serde::Deserialize)]
 pub struct Ready {
     pub node: String,
@@ -54,13 +54,14 @@ pub struct Ready {
     pub listen: Vec<String>,
 }
 
-/// The reason why a node did not start or stopped by itself. Each message says how to solve the problem.
+/// The reason why a node failed to start, or why it stopped by itself. Each message says how to solve the problem.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// A setting is not possible: for example an address in use, or an open address without `insecure`.
+    /// A setting cannot be used. For example, an address is in use, or it is open to other hosts without `insecure`.
     #[error("{0}")]
     Settings(String),
-    /// The name is taken, or the data directory is in use, too new, of another cluster, or has an unprotected key.
+    /// The name is taken, or the data directory cannot be used. For example, the directory is in use, has a newer
+    /// format, belongs to another cluster, or has an unprotected key.
     #[error("{0}")]
     Denied(String),
     /// The data is damaged and peers cannot rebuild it.

@@ -1,5 +1,5 @@
-//! The replica and its lock. While somebody holds the lock, the whole node may wait. So this module measures the time,
-//! and logs long holds.
+//! The replica and its lock. While somebody holds the lock, the whole node may wait. So this module measures how long
+//! the lock is held, and logs a warning if that is too long.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
@@ -15,7 +15,7 @@ use crate::engine::{Input, Replica};
 
 /// Log when the lock is held for longer than this.
 const LONG: Duration = Duration::from_millis(10);
-/// Write at most one such log line in this time. The next line reports how many were left out.
+/// The minimum time between two warnings about the lock. Each warning says how many warnings were skipped.
 const LINE_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -29,7 +29,7 @@ struct HoldTimes {
     reading: Mutex<Timing>,
     writing: Mutex<Timing>,
     longest_us: AtomicU64,
-    /// When the last line was written, and how many were left out since.
+    /// The time of the last warning, and the number of warnings that were skipped after it.
     told: Mutex<(Option<Instant>, u64)>,
 }
 
@@ -143,7 +143,8 @@ impl Drop for Stopwatch<'_> {
 }
 
 impl HoldTimes {
-    /// Returns how many lines were left out since the last one, or `None` if it is too early for another.
+    /// Returns the number of warnings that were skipped since the last warning. Returns `None` if it is too early for a
+    /// new warning.
     fn due_line(&self, now: Instant) -> Option<u64> {
         let mut told = self.told.lock();
         if told.0.is_some_and(|last| now.duration_since(last) < LINE_EVERY) {

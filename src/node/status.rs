@@ -113,14 +113,16 @@ impl Node {
 }
 
 impl Partitions {
-    /// At most `limit` partitions before the id `before`, the newest first. Also returns `before` for the next page.
+    /// Lists at most `limit` partitions, the newest first. Only partitions with an id lower than `before` are listed.
+    /// Also returns the value of `before` for the next page.
     pub fn list(&self, before: Option<&str>, limit: usize) -> (Vec<Partition>, Option<String>) {
         let newest = partitions(&self.node.inner.replica.read()).into_iter().rev();
         let earlier = newest.filter(|partition| before.is_none_or(|before| partition.id.as_str() < before));
         page(earlier, limit, |partition| &partition.id)
     }
 
-    /// Finds a partition by the id of any member's report on it. The partition's id can change until all have reported.
+    /// Finds a partition. `id` can be the id of any member's report on the partition. The id of the partition itself
+    /// can change until all members have reported.
     pub fn get(&self, id: &str) -> Option<Partition> {
         partitions(&self.node.inner.replica.read()).into_iter().find(|partition| partition.is_called(id))
     }
@@ -159,7 +161,7 @@ fn lost_voters(replica: &Replica, now: Now) -> impl Iterator<Item = AlertView> {
     })
 }
 
-/// An alert while this node has lost its vote and reaches no other voter.
+/// Returns an alert if this node is no longer a voter and reaches no other voter.
 fn not_voting(replica: &Replica, now: Now) -> Option<AlertView> {
     (replica.check_quorum() == Err(AskError::LostVote)).then(|| AlertView {
         at: now.wall_ms.saturating_sub(now.mono_ms()),

@@ -1,4 +1,4 @@
-//! Tasks and their queues, for programs. A quorum gives each task to one worker at a time. See
+//! The Rust API for tasks and their queues. A quorum gives each task to one worker at a time. See
 //! [`domain::tasks`](crate::domain::tasks).
 
 use std::time::Instant;
@@ -18,7 +18,7 @@ use crate::domain::tasks::working::address;
 use crate::domain::tasks::{self, COLLECTION, Task, TaskError, TaskSpec, TaskState, is_task};
 use crate::engine::Replica;
 
-/// Most tasks that a voter requeues or cancels in one round.
+/// The maximum number of tasks that a voter requeues or cancels in one round.
 const TIDIED_MAX: usize = 64;
 
 workflows_on_node! {
@@ -66,7 +66,7 @@ impl Queue {
 }
 
 impl Tasks {
-    /// Creates a task. This works without a quorum, but a worker can claim the task only with one.
+    /// Creates a task. This works without a quorum, but a worker needs a quorum to claim the task.
     pub async fn create(&self, id: &str, spec: &TaskSpec) -> Result<Receipt, TasksError> {
         if !is_task(id) {
             return Err(TaskError::NotATask(id.to_owned()).into());
@@ -75,8 +75,8 @@ impl Tasks {
         self.host.create(address(id)?, fields).await?.ok_or_else(|| TasksError::Exists(id.to_owned()))
     }
 
-    /// Lists tasks as this node knows them, optionally of one queue or in one state, in order of ids after `after`.
-    /// Also returns the id to continue after.
+    /// Lists tasks as this node knows them, sorted by id. `queue` and `state` are optional filters. Starts after the id
+    /// `after`, and also returns the value of `after` for the next page.
     pub fn list(
         &self,
         queue: Option<&str>,
@@ -92,7 +92,7 @@ impl Tasks {
         page(tasks.filter(is_wanted), limit, |task| &task.id)
     }
 
-    /// Extends the lease until the returned guard is dropped, and reports when the work must stop.
+    /// Extends the lease until the returned guard is dropped. The guard reports when the work must stop.
     pub fn keep(&self, claim: &Claim) -> LockGuard {
         keep(&self.host, &claim.grant, claim.lease)
     }
@@ -104,7 +104,8 @@ impl Tasks {
         Ok(self.host.write(vec![write], Durability::Local).await?)
     }
 
-    /// Requeues tasks if this voter saw the leases of their workers end, and cancels unclaimed tasks on request.
+    /// Requeues a task if this voter saw that its worker's lease ended. Also cancels an unclaimed task if somebody
+    /// requested its cancellation.
     pub(super) async fn tidy(&self) {
         for id in
             self.on_queue_index(|queue_index, _| queue_index.unwanted().take(TIDIED_MAX).map(str::to_owned).collect())

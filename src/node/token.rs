@@ -1,10 +1,11 @@
-//! The causal token: the writes that a session has seen, in a short form. Any node can wait until it has them.
+//! The causal token is a short description of the writes that a session has seen. Any node can wait until it has these
+//! writes.
 //!
 //! For each replica, the token names the highest seq that the session saw. It leaves out what every member has on its
-//! disk, so its size does not grow with the cluster. At most [`ENTRIES_MAX`] replicas fit. If a session saw recent
-//! writes of more replicas, the others are left out.
+//! disk, so the token's size does not grow with the cluster. At most [`ENTRIES_MAX`] replicas fit. If a session saw
+//! recent writes of more replicas, the extra replicas are left out.
 //!
-//! Text: base64url of `version u8 | (hash of the replica id, 5 bytes | seq varint)…`.
+//! The text form is the base64url encoding of `version u8 | (hash of the replica id, 5 bytes | seq varint)…`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -28,8 +29,8 @@ pub struct Token {
     seen: OrderedMap<u64, u64>,
 }
 
-/// A hash of 40 bits. Among a thousand replicas, two collide in one of two million clusters. A node then cannot tell
-/// these two replicas apart in a token.
+/// A hash of 40 bits. In a cluster with a thousand replicas, the chance of a collision is one in two million. If two
+/// replicas have the same hash, a node cannot distinguish them in a token.
 pub(super) fn replica_key(id: &ReplicaId) -> u64 {
     xxh3_64(&id.to_bytes()) & ((1 << 40) - 1)
 }
@@ -56,7 +57,7 @@ impl Token {
         self.seen.get(&replica_key(id)).is_some_and(|seen| seq <= *seen)
     }
 
-    /// Adds all entries of a document that `stable` does not cover, including removals.
+    /// Adds the entries of a document, including removal records. Skips the entries that `stable` covers.
     pub(super) fn see_document(&mut self, document: &Document, replica_table: &ReplicaTable, stable: &Clock) {
         let mut seen: Clock = Clock::new();
         let unstable = |dot: &Dot| !stable.covers(*dot);

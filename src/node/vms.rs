@@ -1,4 +1,4 @@
-//! Virtual machines, for programs. A quorum decides which host runs a VM. See [`domain::vms`](crate::domain::vms).
+//! The Rust API for virtual machines. A quorum decides which host runs a VM. See [`domain::vms`](crate::domain::vms).
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use crate::domain::vms::running::address;
 use crate::domain::vms::{self, COLLECTION, Vm, VmSpec};
 pub use crate::domain::vms::{VmStop, VmsError};
 
-/// Most VMs that a voter takes back in one round.
+/// The maximum number of VMs that a voter takes away from their hosts in one round.
 const TIDIED_MAX: usize = 64;
 
 workflows_on_node! {
@@ -32,19 +32,20 @@ impl Vms {
         self.host.create(address(id)?, fields).await?.ok_or_else(|| VmsError::Exists(id.to_owned()))
     }
 
-    /// The VMs that this node knows, in order of ids after `after`.
+    /// Lists the VMs that this node knows, sorted by id. Starts after the id `after`.
     pub fn list(&self, after: Option<&str>, limit: usize) -> (Vec<Vm>, Option<String>) {
         let (items, next) = self.host.list(COLLECTION, "", after, limit);
         (items.into_iter().map(|(id, shown)| self.vm(&id, &shown.view.fields, shown.stale)).collect(), next)
     }
 
-    /// Renews the lease until the returned guard is dropped, and reports when the VM must stop.
+    /// Renews the lease until the returned guard is dropped. The guard reports when the VM must stop.
     pub fn keep(&self, run: &VmRun) -> LockGuard {
         keep(&self.host, &run.grant, run.lease)
     }
 
-    /// Takes VMs back if this voter saw the leases of their hosts end. `quorum_for`: how long this node has reached a
-    /// quorum. Without a quorum, no host can renew its lease. So each host gets a whole lease after the quorum returns.
+    /// Takes a VM away from its host if this voter saw that the lease ended. `quorum_for` says how long this node has
+    /// had a quorum. Without a quorum, no host can renew its lease. So each host gets a full lease period after the
+    /// quorum returns.
     pub(super) async fn tidy(&self, quorum_for: Duration) {
         let is_due = |lease_ms: Option<u64>| lease_ms.is_some_and(|ms| Duration::from_millis(ms) < quorum_for);
         let lapsed = self.host.lapsed(COLLECTION).into_iter().filter(|(_, lease_ms)| is_due(*lease_ms));
@@ -84,7 +85,7 @@ mod tests {
 
     const LEASE: Duration = Duration::from_millis(400);
 
-    /// The runtime has one thread, so the deletion waits for its turn before the VM starts.
+    /// The runtime has one thread, so the deletion is already waiting for its turn when the VM starts.
     #[tokio::test]
     async fn a_deletion_that_waited_does_not_delete_a_vm_that_started_meanwhile() {
         let node = Node::builder().start().await.unwrap();

@@ -1,8 +1,8 @@
 //! Watches changes of documents, in the order in which they became visible at this node.
 //!
-//! A ring keeps the names of the last [`RING_MAX`] changed documents. A watch takes the next name and then reads the
-//! document as it is now. So a slow reader gets fewer but newer states. If the ring has dropped a change that a watch
-//! needs, the watch ends. So a reader never misses changes silently.
+//! A ring buffer keeps the names of the last [`RING_MAX`] changed documents. A watch takes the next name and then reads
+//! the document as it is now. So a slow reader gets fewer but newer states. If the ring has dropped a change that a
+//! watch needs, the watch ends. So a reader never misses changes silently.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -22,12 +22,12 @@ pub use crate::contract::ConflictNote;
 use crate::document::Address;
 use crate::domain::host::FellBehind;
 
-/// Number of changes to keep, so that a watch can resume.
+/// The number of changes to keep, so that a watch can resume.
 pub const RING_MAX: usize = 65_536;
-/// Watches that can be open at the same time.
+/// The maximum number of watches that can be open at the same time.
 pub const WATCHES_MAX: usize = 1_024;
 
-/// A position in the changes of one run of one node. Other nodes and runs do not know it.
+/// A position in a node's sequence of changes. It is valid only at that node, and only until the node restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
     run: u32,
@@ -56,7 +56,7 @@ impl FromStr for Position {
     }
 }
 
-/// A changed document, in its state when the watch read it. `document` is `None` if it was deleted.
+/// A changed document, as the watch read it. `document` is `None` if the document was deleted.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Change {
     pub position: Position,
@@ -82,7 +82,7 @@ pub enum WatchEvent {
     Conflict { position: Position, note: ConflictNote, ended: bool },
 }
 
-/// An entry of the ring: a name, or a note of about 300 bytes.
+/// An entry of the ring: the name of a document, or a conflict note of about 300 bytes.
 #[derive(Debug, Clone)]
 enum Entry {
     Document(Arc<str>),
@@ -146,8 +146,8 @@ impl Ring {
         self.moved.send_replace(entries.0);
     }
 
-    /// Returns the next entry after `count` about a document whose name starts with `prefix`. Returns an error if that
-    /// entry may be lost.
+    /// Returns the next entry after position `count`. Skips entries whose document name does not start with `prefix`.
+    /// Returns an error if the ring has already dropped entries after `count`.
     fn next(&self, count: &mut u64, prefix: &str, conflicts: bool) -> Result<Option<Entry>, FellBehind> {
         let entries = self.entries.lock();
         let oldest = entries.0 - entries.1.len() as u64;
@@ -164,7 +164,7 @@ impl Ring {
         Ok(None)
     }
 
-    /// The name of the next document after `count` that changed and whose name starts with `prefix`.
+    /// Like [`Self::next`], but skips conflicts and returns only the name of the document.
     pub fn next_document(&self, count: &mut u64, prefix: &str) -> Result<Option<Arc<str>>, FellBehind> {
         match self.next(count, prefix, false)? {
             Some(Entry::Document(name)) => Ok(Some(name)),
@@ -177,7 +177,7 @@ impl Ring {
         self.bounds().1
     }
 
-    /// Notifies of every new entry.
+    /// Returns a receiver that is notified of every new entry.
     pub fn moved(&self) -> signal::Receiver<u64> {
         self.moved.subscribe()
     }
@@ -198,8 +198,8 @@ impl Drop for Open {
 }
 
 impl Node {
-    /// Watches documents whose `collection/id` starts with `prefix`, after `since` or from now on. The stream ends only
-    /// if the reader was too slow and missed changes.
+    /// Watches documents whose `collection/id` starts with `prefix`. The watch starts after the position `since`, or
+    /// now if `since` is `None`. The stream ends only if the reader was too slow and missed changes.
     pub fn watch(&self, prefix: &str, since: Option<Position>) -> Result<BoxStream<'static, Change>, WatchError> {
         let change = |told| match told {
             WatchEvent::Change(change) => Some(change),
@@ -209,7 +209,8 @@ impl Node {
         Ok(told.filter_map(move |told| std::future::ready(change(told))).boxed())
     }
 
-    /// Like [`Node::watch`]. With `conflicts`, it includes conflicts that begin or end in these documents.
+    /// Like [`Node::watch`]. If `conflicts` is true, the stream also reports conflicts that begin or end in these
+    /// documents.
     pub fn watch_all(
         &self,
         prefix: &str,

@@ -1,7 +1,7 @@
-//! Workers, for programs. [`domain::workers`](crate::domain::workers) describes how their documents merge.
+//! The Rust API for workers. [`domain::workers`](crate::domain::workers) describes how their documents merge.
 //!
-//! The node of a host reports for the worker of that host. A program that is a worker itself registers, and then sends
-//! a heartbeat every few seconds.
+//! Each host is a worker, and its node reports for it. A program can also be a worker. Such a program registers, and
+//! then sends a heartbeat every few seconds.
 
 use crate::ordered::{OrderedMap, OrderedSet};
 
@@ -15,7 +15,8 @@ use crate::domain::workers::{
     register, update,
 };
 
-/// Most workers or VMs that one request reads: ten times the largest cluster so far.
+/// The maximum number of workers or VMs that one request reads. This is ten times the size of the largest cluster so
+/// far.
 pub const SCANNED_MAX: usize = 10_000;
 
 #[derive(Clone, Debug)]
@@ -58,8 +59,8 @@ impl Node {
 }
 
 impl Workers {
-    /// Registers a worker with the capacity and labels in `spec`. It takes work unless it is draining. It must send a
-    /// heartbeat before the last one expires.
+    /// Registers a worker with the capacity and labels in `spec`. The worker accepts work unless it is draining. It
+    /// must send each heartbeat before the previous heartbeat expires.
     pub async fn register(&self, id: &str, spec: &WorkerSpec) -> Result<Receipt, WorkersError> {
         let now_ms = self.node.wall_ms();
         let change = |shown: Option<Shown>| {
@@ -75,8 +76,8 @@ impl Workers {
     }
 
     /// Records a heartbeat. If the worker lists its running tasks, this also updates the counters of started and
-    /// finished tasks, and waits for the disk. Otherwise it does not wait, because the next heartbeat replaces a lost
-    /// one.
+    /// finished tasks, and waits for the disk. Without that list, the call does not wait, because the next heartbeat
+    /// replaces a lost one.
     pub async fn heartbeat(&self, id: &str, running: Option<&OrderedSet<String>>) -> Result<Receipt, WorkersError> {
         let now_ms = self.node.wall_ms();
         if running.is_some() {
@@ -94,7 +95,8 @@ impl Workers {
         self.edit(id, |worker| worker.become_status(Status::Active)).await
     }
 
-    /// Records that the worker leaves. It can register again, and a restart of its host's node also brings it back.
+    /// Records that the worker leaves. The worker returns when it registers again, or when the node on its host
+    /// restarts.
     pub async fn leave(&self, id: &str) -> Result<Receipt, WorkersError> {
         self.edit(id, |_| Ok(leave())).await
     }
@@ -110,7 +112,8 @@ impl Workers {
         Worker::of(id, &shown.view.fields, shown.is_current("heartbeat"))
     }
 
-    /// The workers that `filter` selects, in order of ids after `after`. Also returns the id to continue after.
+    /// Lists the workers that `filter` selects, sorted by id. Starts after the id `after`, and also returns the value
+    /// of `after` for the next page.
     pub fn list(&self, filter: &WorkerFilter, after: Option<&str>, limit: usize) -> (Vec<Worker>, Option<String>) {
         let (mut found, mut last) = (Vec::new(), after.map(str::to_owned));
         for (scanned, (id, shown)) in self.node.documents(COLLECTION, after).enumerate() {
@@ -125,14 +128,16 @@ impl Workers {
         (found, None)
     }
 
-    /// The workers with these labels that are alive by this node's clock and take work.
+    /// Lists the active workers that have these labels. A worker is active if it is alive and accepts work. This node
+    /// uses its own clock to decide whether a worker is alive.
     pub fn active(&self, labels: &Selector) -> Vec<Worker> {
         let filter = WorkerFilter { active: true, labels: labels.clone(), ..WorkerFilter::default() };
         self.list(&filter, None, SCANNED_MAX).0
     }
 
-    /// The active workers that fit, the one with the most room first, and the reasons why the others do not fit. VMs on
-    /// a host reduce its room. Nothing is reserved: two requests at the same time may get the same worker.
+    /// Returns the active workers that meet `needs`. The worker with the most free capacity comes first. The result
+    /// also says why the other workers were rejected. The VMs on a host reduce its free capacity. Nothing is reserved:
+    /// two requests at the same time may get the same worker.
     pub fn assign(&self, needs: &Needs, limit: usize) -> Result<Assignment, WorkersError> {
         let (workers, _) = self.list(&WorkerFilter::default(), None, SCANNED_MAX);
         Ok(assign(&workers, &self.taken_by_vms(), needs, limit)?)

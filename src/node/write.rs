@@ -1,4 +1,4 @@
-//! Writes. A write is checked and applied in one step under the lock. Then it waits for disks as requested.
+//! Checks and applies a write in one step under the replica's lock. Then waits for the requested durability.
 
 use std::fmt;
 use std::str::FromStr;
@@ -25,20 +25,20 @@ use crate::engine::consensus::LeaseState;
 use crate::engine::write::{Planned, Written};
 use crate::ordered::OrderedSet;
 
-/// Longest wait for the disks of other nodes.
+/// The maximum time to wait for the disks of other nodes.
 const REPLICAS_WAIT: Duration = Duration::from_secs(10);
-/// Longest wait for this disk. After that, the write reports that its outcome is unknown.
+/// The maximum time to wait for the local disk. After that, the write reports that its outcome is unknown.
 pub(super) const DISK_WAIT: Duration = Duration::from_secs(30);
 
-/// Number of attempts if other writers on this node change the document first.
+/// The maximum number of attempts to change a document that other writers on this node keep changing.
 pub(super) const TRIES_MAX: usize = 16;
-/// Larger writes are planned without the replica's lock. The size includes everything that the write reads or replaces.
-/// Planning takes 1 to 5 ms for each 64 KiB.
+/// Writes above this size are planned without the replica's lock. The size includes everything that the write reads or
+/// replaces. Planning takes 1 to 5 ms for each 64 KiB.
 const QUICK_BYTES_MAX: usize = 64 << 10;
-/// If documents change while a write is planned, the write is planned again. Up to this size, the second planning
-/// happens under the replica's lock.
+/// If documents change while a write is planned, the write is planned again. For a write up to this size, the second
+/// attempt runs under the replica's lock.
 const LOCKED_BYTES_MAX: usize = 256 << 10;
-/// Number of attempts to plan a large write if its documents change in the meantime.
+/// The maximum number of attempts to plan a large write if its documents change in the meantime.
 const DRAFTS_MAX: usize = 8;
 
 #[derive(Debug, Clone)]
@@ -106,7 +106,7 @@ pub enum Durability {
 }
 
 impl Durability {
-    /// True if the write asks other nodes to report as soon as it is on their disks.
+    /// True if other nodes must confirm the write as soon as they have it on disk.
     fn is_prompt(self) -> bool {
         matches!(self, Self::Replicas(n) if n > 1)
     }
@@ -149,7 +149,7 @@ pub struct Receipt {
     pub token: Token,
     /// The durability that was reached.
     pub durability: String,
-    /// For a decision: the number of decisions about the document so far.
+    /// The number of decisions about the document so far. `None` if the write was not a decision.
     pub version: Option<u64>,
 }
 
@@ -195,8 +195,8 @@ impl Node {
         Ok(())
     }
 
-    /// The receipt of a decision. This node has already written the decision, so every session with this receipt reads
-    /// it.
+    /// The receipt of a decision. This node has already written the decision into the document. So a session that uses
+    /// the receipt's token sees the decision.
     pub fn decided_receipt(&self, decided: &Decided) -> Receipt {
         let mut token = Token::default();
         let seq = self.inner.replica.read().own_seq();
@@ -236,9 +236,9 @@ impl Node {
         })
     }
 
-    /// Plans the writes without the replica's lock, and applies them. `bytes`: the size of their bodies. Fails with
+    /// Plans the writes without the replica's lock, and applies them. `bytes` is the size of their bodies. Fails with
     /// [`PlanError::Undrafted`] if a document changed in the meantime and the writes are too large to plan under the
-    /// lock. Then call this again.
+    /// lock. After that error, call this function again.
     fn plan_and_apply(
         &self,
         writes: &[DocumentWrite],
@@ -318,10 +318,10 @@ impl Node {
         (writes.iter().map(bytes).sum(), writes.iter().any(has_text))
     }
 
-    /// Plans and applies the writes under the replica's lock, with the edits in `drafts`. `bytes`: the size of their
+    /// Plans and applies the writes under the replica's lock, with the edits in `drafts`. `bytes` is the size of their
     /// bodies. Returns the seq of the last op, or the present clock if nothing had to change. Fails with
-    /// [`PlanError::Undrafted`] if the writes must be planned without the lock: if they read or replace more than
-    /// `bytes_max`, if an edit takes long, or if they delete a VM.
+    /// [`PlanError::Undrafted`] if the writes must be planned without the lock. This is the case if they read or
+    /// replace more than `bytes_max`, contain a slow edit, or delete a VM.
     fn try_apply(
         &self,
         writes: &[DocumentWrite],
@@ -383,8 +383,8 @@ impl Node {
         }
     }
 
-    /// Changes a document with a function of its present state. If another writer on this node changes it first, the
-    /// function runs again, at most [`TRIES_MAX`] times.
+    /// Reads a document, and writes the result of `change`. If another writer on this node changes the document first,
+    /// `change` runs again. It runs at most [`TRIES_MAX`] times.
     pub(super) async fn change<E: From<WriteError>>(
         &self,
         address: &Address,
@@ -415,8 +415,8 @@ fn refuse_all_frozen(replica: &Replica, writes: &[DocumentWrite]) -> Result<(), 
     writes.iter().enumerate().try_for_each(|(index, write)| refuse_frozen(replica, index, write, writes))
 }
 
-/// Checks the preconditions of all writes, and applies their patches. `bodies`: copies of their bodies. `before`: the
-/// document before a write, by its index.
+/// Checks the preconditions of all writes, and applies their patches. `bodies` contains copies of their bodies.
+/// `before(n)` returns the document as it was before write `n`.
 fn resolve_all<'a>(
     writes: &[DocumentWrite],
     bodies: Vec<WriteBody>,

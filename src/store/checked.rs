@@ -2,8 +2,8 @@
 //!
 //! A backend is one flat ordered map. [`Store`] keeps all trees in this map. It adds a checksum to each record. For
 //! each tree it keeps a tally: the number of records and the sum of their checksums. It turns a panic inside the
-//! backend into `Damaged`, keeps a reserve of free space, and reopens a backend that a full or failing disk has
-//! stopped.
+//! backend into `Damaged`. It keeps a reserve of free space. It reopens the backend after a write has failed, for
+//! example on a full disk.
 
 use std::fmt;
 use std::ops::ControlFlow;
@@ -20,17 +20,17 @@ use crate::engine::disk::persist::{Tree, WriteBatch};
 use crate::ordered::Entry;
 use crate::ordered::OrderedMap;
 
-/// A flat ordered map on a disk. It may panic: the caller catches it.
+/// A flat ordered map on a disk. Its methods may panic. The caller catches these panics.
 pub(super) trait Backend: Send {
-    /// All writes or none. `None` removes.
+    /// Applies all writes or none. The value `None` removes a key.
     fn write(&mut self, writes: &FlatWrites, durability: Durability) -> Result<(), StoreError>;
 
-    /// For each key, the first 8 bytes of its value. `None` if the key has no value or a shorter one.
+    /// Returns the first 8 bytes of each key's value. The result is `None` if the value is missing or too short.
     fn checksums(&self, keys: &mut dyn Iterator<Item = &Vec<u8>>) -> Result<Vec<Option<u64>>, StoreError>;
 
     fn read(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError>;
 
-    /// Visits the keys in `from..to`, upwards or downwards, until the visitor breaks.
+    /// Visits the keys in `from..to`, in ascending or descending order, until `visit` returns `Break`.
     fn scan(&self, from: &[u8], to: &[u8], order: Order, visit: Visit<'_>) -> Result<(), StoreError>;
 }
 
@@ -43,7 +43,7 @@ pub(super) enum Order {
     Down,
 }
 
-/// The records of a scan, in this order.
+/// Iterates over `records` in the direction that `order` gives.
 pub(super) fn ordered<I: DoubleEndedIterator>(mut records: I, order: Order) -> impl Iterator<Item = I::Item> {
     std::iter::from_fn(move || match order {
         Order::Up => records.next(),
@@ -51,26 +51,27 @@ pub(super) fn ordered<I: DoubleEndedIterator>(mut records: I, order: Order) -> i
     })
 }
 
-/// A store leaves this much space free on its disk, because a backend needs space to open again after a crash: sled for
-/// a snapshot and segments of 2 MiB, redb for the state of its allocator. sled once took 18 MB for one small batch
-/// after a failure. A sled store that cannot finish its snapshot does not open.
+/// A store leaves this much space free on its disk, because a backend needs space to open again after a crash. sled
+/// writes a snapshot and segments of 2 MiB. redb writes the state of its allocator. sled once took 18 MB for one small
+/// batch after a failure. A sled store that cannot finish its snapshot does not open.
 pub const RESERVE_BYTES: u64 = 32 << 20;
-/// A batch needs at most this many times its size on the disk, because whole pages are rewritten.
+/// Multiply the size of a batch by this factor to get the maximum disk space that the batch needs. A batch needs extra
+/// space because whole pages are rewritten.
 const GROWTH_MAX: u64 = 4;
 
 /// Ordered maps on a disk, with one writer. A batch is atomic over all trees. Batches take effect in their order.
 pub struct Store {
     backend: Option<Box<dyn Backend>>,
     opener: Opener,
-    /// The directory whose free space counts. Some tests have none.
+    /// The store checks the free space in this directory. It is `None` in some tests.
     dir: Option<PathBuf>,
     /// The tally of each tree; `None` if the tally is damaged.
     tallies: Tallies,
     /// The number of the last batch.
     number: u64,
     watermark: Option<Watermark>,
-    /// A write failed inside the backend, which must be reopened before the next write. Until then the tallies can be
-    /// one batch old.
+    /// True if a write failed inside the backend. The backend must be reopened before the next write. Until it is
+    /// reopened, the tallies may lack the last batch.
     stopped: bool,
     /// The first damage that was found, for example a panic. After that, the backend is not used any more, because its
     /// answers could be wrong.
@@ -96,8 +97,8 @@ impl Store {
         Ok(Self { backend, opener, dir, tallies, number, watermark: None, stopped: false, damaged })
     }
 
-    /// Refuses a store that has lost its last durable batch. `watermark` contains the number of that batch. Checks this
-    /// now and whenever the store is reopened.
+    /// Refuses a store that has lost its last durable batch. `watermark` contains the number of that batch. The check
+    /// runs now and whenever the store is reopened.
     pub(super) fn keep(&mut self, watermark: Watermark) -> Result<(), StoreError> {
         self.watermark = Some(watermark);
         self.check_age()
@@ -152,7 +153,7 @@ impl Store {
         Ok(())
     }
 
-    /// Visits the records of a tree in key order, until the visitor breaks. Returns `Damaged` at the first damaged
+    /// Visits the records of a tree in key order, until `visit` returns `Break`. Returns `Damaged` at the first damaged
     /// record; the records before it were good. At the end of the tree, it also returns `Damaged` if records are
     /// missing.
     pub fn scan(&self, tree: Tree, visit: Visit<'_>) -> Result<(), StoreError> {
@@ -176,12 +177,12 @@ impl Store {
         Ok(())
     }
 
-    /// Reads all records of a tree, also damaged ones. A value is `None` if its checksum is wrong.
+    /// Reads all records of a tree, including damaged ones. A value is `None` if its checksum is wrong.
     pub(super) fn scan_verdicts(&self, tree: Tree, order: Order, visit: VerdictVisit<'_>) -> Result<(), StoreError> {
         self.scan_sealed(tree, order, &mut |key, sealed| visit(key, unseal(tree, key, sealed)))
     }
 
-    /// Refuses keys that are out of order, because a damaged page can lead a scan in a circle.
+    /// Refuses keys that are out of order, because a damaged page can make a scan loop forever.
     fn scan_sealed(&self, tree: Tree, order: Order, visit: Visit<'_>) -> Result<(), StoreError> {
         let (from, to) = (&*flat_key(tree, b""), &*end_of(tree));
         let mut last: Option<Vec<u8>> = None;
@@ -259,14 +260,15 @@ impl Store {
         self.tallies.get(&tree).copied().unwrap_or(Some(Tally::default())).ok_or_else(damaged)
     }
 
-    /// Refuses a batch early. A disk that fills up during a write would stop the backend.
+    /// Refuses a batch if the disk has too little free space. A disk that fills up during a write would stop the
+    /// backend.
     fn check_space(&self, batch_bytes: u64) -> Result<(), StoreError> {
         self.dir.as_ref().map_or(Ok(()), |dir| check_free(dir, RESERVE_BYTES + GROWTH_MAX * batch_bytes))
     }
 
     fn reopen(&mut self) -> Result<(), StoreError> {
         self.check_space(0)?;
-        // The old backend holds the file lock: it must be gone first.
+        // The old backend holds the file lock, so drop it first.
         drop_backend(self.backend.take());
         let (backend, tallies, number) = open_backend(&self.opener).map_err(|error| self.remember(error))?;
         (self.tallies, self.number) = (tallies, number);
@@ -308,7 +310,7 @@ fn open_backend(opener: &Opener) -> Result<(Box<dyn Backend>, Tallies, u64), Sto
     })
 }
 
-/// A backend flushes when it is dropped, and can panic then, too.
+/// A backend flushes when it is dropped. This flush can panic.
 fn drop_backend(backend: Option<Box<dyn Backend>>) {
     let _ = catch_unwind(AssertUnwindSafe(move || drop(backend)));
 }
@@ -317,7 +319,7 @@ fn catch<T>(ask: impl FnOnce() -> Result<T, StoreError>) -> Result<T, StoreError
     catch_unwind(AssertUnwindSafe(ask)).unwrap_or_else(|panic| {
         let words = panic.downcast_ref::<String>().map(String::as_str);
         let words = words.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
-        // A backend prints whole pages into its panics.
+        // A backend prints whole pages into its panic messages.
         let words: String = words.chars().take(200).collect();
         Err(StoreError::Damaged { what: format!("the backend panicked: {words}") })
     })

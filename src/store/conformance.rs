@@ -268,7 +268,7 @@ fn reads_and_writes_work_after_a_failed_write(disk: &Disk) {
     assert_eq!(all(&store, Tree::Cells), pairs(&[("a", "a"), ("b", "b")]));
 }
 
-/// Numbers from a seed (splitmix64).
+/// Generates pseudo-random numbers from a seed (splitmix64).
 pub(super) struct Random(pub u64);
 
 impl Random {

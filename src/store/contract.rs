@@ -4,8 +4,8 @@ use std::fmt;
 use std::io;
 use std::ops::ControlFlow;
 
-/// The longest key of a record. With longer keys, sled would put its index pages into separate files, and never sync
-/// them.
+/// The maximum length of a record's key. With longer keys, sled would put its index pages into separate files, and
+/// never sync them.
 pub const KEY_BYTES_MAX: usize = 1024;
 
 /// Takes a key and its value, and decides whether the scan goes on.
@@ -14,8 +14,8 @@ pub type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
 /// The guarantee that an `apply` waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Durability {
-    /// May be lost if the process or the machine stops before the next `Durable` apply. Then the newest batches are
-    /// lost, each as a whole.
+    /// The batch may be lost if the process or the machine stops before the next `Durable` batch. Only the newest
+    /// batches can be lost. A batch is never lost in part.
     Buffered,
     /// Survives a power cut.
     Durable,
@@ -24,7 +24,7 @@ pub enum Durability {
 /// The state of the store after a failed `apply`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Changed {
-    /// Nothing: the store is as it was.
+    /// The store is unchanged.
     Nothing,
     /// The batch was written completely or not at all. Read the records to find out. Writing the batch again is safe.
     Unknown,
@@ -59,7 +59,7 @@ impl StoreError {
         }
     }
 
-    /// Converts an error of the operating system, which a backend may have wrapped in its own.
+    /// Converts an error of the operating system. A backend may have wrapped it in another error.
     pub(super) fn from_io(cause: io::Error, changed: Changed) -> Self {
         match cause.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {

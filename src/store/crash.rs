@@ -1,4 +1,4 @@
-//! Kills a process while it writes. Afterwards every batch is there as a whole or not at all, and no durable one is
+//! Kills a process while it writes. Afterwards every batch must be either complete or absent. No durable batch may be
 //! missing.
 
 use std::io::{BufRead, BufReader, Write};
@@ -20,7 +20,7 @@ fn a_killed_redb_store_keeps_whole_batches() {
     kill_often(StoreKind::Redb);
 }
 
-/// More rounds by hand: `FOLKMOOT_CRASH_ROUNDS=100`.
+/// To run more rounds, set `FOLKMOOT_CRASH_ROUNDS=100`.
 fn kill_often(kind: StoreKind) {
     let rounds = std::env::var("FOLKMOOT_CRASH_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(5);
     let dir = tempfile::tempdir().unwrap();
@@ -37,7 +37,8 @@ fn kill_often(kind: StoreKind) {
     println!("{kind}: {rounds} kills, {durable} batches acknowledged, in {beyond} rounds a later one was on disk too");
 }
 
-/// Lets a child write until it has acknowledged some batches, then kills it. Returns the last one acknowledged.
+/// Lets a child write until it has acknowledged some batches, then kills it. Returns the number of the last
+/// acknowledged batch.
 fn run_and_kill(dir: &Path, kind: StoreKind, batches: usize, delay_us: u64) -> Option<u64> {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "store::crash::writes_until_killed", "--ignored", "--nocapture"])
@@ -82,7 +83,7 @@ fn writes_until_killed() {
 const KEYS: u64 = 40;
 
 /// Writes the number of the batch into [`KEYS`] records, some of them long. Also adds one record for this batch, and
-/// removes that of the previous batch.
+/// removes the record of the previous batch.
 fn batch(n: u64) -> WriteBatch {
     let mut batch = WriteBatch::default();
     for key in 0..KEYS {
@@ -105,7 +106,8 @@ fn value(n: u64, key: u64) -> Vec<u8> {
     n.to_be_bytes().into_iter().cycle().take(len).collect()
 }
 
-/// The number of the last batch on disk. Asserts that the batch is whole, and that nothing is left of the one before.
+/// The number of the last batch on disk. Asserts that the batch is whole, and that nothing is left of the previous
+/// batch.
 fn generation(store: &Store) -> u64 {
     let Some(first) = get(store, tree(0), &0u64.to_be_bytes()).unwrap() else { return 0 };
     let n = u64::from_be_bytes(first[..8].try_into().unwrap());

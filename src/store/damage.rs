@@ -1,5 +1,5 @@
-//! Flips bits anywhere in a store's files. The store never panics, never returns a wrong value, and reports missing
-//! records.
+//! Flips bits anywhere in a store's files. The store must report missing records. It must never panic or return a wrong
+//! value.
 
 use std::fs;
 use std::ops::ControlFlow;
@@ -25,7 +25,7 @@ fn flipped_bits_never_make_a_wrong_value_in_redb() {
     hurt(StoreKind::Redb);
 }
 
-/// More seeds by hand: `FOLKMOOT_DAMAGE_SEEDS=300`.
+/// To run more seeds, set `FOLKMOOT_DAMAGE_SEEDS=300`.
 fn hurt(kind: StoreKind) {
     let seeds = std::env::var("FOLKMOOT_DAMAGE_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(30);
     let template = tempfile::tempdir().unwrap();
@@ -69,8 +69,8 @@ fn fill(data_dir: &Path, kind: StoreKind) {
     }
 }
 
-/// Opens the store, reads everything and writes. Asserts that the read records are right. Returns true if the store
-/// noticed damage.
+/// Opens the store, reads all records, and then writes a batch. Asserts that each record that it reads is correct.
+/// Returns true if the store noticed damage.
 fn read(data_dir: &Path, kind: StoreKind) -> bool {
     let mut store = match open(data_dir, kind) {
         Ok(store) => store,

@@ -1,4 +1,4 @@
-//! The data directory: one process at a time, and the node's key.
+//! The data directory. It contains the node's key. Only one process at a time can use the directory.
 
 use std::fs::{File, TryLockError};
 use std::io::{self, Read, Seek, Write};
@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::durable;
 use crate::clock::id::parse_hex;
 
-/// A locked data directory. The lock ends with this value or with the process.
+/// A locked data directory. The lock is released when this value is dropped or the process ends.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
@@ -37,7 +37,7 @@ impl DataDir {
             }
             Err(TryLockError::Error(cause)) => return Err(io("lock")(cause)),
         }
-        // The id is only for the error message of a second process. The lock itself keeps that process out.
+        // The process id is only for the error message of a second process. The lock itself keeps that process out.
         lock.set_len(0).and_then(|()| lock.rewind()).map_err(io("write to"))?;
         writeln!(lock, "{}", std::process::id()).map_err(io("write to"))?;
         Ok(Self { path: path.to_owned(), _lock: lock })
@@ -47,10 +47,11 @@ impl DataDir {
         &self.path
     }
 
-    /// The seed of the node's ed25519 key, from `node.key`. The first start creates it.
+    /// The seed of the node's ed25519 key, from `node.key`. The first start creates this file.
     ///
-    /// One line of text, mode 0600: `folkmoot-node-key 1 <64 hex digits: seed> <16 hex digits: xxh3-64 of the seed>`.
-    /// A damaged key is an error and never replaced, because a node with a new key is a new node.
+    /// The file has mode 0600 and contains one line:
+    /// `folkmoot-node-key 1 <64 hex digits: seed> <16 hex digits: xxh3-64 of the seed>`. A damaged key is an error. It
+    /// is never replaced, because a node with a new key is a new node.
     pub fn node_key(&self) -> Result<[u8; 32], DataDirError> {
         let path = self.path.join("node.key");
         let io = |what: &'static str| move |cause| DataDirError::Io { what, path: self.path.join("node.key"), cause };
@@ -80,7 +81,7 @@ impl DataDir {
     }
 }
 
-/// Nothing was changed, except that the directory may have been created.
+/// After any of these errors, nothing has changed, except that the directory may have been created.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
     #[error("{path} is in use by {holder}; stop it, or choose another data directory", path = path.display())]
@@ -98,7 +99,7 @@ pub enum DataDirError {
 fn holder(lock: &mut File) -> String {
     let mut text = String::new();
     let read = lock.take(32).read_to_string(&mut text);
-    // The file is empty between the lock and the write.
+    // The file can be empty if the holder has locked it but has not written its process id yet.
     match (read, text.trim().parse::<u32>()) {
         (Ok(_), Ok(pid)) => format!("process {pid}"),
         _ => "another process".to_owned(),

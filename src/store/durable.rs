@@ -1,11 +1,11 @@
-//! Files that survive a power cut, and the free space on a disk.
+//! Writes files so that they survive a power cut. Also measures the free space on a disk.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// Replaces a file. After a power cut, the old or the new file is there, complete.
+/// Replaces a file. After a power cut, the file has either its complete old content or its complete new content.
 pub(super) fn write_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let mut tmp = path.as_os_str().to_owned();

@@ -1,23 +1,23 @@
 //! Layer 7: stores on disk.
 //!
 //! A store keeps the rows of the engine ([`crate::engine::disk::persist`]): ordered maps, written in atomic batches.
-//! Start with [`Store`] in `checked.rs`. [`open`](fn@open) opens one. [`DataDir`] is the directory around it, with the lock and
-//! the node's key.
+//! Start with [`Store`] in `checked.rs`. [`open`](fn@open) opens a store. [`DataDir`] is the directory that contains
+//! the store, the lock file and the node's key.
 //!
 //! ```text
 //! contract    the guarantees and errors of a store
-//! checked     the store, as far as all backends share it: trees, checksums, tallies, panics, the space reserve
+//! checked     the code that all backends share: trees, checksums, tallies, panics, the space reserve
 //! sled, redb  the backends: one flat ordered map each
 //! open        the directory's layout and format
 //! datadir     the lock and the key
 //! tally       finds missing records
-//! watermark   finds out that the last batches are missing
+//! watermark   detects that the last batches are missing
 //! quarantine  sets a damaged store aside, and reads back what is intact
 //! ```
 //!
-//! Nothing in `store` knows what the bytes mean. Nothing in it deletes a damaged store. It never returns a record with
-//! a wrong checksum, and reports an error if records are missing or if the last durable batches are gone. It cannot
-//! detect a directory that was restored as a whole. Peers detect that.
+//! This module does not know what the bytes mean. It never deletes a damaged store, and never returns a record with a
+//! wrong checksum. It reports an error if records or the last durable batches are missing. It cannot detect that the
+//! whole directory was restored from a backup. Peers detect that.
 
 mod checked;
 mod contract;

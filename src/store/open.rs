@@ -1,4 +1,4 @@
-//! Opens a store. Its files in the data directory:
+//! Opens a store. It has these files in the data directory:
 //!
 //! ```text
 //! <data dir>/store/FORMAT    one line: folkmoot-store <version> <kind>
@@ -24,8 +24,8 @@ use super::redb::Redb;
 use super::sled::Sled;
 use super::watermark::{self, Watermark};
 
-/// The version of the layout, of the trees' tags and of the records' seal. The content of the values has its own
-/// version.
+/// The version of the store format. The format covers the file layout, the tree tags and the record checksums. The
+/// content of the values has its own version.
 const VERSION: u32 = 1;
 const MAGIC: &str = "folkmoot-store";
 const FORMAT: &str = "FORMAT";
@@ -60,8 +60,8 @@ pub(super) fn store_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("store")
 }
 
-/// An id of the store, the same at every start. A copy of its files has another id; a copy of the whole disk, block by
-/// block, has the same.
+/// Returns an id of the store that stays the same across restarts. A copy of the store's files has a different id. A
+/// block-by-block copy of the whole disk has the same id.
 pub fn disk_id(data_dir: &Path) -> u64 {
     watermark::disk_id(&store_dir(data_dir))
 }
@@ -91,7 +91,7 @@ pub enum StoreKind {
     #[default]
     Sled,
     Redb,
-    /// No store. Nothing survives the process.
+    /// No store. All data is lost when the process ends.
     Memory,
 }
 
@@ -130,7 +130,7 @@ pub enum OpenError {
     NewerFormat { dir: PathBuf, found: u32 },
     #[error("{dir} is a {found} store, not a {asked} store; use `--store {found}`, or choose another data directory", dir = dir.display())]
     WrongKind { dir: PathBuf, found: StoreKind, asked: StoreKind },
-    /// The backend may have written while it tried to recover.
+    /// The backend may have changed its files while it tried to recover.
     #[error("the store is damaged: {reason}; start this node with --join to rebuild the store from peers")]
     Damaged { reason: String },
     #[error("the disk is too full to open the store ({cause}); free some space")]

@@ -1,4 +1,4 @@
-//! Moves a damaged store aside. Nothing deletes it, and only a copy of it is opened.
+//! Moves a damaged store aside. The store is never deleted, and only a copy of it is opened.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,8 +14,8 @@ use super::durable;
 use super::open::{OpenError, StoreKind, open_files, store_dir};
 use crate::engine::disk::persist::Tree;
 
-/// Renames `<data dir>/store` to `<data dir>/store.damaged-<time>` and writes the reason to `REASON.txt` in it.
-/// The store must be closed. Returns the new path.
+/// Renames `<data dir>/store` to `<data dir>/store.damaged-<time>` and writes the reason to `REASON.txt` in that
+/// directory. The store must be closed. Returns the new path.
 pub fn quarantine(data_dir: &Path, reason: &str) -> io::Result<PathBuf> {
     let aside = free_name(data_dir, &utc(SystemTime::now()));
     fs::rename(store_dir(data_dir), &aside)?;
@@ -28,19 +28,19 @@ pub fn quarantine(data_dir: &Path, reason: &str) -> io::Result<PathBuf> {
     }
 }
 
-/// The result of a salvage of one tree.
+/// The result of [`salvage`] for one tree.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Salvaged {
-    /// Records whose checksum was right; each was visited once.
+    /// The number of records with a correct checksum. Each of them was visited once.
     pub good: u64,
-    /// Records that are there and cannot be trusted.
+    /// The number of records with a wrong checksum.
     pub bad: u64,
     /// False when a part of the tree could not be read at all. True does not prove that nothing is missing: a damaged
-    /// page may have hidden records without a trace.
+    /// page can make records disappear without an error.
     pub whole: bool,
 }
 
-/// Visits the intact records of one tree of a quarantined store. Reads a copy, and deletes it afterwards. The records
+/// Visits the intact records of one tree of a quarantined store. Works on a temporary copy of the store. The records
 /// come in the order of their keys. If a part in the middle cannot be read, the records after it follow in reverse
 /// order.
 pub fn salvage(
@@ -52,7 +52,7 @@ pub fn salvage(
     let copy =
         copy_aside(quarantined).map_err(|cause| OpenError::from(StoreError::from_io(cause, Changed::Nothing)))?;
     let mut salvaged = Salvaged { whole: true, ..Salvaged::default() };
-    // The highest key that the first pass has read. The second pass reads downwards, and stops there.
+    // The highest key that the first pass has read. The second pass reads in descending order, and stops at this key.
     let mut highest: Option<Vec<u8>> = None;
     for order in [Order::Up, Order::Down] {
         // Open the store again for the second pass, because a store that has panicked refuses to read.
@@ -109,7 +109,7 @@ fn free_name(data_dir: &Path, stamp: &str) -> PathBuf {
     std::iter::once(plain.clone()).chain(numbered).find(|path| fs::symlink_metadata(path).is_err()).unwrap_or(plain)
 }
 
-/// `20261120T235959Z`.
+/// Formats a time like `20261120T235959Z`.
 fn utc(now: SystemTime) -> String {
     Timestamp::try_from(now).map_or_else(|_| "unknown".to_owned(), |now| now.strftime("%Y%m%dT%H%M%SZ").to_string())
 }

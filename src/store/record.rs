@@ -1,4 +1,4 @@
-//! The format of a record on disk: tree and key make one flat key, and a checksum stands before the value.
+//! The format of a record on disk. The tree and the key together form one flat key. A checksum comes before the value.
 //!
 //! ```text
 //! key    tag of the tree (1 byte) · key
@@ -13,7 +13,8 @@ use crate::engine::disk::persist::Tree;
 
 const CHECKSUM_LEN: usize = 8;
 
-/// The tree's byte on disk. Never change a number. Tags stay below 128, because the sled backend needs the upper half.
+/// The byte that identifies a tree on disk. Never change these numbers. Tags stay below 128, because the sled backend
+/// uses the highest bit.
 fn tag(tree: Tree) -> u8 {
     match tree {
         Tree::Cells => 1,
@@ -35,12 +36,12 @@ pub(super) fn flat_key(tree: Tree, key: &[u8]) -> Vec<u8> {
     flat
 }
 
-/// The first flat key behind a tree.
+/// The first flat key after all keys of a tree.
 pub(super) fn end_of(tree: Tree) -> Vec<u8> {
     vec![tag(tree) + 1]
 }
 
-/// The key of the last batch's number: eight bytes, little endian.
+/// The number of the last batch is stored under this key. The number has eight bytes, little endian.
 pub(super) const NUMBER_KEY: &[u8] = &[0, 0];
 
 /// The key of a tree's tally. It sorts before all trees.
@@ -53,7 +54,7 @@ pub(super) fn tree_of(flat: &[u8]) -> Option<Tree> {
     Tree::ALL.into_iter().find(|tree| tag(*tree) == *tagged)
 }
 
-/// The checksum that is stored in a sealed value. It may be wrong.
+/// Reads the checksum at the start of a stored value. Does not verify the checksum.
 pub(super) fn checksum_of(sealed: &[u8]) -> Option<u64> {
     sealed.first_chunk().map(|sum| u64::from_le_bytes(*sum))
 }
@@ -65,7 +66,7 @@ pub(super) fn seal(tree: Tree, key: &[u8], value: &[u8]) -> Vec<u8> {
     sealed
 }
 
-/// The value of a sealed record. `None` if its checksum is wrong.
+/// Returns a stored value without its checksum, or `None` if the checksum is wrong.
 pub(super) fn unseal<'a>(tree: Tree, key: &[u8], sealed: &'a [u8]) -> Option<&'a [u8]> {
     let (sum, value) = sealed.split_first_chunk::<CHECKSUM_LEN>()?;
     (*sum == checksum(tree, key, value)).then_some(value)

@@ -1,7 +1,7 @@
 //! The redb backend (4.4): one table, one file.
 //!
-//! Every commit saves the allocator's state (`quick_repair`). Otherwise an open after a crash would scan the whole
-//! file. This requires the two-phase commit, so a durable batch takes two syncs.
+//! Every commit saves the allocator's state (`quick_repair`). Without this state, redb would scan the whole file after
+//! a crash. `quick_repair` requires a two-phase commit, so a durable batch takes two syncs.
 
 use std::path::Path;
 
@@ -15,8 +15,8 @@ use super::record::checksum_of;
 const FILE: &str = "records.redb";
 const RECORDS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("records");
 const CACHE_BYTES: usize = 32 << 20;
-/// Buffered commits keep the pages that they replace, in memory and in the file, until the next durable commit. So
-/// after this many bytes, a commit is made durable.
+/// When a buffered commit replaces pages, the old pages stay in memory and in the file until the next durable commit.
+/// So after this many bytes, a commit is made durable.
 const BUFFERED_BYTES_MAX: usize = 8 << 20;
 
 type Records = redb::ReadOnlyTable<&'static [u8], &'static [u8]>;

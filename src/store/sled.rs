@@ -1,15 +1,15 @@
 //! The sled backend (0.34.7). It adds what sled lacks for durability.
 //!
-//! **One tree.** A batch on one sled tree is atomic and cheap. A transaction over several trees is slower (1.6 k/s
-//! against 6.7 k/s measured). So all records are in the default tree.
+//! **One tree.** A batch on one sled tree is atomic and cheap. A transaction over several trees is slower: a test
+//! measured 1,600 transactions per second, but 6,700 batches per second. So all records are in the default tree.
 //!
 //! **Durable.** sled's `flush` ends in `sync_file_range`, which does not protect from a power cut. So the backend syncs
 //! the file through a second handle after every flush.
 //!
 //! **No blobs.** sled puts a page larger than a quarter of a segment into a separate file, and never syncs that file.
-//! So the backend cuts long values into parts. sled splits a page that has more than 16 records or, in the index, more
-//! than 256 keys. A page that is about to be split can have a few more. It stays smaller than a quarter of a segment even
-//! with 20 records of 16 KiB, or with 320 keys of 1 KiB.
+//! So the backend cuts long values into parts. sled splits a data page that has more than 16 records, and an index page
+//! that has more than 256 keys. A page can exceed these limits a little before it is split. Even with 20 records of 16
+//! KiB or 320 keys of 1 KiB, a page is smaller than a quarter of a segment.
 //!
 //! ```text
 //! head   key → number of further parts (u32, little endian) · first part
@@ -31,16 +31,18 @@ use super::record::checksum_of;
 const SEGMENT_BYTES: usize = 2 << 20;
 const PART_BYTES: usize = 16 << 10;
 const HEAD_LEN: usize = 4;
-/// Set in the first byte of a key if the record is a part of a long value. So all parts sort behind all heads.
+/// This bit is set in the first byte of a key if the record is a part of a long value. So all parts sort after all
+/// heads.
 const PART_BIT: u8 = 0x80;
-/// Small, because the store is only read at the start.
+/// The cache is small, because the store is only read at the start.
 const CACHE_BYTES: u64 = 32 << 20;
 /// The threads of a database that was just closed can keep its file locked for a while.
 const UNLOCK_WAIT: Duration = Duration::from_secs(5);
 
 pub(super) struct Sled {
     db: Db,
-    /// A second handle, because sled does not give access to its own. `sync_all` works through any handle.
+    /// A second handle to sled's file. sled does not give access to its own handle. `sync_all` works through any
+    /// handle.
     file: File,
 }
 
@@ -76,7 +78,7 @@ impl Sled {
         Ok(value)
     }
 
-    /// The number of further parts of the value that is currently stored under `key`.
+    /// The number of parts that follow the head of the value under `key`.
     fn parts(&self, key: &[u8]) -> Result<u32, StoreError> {
         let head = self.db.get(key).map_err(sled_error)?;
         Ok(head.and_then(|head| head.first_chunk().map(|count| u32::from_le_bytes(*count))).unwrap_or(0))
@@ -103,8 +105,9 @@ impl Sled {
     }
 }
 
-/// sled writes a snapshot under another name, and renames it once it is complete. If the disk was too full to complete
-/// it, the next open would report damage. The log still contains everything, so the unfinished snapshot can go.
+/// sled writes a snapshot under a temporary name, and renames it once it is complete. If the disk was too full to
+/// complete the snapshot, sled would report damage at the next start. The log still contains everything, so the
+/// unfinished snapshot can be deleted.
 fn forget_unfinished_snapshots(dir: &Path) -> std::io::Result<()> {
     let Ok(entries) = std::fs::read_dir(dir) else { return Ok(()) };
     for entry in entries {
@@ -155,7 +158,7 @@ impl Backend for Sled {
 }
 
 fn config(dir: &Path) -> sled::Config {
-    // No timer, because `write` flushes when a batch must be durable.
+    // The flush timer is off, because `write` flushes when a batch must be durable.
     sled::Config::new().path(dir).cache_capacity(CACHE_BYTES).flush_every_ms(None).segment_size(SEGMENT_BYTES)
 }
 
@@ -198,7 +201,7 @@ mod tests {
                     batch.put(Tree::Checkpoints, key.to_be_bytes(), vec![round; 300_000]);
                 }
                 // The index pages are largest with long keys that have no common prefix, because sled cannot shorten
-                // them.
+                // such keys.
                 for key in 0..6000u32 {
                     let mut long = blake3::hash(&key.to_be_bytes()).as_bytes().to_vec();
                     long.resize(KEY_BYTES_MAX, round);

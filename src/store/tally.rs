@@ -2,15 +2,15 @@
 //!
 //! A checksum proves that a record is right, not that all records are there. One flipped bit in a sled file can remove
 //! a page of records without an error. So each tree has a tally: the number of its records and the sum of their
-//! checksums. It is written in the same batch as the records. A scan of a whole tree compares its result with the
-//! tally.
+//! checksums. The tally is written in the same batch as the records. A scan of a whole tree compares its result with
+//! the tally.
 //!
 //! ```text
 //! key    0 · tag of the tree
 //! value  xxh3-64 · count · sum (8 bytes each, little endian)
 //! ```
 //!
-//! If a store has lost its last batches completely, its tally still fits. `watermark` detects this.
+//! If a store has lost its last batches completely, its tally still matches. `watermark` detects such a loss.
 
 use super::record::seal;
 use crate::engine::disk::persist::Tree;

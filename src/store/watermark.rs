@@ -1,9 +1,9 @@
 //! Detects that a store has lost its last batches.
 //!
 //! If the end of the log or the last commit is damaged, both backends assume that a crash left it unfinished. They open
-//! an earlier state, without the last batches, although these were acknowledged. So every batch has a number, and a
-//! small file beside the backend contains the number of the last durable batch. The file is written after the batch and
-//! not synced. So after a power cut it may be older than the store, but it is never newer.
+//! an earlier state, without the last batches, although these batches were acknowledged. So every batch has a number,
+//! and a small file beside the backend contains the number of the last durable batch. The file is written after the
+//! batch, and it is not synced. So after a power cut, the file may be older than the store, but it is never newer.
 //!
 //! ```text
 //! WATERMARK    number of a durable batch · xxh3-64 of it (8 bytes each, little endian)
@@ -26,8 +26,8 @@ pub(super) fn create(dir: &Path) -> io::Result<()> {
     durable::write_file(&dir.join(NAME), &to_bytes(0), 0o600)
 }
 
-/// An id that differs between this directory and a copy of it: the inode of a file that is created once and then only
-/// rewritten in place.
+/// An id that differs between this directory and a copy of it. The id is a hash of the watermark file's inode number.
+/// This number never changes, because the file is only rewritten in place.
 pub(super) fn disk_id(dir: &Path) -> u64 {
     std::fs::metadata(dir.join(NAME))
         .map_or(0, |file| xxh3_64(&std::os::unix::fs::MetadataExt::ino(&file).to_le_bytes()))

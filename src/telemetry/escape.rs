@@ -6,9 +6,9 @@
 use std::borrow::Cow;
 use std::fmt::Write;
 
-/// True if a character controls the terminal, is invisible, or changes the order of others: control characters, line
-/// and paragraph separators, direction marks, and characters without width. U+FE0F is allowed: it only turns a symbol
-/// into an emoji.
+/// True if a character controls the terminal, is invisible, or changes the order of other characters. This covers
+/// control characters, line and paragraph separators, direction marks, and zero-width characters. U+FE0F is allowed: it
+/// only turns a symbol into an emoji.
 fn is_hidden(c: char) -> bool {
     c.is_control()
         || matches!(c,

@@ -18,7 +18,7 @@ use super::escape;
 use super::stderr::Stderr;
 pub use super::stderr::flush;
 
-/// Why logging could not be set up. Nothing changed.
+/// The reason why logging could not be set up. Nothing changed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LogError {
     #[error(
@@ -37,13 +37,13 @@ impl LogFilter {
     /// Uses a new filter from now on. An invalid filter changes nothing.
     pub fn set(&self, filter: &str) -> Result<(), LogError> {
         let targets = targets(filter)?;
-        // This fails only while the process ends and logs nothing more.
+        // This fails only while the process exits. By that time, logging has stopped.
         let _ = self.0.reload(targets);
         Ok(())
     }
 }
 
-/// Sends this process's log lines to stderr from here on. `filter` is a level, or levels by module:
+/// Sends this process's log lines to stderr from now on. `filter` gives one level, or a level for each module, as in
 /// `info,folkmoot::net=debug`.
 pub fn init(filter: &str) -> Result<LogFilter, LogError> {
     let (targets, handle) = reload::Layer::new(targets(filter)?);

@@ -1,4 +1,4 @@
-//! The metrics in `/metrics`: those of the node, and the requests that the API answered.
+//! The metrics at `/metrics`. They describe the node and the requests that the API answered.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,15 +13,16 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-/// A number that the node reports. Metrics with the same name are together, and differ in their labels.
+/// A metric that the node reports. In a list of metrics, entries with the same name must be adjacent and have different
+/// labels.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Figure {
-    /// Follows the naming rules of Prometheus, with the unit last and without `_total`: `folkmoot_sent_bytes`.
+    /// The name follows the rules of Prometheus. It ends with the unit, without `_total`, as in `folkmoot_sent_bytes`.
     pub name: &'static str,
     pub help: &'static str,
     pub kind: FigureKind,
     pub labels: Vec<(&'static str, String)>,
-    /// For a histogram, the sum of all observed values.
+    /// The value of the metric. For a histogram, this is the sum of all observed values.
     pub value: f64,
 }
 
@@ -31,11 +32,12 @@ pub enum FigureKind {
     Counter,
     /// A value that can grow and shrink.
     Gauge,
-    /// The number of observations in each range, by its upper end. The last range ends at [`f64::INFINITY`].
+    /// Each bucket is a pair of its upper bound and its number of observations. The last upper bound is
+    /// [`f64::INFINITY`].
     Histogram { buckets: Vec<(f64, u64)> },
 }
 
-/// The registry behind `/metrics`. A cheap handle.
+/// The registry behind `/metrics`. This handle is cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Metrics {
     registry: Arc<Registry>,
@@ -75,14 +77,14 @@ impl Metrics {
         Self { registry: Arc::new(registry), requests, durations }
     }
 
-    /// Counts one answered request. `route` and `method` come from fixed sets, so that clients cannot add series
-    /// without end.
+    /// Counts one answered request. `route` and `method` come from fixed sets, so that clients cannot create an
+    /// unlimited number of time series.
     pub fn on_request(&self, route: &'static str, method: &'static str, status: u16, took: Duration) {
         self.requests.get_or_create(&RequestLabels { route, method, status }).inc();
         self.durations.get_or_create(&RouteLabels { route, method }).observe(took.as_secs_f64());
     }
 
-    /// The OpenMetrics text of everything, which Prometheus reads.
+    /// Returns all metrics in the OpenMetrics text format, which Prometheus reads.
     pub fn render(&self) -> Result<String, fmt::Error> {
         let mut out = String::new();
         text::encode(&mut out, &self.registry)?;

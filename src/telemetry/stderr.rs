@@ -1,7 +1,7 @@
 //! Writes log lines to stderr on a thread of its own.
 //!
-//! A full pipe or a paused terminal accepts no more output. Then log lines are lost and counted, but the node
-//! continues.
+//! A full pipe or a paused terminal accepts no more output. In that case, this module drops log lines and counts them.
+//! The node keeps running.
 
 use std::io::{self, Write};
 use std::sync::OnceLock;
@@ -10,9 +10,9 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
 
-/// Lines that wait to be written.
+/// The maximum number of lines that wait to be written.
 const LINES_MAX: usize = 4_096;
-/// When the process ends, it waits at most this long until all lines are written.
+/// The maximum time to wait for unwritten lines when the process ends.
 const FLUSH_WAIT: Duration = Duration::from_secs(1);
 
 static QUEUE: OnceLock<SyncSender<Job>> = OnceLock::new();
@@ -23,7 +23,7 @@ enum Job {
     Flush(SyncSender<()>),
 }
 
-/// Takes each write as one line, and never waits.
+/// Treats each write as one line, and never waits.
 pub struct Stderr;
 
 impl Write for Stderr {
@@ -50,13 +50,13 @@ pub fn flush() {
 fn queue() -> &'static SyncSender<Job> {
     QUEUE.get_or_init(|| {
         let (queue, jobs) = sync_channel(LINES_MAX);
-        // Without the thread, all lines count as lost.
+        // If the thread cannot start, all lines count as lost.
         let _ = thread::Builder::new().name("log".to_owned()).spawn(move || write_all(&jobs, io::stderr()));
         queue
     })
 }
 
-/// Ignores errors: the reader of stderr may have gone.
+/// Ignores errors: the reader of stderr may have closed the pipe.
 fn write_all(jobs: &Receiver<Job>, mut to: impl Write) {
     for job in jobs {
         match job {

@@ -9,7 +9,7 @@ use crate::terminal::output::{Block, Text, many};
 /// The reason why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The command line or a file given on it is wrong. Nothing was sent.
+    /// The command line is invalid, or it names an invalid file. Nothing was sent.
     #[error("{0}")]
     Usage(String),
     #[error("{0}{hint}", hint = hint(.0))]
@@ -31,14 +31,14 @@ pub enum Error {
     Tampered(usize),
     #[error(transparent)]
     Node(#[from] RunError),
-    /// The reader of stdout has gone, as in `| head`. This is not reported.
+    /// The reader of stdout has closed the pipe, as in `| head`. This is not reported.
     #[error("the reader of stdout has gone")]
     PipeClosed,
     #[error("cannot write to stdout: {0}")]
     Stdout(io::Error),
 }
 
-/// The next step for a user of the command line.
+/// A hint that tells the user what to try next.
 fn hint(error: &client::Error) -> &'static str {
     match error {
         client::Error::Unreachable { .. } => ". Start one with `folkmoot run`, or name another with --api URL",
@@ -65,7 +65,7 @@ fn code_of(problem: &Problem) -> u8 {
         (404, _) => 4,
         (409 | 412, _) => 5,
         (503, "no-quorum") => 7,
-        // An argument, or a file that it names, is malformed. That is a usage error, also if the node found it.
+        // An argument, or a file that it names, is malformed. That is a usage error, even if only the node detected it.
         (_, kind) if kind.starts_with("bad-") => 2,
         _ => 1,
     }
@@ -93,8 +93,8 @@ impl Error {
         }
     }
 
-    /// The error as printed. Only texts of this program itself may have several lines. Lines after the first are
-    /// indented, so that none looks like another message.
+    /// The error as printed. An error may have several lines only if this program wrote its text. Lines after the first
+    /// are indented, so that none looks like another message.
     pub fn told(&self) -> Block {
         let text = format!("folkmoot: {self}");
         Block(match self {

@@ -1,8 +1,8 @@
-//! Output of commands: data goes to stdout, messages about it to stderr.
+//! The output of commands. Data goes to stdout, and messages go to stderr.
 //!
-//! All text for people passes through this module, because other people wrote much of it. Control characters, direction
-//! marks and invisible characters are escaped, and so are newlines. If a command itself prints several lines, it uses
-//! [`Block`], and passes text from others through [`word`] first.
+//! Output often contains untrusted text, so all human-readable output passes through this module. Control characters,
+//! direction marks and invisible characters are escaped, and so are newlines. If a command itself prints several lines,
+//! it uses [`Block`], and passes untrusted text through [`word`] first.
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -42,12 +42,13 @@ impl Text for Block {
     }
 }
 
-/// Escapes text from others for a column or a [`Block`], so that it cannot start another column or line.
+/// Escapes untrusted text for a column or a [`Block`], so that the text cannot start another column or line.
 pub fn word(text: &str) -> Cow<'_, str> {
     escape(text, &[])
 }
 
-/// Like [`word`], for a JSON value: a string without its quotes, nothing for null, otherwise its JSON text.
+/// Like [`word`], for a JSON value. A string loses its quotes, and null becomes an empty string. Any other value
+/// becomes its JSON text.
 pub fn word_of(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
@@ -84,7 +85,7 @@ impl Output {
         self.line(Block(serde_json::to_string_pretty(value).map_err(io::Error::other)?))
     }
 
-    /// Prints data that has two forms: JSON on one line, or the text.
+    /// In JSON mode, prints `value` on one line. In text mode, prints the result of `text`.
     pub fn either<T: Text>(&self, value: &impl Serialize, text: impl FnOnce() -> T) -> Result<(), Error> {
         match self.json {
             true => self.compact(value),
@@ -92,8 +93,8 @@ impl Output {
         }
     }
 
-    /// Prints an item of a list: JSON on a line of its own, or a row of the table that [`Self::table`] prints at the
-    /// end.
+    /// In JSON mode, prints `item` on one line. In text mode, adds `cells` as a row to `table`. Call [`Self::table`]
+    /// after the last row.
     pub fn row<C: AsRef<str>>(
         &self,
         table: &mut Table,
@@ -117,7 +118,7 @@ impl Output {
         let _ = writeln!(io::stderr().lock(), "{}", text.escaped());
     }
 
-    /// The message after a list that may have stale values.
+    /// Warns that a list may have stale values. Call this after printing the list.
     pub fn say_if_stale(&self, is_stale: bool) {
         if is_stale {
             self.say("this node reaches no quorum: fields that a quorum decides may be out of date");

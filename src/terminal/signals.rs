@@ -14,7 +14,7 @@ use crate::terminal::exit::Error;
 pub enum SignalAction {
     /// SIGTERM and SIGPWR: shut down cleanly.
     Stop,
-    /// Ctrl-C and Ctrl-\: shut down cleanly; the second time, end at once.
+    /// Ctrl-C and Ctrl-\: shut down cleanly. A second such signal ends the process at once.
     Interrupt,
     /// The terminal of this process was closed: shut down cleanly.
     Hangup,
@@ -39,13 +39,14 @@ const KINDS: [(Number, SignalAction); 7] = [
 pub struct Signals {
     signals: Vec<(Signal, SignalAction)>,
     had_terminal: bool,
-    /// The process was started by `nohup`, so it must survive its terminal.
+    /// The process was started by `nohup`, so it must keep running after its terminal is closed.
     nohup: bool,
 }
 
 impl Signals {
     pub fn listen() -> Result<Self, Error> {
-        // `nohup` makes the process ignore SIGHUP. Check this first, because installing a handler undoes it.
+        // `nohup` makes the process ignore SIGHUP. Check this first, because installing a handler replaces that
+        // setting.
         let nohup = ignores_hangup();
         let listen = |(number, action): (Number, SignalAction)| {
             let listening = signal(SignalKind::from_raw(number.as_raw())).map(|signal| (signal, action));
@@ -70,7 +71,8 @@ impl Signals {
         }
     }
 
-    /// Waits for a signal that ends a command without settings to reload. SIGHUP does, except under `nohup`.
+    /// Waits for a signal that ends the command. Use this in commands that have no settings to reload. SIGHUP also ends
+    /// such a command, unless it runs under `nohup`.
     pub async fn end(&mut self) {
         loop {
             match self.next().await {

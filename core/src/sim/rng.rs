@@ -25,7 +25,8 @@ impl Rng {
         Self { state }
     }
 
-    /// A separate stream for one part of a simulation, so that its draws do not change those of other parts.
+    /// Creates a separate stream of random numbers for one part of a simulation. Drawing from this stream does not
+    /// change the numbers that other parts get.
     pub fn of(seed: u64, part: &str) -> Self {
         Self::new(xxhash_rust::xxh3::xxh3_64_with_seed(part.as_bytes(), seed))
     }
@@ -71,7 +72,7 @@ impl Rng {
         if of.is_empty() { None } else { Some(&of[self.index(of.len())]) }
     }
 
-    /// Picks an item. Its weight gives its probability.
+    /// Picks a random item. The probability of an item is proportional to its weight.
     pub fn weighted<T: Copy>(&mut self, of: &[(T, u64)]) -> Option<T> {
         let mut at = self.below(of.iter().map(|(_, weight)| weight).sum());
         of.iter().find(|(_, weight)| at.checked_sub(*weight).map(|left| at = left).is_none()).map(|(item, _)| *item)
@@ -83,7 +84,7 @@ impl Rng {
         }
     }
 
-    /// The time until the next event, if independent events come `mean` apart on average.
+    /// Draws the time until the next event. Events are independent, and `mean` is the average time between two events.
     pub fn gap(&mut self, mean: f64) -> u64 {
         (-(1.0 - self.unit()).ln() * mean) as u64
     }

@@ -1,5 +1,5 @@
-//! Runs a seed in two acts. In the first, the faults happen. In the second, everything is healed, and all nodes must
-//! agree in time.
+//! Runs a seed in two phases, called acts. In the first act, the faults happen. In the second act, all faults are
+//! healed, and the nodes must agree before a deadline.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -21,27 +21,28 @@ use crate::engine::disk::persist::Tree;
 
 /// The nodes must agree within this time, unless the scenario sets `within`.
 const CONVERGED_WITHIN_MS: u64 = 30_000;
-/// Most nodes to name in the report of a disagreement.
+/// The maximum number of nodes that the report of a disagreement lists.
 const SHOWN_MAX: usize = 16;
-/// The time between two checks for agreement after healing, ms.
+/// After the faults are healed, the simulator checks at this interval whether the nodes agree.
 const LOOK_MS: u64 = 20;
 
-/// The earliest start and the shortest duration of a planned cut that must be reported as a partition, ms. Then all
-/// nodes have connected before the cut, and even the slowest failure detector notices it.
+/// The minimum start time and the minimum duration of a planned cut. The nodes must report a cut as a partition only if
+/// it meets both limits. The first limit gives all nodes time to connect. The second limit gives the slowest failure
+/// detector time to notice the cut.
 const CUT_MS_MIN: (u64, u64) = (1_500, 4_000);
-/// A planned cut is not checked if the wall clocks of the nodes can be wrong by more than this, ms.
+/// If the scenario allows more clock skew than this, the report of a planned cut is not checked.
 const SKEW_MS_MAX: u64 = 500;
 
 /// The result of one seed.
 #[derive(Debug, Default)]
 pub struct Outcome {
     pub seed: u64,
-    /// The same for every run of this seed by this build.
+    /// The hash of all steps. With the same build, a seed always gives the same hash.
     pub hash: u64,
     pub finding: Option<Finding>,
-    /// Virtual time, µs.
+    /// The duration of the run in virtual time.
     pub took_us: u64,
-    /// The time from the last heal and the last write until all nodes agreed, µs.
+    /// The time that the nodes needed to agree after all faults and writes had ended.
     pub converged_us: Option<u64>,
     pub tally: Tally,
     pub probes: Probes,
@@ -55,7 +56,7 @@ pub struct Outcome {
 /// How to run a seed.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct RunOptions {
-    /// Keep every step, to show it later.
+    /// If true, the run records every step for a report.
     pub record: bool,
     #[serde(skip)]
     pub hooks: HookChoice,
@@ -66,7 +67,7 @@ pub fn run(scenario: &Scenario, seed: u64, options: RunOptions) -> Outcome {
     run_plan(Plan::new(scenario, seed), options)
 }
 
-/// Runs the plan of a seed, or a changed copy of it. A panic in the code under test is a finding like others.
+/// Runs the plan of a seed, or a changed copy of it. A panic in the code under test is reported as a finding.
 pub fn run_plan(plan: Plan, options: RunOptions) -> Outcome {
     let again = plan.clone();
     catch_unwind(AssertUnwindSafe(|| run_acts(plan, options))).unwrap_or_else(|panic| {
@@ -114,9 +115,9 @@ impl World {
         // The nodes must still agree later, and their disks must have the same state.
         let agreed = self.clocks();
         self.run_until(self.now_us + 1_500_000);
-        // Wait for late changes. A slow disk may not have finished a write that it got before it was healed. Writes of
-        // a frozen replica arrive only by catch-up, so the other nodes may have agreed without them. A new audit anchor
-        // may be in flight, and changes the clocks.
+        // Wait for late changes. A disk that was slow may still be busy with an old write. Writes of a frozen replica
+        // arrive only by catch-up, so the other nodes may have agreed without them. A new audit anchor may still be in
+        // flight. Its arrival changes the clocks.
         let is_settled = |world: &Self| {
             let may_differ = world.faults.divergence_is_planned() || world.clocks() != agreed;
             !world.disks_write() && (!may_differ || world.agreed()) && !world.has_unreported_partitions()
@@ -212,8 +213,8 @@ impl World {
         self.judge(host, verdict);
     }
 
-    /// Checks that the audit on the disk is the one that the node signed. Skips nodes with a changed disk, nodes with a
-    /// copy, and hostile nodes.
+    /// Checks that the audit on the disk is the one that the node signed. Skips a node if its disk was changed, if the
+    /// node was cloned, or if it is hostile.
     fn check_audit(&mut self, host: usize) {
         let at = &self.hosts[host];
         let (node, fresh) = (at.node, u64::from(self.plan.scenario.cluster.acquainted));
@@ -231,7 +232,7 @@ impl World {
         self.judge(host, verdict);
     }
 
-    /// True if a node saw a partition end and has not reported it yet.
+    /// True if a node has not yet reported a partition that has ended.
     fn has_unreported_partitions(&self) -> bool {
         self.staying_replicas().any(|replica| replica.cuts().has_unreported())
     }

@@ -12,7 +12,7 @@ use super::workload::{Durability, Kind, Recording};
 use crate::engine::Limits;
 use crate::ordered::OrderedMap;
 
-/// A scenario. [`Scenario::parse`] also checks it.
+/// The description of a simulation. [`Scenario::parse`] reads and validates it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Scenario {
@@ -46,7 +46,8 @@ pub struct Scenario {
     pub expects: Vec<Expect>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub swarm: Option<Swarm>,
-    /// Workers that compete for a lock or a VM. Only the lab with real processes runs it, see `lab/chaos/contest.rs`.
+    /// Workers that compete for a lock or a VM. Only the lab with real processes runs a contest, see
+    /// `lab/chaos/contest.rs`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub contest: Option<Contest>,
 }
@@ -57,9 +58,9 @@ pub struct Cluster {
     pub nodes: usize,
     /// All nodes start within this time.
     pub start_within: Millis,
-    /// From the start, each wall clock is wrong by at most this.
+    /// The maximum error of each wall clock at the start.
     pub skew_ms: u64,
-    /// All members know each other from the start. For scenarios that do not test joining.
+    /// If true, all members know each other from the start. Use this in scenarios that do not test joining.
     pub acquainted: bool,
 }
 
@@ -73,21 +74,21 @@ pub struct Network {
     pub jitter_ms: f64,
     /// The probability that a packet is lost and sent again.
     pub loss: f64,
-    /// The probability that a message is lost for good. `drop`, `duplicate` and `reorder` apply only to messages that
-    /// the protocol can lose: batches, reports and heartbeats.
+    /// The probability that a message is lost permanently. `drop`, `duplicate` and `reorder` apply only to messages
+    /// that the protocol can lose: batches, reports and heartbeats.
     pub drop: f64,
     /// The probability that a message arrives twice.
     pub duplicate: f64,
-    /// The probability that the next message overtakes a message.
+    /// The probability that a message is overtaken by the next one.
     pub reorder: f64,
-    /// The bandwidth of a link. 0: no limit.
+    /// The bandwidth of a link. The value 0 means no limit.
     pub kilobytes_per_s: u64,
     /// The shortest and the longest time until a node notices a dead connection.
     pub notice_ms: [u64; 2],
-    /// The regions. The nodes are distributed over them in turn.
+    /// The names of the regions. The nodes are assigned to the regions round-robin.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub regions: Vec<String>,
-    /// The delay in one direction, from the region of the row to the region of the column.
+    /// A matrix of one-way delays. The row is the sender's region, and the column is the receiver's region.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub region_delay_ms: Vec<Vec<f64>>,
 }
@@ -112,9 +113,9 @@ pub struct Workload {
     pub until: Millis,
     /// The relative frequency of each durability.
     pub durability: OrderedMap<String, u64>,
-    /// The probability that a client reads its write back. It may do so at another node, with its session.
+    /// The probability that a client reads its write back. The read may go to another node, in the same session.
     pub read: f64,
-    /// The recording that `trace` replays. It is not in the file: the caller sets it.
+    /// The recorded writes for the kind `trace` in `mix`. The caller sets this field. It is not in the TOML file.
     #[serde(skip)]
     pub recording: Option<Recording>,
 }
@@ -145,7 +146,7 @@ pub struct Expect {
     pub kind: Option<String>,
 }
 
-/// An expected result of a scenario, in addition to the invariants that the oracles check in every run.
+/// An expected result of a scenario. The oracles also check their usual invariants in every run.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Expectation {
@@ -159,7 +160,7 @@ pub enum Expectation {
     NoConflicts,
     /// Some node quarantined its store and rebuilt it.
     Rebuilt,
-    /// At the end, a majority of the voters is running, with the stores that hold their promises.
+    /// At the end, a majority of the voters is running. Each of these voters still has the store with its promises.
     Quorum,
 }
 
@@ -172,14 +173,15 @@ pub enum After {
     Writes,
 }
 
-/// A lock or a VM that only one worker can have at a time, under a lease that it renews. The other workers wait for it.
+/// Workers compete for a lock or a VM. Only one worker holds it at a time, and keeps renewing the lease. The other
+/// workers wait.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Contest {
     pub over: Over,
     pub lease: Millis,
-    /// For each worker, the node that it uses. A worker is paused together with its node. The first worker gets the
-    /// lock or the VM first.
+    /// For each worker, the node that it uses. A worker is paused together with its node. The first worker in the list
+    /// is the first holder.
     pub workers: Vec<usize>,
 }
 
@@ -288,14 +290,14 @@ impl Scenario {
         self.workload.mix.contains_key(&Kind::Trace) && self.workload.recording.is_none()
     }
 
-    /// When the last fault is over, ms.
+    /// The time at which the last fault ends.
     pub fn healed_ms(&self) -> u64 {
         let faults = self.faults.iter().map(|fault| fault.heal.unwrap_or(fault.at).0).max().unwrap_or(0);
         let storm = self.storm.as_ref().map_or(0, |storm| storm.until.0 + storm.hold[1].0);
         faults.max(storm)
     }
 
-    /// The number of all nodes that ever exist: those from the start, and those that join.
+    /// The total number of nodes, including the nodes that are added during the run.
     pub fn nodes_ever(&self) -> usize {
         let come = |kind| matches!(kind, FaultKind::Join | FaultKind::Clone);
         self.cluster.nodes + self.faults.iter().filter(|fault| come(fault.kind)).count()
@@ -402,7 +404,7 @@ pub fn parse_seeds(text: &str) -> Result<RangeInclusive<u64>, String> {
     if seeds.is_empty() { Err(wrong()) } else { Ok(seeds) }
 }
 
-/// The place of a value in the file, to name the line of an error.
+/// A value with its position in the file. Error messages take their line number from this position.
 type Place = Spanned<toml::Value>;
 
 #[derive(Deserialize)]

@@ -1,9 +1,9 @@
 //! Reduces a failing run to a smaller one that still fails: fewer faults, fewer writes, fewer network problems, fewer
 //! nodes.
 //!
-//! The search is greedy. It tries one kind of change after another, and repeats that until nothing more can go or the
-//! limit of runs is reached. It follows delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating
-//! Failure-Inducing Input", 2002).
+//! The search is greedy. It tries one kind of change after another. It stops when nothing more can be removed, or after
+//! `RUNS_MAX` runs. It follows delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing
+//! Input", 2002).
 
 use super::duration::Millis;
 use super::plan::Plan;
@@ -17,7 +17,7 @@ const RUNS_MAX: usize = 400;
 /// The result of the search.
 #[derive(Debug)]
 pub struct Shrunk {
-    /// A scenario without storm and swarm. With the same seed, it runs exactly as written.
+    /// The reduced scenario. It has no `storm` and no `swarm`, so with the same seed it runs exactly as written.
     pub scenario: Scenario,
     pub runs: usize,
 }
@@ -60,8 +60,8 @@ impl Shrinker<'_> {
             return false;
         }
         self.runs += 1;
-        // A smaller run may fail the scenario's expectations instead. That is a finding of another oracle, and does
-        // not count.
+        // A smaller run may fail the scenario's expectations instead. Such a failure does not count, because a
+        // different oracle reports it.
         let found = run_plan(changed.clone(), self.options).finding;
         let fails = found.is_some_and(|finding| finding.oracle == self.oracle);
         if fails {

@@ -1,4 +1,4 @@
-//! Clients that create tasks, and workers that do them. Both use the workflows that a node runs.
+//! Clients that create tasks, and workers that do them. Both use the same workflows as a real node.
 
 use std::time::Duration;
 
@@ -22,8 +22,8 @@ use crate::engine::consensus::Guard;
 
 /// Maximum number of tasks in a run.
 const TASKS_MAX: usize = 24;
-/// After healing, all tasks must end within this time, µs. Leases last up to 1.5 s, and backoffs and asking the voters
-/// take time.
+/// After the faults are healed, all tasks must end within this time. The limit allows for leases of up to 1.5 s, for
+/// backoffs, and for requests to the voters.
 const END_US: u64 = 60_000_000;
 /// Maximum number of attempts to report how a task ended.
 const TRIES_MAX: usize = 5;
@@ -39,10 +39,11 @@ pub struct Tasks {
 #[derive(Clone, Debug)]
 struct Shift {
     client: usize,
-    /// `None` takes the task that the queue hands out.
+    /// The task to claim. If it is `None`, the worker claims the next task from the queue.
     task: Option<usize>,
     lease: Duration,
-    /// The worker's pauses before starting and before ending the task. A pause can be longer than the lease.
+    /// The durations of two pauses: one before the worker starts the task, and one before it ends the task. A pause can
+    /// be longer than the lease.
     naps: [Duration; 2],
     starts: bool,
     end: Ended,
@@ -86,7 +87,7 @@ impl Tasks {
         Shift { client, task, lease, naps, starts: rng.happens(0.5), end }
     }
 
-    /// A quorum decided about a task.
+    /// Checks a decision that a quorum made about a task.
     pub fn decided(&mut self, task: &str, guard: &Guard, history: &History) -> Verdict {
         tasks::check(task, history)?;
         self.resources.held("tasks", task, &guard.lock)
@@ -146,7 +147,7 @@ async fn end(host: &SimHost, id: &str, token: u64, ended: Ended) {
     }
 }
 
-/// A node or client looks after a task that it has not claimed. It discards, takes back or retries the task.
+/// Handles a task without claiming it. Depending on its state, the task is discarded, taken back or retried.
 async fn look_after(host: SimHost, task: usize) {
     let tasks = Workflows::on(host.clone());
     let Ok(now) = tasks.get(&id(task)) else { return };
@@ -167,7 +168,7 @@ async fn look_after(host: SimHost, task: usize) {
 }
 
 impl World {
-    /// A client creates a task, works on one, asks to cancel one, or looks after one.
+    /// Lets a client take one random action: create a task, work on a task, ask to cancel a task, or run `look_after`.
     pub(super) fn task_client_acts(&mut self, home: usize, client: usize, transaction: &mut Transaction) {
         let now_ms = self.now(home).wall_ms;
         let tasks = &mut self.tasks;
@@ -206,7 +207,7 @@ impl World {
         Some(Task::of(&id(task), &view.fields, Vec::new()))
     }
 
-    /// After healing, one host finishes all open tasks. This finds tasks that are lost or stuck.
+    /// Lets one host finish all open tasks after the faults are healed. This check finds tasks that are lost or stuck.
     pub(super) fn end_all_tasks(&mut self) {
         let Some(home) = self.home_with_quorum().filter(|_| self.tasks.made > 0) else { return };
         let open = |world: &Self| -> Vec<usize> {

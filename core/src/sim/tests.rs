@@ -16,11 +16,11 @@ use crate::document::Address;
 use crate::document::plan::{Edit, Write};
 use crate::engine::hooks::Mutant;
 
-/// Nodes that miss live batches get at least this time to agree, even if the scenario has a shorter `within`.
+/// The minimum time limit for agreement when nodes miss live batches. It overrides a shorter `within` in the scenario.
 const MISSED_WITHIN_MS: u64 = 5_000;
-/// Seeds of each scenario in a plain `cargo test`.
+/// The number of seeds that a plain `cargo test` runs for each scenario.
 const SEEDS: u64 = 25;
-/// If an expected event does not happen with these seeds, more seeds run, up to this number.
+/// The maximum number of seeds. The test runs more than `SEEDS` seeds only while some probe has not been reached.
 const SEEDS_MAX: u64 = 60;
 
 fn simulations() -> PathBuf {
@@ -72,7 +72,7 @@ fn every_scenario_passes_and_every_probe_is_hit() {
     let (scenarios, probes) = (scenarios(), Mutex::new(Probes::default()));
     assert!(scenarios.len() as u64 * SEEDS >= 300 && scenarios.len() >= 12);
     for seed in 1..=SEEDS_MAX {
-        // Each change of the engine changes the course of a seed. Then a rare event may happen only in a later seed.
+        // Any change to the engine changes what happens in a run. So a rare event may move to a later seed.
         if seed > SEEDS && probes.lock().unwrap().missed().is_empty() {
             break;
         }
@@ -89,7 +89,7 @@ fn every_scenario_passes_and_every_probe_is_hit() {
 #[test]
 fn rare_paths_taken_often_change_nothing() {
     let mut scenarios = scenarios();
-    // Nodes miss live batches on purpose here, and ask for each only after a second.
+    // This test makes nodes miss live batches. A node waits a second before it requests a missed batch.
     for expect in scenarios.iter_mut().flat_map(|scenario| &mut scenario.expects) {
         expect.within = expect.within.map(|within| Millis(within.0.max(MISSED_WITHIN_MS)));
     }
@@ -117,7 +117,7 @@ fn seeds_that_once_failed_pass_now() {
 
 #[test]
 fn planted_bugs_are_found() {
-    // These are some of the quickest ones. `just mutants` runs all.
+    // The simulator finds these mutants quickly. `just mutants` runs all mutants.
     let scenarios = scenarios();
     let quickest = [
         Mutant::NoCausalWait,
@@ -147,7 +147,7 @@ fn a_partition_report_is_checked_against_the_planned_cut() {
     }
 }
 
-/// Asserts that this oracle finds the bug in one of 8 seeds.
+/// Asserts that `oracle` finds the planted bug with at least one of 8 seeds.
 fn check_found(name: &str, mutant: Mutant, oracle: &str) {
     let scenario = scenario(name);
     let mut findings = (1..=8).filter_map(|seed| run(&scenario, seed, with(mutant)).finding);

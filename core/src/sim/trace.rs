@@ -1,4 +1,4 @@
-//! The steps of a run, in order. Every run folds them into one hash. A recorded run also keeps them in full.
+//! The steps of a run, in order. Every run computes one hash over its steps. A recorded run also stores each step.
 
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 pub struct Entry {
     /// Virtual time since the start, µs.
     pub at_us: u64,
-    /// The node where it happened, or that sent the message.
+    /// The node at which the step happened.
     pub node: usize,
     /// The other node of a message or a link.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -35,13 +35,14 @@ pub enum What {
     Fault,
     Healed,
     Finding,
-    /// A client was told that its write was not made. Only runs of real processes have this kind and the next one.
+    /// A client learned that its write failed. `Failed` and `Unknown` occur only in runs with real processes.
     Failed,
     /// A client does not know whether its write was made.
     Unknown,
 }
 
-/// A hash over all steps, and the recorded steps. Two runs with the same hash took the same steps.
+/// Holds the hash of all steps. In a recorded run, it also holds the steps. Two runs with the same hash took the same
+/// steps.
 #[derive(Debug, Default)]
 pub struct Trace {
     hash: u64,
@@ -49,7 +50,7 @@ pub struct Trace {
     dropped: u64,
 }
 
-/// Maximum number of recorded entries, about 150 MB. Later ones are only counted.
+/// The maximum number of recorded entries. Together they take about 150 MB. Further entries are only counted.
 const ENTRIES_MAX: usize = 1_000_000;
 
 impl Trace {
@@ -65,7 +66,7 @@ impl Trace {
         (self.entries.unwrap_or_default(), self.dropped)
     }
 
-    /// Folds a step into the hash. `detail` distinguishes it from other steps of the same time, node and kind.
+    /// Adds a step to the hash. `detail` distinguishes steps that have the same time, node and kind.
     pub fn step(&mut self, at_us: u64, node: usize, what: What, detail: u64) {
         let mut bytes = [0; 24];
         bytes[..8].copy_from_slice(&at_us.to_le_bytes());

@@ -1,5 +1,6 @@
-//! Operators create, run, stop and migrate VMs, and hosts run them. All use the workflows that a node runs. When the
-//! process of a host pauses or dies, its VMs do too, and other hosts take over after the lease has ended.
+//! Simulates operators and the hosts that run their VMs. Operators create, start, stop and migrate VMs. Operators and
+//! hosts use the same workflows as a real node. A VM pauses or dies together with the process of its host. Another host
+//! takes over after the lease has ended.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,21 +27,22 @@ use crate::ordered::{OrderedMap, OrderedSet};
 
 /// Maximum number of VMs in a run.
 const VMS_MAX: usize = 4;
-/// After healing, every VM must run within this time, µs. Leases last up to 1.5 s, and asking the voters takes time.
+/// After the faults are healed, every VM must start within this time. The limit allows for leases of up to 1.5 s, and
+/// for requests to the voters.
 const END_US: u64 = 60_000_000;
-/// A host, and a VM.
+/// The index of a host and the index of a VM.
 type Place = (usize, usize);
 
 #[derive(Debug, Default)]
 pub struct Vms {
     rng: Rng,
     made: usize,
-    /// The VMs that hosts run.
+    /// The running VMs.
     owners: OrderedMap<Place, Owner>,
-    /// VMs whose ownership was released, with the token of that ownership.
+    /// The VMs that an owner has released, each with the fencing token of this owner.
     freed: OrderedSet<(usize, u64)>,
-    /// The VMs that have run since everything was healed. Set only during the final check, which stops each VM as soon
-    /// as it runs.
+    /// The VMs that have run since everything was healed. This field is `None` until the final check begins. The final
+    /// check stops each VM as soon as the VM runs.
     closing: Option<OrderedSet<usize>>,
     pub history: History,
 }
@@ -75,7 +77,7 @@ impl Vms {
         Self { rng: Rng::of(seed, "vms"), ..Self::default() }
     }
 
-    /// Drops the VMs that a host ran, because its process has stopped.
+    /// Forgets the running VMs of a host whose process has stopped.
     pub fn host_stops(&mut self, host: usize) {
         self.owners.retain(|(at, _), _| *at != host);
     }
@@ -88,7 +90,7 @@ impl Vms {
     }
 }
 
-/// A host runs a VM until it loses the lease, or an operator orders it to stop the VM.
+/// Runs a VM until the host loses the lease, or until an operator orders a stop.
 async fn serve(host: SimHost, vm: usize, lease: Duration, is_awaited: bool) {
     if !host.reserves_vm(vm) {
         return;
@@ -116,8 +118,9 @@ async fn serve(host: SimHost, vm: usize, lease: Duration, is_awaited: bool) {
     host.releases_vm(vm);
 }
 
-/// A worker cleans up after an earlier process of its host: VMs that are still listed as running there, and capacity
-/// that is still reserved. It keeps trying, because it may learn of them late, and needs a quorum.
+/// Cleans up what an earlier process of this host left behind. Stops the VMs that are still listed as running here, and
+/// releases unused capacity. The cleanup repeats, because the node may learn of these leftovers late, or may reach no
+/// quorum.
 async fn tidy(host: SimHost) {
     let (vms, capacities, worker) = (Workflows::on(host.clone()), Capacities::on(host.clone()), worker(host.index()));
     loop {
@@ -173,7 +176,7 @@ impl World {
                 let edits = vm.grow("root", vm.disks.get("root").copied().unwrap_or_default() + draw);
                 self.edit_vm(place, edits.unwrap_or_default());
             }
-            // Other hosts rarely claim a migrating VM.
+            // A host rarely claims a VM that is migrating to another host.
             None if draw < 8 && (is_awaited != Some(false) || draw < 2) => self.run_vm(place, is_awaited == Some(true)),
             // On a real node, a voter takes a VM back after the lease has run out. This call fails while the lease is
             // still valid.
@@ -190,8 +193,8 @@ impl World {
         }
     }
 
-    /// An operator reports that a worker has stopped a VM, with a token that was never granted. The node must refuse
-    /// that.
+    /// An operator reports that a worker has stopped a VM. The report has a token that was never granted, so the node
+    /// must refuse the report.
     fn stop_with_invented_token(&mut self, (home, vm): Place, worker: &str) {
         let worker = worker.to_owned();
         self.begin_flow(home, None, vec![name(vm)], move |sim_host| async move {
@@ -267,7 +270,7 @@ impl World {
         self.check_owner(place);
     }
 
-    /// Checks what the node reads for each VM among the changed documents.
+    /// Reads each VM whose document has changed at this node, and checks the result.
     pub(super) fn check_vms(&mut self, host: usize, names: &[Arc<str>]) {
         for vm in (0..self.vms.made).filter(|vm| names.iter().any(|changed| **changed == *name(*vm))) {
             let Some(read) = self.vm_at((host, vm)) else { continue };
@@ -276,7 +279,7 @@ impl World {
         }
     }
 
-    /// Checks that no other host runs the VM. A paused host counts until its lease ends.
+    /// Checks that no other host runs the VM. A paused host counts as an owner until its lease ends.
     fn check_owner(&mut self, place: Place) {
         let Some(token) = self.vms.owners.get(&place).map(|owner| owner.token) else { return };
         let counts = |(host, _): &Place, owner: &Owner| !self.hosts[*host].paused || self.clock(*host) < owner.ends;
@@ -296,14 +299,15 @@ impl World {
         }
     }
 
-    /// A paused process continues. The guests of its VMs write before any code looks at a clock.
+    /// Lets the guests of a host write as soon as its paused process resumes. They write before the host can notice
+    /// that a lease has ended.
     pub(super) fn resume_guests(&mut self, host: usize) {
         let owned: Vec<Place> = self.vms.owners.range((host, 0)..(host + 1, 0)).map(|(place, _)| *place).collect();
         owned.into_iter().for_each(|place| self.guest_writes(place));
     }
 
-    /// After healing, every VM must run once, and all capacity must be free again. This finds lost VMs, and VMs that a
-    /// dead host still holds.
+    /// After the faults are healed, every VM must run once. Afterwards, all capacity must be free again. This check
+    /// finds lost VMs, and VMs that a dead host still holds.
     pub(super) fn run_all_vms(&mut self) {
         let Some(home) = self.home_with_quorum().filter(|_| self.vms.made > 0) else { return };
         let mut vms = (0..self.vms.made).filter_map(|vm| self.vm_at((home, vm)));

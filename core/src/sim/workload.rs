@@ -15,23 +15,23 @@ use crate::document::Address;
 use crate::document::plan::{Edit, Write};
 use crate::engine::schemas;
 
-/// A kind of write that a scenario can mix in. Keep the names in alphabetical order: a seed draws from the kinds in
+/// A kind of write in the `mix` of a scenario. Keep the names in alphabetical order: a seed draws from the kinds in
 /// this order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
     Add,
-    /// Puts an advisor model into use, or removes it.
+    /// Activates an advisor model, or removes it.
     Advise,
     /// Writes several documents, all or none.
     Batch,
     Contested,
-    /// Increments a counter in a document that others delete.
+    /// Increments a counter in a document that other clients may delete.
     Count,
     /// Asks a quorum to read or change a field.
     Decide,
     Delete,
-    /// Writes a register of a collection that uses every resolver.
+    /// Writes a register in the collection for conflict tests. This collection uses every resolver.
     Dispute,
     /// Fences a replica, releases it, or discards its writes beyond the fence.
     Fence,
@@ -51,7 +51,7 @@ pub enum Kind {
     MapUnset,
     Max,
     Min,
-    /// Places a thing on a worker, releases it, or reclaims the right of a replica that seems gone.
+    /// Reserves or releases capacity on a worker, or reclaims the share of a replica that seems lost.
     Place,
     /// Writes a policy, or deletes it.
     Policy,
@@ -59,12 +59,12 @@ pub enum Kind {
     Remove,
     /// A person reopens a conflict that was resolved before.
     Reopen,
-    /// Writes another schema for the registers of `dispute`.
+    /// Changes the schema of the collection that `Dispute` writes to.
     Schema,
     Set,
     /// A person resolves a conflict that their node lists.
     Settle,
-    /// Writes an undeclared field, each time with another type.
+    /// Writes an undeclared field, each time with a random type.
     Shape,
     /// Creates a task, works on it, cancels it or retries it.
     Task,
@@ -106,9 +106,9 @@ impl Durability {
 pub struct Transaction {
     pub writes: Vec<(Address, Write)>,
     pub durability: Durability,
-    /// The increments of counters that are never deleted: document and amount.
+    /// The increments of counters that are never deleted. Each pair is a document name and an amount.
     pub increments: Vec<(String, i64)>,
-    /// An action on a conflict that the client's node lists. It adds a write to the transaction.
+    /// An action on one of the conflicts at the client's node. The action adds a write to the transaction.
     pub conflict_action: Option<ConflictAction>,
     /// The kind of work for which the client asks a quorum.
     pub asks: Option<Kind>,
@@ -133,7 +133,7 @@ impl PartialEq for Recording {
     }
 }
 
-/// The workload generator: it draws the transactions of all clients.
+/// Generates the random transactions of all clients.
 #[derive(Debug, Default)]
 pub struct WorkloadGenerator {
     rng: Rng,
@@ -149,7 +149,7 @@ pub struct WorkloadGenerator {
 /// Number of documents that one `load` writes.
 const LOAD_LEN: usize = 100;
 
-/// The collection of most writes. `SCHEMA` declares the types of its fields that cannot be inferred.
+/// Most writes go to this collection. `SCHEMA` declares the field types that cannot be inferred.
 pub const COLLECTION: &str = "things";
 pub const SCHEMA: &str = r#"{"fields":{
     "armed":{"type":"flag"},"high":{"type":"max"},"low":{"type":"min"},"born":{"type":"fww"},"beat":{"type":"lww"},
@@ -166,7 +166,7 @@ impl WorkloadGenerator {
         Self {
             rng: Rng::of(seed, "workload"),
             recording: workload.recording.clone(),
-            // Draw the first step from a separate stream, so that a recording does not change the seed's other draws.
+            // Draw the first step from a separate stream, so that a recording does not change other random choices.
             step: Rng::of(seed, "recording").index(steps.max(1)),
             mix: workload.mix.iter().map(|(kind, weight)| (*kind, *weight)).collect(),
             durability: workload.durability.iter().filter_map(level).collect(),
@@ -272,7 +272,7 @@ fn colour(small: u64) -> Json {
     json!(["red", "green", "blue", "grey", "black", "white"][small as usize])
 }
 
-/// The edits of one document, for the kinds that change a single field.
+/// Returns the edits for a kind of write that changes a single field.
 fn edits(kind: Kind, client: usize, n: i64, small: u64) -> Vec<Edit> {
     let field = str::to_owned;
     let edit = match kind {

@@ -1,8 +1,8 @@
 //! The simulated world: hosts, a network, and one queue of events. Nothing waits in real time, and every random number
 //! comes from the seed. So a seed always gives the same run, byte for byte.
 //!
-//! Only [`World::input`] passes inputs to a [`Replica`]: pass an input, drain the outputs,
-//! carry them out. After each input, the oracles check the node.
+//! Only [`World::input`] passes inputs to a [`Replica`]. It also carries out the outputs of the replica. After each
+//! input, the oracles check the node.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -36,7 +36,7 @@ use crate::engine::own::OwnWrite;
 use crate::engine::{Input, Limits, Now, Output, Replica, Ticket};
 use crate::ordered::OrderedMap;
 
-/// More hosts than this make a large world.
+/// A world counts as large if it has more hosts than this.
 const LARGE: usize = 64;
 
 /// An event in the queue.
@@ -53,13 +53,13 @@ pub(super) enum Next {
     Client,
     Fault { fault: usize },
     Heal { fault: usize },
-    // The next step of a fault that has steps.
+    // The next step of a multi-step fault.
     Step { fault: usize, step: u64 },
     Image { fault: usize },
     // The new host evicts the lost member that it replaces.
     EvictLost { fault: usize, host: usize, lost: NodeId },
     Attack { host: usize },
-    // An event for a process. It is ignored if the process has ended.
+    // An event for a process. The event is ignored if the process has ended.
     Due { host: usize, generation: u64, due: Due },
 }
 
@@ -104,9 +104,9 @@ pub struct World {
     pub(super) flows: Flows,
     pub(super) vms: Vms,
     pub(super) evictions: Evictions,
-    /// Questions to the voters that wait for an answer, by host, its generation, and the id that its node gave them.
+    /// The questions that the voters have not answered yet. The key is (host, generation of the host, question id).
     pub(super) asked: OrderedMap<(usize, u64, AskId), Question>,
-    /// The decisions about fields that any client learned.
+    /// The quorum decisions about fields. A decision is recorded when any client learns of it.
     pub(super) decided: decisions::History,
     /// The first violation that an oracle found.
     pub finding: Option<Finding>,
@@ -117,17 +117,17 @@ pub struct World {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HookChoice {
     pub mutant: Option<crate::engine::hooks::Mutant>,
-    /// How often a rare path is taken, out of 256 times.
+    /// A rare code path is taken with the probability `rare / 256`.
     pub rare: u8,
 }
 
-/// Counts of a run.
+/// The statistics of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Tally {
     pub events: u64,
     pub messages: u64,
     pub bytes: u64,
-    /// The part of `bytes` in batches and in the cells of catch-ups. The rest is control data.
+    /// The total size of the batches and of the cells in catch-ups. The rest of `bytes` is control data.
     pub payload_bytes: u64,
     pub writes: u64,
     pub faults: u64,
@@ -256,8 +256,8 @@ impl World {
                 Due::Disk { ticket, works } => self.disk_done(host, ticket, works),
                 Due::Discarded => self.restart_discarded(host),
                 Due::Refused => {
-                    // The old host of the same name may not count as down yet. So start the process again after a
-                    // second.
+                    // The cluster may not have noticed yet that the old host with this name is down. So start the
+                    // process again after a second.
                     self.stop(host, false);
                     self.after(1_000_000, Next::Start { host });
                     self.after(1_001_000, Next::Dial { host });
@@ -286,7 +286,7 @@ impl World {
         self.hosts.iter().filter(|host| host.stays).filter_map(|host| host.replica())
     }
 
-    /// True if a majority of the voters is running, with the stores that hold their promises.
+    /// True if a majority of the voters is running. A voter counts only if it still has the store with its promises.
     pub(super) fn has_quorum(&self) -> bool {
         let voters = self.staying_replicas().filter_map(|replica| replica.ballots().voters());
         let Some(voters) = voters.max_by_key(|voters| voters.version) else { return false };
@@ -296,7 +296,7 @@ impl World {
         })
     }
 
-    /// A host at which clients can ask the voters at the end, if a quorum is left.
+    /// Returns a running host through which the final checks can ask the voters. Returns `None` if no quorum is left.
     pub(super) fn home_with_quorum(&self) -> Option<usize> {
         self.stayers().into_iter().find(|host| self.hosts[*host].process.is_some()).filter(|_| self.has_quorum())
     }
@@ -323,7 +323,8 @@ impl World {
             }
             if matches!(input, Input::Tick) {
                 let now = self.now(host);
-                // Join the released writes of others first. They must not count as writes of this node.
+                // First apply the quarantined writes of replicas that are no longer fenced. These writes must not count
+                // as writes of this node.
                 self.hosts[host].process.iter_mut().for_each(|process| process.replica.take_in_released(now));
                 self.come_back(host);
                 self.write_own(host);
@@ -334,8 +335,8 @@ impl World {
         }
     }
 
-    /// Passes an input to the replica. If the node asked a quorum, it may write the decision into a document. All
-    /// writes of a node must be recorded.
+    /// Passes an input to the replica. A node that has asked a quorum may now write the decision into a document. The
+    /// simulator must record this write like any other.
     fn handle(&mut self, host: usize, input: Input) {
         let now = self.now(host);
         let may_decide = match &input {
@@ -350,7 +351,8 @@ impl World {
         }
     }
 
-    /// Lets a node make its own writes of this tick, and records them. A write can make another one due.
+    /// Lets a node make the internal writes that are due in this tick, and records them. A write can trigger another
+    /// write.
     fn write_own(&mut self, host: usize) {
         let seq = |world: &Self| world.hosts[host].replica().map(|replica| replica.own_seq());
         let mut before = None;
@@ -405,7 +407,7 @@ impl World {
     }
 
     fn schedule(&mut self, host: usize, at_us: u64) {
-        // The replica's clock started a second before this world's.
+        // The replica's clock started a second before the clock of the simulation.
         let at_us = at_us.saturating_sub(1_000_000).max(self.now_us);
         if let Some(process) = &mut self.hosts[host].process {
             process.tick_us = at_us;
@@ -413,8 +415,8 @@ impl World {
         }
     }
 
-    /// True if there are so many nodes that full checks at every step would take most of the time. Then digests are
-    /// compared at every step, but entries only at starts and at the end.
+    /// True if there are so many nodes that full checks at every step would take most of the time. In a large world,
+    /// only digests are compared at every step. Entries are compared when a node starts and when the run ends.
     pub(super) fn is_large(&self) -> bool {
         self.hosts.len() > LARGE
     }

@@ -1,8 +1,8 @@
-//! `audit verify`: checks a chain against the anchors that a node knows. The chain is the node's own, an imported one,
-//! or a file.
+//! `audit verify`: checks a chain against the anchors that a node knows. It can check the node's own chain, an imported
+//! chain, or a chain in a file.
 //!
-//! A node's own chain must reach every anchor. A file or an imported chain may be older than the newest anchor. That is
-//! not an error, but the output names the missing records.
+//! A node's own chain must extend to its newest anchor. A file or an imported chain may end before the newest anchor.
+//! Such a chain is accepted, but the output says which records are missing.
 
 use std::path::Path;
 
@@ -18,7 +18,7 @@ use crate::history::audit::{Anchor, ImportError, Imported, Report, import};
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Block, Output, many, word};
 
-/// The report of a node, and how far to trust it.
+/// The report of a node. The extra fields say how much of the chain is proven.
 #[derive(Serialize)]
 struct VerifiedReport {
     #[serde(flatten)]
@@ -28,12 +28,12 @@ struct VerifiedReport {
     anchors_from: &'static str,
 }
 
-/// Verifies a chain on the node: its own, or an imported one.
+/// Verifies the node's own chain, or a chain that the node has imported.
 pub(super) async fn held(client: &Client, node: Option<String>, complete: bool, output: Output) -> Result<(), Error> {
     let AuditReport { mut verified, says } = client.audit().verify(node).await?;
     let mut says: Vec<String> = says.iter().map(|finding| word(finding).into_owned()).collect();
     let Report { records, base, last, anchors, later, proven, .. } = &verified.now;
-    // Only the report on a node's own chain has a part `at_start`.
+    // `at_start` is set only in the report on a node's own chain.
     let whose = if verified.at_start.is_none() { AnchorSource::Asked } else { AnchorSource::Own };
     let proof = Proof { whose, upto: proven.iter().map(|span| span.last).max(), anchors: *anchors };
     let mut whole = format!("{}, no errors found; {}", many(*records, "record"), proof.words(*last));
@@ -54,9 +54,10 @@ pub(super) async fn held(client: &Client, node: Option<String>, complete: bool, 
 enum AnchorSource {
     /// No node was asked.
     Nobody,
-    /// The disk of the node that wrote the chain. A person who changed the chain there could change the anchors too.
+    /// The anchors come from the disk of the node that wrote the chain. Anybody who can change the chain on this disk
+    /// can also change the anchors.
     Own,
-    /// Another node.
+    /// The anchors come from another node.
     Asked,
 }
 
@@ -71,7 +72,7 @@ impl AnchorSource {
     }
 }
 
-/// The part of a chain that anchors prove.
+/// Describes which part of a chain is proven by anchors.
 #[derive(Clone, Copy, Debug)]
 struct Proof {
     whose: AnchorSource,
@@ -81,7 +82,7 @@ struct Proof {
 }
 
 impl Proof {
-    /// Says how far to trust a chain that ends with record `last`.
+    /// Explains how much of the chain is proven. `last` is the index of its last record.
     fn words(self, last: Option<u64>) -> String {
         let Some(upto) = self.upto.filter(|_| self.anchors > 0 && self.whose != AnchorSource::Nobody) else {
             let why = match self.whose {
@@ -166,7 +167,7 @@ fn sound(file: &Path, imported: &Imported, known: &Known, complete: bool, output
 fn proof_of(imported: &Imported, known: &Known) -> Proof {
     let last = imported.head.map(|head| head.index);
     let meets = |anchor: &&Anchor| anchor.node == imported.node && Some(anchor.index) <= last;
-    // Skip anchors of records before the start of the file: there is nothing to compare them with.
+    // Skip an anchor if its record comes before the start of the file. Such an anchor cannot be checked.
     let met = known.anchors.iter().filter(meets).map(|anchor| anchor.index);
     let met: Vec<u64> = met.filter(|index| imported.report.proves(*index)).collect();
     let whose = match &known.node {
@@ -195,7 +196,7 @@ fn after(last: Option<u64>) -> String {
     last.map_or("the records".to_owned(), |last| format!("the records after {last}"))
 }
 
-/// Prints a report. With findings, the exit code is 8.
+/// Prints a report. If the check found problems, the exit code is 8.
 fn told(report: &impl Serialize, says: &[String], whole: String, output: Output) -> Result<(), Error> {
     if output.json {
         output.compact(report)?;

@@ -41,7 +41,7 @@ pub async fn measure(store: Option<&String>, quick: bool, output: Output) -> Res
 
 const MEET_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Starts nodes that can be cut off from each other, and waits until they have met.
+/// Starts a cluster that allows chaos requests. Waits until all nodes have joined and have the same state.
 pub async fn start(store: Option<&String>, nodes: usize, dir: PathBuf) -> Result<LocalCluster, Error> {
     let names = (1..=nodes).map(|n| format!("node-{n}")).collect();
     let plan = Plan { names, dir, store: store.cloned(), chaos: true, ..Plan::default() };
@@ -56,15 +56,15 @@ async fn put(client: &Client, path: &str, fields: Value) -> Result<Answer, clien
     client.send(Method::PUT, path, Some(Body::json(fields)), &Terms::default()).await
 }
 
-/// The time until a write can be read on every node.
+/// Measures the time until a write can be read on every node.
 ///
-/// One client writes to the first node, and then reads from all others at once, with the clock of the receipt. Each
-/// node answers as soon as it has the write. So the first figure includes one HTTP round trip, and the second includes
-/// two.
+/// A client writes to the first node. It then reads from all other nodes at once, with the clock of the receipt. Each
+/// node answers as soon as it has the write. The first figure starts at the receipt, and includes one HTTP round trip.
+/// The second figure starts at the write request, and includes two round trips.
 async fn visible(cluster: &LocalCluster, samples: u32) -> Result<[Figure; 2], Error> {
     let clients = cluster.clients();
     let (mut commit, mut sent) = (Vec::new(), Vec::new());
-    // The first writes also open the connections, and do not count.
+    // The first 20 writes are not measured, because they also open the connections.
     for n in 0..samples + 20 {
         let before = Instant::now();
         let fields = json!({ "n": n, "text": "x".repeat(80) });
@@ -98,7 +98,7 @@ async fn read_visible(client: &Client, terms: &Terms, expected: u32) -> Result<(
 /// Each client overwrites this many documents in turn. No other client writes them.
 const DOCUMENTS_PER_CLIENT: u64 = 100;
 
-/// Measures durable writes of 100 bytes to one node, from this many clients at once.
+/// Measures durable writes of 100 bytes to one node. `clients` is the number of concurrent writers.
 async fn durable(cluster: &LocalCluster, clients: u64, length: Duration) -> Result<[Figure; 2], Error> {
     let start = Instant::now();
     let write = |index| write_durably(cluster.processes[0].client.clone(), index, start + length);
@@ -122,7 +122,7 @@ async fn write_durably(client: Client, index: u64, until: Instant) -> Result<Vec
     Ok(times)
 }
 
-/// Measures the bytes that all nodes send for one write of 100 bytes. Heartbeats in this time are included.
+/// Measures the bytes that all nodes send for one write of 100 bytes. The result includes heartbeats.
 async fn wire_bytes(cluster: &LocalCluster, writes: u64) -> Result<Option<Figure>, Error> {
     let clients = cluster.clients();
     let before = cluster.bytes_sent(0).await?.unwrap_or(0);
@@ -145,7 +145,8 @@ const BATCH_LEN: usize = 250;
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(15);
 const HEAL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The time that a split of five nodes, two against three, takes to heal.
+/// Splits five nodes into groups of two and three. Measures how fast they detect the split, and how fast they catch up
+/// after it ends.
 async fn heal(cluster: &LocalCluster, documents_per_side: u64, cut: Duration) -> Result<Vec<Figure>, Error> {
     let clients = cluster.clients();
     let cut_at = Instant::now();

@@ -11,10 +11,10 @@ use crate::terminal::output::Output;
 
 /// Measure this build on this machine.
 ///
-/// First measures the core in this process: clocks, ops, reads, writes, memory, catch-up and disks. Each result is
-/// shown next to its target. Then measures local clusters of 3 and 5 real processes over HTTP: the time until a write
-/// is visible on all nodes, durable writes per second, bytes on the wire, and the time to heal a split. Use a release
-/// build, and compare only results of one machine and one run.
+/// The first part measures the core in this process: clocks, ops, reads, writes, memory, catch-up and disks. Each
+/// result is shown next to its target. The second part measures local clusters of 3 and 5 processes over HTTP. It
+/// reports the replication delay, durable writes per second, network traffic, and the time to recover from a partition.
+/// Use a release build. Compare results only if they come from the same run on the same machine.
 #[derive(Debug, Clone, Args)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -58,7 +58,7 @@ async fn measure(args: &BenchArgs, output: Output) -> Result<Vec<Figure>, Error>
     let mut figures = Vec::new();
     let (quick, wants) = (args.quick, |half: &str| args.only.as_deref().is_none_or(|only| only == half));
     if wants("core") {
-        // Measure on another thread, so that Ctrl-C need not wait for it.
+        // Measure on another thread, so that Ctrl-C ends the command at once.
         let (done, measured) = tokio::sync::oneshot::channel();
         std::thread::spawn(move || done.send(core::measure(quick, output)));
         let early = |_| Error::Failed(String::from("the measurement of the core ended early: see above"));

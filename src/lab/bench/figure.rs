@@ -90,7 +90,7 @@ pub fn table(figures: &[Figure]) -> Block {
     table.into()
 }
 
-/// Rounds to three digits, because these measurements are not more exact.
+/// Rounds to about three digits, because the measurements have no higher precision.
 pub fn round(value: f64) -> String {
     match value {
         v if v >= 100.0 => format!("{v:.0}"),

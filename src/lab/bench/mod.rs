@@ -1,7 +1,7 @@
-//! `folkmoot bench`: the figures of this build on this machine, as a table.
+//! `folkmoot bench`: measures this build on this machine, and prints the results as a table.
 //!
-//! `figure` is one row. `core` measures in this process, `cluster` measures whole clusters of real processes over HTTP,
-//! and `command` runs both. `locks` is a subcommand that compares locks with etcd.
+//! `figure` defines a row of the table. `core` measures the core in this process. `cluster` measures clusters of real
+//! processes over HTTP. `command` runs both. `locks` is a subcommand that compares Folkmoot's locks with etcd's.
 
 mod cluster;
 mod command;

@@ -1,7 +1,7 @@
-//! The workload of a scenario over HTTP, and the answers that clients got.
+//! Sends the workload of a scenario over HTTP, and records the answers.
 //!
-//! The simulator generates the same transactions from the same seed. Here each also writes its own marker document.
-//! The markers show afterwards which transactions were applied.
+//! The same seed gives the same transactions as in the simulator. Here, each transaction also writes its own marker
+//! document. After the run, the markers show which transactions were applied.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ use crate::sim::trace::{Entry, Trace, What};
 use crate::sim::workload::{Durability, Kind, Transaction, WorkloadGenerator};
 use crate::terminal::output::Output;
 
-/// Requests that run at the same time.
+/// The maximum number of concurrent requests.
 const UNDER_WAY_MAX: usize = 64;
 /// The collection of the markers.
 pub const MARKERS: &str = "markers";
@@ -37,17 +37,17 @@ pub type Acknowledged = Option<Durability>;
 pub struct Marker {
     pub node: usize,
     pub acknowledged: Acknowledged,
-    /// The outcome of its removal. `Failed` if it was not removed.
+    /// The outcome of the request to delete the marker. `Failed` if the marker was not deleted.
     pub removal: What,
 }
 
-/// The answers to all clients.
+/// The answers that all clients received.
 #[derive(Debug, Default)]
 pub struct History {
     pub markers: OrderedMap<String, Marker>,
     /// The increments of each counter: the node, the amount, and the answer.
     pub increments: OrderedMap<String, Vec<(usize, i64, Acknowledged)>>,
-    /// Writes that surely were not applied, because the node refused them or did not run.
+    /// The number of writes that were certainly not applied, because the node refused them or was down.
     pub refused: u64,
     /// Reads that missed an earlier write of the same session.
     pub stale: Vec<String>,
@@ -58,7 +58,7 @@ pub struct History {
     pub trace: Trace,
 }
 
-/// All clients of a run. Their times count from `start`.
+/// All clients of a run. All recorded times are relative to `start`.
 #[derive(Debug)]
 pub struct Clients {
     start: Instant,
@@ -86,7 +86,7 @@ impl Clients {
         Self { start, history, deciders: Deciders::new(seed), lockers: Lockers::new(seed), nodes }
     }
 
-    /// Plays the workload of the scenario.
+    /// Runs the workload of the scenario.
     pub async fn run(self: &Arc<Self>, plan: &Plan) {
         let (workload, nodes) = (&plan.scenario.workload, self.nodes.len());
         let mut generator = WorkloadGenerator::new(workload, plan.seed);
@@ -117,8 +117,8 @@ impl Clients {
         while tasks.join_next().await.is_some() {}
     }
 
-    /// Judges the requests that need a quorum, for locks and for decided fields, and prints their results. If the
-    /// scenario has no such requests, there are no verdicts.
+    /// Checks the requests that need a quorum, and prints their results. These requests use locks, or fields that a
+    /// quorum decides. If the scenario has no such requests, there are no verdicts.
     pub async fn judge_verbs(&self, stage: &Stage, output: Output) -> Vec<Verdict> {
         let mut verdicts = Vec::new();
         for (judged, text) in [self.lockers.judge(), self.deciders.judge(stage).await].into_iter().flatten() {
@@ -128,7 +128,7 @@ impl Clients {
         verdicts
     }
 
-    /// Records something that happens now.
+    /// Adds an event to the trace, with the current time.
     fn note(&self, node: usize, what: What, text: String) {
         let at_us = self.start.elapsed().as_micros() as u64;
         self.history.lock().trace.keep(|| Entry { at_us, node, peer: None, what, text });
@@ -182,7 +182,7 @@ impl Clients {
         }
     }
 
-    /// Removes the marker again.
+    /// Deletes the marker of this job.
     async fn remove(&self, job: &Job, node: &Client) {
         let (began, what) = (Instant::now(), format!("removal of {}", job.id));
         self.note(job.node, What::Write, what.clone());
@@ -194,7 +194,8 @@ impl Clients {
         }
     }
 
-    /// Reads the marker at another node with the clock of the write. The node must show the marker, or refuse.
+    /// Reads the marker at a random node, and sends the clock of the write. The node must return the marker or refuse
+    /// the read.
     async fn read_elsewhere(&self, Job { id, node, elsewhere, .. }: &Job, clock: String) {
         let (path, terms) = (format!("/v1/docs/{MARKERS}/{id}"), Terms { clock: Some(clock), if_match: None });
         let answer = self.nodes[*elsewhere].send(reqwest::Method::GET, &path, None, &terms).await;
@@ -214,7 +215,7 @@ impl Clients {
     }
 }
 
-/// The outcome of a write. `Failed` if it surely was not applied.
+/// The outcome of a write. `Failed` if the write was certainly not applied.
 fn outcome(answer: &Result<Answer, client::Error>) -> What {
     match answer {
         Ok(_) => What::Acknowledged,

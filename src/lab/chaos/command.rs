@@ -1,5 +1,5 @@
-//! The command: injects the faults of a scenario, waits until the nodes are equal, and compares them with the answers
-//! that clients got.
+//! The `chaos` command. It injects the faults of a scenario, and waits until all nodes have the same state. Then it
+//! compares this state with the answers that the clients got.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,9 +30,9 @@ use crate::terminal::output::{Block, Output};
 
 /// Run a scenario of the simulator on real processes
 ///
-/// Each node is a process in its own network namespace. This needs root and iproute2. The command delays, loses and
-/// blocks packets, stops and kills processes, and restores old disks. It skips faults that are impossible on a real
-/// machine, and lists them. The exit code is 9 if a check fails.
+/// Each node is a process in its own network namespace. This needs root and iproute2. The command delays, drops and
+/// blocks packets. It also pauses or kills processes, and restores old disks. It skips faults that are impossible on a
+/// real machine, and lists them. The exit code is 9 if a check fails.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -57,15 +57,15 @@ pub struct ChaosArgs {
     /// Keep data and logs here [default: a temporary directory, removed at the end]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Write a report of all steps and results: an HTML page if FILE ends in .html, else JSON
+    /// Write a report of all steps and results. The format is JSON, or HTML if FILE ends in .html
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
-    /// Only remove what killed runs left behind
+    /// Clean up after runs that were killed, and run no scenario
     #[arg(long)]
     clean: bool,
 }
 
-/// All nodes must be equal this long after the last fault, unless the scenario sets another time.
+/// The default time limit for all nodes to reach the same state after the last fault.
 const EQUAL_WITHIN: Duration = Duration::from_secs(30);
 
 pub async fn chaos(args: ChaosArgs, output: Output) -> Result<(), Error> {
@@ -80,9 +80,9 @@ pub async fn chaos(args: ChaosArgs, output: Output) -> Result<(), Error> {
         return Ok(());
     }
     let path = args.scenario.clone().unwrap_or_default();
-    // Runs in real time are expensive, so use exactly the faults in the scenario. The seed drops none and adds none.
+    // Real runs are slow, so use exactly the faults in the scenario. The seed does not add or remove faults.
     let scenario = Scenario { swarm: None, extra_faults: Some(false), ..file::read_one(&path)?.scenario };
-    // A signal drops the run, which ends the processes and removes the network.
+    // A signal cancels the run. Dropping its future ends the processes and removes the network.
     match args.repeat {
         1 => until_signal(once(&args, &scenario, output)).await,
         _ => until_signal(many_times(&args, &scenario, output)).await,
@@ -172,7 +172,7 @@ async fn run(args: &ChaosArgs, dir: Option<PathBuf>, plan: &Plan, output: Output
     Ok(report)
 }
 
-/// Starts the hosts and the nodes of a scenario, and waits until they can play it.
+/// Starts the hosts and the nodes of a scenario, and waits until they are ready.
 async fn start(args: &ChaosArgs, dir: &Path, plan: &Plan, timeline: &Timeline) -> Result<Stage, Error> {
     let hosts = Hosts::new(timeline.hosts, plan.scenario.network.clone(), plan.seed)?;
     let processes = processes::Plan {
@@ -195,14 +195,14 @@ fn has(plan: &Plan, kind: Kind) -> bool {
     plan.scenario.workload.mix.contains_key(&kind)
 }
 
-/// All nodes must be equal this long after the last fault.
+/// Returns the time limit for all nodes to reach the same state after the last fault.
 fn equal_within(scenario: &Scenario) -> Duration {
     let expects = scenario.expects.iter().filter(|expect| expect.oracle == Expectation::Converged);
     let within = expects.filter_map(|expect| expect.within).map(|ms| Duration::from_millis(ms.0)).max();
     within.unwrap_or(EQUAL_WITHIN)
 }
 
-/// Takes each step at its time.
+/// Executes each step of the timeline at its scheduled time.
 async fn act_out(
     stage: &mut Stage,
     mut contest: Option<&mut Contest>,

@@ -1,9 +1,9 @@
-//! A contest: several workers want the same lock or VM. Only one of them may have it at a time. Each worker is a
-//! process beside a node.
+//! In a contest, several workers compete for the same lock or VM. Only one worker may hold it at a time. Each worker is
+//! a separate process that talks to one node.
 //!
-//! A network fault never separates a worker from its node or from the fence. The fence is like a disk that all hosts
-//! share. A worker is stopped together with its node, as if the whole host were suspended. The fence is an HTTP server
-//! in this process.
+//! The workers write to the fence, an HTTP server in this process that checks their tokens. The fence stands for a disk
+//! that all hosts share. A network fault never separates a worker from its node or from the fence. A worker is paused
+//! together with its node, as if the whole host were suspended.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -36,7 +36,7 @@ use crate::terminal::exit::Error;
 /// The lock and the VM of the contest.
 const LOCK: &str = "the-thing";
 const VM: &str = "7";
-/// Workers start and get the lock within a second or two. A busy machine takes longer.
+/// The time limit for a worker to become ready. It usually needs a second or two, but longer on a busy machine.
 const READY_WITHIN: Duration = Duration::from_secs(60);
 /// A worker that holds the lock writes at least this often.
 const WRITES_WITHIN: Duration = Duration::from_secs(1);
@@ -68,7 +68,7 @@ impl Shared {
 }
 
 impl Contest {
-    /// Starts the workers. Waits until the first has the lock or VM, and the others have asked for it.
+    /// Starts the workers. Waits until the first worker holds the lock or VM, and all other workers have asked for it.
     pub async fn open(settings: &Settings, plan: &Plan, stage: &Stage, dir: &Path) -> Result<Self, Error> {
         if settings.over == Over::Vm {
             let node = settings.workers.first().copied().unwrap_or(0);
@@ -117,7 +117,7 @@ impl Contest {
         spawn(command, "FOLKMOOT_", &dir.join(format!("w{worker}.log")))
     }
 
-    /// Stops or continues workers together with their node. Call this just before the action on the node.
+    /// Pauses or resumes workers together with their node. Call this just before the action on the node.
     pub async fn before(&mut self, act: &Act) {
         if let Act::Stop(node) | Act::Continue(node) = act {
             let stops = matches!(act, Act::Stop(_));
@@ -129,7 +129,7 @@ impl Contest {
                 self.shared.fence.send_modify(|fence| fence.signal(worker, stops, self.shared.now_us()));
             }
         }
-        // Take the time after the workers are stopped: until then, they can still renew.
+        // Read the clock only after the workers are paused, because a running worker can still renew its lease.
         if matches!(act, Act::Cut(_) | Act::Stop(_) | Act::Kill(_)) {
             self.record.hurt_us.get_or_insert(self.shared.now_us());
         }
@@ -178,7 +178,7 @@ fn router(shared: Arc<Shared>) -> Router {
     Router::new().route("/clock", get(clock)).route("/workers/{worker}", post(handle)).with_state(shared)
 }
 
-/// Nodes that do not name the last holder as the only host of the VM.
+/// Every node must report the last holder as the only host of the VM. Returns a message for each node that does not.
 async fn check_vm_host(stage: &Stage, holder: Option<String>) -> Vec<String> {
     let mut wrong = Vec::new();
     for (node, process) in stage.running() {

@@ -1,5 +1,10 @@
-//! The record of a contest, and its oracles: there is one holder at a time, tokens grow, the fence refuses stale
-//! writes, an owner learns in time that it loses its lease, and another worker takes over in time.
+//! The record of a contest, and the oracles that check it:
+//!
+//! - There is only one holder at a time.
+//! - Tokens grow.
+//! - The fence refuses stale writes.
+//! - A holder learns in time that it will lose its lease.
+//! - Another worker takes over in time.
 
 use serde::Serialize;
 
@@ -7,35 +12,35 @@ use crate::engine::consensus::lock::DRIFT;
 use crate::lab::chaos::fence::{Fence, LeasePeriod, ms};
 use crate::lab::chaos::verdict::Verdict;
 
-/// A takeover is due after 1.1 times the lease, and may be this much late. A waiting node checks the lock every 400 ms,
-/// and decisions are slow on a busy machine.
+/// The extra delay that is allowed for a takeover, beyond 1.1 times the lease. The delay has two causes: a waiting node
+/// checks the lock only every 400 ms, and decisions are slow on a busy machine.
 const SLACK_US: u64 = 2_000_000;
-/// A worker that was stopped learns of its loss within this time after it continues.
+/// After a paused worker resumes, it has this much time to learn that it lost its lease.
 const LEARNS_WITHIN_US: u64 = 2_000_000;
 
-/// Everything about a contest. Times are in µs since the start of the contest.
+/// The recorded events of a contest. Times are in µs since the start of the contest.
 #[derive(Debug, Default)]
 pub struct ContestRecord {
     pub fence: Fence,
     pub lease_us: u64,
     /// The time of the first fault.
     pub hurt_us: Option<u64>,
-    /// Wrong answers of nodes at the end.
+    /// The wrong answers that nodes gave about the holder at the end of the contest.
     pub said: Vec<String>,
 }
 
 /// The figures of one run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Figures {
-    /// From the moment when the owner learned that it loses its lease, to the end of this lease. Negative if the lease
-    /// ended first.
+    /// The time that was left on the lease when the holder learned that it would lose the lease. Negative if the lease
+    /// had already ended.
     pub told_before_end_ms: Option<f64>,
-    /// From the first fault to the takeover.
+    /// The time from the first fault to the takeover.
     pub hurt_to_takeover_ms: Option<f64>,
-    /// From the end of the old lease, by its holder's count, to the takeover.
+    /// The time from the end of the old lease to the takeover. The old holder calculates when its lease ends.
     pub end_to_takeover_ms: Option<f64>,
     pub writes: usize,
-    /// Refused writes of a worker that had lost its lease, after another worker had written.
+    /// The number of late writes that the fence refused. A write is late if a newer holder has already written.
     pub late_refused: usize,
     pub late_taken: usize,
 }
@@ -56,7 +61,7 @@ impl ContestRecord {
         ]
     }
 
-    /// Tokens must grow with each grant, and be given out once.
+    /// Tokens must grow with each grant. No token may be granted twice.
     fn tokens(&self) -> Vec<String> {
         let back = self.fence.takeovers().filter(|(before, after)| after.from_us <= before.from_us);
         let back = back.map(|(before, after)| {
@@ -78,7 +83,8 @@ impl ContestRecord {
         wrong.collect()
     }
 
-    /// A stopped worker writes late, and the fence must refuse it. No other worker may write late.
+    /// Checks the late writes. A worker that was paused must attempt a late write, which tests the fence. No other
+    /// worker may write late.
     fn late(&self) -> Vec<String> {
         let (fence, mut wrong) = (&self.fence, Vec::new());
         for (LeasePeriod { worker, token, told_us, continued_us, .. }, _) in
@@ -100,7 +106,7 @@ impl ContestRecord {
         let mut wrong = Vec::new();
         let Some(hurt_us) = self.hurt_us else { return wrong };
         for (before, after) in self.fence.takeovers() {
-            // A renewal from before the fault may have been decided, although its holder got no answer.
+            // The voters may have accepted a renewal that was sent before the fault, even if the holder got no answer.
             let asked_us = before.renews_us.iter().copied().filter(|asked_us| *asked_us <= hurt_us).max().unwrap_or(0);
             let end_us = before.until_us.max(asked_us + self.lease_us);
             let late_ms = ms(end_us + self.lease_us / DRIFT + SLACK_US, after.from_us);
@@ -168,7 +174,7 @@ mod tests {
         LeasePeriod { worker, token, from_us, until_us, told_us, ..LeasePeriod::default() }
     }
 
-    /// The first worker holds the lease until 6 s and is told a second before. The second holds it from 6.6 s on.
+    /// The lease of worker 0 ends at 6 s, and the worker learns of this loss at 5 s. Worker 1 takes over at 6.6 s.
     fn record() -> ContestRecord {
         let mut record = ContestRecord { lease_us: LEASE_US, hurt_us: Some(2_000_000), ..ContestRecord::default() };
         let first = period(0, 1, 1_000_000, 6_000_000, Some(5_000_000));
@@ -188,7 +194,7 @@ mod tests {
         record.fence.lease_periods.get_mut(&token).unwrap()
     }
 
-    /// The second worker writes, and then the first one.
+    /// Records a write of worker 1, followed by a late write of worker 0.
     fn write_late(record: &mut ContestRecord, accepted: bool) {
         let second = Write { worker: 1, token: 2, accepted: true };
         record.fence.writes = vec![second, Write { worker: 0, token: 1, accepted }];

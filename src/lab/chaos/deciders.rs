@@ -1,6 +1,6 @@
 //! The workload `decide`: clients write a quorum field over HTTP. Some writes first test its current value.
 //!
-//! Every value is written once, so each read value belongs to one decision.
+//! Every value is written only once. So the result of a read identifies one decision.
 
 use crate::ordered::OrderedMap;
 
@@ -23,12 +23,12 @@ pub struct Deciders(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     rng: Rng,
-    /// The highest version of each document in an answer so far.
+    /// For each document, the highest version that any client has received so far.
     told: [u64; DOCUMENTS],
-    /// The value that each client knows of each document.
+    /// For each client and document, the last value that the client has seen.
     seen: OrderedMap<(usize, usize), Option<String>>,
-    /// All values that clients tried to write to each document, with the version in the answer. If the node repeated
-    /// the request, this can be the version of a later write.
+    /// Maps each attempted write (document and value) to the version that the node returned. If the node repeated the
+    /// request, the version can belong to a later write.
     asked: OrderedMap<(usize, String), Option<u64>>,
     /// The value that replaced each tested value.
     replaced: OrderedMap<String, String>,
@@ -74,8 +74,8 @@ impl Deciders {
         (did, is_done)
     }
 
-    /// Reads every document at every node, and judges the history. Gives the verdicts, and the outcomes in words.
-    /// `None` if no client asked for a decision.
+    /// Reads every document at every node, and judges the history. Returns the verdicts and a summary, or `None` if no
+    /// client asked for a decision.
     pub async fn judge(&self, stage: &Stage) -> Option<(Vec<Verdict>, String)> {
         if self.0.lock().requests == 0 {
             return None;
@@ -131,7 +131,8 @@ async fn write(node: &Client, document: usize, Set { value, test }: &Set) -> Res
 }
 
 impl State {
-    /// Draws a request. Returns the document, the write (`None` for a read), and the highest version known so far.
+    /// Chooses a random request. Returns the document, the write (`None` for a read), and the highest version known so
+    /// far.
     fn next_request(&mut self, client: usize) -> (usize, Option<Set>, u64) {
         let document = self.rng.index(DOCUMENTS);
         self.requests += 1;

@@ -1,8 +1,8 @@
 //! The resource that workers write to, and the record of their leases.
 //!
-//! The fence refuses a write whose token is below the highest that it has seen. It also records every write. So the
-//! oracles notice if the fence accepts a write with an old token. All times are in µs on one clock, so they can be
-//! compared.
+//! The fence remembers the highest token that it has seen, and refuses writes with a lower token. It records every
+//! write. So the oracles notice if the fence accepts a write with an old token. All times are in µs on one clock, so
+//! they can be compared.
 
 use crate::ordered::{OrderedMap, OrderedSet};
 
@@ -13,13 +13,14 @@ use serde::{Deserialize, Serialize};
 pub enum Message {
     /// The worker starts to request the lock or VM.
     Asks,
-    /// The worker got the lock or VM at `at_us`. Its lease ends at `until_us`, counted from before the request.
+    /// The worker got the lock or VM at `at_us`. Its lease ends at `until_us`. The worker measures the lease from the
+    /// time just before it sent the request.
     Granted { token: u64, at_us: u64, until_us: u64 },
     /// The worker asks for a renewal.
     Renews { token: u64, at_us: u64 },
     /// The renewal succeeded. The lease now ends at `until_us`.
     Renewed { token: u64, until_us: u64 },
-    /// The worker knows that it has lost the lease, or will lose it, and stops.
+    /// The worker stops because it has lost the lease or is about to lose it.
     Told { token: u64, at_us: u64 },
     /// The worker writes to the resource.
     Write { token: u64 },
@@ -32,12 +33,12 @@ pub struct LeasePeriod {
     pub token: u64,
     /// The time when the worker got the grant.
     pub from_us: u64,
-    /// The end of the lease, by the worker's count. No other worker may hold it before.
+    /// The end of the lease, as the worker computes it. No other worker may get the lock or VM before this time.
     pub until_us: u64,
-    /// The times of the requests for renewals.
+    /// The times at which the worker asked for a renewal.
     pub renews_us: Vec<u64>,
     pub told_us: Option<u64>,
-    /// The time when the worker was stopped, if it was. A stopped worker cannot learn of its loss.
+    /// The time when the lab paused the worker, if it did. A paused worker cannot notice that its lease has ended.
     pub stopped_us: Option<u64>,
     pub continued_us: Option<u64>,
 }
@@ -98,7 +99,7 @@ impl Fence {
         self.lease_periods.get_mut(&token).map(change);
     }
 
-    /// Records that the worker was stopped, or that it continues.
+    /// Records that the worker was paused or resumed.
     pub fn signal(&mut self, worker: usize, stops: bool, now_us: u64) {
         let Some(period) = self.lease_periods.values_mut().rfind(|period| period.worker == worker) else { return };
         match stops {
@@ -111,7 +112,8 @@ impl Fence {
         self.writes.iter().filter(|write| write.accepted).count()
     }
 
-    /// Writes that came after a write with a higher token. Each is returned with this higher token.
+    /// Returns the late writes, each with the highest token before it. A write is late if an earlier write had a higher
+    /// token.
     pub fn late(&self) -> impl Iterator<Item = (&Write, u64)> {
         let mut highest = 0;
         self.writes.iter().filter_map(move |write| {
@@ -134,7 +136,7 @@ impl Fence {
         self.lease_periods.values().zip(self.lease_periods.values().skip(1))
     }
 
-    /// Holders that got the lock before the lease of the previous holder had ended, as the previous holder counts it.
+    /// Reports each holder that got the lock before the previous lease ended (see `LeasePeriod::until_us`).
     pub fn overlaps(&self) -> Vec<String> {
         let early = self.takeovers().filter(|(before, after)| after.from_us < before.until_us);
         let early = early.map(|(before, after)| {

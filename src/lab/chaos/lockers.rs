@@ -1,8 +1,8 @@
 //! The workload `lock`: clients acquire, renew and release locks over HTTP, and write to the protected
 //! resource.
 //!
-//! The simulator has the same workload (`sim/locks.rs`). Here all clients share one clock, so the oracles also see two
-//! holders at the same moment.
+//! The simulator has the same workload (`sim/locks.rs`). Here all clients share one clock, so the oracles can also
+//! detect that two clients hold a lock at the same time.
 
 use crate::ordered::OrderedMap;
 
@@ -15,7 +15,7 @@ use crate::lab::chaos::fence::{Fence, Message};
 use crate::lab::chaos::verdict::Verdict;
 use crate::sim::rng::Rng;
 
-/// Locks that many clients want at the same time.
+/// The number of locks that the clients compete for.
 const LOCKS: usize = 3;
 /// The longest wait in the queue of a lock.
 const WAIT_MS_MAX: u64 = 1_000;
@@ -27,17 +27,17 @@ pub struct Lockers(Mutex<State>);
 struct State {
     rng: Rng,
     fences: [Fence; LOCKS],
-    /// The highest token of each lock in an answer so far.
+    /// For each lock, the highest token that any client has received so far.
     told: [u64; LOCKS],
-    /// Answers with a lower token than one that was known before the request.
+    /// Describes each answer with an outdated token: a higher token was known before the request was sent.
     back: Vec<String>,
     /// The token of each lock that a client holds, as far as the client knows.
     held: OrderedMap<(usize, usize), u64>,
-    /// Requests with an unknown outcome, which clients repeat.
+    /// The requests whose outcome is unknown. Clients repeat them.
     again: OrderedMap<(usize, usize), PendingRequest>,
     requests: u64,
     done: usize,
-    /// When the last lock was granted.
+    /// The time of the latest grant.
     last_us: u64,
     /// The longest time without a grant, and when it ended.
     longest_us: (u64, u64),
@@ -104,7 +104,7 @@ impl Lockers {
         (format!("{:?} of {name}", asked.pending), done)
     }
 
-    /// The verdicts, and the outcomes in words. `None` if no client asked for a lock.
+    /// Returns the verdicts and a summary, or `None` if no client asked for a lock.
     pub fn judge(&self) -> Option<(Vec<Verdict>, String)> {
         let state = self.0.lock();
         let State { done, refused, no_quorum, unknown, fences, longest_us: (gap_us, until_us), .. } = &*state;
@@ -135,7 +135,7 @@ impl State {
     fn ask(&mut self, client: usize, at_us: u64) -> Asked {
         let lock = self.rng.index(LOCKS);
         let pending = self.next_request(client, lock, at_us);
-        // Measure here, too: if the quorum is lost for good, no later grant ends the gap.
+        // Measure here, too: if the quorum is lost permanently, no later grant ends the gap.
         self.measure_gap(at_us);
         Asked { client, lock, pending, at_us, known: self.told[lock] }
     }
@@ -144,7 +144,7 @@ impl State {
         self.longest_us = self.longest_us.max((now_us.saturating_sub(self.last_us), now_us));
     }
 
-    /// Draws the next request, with the probabilities of the simulator.
+    /// Chooses the next request at random, with the same probabilities as the simulator.
     fn next_request(&mut self, client: usize, lock: usize, now_us: u64) -> PendingRequest {
         if let Some(token) = self.held.get(&(client, lock)).copied() {
             if self.rng.happens(0.4) {
@@ -155,7 +155,7 @@ impl State {
                 4..8 => return PendingRequest::Renew { token },
                 _ => return PendingRequest::Read,
             }
-            // The client counts the lock as released from the request on, whatever the answer is.
+            // The client treats the lock as released as soon as it sends the request. The answer does not matter.
             self.held.remove(&(client, lock));
             if let Some(period) = self.fences[lock].lease_periods.get_mut(&token) {
                 period.until_us = period.until_us.min(now_us);

@@ -2,17 +2,17 @@
 //!
 //! | | |
 //! |---|---|
-//! | [`command`] | the command, from the scenario to the verdict |
+//! | [`command`] | the command: it runs a scenario and checks the result |
 //! | [`timeline`] | the faults of a scenario as steps in real time |
 //! | [`namespace`] | hosts: network namespaces on one switch |
 //! | [`switch`] | the rules for packets between hosts: losses, cuts and delays |
 //! | [`wire`] | the thread that moves packets between the hosts' devices |
 //! | [`stage`] | the node processes, and the faults that hit them |
 //! | [`clients`] | the workload over HTTP, and the answers that clients got |
-//! | [`lockers`], [`deciders`] | the workload's verbs `lock` and `decide`, and their oracles |
+//! | [`lockers`], [`deciders`] | the workloads `lock` and `decide`, and their oracles |
 //! | [`contest`], [`worker`](mod@worker) | worker processes that want the same lock or VM |
-//! | [`fence`], [`contest_record`] | the resource that workers write to, and the oracles over their leases |
-//! | [`verdict`] | the oracles over documents |
+//! | [`fence`], [`contest_record`] | the resource that workers write to, and the oracles that check their leases |
+//! | [`verdict`] | the oracles that check documents |
 //! | [`report`] | the results: text, JSON, the simulator's page |
 
 mod clients;

@@ -1,5 +1,5 @@
-//! Hosts on this machine. Each node has a network namespace of its own. One switch in this process connects them, and
-//! delays, loses or cuts off the packets between them.
+//! Simulates several hosts on this machine. Each node has its own network namespace. A switch in this process connects
+//! the namespaces. It can delay or drop packets.
 //!
 //! All names contain this process's id, so that several runs on one machine do not collide. Dropping [`Hosts`] removes
 //! everything.
@@ -34,7 +34,7 @@ struct Spaces {
     count: usize,
 }
 
-/// The reason why namespaces do not work here, if there is one.
+/// Returns why namespaces do not work on this machine, or `None` if they work.
 pub fn obstacle() -> Option<String> {
     if !rustix::process::geteuid().is_root() {
         return Some("network namespaces need root".into());
@@ -49,7 +49,7 @@ pub fn obstacle() -> Option<String> {
 
 impl Hosts {
     /// Creates `count` hosts. The links between them follow `settings`, with random values from `seed`. Clients reach
-    /// them from outside, without delay and regardless of cuts.
+    /// the hosts from outside. Delays and cuts do not affect clients.
     pub fn new(count: usize, settings: Settings, seed: u64) -> Result<Self, Error> {
         if count >= OUTSIDE {
             let most = OUTSIDE - 1;
@@ -95,7 +95,7 @@ impl Spaces {
         format!("{PREFIX}{}n{host}", self.run)
     }
 
-    /// An address of the range for tests of network devices (RFC 2544).
+    /// The IP address of a host. RFC 2544 reserves this address range for network tests.
     fn address(&self, host: usize) -> String {
         format!("198.18.{}.{}", self.run % 256, host + 1)
     }
@@ -127,14 +127,14 @@ pub fn clean() -> Result<Vec<String>, Error> {
     Ok(gone)
 }
 
-/// The id of the run that made a namespace. The name is `fm`, the id, `n` and a number.
+/// The id of the run that made a namespace. Namespaces are named `fm<id>n<host>`.
 fn run_of(name: &str) -> Option<&str> {
     let (run, host) = name.strip_prefix(PREFIX)?.split_once('n')?;
     let number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     (number(run) && number(host)).then_some(run)
 }
 
-/// Runs `ip`, and gives what it printed.
+/// Runs `ip`, and returns its output.
 fn ip(arguments: &str) -> Result<String, Error> {
     let said = Command::new("ip").args(arguments.split(' ')).output();
     let said = said.map_err(|error| Error::Failed(format!("cannot run ip: {error}")))?;
@@ -151,7 +151,7 @@ fn ip(arguments: &str) -> Result<String, Error> {
 mod tests {
     use super::*;
 
-    /// The round trip times that `ping` saw from one host to another, ms.
+    /// Pings one host from another. Returns the round-trip times in ms.
     fn round_trips(hosts: &Hosts, from: usize, to: usize) -> Vec<f64> {
         let (space, address) = (hosts.spaces.name(from), hosts.spaces.address(to));
         // `ping` fails if no answer comes.
@@ -172,7 +172,7 @@ mod tests {
         // The first ping may be lost while the address is looked up.
         assert!(took.len() >= 7, "{took:?}");
         assert!(took.iter().all(|ms| *ms >= 40.0), "{took:?}");
-        // A busy machine delays some of them, so only the fastest counts.
+        // A busy machine delays some pings, so only the fastest counts.
         assert!(took.iter().any(|ms| *ms < 46.0), "{took:?}");
         hosts.switch().network.faults.cut(1, 0);
         assert!(round_trips(&hosts, 0, 1).is_empty(), "the answers are cut");

@@ -1,4 +1,4 @@
-//! The report of a run, as text, JSON or HTML. With several runs, also the spread of their results.
+//! The report of a run, as text, JSON or HTML. A report of several runs also shows how their results vary.
 
 use std::path::Path;
 
@@ -20,7 +20,7 @@ pub struct Report {
     pub scenario: String,
     pub seed: u64,
     pub nodes: usize,
-    /// The links between the hosts, in words.
+    /// A description of the links between the hosts.
     pub links: String,
     pub skipped: Vec<String>,
     pub faults: usize,
@@ -31,16 +31,16 @@ pub struct Report {
     pub unknown: usize,
     pub write_p50_ms: f64,
     pub write_p99_ms: f64,
-    /// From the last fault or the last write until all nodes were equal.
+    /// The time until all nodes had the same data. It is measured from the last fault or the last write.
     pub equal_after_ms: Option<u64>,
     pub memory_mib_max: u64,
     /// The packets between nodes. Packets of clients are not counted.
     pub packets: Tally,
     pub verdicts: Vec<Verdict>,
-    /// Only in a scenario with a contest.
+    /// The measurements of the contest, if the scenario has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub contest: Option<Figures>,
-    /// Everything that happened, in order of time, for the page.
+    /// All events, sorted by time. The HTML report shows them.
     #[serde(skip)]
     pub entries: Vec<Entry>,
     /// The number of entries that were not kept.
@@ -88,7 +88,7 @@ impl Report {
         self.verdicts.iter().filter(|verdict| !verdict.wrong.is_empty())
     }
 
-    /// The text for the file at `path`: the page if it ends in `.html`, else JSON.
+    /// Renders the report as HTML if `path` ends in `.html`, and as JSON for any other path.
     pub fn for_file(&self, path: &Path, plan: &Plan) -> String {
         match path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("html")) {
             true => page(&format!("{} on real processes", self.scenario), &self.page_data(plan)),
@@ -96,7 +96,7 @@ impl Report {
         }
     }
 
-    /// The data of the page, in the simulator's form, with the lab's own results in `lab`.
+    /// The data for the HTML report, in the simulator's format. The extra field `lab` holds the lab's own results.
     fn page_data(&self, plan: &Plan) -> Json {
         let mut lab = json!(self);
         (lab["checks"], lab["left_out"]) = (lab["verdicts"].take(), lab["skipped"].take());
@@ -117,7 +117,7 @@ impl Report {
         })
     }
 
-    /// The line of one repeat.
+    /// Summarizes this run in one line.
     pub fn line(&self, number: u64) -> String {
         let wrong: Vec<_> = self.wrong().map(|verdict| verdict.oracle).collect();
         let verdict = if wrong.is_empty() { "ok".to_owned() } else { format!("FAILED: {}", wrong.join(", ")) };
@@ -148,7 +148,7 @@ impl Report {
     }
 }
 
-/// The results of all repeats.
+/// The results of all runs of a scenario.
 #[derive(Debug, Serialize)]
 pub struct Series {
     pub scenario: String,
@@ -157,7 +157,7 @@ pub struct Series {
     pub repeats: Vec<Report>,
 }
 
-/// The spread of one figure over the repeats that have it.
+/// The minimum, median and maximum of one measurement. Runs without this measurement are ignored.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Spread {
     pub figure: &'static str,

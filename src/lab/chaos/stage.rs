@@ -23,7 +23,7 @@ const SPLITS: &str = "a split is noticed";
 const DEATHS: &str = "no process ends by itself";
 const MEET_TIMEOUT: Duration = Duration::from_secs(30);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
-/// A node that does not answer in time counts as not equal.
+/// If a node does not answer within this time, the lab assumes that its data differs.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
@@ -35,11 +35,11 @@ pub struct Stage {
     join: Option<String>,
     stopped: OrderedSet<usize>,
     alarms: Vec<Alarm>,
-    /// The most memory that a node took, in KiB.
+    /// The highest memory use of any node, in KiB.
     pub memory_kib_max: u64,
 }
 
-/// A fault of a node, the oracle that found it, and the time.
+/// A problem that an oracle found on a node.
 #[derive(Debug)]
 struct Alarm {
     oracle: &'static str,
@@ -104,7 +104,7 @@ impl Stage {
             Act::Kill(node) => self.kill(*node).await,
             Act::Start(node) | Act::Join(node) => self.start(*node).await?,
             Act::Keep(node) => {
-                // A copy of a running store would be inconsistent, so stop the node meanwhile.
+                // A copy of a running store would be inconsistent, so pause the node while copying.
                 self.signal(*node, Signal::STOP);
                 let (data, kept) = self.data_of(*node);
                 let copied = copy(&data, &kept);
@@ -127,7 +127,8 @@ impl Stage {
                 let removed = fs::remove_dir_all(&data);
                 removed.map_err(|error| Error::Failed(format!("cannot remove {}: {error}", data.display())))?;
                 let other = self.running().find_map(|(_, process)| process.ready.listen.first().cloned());
-                // The cluster refuses the new host until it has noticed that the old one of the same name is down.
+                // The new host has the same name as the old one. So the cluster must first notice that the old host is
+                // down.
                 let process = until("the new host joins", JOIN_TIMEOUT, async || {
                     Ok(Process::start(&self.plan, *node, other.as_deref()).await.ok())
                 });
@@ -164,7 +165,7 @@ impl Stage {
         (self.plan.dir.join(name), self.plan.dir.join(format!("{name}-kept")))
     }
 
-    /// The nodes that run and are not stopped.
+    /// The nodes that are running and not paused.
     pub fn running(&self) -> impl Iterator<Item = (usize, &Process)> {
         let nodes = self.nodes.iter().enumerate().filter_map(|(node, process)| Some((node, process.as_ref()?)));
         nodes.filter(|(node, _)| !self.stopped.contains(node))
@@ -196,7 +197,7 @@ impl Stage {
         equal.await.is_ok()
     }
 
-    /// Records processes that ended by themselves, and the memory of the others.
+    /// Records which processes have exited unexpectedly. Also updates the peak memory use.
     pub fn check_processes(&mut self) {
         for (node, process) in self.nodes.iter_mut().enumerate() {
             let Some(process) = process else { continue };
@@ -219,7 +220,7 @@ impl Stage {
         vec![judge(SPLITS, steps), judge(DEATHS, nodes), Verdict::new("nothing panics", nodes, self.panics())]
     }
 
-    /// The alarms of the run that began at `start`, for its page.
+    /// Converts the alarms to entries for the HTML report. `start` is the start time of the run.
     pub fn alarms(&self, start: Instant) -> impl Iterator<Item = Entry> {
         self.alarms.iter().map(move |Alarm { at, node, text, .. }| {
             let at_us = at.saturating_duration_since(start).as_micros() as u64;

@@ -1,8 +1,9 @@
 //! The rules of the switch between the hosts: it drops a frame, or delivers it at a certain time.
 //!
-//! Delays, jitter, bounded rates, losses, cuts, doubled and overtaken frames are all decided here. So a cut also drops
-//! the frames that are on their way, and every change takes effect at once. The kernel would need two mechanisms for
-//! this, and many kernels cannot delay packets. The delay of a pair is the same that the simulator draws from the seed.
+//! This module applies all network effects: delay, jitter, rate limits, loss, cuts, duplication and reordering. So a
+//! cut also drops the frames in flight, and every change takes effect at once. In the kernel, these effects would need
+//! two separate mechanisms, and many kernels cannot delay packets. For a given seed, each pair of hosts has the same
+//! delay as in the simulator.
 //!
 //! Nothing here reads a clock or a device. [`super::wire`] does.
 
@@ -15,25 +16,25 @@ use crate::sim::network::Network;
 use crate::sim::rng::Rng;
 use crate::sim::scenario::Network as Settings;
 
-/// The most bytes on the way from one host to another: a path of 80 ms at 50 MB/s. Further frames are dropped, as a
-/// network card does, and the sender's stream slows down.
+/// The maximum number of bytes in flight from one host to another. It is enough for 50 MB/s with a delay of 80 ms. Like
+/// a network card, the switch drops any further frames, so the sender slows down.
 const LANE_BYTES_MAX: usize = 4 << 20;
-/// The longest wait for a link of bounded rate. A frame that would wait longer is dropped, as a router with a full
-/// queue does.
+/// The maximum time that a frame waits for a rate-limited link. Like a router with a full queue, the switch drops a
+/// frame that would wait longer.
 const TURN_US_MAX: u64 = 500_000;
-/// The least and the most extra delay of an overtaken or doubled frame, in µs, as in the simulator.
+/// The range of the extra delay for a reordered or duplicated frame, in µs. The simulator uses the same range.
 const LATE_US: (u64, u64) = (100, 40_000);
-/// An Ethernet header: destination, source and type. Shorter frames are dropped.
+/// The size of an Ethernet header: destination, source and type. Shorter frames are dropped.
 const HEADER_BYTES: usize = 14;
 
 /// Counts the frames between hosts.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize)]
 pub struct Tally {
     pub passed: u64,
-    /// Dropped by a cut, including the frames that were on their way.
+    /// The frames that a cut dropped, including frames that were already in flight.
     pub cut: u64,
     pub lost: u64,
-    /// Dropped because too many bytes were on the way.
+    /// The frames that were dropped because too many bytes were in flight.
     pub overflowed: u64,
     pub doubled: u64,
     pub overtaken: u64,
@@ -51,7 +52,7 @@ struct Frame {
 struct Lane {
     /// The time when the last frame is due. The next frame is never due earlier.
     last_us: u64,
-    /// A link of bounded rate is busy with earlier frames until then.
+    /// The time at which a rate-limited link finishes sending the earlier frames.
     busy_until_us: u64,
     bytes: usize,
 }
@@ -59,7 +60,7 @@ struct Lane {
 #[derive(Debug)]
 pub struct Switch {
     hosts: usize,
-    /// Its faults are the cuts, the packet loss and the delay factor.
+    /// The network settings and the current faults: cuts, packet loss and the delay factor.
     pub network: Network,
     rng: Rng,
     lanes: OrderedMap<(usize, usize), Lane>,
@@ -70,7 +71,7 @@ pub struct Switch {
 }
 
 impl Switch {
-    /// Ports 0 to `hosts` - 1 are hosts. Clients use port `hosts`, which has no faults.
+    /// The hosts use the ports `0..hosts`. Clients use port `hosts`, which has no faults.
     pub fn new(settings: Settings, seed: u64, hosts: usize) -> Self {
         Self {
             hosts,
@@ -198,14 +199,14 @@ mod tests {
         u32::from_be_bytes(frame[HEADER_BYTES..HEADER_BYTES + 4].try_into().unwrap())
     }
 
-    /// Sends frames at one time: from, to and number of each.
+    /// Sends all frames at `at_us`. Each frame is given as `(from, to, number)`.
     fn send(switch: &mut Switch, at_us: u64, frames: &[(usize, usize, u32)]) {
         for (from, to, number) in frames {
             switch.handle_frame(*from, &frame(Switch::address_of(*to), *number), at_us);
         }
     }
 
-    /// The frames that come out up to `until_us`: time, port and number.
+    /// Takes all frames that are due by `until_us`. Returns `(time, port, number)` for each frame.
     fn drain(switch: &mut Switch, until_us: u64) -> Vec<(u64, usize, u32)> {
         let mut out = Vec::new();
         while let Some(due_us) = switch.next_due_us().filter(|due_us| *due_us <= until_us) {
@@ -287,7 +288,7 @@ mod tests {
         assert_eq!(drain(&mut switch, 0), [(0, 0, 1), (0, 2, 1), (0, OUTSIDE, 1)]);
         switch.handle_frame(1, &frame([0x02, 0, 0, 0, 0, 2], 2), 0);
         send(&mut switch, 0, &[(1, OUTSIDE + 1, 3)]);
-        // Too short.
+        // This frame is too short.
         switch.handle_frame(1, &[0xff; HEADER_BYTES - 1], 0);
         assert_eq!(drain(&mut switch, u64::MAX), []);
     }

@@ -1,4 +1,4 @@
-//! The faults of a scenario as steps in real time, and a list of the faults that a real machine cannot have.
+//! Converts the faults of a scenario to steps in real time. Also lists the faults that the lab cannot inject.
 
 use crate::ordered::OrderedSet;
 
@@ -8,7 +8,7 @@ use crate::sim::trace::{Entry, What};
 use crate::sim::workload::Kind;
 use crate::sim::{Plan, Scenario};
 
-/// Pairs of hosts, each for one direction.
+/// Directed pairs of hosts: `(from, to)`.
 type Pairs = Vec<(usize, usize)>;
 
 /// An action on the hosts.
@@ -21,7 +21,7 @@ pub enum Act {
     Lose(f64),
     /// Multiplies the delays.
     Slow(f64),
-    /// Stops the process without ending it.
+    /// Pauses the process.
     Stop(usize),
     Continue(usize),
     Kill(usize),
@@ -45,7 +45,7 @@ pub enum Act {
 pub enum Part {
     Begins,
     Ends,
-    /// The whole fault.
+    /// The fault begins and ends in this step.
     Happens,
     /// A preparation or a check.
     Auxiliary,
@@ -58,7 +58,7 @@ pub struct Step {
     pub part: Part,
     /// The node that the fault hits, or node 0 if the fault names none.
     pub node: usize,
-    /// The fault it belongs to, in words.
+    /// A description of the fault that this step belongs to.
     pub says: String,
 }
 
@@ -102,7 +102,7 @@ pub fn entry(at_us: u64, node: usize, what: What, text: impl Into<String>) -> En
 pub struct Timeline {
     /// The steps, sorted by time.
     pub steps: Vec<Step>,
-    /// The links between the hosts, in words.
+    /// A description of the links between the hosts.
     pub network: String,
     /// The parts of the scenario that are left out, with the reasons.
     pub skipped: Vec<String>,
@@ -115,7 +115,8 @@ pub struct Timeline {
 /// Nodes must notice a cut that lasts this long.
 const NOTICED_MS: u64 = 4_000;
 
-/// The shortest period of a flapping link, ms. Between two changes, a step that acts on a process can take a few ms.
+/// The shortest period of a flapping link, in ms. It leaves time for other steps between two changes of the link. A
+/// step that acts on a process can take a few ms.
 const FLAP_MS_MIN: u64 = 100;
 
 const CLOCKS: &str = "clocks: all processes use the clock of this machine";
@@ -218,7 +219,7 @@ impl Timeline {
         }
     }
 
-    /// The cuts of a fault in the network: the begin and the end of each, and the pairs of hosts.
+    /// Returns the cuts that a network fault causes, each as `(start, end, pairs of hosts)`.
     fn cuts(&self, fault: &Fault, at: u64, heal: u64) -> Vec<(u64, u64, Pairs)> {
         let (node, nodes) = (fault.node.unwrap_or(0), self.hosts);
         let pairs = |apart: &dyn Fn(usize, usize) -> bool| -> Pairs {
@@ -269,7 +270,7 @@ impl Timeline {
         self.during(fault, (at_ms, Act::Cut(pairs.clone())), (heal_ms, Act::Heal(pairs)));
     }
 
-    /// A fault that begins and ends.
+    /// Adds two steps: one begins the fault, and the other ends it.
     fn during(&mut self, fault: &Fault, begin: (u64, Act), end: (u64, Act)) {
         let (node, says) = (fault.node.unwrap_or(0), fault.to_string());
         self.step(begin.0, begin.1, Part::Begins, node, &says);

@@ -1,4 +1,5 @@
-//! The oracles over HTTP. They compare the answers that clients got with the documents of all nodes at the end.
+//! The oracles that check documents. At the end of a run, they read the documents of all nodes over HTTP. They compare
+//! these documents with the answers that clients got.
 
 use crate::ordered::OrderedMap;
 
@@ -18,9 +19,9 @@ use crate::terminal::exit::Error;
 #[derive(Debug, Clone, Serialize)]
 pub struct Verdict {
     pub oracle: &'static str,
-    /// The number of things that it checked.
+    /// The number of items that the oracle checked.
     pub checked: usize,
-    /// The findings. Empty if the oracle holds.
+    /// The findings. The list is empty if the check passed.
     pub wrong: Vec<String>,
 }
 
@@ -38,7 +39,7 @@ impl Verdict {
     }
 }
 
-/// The documents of some collections: their fields, by id.
+/// The fields of each document, by collection and document id.
 type StoredDocuments = OrderedMap<&'static str, OrderedMap<String, Value>>;
 
 async fn held(client: &Client) -> Result<StoredDocuments, client::Error> {
@@ -112,7 +113,8 @@ fn removal(history: &History, held: &StoredDocuments) -> Verdict {
     Verdict::new("removed documents stay removed", removed.count(), back.collect())
 }
 
-/// Checks that each counter is the sum of its increments. Increments that are not surely durable may be missing.
+/// Checks that each counter is the sum of its increments. An increment may be missing if its durability was not
+/// guaranteed.
 fn sums(history: &History, held: &StoredDocuments, timeline: &Timeline) -> Verdict {
     let mut wrong = Vec::new();
     for (document, increments) in &history.increments {

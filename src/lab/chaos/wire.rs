@@ -18,14 +18,14 @@ use crate::lab::chaos::switch::Switch;
 use crate::ordered::OrderedMap;
 use crate::terminal::exit::Error;
 
-/// The thread checks at least this often if it must end.
+/// The maximum time between two checks of the stop flag.
 const SLEEP_MAX: Duration = Duration::from_millis(50);
-/// Frames read from one device before the others have their turn.
+/// The maximum number of frames to read from one device before moving to the next device.
 const BURST_FRAMES_MAX: usize = 64;
-/// Frames have 1,500 bytes and a header.
+/// The size of the read buffer. A frame has a header and up to 1,500 bytes of data.
 const FRAME_BYTES_MAX: usize = 4 << 10;
 
-/// Makes a device in this process's namespace. Dropping it removes the device.
+/// Makes a device in this process's namespace. Dropping the returned `Tap` removes the device.
 pub fn device(name: &str) -> Result<Tap, Error> {
     let failed = |error: std::io::Error| Error::Failed(format!("cannot make the network device {name}: {error}"));
     let mut tap = Interface::new(name).and_then(Tap::new_named).map_err(failed)?;
@@ -41,7 +41,7 @@ pub struct Wire {
 }
 
 impl Wire {
-    /// Switches frames until the result is dropped. The index of a device is its port.
+    /// Starts a thread that forwards frames until the `Wire` is dropped. The index of a device is its port.
     pub fn start(devices: Vec<Tap>, switch: Switch) -> Result<Self, Error> {
         let (switch, stop) = (Arc::new(Mutex::new(switch)), Arc::new(AtomicBool::new(false)));
         let (of_thread, told) = (switch.clone(), stop.clone());
@@ -68,7 +68,7 @@ impl Drop for Wire {
 fn carry(devices: Vec<Tap>, switch: &Mutex<Switch>, stop: &AtomicBool) {
     let begin = Instant::now();
     let now_us = || begin.elapsed().as_micros() as u64;
-    // A device gives only errors once its namespace is removed. It is then dropped.
+    // After its namespace is removed, a device returns only errors. The loop drops such a device.
     let mut devices: OrderedMap<usize, Tap> = devices.into_iter().enumerate().collect();
     let mut buffer = [0; FRAME_BYTES_MAX];
     while !stop.load(Ordering::Relaxed) {
@@ -91,7 +91,7 @@ fn carry(devices: Vec<Tap>, switch: &Mutex<Switch>, stop: &AtomicBool) {
     }
 }
 
-/// The ports with a frame or an error. Waits at most `sleep` for one.
+/// Returns the ports that have a frame or an error. If there are none, it waits up to `sleep`.
 fn awake(devices: &OrderedMap<usize, Tap>, sleep: Duration) -> Vec<usize> {
     let mut fds: Vec<_> = devices.values().map(|device| PollFd::new(device, PollFlags::IN)).collect();
     let timeout = Timespec { tv_sec: 0, tv_nsec: i64::from(sleep.subsec_nanos()) };

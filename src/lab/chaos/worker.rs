@@ -1,8 +1,8 @@
-//! A worker of a contest, as a process of its own. It gets a lock or a VM over HTTP, renews the lease, and writes to
-//! the fence until it must stop. Only the lab starts it.
+//! A worker process that takes part in a contest. It gets a lock or a VM over HTTP, renews the lease, and writes to the
+//! fence until it must stop. Only the lab starts it.
 //!
-//! The worker checks its lease, pauses, and then writes. If the lab stops the worker during this pause, the worker
-//! later writes without knowing that its lease has ended.
+//! The worker checks its lease, sleeps, and then writes. The lab can pause the process during this sleep. When the
+//! worker resumes, it writes without knowing that its lease has ended.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,9 +27,9 @@ const OUTPUT: Output = Output { json: false };
 pub const WRITE_PAUSE: Duration = Duration::from_millis(200);
 /// The pause before a failed request is repeated.
 const AGAIN: Duration = Duration::from_millis(100);
-/// The longest wait of one request. The next one continues the wait.
+/// The maximum time that one request waits for the grant. After a timeout, the worker sends the request again.
 const WAIT_MS: u64 = 20_000;
-/// The worker reads the lab's clock this many times, and uses the answer with the least delay.
+/// The number of times that the worker reads the lab's clock. It uses the answer with the least delay.
 const CLOCK_QUESTIONS: usize = 8;
 
 /// Run a worker of a contest (started by `folkmoot chaos`)
@@ -38,10 +38,10 @@ pub struct WorkerArgs {
     /// The worker's number
     #[arg(long)]
     worker: usize,
-    /// The node that it asks
+    /// The API address of the worker's node
     #[arg(long)]
     api: String,
-    /// The lock or VM that it wants: locks/NAME or vms/ID/run, as in the API
+    /// The lock or VM that the worker wants: locks/NAME or vms/ID/run, as in the API
     #[arg(long)]
     thing: String,
     #[arg(long)]
@@ -74,7 +74,7 @@ async fn work(args: WorkerArgs) -> Result<(), client::Error> {
     while !keeper.is_finished() {
         sleep(WRITE_PAUSE).await;
         if !claim.say(Message::Write { token }).await? {
-            // A worker that was stopped learns of its loss here.
+            // A worker that was paused learns here that it has lost the lease.
             claim.tell(token).await?;
             break;
         }
@@ -84,7 +84,7 @@ async fn work(args: WorkerArgs) -> Result<(), client::Error> {
     std::future::pending().await
 }
 
-/// The part that the answers for locks and for VMs have in common.
+/// The common part of a lock grant and a VM grant.
 #[derive(Deserialize)]
 struct Token {
     token: u64,
@@ -112,12 +112,12 @@ impl Claim {
         self.node.call(method, &format!("/v1/{}", self.args.thing), &body).await
     }
 
-    /// Waits for the grant. Gives the token, and the time from which this worker counts the lease.
+    /// Waits for the grant. Returns the token and the time that this worker treats as the start of the lease.
     async fn get(&self) -> Result<(u64, Instant), client::Error> {
         let mut body = json!({ "lease_ms": self.args.lease_ms, "wait_ms": WAIT_MS });
         body[if self.is_vm() { "worker" } else { "holder" }] = format!("w{}", self.args.worker).into();
         if !self.is_vm() {
-            // All repeats have the same request id, so a lost answer never leads to a second grant.
+            // All attempts have the same request id, so a lost answer never leads to a second grant.
             body["request"] = format!("{:016x}{:016x}", std::process::id(), self.args.worker).into();
         }
         // A repeated request can get the first grant, whose lease began with the first request.
@@ -137,10 +137,10 @@ impl Claim {
         }
     }
 
-    /// Renews the lease until it is lost or about to end, and then reports this to the fence.
+    /// Renews the lease until it is lost or about to end. Then tells the fence that the worker stops.
     async fn keep(self: Arc<Self>, token: u64, mut asked: Instant) -> Result<(), client::Error> {
-        // After a long wait, the worker does not know when its lease began. So it renews at once, and counts from this
-        // renewal.
+        // After a long wait, the worker does not know when its lease began. So it renews at once, and measures the
+        // lease from this renewal.
         if asked.elapsed() > self.lease() / 2 {
             asked = Instant::now();
             self.renew(token, asked).await?;
@@ -170,7 +170,7 @@ impl Claim {
         }
     }
 
-    /// Renews the lease. It counts from `asked`, the time before the request.
+    /// Renews the lease. The new lease starts at `asked`, the time just before the request.
     async fn renew(&self, token: u64, asked: Instant) -> Result<(), client::Error> {
         self.say(Message::Renews { token, at_us: self.us(asked) }).await?;
         let _: Token = self.ask(Method::PUT, json!({ "token": token })).await?;
@@ -196,7 +196,7 @@ impl Claim {
         at.saturating_duration_since(self.begin).as_micros() as u64
     }
 
-    /// Sends a message to the fence. Gives `false` if the fence refuses a write.
+    /// Sends a message to the fence. Returns `false` if the fence refuses a write.
     async fn say(&self, message: Message) -> Result<bool, client::Error> {
         self.fence.call(Method::POST, &format!("/workers/{}", self.args.worker), &message).await
     }

@@ -25,8 +25,8 @@ async fn read_all(clients: &[Client], path: &str) -> Result<Vec<Value>, Error> {
 const FIELD: &str = "power_state";
 const RULE: &str = "stopped wins";
 
-/// Lists one of the conflicts of the split, resolves it by a policy, finds it in the ledger, and restores the overruled
-/// value. Each step uses another node, to show that every node can do it.
+/// Resolves a conflict with a policy, finds the decision in the ledger, and restores the overruled value. Each step
+/// uses a different node, to show that any node can handle conflicts.
 pub async fn settle_conflict(cluster: &LocalCluster) -> Result<Vec<Check>, Error> {
     let clients = cluster.clients();
     let mut checks = Vec::new();
@@ -55,7 +55,7 @@ pub async fn settle_conflict(cluster: &LocalCluster) -> Result<Vec<Check>, Error
     Ok(checks)
 }
 
-/// The conflict as each node lists it. Null for a node that does not list it.
+/// Reads the conflict from each node. The value is `null` for a node that does not list the conflict.
 async fn list(clients: &[Client]) -> Result<Vec<Value>, Error> {
     let is_it = |item: &&Value| item["document"] == CONTESTED && item["field"] == FIELD;
     let found = |page: Value| page["items"].as_array().into_iter().flatten().find(is_it).cloned().unwrap_or_default();
@@ -82,7 +82,7 @@ fn decided(listed: &[Value], id: &str) -> Check {
     Check::on_each(claim, listed, holds)
 }
 
-/// Checks both values in oak's ledger, and gives the dot of "paused".
+/// Checks that oak's ledger contains both values. Also returns the dot of the value "paused".
 async fn remembered(oak: &Client) -> Result<(Check, Value), Error> {
     let ledger: Value = oak.read(&format!("/v1/ledger?document={CONTESTED}&limit=1000")).await?;
     let items = || ledger["items"].as_array().into_iter().flatten().filter(|item| item["field"] == FIELD);
@@ -99,13 +99,13 @@ async fn remembered(oak: &Client) -> Result<(Check, Value), Error> {
     Ok((Check::on_each(claim, &[json!([paused, stopped])], holds), dot))
 }
 
-/// Nodes notice a silent cut within two seconds. So elm learns before this lease ends that it cannot renew.
+/// Nodes notice a silent cut within two seconds. The lease is longer, so elm still holds it when a renewal is refused.
 const LEASE: Duration = Duration::from_secs(4);
 const TAKEN_TIMEOUT: Duration = Duration::from_secs(20);
 const VM: &str = "web";
 
-/// elm runs a VM and is cut off. Before its lease ends, elm learns that it cannot renew. After the end of the lease,
-/// oak takes over the VM. When the network heals, all nodes see the VM on two hosts until elm stops it.
+/// The node elm runs a VM and is cut off. Before its lease ends, elm learns that it cannot renew. After the end of the
+/// lease, oak takes over the VM. When the network heals, all nodes see the VM on two hosts until elm stops it.
 pub async fn move_vm(cluster: &LocalCluster) -> Result<Vec<Check>, Error> {
     let clients = cluster.clients();
     let (oak, elm) = (&clients[OAK], &clients[ELM]);
@@ -142,13 +142,13 @@ pub async fn move_vm(cluster: &LocalCluster) -> Result<Vec<Check>, Error> {
     Ok(checks)
 }
 
-/// Lets a worker run the VM, and gives its token.
+/// Lets a worker run the VM, and returns the fencing token.
 async fn run(client: &Client, worker: &str, wait: Duration) -> Result<u64, Error> {
     let (lease_ms, wait_ms) = (LEASE.as_millis() as u64, wait.as_millis() as u64);
     Ok(client.vms().run(VM, &VmRunRequest { worker: worker.to_owned(), lease_ms, wait_ms }).await?.token)
 }
 
-/// Renews until a renewal is refused because there is no quorum. Gives the time of the refusal.
+/// Keeps renewing the lease until the node refuses because it has no quorum. Returns the time of the refusal.
 async fn refused(client: &Client, token: u64) -> Result<Instant, Error> {
     until("elm's renewal is refused", TAKEN_TIMEOUT, async || match client.vms().renew(VM, token).await {
         Err(error) if error.status() == Some(503) => Ok(Some(Instant::now())),

@@ -9,12 +9,12 @@ use crate::lab::demo::script;
 use crate::lab::documents;
 use crate::terminal::exit::Error;
 
-/// Asks every node for what the demo wrote, and compares it with the script.
+/// Reads the demo's documents from every node, and compares them with the expected values.
 pub async fn all(clients: &[Client]) -> Result<Vec<Check>, Error> {
     Ok(judge(&try_join_all(clients.iter().map(holding)).await?))
 }
 
-/// Reads the values that the script wrote from one node.
+/// Asks one node for the values that the script wrote.
 async fn holding(client: &Client) -> Result<Value, Error> {
     let (vms, tasks) = (documents::read(client, "vms").await?, documents::read(client, "tasks").await?);
     let read = async |document: &str| client.read::<Value>(&format!("/v1/docs/{document}")).await;
@@ -40,7 +40,7 @@ fn sorted<'a>(words: impl Iterator<Item = &'a Value>) -> Vec<&'a str> {
     words
 }
 
-/// The expected value of each part, and the claim that it proves.
+/// Lists each check as `(key, expected value, text for the report)`.
 fn expected() -> [(&'static str, Value, String); 6] {
     let (vms, requests) = (script::VMS - 1, script::REQUESTS);
     let tasks = script::TASKS_TOGETHER + script::TASKS_WEST + script::TASKS_EAST;

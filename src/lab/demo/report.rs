@@ -1,4 +1,4 @@
-//! The report of the demo, and its checks. The text is printed step by step, the JSON at the end.
+//! The report of the demo, and its checks. The text is printed step by step. The JSON is printed at the end.
 
 use serde::Serialize;
 use serde_json::{Map, Value, json};
@@ -22,7 +22,7 @@ impl Check {
         Self { claim, held, found: Vec::new() }
     }
 
-    /// A claim about what each of the nodes shows.
+    /// Checks a claim on all nodes. `shown` contains one value for each node.
     pub fn on_each(claim: String, shown: &[Value], holds: impl Fn(&Value) -> bool) -> Self {
         let wrong = shown.iter().zip(NAMES).filter(|(shown, _)| !holds(shown));
         let found: Vec<String> = wrong.map(|(shown, name)| format!("{name}: {shown}")).collect();
@@ -42,7 +42,7 @@ impl Report {
         Self { output, figures: Map::new(), held: true }
     }
 
-    /// Adds figures to the JSON, and prints lines of the text. With `--json` the lines are messages on stderr.
+    /// Adds `figures` to the JSON report, and prints `lines`. With `--json`, the lines go to stderr.
     pub fn tell(&mut self, figures: Value, lines: String) -> Result<(), Error> {
         if let Value::Object(figures) = figures {
             self.figures.extend(figures);
@@ -64,7 +64,7 @@ impl Report {
         self.tell(json!({ name: checks }), lines)
     }
 
-    /// Ends the report. Gives `true` if all checks held.
+    /// Ends the report. Returns `true` if all checks passed.
     pub fn end(&mut self, total_s: f64) -> Result<bool, Error> {
         let end = if self.held { "All checks passed" } else { "Some checks FAILED" };
         self.tell(json!({ "total_s": total_s }), format!("\n{end}. The demo took {total_s:.1} s."))?;

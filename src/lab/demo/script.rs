@@ -15,7 +15,7 @@ pub const OAK: usize = 0;
 pub const ASH: usize = 1;
 pub const ELM: usize = 2;
 
-/// Writes at one node.
+/// A group of writes that the demo sends to one node.
 #[derive(Debug, Clone)]
 pub struct Step {
     pub node: usize,
@@ -70,7 +70,7 @@ pub const CONTESTED: &str = "vms/vm-07";
 const CONTESTED_TOO: &str = "vms/vm-12";
 const DELETED: &str = "vms/vm-21";
 
-/// Increments the counter, `times` times.
+/// A step that increments the counter. `times` is the number of increments.
 fn count(node: usize, by: i64, times: u64) -> Step {
     let words = match times {
         1 => format!("{TOTALS} requests +{by}"),
@@ -92,7 +92,7 @@ pub fn together() -> Vec<Step> {
         let fields = json!({ "power_state": "running", "note": "new", "labels": ["eu", "old"] });
         put(&format!("vms/vm-{n:02}"), fields)
     };
-    // An undeclared array is one value. The labels need to merge element by element.
+    // Without a schema, an array merges as a single value. The labels need to merge element by element.
     let schema = json!({ "fields": { "labels": { "type": "orset" } } });
     vec![
         Step::new(OAK, "the labels of VMs are a set", Request::Schema(schema)),

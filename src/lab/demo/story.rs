@@ -1,4 +1,4 @@
-//! Plays the demo on three real processes.
+//! Runs the demo on three real processes.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -20,8 +20,8 @@ use crate::terminal::signals::{Signals, stopped};
 /// Start three nodes, split their network, and watch them heal.
 ///
 /// The command starts three nodes in a temporary directory, and writes to all of them. It cuts one node off, writes
-/// conflicting values on both sides, and reconnects them. Then it reports the result of each conflict. This takes about
-/// 10 s. The exit code is 0 if all nodes end with the same state and all checks pass.
+/// conflicting values on both sides, and reconnects the node. Then it reports the result of each conflict. The demo
+/// takes about 10 s. The exit code is 0 if all nodes end with the same state and all checks pass.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -96,7 +96,7 @@ async fn play(args: &DemoArgs, dir: PathBuf, output: Output) -> Result<(LocalClu
     Ok((cluster, held))
 }
 
-/// Waits until all nodes are connected, and every node has the figures of every host.
+/// Waits until all nodes are connected, and every node has the metrics of every host.
 async fn meet(cluster: &LocalCluster, begin: Instant, report: &mut Report) -> Result<(), Error> {
     cluster.wait_joined(START_TIMEOUT).await?;
     let (mut nodes, mut lines) = (Vec::new(), String::new());
@@ -114,7 +114,7 @@ async fn meet(cluster: &LocalCluster, begin: Instant, report: &mut Report) -> Re
     report.tell(json!({ "nodes": nodes, "start_ms": start_ms }), text)
 }
 
-/// Waits until this node has the figures of a host, and returns them.
+/// Waits until this node has the metrics of a host, and returns them.
 async fn figures_of(client: &Client, name: &str) -> Result<Map<String, Value>, Error> {
     let path = format!("/v1/docs/workers/{name}");
     until("a host's figures", START_TIMEOUT, async || match client.read::<Document>(&path).await {
@@ -125,7 +125,7 @@ async fn figures_of(client: &Client, name: &str) -> Result<Map<String, Value>, E
     .await
 }
 
-/// The most important figures of a host on one line.
+/// Formats the most important metrics of a host on one line.
 fn in_words(figures: &Map<String, Value>) -> String {
     let number = |key: &str| figures.get(key).and_then(Value::as_f64);
     let mut words = Vec::new();
@@ -149,12 +149,12 @@ async fn write_together(cluster: &LocalCluster, report: &mut Report) -> Result<(
     report.tell(json!({ "together": act }), lines)
 }
 
-/// Hybrid clocks count milliseconds, and order concurrent writes of the same millisecond by replica. The demo needs the
-/// later write to win.
+/// The pause between two steps. It ensures that the later write wins. Hybrid clocks count milliseconds, so concurrent
+/// writes within one millisecond would be ordered by replica instead.
 const STEP_PAUSE: Duration = Duration::from_millis(5);
 
-/// Plays steps one after the other, and waits until the nodes that can reach each other are equal. Returns the JSON for
-/// the report, and the views of the nodes.
+/// Runs the steps in order, and waits until the connected nodes have the same data. Returns the JSON for the report,
+/// and the views of the nodes.
 async fn write(
     cluster: &LocalCluster,
     steps: &[Step],
@@ -246,7 +246,7 @@ fn millis(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1e3
 }
 
-/// Milliseconds of the report in words.
+/// Formats a duration that is given in milliseconds.
 fn ms(figure: &Value) -> String {
     match figure.as_f64().unwrap_or(0.0) {
         ms if ms < 1_000.0 => format!("{ms:.0} ms"),

@@ -1,4 +1,5 @@
-//! Sends a plan to the nodes over several lanes, waits until all nodes are equal, and compares them with the trace.
+//! Sends the planned writes to the nodes, and waits until all nodes have the same data. Then compares this data with
+//! the trace.
 
 use std::fs::File;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -29,13 +30,13 @@ use crate::terminal::output::{Block, Output};
 /// (running_tasks). The creation, scheduling and deletion of a task become writes to pods/ID, in this order. A deletion
 /// only sets `state`.
 ///
-/// A trace does not name the machine of a task. So a task goes to the first worker, in the order of ids, that has
-/// enough free CPU and memory, and enough GPUs with enough free capacity. If no worker fits, the task becomes
+/// A trace does not name the machine of a task. So the command tries the workers in the order of their ids. A task goes
+/// to the first worker with enough free CPU, memory and GPU capacity. If no worker fits, the task becomes
 /// `unplaceable`. A task that was never scheduled stays `pending` until it is deleted. If tasks end and start at the
 /// same time, the ended ones free their capacity first.
 ///
-/// At the end, all nodes must have the same digests, and the counts of each node must match the trace. Otherwise the
-/// exit code is 1.
+/// At the end, all nodes must have the same digests, and the counts of each node must match the trace. If either check
+/// fails, the exit code is 1.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -63,7 +64,7 @@ pub struct TraceFiles {
     tasks: PathBuf,
 }
 
-/// Writers for each node, each with its share of the documents.
+/// The number of concurrent writers (lanes) per node. Each lane writes a different set of documents.
 const LANES_PER_NODE: usize = 4;
 const EQUAL_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -122,7 +123,7 @@ impl TraceFiles {
         Ok(Plan::new(workers, trace::tasks(&name(&self.tasks), open(&self.tasks)?)?))
     }
 
-    /// The trace as the writes of simulated clients. Each step is one transaction.
+    /// Converts the trace to writes for simulated clients. Each step is one transaction.
     pub fn recording(workers: PathBuf, tasks: PathBuf) -> Result<Recording, Error> {
         let step = |writes: Vec<Write>| writes.into_iter().map(|write| (write.address, write.write)).collect();
         Ok(Recording(Self { workers, tasks }.plan()?.steps.into_iter().map(step).collect()))

@@ -16,15 +16,15 @@ use crate::lab::replay::plan::Write;
 use crate::ordered::OrderedMap;
 use crate::terminal::exit::Error;
 
-/// The most writes in a batch. They share one fsync and one round trip. With about 300 bytes each, the batch is far
-/// below a node's limit.
+/// The maximum number of writes in a batch. They share one fsync and one round trip. A write has about 300 bytes, so
+/// the batch stays far below a node's size limit.
 const BATCH_WRITES_MAX: usize = 100;
-/// The most writes that a lane looks through to fill a batch.
+/// The maximum number of waiting writes that a lane examines to fill a batch.
 const WAITING_MAX: usize = 400;
 const TRIES_MAX: u32 = 10;
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// A worker's counters. A task that starts or ends there increments one of them.
+/// A worker's counters. They count the tasks that have started and finished on the worker.
 const COUNTERS: [&str; 2] = ["tasks_started", "tasks_finished"];
 
 /// The writes and batches that a lane has sent.
@@ -81,8 +81,8 @@ impl Lane {
         }
     }
 
-    /// True if a batch without an answer was applied. A batch is atomic, so it is enough to read the counters of one
-    /// worker in it.
+    /// Checks if the node applied a batch whose outcome is unknown. A batch is atomic, so it is enough to check the
+    /// counters of one worker.
     async fn arrived(&self, batch: &[Write]) -> Result<bool, Error> {
         // A batch without counters may be repeated: it sets the same values again.
         let Some(Write { address, counted, .. }) = batch.iter().find(|write| write.counted > 0) else {
@@ -120,11 +120,11 @@ impl Lane {
 
 /// Takes the next batch from the waiting writes, the oldest first.
 ///
-/// A batch contains each document once: later edits of the document are joined to the first. If a write cannot be
-/// joined, it waits, and all later writes of that document wait behind it.
+/// A batch contains at most one write per document. Later edits of the document are merged into that write. A write
+/// that cannot be merged waits for a later batch. All later writes of the same document also wait.
 fn cut(waiting: &mut Vec<Write>, writes_max: usize) -> Vec<Write> {
     let mut batch: Vec<Write> = Vec::new();
-    // The place of each document in the batch. `None` if a write of it has to wait.
+    // The index of each document in the batch, or `None` if a write to the document has to wait.
     let mut places: OrderedMap<Address, Option<usize>> = OrderedMap::new();
     for write in std::mem::take(waiting) {
         match places.get(&write.address) {
@@ -168,7 +168,8 @@ mod tests {
     use crate::lab::replay::plan::Plan;
     use crate::lab::replay::trace::{Task, Worker};
 
-    /// A node with one worker's counter. The first batch gets no good answer; `applies` says whether it is applied.
+    /// A fake node that stores one worker's counter. It answers the first batch with a timeout error. If `applies` is
+    /// true, it still applies that batch.
     #[derive(Debug, Default)]
     struct Flaky {
         applies: bool,
@@ -194,7 +195,7 @@ mod tests {
         json!({ "fields": { "tasks_started": flaky.lock().unwrap().started } }).to_string()
     }
 
-    /// Places three tasks in one batch. Returns the tasks that the node counted, and the number of batches that it got.
+    /// Places three tasks in one batch. Returns the node's task counter and the number of batches that it received.
     async fn place_three(node: Flaky) -> Result<(u64, u32), Error> {
         let flaky = Arc::new(Mutex::new(node));
         let router = Router::new().route("/v1/batch", post(batch)).route("/v1/docs/workers/w", get(worker));

@@ -1,7 +1,7 @@
 //! `folkmoot replay`: feeds a cluster trace to a cluster.
 //!
-//! `trace` reads the files, `plan` decides which worker runs which task and turns the events into writes, `lane` sends
-//! them, `drive` runs the lanes, and `verdict` compares what the nodes hold at the end with the plan.
+//! `trace` reads the files. `plan` assigns tasks to workers, and turns the events into writes. `lane` sends the writes,
+//! and `drive` runs the lanes. At the end, `verdict` compares the data of the nodes with the plan.
 
 mod drive;
 mod lane;

@@ -1,7 +1,7 @@
-//! A trace as writes in time order, with the worker that runs each task.
+//! Converts a trace to writes in time order, and chooses a worker for each task.
 //!
-//! [`ReplayArgs`](super::ReplayArgs) explains how a worker is chosen for a task. A task that needs half a GPU gets it
-//! from one GPU, never a quarter of each of two GPUs.
+//! [`ReplayArgs`](super::ReplayArgs) explains how a worker is chosen for a task. A share of a GPU is never split across
+//! several GPUs.
 
 use serde_json::{Value, json};
 
@@ -12,15 +12,15 @@ use crate::lab::replay::trace::{Task, Worker};
 /// A trace and its writes.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// In the order of ids.
+    /// The workers, sorted by id.
     pub workers: Vec<Worker>,
     pub tasks: Vec<Task>,
-    /// The writes of every worker, then of every event in time order. Each step is one transaction.
+    /// The first steps create the workers. The events of the tasks follow in time order. Each step is one transaction.
     pub steps: Vec<Vec<Write>>,
     pub counts: Counts,
 }
 
-/// A write to one document. Every document has one writer, its lane, so its writes keep the order of the plan.
+/// A write to one document. Only one lane writes each document, so the writes of a document keep their planned order.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Write {
     pub address: Address,
@@ -50,7 +50,7 @@ pub struct Counts {
 struct Free {
     cpu_milli: u64,
     memory_mib: u64,
-    /// Thousandths of each GPU.
+    /// The free capacity of each GPU, in thousandths.
     gpus: Vec<u64>,
 }
 
@@ -120,7 +120,8 @@ impl Free {
         Self { cpu_milli: worker.cpu_milli, memory_mib: worker.memory_mib, gpus }
     }
 
-    /// Takes what the task needs, the lowest GPUs first, or takes nothing.
+    /// Reserves capacity for the task, and returns the indexes of the chosen GPUs. Lower indexes are preferred. If the
+    /// task does not fit, nothing is reserved.
     fn take(&mut self, task: &Task) -> Option<Vec<usize>> {
         let wanted = usize::try_from(task.gpus).ok()?;
         let fitting = self.gpus.iter().enumerate().filter(|(_, free)| **free >= task.gpu_milli);
@@ -179,7 +180,7 @@ impl Write {
     }
 }
 
-/// The writes when a task is scheduled: on this worker, or on none if no worker has room.
+/// The writes that schedule a task. `worker` is `None` if no worker has enough free capacity.
 fn scheduled(task: &Task, worker: Option<&Worker>, at: u64) -> Vec<Write> {
     let Some(worker) = worker else {
         return vec![set(task, vec![("state", json!("unplaceable")), ("scheduled_at", json!(at))])];
@@ -188,7 +189,7 @@ fn scheduled(task: &Task, worker: Option<&Worker>, at: u64) -> Vec<Write> {
     vec![set(task, fields), count(worker, "tasks_started", task, |field, value| Edit::Add { field, value })]
 }
 
-/// The writes when a task is deleted. `worker` ran the task, if any did.
+/// The writes that mark a task as deleted. `worker` is `None` if the task never ran.
 fn deleted(task: &Task, worker: Option<&Worker>, at: u64) -> Vec<Write> {
     let mut fields = vec![("state", json!("deleted")), ("deleted_at", json!(at))];
     fields.extend(task.phase.iter().map(|phase| ("phase", json!(phase))));
@@ -224,7 +225,7 @@ mod tests {
         Task { gpus, gpu_milli, ..task(id, 1, 0, Some(scheduled), deleted) }
     }
 
-    /// A step in words: the task, its new state, and the worker if one is touched.
+    /// Describes a step: the task, its new state, and its worker, if any.
     fn words(step: &[Write]) -> String {
         let state = match &step[0].write {
             document::Write::Put(fields) => &fields["state"],
@@ -280,7 +281,7 @@ mod tests {
     #[test]
     fn a_share_of_a_gpu_comes_from_one_gpu() {
         let tasks = ["a", "b", "c"].into_iter().zip(1..).map(|(id, at)| on_gpus(id, 1, 600, at, None)).collect();
-        // 800 thousandths are free for c, but 400 on each of two GPUs.
+        // Task c needs 600 thousandths of one GPU, but each of the two GPUs has only 400 left.
         check(vec![worker("w", 1_000, 2)], tasks, ["a running w", "b running w", "c unplaceable"]);
     }
 

@@ -1,4 +1,4 @@
-//! Reads the two files of a trace, in the columns of the openb traces. Errors name the file, the line and the column.
+//! Reads the two files of a trace in the openb CSV format. Errors name the file, the line and the column.
 
 use std::fmt::Display;
 use std::io::Read;
@@ -24,7 +24,7 @@ pub struct Worker {
     pub gpu_model: Option<String>,
 }
 
-/// A task of the trace. Times are in the trace's own unit. An empty time means never.
+/// A task of the trace. Times are in the trace's own unit. An empty time means that the event never happened.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct Task {
     #[serde(rename = "name")]
@@ -33,7 +33,7 @@ pub struct Task {
     pub memory_mib: u64,
     #[serde(rename = "num_gpu")]
     pub gpus: u64,
-    /// How much the task takes of each of its GPUs, in thousandths.
+    /// The share of each GPU that the task uses, in thousandths.
     pub gpu_milli: u64,
     #[serde(rename = "creation_time")]
     pub created: u64,
@@ -70,7 +70,8 @@ pub fn tasks(file: &str, input: impl Read) -> Result<Vec<Task>, Error> {
     })
 }
 
-/// The plan keeps a number for each GPU of a worker. A value above this limit is a typing error.
+/// The maximum number of GPUs of a worker or task. A higher value is probably a typing error, and would make the plan
+/// use too much memory.
 const GPUS_MAX: u64 = 1_024;
 
 fn too_many(column: &'static str, gpus: u64) -> Option<Fault> {
@@ -78,7 +79,7 @@ fn too_many(column: &'static str, gpus: u64) -> Option<Fault> {
 }
 
 /// Reads all rows of a file that has `columns`. The first column has the ids. Each id must be unique in the file, and
-/// valid as the id of a document. `check` gives the id of a row, and its fault.
+/// valid as the id of a document. `check` returns the id of a row, and a `Fault` if the row is invalid.
 fn rows<T: DeserializeOwned>(
     file: &str,
     input: impl Read,

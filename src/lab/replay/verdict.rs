@@ -30,7 +30,7 @@ impl NodeCounts {
         Self { api, counts, tasks_started: started, tasks_finished: finished, running: started - finished }
     }
 
-    /// Counts the documents of the plan. The node may have others too.
+    /// Counts the planned documents that the node has. Other documents are ignored.
     pub async fn read(client: &Client, plan: &Plan) -> Result<Self, Error> {
         let mut held = Self { api: client.api().to_owned(), ..Self::default() };
         let workers = documents::read(client, "workers").await?;
@@ -58,7 +58,7 @@ impl NodeCounts {
         self.counts.finished += u64::from(deleted && placed);
     }
 
-    /// True if the documents, and the workers' counters and sets, are as the trace says.
+    /// True if all counts match the trace.
     pub fn agrees(&self, expected: &Self) -> bool {
         *self == Self { api: self.api.clone(), ..expected.clone() }
     }
@@ -66,7 +66,7 @@ impl NodeCounts {
 
 type Count = fn(&NodeCounts) -> u64;
 
-/// The expected counts, and those of each node.
+/// A table that shows the expected counts next to the counts of each node.
 pub fn table(expected: &NodeCounts, held: &[NodeCounts]) -> Table {
     let columns = || once(expected).chain(held);
     let mut table = Table::new(once("").chain(columns().map(|held| held.api.as_str())));

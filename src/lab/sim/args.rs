@@ -41,14 +41,15 @@ enum SimCommand {
     Mutants(crate::lab::sim::mutants::MutantsArgs),
 }
 
-/// A bug to plant, and the frequency of rare paths. Only a build with the feature `mutants` has these options.
+/// Options that plant a known bug or make rare code paths more likely. Only a build with the feature `mutants` has
+/// these options.
 #[derive(Debug, Clone, Args)]
 pub struct Planted {
     /// Plant this bug in every node
     #[cfg_attr(feature = "mutants", arg(long, value_name = "NAME", value_parser = mutant))]
     #[cfg_attr(not(feature = "mutants"), arg(skip))]
     mutant: Option<Mutant>,
-    /// How often to take rare paths, in 256ths
+    /// Take each rare code path with a probability of N/256
     #[cfg_attr(feature = "mutants", arg(long, value_name = "N", default_value_t = 0))]
     #[cfg_attr(not(feature = "mutants"), arg(skip))]
     rare: u8,
@@ -89,7 +90,7 @@ pub struct OneRun {
     pub planted: Planted,
 }
 
-/// The files of a cluster trace, for scenarios with `trace` in their mix.
+/// The files of a cluster trace, for scenarios with `trace` in their workload mix.
 #[derive(Debug, Clone, Args)]
 pub struct Recorded {
     /// The machines of a cluster trace, for scenarios that replay one
@@ -111,7 +112,7 @@ pub async fn sim(args: SimArgs, output: Output) -> Result<(), Error> {
     if let SimCommand::Run(run) = &args.command {
         tokio::spawn(many::stop_at_signal(Signals::listen()?, run.stop.clone(), output));
     }
-    // Simulations compute without a pause, so they must not run on the threads of async tasks.
+    // Simulations never yield, so they must not run on the threads of async tasks.
     let done = tokio::task::spawn_blocking(move || match args.command {
         SimCommand::Run(args) => many::run(&args, output),
         SimCommand::Replay(args) => one::replay(&args, output),

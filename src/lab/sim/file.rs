@@ -1,4 +1,4 @@
-//! Scenario files, and the seeds that ever failed.
+//! Reads scenario files and the list of seeds that have failed in the past.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use crate::sim::Scenario;
 use crate::sim::workload::Recording;
 use crate::terminal::exit::Error;
 
-/// A scenario and where it was read.
+/// A scenario and the path of its file.
 #[derive(Debug, Clone)]
 pub struct Read {
     pub path: PathBuf,
@@ -29,7 +29,7 @@ impl Read {
     }
 }
 
-/// Reads a scenario, or every scenario of a directory, in order of names.
+/// Reads a scenario, or every scenario of a directory, sorted by file name.
 pub fn read(path: &Path) -> Result<Vec<Read>, Error> {
     if !path.is_dir() {
         return Ok(vec![read_one(path)?]);
@@ -51,7 +51,8 @@ pub fn read_one(path: &Path) -> Result<Read, Error> {
     Ok(Read { path: path.to_owned(), scenario })
 }
 
-/// The seeds that ever failed in this scenario. `seeds.txt` beside it has a line `scenario seed` for each.
+/// The seeds for which this scenario has failed in the past. They are listed in `seeds.txt`, in the directory of the
+/// scenario. Each line has the form `scenario seed`.
 pub fn seeds_that_failed(read: &Read) -> Vec<u64> {
     let beside = read.path.parent().unwrap_or(Path::new(".")).join("seeds.txt");
     let text = fs::read_to_string(beside).unwrap_or_default();

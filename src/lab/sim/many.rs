@@ -1,4 +1,4 @@
-//! Many seeds: `sim run`.
+//! `folkmoot sim run`: runs scenarios with many seeds.
 
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -27,9 +27,9 @@ use crate::terminal::signals::{Signals, stopped};
 
 /// Run scenarios over many seeds
 ///
-/// Takes scenario files, or directories of them. Seeds that failed before run first: `seeds.txt` beside a scenario
-/// lists them. The exit code is 9 if an oracle found an error. Ctrl-C ends the run early, with a summary of the seeds
-/// that were run.
+/// Takes scenario files, or directories of them. The run starts with the seeds that have failed in the past. They are
+/// listed in `seeds.txt`, in the directory of the scenario. The exit code is 9 if an oracle found an error. Ctrl-C ends
+/// the run early, with a summary of the seeds that were run.
 #[derive(Debug, Clone, Args)]
 pub struct RunArgs {
     /// Scenarios, or directories of them
@@ -38,7 +38,7 @@ pub struct RunArgs {
     /// The first and the last seed to run, like 1..5000 [default: the seeds in the scenario]
     #[arg(long, value_name = "FIRST..LAST", value_parser = parse_seeds)]
     seeds: Option<RangeInclusive<u64>>,
-    /// Threads [default: one for each core]
+    /// The number of threads [default: one for each core]
     #[arg(long, value_name = "N")]
     jobs: Option<usize>,
     /// Continue with the next seeds until you press Ctrl-C or a seed fails
@@ -47,7 +47,7 @@ pub struct RunArgs {
     /// List the rare events that no seed reached, and exit with 1 if there are any
     #[arg(long)]
     probes: bool,
-    /// Print for each seed how fast writes spread and how many bytes that took
+    /// For each seed, print how fast writes spread and how many bytes the nodes sent
     #[arg(long)]
     figures: bool,
     /// Write the results as JUnit
@@ -62,7 +62,7 @@ pub struct RunArgs {
     pub stop: Arc<AtomicBool>,
 }
 
-/// The first Ctrl-C stops the run after the seeds that have begun. The second one ends the process.
+/// After the first Ctrl-C, the running seeds finish, but no new seed starts. The second Ctrl-C ends the process.
 pub async fn stop_at_signal(mut signals: Signals, stop: Arc<AtomicBool>, output: Output) {
     signals.end().await;
     stop.store(true, Ordering::Relaxed);
@@ -242,8 +242,8 @@ fn conclude(args: &RunArgs, sum: &Sum, seconds: f64, output: Output) -> Result<(
 /// wait until `take` has handled an outcome.
 const AHEAD_MAX: usize = 64;
 
-/// Runs `work` for each number of `range` on `jobs` threads, and gives `take` the results in order. Begins no further
-/// number after `stop`.
+/// Runs `work` for each number of `range` on `jobs` threads, and passes the results to `take` in order. No new work
+/// starts after `stop` is set.
 fn in_order<T: Send>(
     range: RangeInclusive<u64>,
     jobs: usize,

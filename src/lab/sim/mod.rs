@@ -1,7 +1,7 @@
 //! `folkmoot sim` runs, replays, shrinks and shows scenarios. The simulator itself is `crate::sim`, which has no I/O
-//! and no threads. Files, threads and output are here.
+//! and no threads. This module adds file access, threads and output.
 //!
-//! [`args`] names the commands, [`many`] runs seeds on threads, [`one`] runs a single seed, and [`file`](mod@file)
+//! [`args`] defines the commands, [`many`] runs seeds on threads, [`one`] runs a single seed, and [`file`](mod@file)
 //! reads scenarios.
 
 mod args;

@@ -14,11 +14,11 @@ use crate::terminal::output::Output;
 
 /// Check that the simulator finds each planted bug
 ///
-/// For each bug, runs seed 1 of every scenario, then seed 2 of every scenario, and so on. Prints a table. The exit code
-/// is 1 if a bug was not found.
+/// For each bug, the command runs seed 1 of every scenario, then seed 2 of every scenario, and so on. It prints the
+/// results as a table. The exit code is 1 if a bug was not found.
 #[derive(Debug, Clone, Args)]
 pub struct MutantsArgs {
-    /// Scenarios, or a directory of them
+    /// A scenario file, or a directory of scenario files
     #[arg(value_name = "SCENARIO.toml", default_value = "simulations")]
     scenarios: PathBuf,
     /// The first and the last seed to try

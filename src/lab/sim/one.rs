@@ -13,8 +13,8 @@ use crate::terminal::output::{Block, Output};
 
 /// Find the smallest scenario that still fails
 ///
-/// Writes a scenario without random parts (storm and swarm) that fails with the same seed, and prints the command that
-/// runs it.
+/// Writes a scenario that fails with the same seed, and prints the command to run it. The new scenario has no random
+/// parts (`storm` and `swarm`).
 #[derive(Debug, Clone, Args)]
 pub struct ShrinkArgs {
     #[command(flatten)]
@@ -29,12 +29,12 @@ pub struct ShrinkArgs {
 pub struct ReportArgs {
     #[command(flatten)]
     run: OneRun,
-    /// The page [default: SCENARIO-seed-N.html]
+    /// Write the page to this file [default: SCENARIO-seed-N.html]
     #[arg(long, value_name = "FILE.html")]
     out: Option<PathBuf>,
 }
 
-/// Fails if the run had a finding.
+/// Fails if an oracle found an error.
 fn end(finding: Option<Finding>) -> Result<(), Error> {
     finding.map_or(Ok(()), |finding| {
         let Finding { oracle, node, at_us, text } = finding;

@@ -24,7 +24,7 @@ fn targets(dials: Vec<Dial>) -> Vec<Target> {
     dials.into_iter().map(|dial| dial.target).collect()
 }
 
-/// Lets every attempt with peer 1 fail until `end`. Returns the times between the starts of attempts.
+/// Makes every attempt to dial peer 1 fail until `end`. Returns the times between the starts of attempts.
 fn gaps(planner: &mut Planner, end: u64) -> Vec<u64> {
     let (mut now, mut last, mut gaps) = (0, None, Vec::new());
     while now < end {

@@ -1,4 +1,4 @@
-//! The errors of settling, reopening and undoing conflicts.
+//! The errors of resolving, reopening and undoing conflicts.
 
 use super::super::write::WriteError;
 use crate::conflict::merge::SIDES_MAX;

@@ -14,7 +14,7 @@ use crate::document::Address;
 use crate::document::rule::Severity;
 use crate::history::ledger::{Entry, Outcome};
 
-/// Selects conflicts. By default all.
+/// Selects conflicts. The default filter selects all conflicts.
 #[derive(Debug, Clone, Default)]
 pub struct ConflictFilter {
     pub status: Option<Status>,
@@ -22,7 +22,7 @@ pub struct ConflictFilter {
     pub collection: Option<String>,
     /// The newest sibling must be at least this old, by this host's clock.
     pub older_than_ms: Option<u64>,
-    /// Only ids after this one.
+    /// Selects only conflicts whose id sorts after this id.
     pub after: Option<String>,
 }
 
@@ -40,14 +40,14 @@ impl ConflictFilter {
 }
 
 impl Node {
-    /// Waits up to `wait` until the list of conflicts reflects all rules, and returns true if it does. A new policy
-    /// applies to reads at once, but the list is updated in portions.
+    /// Waits until the list of conflicts reflects the current rules. Returns false if that takes longer than `wait`. A
+    /// new policy applies to reads at once, but the list is updated step by step.
     pub async fn judged(&self, wait: Duration) -> bool {
         let mut judging = self.inner.judging.subscribe();
         tokio::time::timeout(wait, judging.wait_for(|judging| !judging)).await.is_ok()
     }
 
-    /// Conflicts in order of ids, at most `limit`, and the id to continue after.
+    /// Returns at most `limit` conflicts, sorted by id. Also returns the cursor of the next page.
     pub fn conflicts(&self, filter: &ConflictFilter, limit: usize) -> (Vec<Conflict>, Option<String>) {
         let now_ms = self.now().wall_ms;
         let replica = self.inner.replica.read();
@@ -97,7 +97,8 @@ impl Node {
         asked.take(limit).map(item).collect()
     }
 
-    /// Explains why a conflict is not listed: how it ended according to `conflicts/<id>`, or that it is unknown.
+    /// Explains why a conflict is not listed. If the document `conflicts/<id>` exists, the error says how the conflict
+    /// ended. Without that document, the error says that the conflict is unknown.
     pub fn missing_conflict(&self, id: &str) -> ResolveError {
         let note = Address::new(COLLECTION, id).ok().and_then(|address| self.read(&address).document);
         match note.and_then(|shown| ended(&shown.view.fields)) {
@@ -117,13 +118,13 @@ impl Node {
         replica.policies().iter().map(named).collect()
     }
 
-    /// The number of rules in all other policies.
+    /// The number of rules in all policies except `policy`.
     pub fn rules_beside(&self, policy: &str) -> usize {
         self.inner.replica.read().policies().rules_beside(policy)
     }
 
-    /// The current conflicts that would get another rule, resolver, value or status if this policy applied first.
-    /// Returns at most `limit` of them after the id `after`.
+    /// Shows what would change if `policy` had the highest priority. Lists the current conflicts that would get a
+    /// different rule, resolver, value or status. `after` and `limit` select the page.
     pub fn preview(&self, policy: Policy, after: Option<&str>, limit: usize) -> PolicyPreview {
         let replica = self.inner.replica.read();
         let may_settle = |conflict: &&Conflict| {
@@ -134,7 +135,7 @@ impl Node {
             replica.policies().iter().map(|(name, version, _)| format!("{name}@{version}/")).collect();
         let mut changed = Vec::new();
         for (now, mut then) in replica.preview(policy) {
-            // An escalated conflict stays escalated if its rule in the previewed policy escalates, too.
+            // An escalated conflict stays escalated if the previewed policy also asks for escalation.
             if let (Some(to), Some(_)) = (now.escalated, then.escalate) {
                 then.escalate(to);
             }

@@ -1,9 +1,9 @@
-//! Lists, settles and undoes conflicts, for people. To settle a conflict, one transaction writes two documents: the new
-//! value as an ordinary write, and a *decision* in `conflicts/<id>`. The decision records who chose which value over
-//! which others.
+//! Lets people list conflicts, resolve them, and undo the result. To resolve a conflict, one transaction writes two
+//! documents. It writes the new value to the affected document, and a *decision* to `conflicts/<id>`. The decision
+//! records who decided, which value won, and which values lost.
 //!
-//! [`list`] shows the conflicts, the ledger and the effect of another policy. [`resolve`] settles and reopens
-//! conflicts, and restores overruled values. A `note` records each decision.
+//! [`list`] shows the conflicts, the ledger and the effect of another policy. [`resolve`] resolves and reopens
+//! conflicts, and restores overruled values. The module `note` defines the document that records a decision.
 
 pub mod error;
 pub mod list;

@@ -1,5 +1,5 @@
-//! The document `conflicts/<id>`, which records how a person settled a conflict. Any client can write such a document,
-//! so its content is checked, and errors show it shortened.
+//! The document `conflicts/<id>`, which records how a person resolved a conflict. Any client can write such a document.
+//! So the node checks the content, and shortens any value that it quotes in an error.
 
 use serde::Deserialize;
 use serde_json::{Map, Value as Json};
@@ -8,7 +8,7 @@ use super::super::write::{DocumentWrite, WriteBody};
 use super::COLLECTION;
 use crate::document::{Address, AddressError, Sibling};
 
-/// The record of how a person settled a conflict.
+/// The record of how a person resolved a conflict.
 #[derive(Deserialize)]
 pub(super) struct Decision {
     pub(super) status: String,
@@ -47,7 +47,7 @@ pub(super) fn ended(fields: &Map<String, Json>) -> Option<String> {
     }
 }
 
-/// The write of the record.
+/// Builds the write that stores `fields` in `conflicts/<id>`.
 pub(super) fn decided(id: &str, fields: Map<String, Json>) -> Result<DocumentWrite, AddressError> {
     Ok(DocumentWrite::new(Address::new(COLLECTION, id)?, WriteBody::Put(fields)))
 }

@@ -1,5 +1,5 @@
-//! Resolves conflicts, reopens resolved ones, and restores overruled values. Each of these changes only one register:
-//! the field, or the key of a map, that the conflict is about.
+//! Resolves conflicts, reopens resolved ones, and restores overruled values. Each operation changes only the register
+//! that has the conflict. A register is a field or one key of a map.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use crate::engine::{Now, Replica};
 pub enum Resolution {
     /// The value of the sibling with this dot.
     Choose(String),
-    /// Another value.
+    /// A value that the person supplies.
     Value(Json),
     With(Resolver),
 }
@@ -47,7 +47,7 @@ struct Overruled {
     conflict: Conflict,
     dot: String,
     value: Json,
-    /// The fields that the document `conflicts/<id>` keeps.
+    /// The fields to store in the document `conflicts/<id>`.
     note: Map<String, Json>,
 }
 
@@ -61,7 +61,7 @@ impl Node {
         preview: bool,
         durability: Durability,
     ) -> Result<Resolved, ResolveError> {
-        // Read everything under one lock. The etag must belong to the document that the siblings were chosen from.
+        // Read everything under one lock. The etag and the siblings must come from the same version of the document.
         let found = {
             let replica = self.inner.replica.read();
             replica.conflicts().get(id).cloned().map(|conflict| {
@@ -125,8 +125,9 @@ impl Node {
         Ok((receipt, conflict))
     }
 
-    /// Restores an overruled value by a new write. `id`: the id of a current or resolved conflict, or the dot of a
-    /// value in the ledger. `dot` selects a value of the conflict. It is optional if only one value was overruled.
+    /// Restores an overruled value by a new write. `id` is the id of a current or resolved conflict, or the dot of a
+    /// value in the ledger. The argument `dot` selects a value of the conflict. You can omit it if only one value was
+    /// overruled.
     pub async fn undo(
         &self,
         id: &str,
@@ -175,7 +176,8 @@ impl Node {
         let none = || ResolveError::NotDecided(id.to_owned());
         let address = Address::new(COLLECTION, id).map_err(|_| none())?;
         let fields = self.read(&address).document.map(|shown| shown.view.fields).ok_or_else(none)?;
-        // The document may record no decision, or only the undo of a single value, which has no siblings.
+        // Parsing fails if the document records no decision. For example, the undo of a ledger value leaves a document
+        // without siblings.
         let decision: Decision = serde_json::from_value(Json::Object(fields.clone())).map_err(|_| none())?;
         Ok(Decision { fields, ..decision })
     }
@@ -207,7 +209,7 @@ fn etag_of(replica: &Replica, name: &str) -> Option<String> {
     show(replica, name, replica.state().document(name)?, Now::default()).map(|shown| shown.etag)
 }
 
-/// The number of registers of a document that have siblings.
+/// Counts how many of the document's registers have siblings.
 pub(in super::super) fn contested(replica: &Replica, document: &str) -> usize {
     replica.conflicts().of(document).iter().filter(|conflict| !conflict.siblings.is_empty()).count()
 }
@@ -247,7 +249,7 @@ fn tried(replica: &Replica, conflict: &Conflict, resolver: Resolver) -> Verdict 
 }
 
 /// Returns an error if the conflict is the violation of a rule. A person can only resolve a conflict between values. To
-/// end a violation, change its documents.
+/// end a violation, change the documents that violate the rule.
 fn of_values(conflict: &Conflict) -> Result<(), ResolveError> {
     if !conflict.siblings.is_empty() {
         return Ok(());
@@ -271,7 +273,8 @@ fn sibling<'s>(siblings: &'s [Sibling], dot: &str) -> Result<&'s Sibling, Resolv
     siblings.iter().find(|sibling| sibling.dot == dot).ok_or_else(none)
 }
 
-/// The sibling with this dot. Without a dot, the only sibling that readers do not see.
+/// Returns the sibling with this dot. If `dot` is `None`, exactly one sibling must be overruled, and that sibling is
+/// returned.
 fn lost<'s>(siblings: &'s [Sibling], shown: Option<&Json>, dot: Option<&str>) -> Result<&'s Sibling, ResolveError> {
     if let Some(dot) = dot {
         return sibling(siblings, dot);

@@ -1,4 +1,4 @@
-//! Reports: an HTML page or JSON for one run, and JUnit XML for many.
+//! Formats reports. A single run is reported as HTML or JSON. A set of runs is reported as JUnit XML.
 
 mod html;
 mod json;

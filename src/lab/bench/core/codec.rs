@@ -11,7 +11,7 @@ use crate::engine::limits::GROUP_BYTES_MAX;
 use crate::engine::message::Message;
 use crate::lab::bench::figure::Target;
 
-/// Fields changed in each document, as many as a worker's report changes.
+/// The number of fields that change in each document. A worker's report changes the same number of fields.
 const FIELDS: usize = 4;
 
 /// Measures clocks of different sizes. Every slot is used.
@@ -62,12 +62,12 @@ pub fn ops(meter: &mut Meter) {
     meter.value(name, Target::AtMost(28.0), "B", beside);
 }
 
-/// Times `n` ops in frames of at most `count`.
+/// Measures the time for `n` ops. Each frame has at most `count` ops.
 fn in_frames(n: u64, count: usize, mut frame: impl FnMut(usize)) -> Duration {
     timed(|| (0..n).step_by(count).for_each(|done| frame((n - done).min(count as u64) as usize)))
 }
 
-/// Rewrites a cell that this replica wrote some time ago.
+/// Creates an op that overwrites an earlier write of the same replica.
 fn own_op<'a>(document: &'a str, key: &'a [u8], value: &'a [u8], seq: u64) -> OpRef<'a> {
     let at = HybridTime::from_ms(1_700_000_000_000 + seq / 8);
     let supersedes = Dots::from_slice(&[Dot::new(Slot(0), seq)]);

@@ -126,7 +126,8 @@ fn merge_one(meter: &mut Meter, name: &str, target: Target, base: &Json, sides: 
     meter.each(name, target, || merge(Some(black_box(base)), black_box(&sides), &rules, &|_| Ok(())));
 }
 
-/// Makes fields like those of a machine's document: half of them text, the others numbers.
+/// Creates an object that resembles the document of a machine. Half of its fields are texts, and the others are
+/// numbers.
 fn flat(fields: usize) -> Json {
     let value = |n: usize| if n.is_multiple_of(2) { json!(format!("value of field {n}")) } else { json!(n) };
     Json::Object((0..fields).map(|n| (format!("field_{n:02}"), value(n))).collect())

@@ -39,7 +39,7 @@ async fn on_disks(meter: &mut Meter) -> Result<()> {
     Ok(())
 }
 
-/// Durable writes in a second.
+/// Returns the number of durable writes per second.
 async fn durable_writes(kind: StoreKind, writers: usize) -> Result<f64> {
     let dir = tempfile::tempdir()?;
     let node = Node::builder().name("bench").data_dir(dir.path()).store(kind).start().await?;
@@ -70,12 +70,12 @@ fn million_cells() -> Vec<Arc<WriteBatch>> {
     let _ = replica.announce_self(&[], "", now());
     let now = now();
     disk.serve(&mut replica, now);
-    // Serve again 10 ms later: by then, the disk has stored the rows.
+    // Call `serve` again with a time 10 ms later, when the simulated disk has stored the rows.
     disk.serve(&mut replica, Now { mono_us: now.mono_us + 10_000, ..now });
     rows.try_iter().collect()
 }
 
-/// The seconds that a node needs to start.
+/// Returns the startup time of a node, in seconds.
 async fn restart(kind: StoreKind, rows: &[Arc<WriteBatch>]) -> Result<f64> {
     let dir = tempfile::tempdir()?;
     let mut store = store::open(dir.path(), kind)?;

@@ -21,7 +21,7 @@ pub fn memory(meter: &mut Meter) {
         meter.value(name, Target::AtMost(1_200.0), "B", bytes as f64 / DOCUMENTS as f64);
     };
     each("memory per document of 20 fields, as the node reports it", state.bytes() as u64);
-    // The process may use memory again that earlier groups freed, so it can grow by less than the state takes.
+    // The process may reuse memory that was freed earlier. So its growth can be smaller than the size of the state.
     if let (Some(before), Some(after)) = (before, after) {
         each("memory per document of 20 fields, as the process grows", after.saturating_sub(before));
     }

@@ -17,7 +17,7 @@ use crate::engine::{Config, Input, Limits, Loaded, Now, Output, Replica, Ticket}
 pub const CLUSTER: ClusterId = ClusterId([9; 16]);
 const START_MS: u64 = 1_700_000_000_000;
 
-/// A disk answers after this long: one fsync.
+/// The response time of the simulated disk. It stands for one fsync.
 const DISK_US: u64 = 1_000;
 
 pub fn document(n: usize) -> String {
@@ -33,7 +33,7 @@ pub fn field(n: usize) -> String {
     format!("field_{n:02}")
 }
 
-/// A small text, a different one for each `n`.
+/// Returns a short text that is different for each `n`.
 pub fn value(n: usize) -> Vec<u8> {
     Value::Str(format!("running-{n:06}")).encode()
 }
@@ -47,8 +47,8 @@ pub fn origin() -> ReplicaId {
     ReplicaId { node: node(200), incarnation: Incarnation([1; 16]) }
 }
 
-/// A state with this many documents, with this many fields each. The sequence numbers continue from document to
-/// document: first the existence cell, then the fields.
+/// Creates a state with `documents` documents. Each document has `fields` fields. All ops have consecutive seqs. In
+/// each document, the existence cell comes first, and the fields follow.
 pub fn state(documents: usize, fields: usize) -> State {
     let mut state = State::default();
     let Some(slot) = state.intern(origin()) else { return state };
@@ -96,7 +96,7 @@ pub fn replica(n: u8, state: State) -> Replica {
     Replica::new(config, keys, loaded, now())
 }
 
-/// The present time, in the form that a replica gets it.
+/// Returns the current time in the form that a replica expects.
 pub fn now() -> Now {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     let mono_us = 1_000_000 + START.elapsed().as_micros() as u64;
@@ -120,7 +120,7 @@ impl Default for Disk {
 }
 
 impl Disk {
-    /// A disk whose rows go to the caller.
+    /// Creates a disk, and a channel that receives the stored rows.
     pub fn keeping() -> (Self, mpsc::Receiver<Arc<WriteBatch>>) {
         let (rows, kept) = mpsc::channel();
         (Self { asked: None, rows }, kept)

@@ -41,8 +41,8 @@ pub fn catch_up(meter: &mut Meter) {
     meter.value("… bytes sent in total, with the greeting", Target::None, "B", pair.bytes as f64);
 }
 
-/// Overwrites `differ` cells on one replica, spread evenly over the documents, and connects the two replicas. Returns
-/// the milliseconds, the bytes sent, and the stored size of the changed cells (name, key and entries).
+/// Overwrites `differ` cells on one replica, and then connects the two replicas. The cells are spread evenly over the
+/// documents. Returns the catch-up time in ms, the bytes sent, and the stored size of the changed cells.
 fn heal(cells: usize, differ: usize) -> (f64, f64, f64) {
     let documents = cells / FIELDS;
     let mut pair = Pair::apart(documents, FIELDS);
@@ -63,9 +63,9 @@ fn heal(cells: usize, differ: usize) -> (f64, f64, f64) {
 
 const CONTESTED: usize = 10_000;
 
-/// Two replicas write the same field of every document while they are apart. Measures the time until both have listed
-/// and resolved all conflicts, and the time to overwrite them. For comparison, also measures two replicas that wrote
-/// different fields.
+/// Two disconnected replicas write the same field of every document, and then reconnect. Measures the time until both
+/// have listed and resolved all conflicts. Also measures the time to overwrite the conflicting values. For comparison,
+/// another run writes different fields, which causes no conflicts.
 pub fn conflicts(meter: &mut Meter) {
     let runs: Vec<[f64; 3]> = (0..RUNS).map(|_| [meeting(1).0, meeting(0).0, meeting(0).1]).collect();
     let of = |at: usize| median(runs.iter().map(|run| run[at]).collect());
@@ -77,8 +77,9 @@ pub fn conflicts(meter: &mut Meter) {
     meter.value("… overwrite them until no node lists a conflict", Target::None, "conflicts/s", rate(written_over));
 }
 
-/// Returns two times in ms: to catch up and find the conflicts, and to overwrite them. The first side writes field 0,
-/// and the second writes field `apart`. So there are conflicts only if `apart` is 0.
+/// Returns two durations in ms. The first covers the catch-up and the conflict detection. The second covers overwriting
+/// the conflicts. Side 0 writes field 0, and side 1 writes the field with the index `apart`. So there are conflicts
+/// only if `apart` is 0.
 fn meeting(apart: usize) -> (f64, f64) {
     let mut pair = Pair::apart(CONTESTED, 4);
     let write_all = |pair: &mut Pair, side: usize, to: usize, value: &str| {
@@ -126,7 +127,7 @@ impl Pair {
         pair
     }
 
-    /// Opens a link, and exchanges messages until both are silent.
+    /// Opens a link, and delivers messages until neither replica has more to send.
     pub fn meet(&mut self) {
         self.links += 1;
         let now = now();
@@ -152,7 +153,7 @@ impl Pair {
         self.collect(side);
     }
 
-    /// Lets both replicas check the waiting documents for conflicts. Replicas do that between inputs.
+    /// Sends ticks until both replicas have checked all changed documents for conflicts.
     pub fn judge(&mut self) {
         for side in [0, 1] {
             while self.replicas[side].conflicts().is_behind() {

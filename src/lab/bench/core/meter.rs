@@ -1,4 +1,5 @@
-//! Measures the time of a case: the median of a few batches, after a warm-up. Batches are long enough to time exactly.
+//! Measures the time of a benchmark case. After a warm-up, the case runs in a few batches, and the result is the
+//! median. Each batch is long enough for an accurate measurement.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};
@@ -26,12 +27,12 @@ impl Meter {
         Self { batches, batch_min: Duration::from_millis(batch_ms), output, group: "", figures: Vec::new() }
     }
 
-    /// Measures a case that can be repeated at will, in nanoseconds.
+    /// Measures a case that can be repeated without preparation. The result is in nanoseconds.
     pub fn each<T>(&mut self, name: impl Into<String>, target: Target, mut run: impl FnMut() -> T) {
         self.time(name, target, |n| timed(|| (0..n).for_each(|_| drop(black_box(run())))));
     }
 
-    /// Measures a case whose inputs are prepared before. `prepare` gets the number of the input in its batch.
+    /// Measures a case whose inputs are prepared in advance. `prepare` gets the index of the input in its batch.
     pub fn over<I, T>(
         &mut self,
         name: impl Into<String>,
@@ -45,7 +46,8 @@ impl Meter {
         });
     }
 
-    /// Measures a case that times itself: `run(n)` does it `n` times, and gives the time without the preparation.
+    /// Measures a case that has its own timer. `run(n)` runs the case `n` times. It returns the elapsed time, excluding
+    /// any preparation.
     pub fn time(&mut self, name: impl Into<String>, target: Target, mut run: impl FnMut(u64) -> Duration) {
         // Double the batch until it takes long enough. This is also the warm-up.
         let mut len = 1;
@@ -57,7 +59,7 @@ impl Meter {
         self.add(Figure { samples, ..Figure::once(name, median(times), "ns") }.with_target(target));
     }
 
-    /// Adds a figure that was measured as a whole: bytes, or one long run.
+    /// Adds a figure that the caller has measured, such as a size or the time of one long run.
     pub fn value(&mut self, name: impl Into<String>, target: Target, unit: &'static str, value: f64) {
         self.add(Figure::once(name, value, unit).with_target(target));
     }

@@ -1,6 +1,7 @@
-//! The cost of the core, in this process.
+//! Measures the speed and the memory use of the core in this process.
 //!
-//! `meter` measures, `fixture` builds states and replicas of the size wanted. The other files have the cases.
+//! `meter` takes the measurements. `fixture` builds states and replicas of a given size. The other files contain the
+//! benchmark cases.
 
 mod audit;
 mod codec;
@@ -20,7 +21,8 @@ type Measure = fn(&mut Meter);
 
 /// Each group builds its own fixtures, and drops them at its end.
 const GROUPS: [(&str, Measure); 12] = [
-    // This group must be first. The process would reuse memory that earlier groups freed, and would not grow.
+    // This group must be first, because it measures how much the process grows. After other groups, the process would
+    // reuse the memory that they freed.
     ("memory", documents::memory),
     ("clock", codec::clocks),
     ("codec", codec::ops),

@@ -1,5 +1,5 @@
-//! Measures the time to apply an op of another node to a state of a million cells: directly, and as a message to a
-//! replica. Also measures changes of a set.
+//! Measures the time to apply a remote op to a state with a million cells. The op is either applied directly, or sent
+//! to a replica as a message. This module also measures changes of a set.
 
 use std::time::{Duration, Instant};
 
@@ -33,7 +33,7 @@ pub fn measure(meter: &mut Meter) {
 struct Writer {
     slot: Slot,
     seq: u64,
-    /// The live dot of each cell. New ops supersede it, like the ops of a correct node.
+    /// The current dot of each cell. A new op supersedes this dot, as it would on a real node.
     live: Vec<Dot>,
     rng: Rng,
     keys: Vec<Vec<u8>>,
@@ -41,14 +41,14 @@ struct Writer {
 
 impl Writer {
     fn new(slot: Slot, documents: usize) -> Self {
-        // The fixture numbers the dots of each document one after the other: first its existence, then its fields.
+        // The fixture uses consecutive dots. In each document, the existence cell comes first, and the fields follow.
         let dot = |cell: usize| Dot::new(Slot(0), (cell + cell / FIELDS + 2) as u64);
         let live = (0..documents * FIELDS).map(dot).collect();
         let keys = (0..FIELDS).map(field_key).collect();
         Self { slot, seq: 0, live, rng: Rng::default(), keys }
     }
 
-    /// The ops of a batch, at most `count`. The batch is full when it reaches `bytes_max`.
+    /// Generates the ops of one batch. Stops after `count` ops, or when their size reaches `bytes_max`.
     fn ops(&mut self, count: usize, bytes_max: usize) -> (u64, usize, Vec<u8>) {
         let first = self.seq + 1;
         let mut ops = OpWriter::new(self.slot, OwnSlots);
@@ -69,11 +69,11 @@ impl Writer {
         (first, (self.seq + 1 - first) as usize, ops.into_bytes())
     }
 
-    /// A message of at most `count` ops, and of at most a full frame.
+    /// Builds a message with `count` ops, or with fewer if the frame is full.
     fn frame(&mut self, count: usize) -> Vec<u8> {
         let (first, count, ops) = self.ops(count, GROUP_BYTES_MAX);
-        // The signature can be empty. A node applies a batch from its origin before the signature is checked, and this
-        // measurement ignores the request for the check.
+        // The signature can be empty. If a batch comes directly from its author, a node applies the batch first and
+        // checks the signature later. This measurement never runs that check.
         let batch = Batch { replica: self.slot, first, count, signature: [0; 64], ops: &ops };
         Message::Batch { batch, prompt: false }.encode()
     }
@@ -164,7 +164,7 @@ fn apply_messages(meter: &mut Meter) {
     assert_eq!(replica.tally().ops_applied, applied + 1, "no duplicate was applied");
 }
 
-/// Adds and removes one element of a set of a thousand.
+/// Measures adding and removing one element in a set of 1,000 elements.
 fn change_set(meter: &mut Meter) {
     const ELEMENTS: usize = 1_000;
     let mut set = Set::new();

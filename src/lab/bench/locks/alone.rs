@@ -1,4 +1,4 @@
-//! Measurements that etcd has no equivalent for: votes, claims of tasks, and splits.
+//! Measures votes, task claims and partitions. These measurements have no equivalent in etcd.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use crate::lab::processes::{LocalCluster, wait_for_voters};
 use crate::ordered::OrderedMap;
 use crate::terminal::exit::Error;
 
-/// A measurement that takes longer has failed.
+/// The time limit of one measurement.
 const LIMIT: Duration = Duration::from_secs(30);
 
 /// Measures one round.
@@ -45,7 +45,8 @@ pub async fn declare_votes(cluster: &LocalCluster) -> Result<(), Error> {
     cluster.wait_equal(LIMIT).await.map(drop)
 }
 
-/// Cuts the first node off, lets both sides write the same documents, and waits until votes have resolved them.
+/// Creates conflicts: cuts the first node off, and writes the same documents on both sides. Then reconnects the node,
+/// and measures how long the voters take to resolve the conflicts.
 async fn voted(cluster: &LocalCluster, round: u64) -> Result<Vec<Figure>, Error> {
     let clients = cluster.clients();
     let paths: Vec<String> = (0..DISPUTES).map(|n| format!("/v1/docs/{VOTED}/{round}-{n}")).collect();
@@ -70,8 +71,8 @@ async fn voted(cluster: &LocalCluster, round: u64) -> Result<Vec<Figure>, Error>
     Ok(if after_seen.is_empty() { vec![heal] } else { vec![seen, heal] })
 }
 
-/// Waits until every document shows the outcome without siblings. Returns the times since both values could be read at
-/// the first node, and the times since the network healed.
+/// Waits until every document shows the result of the vote and has no siblings. Returns two lists of waiting times. In
+/// the first list, a time starts when the node first shows both values. In the second list, it starts at `healed`.
 async fn watch(client: &Client, paths: Vec<String>, healed: Instant) -> Result<(Vec<Duration>, Vec<Duration>), Error> {
     let (mut after_seen, mut after_heal) = (Vec::new(), Vec::new());
     let mut waiting: OrderedMap<String, Option<Instant>> = paths.into_iter().map(|path| (path, None)).collect();
@@ -98,9 +99,10 @@ async fn watch(client: &Client, paths: Vec<String>, healed: Instant) -> Result<(
     Ok((after_seen, after_heal))
 }
 
-/// Tasks made in one transaction.
+/// The number of tasks that one transaction creates.
 const BATCH_LEN: usize = 500;
-/// Tasks to create for each second of the measurement. Workers complete fewer, so the queue never runs empty.
+/// The number of tasks to create for each second of the measurement. The workers complete fewer tasks per second, so
+/// the queue is never empty.
 const TASKS_PER_S: u64 = 2_000;
 
 /// The rate at which workers claim and complete the tasks of one queue. The workers are spread over the nodes.
@@ -132,11 +134,12 @@ async fn work(client: &Client, queue: &str, worker: u64, until: Instant) -> Resu
     Ok(done)
 }
 
-/// Measures the time until the smaller side of a split learns that it has no quorum. Either the connections are cut, so
-/// that both ends notice it. Or the larger side falls silent, and its connections stay open.
+/// Measures the time until the minority side of a partition learns that it has no quorum. If `silent` is false, the
+/// connections are cut, and both sides notice the cut. If `silent` is true, the majority's processes are paused, and
+/// their connections stay open.
 async fn told(cluster: &LocalCluster, silent: bool) -> Result<Duration, Error> {
     let nodes = cluster.processes.len();
-    // The largest minority, and the other nodes.
+    // `few` is the largest possible minority. `many` contains the other nodes.
     let (few, many): (Vec<usize>, Vec<usize>) = (0..nodes).partition(|index| *index < nodes.div_ceil(2) - 1);
     let signal = |signal| many.iter().for_each(|index| cluster.processes[*index].signal(signal));
     let start = Instant::now();
@@ -161,7 +164,7 @@ async fn refused(client: &Client, start: Instant) -> Result<Duration, Error> {
         let path = format!("/v1/locks/cut-{}", start.elapsed().as_nanos());
         match client.post(&path, json!({ "holder": "bench", "lease_ms": 1_000 })).await {
             Err(error) if error.status() == Some(503) => return Ok(start.elapsed()),
-            // With 504, the node asked the voters before it knew of the cut.
+            // Status 504 is expected. It means that the node asked the voters before it noticed the partition.
             Err(error) if error.status() != Some(504) => return Err(error.into()),
             _ => {}
         }

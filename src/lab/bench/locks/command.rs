@@ -1,4 +1,4 @@
-//! Runs the rounds. Each round measures everything once, this program and etcd in turn.
+//! Runs the rounds. Each round takes every measurement once. Folkmoot and etcd take turns.
 
 use std::time::Duration;
 
@@ -15,12 +15,12 @@ use crate::lab::processes::{until_signal, wait_for_voters};
 use crate::terminal::exit::Error;
 use crate::terminal::output::Output;
 
-/// Compare the speed of locks with etcd.
+/// Compare the speed of locks in Folkmoot and in etcd.
 ///
-/// Starts clusters of 3 and 5 nodes, and clusters of etcd of the same size if it is installed (Debian: `etcd-server`).
-/// All have their data on one disk, and get the same requests over HTTP in turn. The requests to etcd go to its leader.
-/// The requests to this program go to its first node. In this program, a majority writes each renewal to disk. In etcd,
-/// only the leader remembers it, in memory.
+/// Starts Folkmoot clusters of 3 and 5 nodes. If etcd is installed (Debian: `etcd-server`), also starts etcd clusters
+/// of the same sizes. All clusters use the same disk, and get the same HTTP requests in turn. Requests to etcd go to
+/// its leader. Requests to Folkmoot go to its first node. In Folkmoot, a majority of the voters writes each lease
+/// renewal to disk. In etcd, a renewal is stored only in the leader's memory.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -57,7 +57,7 @@ pub async fn locks(args: &LocksArgs, output: Output) -> Result<(), Error> {
 
 async fn measure(args: &LocksArgs, count: u64, beside: bool, output: Output) -> Result<Rounds, Error> {
     let mut rounds = Rounds::default();
-    // For each round: the number of samples of a time, and the seconds for a rate.
+    // In each round, a latency is measured `samples` times, and a rate is measured for `length` seconds.
     let (samples, length) = if args.quick { (50, 1) } else { (300, 3) };
     let length = Duration::from_secs(length);
     for nodes in args.nodes.iter().copied().map(usize::from) {

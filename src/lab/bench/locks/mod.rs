@@ -1,7 +1,8 @@
-//! `folkmoot bench locks`: compares the time of a quorum's decision with one sync of the same disk, and with etcd.
+//! `folkmoot bench locks`: measures how long a quorum takes to decide. The result is compared with etcd, and with the
+//! time of one disk sync.
 //!
-//! `service` makes the same requests to this program and to etcd, which it starts. `speed` measures both, and a sync of
-//! the disk. `alone` measures this program alone. `command` runs the rounds, and `rows` computes their medians.
+//! `service` starts etcd, and sends the same requests to Folkmoot and to etcd. `speed` measures both systems and the
+//! disk. `alone` measures only Folkmoot. `command` runs the rounds, and `rows` computes their medians.
 
 mod alone;
 mod command;

@@ -1,4 +1,4 @@
-//! The medians of all rounds, one line for each service that was measured.
+//! Computes the medians over all rounds. Each figure gets one row per service.
 
 use serde::Serialize;
 
@@ -12,26 +12,26 @@ pub struct Row {
     /// The number of voters.
     pub nodes: usize,
     pub service: &'static str,
-    /// The median over all rounds. If times were measured, each round gives its own median.
+    /// The median over all rounds. For a latency, this is the median of the rounds' medians.
     pub value: f64,
     pub unit: &'static str,
-    /// The median over all rounds of each round's 99th percentile.
+    /// Each round has a 99th percentile. This is the median of these percentiles.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub p99: Option<f64>,
     pub samples: u64,
     /// The median time, divided by the median time of one sync of the disk.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub of_sync: Option<f64>,
-    /// The time that this program takes, divided by the time that this service takes.
+    /// The time that Folkmoot takes, divided by the time that the service of this row takes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub folkmoot_takes: Option<f64>,
 }
 
-/// The figures of all rounds, with their voters and services.
+/// The figures of all rounds. Each entry has the number of voters, the name of the service, and the figure.
 #[derive(Debug, Default)]
 pub struct Rounds(Vec<(usize, &'static str, Figure)>);
 
-/// The service name in the row for the sync of the disk.
+/// The service name that the table shows for the disk sync.
 pub const DISK: &str = "disk";
 pub const OURS: &str = "folkmoot";
 pub const SYNC: &str = "4 KiB written and synced";
@@ -47,7 +47,8 @@ impl Rounds {
         self.0.iter().filter(is_it).map(|(_, _, figure)| figure)
     }
 
-    /// Makes a row for each measurement. The rows of one figure are grouped, in the order of the first round.
+    /// Makes a row for each measurement. Rows of the same figure are adjacent. The figures keep the order in which they
+    /// were first measured.
     pub fn rows(&self) -> Vec<Row> {
         let mut rows: Vec<Row> = Vec::new();
         for (nodes, service, Figure { name, unit, p99, .. }) in &self.0 {
@@ -67,7 +68,7 @@ impl Rounds {
                 unit,
                 p99: p99.map(|_| median(self.of(*nodes, service, name).filter_map(|figure| figure.p99).collect())),
                 samples: self.of(*nodes, service, name).map(|figure| figure.samples).sum(),
-                // Only requests for locks are compared with a sync. A vote also waits for other things than disks.
+                // Only lock requests are compared with a disk sync. The time of a vote includes other delays.
                 of_sync: ratio(is_time && name.starts_with("lock "), this / value(DISK, SYNC)),
                 folkmoot_takes: ratio(*service != OURS, if is_time { ours / this } else { this / ours }),
             });

@@ -1,6 +1,7 @@
-//! The lock services: this program, and two kinds of locks in etcd. The same HTTP client sends requests to all.
+//! The lock services: Folkmoot, and two kinds of locks in etcd. All services use the same HTTP client.
 //!
-//! etcd runs on loopback if it is installed, with as many processes as there are nodes, and data on the same disk.
+//! If etcd is installed, it runs on the loopback interface. It has the same number of nodes as Folkmoot, and uses the
+//! same disk.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -29,9 +30,9 @@ pub struct Service {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Folkmoot,
-    /// etcd's own lock: a key with a revision, under an existing lease.
+    /// The built-in lock of etcd. It is a key with a revision, and is attached to an existing lease.
     EtcdLock,
-    /// A key that is created only if it does not exist. This is the closest to a lock of this program.
+    /// A key that is created only if it does not exist. This kind is the most similar to a Folkmoot lock.
     EtcdTxn,
 }
 
@@ -39,11 +40,11 @@ pub enum Kind {
 #[derive(Debug, Clone)]
 pub struct AcquiredLock {
     path: String,
-    /// The token (this program) or the key (etcd) that releases the lock.
+    /// The token (Folkmoot) or the key (etcd) that releases the lock.
     mark: Value,
 }
 
-/// Longer than a whole run, so that no lease ends during it.
+/// The lease is longer than a whole run, so that it never expires during a measurement.
 const LEASE_S: u64 = 3_600;
 
 impl Service {
@@ -107,7 +108,7 @@ impl Service {
 const ETCD: &str = "etcd";
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A cluster of etcd processes. Dropping it ends them.
+/// A cluster of etcd processes. The processes end when this value is dropped.
 pub struct Etcd {
     children: Vec<Child>,
     /// Both services send their requests to the leader. Other members forward requests, which takes longer.
@@ -115,7 +116,7 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// The version that is installed, if one is.
+    /// Returns the version of etcd, or `None` if etcd is not installed.
     pub async fn version() -> Option<String> {
         let output = Command::new(ETCD).arg("--version").output().await.ok()?;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -161,7 +162,7 @@ async fn leader(clients: &[Client]) -> Result<Client, Error> {
     until("a leader of etcd", READY_TIMEOUT, async || {
         let ask = async |client: &Client| client.call(Method::POST, "/v3/maintenance/status", &json!({})).await.ok();
         let known: Vec<Option<Value>> = join_all(clients.iter().map(ask)).await;
-        // A member that knows no leader leaves the field out.
+        // A member that knows no leader omits the field `leader`.
         let Some(known) = known.into_iter().collect::<Option<Vec<_>>>() else { return Ok(None) };
         if !known.iter().all(|status| status["leader"].is_string()) {
             return Ok(None);
@@ -172,7 +173,7 @@ async fn leader(clients: &[Client]) -> Result<Client, Error> {
     .await
 }
 
-/// Finds URLs with free ports. All ports are held until the last one is found, so no port comes twice.
+/// Finds URLs with free ports. All ports stay bound until the last one is found, so they are all different.
 fn free_urls(count: usize) -> std::io::Result<Vec<String>> {
     let held = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<std::io::Result<Vec<_>>>()?;
     held.iter().map(|listener| Ok(format!("http://{}", listener.local_addr()?))).collect()

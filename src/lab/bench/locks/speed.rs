@@ -23,7 +23,7 @@ pub async fn measure(
 ) -> Result<Vec<(&'static str, Figure)>, Error> {
     let failed = |error| Error::Failed(format!("cannot sync a file in {}: {error}", dir.display()));
     let mut figures = vec![(DISK, sync(dir, samples).map_err(failed)?)];
-    // Each round begins with another service.
+    // Each round begins with a different service.
     let turn = || services.iter().cycle().skip(round as usize % services.len()).take(services.len());
     for service in turn() {
         figures.push((service.name(), acquire_new(service, round * samples, samples).await?));
@@ -31,7 +31,7 @@ pub async fn measure(
     for service in turn() {
         figures.push((service.name(), acquire_again(service, samples).await?));
     }
-    // etcd renews a lease, not its keys, so its two variants are the same here.
+    // Both kinds of etcd locks renew their lease in the same way, so measure only one kind.
     for service in turn().filter(|service| service.kind != Kind::EtcdTxn) {
         figures.push((service.name(), renew(service, samples).await?));
     }
@@ -41,7 +41,7 @@ pub async fn measure(
     Ok(figures)
 }
 
-/// Acquires locks that were never used, with the numbers from `first` on.
+/// Acquires locks that were never used. Their names are numbered, starting at `first`.
 async fn acquire_new(service: &Service, first: u64, samples: u64) -> Result<Figure, Error> {
     let mut times = Vec::new();
     for n in first..first + samples {
@@ -79,8 +79,8 @@ async fn renew(service: &Service, samples: u64) -> Result<Figure, Error> {
     Ok(Figure::times("lock renew", &times))
 }
 
-/// Several clients each acquire and release a lock of their own at one node. Each acquisition and each release counts
-/// as one decision.
+/// Measures the decisions per second at one node. Each client acquires and releases its own lock in a loop. Each
+/// acquisition and each release counts as one decision.
 async fn decide(service: &Service, length: Duration) -> Result<Figure, Error> {
     let start = Instant::now();
     let client = |n| {
