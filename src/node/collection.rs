@@ -90,6 +90,9 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
             let shown = shown.ok_or_else(|| CollectionError::NotFound { id: id.to_owned() })?;
             let mut fields = shown.view.fields.clone();
             let mut value = decode(id, shown)?;
+            // Keep only the fields that `T` does not have. So `change` can also remove a field.
+            let known = encode(id, &value)?;
+            fields.retain(|field, _| !known.contains_key(field));
             change(&mut value);
             fields.extend(encode(id, &value)?);
             Ok(WriteBody::Replace(fields))
@@ -199,6 +202,15 @@ mod tests {
 
     fn job() -> Job {
         Job { title: "scan".into(), tags: vec!["net".into()] }
+    }
+
+    #[tokio::test]
+    async fn an_update_can_remove_a_field() {
+        let node = Node::builder().start().await.unwrap();
+        let sizes = node.collection::<OrderedMap<String, u64>>("sizes").unwrap();
+        sizes.put("1", &[("a".to_owned(), 1), ("b".to_owned(), 2)].into()).await.unwrap();
+        sizes.update("1", |sizes| _ = sizes.remove("a")).await.unwrap();
+        assert_eq!(sizes.get("1").unwrap(), Some([("b".to_owned(), 2)].into()));
     }
 
     #[tokio::test]

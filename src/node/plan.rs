@@ -37,7 +37,8 @@ pub(super) fn refuse_frozen(
             WriteBody::MergePatch(Json::Object(patch)) => patch.keys().any(|field| names(field)),
             WriteBody::JsonPatch(patch) => serde_json::to_value(patch).map_or(true, |steps| {
                 let places = steps.as_array().into_iter().flatten().flat_map(|step| [&step["path"], &step["from"]]);
-                places.filter_map(Json::as_str).any(|place| names(place.split('/').nth(1).unwrap_or_default()))
+                // An empty path stands for the whole document.
+                places.filter_map(Json::as_str).any(|place| place.split('/').nth(1).is_none_or(names))
             }),
             WriteBody::Put(fields) | WriteBody::Replace(fields) | WriteBody::Restore(fields) => {
                 shown.iter().any(|(field, value)| names(field) && fields.get(field) != Some(value))
