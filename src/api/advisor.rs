@@ -14,8 +14,8 @@ use crate::node::{AdvisorError, DocumentWrite};
 
 pub(super) fn operations(api: &mut Operations) {
     api.on("GET /v1/advisor", "readAdvisor", read).says(
-        "Shows whether the advisor is on or why it is off, its model, and its accuracy on decisions that it did not \
-         train on.",
+        "Shows the advisor's state, model and accuracy. The accuracy is measured on decisions that were not used for \
+         training. If the advisor is off, the answer says why.",
     );
     api.on("POST /v1/advisor/train", "trainAdvisor", train)
         .says(

@@ -26,7 +26,7 @@ pub(super) fn operations(api: &mut Operations) {
     api.on("PUT /v1/tasks/{id}/agents/{agent}", "joinAgent", join)
         .says(
             "Adds an agent to a task, or brings it back. Every write of an agent is also a heartbeat. An agent that \
-             writes nothing for 15 s counts as gone. An empty PATCH is enough.",
+             writes nothing for 15 s counts as gone. To send only a heartbeat, use an empty PATCH.",
         )
         .problems_of(WRITES);
     api.on("PATCH /v1/tasks/{id}/agents/{agent}", "changeAgent", change)
@@ -47,7 +47,10 @@ pub(super) fn operations(api: &mut Operations) {
         .gives::<Sent>()
         .problems_of(WRITES);
     api.on("GET /v1/tasks/{id}/agents/{agent}/messages", "readInbox", inbox)
-        .says("Lists the messages to the agent, and those of other agents to all. The order is the same on every node.")
+        .says(
+            "Lists the messages that were sent to this agent. Broadcasts from other agents are included. The order \
+             is the same on every node.",
+        )
         .takes(&[&SINCE, &LIMIT])
         .problems(&[Kind::BadAgent]);
     api.on("GET /v1/tasks/{id}/messages", "listMessages", messages)

@@ -40,8 +40,8 @@ pub(super) fn operations(api: &mut Operations) {
     api.on("GET /v1/audit/verify", "verifyAudit", verify)
         .says(
             "Checks the audit against all anchors that this node knows: were records deleted, edited, reordered or \
-             cut off? An imported audit may be older than the newest anchor. That is no error; `now.later` names the \
-             anchor.",
+             cut off? An imported audit may be older than the newest anchor. This is not an error. In that case, \
+             `now.later` names the newer anchor.",
         )
         .takes(&[&NODE])
         .problems(&[Kind::NotFound]);
@@ -58,10 +58,10 @@ pub(super) fn operations(api: &mut Operations) {
         )
         .takes(&[&SINCE, &UNTIL]);
     api.on("GET /v1/audit/rollback-points", "listRollbackPoints", points)
-        .says("Lists the changes for which the audit also has the state before the change, the newest first.")
+        .says("Lists rollback points, the newest first. Each point is a change whose previous state is in the audit.")
         .takes(&[&AFTER, &LIMIT]);
     api.on("GET /v1/audit/export", "exportAudit", export)
-        .says("Exports the whole audit as JSON lines, with the anchors of it that this node knows.")
+        .says("Exports the whole audit as JSON lines. The export includes all known anchors of this audit.")
         .takes(&[&NODE])
         .gives_as(JSON_LINES, TEXT)
         .problems(&[Kind::NotFound, Kind::BadAudit]);

@@ -10,8 +10,8 @@ use crate::node::{Receipt, WriteError};
 pub(super) fn operations(api: &mut Operations) {
     api.on("POST /v1/batch", "writeBatch", write)
         .says(
-            "Writes up to 1,000 documents, all or none. No reader sees a part of the batch. A problem names the \
-             `index` of the write that failed.",
+            "Writes up to 1,000 documents, all or none. No reader sees a part of the batch. If a write fails, the \
+             error gives its `index`.",
         )
         .takes(&[&DURABILITY, &UPSERT])
         .body::<Batch>()

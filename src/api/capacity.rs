@@ -19,7 +19,7 @@ pub(super) fn operations(api: &mut Operations) {
         .takes(&[&AFTER, &LIMIT]);
     api.on("GET /v1/capacity/{name}", "readCapacity", read)
         .says(
-            "Shows a worker: its limits, the rights of each replica to a part of them, and its placements. Placements \
+            "Shows a worker's limits, rights and placements. A right is one replica's share of the limits. Placements \
              under `void` do not count: do not start them.",
         )
         .problems(&[Kind::NotFound, Kind::TooNew]);
@@ -31,9 +31,9 @@ pub(super) fn operations(api: &mut Operations) {
         .problems_of(PROBLEMS);
     api.on("PUT /v1/capacity/{name}/placements/{*id}", "place", place)
         .says(
-            "Reserves capacity on a worker, or changes a reservation. This node decides alone if its right is large \
-             enough. Otherwise it asks a quorum for more. The answer comes after the reservation is on this node's \
-             disk.",
+            "Reserves capacity on a worker, or changes a reservation. This node decides alone if its share of the \
+             limits is large enough. Otherwise it asks a quorum for more. The answer comes after the reservation is on \
+             this node's disk.",
         )
         .problems_of(PROBLEMS);
     api.on("DELETE /v1/capacity/{name}/placements/{*id}", "releasePlacement", release)
@@ -43,12 +43,12 @@ pub(super) fn operations(api: &mut Operations) {
         )
         .problems_of(PROBLEMS);
     api.on("POST /v1/capacity/{name}/give-back", "giveBackCapacity", give_back)
-        .says("Gives back the part of this node's right that it does not use.")
+        .says("Gives back the unused part of this node's right (its share of the worker's limits).")
         .problems_of(PROBLEMS);
     api.on("POST /v1/capacity/{name}/reclaim", "reclaimCapacity", reclaim)
         .says(
-            "Takes back the right of a replica that is gone. A quorum decides. Reservations of the replica that this \
-             node knows stay valid. All others become void.",
+            "Takes back the right of a replica that is gone. A quorum decides. The replica's reservations stay valid \
+             if this node knows them. All others become void.",
         )
         .problems_of(&[OF_QUORUMS])
         .problems(&[Kind::NotFound, Kind::BadCapacity, Kind::NotLost, Kind::Held, Kind::ShuttingDown]);

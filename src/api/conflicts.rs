@@ -26,7 +26,7 @@ static OLDER: Parameter =
 static PREVIEW: Parameter = Parameter::flag("preview", "Show what would be written, and write nothing.");
 static DOCUMENT: Parameter = Parameter::text("document", 600, "Only values of this document, `collection/id`.");
 pub(super) static BY: Parameter =
-    Parameter::text("by", 128, "The name of the person or program that asks, for the record.");
+    Parameter::text("by", 128, "The name of the person or program that sends the request. The name is recorded.");
 
 /// The maximum time that a request waits for the node to apply a new policy to all conflicts. The node needs only
 /// milliseconds, unless there are hundreds of thousands of conflicts.
@@ -41,7 +41,7 @@ pub(super) fn operations(api: &mut Operations) {
     api.on("GET /v1/conflicts/{id}", "readConflict", read)
         .says(
             "Shows a conflict: its siblings, its resolver, and the value that readers see. If the conflict is over, \
-             the problem says how it ended. The document `conflicts/{id}` has the details.",
+             the error says how it ended. The document `conflicts/{id}` has the details.",
         )
         .problems(&[Kind::NoSuchConflict]);
     api.on("POST /v1/conflicts/{id}/resolve", "resolveConflict", resolve)

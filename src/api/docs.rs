@@ -53,7 +53,7 @@ const OPS: &str = "application/vnd.folkmoot.ops+json";
 
 const IF_MATCH: (&str, &str) = (
     "If-Match",
-    "Only if the document has one of these tags; `*` matches any existing document. Otherwise the answer is 412.",
+    "The document must have one of these tags. Otherwise the answer is 412. `*` matches any existing document.",
 );
 const IF_NONE_MATCH: (&str, &str) =
     ("If-None-Match", "`*`: write only if the document does not exist. Otherwise the answer is 412.");
@@ -73,7 +73,7 @@ pub(super) fn operations(api: &mut Operations) {
     api.on("PUT /v1/docs/{collection}/{*id}", "putDocument", put)
         .says(
             "Creates or replaces a document. Fields that are not in the body are removed. For a counter, the node \
-             writes an increment: the new value minus the current one. Equal values write nothing.",
+             writes an increment: the new value minus the current one. Unchanged values are not written.",
         )
         .takes(&[&DURABILITY])
         .headers(&[IF_MATCH, IF_NONE_MATCH])

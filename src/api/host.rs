@@ -53,7 +53,7 @@ fn single(headers: &HeaderMap, name: HeaderName) -> Result<Option<&str>, Problem
     first
         .to_str()
         .map(Some)
-        .map_err(|_| Problem::new(Kind::BadRequest, format!("the header {name} holds bytes beyond ASCII")))
+        .map_err(|_| Problem::new(Kind::BadRequest, format!("the header {name} has bytes that are not ASCII")))
 }
 
 /// Removes `:port` from the host. Returns `None` if the port is malformed.

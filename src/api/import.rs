@@ -21,11 +21,12 @@ const OF_THE_NODE: [Kind; 5] = [Kind::Internal, Kind::Storage, Kind::StorageFull
 pub(super) fn operations(api: &mut Operations) {
     api.on("POST /v1/import", "importDocuments", import)
         .says(
-            "Restores up to 1,000 documents of a backup, each on its own. `refused` lists the documents that were not \
-             written. Fields that a quorum decides are decided again. Restored VMs are stopped, and restored tasks \
-             that a worker had are pending. VMs, tasks and locks that somebody holds in this cluster do not change. \
-             Fields that accept no older value, such as a counter that only grows, keep their current value. `kept` \
-             lists the fields that differ from the backup. Also takes the lines of `folkmoot export`, up to 48 MiB.",
+            "Restores up to 1,000 documents from a backup. Each document succeeds or fails separately. `refused` \
+             lists the documents that were not written. The voters decide all quorum fields again. VMs are restored as \
+             stopped. Claimed tasks are restored as pending. If a VM, task or lock has a holder in this cluster, it \
+             does not change. Some fields cannot return to an older value, such as a grow-only counter. These fields \
+             keep their current value. `kept` lists the fields that differ from the backup. The body can also be the \
+             output of `folkmoot export`, up to 48 MiB.",
         )
         .takes(&[&DURABILITY])
         .accepts(&[(JSON, openapi::of::<Import>()), (JSON_LINES, TEXT)])

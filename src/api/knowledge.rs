@@ -34,8 +34,8 @@ pub(super) fn operations(api: &mut Operations) {
         .gives::<KnowledgeListing>();
     api.on("POST /v1/knowledge/similar", "similarKnowledge", similar)
         .says(
-            "Finds duplicates, contradictions and overlaps of a stored item or of a new text, among items of the same \
-             type.",
+            "Compares a stored item or a new text with the items of the same type. Reports duplicates, contradictions \
+             and overlaps.",
         )
         .problems(&[Kind::NotFound, Kind::BadItem]);
     api.on("GET /v1/knowledge/findings", "listFindings", findings)

@@ -33,16 +33,16 @@ pub(super) fn operations(api: &mut Operations) {
         .problems_of(&[OF_QUORUMS]);
     api.on("GET /v1/locks", "listLocks", list)
         .says(
-            "Lists the locks that are held, as this node knows them, in order of their names. The node must be a \
-             voter. It does not ask the other voters, so the list may be out of date.",
+            "Lists the locks that have a holder, in order of their names. The node must be a voter. It does not ask \
+             the other voters, so the list may be out of date.",
         )
         .takes(&[&AFTER, &LIMIT]);
     api.on("GET /v1/voters", "readVoters", voters)
         .says("Lists the voters, and shows whether this node reaches a majority of them.");
     api.on("POST /v1/voters/recover", "recoverVoters", recover)
         .says(
-            "Declares a majority of the voters lost. From then on this node decides alone, until other nodes become \
-             voters. If the lost voters are still running, both sides decide independently.",
+            "Declares that a majority of the voters is lost. From then on this node decides alone, until other nodes \
+             become voters. If the lost voters are still running, both sides decide independently.",
         )
         .problems(&[Kind::NotLost]);
     api.on("GET /v1/ballots", "readBallots", ballots)

@@ -174,7 +174,7 @@ fn schemas() -> Value {
                 "column": { "type": "integer" },
                 "parameter": text,
                 "field": text,
-                "index": { "type": "integer", "description": "The index of the write in the batch that failed." },
+                "index": { "type": "integer", "description": "The index of the failed write in the batch." },
                 "etag": { "type": ["string", "null"], "description": "The document's current tag." },
                 "reasons": { "type": "array", "items": text },
             },

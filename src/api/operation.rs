@@ -48,8 +48,8 @@ pub(super) static CONSISTENCY: Parameter = Parameter::one_of(
 pub(super) static WAIT_MS: Parameter = Parameter {
     name: "wait_ms",
     takes: Takes::Integer { min: 0, max: WAIT_MS_MAX },
-    says: "The longest wait until this node has caught up with the session's clock, in milliseconds (default 2000). \
-           After this time, the answer is 503.",
+    says: "The maximum time to wait for this node to catch up with the session's clock, in milliseconds (default \
+           2000). After this time, the answer is 503.",
 };
 
 /// The result of a handler.

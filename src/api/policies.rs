@@ -37,8 +37,8 @@ pub(super) fn operations(api: &mut Operations) {
         .problems(&[Kind::BadPolicy]);
     api.on("POST /v1/policies/preview", "previewPolicy", preview)
         .says(
-            "Lists the current conflicts whose rule, resolver, value or status would change if this policy came \
-             first, in the order of their ids. Nothing is changed.",
+            "Shows what would happen if this policy came before all others. Lists each current conflict that would \
+             get a different rule, resolver, value or status. The list is sorted by id. Nothing is changed.",
         )
         .takes(&[&AFTER, &LIMIT])
         .body_or_toml::<Policy>()

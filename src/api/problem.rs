@@ -57,7 +57,7 @@ kinds! {
     PreconditionFailed 412 "precondition-failed" "The document is not in the expected state",
     BodyTooLarge 413 "body-too-large" "The body or the document is too large",
     UrlTooLong 414 "url-too-long" "The URL is too long",
-    MediaType 415 "media-type" "The Content-Type is not one this operation takes",
+    MediaType 415 "media-type" "This operation does not accept this Content-Type",
     DoesNotFit 422 "does-not-fit" "The write does not fit the document's types",
     BadSchema 422 "bad-schema" "The schema is not valid",
     BadPolicy 422 "bad-policy" "The policy is not valid",
@@ -281,8 +281,8 @@ impl From<WriteError> for Problem {
             WriteError::Busy { .. } => advised(Kind::Busy, "try again"),
             WriteError::Decide(error) => error.into(),
             WriteError::NotReplicated { wanted, reached } => {
-                let advice = "do not repeat an increment. Other members get it once they can be reached: `folkmoot \
-                              status` lists them";
+                let advice = "do not repeat an increment. Other members get the write once they can be reached: \
+                              `folkmoot status` lists them";
                 advised(Kind::NotReplicated, advice).with("wanted", wanted).with("reached", reached)
             }
             WriteError::Fenced(_) => advised(Kind::Fenced, "send writes to another node"),

@@ -21,7 +21,7 @@ pub(super) static BEFORE: Parameter =
 pub(super) static LIMIT: Parameter = Parameter {
     name: "limit",
     takes: Takes::Integer { min: 1, max: LIMIT_MAX },
-    says: "The most items on the page (default 100). A page can have fewer items and still have a `next`.",
+    says: "The maximum number of items on a page (default 100). A page can have fewer items and still have a `next`.",
 };
 
 /// The definition of a query parameter. The API uses it for documentation and validation.

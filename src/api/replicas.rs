@@ -19,15 +19,15 @@ pub(super) fn operations(api: &mut Operations) {
         .takes(&[&OF, &AFTER, &LIMIT]);
     api.on("GET /v1/replicas/{id}", "readReplica", read)
         .says(
-            "Shows a replica: its last write that this node has, its fence, and how many of its writes are \
-             quarantined. `id` can be the first part of the id.",
+            "Shows a replica, its fence, and the number of its quarantined writes. Also shows the last write that \
+             this node has from the replica. `id` can be the first part of the id.",
         )
         .problems(&[Kind::NotFound]);
     api.on("POST /v1/replicas/{id}/fence", "fenceReplica", fence)
         .says(
             "Fences a replica: every node quarantines its writes after `seq`, until you release or discard them. \
-             Without `seq`, the writes that this node has are accepted, and all later ones are quarantined. Send the \
-             request to another node than the replica's own.",
+             Without `seq`, the writes that this node has are accepted, and all later ones are quarantined. Do not \
+             send this request to the replica's own node.",
         )
         .takes(&[&BY])
         .body::<NewFence>()

@@ -36,7 +36,7 @@ pub(super) fn operations(api: &mut Operations) {
         .says("Declares the schema of a collection, and activates it on all nodes.")
         .takes(&[&DURABILITY])
         .headers(&[
-            ("If-Match", "Only if the schema's document has one of these tags. Otherwise the answer is 412."),
+            ("If-Match", "The schema's document must have one of these tags. Otherwise the answer is 412."),
             ("If-None-Match", "`*`: only if the collection has no declared schema."),
         ])
         .body_or_toml::<SchemaDefinition>()

@@ -38,7 +38,7 @@ pub(super) fn operations(api: &mut Operations) {
     api.on("POST /v1/tasks/{id}", "createTask", create)
         .says(
             "Creates a task. This needs no quorum. During a network partition, the side without a quorum can create \
-             tasks, but nobody can claim them until it has a quorum again.",
+             tasks, but nobody can claim them until that side has a quorum again.",
         )
         .problems_of(WRITES);
     api.on("POST /v1/tasks/{id}/claim", "claimTask", claim)

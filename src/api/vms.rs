@@ -17,7 +17,10 @@ const DECIDES: &[&[Kind]] =
 pub(super) fn operations(api: &mut Operations) {
     api.on("GET /v1/vms", "listVms", list).says("Lists the VMs, in the order of their ids.").takes(&[&AFTER, &LIMIT]);
     api.on("GET /v1/vms/{id}", "readVm", read)
-        .says("Shows a VM: its host, as a quorum decided it, the workers that report to run it, and its configuration.")
+        .says(
+            "Shows a VM, its configuration, and the host that a quorum assigned. Also lists each worker that \
+             reports the VM as running.",
+        )
         .problems(&[Kind::NotFound]);
     api.on("POST /v1/vms/{id}", "createVm", create)
         .says("Creates a stopped VM.")

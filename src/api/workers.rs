@@ -56,9 +56,10 @@ pub(super) fn operations(api: &mut Operations) {
         .problems_of(WRITES);
     api.on("POST /v1/assign", "assignWork", assign)
         .says(
-            "Lists the active workers that fit a piece of work. First comes the worker with room for the most copies \
-             of the work, then the one with the fewest tasks, then the lower id. `left_out` counts the other workers \
-             by reason. Nothing is reserved: two requests at the same time may get the same worker.",
+            "Lists the active workers that can take a piece of work, the best first. Workers are ranked by how many \
+             times the work fits into their free capacity. In a tie, the worker with fewer tasks comes first, then the \
+             one with the lower id. `left_out` says how many workers were excluded for each reason. Nothing is \
+             reserved: two requests at the same time may get the same worker.",
         )
         .problems(&[Kind::BadWorker]);
 }

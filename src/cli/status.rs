@@ -122,8 +122,8 @@ pub async fn peers(Ask { api, command }: Ask<PeersCommand>, output: Output) -> R
             let node = named(&ClusterView::read(&client).await?, &member)?;
             if !yes {
                 return Err(Error::Usage(format!(
-                    "This would remove {member} ({node}) from the cluster. If it comes back later, the cluster takes \
-                     over the writes that only it has. To do it, add --yes"
+                    "This would remove {member} ({node}) from the cluster. If it comes back later, its unreplicated \
+                     writes are copied to the cluster. To do it, add --yes"
                 )));
             }
             let evicted = client.members().evict(&node, &actor_name(None)).await?;

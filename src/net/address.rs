@@ -31,7 +31,7 @@ pub(super) fn parse(text: &str) -> Result<(Multiaddr, Option<NodeId>), Error> {
         (address, None) => Ok((address, None)),
         (address, Some(peer)) => match key::node_id(&peer) {
             Some(node) => Ok((address, Some(node))),
-            None => Err(refuse("its peer id is not of an ed25519 key".to_owned())),
+            None => Err(refuse("its peer id does not come from an ed25519 key".to_owned())),
         },
     }
 }

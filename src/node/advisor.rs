@@ -37,7 +37,7 @@ pub enum AdvisorError {
     NoConflict(String),
     #[error("{0} is a violated rule: the advisor only knows conflicts between values")]
     OfRule(String),
-    #[error("another training is running on this node: wait for its end")]
+    #[error("another training is running on this node: wait until it ends")]
     Busy,
     #[error("the model has {0} bytes, more than a model may have: shorten the names of fields")]
     Large(usize),
@@ -100,7 +100,9 @@ impl Node {
             }
             None if decisions < DECISIONS_MIN => (None, Some(TooFew::Decisions { have: decisions }.to_string())),
             // Only the total is checked here. The training checks the number of decisions per strategy.
-            None => (None, Some(format!("there is no model yet, but {decisions} decisions to train one"))),
+            None => {
+                (None, Some(format!("there is no model yet, but {decisions} decisions are available to train one")))
+            }
         };
         Advisor {
             on: trained_model.is_some(),

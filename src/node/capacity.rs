@@ -59,7 +59,7 @@ impl Capacities {
     pub(super) fn figures(&self) -> Vec<Figure> {
         let unspent = self.host.inner.accounts.unspent();
         let rights = unspent.iter().map(|(resource, amount)| {
-            let help = "The part of this node's rights on workers that it does not use";
+            let help = "The unused part of this node's share of worker capacity";
             labelled(gauge("folkmoot_capacity_escrow", help, amount as f64), [("resource", resource)])
         });
         let void: usize = self.list(None, COUNTED_MAX).0.iter().map(|capacity| capacity.placements().1.len()).sum();

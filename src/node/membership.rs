@@ -170,9 +170,9 @@ impl Node {
                 // If this node's cluster has other members, continue. A stranger may have got the address of one.
                 Some(Refusal::OtherCluster { ours }) if self.is_alone_and_joins() => {
                     return RunError::Denied(format!(
-                        "the node at the --join address belongs to cluster {ours}, and the data of this node to another. \
-                         Start with another --data-dir, or delete the present one if you do not need its data. \
-                         `folkmoot config show` prints its path"
+                        "the node at the --join address belongs to cluster {ours}, but this node's data belongs to \
+                         another cluster. Start with another --data-dir, or delete the present one if you do not need \
+                         its data. `folkmoot config show` prints its path"
                     ));
                 }
                 _ => {}

@@ -77,7 +77,7 @@ pub(super) fn open(dir: &Path, kind: StoreKind, node: &NodeId, can_rebuild: bool
             // Discarded writes must not be sent again.
             loaded.salvaged = if discarded { Vec::new() } else { salvage_outbox(&meta, outbox) };
             loaded.loss = Some(loss);
-            tracing::warn!(batches = loaded.salvaged.len(), "own batches read back from the damaged store");
+            tracing::warn!(batches = loaded.salvaged.len(), "recovered this node's own batches from the damaged store");
             Ok(Opened { store: Some(store), loaded, set_aside: Some(set_aside) })
         }
         Err(LoadFailure::Fatal(error)) => Err(error),

@@ -110,7 +110,7 @@ pub(super) fn resolve(
     }
     let refused = |reason: String| WriteError::Patch { index, reason: format!("{address}: {reason}") };
     if created_before && matches!(write.body, WriteBody::JsonPatch(_) | WriteBody::MergePatch(_)) {
-        let reason = "a patch in a batch cannot build on an earlier write of the same batch: join them";
+        let reason = "a patch in a batch cannot build on an earlier write of the same batch: combine the two writes";
         return Err(refused(reason.to_owned()));
     }
     let shown = || view.as_ref().map(|shown| shown.view.clone()).unwrap_or_default();
@@ -150,7 +150,7 @@ fn patched(patch: WriteBody, shown: &DocumentView) -> Result<Map<String, Json>, 
     }
     match json {
         Json::Object(fields) => Ok(fields),
-        _ => Err("the patch leaves no object of fields".to_owned()),
+        _ => Err("the result of the patch is not a JSON object".to_owned()),
     }
 }
 

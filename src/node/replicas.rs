@@ -27,7 +27,7 @@ pub enum FenceError {
     NoSuchReplica(String),
     #[error("{count} replicas have an id that begins with `{id}`: give more digits")]
     Ambiguous { id: String, count: usize },
-    #[error("this replica belongs to this node, which could not write the decision. Ask another node")]
+    #[error("this replica belongs to this node, and a node cannot change its own fence. Ask another node")]
     Itself,
     #[error("{}; nothing was changed", not_from(*.now, *.next))]
     State { now: Option<FenceState>, next: FenceState },

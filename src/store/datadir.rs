@@ -92,7 +92,7 @@ pub enum DataDirError {
     KeyIsDamaged { path: PathBuf },
     #[error("the system gave no random bytes for a key: {0}; try again")]
     NoRandomness(String),
-    #[error("cannot {what} {path}: {cause}; check its owner, its rights and the disk", path = path.display())]
+    #[error("cannot {what} {path}: {cause}; check its owner, its permissions and the disk", path = path.display())]
     Io { what: &'static str, path: PathBuf, cause: io::Error },
 }
 

@@ -135,7 +135,7 @@ pub enum OpenError {
     Damaged { reason: String },
     #[error("the disk is too full to open the store ({cause}); free some space")]
     Full { cause: String },
-    #[error("the store cannot be opened: {cause}; check the disk and the rights on the data directory")]
+    #[error("the store cannot be opened: {cause}; check the disk and the permissions of the data directory")]
     Io { cause: io::Error },
 }
 

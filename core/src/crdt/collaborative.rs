@@ -55,7 +55,7 @@ const LOADED_BYTES_MAX: usize = 16 << 20;
 /// The reason why an edit failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EditError {
-    #[error("the text has {len} characters: it cannot be edited at position {at} with {delete} characters to delete")]
+    #[error("the text has {len} characters: an edit cannot start at position {at} and delete {delete} characters")]
     Outside { at: usize, delete: usize, len: usize },
     #[error(
         "the history of its edits would take {len} bytes, and the limit is {VALUE_BYTES_MAX}: `set` the whole value to \

@@ -44,9 +44,9 @@ pub enum Value {
 /// The reason why bytes are not a valid value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ValueError {
-    #[error("a value of {0} bytes: at most {VALUE_BYTES_MAX} are allowed")]
+    #[error("the value has {0} bytes, but at most {VALUE_BYTES_MAX} are allowed")]
     TooLong(usize),
-    #[error("a value without its kind byte")]
+    #[error("the value is empty: the byte that gives its kind is missing")]
     Empty,
     #[error("unknown value kind {0}: it was written by a newer version")]
     Kind(u8),

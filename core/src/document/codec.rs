@@ -16,7 +16,7 @@ pub const SERDE_BYTES_MAX: usize = 4 << 20;
 /// The bytes cannot be decoded. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    #[error("the bytes end before the value does")]
+    #[error("the data ends in the middle of a value")]
     Truncated,
     #[error("bytes are left over after the value")]
     Trailing,

@@ -82,7 +82,7 @@ impl PlannedOp {
 pub enum PlanError {
     #[error("the document does not exist: create it with `folkmoot put`, or let the write create it (upsert)")]
     Missing,
-    #[error("field `{field}` is of type {kind} and takes {wanted}, not {got}: send that, or declare another type in the collection's schema", wanted = expected(*kind))]
+    #[error("field `{field}` is of type {kind} and takes {wanted}, not {got}: send such a value, or declare another type in the collection's schema", wanted = expected(*kind))]
     Type { field: String, kind: FieldKind, got: String },
     #[error(
         "field `{field}` is of type {kind}, which `{edit}` does not edit: use `{edit}` on {wanted}, or declare another type in the collection's schema"
@@ -93,11 +93,11 @@ pub enum PlanError {
     #[error("field `{field}`: {cause}")]
     Count { field: String, cause: CountError },
     #[error(
-        "field `{field}` is of type {kind}, but still contains {got} from before it had this type: write the whole \
+        "field `{field}` is of type {kind}, but still contains {got} from before its type changed: write the whole \
          field first"
     )]
     Misfit { field: String, kind: FieldKind, got: String },
-    #[error("field `{field}` is written once (fww) and already holds a value: leave it as it is, or unset it first")]
+    #[error("field `{field}` can be written only once (fww) and already holds a value: keep it, or unset it first")]
     AlreadyWritten { field: String },
     #[error(
         "field `{field}` is of type quorum: a majority of the voters decides it. Write it with `folkmoot patch \
@@ -110,7 +110,8 @@ pub enum PlanError {
     )]
     GrowOnly { field: String },
     #[error(
-        "field `{field}`: {what} of {len} bytes; at most {max} are allowed: split it, or keep it elsewhere and store its name"
+        "field `{field}`: {what} has {len} bytes, but at most {max} are allowed: split it, or keep it elsewhere and \
+         store its name"
     )]
     TooLong { field: String, what: &'static str, len: usize, max: usize },
     #[error("field `{field}` is nested deeper than {max} levels: flatten it, or store it as a string")]

@@ -36,8 +36,8 @@ pub fn fits(kind: FieldKind, json: &Json) -> bool {
 pub fn expected(kind: FieldKind) -> &'static str {
     use FieldKind::*;
     match kind {
-        PnCounter => "an integer within 64 bits, signed",
-        GCounter => "an integer from 0, within 64 bits",
+        PnCounter => "an integer (signed, 64 bits)",
+        GCounter => "an integer from 0 upwards (64 bits)",
         GSet | OrSet => "an array",
         Flag => "true or false",
         Max | Min => "a number, a string or a boolean",

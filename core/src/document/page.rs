@@ -26,7 +26,7 @@ pub(super) enum Place {
 
 /// The bytes are not a valid page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the bytes are not a run of cells in rising order")]
+#[error("the bytes are not a sequence of cells in ascending order")]
 pub struct MalformedPage;
 
 impl Page {

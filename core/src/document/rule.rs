@@ -118,7 +118,7 @@ impl Rule {
         match (&self.check, &self.exclusive) {
             (Some(text), None) => check_length("check", text)?,
             (None, Some(field)) if self.over.is_none() => check_field_name(field).map_err(|error| error.to_string())?,
-            _ => return Err(format!("the rule `{name}` needs either `check`, or `exclusive` without `over`")),
+            _ => return Err(format!("the rule `{name}` needs either `check` or `exclusive` (`over` needs `check`)")),
         }
         if let Some(over) = &self.over {
             check_collection(&over.collection).map_err(|error| error.to_string())?;

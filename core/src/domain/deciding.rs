@@ -37,7 +37,7 @@ pub enum DecideError {
     Held { address: Address, holder: String, token: u64 },
     #[error("{}", not_held(&format!("the lock of {address}"), *token, *now))]
     NotHolder { address: Address, token: u64, now: u64 },
-    #[error("the fields of {0} that a quorum decides would exceed 64 KiB, the limit for a document")]
+    #[error("the quorum fields of {0} would exceed 64 KiB, the limit for a document")]
     TooLarge(Address),
     #[error("{0}")]
     Invalid(String),

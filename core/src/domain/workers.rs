@@ -214,7 +214,7 @@ pub enum WorkerError {
     Name(#[from] NameError),
     #[error("a worker can have at most {max} {what}")]
     TooMany { what: &'static str, max: usize },
-    #[error("`{0}` is not a list of labels: write name=value, and each name once, as in zone=eu,disk=ssd")]
+    #[error("`{0}` is not a list of labels: write name=value pairs with different names, as in zone=eu,disk=ssd")]
     Selector(String),
     #[error("worker `{0}` has left: add it again with `folkmoot worker register`")]
     Gone(String),

@@ -23,7 +23,8 @@ pub enum WriteError {
     #[error("a quorum fenced this node's replica {replica} after seq {seq}: {}", fenced_until(*.state))]
     Fenced { replica: String, seq: u64, state: FenceState },
     #[error(
-        "the write sets {values} values of {bytes} bytes; one transaction sets at most {OPS_MAX} values and {BATCH_BYTES_MAX} bytes: split it"
+        "the write sets {values} values ({bytes} bytes in total), but a transaction can set at most {OPS_MAX} \
+         values and {BATCH_BYTES_MAX} bytes: split it"
     )]
     TooLarge { values: usize, bytes: usize },
 }

@@ -175,7 +175,7 @@ fn run_scenario(
     };
     if !earlier.is_empty() {
         let seeds = earlier.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
-        output.say(format!("{name}: first the seeds that failed earlier: {seeds}"));
+        output.say(format!("{name}: starting with the seeds that failed earlier: {seeds}"));
     }
     for seed in earlier.into_iter().take_while(|_| !args.is_stopped()) {
         take(run_seed(scenario, seed, options));
@@ -186,7 +186,7 @@ fn run_scenario(
         return Ok(None);
     }
     if failures.len() > TOLD_MAX {
-        output.say(format!("{name}: and {} seeds more failed", failures.len() - TOLD_MAX));
+        output.say(format!("{name}: and {} more seeds failed", failures.len() - TOLD_MAX));
     }
     let (seconds, seeds) = (started.elapsed().as_secs_f64(), format!("{first}..{last}"));
     let told = failures.iter().take(TOLD_MAX).map(|(seed, found, _)| json!({ "seed": seed, "found": found }));
@@ -209,8 +209,8 @@ fn tell_figures(outcome: &Outcome, output: Output) {
         let (megabytes, control) = (figures.bytes as f64 / 1e6, figures.control_share * 100.0);
         format!(
             "seed {seed}: visible after {p50_ms:.1} / {p99_ms:.1} / {max_ms:.1} ms (p50, p99, last of {deliveries}); \
-             {copies:.2} copies; {megabytes:.1} MB, {control:.1} % of them control, {control_bytes_per_node_s:.0} bytes of \
-             control for each node and second"
+             {copies:.2} copies; {megabytes:.1} MB, {control:.1} % control traffic, {control_bytes_per_node_s:.0} \
+             control bytes per node per second"
         )
     });
 }

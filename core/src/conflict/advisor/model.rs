@@ -120,7 +120,7 @@ impl Model {
 
     pub(super) fn check(&self) -> Result<(), &'static str> {
         let sound = [
-            (self.version == VERSION, "it is of another version"),
+            (self.version == VERSION, "it has a different version"),
             (self.features.len() <= FEATURES_MAX, "it has too many features"),
             (self.features.is_sorted_by(|a, b| a < b), "its features are not in order"),
             (self.strategies.is_sorted_by(|a, b| a < b), "its strategies are not in order"),
@@ -130,7 +130,7 @@ impl Model {
             (self.weights.iter().all(|row| row.len() == self.features.len() + 1), "a row has the wrong length"),
             (self.weights.iter().flatten().all(|w| (-WEIGHT_MAX..=WEIGHT_MAX).contains(w)), "a weight is too large"),
             ((1..=WEIGHT_MAX as u32).contains(&self.calibration.temperature), "its temperature is out of bounds"),
-            (self.calibration.slips <= UNIT as u32, "its share of slips is above 100 %"),
+            (self.calibration.slips <= UNIT as u32, "its share of unexplained decisions is above 100 %"),
         ];
         sound.iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, what)| Err(what))
     }

@@ -98,7 +98,7 @@ pub struct Merged {
 /// The merge failed. Sides are counted from 0, in the order in which they were given.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum MergeError {
-    #[error("{0} sides: a merge can have 1 to {SIDES_MAX}")]
+    #[error("a merge can have 1 to {SIDES_MAX} sides, but this one has {0}")]
     Sides(usize),
     #[error("{which} nests deeper than {DEPTH_MAX}: flatten it")]
     TooDeep { which: String },
@@ -111,7 +111,7 @@ pub enum MergeError {
          resolve`"
     )]
     Contested { path: Path },
-    #[error("every side is overruled and there is no base to keep: use another strategy than `keep_base`")]
+    #[error("every side is overruled and there is no base to keep: use a strategy other than `keep_base`")]
     NothingLeft,
     #[error("neither the merged value nor the newest side passes the check: {merged}; {newest}")]
     Refused { merged: String, newest: String },

@@ -70,11 +70,11 @@ pub const PLACED_MAX: usize = 256;
 pub enum CapacityError {
     #[error(transparent)]
     Name(#[from] NameError),
-    #[error("a worker has 1 to {RESOURCES_MAX} kinds of resources, such as memory_mb")]
+    #[error("a worker must have 1 to {RESOURCES_MAX} kinds of resources, such as memory_mb")]
     Resources,
     #[error("`{0}` is above {AMOUNT_MAX}: count it in a larger unit")]
     TooMuch(String),
-    #[error("the amounts are empty: give at least 1 of a resource, such as memory_mb=512")]
+    #[error("the amounts are empty: give an amount above 0 for at least one resource, such as memory_mb=512")]
     Nothing,
     #[error("the worker has no limit for `{0}`: set one with `folkmoot capacity set`")]
     NoSuchResource(String),
@@ -90,7 +90,7 @@ pub enum CapacityError {
     TooLow { resource: String, limit: u64, allotted: u64 },
     #[error("a worker can have at most {most} {what}: release unused ones")]
     TooMany { what: &'static str, most: usize },
-    #[error("{0} has no right on this worker")]
+    #[error("{0} has no right to capacity on this worker")]
     NoRight(String),
     #[error("this version cannot read the capacity of this worker: upgrade this node")]
     Unreadable,

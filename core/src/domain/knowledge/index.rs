@@ -57,7 +57,7 @@ pub struct Finding {
 pub enum Full {
     #[error("the item is invalid: {0}")]
     Invalid(#[from] Invalid),
-    #[error("the index is full with {ITEMS_MAX} items: remove old ones first")]
+    #[error("the index is full ({ITEMS_MAX} items): remove old items first")]
     Items,
 }
 

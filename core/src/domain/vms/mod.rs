@@ -142,7 +142,7 @@ pub enum VmError {
     Power(String),
     #[error("a VM needs at least one core and 1 MiB of memory: set `cpus` and `memory_mb`")]
     Size,
-    #[error("this version cannot read the `size` of this VM: write the whole numbers `cpus` and `memory_mb` instead")]
+    #[error("this version cannot read the `size` of this VM: write `cpus` and `memory_mb` as integers instead")]
     UnknownSize,
     #[error(transparent)]
     Name(#[from] NameError),
@@ -154,7 +154,7 @@ pub enum VmError {
     NoDisk,
     #[error("snapshot `{0}` does not exist")]
     NoSnapshot(String),
-    #[error("a snapshot `{0}` already exists, maybe hidden: choose another name")]
+    #[error("snapshot `{0}` already exists (it may be hidden): choose another name")]
     Snapshot(String),
     #[error("no worker runs this VM, so it cannot migrate: start it on its new host with `folkmoot vm run`")]
     NotRunning,

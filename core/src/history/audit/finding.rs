@@ -48,7 +48,8 @@ pub enum Finding {
     )]
     Rewritten { after: Option<u64>, anchored: u64, started: Option<u64> },
     #[error(
-        "the node signed two different records {index}: its data directory was copied, or an old copy was restored"
+        "the node signed two different records with the index {index}: its data directory was copied, or an old copy \
+         was restored"
     )]
     Forked { index: u64 },
     #[error("an anchor of record {index} was not signed by the chain's node: find out who provided this anchor")]

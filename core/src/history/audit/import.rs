@@ -51,7 +51,7 @@ pub enum ImportError {
     )]
     Own,
     #[error(
-        "line {line}: record {index} differs from the one in the audit that was imported earlier for the same node"
+        "line {line}: record {index} differs from the record with this index in an earlier import for the same node"
     )]
     Contradicts { line: u64, index: u64 },
     #[error(

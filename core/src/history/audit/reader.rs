@@ -150,7 +150,7 @@ impl<L: AsRef<str>, I: Iterator<Item = L>> Reader<I> {
         }
         match self.lines.next() {
             Some(_) => {
-                Err(ImportError::Order { line: self.line + 1, wanted: "absent, because it is after the end line" })
+                Err(ImportError::Order { line: self.line + 1, wanted: "removed, because it follows the end line" })
             }
             None => Ok(()),
         }
