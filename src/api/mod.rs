@@ -4,8 +4,8 @@
 //! signature of a handler defines the types of the request body and of the answer. The router, the checks and
 //! `/openapi.json` are all made from these lists ([`routes`]), so they cannot disagree.
 //!
-//! A request passes [`front`] (its own thread) → [`connection`] (deadlines) → [`gate`] (host and size) → [`operation`]
-//! (parameters, the session's clock, permits) → the handler. Every step reports errors as
+//! A request passes [`front`] (one thread for all connections) → [`connection`] (deadlines) → [`gate`] (host and size)
+//! → [`operation`] (parameters, the session's clock, permits) → the handler. Every step reports errors as
 //! [`Problem`](problem::Problem)s. [`room`] limits what all clients together can use.
 //!
 //! The API does not decide what a write means. The node does. To learn this layer, read [`docs`] first.

@@ -208,6 +208,9 @@ async fn an_overdue_conflict_freezes_its_field_until_it_is_resolved() {
     let media = [("content-type", "application/merge-patch+json")];
     let refused = world.http(WEST).ask("PATCH", "/v1/docs/vms/1", &media, json!({"f": "c"})).await;
     assert_eq!(refused.status, 409, "{refused:?}");
+    let media = [("content-type", "application/json-patch+json")];
+    let whole = json!([{"op": "replace", "path": "", "value": {"f": "c"}}]);
+    world.http(WEST).ask("PATCH", "/v1/docs/vms/1", &media, whole).await.refused(409, "frozen");
     // Other fields can still be written.
     for (media, change) in [
         ("application/vnd.folkmoot.ops+json", json!([{"field": "other", "set": 2}])),

@@ -64,7 +64,7 @@ pub(super) struct Extent {
 /// Comparing an entry costs a fraction of copying it.
 const VALUE: Extent = Extent { bytes: 48, ns: 40 };
 const ENTRY: Extent = Extent { bytes: 64, ns: 200 };
-/// Text is only copied and compared. Keys are also hashed, which takes a nanosecond for each byte.
+/// The bytes of text that can be copied or compared in 1 ns. Keys cost 1 ns per byte, because they are also hashed.
 const TEXT_BYTES_PER_NS: u64 = 4;
 
 /// The maximum number of steps for all expressions about one document. These steps take about 50 ms.

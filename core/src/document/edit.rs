@@ -82,7 +82,11 @@ impl PlannedOp {
 pub enum PlanError {
     #[error("the document does not exist: create it with `folkmoot put`, or let the write create it (upsert)")]
     Missing,
-    #[error("field `{field}` is of type {kind} and takes {wanted}, not {got}: send such a value, or declare another type in the collection's schema", wanted = expected(*kind))]
+    #[error(
+        "field `{field}` is of type {kind} and takes {wanted}, not {got}: send such a value, or declare another type \
+         in the collection's schema",
+        wanted = expected(*kind)
+    )]
     Type { field: String, kind: FieldKind, got: String },
     #[error(
         "field `{field}` is of type {kind}, which `{edit}` does not edit: use `{edit}` on {wanted}, or declare another type in the collection's schema"

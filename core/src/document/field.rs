@@ -26,13 +26,14 @@ mod keys;
 /// The maximum nesting depth of a value. Every common JSON parser accepts more.
 const DEPTH_MAX: usize = 64;
 
-/// The purpose of a `set`.
+/// The reason why a field is set or unset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Intent {
     /// Somebody set this field. If the field already shows the value, the value is written again only to resolve
     /// siblings or to win against concurrent writes.
     Edit,
-    /// Somebody set the whole document. A field that already has the requested value is not written.
+    /// Somebody set the whole document. A field that already shows the requested value is written only to resolve its
+    /// siblings.
     Make,
     /// Like `Make`, for a patch. A field that already shows the requested value is not written, even if it has
     /// concurrent values.
@@ -235,9 +236,9 @@ impl FieldPlan<'_> {
         Ok(())
     }
 
-    /// Chooses the type of an undeclared field when `value` is written to it. The field keeps its type if this type
-    /// accepts the value and always shows the latest write. Otherwise the type follows from the value. A set never
-    /// keeps its type here: writing a whole array turns it into a list.
+    /// Chooses the type of an undeclared field when `value` is written to it. The field keeps its type if the value
+    /// fits that type. The exceptions are types that could refuse or ignore the write, such as `max`. Otherwise the
+    /// type follows from the value. A set never keeps its type here: writing a whole array turns it into a list.
     fn inferred(&self, used: Option<Field>, value: &Json) -> Field {
         let fresh = || if self.key.is_some() { infer_key() } else { infer(value) };
         let keeps = |used: &Field| {

@@ -20,7 +20,8 @@ pub struct Plan {
     pub counts: Counts,
 }
 
-/// A write to one document. Only one lane writes each document, so the writes of a document keep their planned order.
+/// A write to one document. The same writer (a `Lane`) sends all writes of a document, so they keep their planned
+/// order.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Write {
     pub address: Address,

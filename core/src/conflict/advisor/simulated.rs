@@ -5,7 +5,7 @@ use super::case::{Case, Decision, Kind, STRATEGIES, Severity};
 use super::habit::Habits;
 use crate::crdt::Resolver::{self, *};
 
-/// A simulated person, who follows one habit. The names are those of the table in `docs/advisor.md`.
+/// A simulated person, who follows one habit. The table in `docs/advisor.md` lists each operator under its `name`.
 #[derive(Clone, Copy, Debug)]
 pub struct Operator {
     pub name: &'static str,

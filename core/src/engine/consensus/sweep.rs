@@ -4,14 +4,16 @@
 //! register is *idle* if all of these are true:
 //!
 //! - The lock is free, or its lease has ended. No client waits for the lock.
-//! - Every member has either stored the decided fields in the document on its disk, or deleted the document.
+//! - On the disk of every member, the document either contains the decided fields or is deleted.
 //! - No ballot of the current epoch used the register.
 //!
 //! A voter with many registers frees the idle ones in three steps:
 //!
-//! 1. The voters begin a new epoch. Its floor is above all earlier ballots and tokens.
+//! 1. The voters begin a new epoch. The epoch has a *floor*: a number that is higher than all earlier ballots and
+//!    tokens.
 //! 2. The voter sends its idle registers to all voters. A voter agrees to free a register if its own copy is idle, too.
-//!    The copy must have the same value or no value. After its answer, a voter refuses questions of earlier epochs.
+//!    The copy must have the same value or no value. After it has answered, a voter refuses ballots from earlier
+//!    epochs.
 //! 3. Each voter removes the registers on which all voters agreed, if they are still idle.
 //!
 //! Step 2 needs all voters. If a majority were enough, another voter could still have an older value, and a later
@@ -53,7 +55,7 @@ const PAUSE_US_MAX: u64 = 120_000_000;
 /// The maximum size of a document to check, in bytes. Checking a larger document would take too long, so its register
 /// is not freed.
 const CHECKED_BYTES: usize = 64 << 10;
-/// The maximum number of registers to repair after one question.
+/// The maximum number of registers to repair for one `Idle` message.
 const REPAIRED_AT_ONCE: usize = 16;
 
 /// An idle register at one voter.
@@ -312,7 +314,7 @@ impl Consensus {
 /// documents.
 const KEPT: [&str; 3] = ["capacity/", "members/", "replicas/"];
 
-/// True if every member has either stored these decided fields in the document on its disk, or deleted the document.
+/// True if, on the disk of every member, the document either contains these decided fields or is deleted.
 fn is_settled(register: &str, fields: &Fields, all_have_earlier: bool, cx: &Context<'_>) -> bool {
     let Some(name) = register.strip_prefix(GUARD) else { return false };
     let is_stable = |cell: CellRef<'_>| cell.entries().all(|entry| cx.stable.covers(entry.dot));

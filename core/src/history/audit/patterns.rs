@@ -24,7 +24,7 @@ impl Window {
     }
 }
 
-/// A name, and how often it occurs.
+/// A name, and the number of its conflicts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(inline))]
 pub struct Count {

@@ -19,7 +19,7 @@
 //! | tasks change state only as allowed, each has one worker at a time, and every task ends | [`tasks`] |
 //! | all nodes report the same partitions, and a planned partition is among them | [`partitions`] |
 //! | placements stay within a worker's limits, and acknowledged placements are not lost | [`capacity`] |
-//! | a node that knows of a fence applies no writes beyond it, unless another member did so earlier | [`replicas`] |
+//! | a node that knows of a fence applies no writes beyond it, except writes that another member has already applied | [`replicas`] |
 //! | the age of a value does not depend on the clock of its writer | [`ages`] |
 //! | buffers are bounded | [`bounds`] |
 //! | all nodes reach equal clocks, states and bytes within a bounded time | [`agreement`] |
