@@ -143,13 +143,17 @@ impl Node {
         }
     }
 
-    /// Asks the peers again for some seconds. Returns true if they refuse this node each time.
-    async fn stays_refused(&self) -> bool {
+    /// Asks the peers again for some seconds. Returns false as soon as no peer refuses this node and the `owner` of
+    /// the name is not connected.
+    async fn stays_refused(&self, owner: NodeId) -> bool {
         for _ in 0..NAME_RETRIES {
-            self.inner.refused.send_replace(None);
+            let refusals = self.inner.refused.subscribe();
             self.inner.with_replica(|replica, _| replica.greet_all());
             tokio::time::sleep(NAME_RETRY_PAUSE).await;
-            if self.inner.refused.borrow().is_none() {
+            // A peer that is cut off from the owner may have admitted this node.
+            let is_connected = self.inner.replica.read().peer(&owner).is_some_and(|peer| peer.link.is_some());
+            if !is_connected && !refusals.has_changed().unwrap_or_default() {
+                self.inner.refused.send_replace(None);
                 return false;
             }
         }
@@ -162,7 +166,9 @@ impl Node {
         loop {
             let refusal = refused.borrow_and_update().clone();
             match refusal {
-                Some(Refusal::NameTaken { name, by }) if self.replaced_by().is_some() || self.stays_refused().await => {
+                Some(Refusal::NameTaken { name, by })
+                    if self.replaced_by().is_some() || self.stays_refused(by).await =>
+                {
                     return RunError::Denied(format!(
                         "the name `{name}` is taken by the live node {by}: start this node with another --name"
                     ));

@@ -200,8 +200,8 @@ impl Rule {
             let chain = std::iter::once(self.resolver).chain(self.settings.fallback.iter().copied());
             let chain: Vec<_> = chain.map(Resolver::name).collect();
             let cause = format!(
-                "`escalate` needs a resolver that can wait for a decision, but {} never waits: remove `escalate`, or \
-                 add a resolver or a fallback that can wait, such as `manual`",
+                "`escalate` needs a resolver that can wait for a decision, but this rule never waits ({}): remove \
+                 `escalate`, or put `manual` before the first resolver that always decides",
                 chain.join(", then ")
             );
             return Err(("escalate".to_owned(), cause));

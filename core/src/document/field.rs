@@ -50,7 +50,8 @@ pub struct FieldPlan<'p> {
     /// The map key, if this plan writes one key of a map.
     pub key: Option<&'p str>,
     pub declared: Option<Field>,
-    /// The type of the map, if this plan writes one key of a map. The rules of the map apply to keys of every kind.
+    /// The type of the map, if this plan writes one key of a map. Each key inherits the settings of the map, whatever
+    /// its own kind is.
     pub map: Option<Field>,
     pub planner: Planner<'p>,
     pub out: &'p mut Vec<PlannedOp>,
@@ -102,7 +103,7 @@ impl FieldPlan<'_> {
             return if same && intent != Intent::Edit { Ok(()) } else { Err(self.by_ballot()) };
         }
         let used = in_use(seen, None);
-        // Writing an array over an undeclared set turns the field into a list, unless the set already reads as this
+        // Write nothing if an undeclared set already shows this array. A write would replace the set with a plain
         // array.
         if let Some(used) = used.filter(|used| used.kind.is_set() && self.declared.is_none())
             && intent != Intent::Edit
@@ -237,8 +238,8 @@ impl FieldPlan<'_> {
     }
 
     /// Chooses the type of an undeclared field when `value` is written to it. The field keeps its type if the value
-    /// fits that type. The exceptions are types that could refuse or ignore the write, such as `max`. Otherwise the
-    /// type follows from the value. A set never keeps its type here: writing a whole array turns it into a list.
+    /// fits that type. If not, the type follows from the value. Types that could refuse or ignore the write, such as
+    /// `max`, are never kept. A set never keeps its type here: writing a whole array turns it into a list.
     fn inferred(&self, used: Option<Field>, value: &Json) -> Field {
         let fresh = || if self.key.is_some() { infer_key() } else { infer(value) };
         let keeps = |used: &Field| {

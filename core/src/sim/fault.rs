@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use super::duration::Millis;
 
+/// The longest time from the loss of a host until its replacement starts, ms.
+pub(super) const REPLACE_MS_MAX: u64 = 3_000;
+
 /// The kind of a fault.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::disk::{DiskFault, Image};
 use super::duration::Millis;
-use super::fault::{Attack, Fault, FaultKind};
+use super::fault::{Attack, Fault, FaultKind, REPLACE_MS_MAX};
 use super::host::{Fork, Host};
 use super::keys::SimKeys;
 use super::probe::Probe;
@@ -282,7 +282,7 @@ impl World {
         let lost = std::mem::replace(&mut host.node, new);
         host.keys = Arc::new(SimKeys(new));
         host.disk.wipe();
-        let starts_us = self.rng.between(100_000, 3_000_000);
+        let starts_us = self.rng.between(100_000, REPLACE_MS_MAX * 1_000);
         self.after(starts_us, Next::Start { host: node });
         self.after(starts_us + 1_000, Next::Dial { host: node });
         self.after(starts_us + 1_000, Next::EvictLost { fault, host: node, lost });

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
 use super::duration::Millis;
-use super::fault::{Fault, FaultKind};
+use super::fault::{Fault, FaultKind, REPLACE_MS_MAX};
 use super::plan::set_limit;
 use super::workload::{Durability, Kind, Recording};
 use crate::engine::Limits;
@@ -292,7 +292,11 @@ impl Scenario {
 
     /// The time at which the last fault ends.
     pub fn healed_ms(&self) -> u64 {
-        let faults = self.faults.iter().map(|fault| fault.heal.unwrap_or(fault.at).0).max().unwrap_or(0);
+        let end_ms = |fault: &Fault| match fault.kind {
+            FaultKind::Replace => fault.at.0 + REPLACE_MS_MAX,
+            _ => fault.heal.unwrap_or(fault.at).0,
+        };
+        let faults = self.faults.iter().map(end_ms).max().unwrap_or(0);
         let storm = self.storm.as_ref().map_or(0, |storm| storm.until.0 + storm.hold[1].0);
         faults.max(storm)
     }

@@ -53,7 +53,7 @@ impl Hosts {
     pub fn new(count: usize, settings: Settings, seed: u64) -> Result<Self, Error> {
         if count >= OUTSIDE {
             let most = OUTSIDE - 1;
-            return Err(Error::Usage(format!("{count} nodes are too many: real processes allow {most}")));
+            return Err(Error::Usage(format!("{count} nodes are too many: the test network has addresses for {most}")));
         }
         // Create this guard first: it removes the namespaces if a later step fails.
         let spaces = Spaces { run: std::process::id(), count };

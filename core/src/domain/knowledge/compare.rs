@@ -77,8 +77,9 @@ pub struct Why {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Verdict {
     pub class: Class,
-    /// A number from 0 to 1. For a duplicate, it is the similarity. For a contradiction, it is the share of paired
-    /// terms in the two clauses. For an overlap, it tells how much of the shorter clause the other clause repeats.
+    /// A number from 0 to 1. For a duplicate, it is the similarity. For a contradiction, it is the share of terms that
+    /// match or contradict a term in the other clause. For an overlap, it tells how much of the shorter clause the
+    /// other clause repeats.
     pub score: f64,
     pub why: Why,
 }

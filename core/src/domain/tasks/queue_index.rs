@@ -47,7 +47,8 @@ struct Brief {
 }
 
 /// Higher priorities come first, then older tasks.
-type Place = (Reverse<i64>, u64);
+/// The first time is limited by the arrival of the task. The second time is from the clock of its writer.
+type Place = (Reverse<i64>, (u64, u64));
 
 #[derive(Debug, Default)]
 struct PendingQueue {
@@ -179,12 +180,13 @@ impl QueueIndex {
 impl Brief {
     fn of(task: &Task, age_ms: u64, now: Now) -> Self {
         // The clock of the task's creator may be ahead. Without this limit, the task would wait behind newer tasks.
-        let created_ms = task.created_ms.min(now.wall_ms.saturating_sub(age_ms) + STAMP_ERROR_MS);
+        // It is rounded, so that tasks that arrived together get the same limit.
+        let limit_ms = (now.wall_ms.saturating_sub(age_ms) + STAMP_ERROR_MS).next_multiple_of(STAMP_ERROR_MS);
         Self {
             queue: task.queue.clone(),
             state: task.state,
             cancel: task.cancel,
-            place: (Reverse(task.priority), created_ms),
+            place: (Reverse(task.priority), (task.created_ms.min(limit_ms), task.created_ms)),
             due_ms: now.mono_ms() + task.not_before_ms.saturating_sub(now.wall_ms),
         }
     }
@@ -234,11 +236,11 @@ mod tests {
             Brief::of(&task, age_ms, now).place
         };
         assert!(place(3_700_000, 5_000) < place(99_000, 1_000));
-        assert!(place(99_001, 1_000) < place(99_002, 1_000), "tasks that arrive together keep their order");
+        assert!(place(3_700_001, 500) < place(3_700_002, 501), "tasks that arrive together keep their order");
     }
 
     fn brief(state: TaskState, priority: i64, created_ms: u64, due_ms: u64) -> Option<Brief> {
-        let (queue, place) = ("q".to_owned(), (Reverse(priority), created_ms));
+        let (queue, place) = ("q".to_owned(), (Reverse(priority), (created_ms, created_ms)));
         Some(Brief { queue, state, cancel: false, place, due_ms })
     }
 

@@ -235,14 +235,18 @@ impl Consensus {
         changes.chain(self.grown_voters(voters, cx)).find(can_answer)
     }
 
-    /// The possible next sets. Each one removes a voter that left, or updates the store id of one voter.
+    /// The possible next sets. Each one replaces or removes a voter that left, or updates the store id of one voter.
     fn replaced_voters(&self, voters: &Voters, cx: &Context<'_>) -> impl Iterator<Item = Vec<Voter>> {
         voters.set.iter().filter_map(move |voter| {
             let member = cx.members.get(&voter.node)?;
             let others = voters.set.iter().filter(|other| *other != voter).copied();
             let new = member.acceptor.filter(|store| *store != voter.store && self.is_ready(&voter.node, voters, cx));
             match new {
-                _ if member.left => (voters.set.len() > 1).then(|| others.collect()),
+                // Add the replacement in the same change. A smaller set may not survive the next failure.
+                _ if member.left && voters.set.len() > 1 => {
+                    Some(others.chain(self.candidates(voters, cx).first().copied()).collect())
+                }
+                _ if member.left => None,
                 Some(store) => Some(others.chain([Voter { node: voter.node, store }]).collect()),
                 None => None,
             }

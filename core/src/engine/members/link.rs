@@ -31,7 +31,10 @@ impl Replica {
         let Some(record) = self.peers.get_mut(&peer) else { return };
         if record.link.as_ref().is_some_and(|open| open.id == link) {
             record.link = None;
-            record.link_down_ms = now.mono_ms();
+            // A peer that is already down must not become suspect again.
+            if record.liveness != Liveness::Down {
+                record.link_down_ms = now.mono_ms();
+            }
             record.missing = None;
             self.suspend_pull(peer, now);
             self.judge_peers(now);

@@ -24,7 +24,7 @@ impl Window {
     }
 }
 
-/// A name, and the number of its conflicts.
+/// A name, and how often it occurs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(inline))]
 pub struct Count {
@@ -32,7 +32,7 @@ pub struct Count {
     pub count: u64,
 }
 
-/// A field of a document or of a collection, and how often it occurs.
+/// A field, and the number of its conflicts in the document or collection `of`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(inline))]
 pub struct FieldCount {

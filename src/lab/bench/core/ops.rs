@@ -23,7 +23,7 @@ const FIELDS: usize = 20;
 const LINK: LinkId = LinkId(1);
 
 pub fn measure(meter: &mut Meter) {
-    apply_alone(meter, DOCUMENTS, "apply one remote op to 1 M cells, only in the state", Target::AtMost(100.0));
+    apply_alone(meter, DOCUMENTS, "apply one remote op directly to a state of 1 M cells", Target::AtMost(100.0));
     apply_alone(meter, 50, "… to 1 k cells, which fit into the CPU's cache", Target::None);
     apply_messages(meter);
     change_set(meter);
@@ -139,11 +139,11 @@ fn apply_messages(meter: &mut Meter) {
         }
         start.elapsed()
     };
-    meter.time("… the whole message, one op per message", Target::None, |n| {
+    meter.time("… with message handling, one op per message", Target::None, |n| {
         let messages = (0..n).map(|_| writer.frame(1)).collect();
         deliver(messages, &mut replica)
     });
-    meter.time("… the whole message, per op in frames of 16 KB", Target::None, |n| {
+    meter.time("… with message handling, 16 KB per message", Target::None, |n| {
         let (mut messages, mut ops) = (Vec::new(), 0);
         while ops < n {
             let before = writer.seq;
