@@ -39,7 +39,7 @@ pub const RULES_MAX: usize = 64;
 pub(super) const CONDITION_SEES: &[&str] =
     &["collection", "id", "field", "doc", "siblings", "base", "score", "members"];
 
-/// A policy in its written form. Every value of this type was checked.
+/// The definition of a policy, with its expressions as text.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Policy {

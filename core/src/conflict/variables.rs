@@ -204,7 +204,7 @@ impl Size {
         Self { all: value.all.and(ENTRY).and(Extent { bytes: len, ns: len }), ..value }
     }
 
-    /// The size of two values together. It is the size of two joined lists, and an upper bound for either value.
+    /// Adds two sizes. The result is an upper bound for each value, and for the concatenation of two lists.
     pub fn and(self, other: Self) -> Self {
         Self {
             len: self.len.saturating_add(other.len),

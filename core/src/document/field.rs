@@ -50,8 +50,8 @@ pub struct FieldPlan<'p> {
     /// The map key, if this plan writes one key of a map.
     pub key: Option<&'p str>,
     pub declared: Option<Field>,
-    /// The type of the map, if this plan writes one key of a map. Each key inherits the settings of the map, whatever
-    /// its own kind is.
+    /// The type of the map, if this plan writes one key of a map. Each key has its own type, and inherits the other
+    /// settings from the map.
     pub map: Option<Field>,
     pub planner: Planner<'p>,
     pub out: &'p mut Vec<PlannedOp>,
@@ -237,9 +237,9 @@ impl FieldPlan<'_> {
         Ok(())
     }
 
-    /// Chooses the type of an undeclared field when `value` is written to it. The field keeps its type if the value
-    /// fits that type. If not, the type follows from the value. Types that could refuse or ignore the write, such as
-    /// `max`, are never kept. A set never keeps its type here: writing a whole array turns it into a list.
+    /// Chooses the type of an undeclared field when `value` is written to it. The type follows from the value in three
+    /// cases: the value does not fit the current type, that type could refuse or ignore the write (such as `max`), or
+    /// the field is a set. Otherwise, the field keeps its type.
     fn inferred(&self, used: Option<Field>, value: &Json) -> Field {
         let fresh = || if self.key.is_some() { infer_key() } else { infer(value) };
         let keeps = |used: &Field| {
@@ -303,7 +303,8 @@ impl FieldPlan<'_> {
             FieldKind::Min => extreme::offer(&state, &Value::from_json(value), End::Smallest),
             FieldKind::Fww => register::set_first(&state, Value::encode_json(value))
                 .map_err(|_| PlanError::AlreadyWritten { field: self.path() })?,
-            // The value of this register is the list of all its values. Writing that list again changes nothing.
+            // Readers see an `mv` register as an array of its concurrent values. Writing that list again changes
+            // nothing.
             FieldKind::Mv if reading::read(seen, field).as_ref() == Some(value) => None,
             FieldKind::Contested if field.keeps_base => {
                 based::set(&state, Value::encode_json(value), |dot| self.planner.stable.covers(dot))

@@ -72,7 +72,7 @@ pub struct Idle {
 pub struct Sweep {
     /// The time when this process learned of the current epoch, in µs.
     epoch_us: u64,
-    /// The highest ballot round in a question to this voter.
+    /// The highest round of all ballots that this voter has received.
     pub round: u64,
     /// The lowest number of registers that remained after any pass in this epoch. `None` before the end of the first
     /// pass.
@@ -328,7 +328,7 @@ fn is_settled(register: &str, fields: &Fields, all_have_earlier: bool, cx: &Cont
             decided_cells(document).all(|(_, cell)| is_stable(cell)) && fields.iter().all(is_published)
         }
         // The document is deleted. This node may have dropped removal records that some member does not have yet. The
-        // clock `floor` covers all dropped records. So also check that every member has all ops up to `floor`.
+        // collection floor covers all dropped records. So also check that every member has all ops up to `floor`.
         document => {
             all_have_earlier
                 && cx.stable.covers_all(&cx.state.floor)

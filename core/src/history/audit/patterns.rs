@@ -79,7 +79,7 @@ pub struct Patterns {
     /// The number of manually resolved conflicts, divided by the number of all resolved conflicts. It is 0 if no
     /// conflict was resolved.
     pub manual_share: f64,
-    /// The highest possible error of a count. Counts can be too low if there were too many names to store.
+    /// A count in the lists can be too low by at most this number. This happens if there were too many items to track.
     pub short_by: u64,
     /// The number of resolved values that were not checked for flapping, because there were too many fields to track.
     pub unwatched: u64,
