@@ -50,9 +50,9 @@ pub fn mutants(args: &MutantsArgs, output: Output) -> Result<(), Error> {
         rows.push(format!("| `{}` | {} | {} | {} | {} |", mutant.name(), mutant.what(), row[0], row[1], row[2]));
     }
     if let Some(path) = &args.out {
-        let head = "# Mutants\n\nBugs planted one at a time, and where the simulator first finds each: seed 1 of every scenario is tried, \
-                    then seed 2\nof every scenario, and so on. Written by `just mutants`.\n\n\
-                    | mutant | the bug | scenario | first failing seed | oracle |\n|---|---|---|---|---|\n";
+        let head = "# Mutants\n\nEach row is a planted bug, with a scenario and a seed that find it. `just mutants` \
+                    searches for them again.\n\n\
+                    | mutant | the bug | scenario | seed | oracle |\n|---|---|---|---|---|\n";
         file::write(path, &format!("{head}{}\n", rows.join("\n")))?;
     }
     output.say(format!("{} mutants, {missed} not found, in {:.0} s", rows.len(), started.elapsed().as_secs_f64()));
