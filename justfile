@@ -47,9 +47,9 @@ mutants *args:
 scale:
     cargo run --release -- sim run simulations/scale --seeds 1..1 --jobs 1 --figures
 
-# Test power cuts, full disks and damaged stores. Some tests need root, and say so.
+# Test power cuts, full disks, and damaged stores and logs. Some tests need root, and say so.
 crash rounds="20":
-    FOLKMOOT_CRASH_ROUNDS={{rounds}} FOLKMOOT_KILL_ROUNDS={{rounds}} cargo test --locked --test it -- --nocapture crash durability damage
+    FOLKMOOT_CRASH_ROUNDS={{rounds}} FOLKMOOT_KILL_ROUNDS={{rounds}} cargo test --locked --test it -- --nocapture crash durability damage log::
 
 # Run scenarios with real processes in network namespaces. Needs root.
 lab *args:

@@ -9,8 +9,10 @@ use std::sync::Arc;
 use crate::clock::{ClusterId, Incarnation, NodeId, ReplicaId, Slot};
 use crate::document::page::Page;
 use crate::engine::consensus::StoreId;
+use crate::engine::disk::log::Append;
+use crate::engine::disk::log::Header;
 use crate::engine::disk::persist::Tree;
-use crate::engine::disk::rows::salvage_outbox;
+use crate::engine::disk::rows::POSITION;
 use crate::engine::hooks::Hooks;
 use crate::engine::keys::{Ed25519, Keys};
 use crate::engine::message::{Founding, Hello, Message};
@@ -92,30 +94,32 @@ fn replica(cluster: ClusterId, now: Now) -> Replica {
 }
 
 /// Reads the rows of a store. Each row has a tree, the length of the key, the length of the value, the key and the
-/// value. A length takes two bytes.
+/// value. A length takes two bytes. A row without a tree is a record of the log.
 pub fn store(bytes: &[u8]) {
-    let (mut loader, mut meta, mut outbox) = (Loader::default(), Vec::new(), Vec::new());
-    for (tree, key, value) in rows(bytes) {
-        match tree {
-            Tree::Meta => meta.push((key.to_vec(), value.to_vec())),
-            Tree::Outbox => outbox.push((key.to_vec(), value.to_vec())),
-            _ => {}
-        }
+    let file = Header { store: [0; 16], acceptor: [0; 16], first: 1, cluster: None };
+    let (mut loader, mut log, mut number) = (Loader::default(), Vec::new(), 0);
+    for (tree, key, value) in rows(bytes).chain([(Some(Tree::Meta), POSITION, &*file.encode())]) {
+        let Some(tree) = tree else {
+            number += 1;
+            log.extend(Append { file, number, record: value.to_vec() }.sectors());
+            continue;
+        };
         if loader.row(tree, key, value).is_err() {
             break;
         }
     }
-    let _ = loader.finish();
-    salvage_outbox(&meta, outbox);
+    if let Ok(mut replay) = loader.replay(Hooks::default()) {
+        let _ = replay.file(1, &log).and_then(|()| replay.finish(0));
+    }
 }
 
-fn rows(mut rest: &[u8]) -> impl Iterator<Item = (Tree, &[u8], &[u8])> {
+fn rows(mut rest: &[u8]) -> impl Iterator<Item = (Option<Tree>, &[u8], &[u8])> {
     std::iter::from_fn(move || {
         let ([tree, k0, k1, v0, v1], after) = rest.split_first_chunk::<5>()?;
         let (key, after) = after.split_at_checked(usize::from(u16::from_le_bytes([*k0, *k1])))?;
         let (value, after) = after.split_at_checked(usize::from(u16::from_le_bytes([*v0, *v1])))?;
         rest = after;
-        let tree = [Tree::Meta, Tree::Cells, Tree::Outbox][usize::from(*tree) % 3];
+        let tree = [Some(Tree::Meta), Some(Tree::Cells), None][usize::from(*tree) % 3];
         Some((tree, key, value))
     })
 }
@@ -238,7 +242,7 @@ mod tests {
         keep("conversation", "catch-up", &conversation);
         let mut rows = Vec::new();
         for ((tree, key), value) in world.disk(0) {
-            let number = [Tree::Meta, Tree::Cells, Tree::Outbox].iter().position(|other| *other == tree).unwrap();
+            let Some(number) = [Tree::Meta, Tree::Cells].iter().position(|other| *other == tree) else { continue };
             rows.push(number as u8);
             rows.extend((key.len() as u16).to_le_bytes());
             rows.extend((value.len() as u16).to_le_bytes());

@@ -16,7 +16,7 @@ use crate::conflict::{Case, CustomResolvers};
 use crate::engine::hooks::Hooks;
 use crate::engine::keys::{Ed25519, Keys};
 use crate::engine::message::{MESSAGE_BYTES_MAX, Refusal};
-use crate::engine::{Config, Limits, Loader, Now, Replica};
+use crate::engine::{Config, Limits, Loaded, Now, Replica};
 use crate::net;
 use crate::ordered::OrderedSet;
 use crate::store::{DataDir, DataDirError, StoreKind, disk_id};
@@ -267,8 +267,7 @@ impl Builder {
         if let Some(dir) = dir.filter(|_| self.store != StoreKind::Memory) {
             return open::open(dir.path(), self.store, node, !self.network.seeds.is_empty());
         }
-        let loaded = Loader::default().finish().map_err(|error| RunError::Failed(error.to_string()))?;
-        Ok(Opened { store: None, loaded, set_aside: None })
+        Ok(Opened { store: None, loaded: Loaded::default(), set_aside: None })
     }
 }
 

@@ -1,25 +1,24 @@
 //! Carries out the outputs of the replica on real sockets, disks and clocks.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::disk::{Disk, DiskThreads};
 use super::handle::{Inner, Node};
 use super::shared::Holder;
 use crate::conflict::Conflict;
 use crate::conflict::policy::To;
 use crate::domain::vms::ONE_HOST;
-use crate::engine::disk::persist::WriteBatch;
 use crate::engine::io::Signed;
 use crate::engine::keys::Keys;
-use crate::engine::{Event, Input, Output, Replica, Ticket};
+use crate::engine::{Event, Input, Output, Replica};
 use crate::net;
 use crate::ordered::OrderedMap;
-use crate::store::{DataDir, Durability, Store, StoreError};
+use crate::store::{DataDir, Log, Store};
 
 /// The node refuses writes if the free disk space falls below this size. The store needs this space to finish its work.
 pub const FREE_BYTES_MIN: u64 = 48 << 20;
@@ -30,57 +29,44 @@ const CLAIMS_MAX: usize = 4_096;
 /// Channels to the network, the disk, the signature thread and the timer.
 pub(super) struct Effects {
     pub net: Option<net::Handle>,
-    disk: Mutex<Option<mpsc::Sender<DiskJob>>>,
-    disk_done: watch::Receiver<bool>,
+    disk: Disk,
     claims: mpsc::SyncSender<Signed>,
+    /// The time of the next tick.
     wake_us: watch::Sender<u64>,
-}
-
-/// A write to the disk. The replica sends a new job only after it has the result of the previous job.
-struct DiskJob {
-    ticket: Ticket,
-    rows: Arc<WriteBatch>,
+    /// The time at which the timer wakes up by itself.
+    armed_us: AtomicU64,
 }
 
 /// The other ends of the channels in [`Effects`]. The threads that use them start once the node exists.
 pub(super) struct Engines {
-    jobs: mpsc::Receiver<DiskJob>,
-    disk_done: watch::Sender<bool>,
+    disk: DiskThreads,
     claims: mpsc::Receiver<Signed>,
     wake_us: watch::Receiver<u64>,
 }
 
 impl Effects {
     pub fn new(net: Option<net::Handle>) -> (Self, Engines) {
-        let (disk, jobs) = mpsc::channel();
-        let (done, disk_done) = watch::channel(false);
+        let (disk, threads) = Disk::new();
         let (claims, claimed) = mpsc::sync_channel(CLAIMS_MAX);
         let (wake_us, woken) = watch::channel(0);
-        let effects = Self { net, disk: Mutex::new(Some(disk)), disk_done, claims, wake_us };
-        (effects, Engines { jobs, disk_done: done, claims: claimed, wake_us: woken })
+        let effects = Self { net, disk, claims, wake_us, armed_us: AtomicU64::new(0) };
+        (effects, Engines { disk: threads, claims: claimed, wake_us: woken })
     }
 
-    /// Closes the network. Then waits until the disk thread has finished its writes and closed the store.
+    /// Closes the network, and then the store.
     pub async fn stop(&self) {
         if let Some(net) = &self.net {
             net.clone().shutdown().await;
         }
-        drop(self.disk.lock().take());
-        let _ = tokio::time::timeout(Duration::from_secs(5), self.disk_done.clone().wait_for(|done| *done)).await;
+        self.disk.close().await;
     }
 }
 
 impl Engines {
-    /// Starts the disk thread, the signature thread and the timer.
-    pub fn start(self, inner: &Arc<Inner>, store: Option<Store>, dir: Option<DataDir>, keys: Arc<dyn Keys>) {
-        let disk = inner.clone();
-        let Self { jobs, disk_done, claims, wake_us } = self;
-        std::thread::spawn(move || {
-            run_disk(&disk, store, &jobs);
-            // The directory stays locked until the store is closed.
-            drop(dir);
-            disk_done.send_replace(true);
-        });
+    /// Starts the disk threads, the signature thread and the timer.
+    pub fn start(self, inner: &Arc<Inner>, store: Option<(Store, Log)>, dir: Option<DataDir>, keys: Arc<dyn Keys>) {
+        let Self { disk, claims, wake_us } = self;
+        disk.start(inner, store, dir);
         let checker = Arc::downgrade(inner);
         std::thread::spawn(move || {
             while let Ok(claim) = claims.recv() {
@@ -94,44 +80,19 @@ impl Engines {
     }
 }
 
-fn run_disk(inner: &Inner, mut store: Option<Store>, jobs: &mpsc::Receiver<DiskJob>) {
-    while let Ok(DiskJob { ticket, rows }) = jobs.recv() {
-        let written = store.as_mut().map_or(Ok(()), |store| store.apply(&rows, Durability::Durable));
-        match written {
-            Ok(()) => {
-                inner.input(Input::Persisted { ticket });
-                inner.moved();
-                let stable = inner.replica.read().stable();
-                *inner.stable.write() = stable;
-            }
-            Err(error) => {
-                if matches!(error, StoreError::Full { .. }) {
-                    inner.disk_is_full.store(true, Ordering::Relaxed);
-                }
-                inner.input(Input::PersistFailed { ticket, reason: error.cause() });
-            }
-        }
-    }
-}
-
 async fn run_timer(inner: std::sync::Weak<Inner>, mut wake_us: watch::Receiver<u64>) {
-    loop {
-        let at_us = *wake_us.borrow_and_update();
-        let Some(node) = inner.upgrade() else { return };
-        let wait = Duration::from_micros(at_us.saturating_sub(node.now().mono_us));
-        drop(node);
-        tokio::select! {
-            () = tokio::time::sleep(wait) => {
-                let Some(node) = inner.upgrade() else { return };
-                node.input(Input::Tick);
-                drop(node);
-                // The tick usually schedules the next wake-up. If it did not, wait until the replica schedules one.
-                if *wake_us.borrow() == at_us && wake_us.changed().await.is_err() {
-                    return;
-                }
-            }
-            changed = wake_us.changed() => if changed.is_err() { return },
+    while let Some(node) = inner.upgrade() {
+        if *wake_us.borrow() <= node.now().mono_us {
+            node.input(Input::Tick);
         }
+        let wait = {
+            // The replica cannot schedule another time during this borrow.
+            let at_us = wake_us.borrow_and_update();
+            node.effects.armed_us.store(*at_us, Ordering::Relaxed);
+            Duration::from_micros(at_us.saturating_sub(node.now().mono_us))
+        };
+        drop(node);
+        let _ = tokio::time::timeout(wait, wake_us.changed()).await;
     }
 }
 
@@ -179,13 +140,14 @@ impl Inner {
                     net.close(peer, link, &reason);
                 }
             }
-            Output::Persist { ticket, rows } => {
-                if let Some(disk) = &*self.effects.disk.lock() {
-                    let _ = disk.send(DiskJob { ticket, rows });
-                }
-            }
+            Output::Persist { ticket, write } => self.effects.disk.write(ticket, write),
+            // Under load, the time changes with every commit. Wake the timer only if it must fire earlier than it would.
             Output::Schedule { at_us } => {
-                self.effects.wake_us.send_replace(at_us);
+                let armed_us = &self.effects.armed_us;
+                self.effects.wake_us.send_if_modified(|wake_us| {
+                    *wake_us = at_us;
+                    at_us < armed_us.load(Ordering::Relaxed)
+                });
             }
             Output::Verify(claim) => {
                 let _ = self.effects.claims.try_send(claim);
@@ -199,6 +161,7 @@ impl Inner {
             Event::Changed(names) => {
                 if names.iter().any(|name| name.starts_with("members/")) {
                     self.write_book(replica);
+                    self.members_changed.notify_one();
                 }
                 self.ring.push(&names);
             }
@@ -208,10 +171,7 @@ impl Inner {
                 tracing::info!("the store works again");
                 *self.trouble.lock() = None;
             }
-            Event::StorageFailed { reason } => {
-                tracing::error!(reason, "the store failed; trying again");
-                *self.trouble.lock() = Some(reason);
-            }
+            Event::StorageFailed { reason } => tracing::error!(reason, "the store failed; trying again"),
             Event::Liveness { peer, liveness } => {
                 tracing::info!(peer = %peer.short(), ?liveness, "the state of a peer changed")
             }
@@ -280,16 +240,5 @@ impl Inner {
             members.map(|(id, member)| (*id, member.addresses.clone())).partition(|(id, _)| wanted.contains(id));
         net.set_book(book);
         net.set_spared(spared.into_keys().collect());
-    }
-
-    /// Waits until everything written so far is on the disk.
-    pub async fn flush_to_disk(&self, wait: Duration) {
-        let done = || {
-            let replica = self.replica.read();
-            replica.durable().covers_all(&replica.state().clock)
-        };
-        if !self.wait_until(wait, done).await {
-            tracing::error!("the node stops, but some writes are not on the disk");
-        }
     }
 }

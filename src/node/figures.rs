@@ -67,6 +67,9 @@ impl Node {
             members("alive", Liveness::Alive),
             members("suspect", Liveness::Suspect),
             members("down", Liveness::Down),
+            gauge("folkmoot_log_bytes", "Size of the write-ahead log", replica.log_bytes() as f64),
+            counter("folkmoot_commits", "Commits; each one syncs a group of writes", replica.tally().commits),
+            counter("folkmoot_flushes", "Flushes of committed writes to the store", replica.tally().flushes),
             flag("folkmoot_storage_failed", "1 if the store refuses writes", storage_failed),
         ]
         .into_iter()

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use parking_lot::{Mutex, RwLock};
 use rustc_hash::FxHashMap;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Interval;
 
 use super::ballots::Asks;
@@ -50,7 +50,10 @@ pub(super) struct Inner {
     pub asks: Asks,
     /// Changes whenever a waiter should check its condition again. For example, a clock has advanced, a disk write has
     /// finished, a peer has sent a report, or something has failed.
-    pub progress: watch::Sender<u64>,
+    pub progress: watch::Sender<()>,
+    /// Changes when a write to the disk ends. Writers wait for this, because `progress` changes with every write.
+    pub written: watch::Sender<()>,
+    pub members_changed: Notify,
     /// True if some documents were not checked under the current rules yet. The list of conflicts is then slightly
     /// outdated.
     pub judging: watch::Sender<bool>,
@@ -58,7 +61,7 @@ pub(super) struct Inner {
     pub durable: AtomicU64,
     /// A recent copy of the stable clock. It covers the ops that every member has on its disk.
     pub stable: RwLock<Clock>,
-    pub trouble: Mutex<Option<String>>,
+    pub trouble: Mutex<Option<StorageTrouble>>,
     pub disk_is_full: AtomicBool,
     pub refused: watch::Sender<Option<Refusal>>,
     /// The address of the API in this node's member document. It is `None` before the first announcement.
@@ -109,7 +112,9 @@ impl Inner {
             effects,
             asks: Asks::default(),
             ring: Ring::new(u32::from_le_bytes(*low)),
-            progress: watch::channel(0).0,
+            progress: watch::channel(()).0,
+            written: watch::channel(()).0,
+            members_changed: Notify::new(),
             judging: watch::channel(false).0,
             durable: AtomicU64::new(0),
             stable: RwLock::default(),
@@ -158,27 +163,22 @@ impl Inner {
     }
 
     pub fn moved(&self) {
-        self.progress.send_modify(|count| *count += 1);
+        // This fails, at no cost, if nobody waits.
+        let _ = self.progress.send(());
     }
 
     /// Waits until `holds()` returns true or the timeout `wait` expires. Returns the last result of `holds()`. The
     /// condition is checked again only when [`Inner::progress`] changes, and at the timeout.
     pub async fn wait_until(&self, wait: Duration, holds: impl Fn() -> bool) -> bool {
-        let mut progress = self.progress.subscribe();
-        let held = async { while !holds() && progress.changed().await.is_ok() {} };
-        let _ = tokio::time::timeout(wait, held).await;
-        holds()
+        wait_until(&self.progress, wait, holds).await
     }
 
     /// The current problem with the store. While there is one, writes are refused before they change anything.
     pub fn storage_trouble(&self) -> Option<StorageTrouble> {
-        let is_full = self.disk_is_full.load(Ordering::Relaxed);
-        let cause = self.trouble.lock().clone();
-        let cause = cause.or_else(|| {
-            let low = || format!("less than {} MiB are free on the data directory's disk", FREE_BYTES_MIN >> 20);
-            is_full.then(low)
-        })?;
-        Some(StorageTrouble { is_full, cause })
+        let cause = || format!("less than {} MiB are free on the data directory's disk", FREE_BYTES_MIN >> 20);
+        let low =
+            || self.disk_is_full.load(Ordering::Relaxed).then(|| StorageTrouble { is_full: true, cause: cause() });
+        self.trouble.lock().clone().or_else(low)
     }
 
     /// True if this replica's ops up to `seq` are on this disk.
@@ -188,14 +188,12 @@ impl Inner {
 
     /// Waits until `is_durable()` returns true, or until the store fails.
     pub async fn wait_durable(&self, is_durable: impl Fn() -> bool, wait: Duration) -> Result<(), StorageTrouble> {
-        self.wait_until(wait, || is_durable() || self.trouble.lock().is_some()).await;
+        wait_until(&self.written, wait, || is_durable() || self.trouble.lock().is_some()).await;
         if is_durable() {
             return Ok(());
         }
-        let late = || format!("the disk did not answer within {} s", wait.as_secs());
-        let is_full = self.disk_is_full.load(Ordering::Relaxed);
-        let cause = self.trouble.lock().clone().unwrap_or_else(late);
-        Err(StorageTrouble { is_full, cause })
+        let cause = format!("the disk did not answer within {} s", wait.as_secs());
+        Err(self.trouble.lock().clone().unwrap_or(StorageTrouble { is_full: false, cause }))
     }
 
     /// Tokens identify each replica by a short key. Returns a map from these keys to the slots of the replica table.
@@ -207,6 +205,13 @@ impl Inner {
         }
         keys.1.clone()
     }
+}
+
+async fn wait_until(signal: &watch::Sender<()>, wait: Duration, holds: impl Fn() -> bool) -> bool {
+    let mut signal = signal.subscribe();
+    let held = async { while !holds() && signal.changed().await.is_ok() {} };
+    let _ = tokio::time::timeout(wait, held).await;
+    holds()
 }
 
 /// The time of this host's clock, in milliseconds since 1970.

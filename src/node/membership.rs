@@ -46,10 +46,11 @@ pub enum RecoverError {
 
 /// If this node was evicted but still runs, it announces itself and becomes a member again.
 pub(super) async fn come_back(node: Node) {
-    let mut progress = node.inner.progress.subscribe();
     loop {
         tokio::select! {
-            moved = progress.changed() => if moved.is_err() { return },
+            () = node.inner.members_changed.notified() => {}
+            // Try again if the announcement failed.
+            () = tokio::time::sleep(Duration::from_secs(1)) => {}
             () = node.stopping() => return,
         }
         // A node that leaves must not announce itself.

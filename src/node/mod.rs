@@ -17,6 +17,7 @@ pub mod capacity;
 pub mod collection;
 pub mod conflicts;
 pub mod decide;
+mod disk;
 pub mod drafting;
 mod driver;
 pub mod figures;

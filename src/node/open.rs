@@ -1,4 +1,4 @@
-//! Opens a data directory. Checks the whole store, and moves a damaged store aside.
+//! Opens a data directory. Checks the whole store, replays its log, and moves a damaged store aside.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -7,18 +7,18 @@ use super::settings::RunError;
 use crate::clock::NodeId;
 use crate::engine::audit::{Loss, ReadBack};
 use crate::engine::disk::persist::{Tree, WriteBatch};
-use crate::engine::disk::rows::{CLUSTER, CLUSTER_LEN, salvage_outbox};
+use crate::engine::disk::salvage::Salvage;
+use crate::engine::hooks::Hooks;
 use crate::engine::{LoadError, Loaded, Loader};
-use crate::store::{self, Durability, OpenError, Salvaged, Store, StoreError, StoreKind};
+use crate::store::{self, Durability, Log, LogDir, OpenError, Salvaged, Store, StoreError, StoreKind};
 
-/// The maximum number of bytes to recover from one tree of a damaged store. An outbox exceeds this only after days
-/// without peers.
+/// The maximum number of bytes to recover from one tree of a damaged store.
 const SALVAGED_BYTES_MAX: usize = 256 << 20;
 
 /// An intact store, or a new one that replaces a damaged store.
 pub(super) struct Opened {
     /// `None` if the node keeps everything in memory.
-    pub store: Option<Store>,
+    pub store: Option<(Store, Log)>,
     pub loaded: Loaded,
     /// The new path of the damaged store.
     pub set_aside: Option<PathBuf>,
@@ -38,7 +38,7 @@ enum LoadFailure {
 /// `can_rebuild` is true if peers can provide the state. Without peers, a damaged store stays in place and the node
 /// does not start. An empty store would make the data look deleted.
 pub(super) fn open(dir: &Path, kind: StoreKind, node: &NodeId, can_rebuild: bool) -> Result<Opened, RunError> {
-    let (reason, discarded) = match open_and_load(dir, kind) {
+    let (reason, discarded) = match open_and_load(dir, kind, &WriteBatch::default()) {
         Ok((store, loaded)) => match loaded.discarded(node) {
             None => return Ok(Opened { store: Some(store), loaded, set_aside: None }),
             Some(reason) => (reason, true),
@@ -62,20 +62,15 @@ pub(super) fn open(dir: &Path, kind: StoreKind, node: &NodeId, can_rebuild: bool
     };
     let set_aside = store::quarantine(dir, &reason).map_err(|error| failed(&error))?;
     tracing::error!(reason, set_aside = %set_aside.display(), "the store {state}: set aside, rebuilding from peers");
-    let mut trees = Vec::new();
-    let [meta, outbox, audit] =
-        [Tree::Meta, Tree::Outbox, Tree::Audit].map(|tree| salvage(&set_aside, kind, tree, &mut trees));
+    let mut salvage = Salvage::new(*node);
+    let mut trees = Salvage::TREES.map(|tree| salvage_tree(&set_aside, kind, tree, &mut salvage)).to_vec();
+    trees.push(salvage_log(&LogDir::of(&set_aside), &mut salvage));
     let name = set_aside.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let loss = Loss { reason: reason.clone(), set_aside: name, trees };
-    let mut kept = WriteBatch::default();
-    audit.into_iter().for_each(|(key, row)| kept.put(Tree::Audit, key, row));
-    // If the cluster id can still be read, the node remains a member.
-    let cluster = meta.iter().find(|(key, id)| key == CLUSTER && id.len() == CLUSTER_LEN);
-    cluster.into_iter().for_each(|(key, id)| kept.put(Tree::Meta, key.clone(), id.clone()));
-    match open_with(dir, kind, &kept) {
+    match open_and_load(dir, kind, &salvage.take_rows()) {
         Ok((store, mut loaded)) => {
             // Discarded writes must not be sent again.
-            loaded.salvaged = if discarded { Vec::new() } else { salvage_outbox(&meta, outbox) };
+            loaded.salvaged = if discarded { Vec::new() } else { salvage.batches };
             loaded.loss = Some(loss);
             tracing::warn!(batches = loaded.salvaged.len(), "recovered this node's own batches from the damaged store");
             Ok(Opened { store: Some(store), loaded, set_aside: Some(set_aside) })
@@ -85,65 +80,74 @@ pub(super) fn open(dir: &Path, kind: StoreKind, node: &NodeId, can_rebuild: bool
     }
 }
 
-/// Opens a new store with the rows that were saved from the old one: the cluster id, and the readable part of the
-/// audit. An audit with a gap is better than none.
-fn open_with(dir: &Path, kind: StoreKind, kept: &WriteBatch) -> Result<(Store, Loaded), LoadFailure> {
-    let (mut store, _) = open_and_load(dir, kind)?;
-    store
-        .apply(kept, Durability::Durable)
-        .map_err(|error| LoadFailure::Fatal(RunError::Failed(format!("cannot write to the new store: {error}"))))?;
-    let loaded = load(&store)?;
-    Ok((store, loaded))
+/// Opens the store, writes the `salvaged` rows into it, and reads everything.
+fn open_and_load(dir: &Path, kind: StoreKind, salvaged: &WriteBatch) -> Result<((Store, Log), Loaded), LoadFailure> {
+    let mut store = store::open(dir, kind)?;
+    if !salvaged.is_empty() {
+        store.apply(salvaged, Durability::Durable).map_err(OpenError::from)?;
+    }
+    let log = Log::open(dir).map_err(OpenError::from)?;
+    let loaded = load(&store, &log).map_err(OpenError::from)?;
+    loaded.log.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    if loaded.log.replayed > 0 {
+        tracing::info!(records = loaded.log.replayed, "replayed the write-ahead log");
+    }
+    Ok(((store, log), loaded))
 }
 
-fn open_and_load(dir: &Path, kind: StoreKind) -> Result<(Store, Loaded), LoadFailure> {
-    let store = store::open(dir, kind).map_err(|error| match error {
-        OpenError::Damaged { reason } => LoadFailure::Damaged(reason),
-        error @ (OpenError::NewerFormat { .. } | OpenError::WrongKind { .. }) => {
-            LoadFailure::Fatal(RunError::Denied(error.to_string()))
+impl From<OpenError> for LoadFailure {
+    fn from(error: OpenError) -> Self {
+        match error {
+            OpenError::Damaged { reason } => Self::Damaged(reason),
+            OpenError::NewerFormat { .. } | OpenError::WrongKind { .. } => {
+                Self::Fatal(RunError::Denied(error.to_string()))
+            }
+            error => Self::Fatal(RunError::Failed(error.to_string())),
         }
-        error => LoadFailure::Fatal(RunError::Failed(error.to_string())),
-    })?;
-    let loaded = load(&store)?;
-    Ok((store, loaded))
+    }
 }
 
-fn load(store: &Store) -> Result<Loaded, LoadFailure> {
+fn load(store: &Store, log: &Log) -> Result<Loaded, StoreError> {
+    let damaged = |error: LoadError| StoreError::Damaged { what: error.to_string() };
     let mut loader = Loader::default();
     for tree in Tree::LOADED {
-        let mut refused: Option<LoadError> = None;
-        let read = store.scan(tree, &mut |key, value| match loader.row(tree, key, value) {
-            Ok(()) => ControlFlow::Continue(()),
-            Err(error) => {
-                refused = Some(error);
-                ControlFlow::Break(())
-            }
+        let mut taken = Ok(());
+        let read = store.scan(tree, &mut |key, value| {
+            taken = loader.row(tree, key, value);
+            if taken.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
-        if let Some(error) = refused {
-            return Err(LoadFailure::Damaged(error.to_string()));
-        }
-        read.map_err(|error| match error {
-            StoreError::Damaged { what } => LoadFailure::Damaged(what),
-            error => LoadFailure::Fatal(RunError::Failed(error.to_string())),
-        })?;
+        taken.map_err(damaged).and(read)?;
     }
-    loader.finish().map_err(|error| LoadFailure::Damaged(error.to_string()))
+    let mut replay = loader.replay(Hooks::default()).map_err(damaged)?;
+    let durable = log.recover(|first, bytes| replay.file(first, bytes).map_err(damaged))?;
+    replay.finish(durable).map_err(damaged)
 }
 
-/// Reads the intact rows of a tree, at most [`SALVAGED_BYTES_MAX`] bytes. Adds the number of rows to `trees`.
-fn salvage(set_aside: &Path, kind: StoreKind, tree: Tree, trees: &mut Vec<ReadBack>) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let (mut rows, mut bytes) = (Vec::new(), 0);
+/// Reads the intact rows of a tree, at most [`SALVAGED_BYTES_MAX`] bytes.
+fn salvage_tree(set_aside: &Path, kind: StoreKind, tree: Tree, salvage: &mut Salvage) -> ReadBack {
+    let (mut rows, mut bytes) = (0, 0);
     let read = store::salvage(set_aside, kind, tree, &mut |key, value| {
         bytes += key.len() + value.len();
         if bytes <= SALVAGED_BYTES_MAX {
-            rows.push((key.to_vec(), value.to_vec()));
+            salvage.row(tree, key, value);
+            rows += 1;
         }
     });
     let read = read.unwrap_or_else(|error| {
         tracing::warn!(%error, tree = tree.name(), "nothing could be read back from the damaged store");
         Salvaged::default()
     });
-    let kept = rows.len() as u64;
-    trees.push(ReadBack { tree: tree.name(), rows: kept, bad: read.bad, whole: read.whole && kept == read.good });
-    rows
+    ReadBack { tree: tree.name(), rows, bad: read.bad, whole: read.whole && rows == read.good }
+}
+
+fn salvage_log(log: &LogDir, salvage: &mut Salvage) -> ReadBack {
+    let files = log.files();
+    salvage.log.whole = files.is_ok();
+    for first in files.unwrap_or_default() {
+        match log.read(first) {
+            Ok(bytes) => salvage.file(first, &bytes),
+            Err(_) => salvage.log.whole = false,
+        }
+    }
+    salvage.log
 }

@@ -8,12 +8,11 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
-use tokio::sync::watch as signal;
+use tokio::sync::{Notify, watch as signal};
 
 use super::handle::Node;
 use super::read::Shown;
@@ -24,6 +23,8 @@ use crate::domain::host::FellBehind;
 
 /// The number of changes to keep, so that a watch can resume.
 pub const RING_MAX: usize = 65_536;
+/// After this many changes, every watch wakes up. Otherwise the ring would drop the position of a sleeping watch.
+const SKIPPED_MAX: u64 = 256;
 /// The maximum number of watches that can be open at the same time.
 pub const WATCHES_MAX: usize = 1_024;
 
@@ -108,12 +109,19 @@ pub(super) struct Ring {
     run: u32,
     entries: Mutex<(u64, VecDeque<Entry>)>,
     moved: signal::Sender<u64>,
-    open: AtomicUsize,
+    open: Mutex<Vec<Arc<Watcher>>>,
+}
+
+/// An open watch. It sleeps while only documents outside its prefix change.
+#[derive(Debug)]
+struct Watcher {
+    prefix: String,
+    wake: Notify,
 }
 
 impl Ring {
     pub fn new(run: u32) -> Self {
-        Self { run, entries: Mutex::default(), moved: signal::channel(0).0, open: AtomicUsize::new(0) }
+        Self { run, entries: Mutex::default(), moved: signal::channel(0).0, open: Mutex::default() }
     }
 
     pub fn push(&self, changed: &[Arc<str>]) {
@@ -136,6 +144,7 @@ impl Ring {
 
     fn extend(&self, new: impl IntoIterator<Item = Entry>) {
         let mut entries = self.entries.lock();
+        let before = entries.0;
         for entry in new {
             entries.0 += 1;
             entries.1.push_back(entry);
@@ -144,6 +153,13 @@ impl Ring {
             }
         }
         self.moved.send_replace(entries.0);
+        let wakes_all = before / SKIPPED_MAX != entries.0 / SKIPPED_MAX;
+        let added = || entries.1.iter().rev().take((entries.0 - before) as usize);
+        for watcher in self.open.lock().iter() {
+            if wakes_all || added().any(|entry| entry.name().starts_with(&watcher.prefix)) {
+                watcher.wake.notify_one();
+            }
+        }
     }
 
     /// Returns the next entry after position `count`. Skips entries whose document name does not start with `prefix`.
@@ -188,12 +204,12 @@ impl Ring {
     }
 }
 
-/// Counts an open watch.
-struct Open(Node);
+/// Removes the watcher from the ring when the watch ends.
+struct Open(Node, Arc<Watcher>);
 
 impl Drop for Open {
     fn drop(&mut self) {
-        self.0.inner.ring.open.fetch_sub(1, Ordering::Relaxed);
+        self.0.inner.ring.open.lock().retain(|watcher| !Arc::ptr_eq(watcher, &self.1));
     }
 }
 
@@ -224,14 +240,14 @@ impl Node {
             Some(at) if at.run == ring.run && (oldest..=newest).contains(&at.count) => at.count,
             Some(_) => return Err(WatchError::Expired { oldest: Some(Position { run: ring.run, count: oldest }) }),
         };
-        if ring.open.fetch_add(1, Ordering::Relaxed) >= WATCHES_MAX {
-            ring.open.fetch_sub(1, Ordering::Relaxed);
-            return Err(WatchError::TooMany);
+        let open = Open(self.clone(), Arc::new(Watcher { prefix: prefix.to_owned(), wake: Notify::new() }));
+        match &mut *ring.open.lock() {
+            watchers if watchers.len() >= WATCHES_MAX => return Err(WatchError::TooMany),
+            watchers => watchers.push(open.1.clone()),
         }
-        let (open, prefix, mut moved) = (Open(self.clone()), prefix.to_owned(), ring.moved());
         let told = async_stream::stream! {
             let ring = &open.0.inner.ring;
-            while let Ok(entry) = ring.next(&mut count, &prefix, conflicts) {
+            while let Ok(entry) = ring.next(&mut count, &open.1.prefix, conflicts) {
                 let position = Position { run: ring.run, count };
                 match entry {
                     Some(Entry::Document(name)) => {
@@ -243,7 +259,7 @@ impl Node {
                         let note = ConflictNote { position: position.to_string(), ..(*note).clone() };
                         yield WatchEvent::Conflict { position, note, ended };
                     }
-                    None => if moved.changed().await.is_err() { return },
+                    None => open.1.wake.notified().await,
                 }
             }
         };

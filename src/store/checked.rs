@@ -286,7 +286,7 @@ impl Drop for Store {
     }
 }
 
-fn check_free(dir: &Path, needed_bytes: u64) -> Result<(), StoreError> {
+pub(super) fn check_free(dir: &Path, needed_bytes: u64) -> Result<(), StoreError> {
     let free_bytes = durable::free_bytes(dir).map_err(|cause| StoreError::from_io(cause, Changed::Nothing))?;
     if free_bytes < needed_bytes {
         let cause = format!("{} MiB are free, {} MiB are needed", free_bytes >> 20, needed_bytes.div_ceil(1 << 20));

@@ -99,17 +99,17 @@ fn a_batch_spans_trees_and_its_last_write_counts(disk: &Disk) {
 fn scans_are_in_key_order_and_stop_when_told(disk: &Disk) {
     let mut store = disk.open();
     assert_eq!(all(&store, Tree::Cells), []);
-    put(&mut store, Tree::Outbox, &["b", "", "a", "ab", "b\0", "\u{ff}"]);
+    put(&mut store, Tree::Ballots, &["b", "", "a", "ab", "b\0", "\u{ff}"]);
     put(&mut store, Tree::Cells, &["other"]);
-    write(&mut store, |batch| batch.put(Tree::Outbox, [0xff, 0xff], "ff"));
+    write(&mut store, |batch| batch.put(Tree::Ballots, [0xff, 0xff], "ff"));
     let sorted: [&[u8]; 7] = [b"", b"a", b"ab", b"b", b"b\0", "\u{ff}".as_bytes(), &[0xff, 0xff]];
-    assert!(all(&store, Tree::Outbox).iter().map(|(key, _)| key).eq(sorted));
+    assert!(all(&store, Tree::Ballots).iter().map(|(key, _)| key).eq(sorted));
     let mut seen = 0;
     let stop_at_two = &mut |_: &[u8], _: &[u8]| {
         seen += 1;
         if seen == 2 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     };
-    store.scan(Tree::Outbox, stop_at_two).unwrap();
+    store.scan(Tree::Ballots, stop_at_two).unwrap();
     assert_eq!(seen, 2);
 }
 

@@ -95,7 +95,7 @@ fn batch(n: u64) -> WriteBatch {
 }
 
 fn tree(key: u64) -> Tree {
-    [Tree::Cells, Tree::Outbox, Tree::Meta, Tree::Audit, Tree::Checkpoints][key as usize % 5]
+    [Tree::Cells, Tree::Ballots, Tree::Meta, Tree::Audit, Tree::Checkpoints][key as usize % 5]
 }
 
 fn value(n: u64, key: u64) -> Vec<u8> {

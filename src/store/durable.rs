@@ -11,15 +11,16 @@ pub(super) fn write_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()>
     let mut tmp = path.as_os_str().to_owned();
     tmp.push(".tmp");
     // A crash may have left a file with another mode. `mode` below applies only to a new file.
-    match fs::remove_file(&tmp) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    remove_if_present(tmp.as_ref())?;
     let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&tmp)?;
     file.write_all(bytes)?;
     file.sync_all()?;
     fs::rename(&tmp, path)?;
     sync_dir(dir)
+}
+
+pub(super) fn remove_if_present(path: &Path) -> io::Result<()> {
+    fs::remove_file(path).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
 /// Makes the names in a directory durable. The sync of a file does not cover its name.

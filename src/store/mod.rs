@@ -8,6 +8,7 @@
 //! contract    the guarantees and errors of a store
 //! checked     the code that all backends share: trees, checksums, tallies, panics, the space reserve
 //! sled, redb  the backends: one flat ordered map each
+//! log         the write-ahead log, which takes each commit before the store does
 //! open        the directory's layout and format
 //! datadir     the lock and the key
 //! tally       finds missing records
@@ -23,6 +24,7 @@ mod checked;
 mod contract;
 mod datadir;
 mod durable;
+mod log;
 mod open;
 mod quarantine;
 mod record;
@@ -43,5 +45,6 @@ mod full;
 pub use checked::Store;
 pub use contract::{Changed, Durability, KEY_BYTES_MAX, StoreError, Visit};
 pub use datadir::{DataDir, DataDirError};
+pub use log::{Log, LogDir};
 pub use open::{OpenError, StoreKind, disk_id, open};
 pub use quarantine::{Salvaged, quarantine, salvage};

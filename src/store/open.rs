@@ -3,6 +3,7 @@
 //! ```text
 //! <data dir>/store/FORMAT    one line: folkmoot-store <version> <kind>
 //! <data dir>/store/WATERMARK the last durable batch (see `watermark`)
+//! <data dir>/store/log/      the write-ahead log (see `log`)
 //! <data dir>/store/…         the backend's files
 //! ```
 //!
@@ -20,13 +21,14 @@ use serde::{Deserialize, Serialize};
 use super::checked::{Backend, Store};
 use super::contract::StoreError;
 use super::durable;
+use super::log::{self, LogDir};
 use super::redb::Redb;
 use super::sled::Sled;
 use super::watermark::{self, Watermark};
 
 /// The version of the store format. The format covers the file layout, the tree tags and the record checksums. The
-/// content of the values has its own version.
-const VERSION: u32 = 1;
+/// content of the values has its own version. Version 1 had no write-ahead log.
+const VERSION: u32 = 2;
 const MAGIC: &str = "folkmoot-store";
 const FORMAT: &str = "FORMAT";
 /// A longer `FORMAT` file counts as damaged.
@@ -38,14 +40,14 @@ const FORMAT_BYTES_MAX: u64 = 256;
 pub fn open(data_dir: &Path, kind: StoreKind) -> Result<Store, OpenError> {
     let dir = store_dir(data_dir);
     let found = read_format(&dir)?;
-    if let Some(found) = found.filter(|found| *found != kind) {
+    if let Some((_, found)) = found.filter(|(_, found)| *found != kind) {
         return Err(OpenError::WrongKind { dir, found, asked: kind });
     }
+    let io = |cause| OpenError::from(StoreError::from_io(cause, super::Changed::Nothing));
     if found.is_none() && kind != StoreKind::Memory {
-        let io = |cause| OpenError::from(StoreError::from_io(cause, super::Changed::Nothing));
         durable::create_dir(&dir, 0o700).map_err(io)?;
         watermark::create(&dir).map_err(io)?;
-        durable::write_file(&dir.join(FORMAT), format!("{MAGIC} {VERSION} {kind}\n").as_bytes(), 0o600).map_err(io)?;
+        add_log(&dir, kind).map_err(io)?;
     }
     let mut store = open_files(&dir, kind)?;
     let watermark = Watermark::open(&dir).map_err(|cause| match cause.kind() {
@@ -53,7 +55,16 @@ pub fn open(data_dir: &Path, kind: StoreKind) -> Result<Store, OpenError> {
         _ => OpenError::Io { cause },
     })?;
     store.keep(watermark)?;
+    if found.is_some_and(|(version, _)| version < VERSION) {
+        add_log(&dir, kind).map_err(io)?;
+    }
     Ok(store)
+}
+
+/// Creates an empty log and writes `FORMAT`. From then on, programs that would ignore the log refuse the store.
+fn add_log(dir: &Path, kind: StoreKind) -> io::Result<()> {
+    LogDir::of(dir).create()?;
+    durable::write_file(&dir.join(FORMAT), format!("{MAGIC} {VERSION} {kind}\n").as_bytes(), 0o600)
 }
 
 pub(super) fn store_dir(data_dir: &Path) -> PathBuf {
@@ -150,8 +161,8 @@ impl From<StoreError> for OpenError {
     }
 }
 
-/// The kind of the store in a directory. `None` if there is no store yet.
-fn read_format(dir: &Path) -> Result<Option<StoreKind>, OpenError> {
+/// The version and the kind of the store in a directory. `None` if there is no store yet.
+fn read_format(dir: &Path) -> Result<Option<(u32, StoreKind)>, OpenError> {
     let path = dir.join(FORMAT);
     let damaged = |reason: &str| OpenError::Damaged { reason: format!("{} {reason}", path.display()) };
     let text = match fs::metadata(&path) {
@@ -171,7 +182,9 @@ fn read_format(dir: &Path) -> Result<Option<StoreKind>, OpenError> {
     match version {
         // Check the version first, because a newer format may have a kind that is unknown here.
         found if found > VERSION => Err(OpenError::NewerFormat { dir: dir.to_owned(), found }),
-        VERSION if words.next().is_none() => kind.parse().map(Some).map_err(|_| damaged("names an unknown backend")),
+        1.. if words.next().is_none() => {
+            kind.parse().map(|kind| Some((version, kind))).map_err(|_| damaged("names an unknown backend"))
+        }
         _ => Err(damaged("does not name a store")),
     }
 }
@@ -183,7 +196,7 @@ fn holds_files(dir: &Path) -> Result<bool, OpenError> {
         Err(cause) => return Err(OpenError::Io { cause }),
     };
     // A crash before `FORMAT` was written can leave these files.
-    let early = ["FORMAT.tmp", "WATERMARK", "WATERMARK.tmp"];
+    let early = ["FORMAT.tmp", "WATERMARK", "WATERMARK.tmp", log::DIR];
     Ok(entries.filter_map(Result::ok).any(|entry| !early.iter().any(|name| entry.file_name() == *name)))
 }
 
@@ -191,7 +204,7 @@ fn holds_files(dir: &Path) -> Result<bool, OpenError> {
 mod tests {
     use super::*;
 
-    fn format_of(text: &str) -> Result<Option<StoreKind>, OpenError> {
+    fn format_of(text: &str) -> Result<Option<(u32, StoreKind)>, OpenError> {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(FORMAT), text).unwrap();
         read_format(dir.path())
@@ -199,9 +212,9 @@ mod tests {
 
     #[test]
     fn a_newer_format_is_refused_by_its_number() {
-        let error = format_of("folkmoot-store 2 granite extra\n").unwrap_err();
-        assert!(matches!(error, OpenError::NewerFormat { found: 2, .. }), "{error}");
-        assert!(error.to_string().contains("has the format 2"));
+        let error = format_of("folkmoot-store 3 granite extra\n").unwrap_err();
+        assert!(matches!(error, OpenError::NewerFormat { found: 3, .. }), "{error}");
+        assert!(error.to_string().contains("has the format 3"));
     }
 
     #[test]
@@ -223,7 +236,7 @@ mod tests {
         {
             assert!(matches!(format_of(text), Err(OpenError::Damaged { .. })), "{text:?}");
         }
-        assert!(matches!(format_of("folkmoot-store 1 sled\n"), Ok(Some(StoreKind::Sled))));
+        assert!(matches!(format_of("folkmoot-store 1 sled\n"), Ok(Some((1, StoreKind::Sled)))));
     }
 
     #[test]

@@ -134,10 +134,10 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let fill = |round: u8| {
                 let mut store = open(dir.path(), kind).unwrap();
-                assert_eq!(get(&store, Tree::Outbox, b"k").unwrap(), None);
+                assert_eq!(get(&store, Tree::Ballots, b"k").unwrap(), None);
                 write(&mut store, |batch| {
-                    batch.put(Tree::Outbox, "k", vec![round; 100_000]);
-                    batch.put(Tree::Outbox, "l", "2");
+                    batch.put(Tree::Ballots, "k", vec![round; 100_000]);
+                    batch.put(Tree::Ballots, "l", "2");
                     batch.put(Tree::Meta, "m", "3");
                 });
             };
@@ -151,7 +151,7 @@ mod tests {
             let before = bytes();
             let mut seen = Vec::new();
             let salvaged =
-                salvage(&first, kind, Tree::Outbox, &mut |key, value| seen.push((key.to_vec(), value.to_vec())))
+                salvage(&first, kind, Tree::Ballots, &mut |key, value| seen.push((key.to_vec(), value.to_vec())))
                     .unwrap();
             assert_eq!(salvaged, Salvaged { good: 2, bad: 0, whole: true });
             assert_eq!(seen, [(b"k".to_vec(), vec![1; 100_000]), (b"l".to_vec(), b"2".to_vec())]);

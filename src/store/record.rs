@@ -13,19 +13,9 @@ use crate::engine::disk::persist::Tree;
 
 const CHECKSUM_LEN: usize = 8;
 
-/// The byte that identifies a tree on disk. Never change these numbers. Tags stay below 128, because the sled backend
-/// uses the highest bit.
+/// Tags stay below 128, because the sled backend uses the highest bit.
 fn tag(tree: Tree) -> u8 {
-    match tree {
-        Tree::Cells => 1,
-        Tree::Outbox => 2,
-        Tree::Meta => 3,
-        Tree::History => 4,
-        Tree::Audit => 5,
-        Tree::Checkpoints => 6,
-        Tree::Ballots => 7,
-        Tree::Quarantine => 8,
-    }
+    tree as u8
 }
 
 /// The flat key of a record.
@@ -50,8 +40,7 @@ pub(super) fn tally_key(tree: Tree) -> Vec<u8> {
 }
 
 pub(super) fn tree_of(flat: &[u8]) -> Option<Tree> {
-    let tagged = flat.first()?;
-    Tree::ALL.into_iter().find(|tree| tag(*tree) == *tagged)
+    Tree::from_tag(*flat.first()?)
 }
 
 /// Reads the checksum at the start of a stored value. Does not verify the checksum.
@@ -101,7 +90,7 @@ mod tests {
     #[test]
     fn a_record_in_the_wrong_place_is_refused() {
         let sealed = seal(Tree::Cells, b"key", b"value");
-        assert_eq!(unseal(Tree::Outbox, b"key", &sealed), None);
+        assert_eq!(unseal(Tree::Ballots, b"key", &sealed), None);
         assert_eq!(unseal(Tree::Cells, b"kez", &sealed), None);
         let shifted = seal(Tree::Cells, b"ab", b"c");
         assert_ne!(shifted[..8], seal(Tree::Cells, b"a", b"bc")[..8]);

@@ -1,9 +1,10 @@
 //! Detects that a store has lost its last batches.
 //!
-//! If the end of the log or the last commit is damaged, both backends assume that a crash left it unfinished. They open
+//! If the last commit is damaged, both backends assume that a crash left it unfinished. They open
 //! an earlier state, without the last batches, although these batches were acknowledged. So every batch has a number,
 //! and a small file beside the backend contains the number of the last durable batch. The file is written after the
 //! batch, and it is not synced. So after a power cut, the file may be older than the store, but it is never newer.
+//! The write-ahead log has such a file too, with the number of its last durable record.
 //!
 //! ```text
 //! WATERMARK    number of a durable batch · xxh3-64 of it (8 bytes each, little endian)

@@ -1,24 +1,22 @@
 //! Tests with disks that lose power, and with full disks. They use a file system of their own, which needs root.
 //!
-//! To simulate a power cut, the test stops the node for a moment and copies the image of its loop-mounted ext4. The
+//! To simulate a power cut, the test kills the node and then copies the image of its loop-mounted ext4. The
 //! copy contains the data that the file system had passed to the device, and no data that was only in memory. Then a
 //! node starts on the mounted copy.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use serde_json::json;
 
+use crate::durability::Workload;
 use crate::harness::{Cluster, Http, Launch, until};
-
-const CLIENTS: usize = 6;
 
 /// The number of power cuts for each store. `just crash` makes more.
 fn rounds() -> usize {
-    std::env::var("FOLKMOOT_CRASH_ROUNDS").ok().map_or(3, |text| text.parse().expect("FOLKMOOT_CRASH_ROUNDS"))
+    std::env::var("FOLKMOOT_CRASH_ROUNDS").ok().map_or(4, |text| text.parse().expect("FOLKMOOT_CRASH_ROUNDS"))
 }
 
 /// The reason why file systems cannot be mounted here. `None` if they can.
@@ -72,72 +70,43 @@ async fn power_is_cut(store: &str) {
     let dir = tempfile::tempdir().unwrap();
     let image = |round: usize| dir.path().join(format!("image-{round}"));
     let file = std::fs::File::create(image(0)).unwrap();
-    file.set_len(192 << 20).unwrap();
+    file.set_len(384 << 20).unwrap();
     run("mkfs.ext4", &["-q", "-F", image(0).to_str().unwrap()]);
-    let mut acknowledged = BTreeSet::new();
+    // The file system must not write in the background during a copy. `discard` keeps the image sparse.
+    let options = ["-o", "loop,commit=600,noinit_itable,discard"];
+    let mount = |round: usize| Mounted::new(&dir.path().join("disk"), &options, image(round).to_str().unwrap());
+    let mut mounted = mount(0);
+    let mut node = Launch::new(&mounted.0, "n", store).start().await;
+    let mut workload = Workload::default();
     for round in 0..rounds() {
-        let mounted = Mounted::new(&dir.path().join("disk"), &["-o", "loop"], image(round).to_str().unwrap());
-        let mut node = Launch::new(&mounted.0, "n", store).start().await;
-        let held = ids(&node.http).await;
-        let lost: Vec<&String> = acknowledged.iter().filter(|id| !held.contains(*id)).collect();
-        assert!(
-            lost.is_empty(),
-            "round {round}: {} of {} are gone: {:?}…",
-            lost.len(),
-            acknowledged.len(),
-            &lost[..lost.len().min(3)]
-        );
-        let told = Mutex::new(Vec::new());
-        let enough = [5, 60, 400][round % 3];
-        tokio::select! {
-            () = write_forever(&node.http, round, &told) => panic!("the writers ended: {}", node.stderr()),
-            () = until_told(&told, enough) => {}
+        workload.run_until_killed(&mut node, round % 4 == 1).await;
+        match round % 5 {
+            // Cut the power right after a start, while the node flushes the replayed log.
+            2 => {
+                node.restart().await;
+                node.kill();
+            }
+            // Cut the power after the node has built on records that the killed process may not have synced.
+            3 => {
+                node.restart().await;
+                workload.verify(&node).await;
+                workload.run_until_killed(&mut node, false).await;
+            }
+            _ => {}
         }
-        node.freeze();
-        acknowledged.extend(told.into_inner().unwrap());
         // The copy contains the page cache of the image file, which is the data that the device would have. It does not
         // contain the page cache of the mounted file system.
         run("cp", &["--sparse=always", image(round).to_str().unwrap(), image(round + 1).to_str().unwrap()]);
-        node.kill();
         assert!(!node.stderr().contains("panicked"), "{}", node.stderr());
         drop(mounted);
         std::fs::remove_file(image(round)).unwrap();
+        mounted = mount(round + 1);
+        node.restart().await;
+        workload.verify(&node).await;
     }
-    eprintln!("{store}: {} acknowledged writes survived {} power cuts", acknowledged.len(), rounds() - 1);
-}
-
-async fn until_told(told: &Mutex<Vec<String>>, enough: usize) {
-    until("acknowledged writes", Duration::from_secs(30), async || match told.lock().unwrap().len() {
-        count if count >= enough => Ok(()),
-        count => Err(format!("{count} of {enough}")),
-    })
-    .await;
-}
-
-async fn write_forever(http: &Http, round: usize, told: &Mutex<Vec<String>>) {
-    let client = |client: usize| async move {
-        for n in 0.. {
-            let id = format!("r{round}-c{client}-{n}");
-            let body = json!({ "n": n, "text": "x".repeat(100) }).to_string();
-            let headers = [("content-type", "application/json")];
-            let Ok(reply) = http.send("PUT", &format!("/v1/docs/tasks/{id}"), &headers, body).await else { return };
-            assert_eq!(reply.ok()["durability"], "local");
-            told.lock().unwrap().push(id);
-        }
-    };
-    futures::future::join_all((0..CLIENTS).map(client)).await;
-}
-
-async fn ids(http: &Http) -> BTreeSet<String> {
-    let (mut ids, mut after) = (BTreeSet::new(), String::new());
-    loop {
-        let page = http.ask("GET", &format!("/v1/docs/tasks?limit=1000{after}"), &[], json!(null)).await.ok();
-        ids.extend(page["items"].as_array().unwrap().iter().map(|item| item["id"].as_str().unwrap().to_owned()));
-        match page["next"].as_str() {
-            Some(next) => after = format!("&after={next}"),
-            None => return ids,
-        }
-    }
+    node.kill();
+    drop(mounted);
+    eprintln!("{store}: {} acknowledged writes survived {} power cuts", workload.acknowledged(), rounds());
 }
 
 #[tokio::test]
@@ -163,21 +132,12 @@ async fn disk_is_full(store: &str) {
     let ballast = mounted.0.join("ballast");
     let http = cluster[1].http.clone();
     http.ask("PUT", "/v1/docs/tasks/before", &[], json!({ "n": 1 })).await.ok();
-    // Fill the free space with ballast, so that the store cannot grow.
     let mut held = Vec::new();
-    let refused = until("a refused write", Duration::from_secs(60), async || {
-        fill(&ballast);
-        let id = format!("t-{}", held.len());
-        let body = json!({ "text": "x".repeat(60_000) });
-        let reply = http.ask("PUT", &format!("/v1/docs/tasks/{id}"), &[], body).await;
-        if reply.status == 200 || reply.status == 201 {
-            held.push(id);
-        }
-        if reply.status == 507 { Ok(reply) } else { Err(format!("{} after {} writes", reply.status, held.len())) }
-    })
-    .await;
-    let words = String::from_utf8_lossy(&refused.body).into_owned();
-    assert!(words.contains("full") && words.contains("free"), "it names the cause and what to do: {words}");
+    write_until_full(&http, &ballast, &mut held).await;
+    // The node recovers without a restart.
+    std::fs::remove_file(&ballast).unwrap();
+    write_when_possible(&http, "between", &mut held).await;
+    write_until_full(&http, &ballast, &mut held).await;
     assert_eq!(http.ask("GET", "/v1/docs/tasks/before", &[], json!(null)).await.ok()["fields"], json!({ "n": 1 }));
     // Writes of other nodes still arrive, and can be read.
     cluster[0].http.ask("PUT", "/v1/docs/tasks/elsewhere", &[], json!({ "n": 2 })).await.ok();
@@ -193,20 +153,41 @@ async fn disk_is_full(store: &str) {
     assert!(refused.code == Some(1) && refused.stderr.contains("too full"), "{:?}: {}", refused.code, refused.stderr);
     std::fs::remove_file(&ballast).unwrap();
     cluster.restart(1).await;
-    let http = cluster[1].http.clone();
-    until("the node accepts writes again", Duration::from_secs(20), async || {
-        let reply = http.ask("PUT", "/v1/docs/tasks/after", &[], json!({ "n": 3 })).await;
-        if reply.status < 300 { Ok(()) } else { Err(String::from_utf8_lossy(&reply.body).into_owned()) }
-    })
-    .await;
+    write_when_possible(&cluster[1].http, "after", &mut held).await;
     cluster[1].kill();
     cluster.restart(1).await;
-    let held_now = ids(&cluster[1].http).await;
+    let held_now: BTreeSet<String> = cluster[1].http.list("tasks").await.into_iter().map(|(id, _)| id).collect();
     let lost: Vec<&String> = held.iter().filter(|id| !held_now.contains(*id)).collect();
-    assert!(lost.is_empty() && held_now.contains("after"), "{lost:?} were acknowledged");
+    assert!(lost.is_empty(), "{lost:?} were acknowledged");
     assert!(!cluster[1].stderr().contains("panicked"), "{}", cluster[1].stderr());
     cluster.agree().await;
     drop(cluster);
+}
+
+/// Fills the free space with ballast, and writes until the node refuses. Adds the acknowledged ids to `held`.
+async fn write_until_full(http: &Http, ballast: &Path, held: &mut Vec<String>) {
+    let refused = until("a refused write", Duration::from_secs(60), async || {
+        fill(ballast);
+        let id = format!("t-{}", held.len());
+        let body = json!({ "text": "x".repeat(60_000) });
+        let reply = http.ask("PUT", &format!("/v1/docs/tasks/{id}"), &[], body).await;
+        if reply.status == 200 || reply.status == 201 {
+            held.push(id);
+        }
+        if reply.status == 507 { Ok(reply) } else { Err(format!("{} after {} writes", reply.status, held.len())) }
+    })
+    .await;
+    let words = String::from_utf8_lossy(&refused.body).into_owned();
+    assert!(words.contains("full") && words.contains("free"), "it names the cause and what to do: {words}");
+}
+
+async fn write_when_possible(http: &Http, id: &str, held: &mut Vec<String>) {
+    until("the node accepts writes again", Duration::from_secs(20), async || {
+        let reply = http.put(&format!("tasks/{id}"), json!({ "n": 3 })).await;
+        if reply.status < 300 { Ok(()) } else { Err(String::from_utf8_lossy(&reply.body).into_owned()) }
+    })
+    .await;
+    held.push(id.to_owned());
 }
 
 /// Writes until the disk is full.

@@ -5,14 +5,15 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
+use crate::harness::files::{below, set_aside};
 use crate::harness::{Cluster, DIGESTS_TIMEOUT, until};
 
 const INTEGRITY: i32 = 8;
 const DOCUMENTS: usize = 400;
 
-fn files(dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    entries.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
+/// The files of a store, without its log. The tests in `log` damage the log.
+fn files(store: &Path) -> Vec<PathBuf> {
+    below(store).into_iter().filter(|file| !file.starts_with(store.join("log"))).collect()
 }
 
 /// Flips one bit in each KiB of the store's largest file, which contains the records.
@@ -39,11 +40,6 @@ fn flip_a_bit_of(value: &str, store: &Path) {
         fs::write(&file, bytes).unwrap();
     }
     assert!(flipped > 0, "`{value}` is not in the store as it was written");
-}
-
-fn set_aside(data_dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(data_dir).unwrap().map(|entry| entry.unwrap().path());
-    entries.filter(|path| path.file_name().unwrap().to_string_lossy().starts_with("store.damaged-")).collect()
 }
 
 async fn fill(cluster: &Cluster, node: usize) {
@@ -112,7 +108,7 @@ async fn on_record(cluster: &Cluster, aside: &Path, reason: &str) {
     assert_eq!(rebuilt[0]["set_aside"], aside.file_name().unwrap().to_string_lossy().as_ref());
     let why = rebuilt[0]["reason"].as_str().unwrap();
     assert!(why.len() > 10 && reason.contains(why), "{why}");
-    for tree in ["meta", "outbox", "audit"] {
+    for tree in ["meta", "log", "audit"] {
         assert!(rebuilt[0]["read_back"][tree]["rows"].is_u64(), "{rebuilt:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! Acknowledged writes survive if the process is killed or stopped.
+//! Acknowledged writes and a voter's promises survive if the process is killed or stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,7 +7,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Http};
+use crate::harness::files::{self, FLUSH_BYTES};
+use crate::harness::{Cluster, Http, Node};
 
 const ROUNDS: usize = 20;
 const CLIENTS: usize = 8;
@@ -44,14 +45,130 @@ async fn kill_minus_nine_loses_no_acknowledged_write_on_redb() {
 
 async fn killed_again_and_again(store: &str) {
     let mut cluster = Cluster::start_on(&[store]).await;
-    let mut ledger = Ledger::default();
+    let mut workload = Workload::default();
     for round in 0..rounds() {
-        let enough = ACKNOWLEDGED_PER_ROUND[round % ACKNOWLEDGED_PER_ROUND.len()];
-        write_until_killed(&mut cluster, round, enough, &mut ledger).await;
+        workload.run_until_killed(&mut cluster[0], round % 4 == 1).await;
+        if round % 3 == 2 {
+            // This kill can interrupt the flush of the replayed log.
+            cluster.restart(0).await;
+            cluster[0].kill();
+        }
         cluster.restart(0).await;
-        verify(&cluster[0].http, round, &ledger).await;
+        workload.verify(&cluster[0]).await;
     }
-    eprintln!("{store}: {} acknowledged writes survived {} kills", ledger.dots.len(), rounds());
+    eprintln!("{store}: {} acknowledged writes survived {} rounds of kills", workload.acknowledged(), rounds());
+}
+
+/// Writes documents and takes locks on a single node, and remembers the answers. The power cuts in `crash` use it too.
+#[derive(Default)]
+pub struct Workload {
+    round: usize,
+    ledger: Ledger,
+    /// The number of writes to the large document.
+    large: usize,
+    /// This lock is held at every kill.
+    kept: LockState,
+    /// A client acquires and releases this lock until the kill.
+    busy: LockState,
+}
+
+impl Workload {
+    /// With `fills_log`, the kill comes at about the time of a flush and a change of the log file.
+    pub async fn run_until_killed(&mut self, node: &mut Node, fills_log: bool) {
+        self.round += 1;
+        let Self { round, ledger, large, kept, busy } = self;
+        let (round, http, dir) = (*round, node.http.clone(), node.launch.data_dir.clone());
+        is_voter(&http).await;
+        if kept.is_held {
+            kept.toggle(&http, "kept").await.expect("a release");
+        }
+        kept.toggle(&http, "kept").await.expect("a grant");
+        // Fill most of the file before the other clients start, so that the state stays small.
+        let file_bytes = || files::newest_log(&dir).map_or(0, |file| files::size(&file));
+        let nearly_full = FLUSH_BYTES - (1 << 20)..=FLUSH_BYTES;
+        while fills_log && !nearly_full.contains(&file_bytes()) {
+            write_large(&http, large).await;
+        }
+        let last_writes = async {
+            if fills_log {
+                while nearly_full.contains(&file_bytes()) {
+                    write_large(&http, large).await;
+                }
+                // Small writes move the kill through the flush in short steps.
+                for _ in 0..round % 7 {
+                    http.incr("fleet/steps", "count", 1).await.ok();
+                }
+            }
+        };
+        let enough = if fills_log { 1 } else { ACKNOWLEDGED_PER_ROUND[round % ACKNOWLEDGED_PER_ROUND.len()] };
+        let locks = async { while busy.toggle(&http, "busy").await.is_some() {} };
+        tokio::join!(write_until_killed(node, round, enough, ledger, last_writes), locks);
+    }
+
+    /// Call this after each run, when the node has started again.
+    pub async fn verify(&mut self, node: &Node) {
+        let (http, round) = (&node.http, self.round);
+        verify(http, round, &self.ledger).await;
+        if self.large > 0 {
+            assert!(http.fields("notes/large").await == large_fields(self.large), "round {round}: lost a large write");
+        }
+        is_voter(http).await;
+        assert_eq!(LockState::read(http, "kept").await, self.kept, "round {round}");
+        http.post("/v1/locks/kept", json!({ "holder": "eve", "lease_ms": 1_000 })).await.refused(423, "held");
+        // The last request got no answer, so it may have taken effect.
+        let busy = LockState::read(http, "busy").await;
+        assert!([self.busy, self.busy.toggled()].contains(&busy), "round {round}: {busy:?} after {:?}", self.busy);
+        self.busy = busy;
+        assert!(!node.stderr().contains("panicked"), "{}", node.stderr());
+    }
+
+    pub fn acknowledged(&self) -> usize {
+        self.ledger.dots.len() + self.large
+    }
+}
+
+async fn is_voter(http: &Http) {
+    http.shows("/v1/voters", |view| view["is_voter"] == true && view["quorum"] == true).await;
+}
+
+async fn write_large(http: &Http, count: &mut usize) {
+    *count += 1;
+    http.put("notes/large", large_fields(*count)).await.ok();
+}
+
+/// A text of 256 KiB.
+fn large_fields(n: usize) -> Value {
+    json!({ "text": format!("{n:08}").repeat(32 << 10) })
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Debug)]
+struct LockState {
+    token: u64,
+    is_held: bool,
+}
+
+impl LockState {
+    async fn read(http: &Http, name: &str) -> Self {
+        let lock = http.get(&format!("/v1/locks/{name}")).await.ok();
+        Self { token: lock["token"].as_u64().unwrap(), is_held: lock["holder"] == "ada" }
+    }
+
+    fn toggled(self) -> Self {
+        Self { token: self.token + u64::from(!self.is_held), is_held: !self.is_held }
+    }
+
+    /// Releases a held lock, or acquires a free lock. `None` if the node was killed.
+    async fn toggle(&mut self, http: &Http, name: &str) -> Option<()> {
+        let (method, body) = match self.is_held {
+            true => ("DELETE", json!({ "token": self.token })),
+            false => ("POST", json!({ "holder": "ada", "lease_ms": 3_600_000 })),
+        };
+        let headers = [("content-type", "application/json")];
+        let answer = http.send(method, &format!("/v1/locks/{name}"), &headers, body.to_string()).await.ok()?.ok();
+        *self = self.toggled();
+        assert!(!self.is_held || answer["token"] == self.token, "expected the token {}: {answer}", self.token);
+        Some(())
+    }
 }
 
 /// The acknowledged and tried writes of one client in one round.
@@ -64,9 +181,16 @@ struct ClientWrites {
     dots: Vec<String>,
 }
 
-async fn write_until_killed(cluster: &mut Cluster, round: usize, enough: usize, ledger: &mut Ledger) {
+/// Kills the node when `enough` writes are acknowledged and `before_kill` has run.
+async fn write_until_killed(
+    node: &mut Node,
+    round: usize,
+    enough: usize,
+    ledger: &mut Ledger,
+    before_kill: impl Future<Output = ()>,
+) {
     let acknowledged = std::sync::atomic::AtomicUsize::new(0);
-    let http = cluster[0].http.clone();
+    let http = node.http.clone();
     let first = |client| ledger.overwritten.get(&own_document(client)).map_or(0, |(_, tried)| *tried);
     let clients = (0..CLIENTS).map(|client| {
         let (http, acknowledged, first) = (&http, &acknowledged, first(client));
@@ -90,12 +214,13 @@ async fn write_until_killed(cluster: &mut Cluster, round: usize, enough: usize, 
             if count >= enough { Ok(()) } else { Err(format!("{count} of {enough}")) }
         })
         .await;
+        before_kill.await;
     };
     tokio::select! {
-        _ = &mut clients => panic!("all clients ended before the kill: {}", cluster[0].stderr()),
+        _ = &mut clients => panic!("all clients ended before the kill: {}", node.stderr()),
         () = reached => {}
     }
-    cluster[0].kill();
+    node.kill();
     for (client, told) in clients.await.into_iter().enumerate() {
         ledger.note(client, told);
     }
@@ -239,7 +364,7 @@ async fn counters_stay_correct_if_a_member_is_killed_during_writes() {
             counted
         }));
         let kills = async {
-            write_until_killed(&mut cluster, round, 60, &mut ledger).await;
+            write_until_killed(&mut cluster[0], round, 60, &mut ledger, async {}).await;
             stop.store(true, Ordering::Relaxed);
         };
         let (counted, ()) = tokio::join!(beside, kills);

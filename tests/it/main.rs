@@ -28,6 +28,7 @@ mod join;
 mod lab;
 mod layers;
 mod locks;
+mod log;
 mod overruled;
 mod pages;
 mod partition;

@@ -2,7 +2,7 @@
 //! consecutive and belong to one replica. A batch is signed once and chained by hash. It is applied, sent and stored as
 //! a whole.
 //!
-//! A [`Naming`] defines how ops name replicas. On a link, ops use slots. In the outbox and in the signed bytes, they
+//! A [`Naming`] defines how ops name replicas. On a link, ops use slots. In the log and in the signed bytes, they
 //! use full ids. The encoding of an op is
 //!
 //! ```text
@@ -111,7 +111,7 @@ impl Naming for PeerSlots<'_> {
     }
 }
 
-/// Names replicas by full ids. Signatures and the outbox use this form.
+/// Names replicas by full ids. Signatures and the log use this form.
 #[derive(Debug, Clone, Copy)]
 pub struct FullIds<'a> {
     pub replica_table: &'a ReplicaTable,

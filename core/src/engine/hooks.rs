@@ -84,7 +84,7 @@ mutants! {
     TornTransaction, "torn-transaction", "a transaction is torn over two batches";
     AppliedTwice, "applied-twice", "a batch that comes twice is applied twice";
     JoinDropsUncovered, "join-drops-uncovered", "a catch-up drops entries that the sender's clock does not cover";
-    PagesNotWritten, "pages-not-written", "every second write to the disk has the clock, but not the changed pages";
+    PagesNotWritten, "pages-not-written", "some flushes have the clock, but not the changed pages";
     ParkingUnbounded, "parking-unbounded", "the limit of parked batches is ignored";
     FutureFolded, "future-folded", "a stamp from the future moves the own clock";
     SignatureUnchecked, "signature-unchecked", "the signature of a batch that a third node passed on is not checked";
@@ -120,4 +120,8 @@ mutants! {
     ReplacedAlone, "replaced-alone", "a node replaces an unreachable voter alone, without a majority";
     SetBackUnheeded, "set-back-unheeded", "a voter continues although its disk lacks ops that it reported as durable";
     RestoredDotsClaimed, "restored-dots-claimed", "after a start, a node claims one op more than its disk has";
+    TornRecordReplayed, "torn-record-replayed", "a start applies the beginning of a torn record of the log";
+    RecordReplayedTwice, "record-replayed-twice", "a start applies records of the log that the store already has";
+    StoreAheadOfLog, "store-ahead-of-log", "a flush includes changes that are not in the log yet";
+    LogOutlivesStore, "log-outlives-store", "the log of a damaged store is replayed onto the rebuilt store";
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::Alarm;
 use super::consensus::lock::RequestId;
 use super::consensus::{AskId, Outcome, Voters};
-use super::disk::persist::WriteBatch;
+use super::disk::persist::DiskWrite;
 use super::members::detector::Liveness;
 use super::message::Refusal;
 use crate::clock::{ClusterId, NodeId, ReplicaId};
@@ -42,9 +42,9 @@ pub enum Input {
     LinkDown { peer: NodeId, link: LinkId },
     /// A message arrived on a link.
     Message { peer: NodeId, link: LinkId, bytes: Vec<u8> },
-    /// The rows of this write are on the disk.
+    /// This write is on the disk.
     Persisted { ticket: Ticket },
-    /// The write failed, and none of its rows is on the disk. The replica retries the write later.
+    /// The write failed, and may be partly on the disk. The replica retries the write later.
     PersistFailed { ticket: Ticket, reason: String },
     /// The signature of an [`Output::Verify`] is wrong.
     Forged { replica: ReplicaId, seq: u64 },
@@ -59,8 +59,8 @@ pub enum Output {
     Send { peer: NodeId, link: LinkId, message: Arc<[u8]> },
     /// Close the link.
     Disconnect { peer: NodeId, link: LinkId, reason: String },
-    /// Make these rows durable in one atomic step, then pass [`Input::Persisted`]. There is one such write at a time.
-    Persist { ticket: Ticket, rows: Arc<WriteBatch> },
+    /// Make this write durable, then pass [`Input::Persisted`].
+    Persist { ticket: Ticket, write: DiskWrite },
     /// Pass [`Input::Tick`] at this time. Replaces the last scheduled time.
     Schedule { at_us: u64 },
     /// Check this signature when convenient. Pass [`Input::Forged`] if it is wrong.

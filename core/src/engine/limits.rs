@@ -96,9 +96,16 @@ pub struct Limits {
     /// The maximum number of registers that one voter keeps. The default needs half a gigabyte. During a change of
     /// voters, the limit is multiplied by `voters`, because a new voter must hold the registers of all old voters.
     pub registers_max: usize,
-    /// The maximum number of its own batches that a node keeps for members that may lack them. Above this limit, the
-    /// oldest batches are removed. This is safe, because a catch-up does not need them.
-    pub outbox_batches: usize,
+    /// A flush starts when the current log file has this size. At twice this size, commits wait for the running flush.
+    /// A higher value saves writes to the store, but a start after a crash takes longer.
+    pub flush_bytes: usize,
+    /// The maximum time from a commit to its flush, in ms.
+    pub flush_ms: u64,
+    /// The maximum size of the batches and cells in one record of the log. A larger commit goes directly to the store.
+    pub record_bytes: usize,
+    /// The maximum size of the flushed log files that a node keeps because members may lack its batches. Above this
+    /// limit, the oldest files are deleted. This is safe, because a catch-up does not need them.
+    pub kept_log_bytes: usize,
 }
 
 impl Default for Limits {
@@ -133,7 +140,10 @@ impl Default for Limits {
             voters: 5,
             registers: 16_384,
             registers_max: 1 << 20,
-            outbox_batches: 65_536,
+            flush_bytes: 8 << 20,
+            flush_ms: 60_000,
+            record_bytes: 24 << 20,
+            kept_log_bytes: 64 << 20,
         }
     }
 }

@@ -13,7 +13,7 @@
 //! | [`conflicts`], [`schemas`] | open conflicts and the ledger of resolved ones; schemas and policies in use |
 //! | [`partition`] | reports of finished partitions |
 //! | [`audit`] | a hash chain of findings and decisions |
-//! | [`disk`] | rows to store, and removal of old data |
+//! | [`disk`] | the log, the rows of the store, and removal of old data |
 //! | [`keys`], [`alarm`], [`arrivals`] | signatures, alarms, ages of ops |
 //! | [`limits`], [`timing`], [`hooks`] | bounds, durations, planted bugs |
 //!

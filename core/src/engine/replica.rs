@@ -97,6 +97,8 @@ pub struct Tally {
     /// The number of times that the collection floor rose early because there were too many removal records.
     pub floors_forced: u64,
     pub alarms: u64,
+    pub commits: u64,
+    pub flushes: u64,
     pub conflicts_detected: u64,
     pub conflicts_ended: u64,
 }
@@ -154,8 +156,9 @@ pub struct Replica {
 impl Replica {
     /// Starts a new incarnation from the contents of a store. `keys`: the keys of the node that owns the store.
     pub fn new(config: Config, keys: Arc<dyn Keys>, loaded: Loaded, now: Now) -> Self {
-        let Loaded { mut state, cluster, outbox, salvaged, ledger, audit, ballots, quarantine, wrote, loss } = loaded;
+        let Loaded { mut state, cluster, log, salvaged, ledger, audit, ballots, quarantine, wrote, loss } = loaded;
         let id = ReplicaId { node: keys.node(), incarnation: config.incarnation };
+        let persistence = Persistence::new(&mut state, log, id.node, &config.limits);
         // The replica table grows by one entry at each start. No node starts 2^24 times.
         let slot = state.intern(id).unwrap_or(Slot(Slot::MAX));
         if config.hooks.planted(Mutant::RestoredDotsClaimed) {
@@ -187,7 +190,7 @@ impl Replica {
             puller: Puller::new(&config.incarnation),
             server: Server::default(),
             checker: Checker::new(now),
-            persistence: Persistence::new(state.clock.clone(), outbox, config.limits.outbox_batches),
+            persistence,
             salvaged,
             frozen: OrderedMap::new(),
             fences: Fences::load(quarantine, wrote, config.incarnation),

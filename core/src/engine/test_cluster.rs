@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde_json::{Value as Json, json};
 
-use super::disk::persist::{Tree, WriteBatch};
+use super::disk::persist::{DiskWrite, Tree};
 use super::hooks::Hooks;
 use super::keys::{Ed25519, Keys};
 use super::{Config, Event, Input, Limits, LinkId, Loaded, Loader, Now, Output, Replica, Ticket};
@@ -17,8 +17,10 @@ use crate::ordered::{OrderedMap, OrderedSet};
 /// The messages in transit on a link, in order.
 type Wire = VecDeque<(LinkId, Vec<u8>)>;
 type Rows = OrderedMap<(Tree, Vec<u8>), Vec<u8>>;
+pub type LogFiles = OrderedMap<u64, Vec<u8>>;
 
 pub struct TestCluster {
+    limits: Limits,
     pub now: Now,
     pub nodes: Vec<Node>,
     pub cut: OrderedSet<(usize, usize)>,
@@ -39,15 +41,20 @@ pub struct TestCluster {
 pub struct Node {
     pub replica: Replica,
     pub disk: Rows,
-    pub pending: VecDeque<(Ticket, Arc<WriteBatch>)>,
+    pub log: LogFiles,
+    pub pending: VecDeque<(Ticket, DiskWrite)>,
     pub events: Vec<Event>,
 }
 
 impl TestCluster {
     /// Starts a cluster of `n` linked nodes, and runs it until all nodes have the same state.
+    /// The nodes flush every commit, so tests can read and change all data as rows.
     pub fn new(n: usize) -> Self {
-        let mut world = Self::empty();
-        world.creates_cluster = true;
+        Self::with_limits(n, Self::empty().limits)
+    }
+
+    pub fn with_limits(n: usize, limits: Limits) -> Self {
+        let mut world = Self { limits, creates_cluster: true, ..Self::empty() };
         for node in 0..n {
             world.start(node, Rows::new());
         }
@@ -72,6 +79,7 @@ impl TestCluster {
     fn empty() -> Self {
         Self {
             now: Now { wall_ms: 1_700_000_000_000, mono_us: 1_000_000 },
+            limits: Limits { flush_ms: 0, ..Limits::default() },
             nodes: Vec::new(),
             cut: OrderedSet::new(),
             links: OrderedMap::new(),
@@ -126,14 +134,15 @@ impl TestCluster {
             replace_voters_after_ms: 120_000,
             region: String::new(),
             software: "test".into(),
-            limits: Limits::default(),
+            limits: self.limits,
             hooks: Hooks::default(),
             custom_resolvers: crate::conflict::CustomResolvers::default(),
         };
         let keys: Arc<dyn Keys> = Arc::new(Ed25519::from_seed(&[node as u8 + 1; 32]));
-        let loaded = self.damaged.take().unwrap_or_else(|| load(&disk).unwrap());
+        let log = self.nodes.get(node).map(|earlier| earlier.log.clone()).unwrap_or_default();
+        let loaded = self.damaged.take().unwrap_or_else(|| load_with(&disk, &log).unwrap());
         let replica = Replica::new(config, keys, loaded, self.now);
-        let started = Node { replica, disk, pending: VecDeque::new(), events: Vec::new() };
+        let started = Node { replica, disk, log, pending: VecDeque::new(), events: Vec::new() };
         match self.nodes.get_mut(node) {
             Some(earlier) => *earlier = started,
             None => self.nodes.push(started),
@@ -149,6 +158,9 @@ impl TestCluster {
     pub fn restart(&mut self, node: usize, disk: Option<Rows>) {
         for other in 0..self.nodes.len() {
             self.unlink(node, other);
+        }
+        if disk.is_some() || self.damaged.is_some() {
+            self.nodes[node].log.clear();
         }
         let disk = disk.unwrap_or_else(|| self.nodes[node].disk.clone());
         self.start(node, disk);
@@ -246,8 +258,8 @@ impl TestCluster {
                     }
                 }
                 Output::Disconnect { peer, reason, .. } => panic!("{node} hung up on {peer:?}: {reason}"),
-                Output::Persist { ticket, rows } => {
-                    self.nodes[node].pending.push_back((ticket, rows));
+                Output::Persist { ticket, write } => {
+                    self.nodes[node].pending.push_back((ticket, write));
                     if !self.slow_disks {
                         self.sync(node);
                     }
@@ -264,16 +276,21 @@ impl TestCluster {
 
     /// Completes all pending writes of the disk.
     pub fn sync(&mut self, node: usize) {
-        while let Some((ticket, rows)) = self.nodes[node].pending.pop_front() {
-            for write in rows.writes.iter().cloned() {
-                let key = (write.tree, write.key);
-                match write.value {
-                    Some(value) => self.nodes[node].disk.insert(key, value),
-                    None => self.nodes[node].disk.remove(&key),
-                };
-            }
-            self.input(node, Input::Persisted { ticket });
+        while let Some((ticket, write)) = self.nodes[node].pending.pop_front() {
+            self.complete(node, ticket, write);
         }
+    }
+
+    pub fn complete(&mut self, node: usize, ticket: Ticket, write: DiskWrite) {
+        let Node { disk, log, .. } = &mut self.nodes[node];
+        match write {
+            DiskWrite::Append(append) => log.entry(append.file.first).or_default().extend(append.sectors()),
+            DiskWrite::Flush(flush) => {
+                flush.rows().writes.iter().for_each(|write| write.apply_to(disk));
+                log.retain(|first, _| *first >= flush.keep_from);
+            }
+        }
+        self.input(node, Input::Persisted { ticket });
     }
 
     /// Delivers one message on the wire `from -> to`, if there is one.
@@ -323,12 +340,18 @@ impl TestCluster {
     }
 }
 
-pub fn load(disk: &Rows) -> Result<Loaded, super::disk::rows::LoadError> {
+pub fn load(disk: &Rows) -> Result<Loaded, super::LoadError> {
+    load_with(disk, &LogFiles::new())
+}
+
+pub fn load_with(disk: &Rows, log: &LogFiles) -> Result<Loaded, super::LoadError> {
     let mut loader = Loader::default();
     for tree in Tree::LOADED {
         for ((_, key), value) in disk.iter().filter(|((of, _), _)| *of == tree) {
             loader.row(tree, key, value)?;
         }
     }
-    loader.finish()
+    let mut replay = loader.replay(Hooks::default())?;
+    log.iter().try_for_each(|(first, file)| replay.file(*first, file))?;
+    replay.finish(0)
 }

@@ -1,19 +1,23 @@
 //! A simulated disk. Its writes take time and can fail. The disk can fill up, lose data that was not synced, and damage
 //! or lose rows.
 //!
-//! It models both the store and the physical disk. Writes are atomic. Each row has a checksum over its tree, its key
-//! and its bytes, as in `store/checked.rs`. A checksum cannot detect an old version of a row; only the engine's own
-//! digest can.
+//! The log consists of the same bytes as on a real disk. An interrupted append leaves some of its sectors. The store is
+//! a model with atomic writes. Each row has a checksum over its tree, its key and its bytes, as in `store/checked.rs`.
+//! A checksum cannot detect an old version of a row; only the engine's own digest can.
 
 use std::sync::Arc;
 
 use xxhash_rust::xxh3::Xxh3;
 
 use super::rng::Rng;
-use crate::clock::ClusterId;
-use crate::engine::disk::persist::{Tree, WriteBatch};
-use crate::engine::disk::rows::salvage_outbox;
-use crate::engine::{LoadError, Loaded, Loader, Ticket};
+use crate::clock::NodeId;
+use crate::engine::disk::journal::Change;
+use crate::engine::disk::log::{Append, Header, SECTOR_BYTES};
+use crate::engine::disk::persist::{DiskWrite, Tree, WriteBatch};
+use crate::engine::disk::rows::POSITION;
+use crate::engine::disk::salvage::Salvage;
+use crate::engine::hooks::Hooks;
+use crate::engine::{LoadError, Loaded, Loader, Mutant, Ticket};
 use crate::ordered::OrderedMap;
 
 type Place = (Tree, Vec<u8>);
@@ -44,10 +48,15 @@ pub enum DiskFault {
     Slow,
 }
 
-/// A snapshot of all rows.
+/// A snapshot of the store and the log.
 #[derive(Clone, Debug, Default)]
 pub struct Image {
     rows: OrderedMap<Place, Row>,
+    log: OrderedMap<u64, Vec<u8>>,
+    /// The voter's rows as of the last durable commit. Only the oracle reads them.
+    ballots: OrderedMap<Vec<u8>, Vec<u8>>,
+    /// True if a fault has changed the data.
+    is_tampered: bool,
 }
 
 #[derive(Debug, Default)]
@@ -55,7 +64,11 @@ pub struct Disk {
     image: Image,
     /// The previous version of each replaced or removed row. [`Disk::lose_write`] brings one back.
     before: OrderedMap<Place, Row>,
-    pub in_flight: Option<(Ticket, Arc<WriteBatch>)>,
+    pub in_flight: OrderedMap<Ticket, DiskWrite>,
+    /// The position of the next record in the current log file.
+    log_end: usize,
+    /// The number of the last record that was synced. A power cut can reset it.
+    pub watermark: u64,
     pub fault: DiskFault,
     /// Goes up whenever the disk loses or changes acknowledged data. Acknowledgements from an earlier epoch no longer
     /// count.
@@ -74,20 +87,57 @@ pub enum Damage {
 }
 
 impl Image {
-    /// Removes the rows of one tree.
-    pub fn forget(&mut self, tree: Tree) {
-        self.rows.retain(|place, _| place.0 != tree);
+    /// Keeps only the state and the cluster id, so that another node can start from the image.
+    pub fn shared(mut self) -> Self {
+        self.rows.retain(|(tree, key), _| !matches!(tree, Tree::Audit | Tree::Ballots) && key != POSITION);
+        Self { rows: self.rows, ..Self::default() }
+    }
+
+    fn note_committed(&mut self, tree: Tree, key: &[u8], value: Option<&[u8]>) {
+        match (tree, value) {
+            (Tree::Ballots, Some(value)) => self.ballots.insert(key.to_vec(), value.to_vec()),
+            (Tree::Ballots, None) => self.ballots.remove(key),
+            _ => None,
+        };
     }
 }
 
 impl Disk {
-    pub fn start(&mut self, ticket: Ticket, rows: Arc<WriteBatch>) {
-        self.in_flight = Some((ticket, rows));
+    /// Completes a write. Returns `false` if it is not in flight.
+    pub fn finish(&mut self, ticket: Ticket) -> bool {
+        match self.in_flight.remove(&ticket) {
+            None => return false,
+            Some(DiskWrite::Append(append)) => {
+                self.write_log(&append, &append.sectors());
+                (self.log_end, self.watermark) = (self.log_end + append.bytes(), append.number);
+                for change in Change::read_all(&append.record) {
+                    if let Ok(Change::Row { tree, key, value }) = change {
+                        self.image.note_committed(tree, key, value);
+                    }
+                }
+            }
+            Some(DiskWrite::Flush(flush)) => {
+                let rows = flush.rows();
+                self.write_rows(&rows);
+                self.image.log.retain(|first, _| *first >= flush.keep_from);
+                for write in rows.writes.iter().filter(|_| flush.is_commit) {
+                    self.image.note_committed(write.tree, &write.key, write.value.as_deref());
+                }
+            }
+        }
+        true
     }
 
-    /// Completes the write in flight. Returns `false` if `ticket` is not that write.
-    pub fn finish(&mut self, ticket: Ticket) -> bool {
-        let Some((_, rows)) = self.in_flight.take_if(|(under_way, _)| *under_way == ticket) else { return false };
+    fn write_log(&mut self, append: &Append, sectors: &[u8]) {
+        if append.starts_file() {
+            self.log_end = 0;
+        }
+        let file = self.image.log.entry(append.file.first).or_default();
+        file.truncate(self.log_end);
+        file.extend(sectors);
+    }
+
+    fn write_rows(&mut self, rows: &WriteBatch) {
         for write in &rows.writes {
             let place = (write.tree, write.key.clone());
             let old = match &write.value {
@@ -101,12 +151,22 @@ impl Disk {
                 self.before.insert(place, old);
             }
         }
-        true
     }
 
-    /// Fails the write in flight and keeps nothing of it. Returns `false` if `ticket` is not that write.
-    pub fn fail(&mut self, ticket: Ticket) -> bool {
-        self.in_flight.take_if(|(under_way, _)| *under_way == ticket).is_some()
+    /// Interrupts a write. An append loses at least one sector. Returns `false` if the write is not in flight.
+    pub fn fail(&mut self, ticket: Ticket, rng: &mut Rng) -> bool {
+        let Some(write) = self.in_flight.remove(&ticket) else { return false };
+        if let DiskWrite::Append(append) = write {
+            let mut sectors = append.sectors();
+            let lost = rng.index(sectors.len() / SECTOR_BYTES);
+            for (index, sector) in sectors.chunks_mut(SECTOR_BYTES).enumerate() {
+                if index == lost || rng.happens(0.2) {
+                    sector.fill(if rng.happens(0.1) { 0xa5 } else { 0 });
+                }
+            }
+            self.write_log(&append, &sectors);
+        }
+        true
     }
 
     pub fn image(&self) -> Image {
@@ -122,7 +182,8 @@ impl Disk {
 
     /// Returns to an earlier image without changing the disk id, so that nothing on the disk shows the rollback.
     pub fn rewind(&mut self, image: Image) {
-        (self.image, self.in_flight) = (image, None);
+        (self.image, self.watermark) = (image, 0);
+        self.in_flight.clear();
         self.before.clear();
         self.epoch += 1;
     }
@@ -131,37 +192,63 @@ impl Disk {
         self.restore(Image::default());
     }
 
-    /// Flips one bit of a random row.
+    /// Flips one bit of a random row, or of the log.
     pub fn flip_bit(&mut self, rng: &mut Rng) {
-        if let Some(row) = self.any_row(rng) {
+        if let Some(sector) = self.maybe_sector(rng) {
+            sector[rng.index(SECTOR_BYTES)] ^= 1 << rng.below(8);
+            self.note_tampered();
+        } else if let Some(row) = self.any_row(rng) {
             let mut bytes = row.bytes.to_vec();
             if !bytes.is_empty() {
                 let at = rng.index(bytes.len());
                 bytes[at] ^= 1 << rng.below(8);
                 row.bytes = bytes.into();
             }
-            self.epoch += 1;
+            self.note_tampered();
         }
     }
 
-    /// Overwrites one row with another, as a misdirected write does.
+    /// Overwrites one row or sector with another, as a misdirected write does.
     pub fn misdirect(&mut self, rng: &mut Rng) {
+        if let Some(sector) = self.maybe_sector(rng).map(|sector| sector.to_vec())
+            && let Some(other) = self.maybe_sector(rng)
+        {
+            other.copy_from_slice(&sector);
+            return self.note_tampered();
+        }
         let Some(row) = self.any_row(rng).map(|row| row.clone()) else { return };
         if let Some(other) = self.any_row(rng) {
             *other = row;
-            self.epoch += 1;
+            self.note_tampered();
         }
     }
 
-    /// Undoes an acknowledged write: one row returns to its previous version. Its checksum still matches.
+    /// Undoes an acknowledged write. A sector becomes empty, or a row returns to its previous version and checksum.
     pub fn lose_write(&mut self, rng: &mut Rng) {
+        if let Some(sector) = self.maybe_sector(rng) {
+            sector.fill(0);
+            return self.note_tampered();
+        }
         let cells: Vec<Place> = self.before.keys().filter(|(tree, _)| *tree == Tree::Cells).cloned().collect();
         if let Some(place) = rng.pick(&cells)
             && let Some(old) = self.before.remove(place)
         {
             self.image.rows.insert(place.clone(), old);
-            self.epoch += 1;
+            self.note_tampered();
         }
+    }
+
+    fn note_tampered(&mut self) {
+        self.image.is_tampered = true;
+        self.epoch += 1;
+    }
+
+    /// In half of the calls, returns a sector of a log file that the next start must replay.
+    fn maybe_sector(&mut self, rng: &mut Rng) -> Option<&mut [u8]> {
+        let position = Header::decode(&self.image.rows.get(&(Tree::Meta, POSITION.to_vec()))?.bytes).ok()?;
+        let file = self.image.log.get_mut(&position.first).filter(|_| rng.happens(0.5))?;
+        let index = rng.index(file.len() / SECTOR_BYTES);
+        file.chunks_mut(SECTOR_BYTES).nth(index)
     }
 
     fn any_row(&mut self, rng: &mut Rng) -> Option<&mut Row> {
@@ -173,13 +260,17 @@ impl Disk {
         self.image.rows.range((tree, Vec::new())..).take_while(move |(place, _)| place.0 == tree)
     }
 
-    /// The rows of one tree, in the order of their keys.
-    pub fn rows(&self, tree: Tree) -> impl Iterator<Item = (&[u8], &[u8])> {
-        self.tree(tree).map(|(place, row)| (place.1.as_slice(), &*row.bytes))
+    pub fn is_tampered(&self) -> bool {
+        self.image.is_tampered
     }
 
-    /// Reads all rows, as a node does at its start.
-    pub fn load(&self) -> Result<Loaded, Damage> {
+    /// The promises and votes that a start must find, unless the disk was tampered with.
+    pub fn committed_ballots(&self) -> &OrderedMap<Vec<u8>, Vec<u8>> {
+        &self.image.ballots
+    }
+
+    /// Reads the store and replays the log, as a node does at its start.
+    pub fn load(&self, hooks: &Hooks) -> Result<Loaded, Damage> {
         let mut loader = Loader::default();
         for tree in Tree::LOADED {
             for (place, row) in self.tree(tree) {
@@ -189,31 +280,26 @@ impl Disk {
                 loader.row(tree, &place.1, &row.bytes)?;
             }
         }
-        Ok(loader.finish()?)
+        let mut replay = loader.replay(hooks.clone())?;
+        self.image.log.iter().try_for_each(|(first, file)| replay.file(*first, file))?;
+        Ok(replay.finish(self.watermark)?)
     }
 
-    /// Wipes a damaged disk, except for readable audit rows. Returns the data that the node starts with: its cluster
-    /// id, the readable batches of its outbox, and the audit.
-    pub fn quarantine(&mut self) -> Loaded {
-        let readable = |tree: Tree| -> Vec<(Vec<u8>, Vec<u8>)> {
-            let intact = self.tree(tree).filter(|(place, row)| checksum(place, &row.bytes) == row.checksum);
-            intact.map(|(place, row)| (place.1.clone(), row.bytes.to_vec())).collect()
-        };
-        let (meta, outbox) = (readable(Tree::Meta), readable(Tree::Outbox));
-        let cluster = meta.iter().find(|(key, _)| key == b"cluster").and_then(|(_, id)| id.as_slice().try_into().ok());
-        let salvaged = salvage_outbox(&meta, outbox);
-        let audit = readable(Tree::Audit);
+    /// Replaces a damaged store by a new one, and loads it with the data that could be recovered.
+    pub fn quarantine(&mut self, node: NodeId, hooks: &Hooks) -> Result<Loaded, Damage> {
+        let mut salvage = Salvage::new(node);
+        let rows = Salvage::TREES.into_iter().flat_map(|tree| self.tree(tree));
+        let intact = rows.filter(|(place, row)| checksum(place, &row.bytes) == row.checksum);
+        intact.for_each(|((tree, key), row)| salvage.row(*tree, key, &row.bytes));
+        let log = std::mem::take(&mut self.image.log);
+        log.iter().for_each(|(first, file)| salvage.file(*first, file));
         self.wipe();
-        // Keep the readable part of the audit: a chain with a gap tells more than no chain.
-        let mut loader = Loader::default();
-        for (key, bytes) in audit {
-            // Loading an audit row cannot fail.
-            let _ = loader.row(Tree::Audit, &key, &bytes);
-            let place = (Tree::Audit, key);
-            self.image.rows.insert(place.clone(), Row { checksum: checksum(&place, &bytes), bytes: bytes.into() });
+        if hooks.planted(Mutant::LogOutlivesStore) {
+            self.image.log = log;
         }
-        let mut loaded = loader.finish().unwrap_or_default();
-        (loaded.cluster, loaded.salvaged) = (cluster.map(ClusterId), salvaged);
-        loaded
+        self.write_rows(&salvage.take_rows());
+        let mut loaded = self.load(hooks)?;
+        loaded.salvaged = salvage.batches;
+        Ok(loaded)
     }
 }

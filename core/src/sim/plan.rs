@@ -33,7 +33,9 @@ impl Plan {
     }
 
     pub fn limits(&self) -> Limits {
-        let mut limits = Limits::default();
+        // A run is short and writes little. With the default limits, it would never flush.
+        let mut limits =
+            Limits { flush_bytes: 64 << 10, flush_ms: 2_000, kept_log_bytes: 256 << 10, ..Limits::default() };
         for (name, value) in &self.scenario.limits {
             set_limit(&mut limits, name, *value);
         }
@@ -54,8 +56,8 @@ pub fn set_limit(limits: &mut Limits, name: &str, value: u64) -> Option<()> {
     set!(
         group_us group_bytes batch_ops live_window_bytes report_bytes parked_batches parked_bytes missing_ms
         chunk_bytes chunks_unacked staged_bytes serves session_stall_ms session_resume_ms removal_records
-        mesh_members group_members self_check_ms collect_ms judged_at_once alarms outbox_batches registers
-        registers_max
+        mesh_members group_members self_check_ms collect_ms judged_at_once alarms registers registers_max
+        flush_bytes flush_ms record_bytes kept_log_bytes
     );
     // Keep reports frequent enough for the window. A scenario can still set `report_bytes`.
     if name == "live_window_bytes" {
@@ -76,11 +78,17 @@ const SMALL: [(&str, u64, u64); 11] = [
     ("group_members", 1, 3),
     ("self_check_ms", 300, 3_000),
     ("collect_ms", 200, 2_000),
-    ("outbox_batches", 1, 20),
+    ("kept_log_bytes", 0, 20_000),
     ("group_us", 0, 20_000),
 ];
 
-const LATER: [(&str, u64, u64); 2] = [("judged_at_once", 1, 4), ("batch_ops", 1, 4)];
+const LATER: [(&str, u64, u64); 5] = [
+    ("judged_at_once", 1, 4),
+    ("batch_ops", 1, 4),
+    ("flush_bytes", 1_000, 10_000),
+    ("flush_ms", 10, 500),
+    ("record_bytes", 200, 4_000),
+];
 
 struct PlanBuilder {
     rng: Rng,

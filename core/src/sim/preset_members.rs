@@ -6,7 +6,6 @@ use super::oracle::ledger::copies;
 use super::world::World;
 use crate::document::Address;
 use crate::document::plan::Write;
-use crate::engine::disk::persist::Tree;
 use crate::engine::{Input, Loaded, Output, Replica};
 
 impl World {
@@ -31,25 +30,24 @@ impl World {
             self.judge(0, verdict);
             self.persist(&mut replica);
         }
-        let mut image = self.hosts[0].disk.image();
-        // These rows belong to the first host alone.
-        [Tree::Outbox, Tree::Audit, Tree::Ballots].into_iter().for_each(|tree| image.forget(tree));
+        replica.flush_store(now);
+        self.persist(&mut replica);
+        let image = self.hosts[0].disk.image().shared();
         for host in &mut self.hosts {
             host.disk.restore(image.clone());
         }
     }
 
     fn persist(&mut self, replica: &mut Replica) {
-        let now = self.now(0);
+        let (now, disk) = (self.now(0), &mut self.hosts[0].disk);
         loop {
-            let outputs: Vec<Output> = replica.drain().collect();
-            let mut asked = outputs.into_iter().filter_map(|output| match output {
-                Output::Persist { ticket, rows } => Some((ticket, rows)),
-                _ => None,
-            });
-            let Some((ticket, rows)) = asked.next() else { return };
-            self.hosts[0].disk.start(ticket, rows);
-            self.hosts[0].disk.finish(ticket);
+            for output in replica.drain() {
+                if let Output::Persist { ticket, write } = output {
+                    disk.in_flight.insert(ticket, write);
+                }
+            }
+            let Some(ticket) = disk.in_flight.keys().next().copied() else { return };
+            disk.finish(ticket);
             replica.handle(Input::Persisted { ticket }, now);
         }
     }

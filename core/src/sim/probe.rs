@@ -29,6 +29,9 @@ probes! {
     WindowClosed, "a slow peer gets no more batches and must catch up later";
     CrashInFlight, "power fails during a write to the disk";
     InFlightKept, "power fails during a write to the disk, but the disk has the write";
+    CrashInFlush, "power fails during a flush to the store";
+    TornRecord, "a node ignores a torn record at the end of a log file";
+    LogDamaged, "a node starts with a damaged log";
     StoreDamaged, "a node starts with a damaged store";
     Rebuilt, "a node sets its store aside and copies the state of its peers";
     Salvaged, "a node recovers its own batches from the store that it set aside";

@@ -1,8 +1,9 @@
 //! Starts and stops nodes, and simulates how long their disks take.
 
-use super::disk::DiskFault;
+use super::disk::{Damage, DiskFault};
 use super::flows::SimHost;
 use super::host::{Host, Lent, Process};
+use super::oracle::durability;
 use super::oracle::removal::RemovedEntries;
 use super::oracle::state::Shadow;
 use super::probe::Probe;
@@ -12,8 +13,9 @@ use super::world::{Due, Next, World};
 use crate::clock::{ClusterId, Incarnation, NodeId};
 use crate::document::Address;
 use crate::document::plan::Write;
+use crate::engine::disk::persist::DiskWrite;
 use crate::engine::hooks::{Hooks, Mutant};
-use crate::engine::{Config, Input, Loaded, Replica, Ticket};
+use crate::engine::{Config, Input, LoadError, Loaded, Replica, Ticket};
 
 /// The id of the cluster. The first host creates the cluster at its first start. Later starts must not create another
 /// cluster, even with an empty disk.
@@ -42,7 +44,7 @@ impl World {
         if self.hosts[host].process.is_some() {
             return;
         }
-        let loaded = match self.hosts[host].disk.load() {
+        let loaded = match self.load(host) {
             Ok(loaded) => match loaded.discarded(&self.hosts[host].node) {
                 None => loaded,
                 Some(reason) => {
@@ -150,8 +152,20 @@ impl World {
         Hooks::default()
     }
 
+    /// Reads the disk of a host, and lets the oracle check the result.
+    pub(super) fn load(&mut self, host: usize) -> Result<Loaded, Damage> {
+        let loaded = self.hosts[host].disk.load(&Hooks::new(self.hooks.mutant, 0, 0));
+        self.judge(host, durability::check_loaded(&self.hosts[host].disk, &loaded));
+        self.probes.reached_if(Probe::TornRecord, loaded.as_ref().is_ok_and(|loaded| !loaded.log.warnings.is_empty()));
+        self.probes.reached_if(Probe::LogDamaged, matches!(loaded, Err(Damage::Load(LoadError::Log { .. }))));
+        loaded
+    }
+
     fn set_aside(&mut self, host: usize) -> Loaded {
-        let mut loaded = self.hosts[host].disk.quarantine();
+        let Host { disk, node, .. } = &mut self.hosts[host];
+        let loaded = disk.quarantine(*node, &Hooks::new(self.hooks.mutant, 0, 0));
+        self.judge(host, durability::check_loaded(&self.hosts[host].disk, &loaded));
+        let mut loaded = loaded.unwrap_or_default();
         self.hosts[host].was_rebuilt = true;
         self.tally.rebuilt += 1;
         self.probes.reached(Probe::Rebuilt);
@@ -178,14 +192,20 @@ impl World {
         self.vms.host_stops(host);
         let how = if power { "power cut" } else { "killed" };
         self.happened(host, None, What::Stop, u64::from(power), || how.to_owned());
-        if let Some(ticket) = self.hosts[host].disk.in_flight.as_ref().map(|(ticket, _)| *ticket) {
+        self.tally.power_cuts += u64::from(power);
+        self.tally.kills += u64::from(!power);
+        for (ticket, write) in self.hosts[host].disk.in_flight.clone() {
+            self.probes.reached_if(Probe::CrashInFlush, power && matches!(write, DiskWrite::Flush(_)));
             self.probes.reached_if(Probe::CrashInFlight, power);
             if !power || self.rng.happens(0.5) {
                 self.probes.reached_if(Probe::InFlightKept, power);
                 self.hosts[host].disk.finish(ticket);
             } else {
-                self.hosts[host].disk.fail(ticket);
+                self.hosts[host].disk.fail(ticket, &mut self.rng);
             }
+        }
+        if power && self.rng.happens(0.5) {
+            self.hosts[host].disk.watermark = 0;
         }
         let links = self.network.links.iter().filter(|(_, link)| link.ends.contains(&host));
         let links: Vec<(u64, usize)> = links.map(|(id, link)| (*id, link.other(host))).collect();
@@ -220,7 +240,7 @@ impl World {
             if disk.finish(ticket) {
                 self.input(host, Input::Persisted { ticket });
             }
-        } else if disk.fail(ticket) {
+        } else if disk.fail(ticket, &mut self.rng) {
             self.input(host, Input::PersistFailed { ticket, reason: "no space left on device".into() });
         }
     }

@@ -17,7 +17,7 @@ use super::scenario::{Expectation, Scenario};
 use super::trace::{Entry, Trace};
 use super::workload::COUNTER;
 use super::world::{HookChoice, Tally, World};
-use crate::engine::disk::persist::Tree;
+use crate::engine::Loaded;
 
 /// The nodes must agree within this time, unless the scenario sets `within`.
 const CONVERGED_WITHIN_MS: u64 = 30_000;
@@ -128,7 +128,7 @@ impl World {
     }
 
     fn disks_write(&self) -> bool {
-        self.hosts.iter().any(|host| host.stays && host.disk.in_flight.is_some())
+        self.hosts.iter().any(|host| host.stays && !host.disk.in_flight.is_empty())
     }
 
     fn agreed(&self) -> bool {
@@ -187,7 +187,6 @@ impl World {
             let verdict = self.check_process(process, &in_use);
             self.judge(host, verdict);
             self.check_disk(host);
-            self.check_audit(host);
         }
         self.check_expectations();
     }
@@ -201,9 +200,9 @@ impl World {
 
     /// Checks that the disk contains the state of the node.
     fn check_disk(&mut self, host: usize) {
-        let Some(replica) = self.hosts[host].replica() else { return };
-        let verdict = match self.hosts[host].disk.load() {
-            Ok(loaded) if loaded.state.digest() == replica.state().digest() => Ok(()),
+        let Some(digest) = self.hosts[host].replica().map(|replica| replica.state().digest()) else { return };
+        let verdict = match self.load(host) {
+            Ok(loaded) if loaded.state.digest() == digest => return self.check_audit(host, &loaded),
             Ok(_) => wrong(
                 "durability",
                 "long after the last write, the state on the disk differs from the state of the node",
@@ -215,14 +214,15 @@ impl World {
 
     /// Checks that the audit on the disk is the one that the node signed. Skips a node if its disk was changed, if the
     /// node was cloned, or if it is hostile.
-    fn check_audit(&mut self, host: usize) {
+    fn check_audit(&mut self, host: usize, loaded: &Loaded) {
         let at = &self.hosts[host];
         let (node, fresh) = (at.node, u64::from(self.plan.scenario.cluster.acquainted));
         let twice = self.hosts.iter().any(|other| other.copy_of.is_some() && other.node == node);
         if at.disk.epoch > fresh || twice || at.fork.is_some() || at.attack.is_some() {
             return;
         }
-        let verdict = match audit::check(node, &*at.keys, at.disk.rows(Tree::Audit), self.staying_replicas()) {
+        let rows = loaded.audit.iter().map(|(key, row)| (key.as_slice(), row.as_slice()));
+        let verdict = match audit::check(node, &*at.keys, rows, self.staying_replicas()) {
             Err(verdict) => verdict,
             Ok(report) => {
                 self.probes.reached_if(Probe::AuditProven, report.anchors > 0);

@@ -155,6 +155,16 @@ fn check_found(name: &str, mutant: Mutant, oracle: &str) {
 }
 
 #[test]
+fn planted_bugs_of_the_log_are_found() {
+    for mutant in
+        [Mutant::AckBeforeDisk, Mutant::TornRecordReplayed, Mutant::RecordReplayedTwice, Mutant::StoreAheadOfLog]
+    {
+        check_found("power-fails-everywhere", mutant, "durability");
+    }
+    check_found("disks-lie", Mutant::LogOutlivesStore, "durability");
+}
+
+#[test]
 fn a_vm_that_two_hosts_run_at_once_is_found() {
     for mutant in [Mutant::OwnerGoesOn, Mutant::LeaseNotAwaited] {
         check_found("vms-run-once", mutant, "vms");

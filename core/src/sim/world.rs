@@ -132,6 +132,8 @@ pub struct Tally {
     pub writes: u64,
     pub faults: u64,
     pub starts: u64,
+    pub power_cuts: u64,
+    pub kills: u64,
     pub full_paths: u64,
     pub rebuilt: u64,
     pub conflict_checks: u64,
@@ -390,8 +392,8 @@ impl World {
                     self.probes.reached(Probe::MalformedPeer);
                     self.close_end(link.0, host, &reason);
                 }
-                Output::Persist { ticket, rows } => {
-                    self.hosts[host].disk.start(ticket, rows);
+                Output::Persist { ticket, write } => {
+                    self.hosts[host].disk.in_flight.insert(ticket, write);
                     self.disk_starts(host, ticket);
                 }
                 Output::Schedule { at_us } => self.schedule(host, at_us),

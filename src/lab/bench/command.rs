@@ -4,16 +4,17 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::lab::bench::figure::{Figure, table};
-use crate::lab::bench::{cluster, core, locks};
+use crate::lab::bench::{cluster, core, locks, writes};
 use crate::lab::processes::until_signal;
 use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use crate::terminal::output::{Block, Output};
 
 /// Measure this build on this machine.
 ///
 /// The first part measures the core in this process: clocks, ops, reads, writes, memory, catch-up and disks. Each
 /// result is shown next to its target. The second part measures local clusters of 3 and 5 processes over HTTP. It
 /// reports the replication delay, durable writes per second, network traffic, and the time to recover from a partition.
+/// The third part is `folkmoot bench writes`. It is left out if you use `--only` or `--store`.
 /// Use a release build. Compare results only if they come from the same run on the same machine.
 #[derive(Debug, Clone, Args)]
 #[command(
@@ -23,6 +24,7 @@ Examples:
   folkmoot bench --quick
   folkmoot bench --only core
   folkmoot bench locks
+  folkmoot bench writes
   folkmoot bench --store redb --json > figures.json"
 )]
 pub struct BenchArgs {
@@ -42,16 +44,27 @@ pub struct BenchArgs {
 #[derive(Debug, Clone, Subcommand)]
 enum What {
     Locks(locks::LocksArgs),
+    Writes(writes::WritesArgs),
 }
 
 pub async fn bench(args: BenchArgs, output: Output) -> Result<(), Error> {
-    if let Some(What::Locks(args)) = &args.what {
-        return locks::locks(args, output).await;
+    match &args.what {
+        Some(What::Locks(args)) => return locks::locks(args, output).await,
+        Some(What::Writes(args)) => return writes::writes(args, output).await,
+        None => {}
     }
     let profile = profile(output);
     let figures = until_signal(measure(&args, output)).await?;
-    let answer = json!({ "version": env!("CARGO_PKG_VERSION"), "profile": profile, "figures": figures });
-    output.either(&answer, || table(&figures))
+    let writes = match args.only.is_none() && args.store.is_none() {
+        true => Some(until_signal(writes::measure(&writes::WritesArgs::new(args.quick), output)).await?),
+        false => None,
+    };
+    let answer =
+        json!({ "version": env!("CARGO_PKG_VERSION"), "profile": profile, "figures": figures, "writes": writes });
+    output.either(&answer, || match &writes {
+        Some(writes) => Block(format!("{}\n\n{}", table(&figures).0, writes.text().0)),
+        None => table(&figures),
+    })
 }
 
 async fn measure(args: &BenchArgs, output: Output) -> Result<Vec<Figure>, Error> {

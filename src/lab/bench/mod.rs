@@ -2,12 +2,17 @@
 //!
 //! `figure` defines a row of the table. `core` measures the core in this process. `cluster` measures clusters of real
 //! processes over HTTP. `command` runs both. `locks` is a subcommand that compares Folkmoot's locks with etcd's.
+//! `writes` compares durable writes with etcd and Redis. Both comparisons use `etcd` to start etcd, and `sync` to
+//! measure the disk.
 
 mod cluster;
 mod command;
 mod core;
+mod etcd;
 mod figure;
 mod locks;
+mod sync;
+mod writes;
 
 pub use command::{BenchArgs, bench};
 pub use figure::percentile_ms;

@@ -4,6 +4,7 @@ mod cluster;
 mod command;
 pub mod dispute;
 mod events;
+pub mod files;
 mod http;
 mod node;
 mod wait;

@@ -1,43 +1,73 @@
-//! The trees of a store, and batches of changes to them. These types do not depend on the kind of disk.
+//! The writes that a replica asks its disk for. These types do not depend on the kind of disk.
 
-/// The trees of a store. Each is an ordered map from bytes to bytes.
+use std::sync::Arc;
+
+use super::log::Append;
+use super::rows::page_key;
+use crate::document::page::Page;
+use crate::ordered::OrderedMap;
+
+/// A write to the disk. At most one append and one flush run at the same time.
+#[derive(Clone, Debug)]
+pub enum DiskWrite {
+    /// Append a record to the log, and sync it.
+    Append(Arc<Append>),
+    /// Write rows to the store in one atomic step, and sync them.
+    Flush(Arc<Flush>),
+}
+
+/// All changes since the previous flush.
+#[derive(Debug, Default)]
+pub struct Flush {
+    pub(super) rows: WriteBatch,
+    /// The changed pages. They share their memory with the state, so the replica does not spend time on copies.
+    pub(super) pages: Vec<(Arc<str>, Arc<Page>)>,
+    /// True if this flush is also a commit. It then contains changes that are not in the log.
+    pub is_commit: bool,
+    /// After the flush, delete the log files whose names are below this number.
+    pub keep_from: u64,
+}
+
+impl Flush {
+    pub fn rows(&self) -> WriteBatch {
+        let mut rows = self.rows.clone();
+        self.pages.iter().for_each(|(name, page)| rows.put(Tree::Cells, page_key(name, page.id), page.bytes()));
+        rows
+    }
+}
+
+/// The trees of a store. Each is an ordered map from bytes to bytes. Its number is its *tag* on disk, so never change
+/// these numbers. Stores of format 1 can contain rows with the tag 2.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Tree {
     /// The live state: pages of packed cells.
-    Cells,
-    /// The batches of this node that some member may not have yet.
-    Outbox,
-    /// The clock, the digests, the replica table and the cluster id.
-    Meta,
+    Cells = 1,
+    /// The clock, the digests, the replica table, the cluster id and the position in the log.
+    Meta = 3,
     /// The ledger of overruled values.
-    History,
-    Audit,
-    Checkpoints,
+    History = 4,
+    Audit = 5,
+    Checkpoints = 6,
     /// The promises and votes of this node as a voter.
-    Ballots,
+    Ballots = 7,
     /// The batches that a fenced replica wrote after its fence.
-    Quarantine,
+    Quarantine = 8,
 }
 
 impl Tree {
-    pub const ALL: [Tree; 8] = [
-        Tree::Cells,
-        Tree::Outbox,
-        Tree::Meta,
-        Tree::History,
-        Tree::Audit,
-        Tree::Checkpoints,
-        Tree::Ballots,
-        Tree::Quarantine,
-    ];
+    pub const ALL: [Tree; 7] =
+        [Tree::Cells, Tree::Meta, Tree::History, Tree::Audit, Tree::Checkpoints, Tree::Ballots, Tree::Quarantine];
     /// The trees to read at a start, in this order.
-    pub const LOADED: [Tree; 7] =
-        [Tree::Meta, Tree::Cells, Tree::Outbox, Tree::History, Tree::Audit, Tree::Ballots, Tree::Quarantine];
+    pub const LOADED: [Tree; 6] =
+        [Tree::Meta, Tree::Cells, Tree::History, Tree::Audit, Tree::Ballots, Tree::Quarantine];
+
+    pub fn from_tag(tag: u8) -> Option<Self> {
+        Self::ALL.into_iter().find(|tree| *tree as u8 == tag)
+    }
 
     pub fn name(self) -> &'static str {
         match self {
             Tree::Cells => "cells",
-            Tree::Outbox => "outbox",
             Tree::Meta => "meta",
             Tree::History => "history",
             Tree::Audit => "audit",
@@ -55,6 +85,16 @@ pub struct StoreWrite {
     pub key: Vec<u8>,
     /// `None` removes the key.
     pub value: Option<Vec<u8>>,
+}
+
+impl StoreWrite {
+    pub fn apply_to(&self, rows: &mut OrderedMap<(Tree, Vec<u8>), Vec<u8>>) {
+        let key = (self.tree, self.key.clone());
+        match &self.value {
+            Some(value) => rows.insert(key, value.clone()),
+            None => rows.remove(&key),
+        };
+    }
 }
 
 /// Writes that take effect together or not at all.

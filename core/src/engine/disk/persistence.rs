@@ -1,15 +1,30 @@
-//! Decides when to write to the disk. Only one write runs at a time. It contains all changes since the previous write.
-//! Changes wait while the disk is busy; this is the group commit.
+//! Decides when to write to the disk.
+//!
+//! A commit makes all changes since the previous commit durable. Only one commit runs at a time, and new changes wait
+//! for the next one (group commit). Now and then a commit also takes the changed pages, and ends its log file. Once
+//! its record is synced, a flush writes these pages to the store. Later commits do not wait for the flush.
+//!
+//! In three cases, a commit skips the log and is a flush itself: the store is new, the node has just got its cluster,
+//! or the changes exceed [`Limits::record_bytes`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::persist::{StoreWrite, Tree, WriteBatch};
-use super::rows::{OutboxRow, PortableBatch, outbox_key};
-use crate::clock::{Clock, ClusterId, Dot, Slot};
+use super::journal::Change;
+use super::log::{Append, Header};
+use super::persist::{DiskWrite, Flush, StoreWrite, Tree, WriteBatch};
+use super::replay::LoadedLog;
+use super::rows::{CLUSTER, POSITION};
+use crate::clock::{Clock, ClusterId, NodeId};
 use crate::engine::consensus::Due;
 use crate::engine::limits::PERSIST_RETRY_MS;
-use crate::engine::{Event, Mutant, Now, Output, Replica, Ticket};
+use crate::engine::state::State;
+use crate::engine::{Event, Limits, Mutant, Now, Output, Replica, Ticket};
+
+/// A flush is due when this many pages have changed. Small ops on many pages could otherwise make a huge flush.
+const FLUSH_PAGES: usize = 16_384;
+/// The maximum number of flushed log files to keep. With one flush per minute, they cover almost three days.
+const KEPT_FILES_MAX: usize = 4_096;
 
 #[derive(Debug)]
 pub struct Persistence {
@@ -17,43 +32,77 @@ pub struct Persistence {
     pub durable: Clock,
     touched: bool,
     next_ticket: u64,
-    in_flight: Option<InFlight>,
-    /// The time of the next attempt in ms, and the write that failed.
-    failed: Option<(u64, InFlight)>,
-    /// True if the last write failed. An event has reported the failure.
-    troubled: bool,
-    /// Changes of the outbox that were not yet handed to the disk.
-    changed: WriteBatch,
-    /// The rows of the outbox, oldest first. This includes rows from earlier starts.
-    outbox: VecDeque<OutboxRow>,
-    outbox_batches_max: usize,
+    /// The writes that the disk has not confirmed yet.
+    running: Vec<Running>,
+    /// The header of the current log file. `None` until the first commit of a new store.
+    header: Option<Header>,
+    /// The number of the next commit.
+    next: u64,
+    /// The store contains all commits below this number.
+    flushed: u64,
+    /// The time of the next flush, in ms. `None` if there was no commit since the last flush.
+    flush_due_ms: Option<u64>,
+    /// The changes of rows that only the log has.
+    rows: Vec<StoreWrite>,
+    /// The log files, oldest first.
+    files: VecDeque<LogFile>,
+    /// Covers the ops that this node wrote before this start.
+    earlier: Clock,
 }
 
 #[derive(Debug)]
-struct InFlight {
+struct LogFile {
+    first: u64,
+    bytes: usize,
+    /// This replica's seq at the end of the file.
+    own_seq: u64,
+}
+
+#[derive(Debug)]
+struct Running {
     ticket: Ticket,
+    write: DiskWrite,
+    /// The number of the last commit in the write.
+    number: u64,
+    commit: Option<Commit>,
+    has_failed: bool,
+    /// The time of the next attempt, in ms. `None` while the disk works on the write.
+    retry_ms: Option<u64>,
+}
+
+/// The consequences of a commit. They take effect when it is durable.
+#[derive(Debug)]
+struct Commit {
     clock: Clock,
     cluster: bool,
-    /// The newest audit record in this write.
+    /// The newest audit record.
     audit: Option<u64>,
-    /// This node's answers as a voter. They are sent once this write is on the disk.
+    /// This node's answers as a voter.
     answers: Vec<Due>,
-    /// The rows of this write. They are kept so that a failed write can be retried.
-    rows: Arc<WriteBatch>,
+    /// The store must not get ahead of the log, so this flush waits for the record.
+    flush: Option<Flush>,
 }
 
 impl Persistence {
-    pub(in crate::engine) fn new(durable: Clock, outbox: Vec<OutboxRow>, outbox_batches_max: usize) -> Self {
+    /// Call this before the first change of `state`.
+    pub(in crate::engine) fn new(state: &mut State, log: LoadedLog, node: NodeId, limits: &Limits) -> Self {
+        if log.next.is_some() {
+            state.journal.restart(limits.record_bytes);
+        }
+        let next = log.next.map_or(1, |header| header.first);
+        let files = log.files.into_iter().filter(|(first, _)| *first < next);
         Self {
-            durable,
+            durable: state.clock.clone(),
             touched: false,
             next_ticket: 1,
-            in_flight: None,
-            failed: None,
-            troubled: false,
-            changed: WriteBatch::default(),
-            outbox: outbox.into(),
-            outbox_batches_max,
+            running: Vec::new(),
+            header: log.next,
+            next,
+            flushed: next - log.replayed,
+            flush_due_ms: (log.replayed > 0).then_some(0),
+            rows: log.rows,
+            files: files.map(|(first, bytes)| LogFile { first, bytes, own_seq: 0 }).collect(),
+            earlier: state.clock.iter().filter(|(slot, _)| state.replica_table.id(*slot).node == node).collect(),
         }
     }
 
@@ -62,43 +111,76 @@ impl Persistence {
         self.touched = true;
     }
 
-    pub(in crate::engine) fn keep_batch(&mut self, slot: Slot, batch: &PortableBatch<'_>) {
-        let key = outbox_key(slot, batch.first);
-        self.changed.put(Tree::Outbox, key.clone(), batch.encode());
-        self.outbox.push_back(OutboxRow { last: Dot::new(slot, batch.last()), key });
-        if self.outbox.len() > self.outbox_batches_max {
-            self.forget_oldest();
-        }
-        self.touched = true;
+    fn current_file_bytes(&self) -> usize {
+        let is_current = |file: &&LogFile| self.header.is_some_and(|header| header.first == file.first);
+        self.files.back().filter(is_current).map_or(0, |file| file.bytes)
     }
 
-    /// Removes a batch from the outbox once `stable` covers it, which means that every member has it.
-    pub(in crate::engine) fn forget_batches(&mut self, stable: &Clock) {
-        while self.outbox.front().is_some_and(|row| stable.covers(row.last)) {
-            self.forget_oldest();
-            self.touched = true;
-        }
-    }
-
-    fn forget_oldest(&mut self) {
-        if let Some(row) = self.outbox.pop_front() {
-            self.changed.remove(Tree::Outbox, row.key);
+    fn note_append(&mut self, append: &Append, own_seq: u64) {
+        match self.files.back_mut().filter(|_| !append.starts_file()) {
+            Some(file) => (file.bytes, file.own_seq) = (file.bytes + append.bytes(), own_seq),
+            None => self.files.push_back(LogFile { first: append.number, bytes: append.bytes(), own_seq }),
         }
     }
 }
 
 impl Replica {
-    /// Starts to write all changes to the disk, unless an earlier write is unfinished.
+    /// Starts a commit if there are changes and the disk is ready for them.
     pub(in crate::engine) fn persist_if_due(&mut self, now: Now) {
-        let busy = self.persistence.in_flight.is_some() || self.persistence.failed.is_some();
-        if busy || !self.persistence.touched {
+        let (disk, limits) = (&self.persistence, &self.config.limits);
+        if disk.running.iter().any(|running| running.commit.is_some()) {
+            return;
+        }
+        let (is_flushing, file_bytes) = (!disk.running.is_empty(), disk.current_file_bytes());
+        let flush_is_due = !is_flushing
+            && (file_bytes >= limits.flush_bytes
+                || self.state.dirty.distinct_pages >= FLUSH_PAGES
+                || disk.flush_due_ms.is_some_and(|due_ms| due_ms <= now.mono_ms()));
+        // If the store falls behind, commits wait for it. This limits the size of the log.
+        if !(disk.touched || flush_is_due) || is_flushing && file_bytes >= 2 * limits.flush_bytes {
             return;
         }
         // A stored clock must cover only whole batches.
         self.flush_group(now);
-        self.persistence.touched = false;
-        let mut rows = self.state.take_rows(self.cluster);
-        rows.writes.append(&mut self.persistence.changed.writes);
+        if self.state.journal.is_recording() || !is_flushing {
+            self.start_commit(flush_is_due, now);
+        }
+    }
+
+    fn start_commit(&mut self, with_flush: bool, now: Now) {
+        let (mut rows, answers) = self.take_side_rows();
+        let (number, own_seq) = (self.persistence.next, self.own_seq());
+        let mut record = self.state.journal.restart(self.config.limits.record_bytes);
+        if let Some(record) = &mut record {
+            for StoreWrite { tree, key, value } in &rows.writes {
+                Change::Row { tree: *tree, key, value: value.as_deref() }.write(record);
+            }
+            Change::End { at_ms: now.wall_ms, checksum: self.state.checksum() }.write(record);
+        }
+        let disk = &mut self.persistence;
+        (disk.touched, disk.next) = (false, number + 1);
+        disk.rows.append(&mut rows.writes);
+        disk.flush_due_ms.get_or_insert(now.mono_ms() + self.config.limits.flush_ms);
+        let (write, flush) = match record.zip(disk.header) {
+            Some((record, file)) => {
+                let append = Append { file, number, record: record.bytes };
+                disk.note_append(&append, own_seq);
+                (DiskWrite::Append(Arc::new(append)), with_flush.then(|| self.take_flush()))
+            }
+            None => (DiskWrite::Flush(Arc::new(Flush { is_commit: true, ..self.take_flush() })), None),
+        };
+        let clock = self.state.clock.clone();
+        if self.config.hooks.planted(Mutant::AckBeforeDisk) {
+            self.persistence.durable = clock.clone();
+            self.emit(Event::Durable { seq: own_seq });
+        }
+        let commit = Commit { clock, cluster: self.cluster.is_some(), audit: self.audit.head(), answers, flush };
+        self.start_write(write, number, Some(commit));
+    }
+
+    /// Takes the changed rows that are not part of the state, and the voter's answers that depend on them.
+    fn take_side_rows(&mut self) -> (WriteBatch, Vec<Due>) {
+        let mut rows = WriteBatch::default();
         let history = std::mem::take(&mut self.conflicts.rows);
         history.put.into_iter().for_each(|(key, row)| rows.put(Tree::History, key, row));
         history.remove.into_iter().for_each(|key| rows.remove(Tree::History, key));
@@ -106,62 +188,115 @@ impl Replica {
         rows.writes.extend(audit.map(|(key, value)| StoreWrite { tree: Tree::Audit, key, value }));
         self.fences.take_rows(&mut rows);
         let answers = self.consensus.take_rows(&mut rows);
+        (rows, answers)
+    }
+
+    /// Takes everything that the store lacks. The next record starts a new file.
+    fn take_flush(&mut self) -> Flush {
+        let mut flush = Flush { keep_from: self.forget_log_files(), ..Flush::default() };
+        let disk = &mut self.persistence;
+        let store = disk.header.map_or(self.id.incarnation.0, |header| header.store);
+        let header = Header { store, acceptor: self.consensus.store().0, first: disk.next, cluster: self.cluster };
+        (disk.header, disk.flush_due_ms) = (Some(header), None);
+        flush.rows.writes = std::mem::take(&mut disk.rows);
+        flush.rows.put(Tree::Meta, POSITION, header.encode());
+        self.cluster.iter().for_each(|cluster| flush.rows.put(Tree::Meta, CLUSTER, cluster.0));
+        self.state.take_rows(&mut flush);
+        if self.config.hooks.planted(Mutant::PagesNotWritten) && header.first.is_multiple_of(2) {
+            flush.pages.clear();
+        }
+        flush
+    }
+
+    /// Returns the name of the oldest log file to keep after a flush. A file is kept until every member has this
+    /// node's batches in it. So the node can still send them if its store gets damaged.
+    fn forget_log_files(&mut self) -> u64 {
+        let (stable, mut bytes) = (self.stable(), self.log_bytes());
+        let disk = &mut self.persistence;
+        while let Some(file) = disk.files.front() {
+            let is_stable = stable.covers_all(&disk.earlier) && stable.get(self.slot) >= file.own_seq;
+            if !is_stable && bytes <= self.config.limits.kept_log_bytes && disk.files.len() <= KEPT_FILES_MAX {
+                return file.first;
+            }
+            bytes -= file.bytes;
+            disk.files.pop_front();
+        }
+        disk.next
+    }
+
+    fn start_write(&mut self, write: DiskWrite, number: u64, commit: Option<Commit>) {
         let ticket = Ticket(self.persistence.next_ticket);
         self.persistence.next_ticket += 1;
-        if self.config.hooks.planted(Mutant::PagesNotWritten) && ticket.0.is_multiple_of(2) {
-            rows.writes.retain(|write| write.tree != Tree::Cells);
-        }
-        if self.config.hooks.planted(Mutant::AckBeforeDisk) {
-            self.persistence.durable = self.state.clock.clone();
-            self.emit(Event::Durable { seq: self.state.clock.get(self.slot) });
-        }
-        let (rows, cluster) = (Arc::new(rows), self.cluster.is_some());
-        self.persistence.in_flight = Some(InFlight {
-            ticket,
-            clock: self.state.clock.clone(),
-            cluster,
-            audit: self.audit.head(),
-            answers,
-            rows: rows.clone(),
-        });
-        self.output(Output::Persist { ticket, rows });
+        self.output(Output::Persist { ticket, write: write.clone() });
+        self.persistence.running.push(Running { ticket, write, number, commit, has_failed: false, retry_ms: None });
     }
 
     pub(in crate::engine) fn on_persisted(&mut self, ticket: Ticket, now: Now) {
-        let Some(done) = self.persistence.in_flight.take_if(|in_flight| in_flight.ticket == ticket) else { return };
-        if std::mem::take(&mut self.persistence.troubled) {
+        let Some(at) = self.persistence.running.iter().position(|running| running.ticket == ticket) else { return };
+        let done = self.persistence.running.remove(at);
+        if done.has_failed && !self.storage_failed() {
             self.emit(Event::StorageRecovered);
         }
-        let before = self.persistence.durable.get(self.slot);
-        self.persistence.durable = done.clock;
+        if let DiskWrite::Flush(_) = done.write {
+            self.persistence.flushed = done.number + 1;
+            self.tally.flushes += 1;
+        }
+        if let Some(commit) = done.commit {
+            self.on_committed(commit, done.number, now);
+        }
+    }
+
+    fn on_committed(&mut self, commit: Commit, number: u64, now: Now) {
+        self.tally.commits += 1;
+        let before = std::mem::replace(&mut self.persistence.durable, commit.clock).get(self.slot);
         let seq = self.persistence.durable.get(self.slot);
         if seq > before {
             self.emit(Event::Durable { seq });
         }
-        if let Some(index) = done.audit {
+        if let Some(mut flush) = commit.flush {
+            if self.config.hooks.planted(Mutant::StoreAheadOfLog) {
+                self.state.take_rows(&mut flush);
+            }
+            self.start_write(DiskWrite::Flush(Arc::new(flush)), number, None);
+        }
+        if let Some(index) = commit.audit {
             self.on_audit_stored(index, now);
         }
-        if done.cluster && !self.cluster_durable {
+        if commit.cluster && !self.cluster_durable {
             self.cluster_durable = true;
             self.on_cluster_durable(now);
         }
         self.report_durable();
-        self.drive(now, |consensus, cx| consensus.handle_persisted(done.answers, cx));
+        self.drive(now, |consensus, cx| consensus.handle_persisted(commit.answers, cx));
     }
 
     pub(in crate::engine) fn on_persist_failed(&mut self, ticket: Ticket, reason: String, now: Now) {
-        let Some(lost) = self.persistence.in_flight.take_if(|in_flight| in_flight.ticket == ticket) else { return };
-        self.persistence.failed = Some((now.mono_ms() + PERSIST_RETRY_MS, lost));
-        self.persistence.troubled = true;
+        let Some(failed) = self.persistence.running.iter_mut().find(|running| running.ticket == ticket) else { return };
+        (failed.has_failed, failed.retry_ms) = (true, Some(now.mono_ms() + PERSIST_RETRY_MS));
         self.emit(Event::StorageFailed { reason });
     }
 
-    /// Retries a failed write. Later writes must wait, because they depend on its rows.
+    /// Repeats failed writes, with the same contents.
     pub(in crate::engine) fn retry_persist(&mut self, now: Now) {
-        if let Some((_, lost)) = self.persistence.failed.take_if(|(at_ms, _)| *at_ms <= now.mono_ms()) {
-            self.output(Output::Persist { ticket: lost.ticket, rows: lost.rows.clone() });
-            self.persistence.in_flight = Some(lost);
-        }
+        let retry = |failed: &mut Running| {
+            failed.retry_ms.take_if(|at_ms| *at_ms <= now.mono_ms())?;
+            Some(Output::Persist { ticket: failed.ticket, write: failed.write.clone() })
+        };
+        let retries: Vec<Output> = self.persistence.running.iter_mut().filter_map(retry).collect();
+        retries.into_iter().for_each(|retry| self.output(retry));
+    }
+
+    /// Starts a flush as soon as possible. Pass the result to [`Replica::is_flushed`] to learn when it is done.
+    pub fn flush_store(&mut self, now: Now) -> u64 {
+        let commit = self.persistence.next;
+        self.persistence.flush_due_ms = Some(0);
+        self.settle(now);
+        commit
+    }
+
+    /// True if the store contains the commit with this number.
+    pub fn is_flushed(&self, commit: u64) -> bool {
+        commit < self.persistence.flushed
     }
 
     fn on_cluster_durable(&mut self, now: Now) {
@@ -174,7 +309,8 @@ impl Replica {
     /// Joins a cluster. This takes effect once the cluster's id is on the disk.
     pub(in crate::engine) fn adopt(&mut self, cluster: ClusterId) {
         self.cluster = Some(cluster);
-        self.state.dirty.cluster = true;
+        // Log files name their cluster, so the store must learn the id first.
+        self.state.journal.stop();
         self.persistence.touch();
     }
 
@@ -187,9 +323,14 @@ impl Replica {
         }
     }
 
-    /// The number of batches in the outbox. This node keeps its batches there for members that may lack them.
-    pub fn outbox_len(&self) -> usize {
-        self.persistence.outbox.len()
+    /// The size of the log. Files that a running flush will delete do not count.
+    pub fn log_bytes(&self) -> usize {
+        self.persistence.files.iter().map(|file| file.bytes).sum()
+    }
+
+    /// The size of the changes that wait for the next commit.
+    pub fn journal_bytes(&self) -> usize {
+        self.state.journal.bytes()
     }
 
     pub fn durable(&self) -> &Clock {
@@ -197,6 +338,6 @@ impl Replica {
     }
 
     pub fn storage_failed(&self) -> bool {
-        self.persistence.troubled
+        self.persistence.running.iter().any(|running| running.has_failed)
     }
 }

@@ -1,4 +1,4 @@
-//! Deletes removal records and outbox batches once every member has them.
+//! Deletes removal records once every member has them.
 
 use crate::engine::{Mutant, Now, Replica};
 
@@ -9,7 +9,6 @@ impl Replica {
         self.collect_due_us = now.mono_us + self.config.limits.collect_ms * 1_000;
         let stable = self.stable();
         self.stable.clone_from(&stable);
-        self.persistence.forget_batches(&stable);
         let records = self.state.counts().removal_records;
         if records == 0 {
             return;

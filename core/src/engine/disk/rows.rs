@@ -4,14 +4,14 @@
 //! |---|---|---|
 //! | `meta` | `cluster` | cluster id, 16 bytes |
 //! | `meta` | `replica/` slot u32 BE | replica id, seq, and the head of its batch chain: seq and hash |
+//! | `meta` | `log` | the [`Header`] of the first log file that the store lacks |
 //! | `meta` | `floor` | (slot, seq) pairs, varints |
 //! | `meta` | `digest` | clock digest, state digest, digest of the removal records, number of entries |
 //! | `cells` | document, 0, page id u32 BE | the page's bytes |
 //! | `history` | see [`ledger`] | one of several concurrent values |
 //! | `audit` | see [`row`](crate::history::audit::row) | a record or an [anchor](crate::engine::audit::anchors) |
 //! | `ballots` | see [`consensus`](crate::engine::consensus) | the promises and votes of this node as a voter |
-//! | `outbox` | slot u32 BE, first seq u64 BE | a signed batch with full replica ids |
-//! | `aside` | slot u32 BE, first seq u64 BE | the same, for a batch beyond a fence |
+//! | `aside` | slot u32 BE, first seq u64 BE | a signed batch beyond a fence, with full replica ids |
 //! | `aside` | `wrote/` incarnation | empty. This incarnation of the node wrote into this store |
 //!
 //! The digests are written in the same atomic step as the pages. So if the disk silently loses a page, the node notices
@@ -19,13 +19,19 @@
 
 use std::sync::Arc;
 
-use super::persist::{Tree, WriteBatch};
-use crate::clock::{Clock, ClusterId, Dot, Incarnation, ReplicaId, Slot};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::journal::{decode_clock, encode_clock};
+use super::log::Header;
+use super::persist::{Flush, Tree};
+use super::replay::{LoadedLog, Replay, SideRows};
+use crate::clock::{ClusterId, Dot, Incarnation, ReplicaId, Slot};
 use crate::document::Document;
 use crate::document::batch::check_name;
 use crate::document::codec::{DecodeError, FORMAT_VERSION, Reader, Writer};
 use crate::document::page::Page;
 use crate::engine::audit::Loss;
+use crate::engine::hooks::Hooks;
 use crate::engine::members::fence::WROTE;
 use crate::engine::state::State;
 use crate::history::ledger::{self, Ledger};
@@ -37,10 +43,10 @@ pub(in crate::engine) struct DirtyRows {
     pages: Vec<(u32, u32)>,
     gone: Vec<Vec<u8>>,
     pub floor: bool,
-    pub cluster: bool,
     /// The two seqs that were last written for each slot: the seq in the clock, and the seq of the chain's head.
     written: Vec<(u64, u64)>,
-    compact_at: usize,
+    /// The number of changed pages when duplicates were last removed from `pages`.
+    pub distinct_pages: usize,
 }
 
 impl DirtyRows {
@@ -49,12 +55,12 @@ impl DirtyRows {
             return;
         }
         self.pages.push((document, page));
-        // While the disk is slow, the same pages are added many times. Remove duplicates, so that the list grows to at
+        // Between two flushes, the same pages are added many times. Remove duplicates, so that the list grows to at
         // most twice the number of distinct pages.
-        if self.pages.len() > self.compact_at.max(4096) {
+        if self.pages.len() > (2 * self.distinct_pages).max(4096) {
             self.pages.sort_unstable();
             self.pages.dedup();
-            self.compact_at = 2 * self.pages.len();
+            self.distinct_pages = self.pages.len();
         }
     }
 
@@ -63,7 +69,7 @@ impl DirtyRows {
     }
 }
 
-fn page_key(name: &str, page: u32) -> Vec<u8> {
+pub(super) fn page_key(name: &str, page: u32) -> Vec<u8> {
     let mut key = Vec::with_capacity(name.len() + 5);
     key.extend_from_slice(name.as_bytes());
     key.push(0);
@@ -73,44 +79,29 @@ fn page_key(name: &str, page: u32) -> Vec<u8> {
 
 /// The cluster id is stored under this key in `meta`.
 pub const CLUSTER: &[u8] = b"cluster";
-pub const CLUSTER_LEN: usize = 16;
+/// The position of the store in the log is stored under this key in `meta`.
+pub const POSITION: &[u8] = b"log";
 
 fn replica_key(slot: Slot) -> Vec<u8> {
     [b"replica/".as_slice(), &slot.0.to_be_bytes()].concat()
 }
 
-/// The outbox key of the batch that starts at `first`.
-pub(in crate::engine) fn outbox_key(slot: Slot, first: u64) -> Vec<u8> {
+/// The key of the quarantined batch that starts at `first`.
+pub(in crate::engine) fn batch_key(slot: Slot, first: u64) -> Vec<u8> {
     [slot.0.to_be_bytes().as_slice(), &first.to_be_bytes()].concat()
 }
 
-fn read_outbox_key(key: &[u8]) -> Result<(Slot, u64), DecodeError> {
+fn read_batch_key(key: &[u8]) -> Result<(Slot, u64), DecodeError> {
     let (slot, first) = key.split_first_chunk::<4>().ok_or(DecodeError::Truncated)?;
-    let first = first.try_into().map_err(|_| DecodeError::Bounds("an outbox key"))?;
+    let first = first.try_into().map_err(|_| DecodeError::Bounds("a batch's key"))?;
     let slot = Slot(u32::from_be_bytes(*slot));
     if slot.0 > Slot::MAX { Err(DecodeError::Bounds("a slot")) } else { Ok((slot, u64::from_be_bytes(first))) }
-}
-
-/// Recovers this node's batches from a damaged store, and returns each with its replica id. `meta` and `outbox` contain
-/// the rows of the trees with these names. Rows that do not decode are left out.
-pub fn salvage_outbox(meta: &[(Vec<u8>, Vec<u8>)], outbox: Vec<(Vec<u8>, Vec<u8>)>) -> Vec<(ReplicaId, Vec<u8>)> {
-    let id_of = |slot: Slot| {
-        let key = replica_key(slot);
-        let (_, row) = meta.iter().find(|(of, _)| *of == key)?;
-        row.first_chunk().map(ReplicaId::from_bytes)
-    };
-    let named = outbox.into_iter().filter_map(|(key, row)| {
-        let (slot, _) = read_outbox_key(&key).ok()?;
-        PortableBatch::decode(&row).ok()?;
-        Some((id_of(slot)?, row))
-    });
-    named.collect()
 }
 
 /// A signed batch with full replica ids, so that it can be read without the replica table. The format is: version,
 /// first, count, signature, ops.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::engine) struct PortableBatch<'a> {
+pub struct PortableBatch<'a> {
     pub first: u64,
     pub count: usize,
     pub signature: [u8; 64],
@@ -134,13 +125,17 @@ impl<'a> PortableBatch<'a> {
             FORMAT_VERSION => {}
             version => return Err(DecodeError::Version(version)),
         }
-        let (first, count, signature) = (reader.varint()?, reader.varint()?, reader.array()?);
+        Self::new(reader.varint()?, reader.varint()?, reader.array()?, reader.rest())
+    }
+
+    /// Fails if the numbers are out of range.
+    pub fn new(first: u64, count: u64, signature: [u8; 64], ops: &'a [u8]) -> Result<Self, DecodeError> {
         // An op has at least five bytes.
-        let fits = (1..=reader.rest().len() as u64 / 5).contains(&count) && first > 0 && first <= Dot::SEQ_MAX - count;
+        let fits = (1..=ops.len() as u64 / 5).contains(&count) && first > 0 && first <= Dot::SEQ_MAX - count;
         if !fits {
             return Err(DecodeError::Bounds("a batch's header"));
         }
-        Ok(Self { first, count: count as usize, signature, ops: reader.rest() })
+        Ok(Self { first, count: count as usize, signature, ops })
     }
 
     pub fn last(&self) -> u64 {
@@ -150,8 +145,9 @@ impl<'a> PortableBatch<'a> {
 
 impl State {
     /// Takes all rows that changed since the last call. Together they are a consistent image of the current state.
-    pub(in crate::engine) fn take_rows(&mut self, cluster: Option<ClusterId>) -> WriteBatch {
-        let mut rows = WriteBatch::default();
+    pub(in crate::engine) fn take_rows(&mut self, flush: &mut Flush) {
+        let rows = &mut flush.rows;
+        self.dirty.distinct_pages = 0;
         for key in std::mem::take(&mut self.dirty.gone) {
             rows.remove(Tree::Cells, key);
         }
@@ -161,7 +157,7 @@ impl State {
         for (at, page) in pages {
             let stored = self.stored(at);
             if let Some(page) = stored.document.page(page) {
-                rows.put(Tree::Cells, page_key(&stored.name, page.id), page.bytes());
+                flush.pages.push((stored.name.clone(), page.clone()));
             }
         }
         for (slot, id) in self.replica_table.iter() {
@@ -180,20 +176,14 @@ impl State {
             }
         }
         if std::mem::take(&mut self.dirty.floor) {
-            let mut writer = Writer::new();
-            for (slot, seq) in self.floor.iter() {
-                writer.varint(u64::from(slot.0));
-                writer.varint(seq);
-            }
-            rows.put(Tree::Meta, b"floor".as_slice(), writer.bytes);
+            rows.put(Tree::Meta, b"floor".as_slice(), encode_clock(&self.floor));
         }
-        if let Some(ClusterId(id)) = cluster.filter(|_| std::mem::take(&mut self.dirty.cluster)) {
-            rows.put(Tree::Meta, CLUSTER, id);
-        }
-        if !rows.is_empty() {
-            rows.put(Tree::Meta, b"digest".as_slice(), self.digest_row());
-        }
-        rows
+        rows.put(Tree::Meta, b"digest".as_slice(), self.digest_row());
+    }
+
+    /// A hash of the clock and of all entries.
+    pub(super) fn checksum(&self) -> u64 {
+        xxh3_64(&self.digest_row())
     }
 
     fn digest_row(&self) -> Vec<u8> {
@@ -211,14 +201,25 @@ impl State {
 pub enum LoadError {
     #[error("the row {key:?} of {tree} cannot be decoded: {reason}")]
     Row { tree: &'static str, key: String, reason: String },
+    #[error("log file {file}: {reason}")]
+    Log { file: u64, reason: String },
     #[error("{0}")]
     Inconsistent(String),
 }
 
-/// Reads the rows of a store: first `meta`, then the other trees. Call `finish` at the end.
+impl LoadError {
+    fn of_row(tree: Tree, key: &[u8], error: DecodeError) -> Self {
+        let key = String::from_utf8_lossy(&key[..key.len().min(80)]).into_owned();
+        Self::Row { tree: tree.name(), key, reason: error.to_string() }
+    }
+}
+
+/// Reads the rows of a store: first `meta`, then the other trees. Continue with [`Loader::replay`].
 #[derive(Debug, Default)]
 pub struct Loader {
     loaded: Loaded,
+    /// These rows are decoded after the replay, because the log can change them.
+    side_rows: SideRows,
     digest: Option<Vec<u8>>,
     /// The pages of the document being read. Rows are in order, so there is one document at a time.
     name: String,
@@ -230,15 +231,14 @@ pub struct Loader {
 pub struct Loaded {
     pub state: State,
     pub cluster: Option<ClusterId>,
-    /// The batches of this node that some member may not have, oldest first.
-    pub(in crate::engine) outbox: Vec<OutboxRow>,
+    pub log: LoadedLog,
     /// The values that lost against concurrent values.
     pub(in crate::engine) ledger: Ledger,
     /// The rows of the audit. The replica reads them when it starts. They fit into memory, because a replica removes
     /// the oldest ones.
-    pub(in crate::engine) audit: OrderedMap<Vec<u8>, Vec<u8>>,
+    pub(crate) audit: OrderedMap<Vec<u8>, Vec<u8>>,
     /// The rows of the acceptor. If the store was damaged, this map is empty, and the node starts with a new acceptor.
-    pub(in crate::engine) ballots: OrderedMap<Vec<u8>, Vec<u8>>,
+    pub(crate) ballots: OrderedMap<Vec<u8>, Vec<u8>>,
     /// The batches that a fenced replica wrote after its fence.
     pub(in crate::engine) quarantine: OrderedMap<(Slot, u64), Vec<u8>>,
     /// The incarnations of this node that wrote into this store.
@@ -250,47 +250,50 @@ pub struct Loaded {
     pub loss: Option<Loss>,
 }
 
-/// The key of an outbox row, and the last dot of its batch.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::engine) struct OutboxRow {
-    pub last: Dot,
-    pub key: Vec<u8>,
+impl Loaded {
+    /// Decodes a row that is not part of the state.
+    pub(super) fn side_row(&mut self, tree: Tree, key: Vec<u8>, value: Vec<u8>) -> Result<(), LoadError> {
+        let invalid = |error| LoadError::of_row(tree, &key, error);
+        match tree {
+            Tree::Quarantine => self.quarantine_row(&key, value).map_err(invalid)?,
+            Tree::History if ledger::is_key(&key) => self.ledger.load(&key, &value).map_err(invalid)?,
+            // The audit reports its own damage.
+            Tree::Audit => _ = self.audit.insert(key, value),
+            // If these rows are damaged, the node starts with a new acceptor.
+            Tree::Ballots => _ = self.ballots.insert(key, value),
+            Tree::Meta | Tree::Cells | Tree::History | Tree::Checkpoints => {}
+        }
+        Ok(())
+    }
+
+    fn quarantine_row(&mut self, key: &[u8], value: Vec<u8>) -> Result<(), DecodeError> {
+        if let Some(id) = key.strip_prefix(WROTE).and_then(|id| id.try_into().ok()) {
+            self.wrote.insert(Incarnation(id));
+            return Ok(());
+        }
+        let place = read_batch_key(key)?;
+        if place.0.index() >= self.state.replica_table.len() {
+            return Err(DecodeError::Bounds("the replica of a quarantined batch"));
+        }
+        PortableBatch::decode(&value)?;
+        self.quarantine.insert(place, value);
+        Ok(())
+    }
 }
 
 impl Loader {
     pub fn row(&mut self, tree: Tree, key: &[u8], value: &[u8]) -> Result<(), LoadError> {
-        let read = match tree {
-            Tree::Meta => self.meta(key, value),
-            Tree::Cells => self.page(key, value),
-            Tree::Outbox => self.outbox_row(key, value),
-            Tree::Quarantine => match key.strip_prefix(WROTE).and_then(|id| id.try_into().ok()) {
-                Some(id) => {
-                    self.loaded.wrote.insert(Incarnation(id));
-                    Ok(())
-                }
-                None => self.quarantine_row(key, value),
-            },
-            Tree::History if ledger::is_key(key) => self.loaded.ledger.load(key, value),
-            // The audit reports its own damage. The state does not depend on the audit.
-            Tree::Audit => {
-                self.loaded.audit.insert(key.to_vec(), value.to_vec());
-                Ok(())
-            }
-            // The state does not depend on these rows either. If they are damaged, the node starts with a new acceptor.
-            Tree::Ballots => {
-                self.loaded.ballots.insert(key.to_vec(), value.to_vec());
-                Ok(())
-            }
-            Tree::History | Tree::Checkpoints => Ok(()),
-        };
-        read.map_err(|error| LoadError::Row {
-            tree: tree.name(),
-            key: String::from_utf8_lossy(&key[..key.len().min(80)]).into_owned(),
-            reason: error.to_string(),
-        })
+        let invalid = |error| LoadError::of_row(tree, key, error);
+        match tree {
+            Tree::Meta => self.meta(key, value).map_err(invalid)?,
+            Tree::Cells => self.page(key, value).map_err(invalid)?,
+            _ => _ = self.side_rows.insert((tree, key.to_vec()), value.to_vec()),
+        }
+        Ok(())
     }
 
-    pub fn finish(mut self) -> Result<Loaded, LoadError> {
+    /// Checks that no row is missing, and continues with the log.
+    pub fn replay(mut self, hooks: Hooks) -> Result<Replay, LoadError> {
         self.end_document().map_err(|error| LoadError::Inconsistent(error.to_string()))?;
         let state = &mut self.loaded.state;
         state.finish_join();
@@ -301,7 +304,7 @@ impl Loader {
             None if !state.replica_table.is_empty() || state.counts().entries > 0 => {
                 Err(LoadError::Inconsistent("the digest row is missing".into()))
             }
-            _ => Ok(self.loaded),
+            _ => Ok(Replay::new(self.loaded, self.side_rows, hooks)),
         }
     }
 
@@ -311,14 +314,8 @@ impl Loader {
         match key {
             CLUSTER => self.loaded.cluster = Some(ClusterId(reader.array()?)),
             b"digest" => self.digest = Some(reader.raw(value.len())?.to_vec()),
-            b"floor" => {
-                let mut floor = Clock::new();
-                while !reader.is_empty() {
-                    let slot = Slot(reader.varint()?.min(u64::from(Slot::MAX)) as u32);
-                    floor.set(slot, reader.varint()?);
-                }
-                state.floor = floor;
-            }
+            b"floor" => state.floor = decode_clock(reader.raw(value.len())?)?,
+            POSITION => self.loaded.log.next = Some(Header::decode(reader.raw(value.len())?)?),
             key => {
                 let slot = key.strip_prefix(b"replica/").and_then(|slot| slot.try_into().ok());
                 let slot = Slot(u32::from_be_bytes(slot.ok_or(DecodeError::Bounds("a meta key"))?));
@@ -353,23 +350,6 @@ impl Loader {
             return Err(DecodeError::Bounds("a dot beyond the clock"));
         }
         self.pages.push(page);
-        Ok(())
-    }
-
-    fn outbox_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), DecodeError> {
-        let (slot, _) = read_outbox_key(key)?;
-        let batch = PortableBatch::decode(value)?;
-        self.loaded.outbox.push(OutboxRow { last: Dot::new(slot, batch.last()), key: key.to_vec() });
-        Ok(())
-    }
-
-    fn quarantine_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), DecodeError> {
-        let place = read_outbox_key(key)?;
-        if place.0.index() >= self.loaded.state.replica_table.len() {
-            return Err(DecodeError::Bounds("the replica of a quarantined batch"));
-        }
-        PortableBatch::decode(value)?;
-        self.loaded.quarantine.insert(place, value.to_vec());
         Ok(())
     }
 

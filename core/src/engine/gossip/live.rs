@@ -10,6 +10,8 @@ use crate::ordered::OrderedMap;
 use crate::clock::{Dot, NodeId, Slot};
 use crate::document::batch::{Batch, FullIds, OpRef, OwnSlots, PeerSlots, chain};
 use crate::document::codec::DecodeError;
+use crate::engine::disk::journal::Change;
+use crate::engine::disk::rows::PortableBatch;
 use crate::engine::io::Signed;
 use crate::engine::members::fence::FenceState;
 use crate::engine::{Alarm, Limits, Mutant, Now, Output, Replica};
@@ -89,7 +91,9 @@ impl Replica {
     ) -> Result<(), DecodeError> {
         let Some(link) = self.peers.get_mut(&from).and_then(|peer| peer.link.as_mut()) else { return Ok(()) };
         link.untold_bytes += batch.ops.len();
-        link.report_due |= prompt;
+        if prompt {
+            link.awaited = Some(Dot::new(batch.replica, batch.last()));
+        }
         if batch.last() <= self.state.clock.get(batch.replica) && !self.config.hooks.planted(Mutant::AppliedTwice) {
             self.tally.batches_duplicate += 1;
             return Ok(());
@@ -191,8 +195,21 @@ impl Replica {
             self.alarm(Alarm::Forged { replica: (&replica).into(), seq: batch.last() }, now);
             return Err(NotYet::Refused);
         }
-        self.state.heads[batch.replica.index()] = (batch.last(), hash);
+        // The log must have each op before the ops that replace it. A hostile peer can guess a dot that is not sent yet.
+        let is_unsent = |dot: &Dot| dot.slot() == self.slot && dot.seq() > self.state.head(self.slot).0;
+        if ops.iter().flat_map(|op| &op.supersedes).any(is_unsent) {
+            self.flush_group(now);
+        }
+        self.extend_chain(batch, &signed, hash);
         Ok(())
+    }
+
+    /// Makes `head` the end of the replica's chain, and logs the batch. `ops` are its ops with full ids.
+    pub(super) fn extend_chain(&mut self, batch: &Batch<'_>, ops: &[u8], head: [u8; 32]) {
+        let (_, previous) = std::mem::replace(&mut self.state.heads[batch.replica.index()], (batch.last(), head));
+        let replica = *self.state.replica_table.id(batch.replica);
+        let batch = PortableBatch { first: batch.first, count: batch.count, signature: batch.signature, ops };
+        self.state.journal.push(&Change::Batch { replica, previous, batch });
     }
 
     /// Raises an alarm if two processes write as this node. An op reveals a second process if it comes from another
@@ -257,6 +274,11 @@ impl Replica {
     pub(in crate::engine) fn offer_salvaged(&mut self, now: Now) {
         for (replica, row) in std::mem::take(&mut self.salvaged) {
             self.park_portable(self.id.node, replica, &row, now);
+            // Apply the batch now if it is the next one. There can be too many batches to park them all.
+            let covered = self.state.replica_table.slot(&replica).map_or(0, |slot| self.state.clock.get(slot));
+            if PortableBatch::decode(&row).is_ok_and(|batch| batch.first == covered + 1) {
+                self.unpark(now);
+            }
         }
         self.unpark(now);
     }

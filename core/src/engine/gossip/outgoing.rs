@@ -8,8 +8,7 @@
 use std::sync::Arc;
 
 use crate::clock::{Dot, NodeId, Slot};
-use crate::document::batch::{BATCH_BYTES_MAX, Batch, FullIds, OpReader, OpRef, OpWriter, OwnSlots, chain};
-use crate::engine::disk::rows::PortableBatch;
+use crate::document::batch::{Batch, FullIds, OpReader, OpRef, OpWriter, OwnSlots, chain};
 use crate::engine::message::Message;
 use crate::engine::{Limits, Now, Replica};
 
@@ -43,9 +42,6 @@ impl Group {
     }
 }
 
-/// The maximum size of a batch in the outbox. Replica ids take more space there than in a message.
-const KEPT_BYTES_MAX: usize = 4 * BATCH_BYTES_MAX;
-
 impl Replica {
     /// The time at which the group must be sent. `None` if the group is empty.
     pub(in crate::engine) fn group_due_us(&self) -> Option<u64> {
@@ -67,9 +63,8 @@ impl Replica {
         self.flush(None, now);
     }
 
-    /// Signs the group as a batch and sends it. Also keeps the batch for members that may not have it, unless it is too
-    /// large. If the group is one large transaction, `last` is its last op, and only this op is sent. The receivers
-    /// cannot apply it, but they notice the gap before it and catch up at once.
+    /// Signs the group as a batch, logs it and sends it. If the group is one large transaction, `last` is its last op,
+    /// and only this op is sent. The receivers cannot apply it, but they notice the gap before it and catch up at once.
     pub(in crate::engine) fn flush(&mut self, last: Option<&OpRef<'_>>, now: Now) {
         if self.group.count == 0 {
             return;
@@ -81,18 +76,14 @@ impl Replica {
         let mut full = OpWriter::new(self.slot, FullIds { replica_table: &self.state.replica_table });
         for (op, seq) in OpReader::new(&batch, OwnSlots).zip(batch.first..) {
             // This node's own ops always decode.
-            let Ok(op) = op else { return };
+            let Ok(op) = op else { return self.state.journal.stop() };
             full.push(seq, &op);
         }
         let full = full.into_bytes();
         let (_, previous) = self.state.heads[self.slot.index()];
         let head = chain(&previous, &self.id, batch.first, batch.count, &full);
         batch.signature = self.keys.sign(&head);
-        self.state.heads[self.slot.index()] = (batch.last(), head);
-        if full.len() <= KEPT_BYTES_MAX {
-            let (first, count, signature) = (batch.first, batch.count, batch.signature);
-            self.persistence.keep_batch(self.slot, &PortableBatch { first, count, signature, ops: &full });
-        }
+        self.extend_chain(&batch, &full, head);
         let last_op;
         if let Some(last) = last {
             batch = Batch { first: batch.last(), count: 1, ..batch };

@@ -181,15 +181,16 @@ impl Replica {
         let report = durable.iter().filter(|(slot, seq)| *seq > link.told.get(*slot)).collect();
         link.told.clone_from(durable);
         link.untold_bytes = 0;
-        link.report_due = false;
+        link.awaited.take_if(|dot| durable.covers(*dot));
         report
     }
 
     /// Sends reports to the peers that wait for one, and to those that sent a lot of data.
     pub(in crate::engine) fn report_durable(&mut self) {
         let report_bytes = self.config.limits.report_bytes;
-        let waiting =
-            |peer: &Peer| peer.established().is_some_and(|link| link.report_due || link.untold_bytes >= report_bytes);
+        let waiting = |peer: &Peer| {
+            peer.established().is_some_and(|link| link.awaited.is_some() || link.untold_bytes >= report_bytes)
+        };
         let peers: Vec<NodeId> = self.peers.iter().filter(|(_, peer)| waiting(peer)).map(|(id, _)| *id).collect();
         for peer in peers {
             let report = self.report_for(peer);

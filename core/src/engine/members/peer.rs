@@ -96,8 +96,8 @@ pub struct Link {
     pub first_report: Option<Clock>,
     /// The size of the live batches that the peer has sent since this node last reported to it.
     pub untold_bytes: usize,
-    /// The peer waits for a report, because one of its writes asked for `replicas:N`.
-    pub report_due: bool,
+    /// The peer waits for reports up to this dot, because its write asked for `replicas:N`.
+    pub awaited: Option<Dot>,
     window: VecDeque<(Dot, usize)>,
     window_bytes: usize,
     window_bytes_max: usize,
@@ -121,7 +121,7 @@ impl Link {
             reported: Clock::new(),
             first_report: None,
             untold_bytes: 0,
-            report_due: false,
+            awaited: None,
             window: VecDeque::new(),
             window_bytes: 0,
             lagging: false,

@@ -141,6 +141,17 @@ impl State {
         }
     }
 
+    /// Forgets the disputes that ended during the replay of the log. The ledger recorded them before the restart.
+    pub(in crate::engine) fn finish_replay(&mut self) {
+        std::mem::take(&mut self.disputed).iter().for_each(|name| self.set_judged(name, false));
+        let mut siblings = std::mem::take(&mut self.siblings);
+        siblings.retain(|rival| {
+            let cell = self.document(&rival.document).and_then(|document| document.cell(&rival.key));
+            cell.is_some_and(|cell| cell.valued().count() > 1 && cell.valued().any(|entry| entry.dot == rival.dot))
+        });
+        self.siblings = siblings;
+    }
+
     /// Notes that the rules for this document changed.
     pub(in crate::engine) fn set_stale(&mut self, name: &str) {
         if let Some(at) = self.find(name) {

@@ -6,6 +6,7 @@ use super::State;
 use crate::clock::{Clock, Dot};
 use crate::document::{CellRef, EntryRef};
 use crate::engine::Mutant;
+use crate::engine::disk::journal::Change;
 
 /// A cell from a peer. It is buffered until the catch-up ends.
 #[derive(Clone, Debug)]
@@ -52,8 +53,30 @@ impl State {
         self.release_if_empty(at);
     }
 
-    /// Ends a repair. The restored dots are old, so they are inserted into the middle of the index.
-    pub(in crate::engine) fn finish_repair(&mut self) {
+    /// Changes a cell without an op, and logs the difference. `change` gets the old entries, and writes the new ones
+    /// into an empty buffer.
+    pub(in crate::engine) fn change_cell(&mut self, at: u32, key: &[u8], change: impl FnOnce(&[u8], &mut Vec<u8>)) {
+        self.edit_cell(at, key, change);
+        let (old, new) = (&self.scratch_old, &self.scratch);
+        if !self.journal.is_recording() || old == new {
+            return;
+        }
+        let by_dot = |packed| CellRef { key, packed }.entries().map(|entry| (entry.dot, entry));
+        let (mut dropped, mut added) = (Vec::new(), Vec::with_capacity(new.len()));
+        for pair in paired(by_dot(old), by_dot(new)) {
+            match pair {
+                (Some(old), None) => dropped.extend(old.dot.0.to_le_bytes()),
+                (None, Some(new)) => new.encode_into(&mut added),
+                _ => {}
+            }
+        }
+        let document = &self.stored[at as usize].name;
+        self.journal.push(&Change::Cell { document, key, dropped: &dropped, added: &added });
+    }
+
+    /// Like [`State::finish_join`], but the added dots may be old. A repair restores such dots.
+    pub(in crate::engine) fn index_added(&mut self) {
+        self.added.sort_unstable();
         for (dot, at) in std::mem::take(&mut self.added) {
             self.index.insert(dot, at);
         }

@@ -2,7 +2,7 @@
 //!
 //! The main rule: *a dot that is in the clock and not in the store is dead.* Only two functions change cells:
 //! [`State::apply`] applies a live op, and [`State::join_document`] joins a peer's cells at the end of a catch-up. Both
-//! call `change_cell`, which updates fingerprint, index and counts together with the entries.
+//! end in `edit_cell`, which updates fingerprint, index and counts together with the entries.
 //!
 //! Nothing here decides if an op may be applied. See [`live`](super::gossip::live) and [`pull`](super::sync::pull).
 
@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use hashbrown::HashTable;
 
+use super::disk::journal::{Change, Journal};
 use super::disk::rows::DirtyRows;
 use super::fingerprint::{self, Fingerprint, Shards};
 use super::hooks::{Hooks, Mutant};
@@ -73,6 +74,7 @@ pub struct State {
     counts: Counts,
     visible: OrderedMap<Box<str>, usize>,
     pub(super) dirty: DirtyRows,
+    pub(super) journal: Journal,
     /// Documents changed since the last [`State::take_changed`], in order, without consecutive duplicates.
     changed: Vec<Arc<str>>,
     added: Vec<(Dot, u32)>,
@@ -100,6 +102,7 @@ impl State {
         if self.replica_hashes.len() == slot.index() {
             self.replica_hashes.push(fingerprint::replica_hash(&id));
             self.heads.push((0, [0; 32]));
+            self.journal.push(&Change::Replica(id));
         }
         Some(slot)
     }
@@ -193,12 +196,12 @@ impl State {
     }
 
     /// Applies one op: removes the entries that it supersedes, and adds the op's own entry (rule R5). The caller checks
-    /// rule R1 before this call, and updates the clock after it.
+    /// rule R1 before this call. Afterwards it updates the clock and logs the batch.
     pub fn apply(&mut self, dot: Dot, op: &OpRef<'_>) {
         let at = self.find_or_create(op.document);
         let new = EntryRef { dot, at: op.at, value: op.value };
         let judges = self.hooks.planted(Mutant::ApplyJudges);
-        self.change_cell(at, op.key, |old, packed| {
+        self.edit_cell(at, op.key, |old, packed| {
             apply_op(old, &op.supersedes, new, packed);
             if judges && let Some(latest) = (CellRef { key: op.key, packed }).valued().max_by_key(|entry| entry.at) {
                 let mut kept = Vec::new();
@@ -233,6 +236,7 @@ impl State {
         let documents = self.index.documents_between(&self.floor, Some(stable));
         self.floor.join(stable);
         self.dirty.floor = true;
+        self.journal.push(&Change::Floor(stable.clone()));
         let floor = self.floor.clone();
         let changed_before = self.changed.len();
         for at in documents {
@@ -240,7 +244,7 @@ impl State {
             for cell in document.cells() {
                 let forgotten = |entry: &EntryRef<'_>| entry.value.is_none() && floor.covers(entry.dot);
                 if cell.entries().any(|entry| forgotten(&entry)) {
-                    self.change_cell(at, cell.key, |_, packed| {
+                    self.edit_cell(at, cell.key, |_, packed| {
                         cell.entries().filter(|entry| !forgotten(entry)).for_each(|entry| entry.encode_into(packed));
                     });
                 }
@@ -285,7 +289,7 @@ impl State {
     }
 
     /// Replaces the entries of a cell. `change` gets the old entries, and writes the new ones into an empty buffer.
-    pub(super) fn change_cell(&mut self, at: u32, key: &[u8], change: impl FnOnce(&[u8], &mut Vec<u8>)) {
+    fn edit_cell(&mut self, at: u32, key: &[u8], change: impl FnOnce(&[u8], &mut Vec<u8>)) {
         let (mut old, mut new) = (std::mem::take(&mut self.scratch_old), std::mem::take(&mut self.scratch));
         old.clear();
         new.clear();

@@ -12,8 +12,9 @@ use std::ops::Bound;
 use super::chunk::{for_each_document, read_cells, staged_cells};
 use super::compare::{Repair, Scope};
 use super::iblt::Decoder;
-use crate::clock::{Clock, Incarnation, NodeId, ReplicaId, Slot};
+use crate::clock::{Clock, Dot, Incarnation, NodeId, ReplicaId, Slot};
 use crate::document::codec::DecodeError;
+use crate::engine::disk::journal::Change;
 use crate::engine::fingerprint::Shards;
 use crate::engine::message::{AskEntry, ClockEntry, Message, Mode};
 use crate::engine::{Event, Limits, LinkId, Mutant, Now, Replica};
@@ -331,8 +332,10 @@ impl Replica {
             cells += self.state.strike_since(&pull.asked, &start.clock, &sent);
         }
         for entry in &start.heads {
-            if entry.seq > self.state.clock.get(entry.slot) {
-                self.state.heads[entry.slot.index()] = (entry.head_seq, entry.head);
+            if start.clock.get(entry.slot) > self.state.clock.get(entry.slot) {
+                let (last, head) = (Dot::new(entry.slot, start.clock.get(entry.slot)), (entry.head_seq, entry.head));
+                self.state.heads[entry.slot.index()] = head;
+                self.state.journal.push(&Change::Joined { last, head });
             }
         }
         self.state.clock.join(&start.clock);

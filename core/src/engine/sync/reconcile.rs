@@ -10,6 +10,7 @@ use super::iblt::{self, Difference};
 use super::pull::{Aim, Pull};
 use crate::clock::{NodeId, Slot};
 use crate::document::codec::{DecodeError, Reader};
+use crate::engine::disk::journal::Change;
 use crate::engine::message::{Message, WANTED_MAX};
 use crate::engine::{Alarm, Now, Replica};
 
@@ -94,9 +95,10 @@ impl Replica {
             for_each_document(&pull.staged, table, |document, staged| {
                 self.state.repair_document(document, staged, scope, &mut repaired);
             });
-            self.state.finish_repair();
+            self.state.index_added();
         }
         if repaired != Repaired::default() {
+            self.state.journal.push(&Change::Repaired);
             self.persistence.touch();
             self.tally.entries_mended += (repaired.added + repaired.dropped) as u64;
             let Repaired { added, dropped } = repaired;

@@ -30,7 +30,7 @@ fn rot(state: &mut State, document: &str, field: &str, keep: impl Fn(EntryRef<'_
     state.change_cell(at, &key, |_, new| {
         CellRef { key: &key, packed: &packed }.entries().for_each(|entry| keep(entry, new));
     });
-    state.finish_repair();
+    state.index_added();
 }
 
 fn alarms(world: &TestCluster, node: usize) -> Vec<&Alarm> {

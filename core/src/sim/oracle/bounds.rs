@@ -12,7 +12,7 @@ pub fn check(replica: &Replica, limits: &Limits) -> Verdict {
         ("bytes staged", replica.puller().current().map_or(0, |(_, bytes)| bytes), limits.staged_bytes),
         ("alarms", replica.alarms().count(), limits.alarms),
         ("peers", replica.peers().count(), limits.peers),
-        ("rows of the outbox", replica.outbox_len(), limits.outbox_batches),
+        ("bytes in the journal", replica.journal_bytes(), limits.record_bytes),
     ];
     if let Some((what, held, allowed)) = held.into_iter().find(|(_, held, allowed)| held > allowed) {
         return wrong("bounds", format!("the node has {held} {what}, but at most {allowed} are allowed"));

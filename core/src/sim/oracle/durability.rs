@@ -6,7 +6,9 @@ use std::slice;
 use super::ledger::{GlobalDot, Ledger};
 use super::state::Shadow;
 use super::{Verdict, wrong};
+use crate::engine::Loaded;
 use crate::ordered::OrderedMap;
+use crate::sim::disk::{Damage, Disk};
 
 /// A host and the epoch of its disk. A disk that was tampered with counts as another disk.
 pub type DiskEpoch = (usize, u64);
@@ -42,5 +44,15 @@ impl Promises {
             Some(dot) => wrong("durability", format!("{} was acknowledged as durable, but is lost", ledger.name(dot))),
             None => Ok(()),
         }
+    }
+}
+
+/// Checks the result of reading a disk. Crashes and failed writes must not damage it, or lose a promise of its voter.
+pub fn check_loaded(disk: &Disk, loaded: &Result<Loaded, Damage>) -> Verdict {
+    match loaded {
+        _ if disk.is_tampered() => Ok(()),
+        Ok(loaded) if loaded.ballots == *disk.committed_ballots() => Ok(()),
+        Ok(_) => wrong("durability", "the voter's promises on the disk differ from those that it committed"),
+        Err(damage) => wrong("durability", format!("no fault changed the disk, but it cannot be read: {damage}")),
     }
 }

@@ -1,17 +1,18 @@
 //! Measures real disks: durable writes to a node, and the start of a node with a million cells.
 
-use std::sync::Arc;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::fixture::{self, Disk, now};
+use super::fixture;
 use super::meter::Meter;
-use crate::engine::Now;
-use crate::engine::disk::persist::{Tree, WriteBatch};
+use crate::document::{Edit, Write};
+use crate::engine::disk::persist::DiskWrite;
+use crate::engine::{Input, Output, Replica};
 use crate::lab::bench::figure::Target;
 use crate::lab::documents::address;
 use crate::lab::processes::spawn_all;
 use crate::node::{DocumentWrite, Durability, Missing, Node, WriteBody};
-use crate::store::{self, StoreKind};
+use crate::store::{self, Log, Store, StoreKind};
 use crate::terminal::exit::Error;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -31,10 +32,13 @@ async fn on_disks(meter: &mut Meter) -> Result<()> {
             meter.value(name, target, "/s", durable_writes(kind, writers).await?);
         }
     }
-    let rows = million_cells();
     for kind in KINDS {
-        let name = format!("start a node on 1 M cells, {kind}");
-        meter.value(name, Target::AtMost(2.0), "s", restart(kind, &rows).await?);
+        for (with_log, what) in [(false, ""), (true, " and a full log file")] {
+            let dir = tempfile::tempdir()?;
+            fill(dir.path(), kind, with_log)?;
+            let name = format!("start a node on 1 M cells{what}, {kind}");
+            meter.value(name, Target::AtMost(1.0), "s", restart(dir.path(), kind).await?);
+        }
     }
     Ok(())
 }
@@ -63,31 +67,41 @@ async fn write_durably(node: Node, writer: usize, until: Instant) -> std::result
     Ok(count)
 }
 
-/// The rows of a replica that holds a million cells.
-fn million_cells() -> Vec<Arc<WriteBatch>> {
-    let (mut disk, rows) = Disk::keeping();
+/// Stores a million cells. With `with_log`, also leaves the log as a crash just before a flush would.
+fn fill(dir: &Path, kind: StoreKind, with_log: bool) -> Result<()> {
+    let (mut store, mut log) = (store::open(dir, kind)?, Log::open(dir)?);
     let mut replica = fixture::replica(1, fixture::state(50_000, 20));
-    let _ = replica.announce_self(&[], "", now());
-    let now = now();
-    disk.serve(&mut replica, now);
-    // Call `serve` again with a time 10 ms later, when the simulated disk has stored the rows.
-    disk.serve(&mut replica, Now { mono_us: now.mono_us + 10_000, ..now });
-    rows.try_iter().collect()
+    replica.flush_store(fixture::now());
+    commit(&mut replica, &mut store, &mut log)?;
+    for round in (0usize..).take_while(|_| with_log) {
+        let edit = Edit::Set { field: "text".into(), value: format!("{round:0100}").into() };
+        let write = |n| (address(&fixture::document((round * 64 + n) % 10_000)), Write::Upsert(vec![edit.clone()]));
+        replica.write(&(0..64).map(write).collect::<Vec<_>>(), false, fixture::now())?;
+        if !commit(&mut replica, &mut store, &mut log)? {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Carries out the replica's commits. Returns false if the replica wants to flush the log.
+fn commit(replica: &mut Replica, store: &mut Store, log: &mut Log) -> Result<bool> {
+    loop {
+        let asked = replica.drain().find(|output| matches!(output, Output::Persist { .. }));
+        let Some(Output::Persist { ticket, write }) = asked else { return Ok(true) };
+        match write {
+            DiskWrite::Append(append) => log.append(&append)?,
+            DiskWrite::Flush(flush) if flush.is_commit => store.apply(&flush.rows(), store::Durability::Durable)?,
+            DiskWrite::Flush(_) => return Ok(false),
+        }
+        replica.handle(Input::Persisted { ticket }, fixture::now());
+    }
 }
 
 /// Returns the startup time of a node, in seconds.
-async fn restart(kind: StoreKind, rows: &[Arc<WriteBatch>]) -> Result<f64> {
-    let dir = tempfile::tempdir()?;
-    let mut store = store::open(dir.path(), kind)?;
-    for part in rows.iter().flat_map(|rows| rows.writes.chunks(10_000)) {
-        store.apply(&WriteBatch { writes: part.to_vec() }, store::Durability::Buffered)?;
-    }
-    let mut cluster = WriteBatch::default();
-    cluster.put(Tree::Meta, b"cluster".as_slice(), fixture::CLUSTER.0);
-    store.apply(&cluster, store::Durability::Durable)?;
-    drop(store);
+async fn restart(dir: &Path, kind: StoreKind) -> Result<f64> {
     let begin = Instant::now();
-    let node = Node::builder().name("bench").data_dir(dir.path()).store(kind).start().await?;
+    let node = Node::builder().name("bench").data_dir(dir).store(kind).start().await?;
     let seconds = begin.elapsed().as_secs_f64();
     assert!(node.read(&address(&fixture::document(49_999))).document.is_some(), "the last document is there");
     node.shutdown().await;

@@ -1,5 +1,6 @@
 //! Creates states and replicas of a given size. Their documents have small fields.
 
+use std::collections::VecDeque;
 use std::sync::{Arc, LazyLock, mpsc};
 use std::time::Instant;
 
@@ -8,7 +9,7 @@ use crate::crdt::{FieldKind, Value};
 use crate::document::CellKey;
 use crate::document::batch::{Dots, OpRef};
 use crate::document::view::EXISTENCE_KEY;
-use crate::engine::disk::persist::WriteBatch;
+use crate::engine::disk::persist::DiskWrite;
 use crate::engine::hooks::Hooks;
 use crate::engine::keys::{Ed25519, Keys};
 use crate::engine::state::State;
@@ -103,39 +104,33 @@ pub fn now() -> Now {
     Now { wall_ms: START_MS + mono_us / 1_000, mono_us }
 }
 
-/// A simulated disk. It answers after the time of an fsync. Another thread frees the rows, as in a real node, so that
+/// A simulated disk. It answers after the time of an fsync. Another thread frees the data, as in a real node, so that
 /// the measured time does not include this work.
 #[derive(Debug)]
 pub struct Disk {
-    asked: Option<(Ticket, u64, Arc<WriteBatch>)>,
-    rows: mpsc::Sender<Arc<WriteBatch>>,
+    asked: VecDeque<(Ticket, u64, DiskWrite)>,
+    done: mpsc::Sender<DiskWrite>,
 }
 
 impl Default for Disk {
     fn default() -> Self {
-        let (disk, rows) = Self::keeping();
-        std::thread::spawn(move || rows.into_iter().for_each(drop));
-        disk
+        let (done, written) = mpsc::channel();
+        std::thread::spawn(move || written.into_iter().for_each(drop));
+        Self { asked: VecDeque::new(), done }
     }
 }
 
 impl Disk {
-    /// Creates a disk, and a channel that receives the stored rows.
-    pub fn keeping() -> (Self, mpsc::Receiver<Arc<WriteBatch>>) {
-        let (rows, kept) = mpsc::channel();
-        (Self { asked: None, rows }, kept)
-    }
-
-    /// Accepts the rows that the replica wants to store, and reports them as stored after the time of an fsync.
+    /// Accepts the replica's writes, and reports them as durable after the time of an fsync.
     pub fn serve(&mut self, replica: &mut Replica, now: Now) {
         for output in replica.drain() {
-            if let Output::Persist { ticket, rows } = output {
-                self.asked = Some((ticket, now.mono_us, rows));
+            if let Output::Persist { ticket, write } = output {
+                self.asked.push_back((ticket, now.mono_us, write));
             }
         }
-        if let Some((ticket, _, rows)) = self.asked.take_if(|(_, at_us, _)| *at_us + DISK_US <= now.mono_us) {
+        if let Some((ticket, _, write)) = self.asked.pop_front_if(|(_, at_us, _)| *at_us + DISK_US <= now.mono_us) {
             replica.handle(Input::Persisted { ticket }, now);
-            let _ = self.rows.send(rows);
+            let _ = self.done.send(write);
             self.serve(replica, now);
         }
     }

@@ -6,10 +6,11 @@ use clap::Args;
 use serde_json::json;
 
 use super::rows::{OURS, Rounds, table};
-use super::service::{Etcd, Service};
+use super::service::Service;
 use super::{alone, speed};
 use crate::lab::bench::cluster::start;
 use crate::lab::bench::command::profile;
+use crate::lab::bench::etcd::Etcd;
 use crate::lab::cluster::directory;
 use crate::lab::processes::{until_signal, wait_for_voters};
 use crate::terminal::exit::Error;
@@ -67,7 +68,9 @@ async fn measure(args: &LocksArgs, count: u64, beside: bool, output: Output) -> 
         alone::declare_votes(&cluster).await?;
         let etcd = if beside { Some(Etcd::start(nodes, &dir.join("etcd")).await?) } else { None };
         let mut services = vec![Service::folkmoot(cluster.processes[0].client.clone())];
-        services.extend(etcd.iter().flat_map(|etcd| etcd.services.clone()));
+        if let Some(etcd) = &etcd {
+            services.extend(Service::etcd(etcd).await?);
+        }
         for round in 0..count {
             output.say(format!("{nodes} nodes, round {} of {count}", round + 1));
             for (service, figure) in speed::measure(&services, &dir, round, samples, length).await? {

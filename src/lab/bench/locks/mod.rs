@@ -1,8 +1,8 @@
 //! `folkmoot bench locks`: measures how long a quorum takes to decide. The result is compared with etcd, and with the
 //! time of one disk sync.
 //!
-//! `service` starts etcd, and sends the same requests to Folkmoot and to etcd. `speed` measures both systems and the
-//! disk. `alone` measures only Folkmoot. `command` runs the rounds, and `rows` computes their medians.
+//! `service` sends the same requests to Folkmoot and to etcd. `speed` measures both systems and the disk.
+//! `alone` measures only Folkmoot. `command` runs the rounds, and `rows` computes their medians.
 
 mod alone;
 mod command;

@@ -1,8 +1,6 @@
 //! Measures how long each service needs for one lock, and how many decisions it makes per second. Also measures one
 //! sync of the disk that all services use.
 
-use std::fs::File;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -10,6 +8,7 @@ use super::CLIENTS;
 use super::rows::{DISK, SYNC};
 use super::service::{Kind, Service};
 use crate::lab::bench::figure::Figure;
+use crate::lab::bench::sync;
 use crate::lab::processes::spawn_all;
 use crate::terminal::exit::Error;
 
@@ -21,8 +20,7 @@ pub async fn measure(
     samples: u64,
     length: Duration,
 ) -> Result<Vec<(&'static str, Figure)>, Error> {
-    let failed = |error| Error::Failed(format!("cannot sync a file in {}: {error}", dir.display()));
-    let mut figures = vec![(DISK, sync(dir, samples).map_err(failed)?)];
+    let mut figures = vec![(DISK, Figure::times(SYNC, &sync::append(dir, 4 << 10, samples)?))];
     // Each round begins with a different service.
     let turn = || services.iter().cycle().skip(round as usize % services.len()).take(services.len());
     for service in turn() {
@@ -97,21 +95,4 @@ async fn decide(service: &Service, length: Duration) -> Result<Figure, Error> {
     };
     let decided = spawn_all((0..CLIENTS).map(client)).await?.into_iter().sum();
     Ok(Figure::rate(format!("decisions, {CLIENTS} clients"), decided, start.elapsed()))
-}
-
-const BLOCK: [u8; 4 << 10] = [0x5A; 4 << 10];
-
-/// Appends 4 KiB to a file and syncs it, as a log does.
-fn sync(dir: &Path, samples: u64) -> std::io::Result<Figure> {
-    let path = dir.join("sync");
-    let file = File::create(&path)?;
-    let mut times = Vec::new();
-    for n in 0..samples {
-        let before = Instant::now();
-        file.write_all_at(&BLOCK, n * BLOCK.len() as u64)?;
-        file.sync_data()?;
-        times.push(before.elapsed());
-    }
-    std::fs::remove_file(&path)?;
-    Ok(Figure::times(SYNC, &times))
 }

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::clock::{Clock, Slot};
 use crate::engine::disk::persist::{Tree, WriteBatch};
-use crate::engine::disk::rows::{PortableBatch, outbox_key};
+use crate::engine::disk::rows::{PortableBatch, batch_key};
 use crate::engine::limits::Limits;
 
 /// The quarantined batches, ordered by replica and first seq. A batch that does not fit is dropped. If the replica is
@@ -91,8 +91,8 @@ impl Quarantine {
     pub(in crate::engine) fn take_rows(&mut self, rows: &mut WriteBatch) {
         for (slot, first) in std::mem::take(&mut self.changed) {
             match self.batches.get(&(slot, first)) {
-                Some(row) => rows.put(Tree::Quarantine, outbox_key(slot, first), row.clone()),
-                None => rows.remove(Tree::Quarantine, outbox_key(slot, first)),
+                Some(row) => rows.put(Tree::Quarantine, batch_key(slot, first), row.clone()),
+                None => rows.remove(Tree::Quarantine, batch_key(slot, first)),
             }
         }
     }

@@ -1,0 +1,182 @@
+//! The changes in a record of the log. The [`Journal`] collects them between two commits.
+//!
+//! ```text
+//! 1 replica   id 48
+//! 2 batch     replica id 48 | previous head 32 | first varint | count varint | signature 64 | ops slice, with full ids
+//! 3 cell      document slice | cell key slice | dropped dots slice, u64 each | added entries slice
+//! 4 joined    slot varint | seq varint | head's seq varint | head 32
+//! 5 repaired
+//! 6 floor     slice of (slot varint | seq varint)…
+//! 7 row       tree u8 | key slice | value length + 1 varint (0 = removed), value
+//! 8 end       wall clock in ms varint | checksum of the state u64
+//! ```
+
+use super::persist::Tree;
+use super::rows::PortableBatch;
+use crate::clock::{Clock, Dot, ReplicaId, Slot};
+use crate::document::CellKey;
+use crate::document::batch::check_name;
+use crate::document::cell::entries_are_whole;
+use crate::document::codec::{DecodeError, Reader, Writer};
+
+/// A change of the replica's durable data.
+#[derive(Debug)]
+pub enum Change<'a> {
+    /// A replica got the next slot.
+    Replica(ReplicaId),
+    /// A batch was applied. `previous` is the hash of the batch before it, which is needed to check the signature.
+    Batch { replica: ReplicaId, previous: [u8; 32], batch: PortableBatch<'a> },
+    /// A catch-up or a repair changed a cell. `dropped` contains dots, and `added` contains packed entries.
+    Cell { document: &'a str, key: &'a [u8], dropped: &'a [u8], added: &'a [u8] },
+    /// A catch-up advanced the clock to `last`. The log does not contain the ops that it skipped.
+    Joined { last: Dot, head: (u64, [u8; 32]) },
+    /// A repair made the changes of cells directly before this mark.
+    Repaired,
+    /// The collection floor rose to this clock.
+    Floor(Clock),
+    /// A row changed that is not part of the state, for example a voter's promise.
+    Row { tree: Tree, key: &'a [u8], value: Option<&'a [u8]> },
+    /// The last change of each record.
+    End { at_ms: u64, checksum: u64 },
+}
+
+impl<'a> Change<'a> {
+    /// Iterates over the changes of a record. Ends after the first error.
+    pub fn read_all(record: &'a [u8]) -> impl Iterator<Item = Result<Self, DecodeError>> {
+        let mut reader = Reader::new(record);
+        std::iter::from_fn(move || {
+            (!reader.is_empty()).then(|| Self::read(&mut reader).inspect_err(|_| reader = Reader::new(&[])))
+        })
+    }
+
+    fn read(r: &mut Reader<'a>) -> Result<Self, DecodeError> {
+        Ok(match r.u8()? {
+            1 => Self::Replica(ReplicaId::from_bytes(&r.array()?)),
+            2 => Self::Batch {
+                replica: ReplicaId::from_bytes(&r.array()?),
+                previous: r.array()?,
+                batch: PortableBatch::new(r.varint()?, r.varint()?, r.array()?, r.slice()?)?,
+            },
+            3 => {
+                let (document, key, dropped, added) = (r.str()?, r.slice()?, r.slice()?, r.slice()?);
+                check_name(document)?;
+                if CellKey::decode(key).is_none() || !entries_are_whole(added) {
+                    return Err(DecodeError::Bounds("a cell"));
+                }
+                Self::Cell { document, key, dropped, added }
+            }
+            4 => Self::Joined { last: read_dot(r)?, head: (r.varint()?, r.array()?) },
+            5 => Self::Repaired,
+            6 => Self::Floor(decode_clock(r.slice()?)?),
+            7 => {
+                let tree = Tree::from_tag(r.u8()?).ok_or(DecodeError::Bounds("a tree"))?;
+                Self::Row { tree, key: r.slice()?, value: r.optional_slice()? }
+            }
+            8 => Self::End { at_ms: r.varint()?, checksum: r.u64()? },
+            _ => return Err(DecodeError::Bounds("the kind of a change")),
+        })
+    }
+
+    pub(super) fn write(&self, w: &mut Writer) {
+        match self {
+            Self::Replica(id) => {
+                w.u8(1);
+                w.raw(&id.to_bytes());
+            }
+            Self::Batch { replica, previous, batch } => {
+                w.u8(2);
+                w.raw(&replica.to_bytes());
+                w.raw(previous);
+                w.varint(batch.first);
+                w.varint(batch.count as u64);
+                w.raw(&batch.signature);
+                w.slice(batch.ops);
+            }
+            Self::Cell { document, key, dropped, added } => {
+                w.u8(3);
+                [document.as_bytes(), key, dropped, added].into_iter().for_each(|part| w.slice(part));
+            }
+            Self::Joined { last, head } => {
+                w.u8(4);
+                [last.slot().0.into(), last.seq(), head.0].into_iter().for_each(|number| w.varint(number));
+                w.raw(&head.1);
+            }
+            Self::Repaired => w.u8(5),
+            Self::Floor(floor) => {
+                w.u8(6);
+                w.slice(&encode_clock(floor));
+            }
+            Self::Row { tree, key, value } => {
+                w.u8(7);
+                w.u8(*tree as u8);
+                w.slice(key);
+                w.optional_slice(*value);
+            }
+            Self::End { at_ms, checksum } => {
+                w.u8(8);
+                w.varint(*at_ms);
+                w.u64(*checksum);
+            }
+        }
+    }
+}
+
+fn read_dot(reader: &mut Reader<'_>) -> Result<Dot, DecodeError> {
+    let (slot, seq) = (reader.varint()?, reader.varint()?);
+    let fits = slot <= u64::from(Slot::MAX) && seq <= Dot::SEQ_MAX;
+    fits.then(|| Dot::new(Slot(slot as u32), seq)).ok_or(DecodeError::Bounds("a dot"))
+}
+
+pub(super) fn encode_clock(clock: &Clock) -> Vec<u8> {
+    let mut writer = Writer::new();
+    for (slot, seq) in clock.iter() {
+        writer.varint(slot.0.into());
+        writer.varint(seq);
+    }
+    writer.bytes
+}
+
+pub(super) fn decode_clock(bytes: &[u8]) -> Result<Clock, DecodeError> {
+    let (mut reader, mut clock) = (Reader::new(bytes), Clock::new());
+    while !reader.is_empty() {
+        let dot = read_dot(&mut reader)?;
+        clock.set(dot.slot(), dot.seq());
+    }
+    Ok(clock)
+}
+
+/// The record of the next commit. If the record grows too large, the journal drops it and stops. The next commit then
+/// writes directly to the store. The default journal is stopped.
+#[derive(Debug, Default)]
+pub struct Journal {
+    record: Option<Writer>,
+    bytes_max: usize,
+}
+
+impl Journal {
+    pub fn is_recording(&self) -> bool {
+        self.record.is_some()
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.record.as_ref().map_or(0, |record| record.bytes.len())
+    }
+
+    pub fn push(&mut self, change: &Change<'_>) {
+        self.record.iter_mut().for_each(|record| change.write(record));
+        if self.bytes() > self.bytes_max {
+            self.stop();
+        }
+    }
+
+    pub fn stop(&mut self) {
+        self.record = None;
+    }
+
+    /// Begins a new record. Returns the previous one, or `None` if the journal had stopped.
+    pub fn restart(&mut self, bytes_max: usize) -> Option<Writer> {
+        self.bytes_max = bytes_max;
+        let empty = Writer { bytes: Vec::with_capacity(super::log::SECTOR_BYTES) };
+        self.record.replace(empty)
+    }
+}

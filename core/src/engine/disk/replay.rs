@@ -1,0 +1,188 @@
+//! Applies the log to the contents of a store.
+//!
+//! Three checks make sure that each record is applied exactly once. The first file must have the header that the store
+//! saved with its last flush. Each batch must follow directly on the clock. At the end, the state must have the
+//! checksum of the last record.
+
+use super::journal::Change;
+use super::log::{Contents, Header};
+use super::persist::{StoreWrite, Tree};
+use super::rows::{LoadError, Loaded, PortableBatch};
+use crate::clock::{Dot, ReplicaId};
+use crate::document::batch::{Batch, FullIds, chain};
+use crate::document::codec::DecodeError;
+use crate::document::{CellRef, EntryRef};
+use crate::engine::Mutant;
+use crate::engine::hooks::Hooks;
+use crate::engine::state::State;
+use crate::ordered::OrderedMap;
+
+/// The rows of the trees that are not part of the state.
+pub(super) type SideRows = OrderedMap<(Tree, Vec<u8>), Vec<u8>>;
+
+/// The log as a start found it.
+#[derive(Debug, Default)]
+pub struct LoadedLog {
+    /// The header of the next file. `None` if the store has never had a flush.
+    pub(super) next: Option<Header>,
+    /// The name and the size of each file, oldest first.
+    pub(super) files: Vec<(u64, usize)>,
+    /// The replayed changes of rows. The next flush writes them to the store.
+    pub(super) rows: Vec<StoreWrite>,
+    /// The number of records that were replayed.
+    pub replayed: u64,
+    /// Faults that cost no data: torn writes, and damage in files that the store does not need.
+    pub warnings: Vec<String>,
+}
+
+/// Takes the files of the log, oldest first. Call [`Replay::finish`] at the end.
+#[derive(Debug)]
+pub struct Replay {
+    loaded: Loaded,
+    rows: SideRows,
+    /// The header that the store saved.
+    position: Option<Header>,
+    checksum: Option<u64>,
+    hooks: Hooks,
+}
+
+impl Replay {
+    pub(super) fn new(loaded: Loaded, rows: SideRows, hooks: Hooks) -> Self {
+        Self { position: loaded.log.next, loaded, rows, checksum: None, hooks }
+    }
+
+    /// Checks a file, and applies its records unless the store has them. `first` is the number in the file's name.
+    pub fn file(&mut self, first: u64, bytes: &[u8]) -> Result<(), LoadError> {
+        let damaged = |reason: &str| LoadError::Log { file: first, reason: reason.to_owned() };
+        let contents = Contents::read(first, bytes);
+        if self.position.is_none() && self.hooks.planted(Mutant::LogOutlivesStore) {
+            (self.position, self.loaded.log.next) = (contents.header, contents.header);
+        }
+        let (Some(position), Some(next)) = (self.position, self.loaded.log.next) else {
+            return Err(damaged("it belongs to another store, or the store is empty"));
+        };
+        let log = &mut self.loaded.log;
+        log.files.push((first, bytes.len()));
+        let is_flushed = first < position.first;
+        match (&contents.damage, contents.stray_sectors) {
+            (Some(damage), _) if !is_flushed => return Err(damaged(damage)),
+            (Some(damage), _) => log.warnings.push(format!("{}. The store has its records", damaged(damage))),
+            (None, 0) => {}
+            (None, stray) => log.warnings.push(format!(
+                "log file {first}: ignored {stray} sector(s) behind the last complete record. This is normal after a \
+                 crash"
+            )),
+        }
+        if is_flushed && self.hooks.planted(Mutant::RecordReplayedTwice) {
+            contents.records.iter().for_each(|record| drop(self.record(record)));
+        }
+        if is_flushed {
+            return Ok(());
+        }
+        if first != next.first {
+            return Err(damaged(&format!("the log should continue with record {}", next.first)));
+        }
+        let Some(header) = contents.header else { return Ok(()) };
+        // A voter can resign at any time, so later files can name another acceptor.
+        let acceptor = if first == position.first { position.acceptor } else { header.acceptor };
+        if header != (Header { acceptor, ..next }) {
+            return Err(damaged("it belongs to another cluster, store or voter"));
+        }
+        for (record, number) in contents.records.iter().zip(first..) {
+            self.record(record).map_err(|error| damaged(&format!("record {number} does not fit: {error}")))?;
+            self.loaded.log.next = Some(Header { first: number + 1, ..header });
+            self.loaded.log.replayed += 1;
+        }
+        if self.hooks.planted(Mutant::TornRecordReplayed) {
+            let _ = self.record(&contents.torn);
+        }
+        Ok(())
+    }
+
+    /// `durable` is the number of a record that is known to have been synced, or 0.
+    pub fn finish(mut self, durable: u64) -> Result<Loaded, LoadError> {
+        let last = self.loaded.log.next.map_or(0, |next| next.first.saturating_sub(1));
+        if last < durable {
+            let reason = format!("the log ends at record {last}, but record {durable} was durable");
+            return Err(LoadError::Inconsistent(reason));
+        }
+        if self.checksum.is_some_and(|checksum| checksum != self.loaded.state.checksum()) {
+            let reason = format!("the state differs from the checksum in record {last} of the log");
+            return Err(LoadError::Inconsistent(reason));
+        }
+        self.loaded.state.finish_replay();
+        self.rows.into_iter().try_for_each(|((tree, key), value)| self.loaded.side_row(tree, key, value))?;
+        Ok(self.loaded)
+    }
+
+    fn record(&mut self, record: &[u8]) -> Result<(), DecodeError> {
+        let state = &mut self.loaded.state;
+        for change in Change::read_all(record) {
+            let change = change?;
+            if !matches!(change, Change::Cell { .. }) {
+                state.index_added();
+            }
+            match change {
+                Change::Replica(id) => _ = state.intern(id),
+                Change::Batch { replica, previous, batch } => state.replay_batch(&replica, &previous, batch)?,
+                Change::Cell { document, key, dropped, added } => state.replay_cell(document, key, dropped, added)?,
+                Change::Joined { last, head } => {
+                    *state.heads.get_mut(last.slot().index()).ok_or(UNKNOWN_REPLICA)? = head;
+                    state.clock.set(last.slot(), last.seq());
+                }
+                Change::Repaired => {}
+                Change::Floor(floor) => state.raise_floor(&floor),
+                Change::Row { tree, key, value } => {
+                    let write = StoreWrite { tree, key: key.to_vec(), value: value.map(<[u8]>::to_vec) };
+                    write.apply_to(&mut self.rows);
+                    self.loaded.log.rows.push(write);
+                }
+                Change::End { checksum, .. } => self.checksum = Some(checksum),
+            }
+        }
+        // These changes were reported before the restart.
+        state.take_changed();
+        Ok(())
+    }
+}
+
+const UNKNOWN_REPLICA: DecodeError = DecodeError::Bounds("a replica that is not in the table");
+
+impl State {
+    fn replay_batch(
+        &mut self,
+        id: &ReplicaId,
+        previous: &[u8; 32],
+        batch: PortableBatch<'_>,
+    ) -> Result<(), DecodeError> {
+        let PortableBatch { first, count, signature, ops } = batch;
+        let replica = self.replica_table.slot(id).ok_or(UNKNOWN_REPLICA)?;
+        if first != self.clock.get(replica) + 1 {
+            return Err(DecodeError::Bounds("the first seq of a batch"));
+        }
+        let batch = Batch { replica, first, count, signature, ops };
+        for (op, seq) in batch.read_ops(FullIds { replica_table: &self.replica_table })?.iter().zip(first..) {
+            self.apply(Dot::new(replica, seq), op);
+        }
+        self.clock.set(replica, batch.last());
+        self.heads[replica.index()] = (batch.last(), chain(previous, id, first, count, ops));
+        Ok(())
+    }
+
+    fn replay_cell(&mut self, document: &str, key: &[u8], dropped: &[u8], added: &[u8]) -> Result<(), DecodeError> {
+        let added = CellRef { key, packed: added };
+        if added.entries().any(|entry| entry.dot.slot().index() >= self.replica_table.len()) {
+            return Err(UNKNOWN_REPLICA);
+        }
+        let stays = |entry: &EntryRef<'_>| !dropped.as_chunks().0.contains(&entry.dot.0.to_le_bytes());
+        let at = self.find_or_create(document);
+        self.change_cell(at, key, |old, packed| {
+            let mut entries: Vec<_> = CellRef { key, packed: old }.entries().filter(stays).collect();
+            entries.extend(added.entries());
+            entries.sort_by_key(|entry| entry.dot);
+            entries.iter().for_each(|entry| entry.encode_into(packed));
+        });
+        self.release_if_empty(at);
+        Ok(())
+    }
+}

@@ -1,0 +1,71 @@
+//! Recovers the data that peers cannot provide from a damaged store and its log.
+//!
+//! The promises of the voter are never recovered. A voter that remembers only some of them must not vote.
+
+use super::journal::Change;
+use super::log::{Contents, Header};
+use super::persist::{StoreWrite, Tree, WriteBatch};
+use super::replay::SideRows;
+use super::rows::{CLUSTER, POSITION};
+use crate::clock::{NodeId, ReplicaId};
+use crate::engine::audit::ReadBack;
+
+/// Takes the intact rows of [`Salvage::TREES`], and then the files of the log, oldest first.
+#[derive(Debug)]
+pub struct Salvage {
+    node: NodeId,
+    /// The number of the first record that the store lacks, or 0 if that is unknown.
+    position: u64,
+    rows: SideRows,
+    /// The node's own batches, oldest first.
+    pub batches: Vec<(ReplicaId, Vec<u8>)>,
+    /// Counts the records and the broken sectors of the log.
+    pub log: ReadBack,
+}
+
+impl Salvage {
+    pub const TREES: [Tree; 2] = [Tree::Meta, Tree::Audit];
+
+    pub fn new(node: NodeId) -> Self {
+        let log = ReadBack { tree: "log", rows: 0, bad: 0, whole: true };
+        Self { node, position: 0, rows: SideRows::new(), batches: Vec::new(), log }
+    }
+
+    pub fn row(&mut self, tree: Tree, key: &[u8], value: &[u8]) {
+        match (tree, key) {
+            (Tree::Meta, POSITION) => self.position = Header::decode(value).map_or(0, |header| header.first),
+            (Tree::Meta, CLUSTER) | (Tree::Audit, _) => _ = self.rows.insert((tree, key.to_vec()), value.to_vec()),
+            _ => {}
+        }
+    }
+
+    pub fn file(&mut self, first: u64, bytes: &[u8]) {
+        let contents = Contents::read(first, bytes);
+        if let Some(cluster) = contents.header.and_then(|header| header.cluster)
+            && *self.rows.entry((Tree::Meta, CLUSTER.to_vec())).or_insert(cluster.0.to_vec()) != cluster.0
+        {
+            return;
+        }
+        self.log.rows += contents.records.len() as u64;
+        self.log.bad += contents.stray_sectors as u64;
+        self.log.whole &= contents.damage.is_none();
+        for change in contents.records.iter().flat_map(|record| Change::read_all(record)).flatten() {
+            match change {
+                Change::Batch { replica, batch, .. } if replica.node == self.node => {
+                    self.batches.push((replica, batch.encode()));
+                }
+                Change::Row { tree: tree @ Tree::Audit, key, value } if first >= self.position => {
+                    StoreWrite { tree, key: key.to_vec(), value: value.map(<[u8]>::to_vec) }.apply_to(&mut self.rows);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// The rows for the new store: the cluster id, and the readable part of the audit.
+    pub fn take_rows(&mut self) -> WriteBatch {
+        let mut rows = WriteBatch::default();
+        std::mem::take(&mut self.rows).into_iter().for_each(|((tree, key), value)| rows.put(tree, key, value));
+        rows
+    }
+}

@@ -1,0 +1,122 @@
+//! Tests of commits, flushes and the replay of the log.
+
+use serde_json::json;
+
+use super::persist::DiskWrite;
+use super::salvage::Salvage;
+use crate::document::{Address, Write};
+use crate::engine::test_cluster::{TestCluster, load, load_with};
+use crate::engine::{Limits, Loaded};
+
+fn cluster(nodes: usize) -> TestCluster {
+    TestCluster::with_limits(nodes, Limits::default())
+}
+
+#[test]
+fn a_write_is_one_append_and_reaches_the_store_within_a_minute() {
+    let mut world = cluster(1);
+    world.slow_disks = true;
+    world.put(0, "vms/1", json!({"a": 1}));
+    assert!(matches!(world.nodes[0].pending.make_contiguous(), [(_, DiskWrite::Append(_))]));
+    world.sync(0);
+    assert_eq!(world.replica(0).durable(), &world.replica(0).state().clock);
+    assert!(!load(&world.disk(0)).unwrap().state.is_visible("vms/1"));
+    world.run(60_200);
+    assert!(load(&world.disk(0)).unwrap().state.is_visible("vms/1"));
+}
+
+#[test]
+fn a_replay_restores_batches_catch_ups_and_the_collection_floor() {
+    let mut world = cluster(2);
+    (0..3).for_each(|n| world.put(0, &format!("vms/{n}"), json!({"a": n})));
+    world.settle();
+    world.partition(&[0], &[1]);
+    world.write(0, "vms/0", Write::Delete);
+    (0..2).for_each(|node| world.set(node, "vms/1", "a", node + 7));
+    world.heal();
+    world.settle();
+    let (live, loaded) = (world.replica(1).state(), load_with(&world.disk(1), &world.nodes[1].log).unwrap());
+    assert!(loaded.log.replayed > 0 && !live.floor.is_empty());
+    let state = loaded.state;
+    assert_eq!((state.checksum(), &state.heads, &state.floor), (live.checksum(), &live.heads, &live.floor));
+}
+
+#[test]
+fn a_log_is_refused_by_every_other_store() {
+    let world = cluster(3);
+    for other in [Default::default(), world.disk(2)] {
+        let error = load_with(&other, &world.nodes[1].log).unwrap_err().to_string();
+        assert!(error.contains("belongs to another"), "{error}");
+    }
+}
+
+#[test]
+fn a_stuck_store_limits_the_log_and_the_journal() {
+    let mut world =
+        TestCluster::with_limits(1, Limits { flush_bytes: 4_096, record_bytes: 8_192, ..Limits::default() });
+    world.slow_disks = true;
+    for _ in 0..500 {
+        world.incr(0, "vms/1", 1);
+        world.pass(2);
+        let is_append = |(_, write): &(_, DiskWrite)| matches!(write, DiskWrite::Append(_));
+        while let Some(at) = world.nodes[0].pending.iter().position(is_append) {
+            let (ticket, write) = world.nodes[0].pending.remove(at).unwrap();
+            world.complete(0, ticket, write);
+        }
+        assert!(world.replica(0).journal_bytes() <= 8_192);
+    }
+    assert!(world.nodes[0].log.values().map(Vec::len).sum::<usize>() <= 5 * 4_096);
+    world.sync(0);
+    world.restart(0, None);
+    assert_eq!(world.get(0, "vms/1"), json!({"n": 500}));
+}
+
+#[test]
+fn own_writes_that_nobody_else_has_survive_a_damaged_store() {
+    let mut world = TestCluster::with_limits(3, Limits { parked_batches: 4, flush_ms: 1_000, ..Limits::default() });
+    world.put(1, "vms/1", json!({"a": 1}));
+    world.settle();
+    world.partition(&[1], &[0, 2]);
+    (0..20).for_each(|_| world.incr(1, "vms/1", 1));
+    world.put(0, "vms/3", json!({"a": 3}));
+    world.settle();
+    let mut salvage = Salvage::new(world.id(1));
+    world.nodes[1].log.iter().for_each(|(first, file)| salvage.file(*first, file));
+    world.damaged =
+        Some(Loaded { cluster: world.replica(0).cluster(), salvaged: salvage.batches, ..Loaded::default() });
+    world.restart(1, Some(Default::default()));
+    world.heal();
+    world.settle();
+    assert!(world.agree());
+    assert_eq!((world.get(0, "vms/1"), world.get(1, "vms/3")), (json!({"a": 1, "n": 20}), json!({"a": 3})));
+}
+
+#[test]
+fn log_files_of_earlier_starts_stay_until_every_member_has_their_batches() {
+    let mut world = TestCluster::new(2);
+    world.partition(&[0], &[1]);
+    world.put(0, "vms/1", json!({"a": 1}));
+    let file = *world.nodes[0].log.keys().last().unwrap();
+    world.restart(0, None);
+    world.put(0, "vms/1", json!({"a": 2}));
+    assert!(world.nodes[0].log.contains_key(&file));
+    world.heal();
+    world.settle();
+    world.put(0, "vms/1", json!({"a": 3}));
+    assert!(!world.nodes[0].log.contains_key(&file));
+}
+
+#[test]
+fn a_peer_reports_an_awaited_batch_that_arrived_during_a_commit() {
+    let mut world = cluster(2);
+    world.slow_disks = true;
+    world.put(1, "vms/1", json!({"a": 1}));
+    let (write, now) = ((Address::parse("vms/2").unwrap(), Write::Put(Default::default())), world.now);
+    let seq = world.nodes[0].replica.write(&[write], true, now).unwrap().seq.unwrap();
+    world.carry_out(0);
+    for node in 0..2 {
+        world.sync(node);
+        world.drain_wires();
+    }
+    assert_eq!(world.replica(0).replicated(seq), 2);
+}

@@ -1,0 +1,156 @@
+//! The client for all servers. It shares the processors with the server, so it does as little work as possible.
+
+use std::cell::Cell;
+use std::io::{self, Write};
+use std::time::{Duration, Instant};
+
+use base64::display::Base64Display;
+use base64::engine::general_purpose::STANDARD;
+use futures::future::try_join_all;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use crate::terminal::exit::Error;
+
+pub const KEYS: u64 = 10_000;
+/// Each value is this text, with the number of the write at its start. The text does not compress.
+const VALUE: [u8; 100] =
+    *b"Pu9NbFr5ZATWeT4UPjNa2VJvRIz3y6JGddCWViZk88shV0VEUOAKZ6lD3Zamv3Ccpf6jVYMzjExIhApocCj2VkA7F0pXbC7FhNB0";
+/// The last reply must arrive within this time after the end of a measurement.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Clone)]
+pub struct Server {
+    pub name: String,
+    pub protocol: Protocol,
+    /// The number of writes so far. It selects the next key, and makes each value new.
+    pub written: u64,
+    address: String,
+}
+
+impl Server {
+    pub fn new(name: &str, protocol: Protocol, url: &str) -> Self {
+        let address = url.trim_start_matches("http://").trim_end_matches('/').to_owned();
+        Self { name: name.to_owned(), protocol, written: 0, address }
+    }
+
+    /// Writes for the time `length`. Returns the latency of each write, and the total time.
+    pub async fn load(&mut self, clients: usize, length: Duration) -> Result<(Vec<Duration>, Duration), Error> {
+        let server = self.clone();
+        // The clients get their own runtime, so that no reply passes from one thread to another.
+        let thread = tokio::task::spawn_blocking(move || -> io::Result<_> {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            runtime.block_on(server.run_clients(clients, length))
+        });
+        let result = thread.await.unwrap_or_else(|error| Err(io::Error::other(error)));
+        let (times, took) = result.map_err(|error| Error::Failed(format!("cannot write to {}: {error}", self.name)))?;
+        self.written += times.len() as u64;
+        Ok((times, took))
+    }
+
+    async fn run_clients(&self, clients: usize, length: Duration) -> io::Result<(Vec<Duration>, Duration)> {
+        let streams = try_join_all((0..clients).map(|_| TcpStream::connect(self.address.as_str()))).await?;
+        let (next, start) = (Cell::new(self.written), Instant::now());
+        let all = try_join_all(streams.into_iter().map(|stream| self.run_client(stream, &next, start + length)));
+        let times = tokio::time::timeout(length + REPLY_TIMEOUT, all).await??;
+        let took = start.elapsed();
+        Ok((times.concat(), took))
+    }
+
+    async fn run_client(&self, mut stream: TcpStream, next: &Cell<u64>, end: Instant) -> io::Result<Vec<Duration>> {
+        stream.set_nodelay(true)?;
+        let (mut times, mut body, mut buffer) = (Vec::new(), Vec::new(), Vec::with_capacity(4 << 10));
+        while Instant::now() < end {
+            self.format_request(next.replace(next.get() + 1), &mut body, &mut buffer)?;
+            let before = Instant::now();
+            stream.write_all(&buffer).await?;
+            buffer.clear();
+            while !self.protocol.is_acknowledged(&buffer)? {
+                if stream.read_buf(&mut buffer).await? == 0 {
+                    return Err(io::Error::other("the server closed the connection"));
+                }
+            }
+            times.push(before.elapsed());
+        }
+        Ok(times)
+    }
+
+    /// Replaces `out` with the request for write number `n`. `body` is scratch space.
+    fn format_request(&self, n: u64, body: &mut Vec<u8>, out: &mut Vec<u8>) -> io::Result<()> {
+        let (mut key, mut value) = ([0_u8; 6], VALUE);
+        write!(&mut key[..], "k{:05}", n % KEYS)?;
+        write!(&mut value[..], "{n}-")?;
+        let (key, value) = (String::from_utf8_lossy(&key), String::from_utf8_lossy(&value));
+        body.clear();
+        out.clear();
+        match self.protocol {
+            Protocol::Redis => return write!(out, "*3\r\n$3\r\nSET\r\n$6\r\n{key}\r\n$100\r\n{value}\r\n"),
+            Protocol::Folkmoot => {
+                write!(out, "PUT /v1/docs/bench/{key}")?;
+                write!(body, r#"{{"v":"{value}"}}"#)?;
+            }
+            Protocol::Etcd => {
+                let key = Base64Display::new(key.as_bytes(), &STANDARD);
+                let value = Base64Display::new(value.as_bytes(), &STANDARD);
+                write!(out, "POST /v3/kv/put")?;
+                write!(body, r#"{{"key":"{key}","value":"{value}"}}"#)?;
+            }
+        }
+        write!(out, " HTTP/1.1\r\nhost: {}\r\n", self.address)?;
+        write!(out, "content-type: application/json\r\ncontent-length: {}\r\n\r\n", body.len())?;
+        out.extend_from_slice(body);
+        Ok(())
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Protocol {
+    Folkmoot,
+    Etcd,
+    Redis,
+}
+
+impl Protocol {
+    /// Returns false if the reply is incomplete. Fails if the reply is complete, but reports no success.
+    fn is_acknowledged(self, reply: &[u8]) -> io::Result<bool> {
+        let success = match self {
+            Self::Redis => reply.ends_with(b"\r\n").then_some(reply == b"+OK\r\n"),
+            Self::Folkmoot | Self::Etcd => http_success(reply),
+        };
+        match success {
+            Some(false) => Err(io::Error::other(format!("unexpected reply: {}", String::from_utf8_lossy(reply)))),
+            _ => Ok(success.is_some()),
+        }
+    }
+}
+
+/// Returns `None` if the reply is incomplete. A reply without `content-length` is a failure.
+fn http_success(reply: &[u8]) -> Option<bool> {
+    let head_len = reply.windows(4).position(|bytes| bytes == b"\r\n\r\n")? + 4;
+    let head = std::str::from_utf8(&reply[..head_len]).unwrap_or_default();
+    let mut headers = head.lines().filter_map(|line| line.split_once(':'));
+    let header = headers.find(|(name, _)| name.eq_ignore_ascii_case("content-length"));
+    let Some(body_len) = header.and_then(|(_, len)| len.trim().parse::<usize>().ok()) else { return Some(false) };
+    (reply.len() - head_len >= body_len).then_some(head.starts_with("HTTP/1.1 2"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_complete_and_successful_reply_acknowledges_a_write() {
+        for (protocol, reply, expected) in [
+            (Protocol::Folkmoot, "HTTP/1.1 201 Created\r\ncontent-length: 2\r\n\r\n{}", Some(true)),
+            (Protocol::Folkmoot, "HTTP/1.1 507 Insufficient Storage\r\ncontent-length: 2\r\n\r\n{}", None),
+            (Protocol::Etcd, "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nDate: today\r\n\r\n{}", Some(true)),
+            (Protocol::Etcd, "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n", None),
+            (Protocol::Redis, "+OK\r\n", Some(true)),
+            (Protocol::Redis, "-ERR no space\r\n", None),
+        ] {
+            let parse = |len: usize| protocol.is_acknowledged(&reply.as_bytes()[..len]).ok();
+            assert!((0..reply.len()).all(|len| parse(len) == Some(false)), "{reply}");
+            assert_eq!(parse(reply.len()), expected, "{reply}");
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! The two threads that write to the disk. The log thread makes commits durable. The store thread runs flushes, so that
+//! commits do not wait for them.
+
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::handle::{Inner, StorageTrouble};
+use crate::engine::disk::log::Append;
+use crate::engine::disk::persist::{DiskWrite, Flush};
+use crate::engine::{Input, Ticket};
+use crate::store::{DataDir, Durability, Log, LogDir, Store, StoreError};
+
+/// A queue has at most one job, because the replica waits for its result.
+type Job<T> = (Ticket, Arc<T>);
+
+/// Passes writes to the threads.
+pub(super) struct Disk {
+    queues: Mutex<Option<Queues>>,
+    closed: watch::Receiver<bool>,
+}
+
+struct Queues {
+    appends: mpsc::Sender<Job<Append>>,
+    flushes: mpsc::Sender<Job<Flush>>,
+}
+
+/// The other ends of the channels in [`Disk`].
+pub(super) struct DiskThreads {
+    appends: mpsc::Receiver<Job<Append>>,
+    flushes: mpsc::Receiver<Job<Flush>>,
+    closed: watch::Sender<bool>,
+}
+
+impl Disk {
+    pub fn new() -> (Self, DiskThreads) {
+        let (appends, flushes, closed) = (mpsc::channel(), mpsc::channel(), watch::channel(false));
+        let queues = Mutex::new(Some(Queues { appends: appends.0, flushes: flushes.0 }));
+        (Self { queues, closed: closed.1 }, DiskThreads { appends: appends.1, flushes: flushes.1, closed: closed.0 })
+    }
+
+    /// Starts a write. Does nothing after [`Disk::close`].
+    pub fn write(&self, ticket: Ticket, write: DiskWrite) {
+        let Some(queues) = &*self.queues.lock() else { return };
+        match write {
+            DiskWrite::Append(append) => drop(queues.appends.send((ticket, append))),
+            DiskWrite::Flush(flush) => drop(queues.flushes.send((ticket, flush))),
+        }
+    }
+
+    /// Waits until the threads have finished their writes and closed the store.
+    pub async fn close(&self) {
+        drop(self.queues.lock().take());
+        let _ = tokio::time::timeout(Duration::from_secs(5), self.closed.clone().wait_for(|closed| *closed)).await;
+    }
+}
+
+impl DiskThreads {
+    /// Without `files`, every write succeeds at once.
+    pub fn start(self, inner: &Arc<Inner>, files: Option<(Store, Log)>, dir: Option<DataDir>) {
+        let (mut store, mut log) = files.map(|(store, log)| ((store, log.dir().clone()), log)).unzip();
+        let node = inner.clone();
+        let log_thread = std::thread::spawn(move || {
+            for (ticket, append) in self.appends {
+                node.on_written(ticket, log.as_mut().map_or(Ok(()), |log| log.append(&append)));
+            }
+        });
+        let node = inner.clone();
+        std::thread::spawn(move || {
+            for (ticket, flush) in self.flushes {
+                node.on_written(ticket, store.as_mut().map_or(Ok(()), |(store, log)| run_flush(store, log, &flush)));
+            }
+            let _ = log_thread.join();
+            // The directory stays locked until the log and the store are closed.
+            drop((store, dir));
+            self.closed.send_replace(true);
+        });
+    }
+}
+
+fn run_flush(store: &mut Store, log: &LogDir, flush: &Flush) -> Result<(), StoreError> {
+    store.apply(&flush.rows(), Durability::Durable)?;
+    if let Err(error) = log.delete_below(flush.keep_from) {
+        tracing::warn!(%error, "cannot delete old files of the write-ahead log; the next flush tries again");
+    }
+    Ok(())
+}
+
+impl Inner {
+    fn on_written(&self, ticket: Ticket, result: Result<(), StoreError>) {
+        self.with_replica(|replica, now| match result {
+            Ok(()) => {
+                replica.handle(Input::Persisted { ticket }, now);
+                *self.stable.write() = replica.stable();
+            }
+            Err(error) => {
+                let is_full = matches!(error, StoreError::Full { .. });
+                *self.trouble.lock() = Some(StorageTrouble { is_full, cause: error.cause() });
+                replica.handle(Input::PersistFailed { ticket, reason: error.cause() }, now);
+            }
+        });
+        self.written.send_replace(());
+        self.moved();
+    }
+
+    /// Waits until the store has everything written so far. The next start then has no log to replay.
+    pub async fn flush_to_disk(&self, wait: Duration) {
+        let (commit, clock) =
+            self.with_replica(|replica, now| (replica.flush_store(now), replica.state().clock.clone()));
+        self.wait_until(wait, || self.replica.read().is_flushed(commit)).await;
+        if !self.replica.read().durable().covers_all(&clock) {
+            tracing::error!("the node stops, but some writes are not on the disk");
+        }
+    }
+}

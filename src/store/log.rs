@@ -1,0 +1,165 @@
+//! The write-ahead log on a real disk. [`crate::engine::disk::log`] defines the contents of its files.
+//!
+//! ```text
+//! <data dir>/store/log/<number of the first record>.log
+//! <data dir>/store/log/WATERMARK    the last durable record (see `watermark`)
+//! ```
+//!
+//! The log is inside the store's directory, so a quarantine moves both in one step.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use super::checked::{RESERVE_BYTES, check_free};
+use super::contract::{Changed, StoreError};
+use super::durable;
+use super::open::store_dir;
+use super::watermark::{self, Watermark};
+use crate::engine::disk::log::Append;
+
+pub(super) const DIR: &str = "log";
+/// A file grows by this many zeros at a time. Most appends then overwrite zeros. Their sync is faster, because the file
+/// system has no new size or block to record.
+const GROWTH_BYTES: u64 = 256 << 10;
+/// Zeros are written one page at a time. After a larger write, Linux caches the file in larger units, and each sync
+/// takes about 40 µs longer.
+const PAGE_BYTES: usize = 4 << 10;
+
+/// The directory of a log.
+#[derive(Clone, Debug)]
+pub struct LogDir(PathBuf);
+
+impl LogDir {
+    /// `store` is the directory of a store. It may be quarantined.
+    pub fn of(store: &Path) -> Self {
+        Self(store.join(DIR))
+    }
+
+    pub(super) fn create(&self) -> io::Result<()> {
+        durable::create_dir(&self.0, 0o700)?;
+        watermark::create(&self.0)
+    }
+
+    fn path(&self, first: u64) -> PathBuf {
+        self.0.join(format!("{first:016}.log"))
+    }
+
+    /// The numbers in the names of the files, in order.
+    pub fn files(&self) -> io::Result<Vec<u64>> {
+        let mut files = Vec::new();
+        for entry in fs::read_dir(&self.0)? {
+            let path = entry?.path();
+            let first = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
+            files.extend(first.filter(|first| self.path(*first) == path));
+        }
+        files.sort_unstable();
+        Ok(files)
+    }
+
+    pub fn read(&self, first: u64) -> io::Result<Vec<u8>> {
+        fs::read(self.path(first))
+    }
+
+    pub fn delete_below(&self, keep_from: u64) -> io::Result<()> {
+        let mut old = self.files()?.into_iter().take_while(|first| *first < keep_from);
+        old.try_for_each(|first| fs::remove_file(self.path(first)))
+    }
+}
+
+/// Appends records. Each process starts a new file, so it never writes behind a torn record.
+#[derive(Debug)]
+pub struct Log {
+    dir: LogDir,
+    watermark: Watermark,
+    current: Option<OpenFile>,
+}
+
+#[derive(Debug)]
+struct OpenFile {
+    file: File,
+    /// The end of the last durable record.
+    end: u64,
+    /// The length of the file, including the zeros at its end.
+    len: u64,
+}
+
+impl Log {
+    /// Opens the log of a store that is already open.
+    pub fn open(data_dir: &Path) -> Result<Self, StoreError> {
+        let dir = LogDir::of(&store_dir(data_dir));
+        let watermark = Watermark::open(&dir.0).map_err(|cause| match cause.kind() {
+            io::ErrorKind::NotFound => StoreError::Damaged { what: "its log/WATERMARK is missing".to_owned() },
+            _ => unchanged(cause),
+        })?;
+        Ok(Self { dir, watermark, current: None })
+    }
+
+    pub fn dir(&self) -> &LogDir {
+        &self.dir
+    }
+
+    /// Passes the name and the bytes of each file to `visit`, oldest first. Returns the number of a record that is
+    /// known to have been synced. Afterwards, everything that `visit` saw is durable.
+    pub fn recover(&self, mut visit: impl FnMut(u64, &[u8]) -> Result<(), StoreError>) -> Result<u64, StoreError> {
+        let files = self.dir.files().map_err(unchanged)?;
+        for first in &files {
+            let bytes = self.dir.read(*first).map_err(unchanged)?;
+            visit(*first, &bytes)?;
+            if Some(first) == files.last() {
+                self.rewrite(*first, &bytes).map_err(unchanged)?;
+            }
+        }
+        let damaged = || StoreError::Damaged { what: "its log/WATERMARK has a wrong checksum".to_owned() };
+        self.watermark.read().map_err(unchanged)?.ok_or_else(damaged)
+    }
+
+    /// The last record of a killed process may be only in the page cache. A sync alone is not enough: after a failed
+    /// sync, Linux marks the pages as clean although the disk lacks them.
+    fn rewrite(&self, first: u64, bytes: &[u8]) -> io::Result<()> {
+        let file = File::options().write(true).open(self.dir.path(first))?;
+        file.write_all_at(bytes, 0)?;
+        file.sync_data()?;
+        durable::sync_dir(&self.dir.0)
+    }
+
+    /// Writes a record and syncs it. After an error, the next call must pass the same record.
+    pub fn append(&mut self, append: &Append) -> Result<(), StoreError> {
+        if append.starts_file() {
+            self.start_file(append.number).map_err(unchanged)?;
+        }
+        let current = self.current.as_mut().ok_or_else(|| unchanged(io::Error::other("no log file is open")))?;
+        let bytes = append.sectors();
+        let (end, mut len) = (current.end + bytes.len() as u64, current.len);
+        let unknown = |cause| StoreError::from_io(cause, Changed::Unknown);
+        if end > len {
+            check_free(&self.dir.0, RESERVE_BYTES + bytes.len() as u64 + GROWTH_BYTES)?;
+            len = end.next_multiple_of(GROWTH_BYTES);
+            let mut pages = (end.next_multiple_of(PAGE_BYTES as u64)..len).step_by(PAGE_BYTES);
+            pages.try_for_each(|at| current.file.write_all_at(&[0; PAGE_BYTES], at)).map_err(unknown)?;
+        }
+        current.file.write_all_at(&bytes, current.end).map_err(unknown)?;
+        current.file.sync_data().map_err(unknown)?;
+        self.watermark.raise(append.number).map_err(unknown)?;
+        (current.end, current.len) = (end, len);
+        Ok(())
+    }
+
+    fn start_file(&mut self, first: u64) -> io::Result<()> {
+        if let Some(previous) = self.current.take() {
+            previous.file.set_len(previous.end)?;
+        }
+        // A crash or a failed write can leave a file with this name. It contains no durable record.
+        let path = self.dir.path(first);
+        durable::remove_if_present(&path)?;
+        let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+        durable::sync_dir(&self.dir.0)?;
+        self.current = Some(OpenFile { file, end: 0, len: 0 });
+        Ok(())
+    }
+}
+
+fn unchanged(cause: io::Error) -> StoreError {
+    StoreError::from_io(cause, Changed::Nothing)
+}

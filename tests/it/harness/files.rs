@@ -1,0 +1,33 @@
+//! Finds files in the data directory of a node.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// A log file of this size causes a flush.
+pub const FLUSH_BYTES: u64 = 8 << 20;
+
+/// All files below a directory.
+pub fn below(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    entries.flat_map(|path| if path.is_dir() { below(&path) } else { vec![path] }).collect()
+}
+
+/// The size of a file, or 0 if the node has deleted it.
+pub fn size(file: &Path) -> u64 {
+    file.metadata().map_or(0, |file| file.len())
+}
+
+pub fn log_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join("store").join("log")
+}
+
+/// The newest file of the write-ahead log. `None` if a flush has deleted all files.
+pub fn newest_log(data_dir: &Path) -> Option<PathBuf> {
+    below(&log_dir(data_dir)).into_iter().filter(|file| file.extension().is_some_and(|end| end == "log")).max()
+}
+
+/// The directories of the quarantined stores.
+pub fn set_aside(data_dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(data_dir).unwrap().map(|entry| entry.unwrap().path());
+    entries.filter(|path| path.file_name().unwrap().to_string_lossy().starts_with("store.damaged-")).collect()
+}

@@ -1,0 +1,216 @@
+//! The write-ahead log: a node finds damage, ignores a torn tail, and keeps the log small.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde_json::{Value, json};
+
+use crate::harness::files::{self, FLUSH_BYTES};
+use crate::harness::{Cluster, Launch, Node, eventually};
+
+const INTEGRITY: i32 = 8;
+const SECTOR_BYTES: usize = 512;
+const STORES: [&str; 2] = ["sled", "redb"];
+const NOTES: [&str; 3] = ["early", "middle", "newest"];
+
+/// The text repeats the id, so that a search finds it even if the text spans two sectors.
+fn note(id: &str) -> Value {
+    json!({ "text": format!("<{id}>").repeat(2) })
+}
+
+async fn write(node: &Node, ids: &[&str]) {
+    for id in ids {
+        node.http.put(&format!("notes/{id}"), note(id)).await.ok();
+    }
+}
+
+async fn has_all_notes(node: &Node) {
+    let all = NOTES.map(|id| (id.to_owned(), note(id)));
+    eventually("all notes", async || node.http.list("notes").await, |notes| *notes == all).await;
+}
+
+/// A copy of the newest log file and of the log's watermark.
+#[derive(Clone)]
+struct Log {
+    /// `None` if the file is deleted.
+    name: Option<PathBuf>,
+    bytes: Vec<u8>,
+    watermark: Vec<u8>,
+}
+
+type Fault<'a> = &'a dyn Fn(&mut Log);
+
+impl Log {
+    fn read(data_dir: &Path) -> Self {
+        let file = files::newest_log(data_dir).expect("a log file");
+        let watermark = fs::read(file.with_file_name("WATERMARK")).unwrap();
+        Self { name: file.file_name().map(PathBuf::from), bytes: fs::read(file).unwrap(), watermark }
+    }
+
+    /// Replaces the whole log of a node with this copy, changed by `fault`.
+    fn install(&self, data_dir: &Path, fault: Fault<'_>) {
+        let (mut log, dir) = (self.clone(), files::log_dir(data_dir));
+        fault(&mut log);
+        files::below(&dir).into_iter().for_each(|file| fs::remove_file(file).unwrap());
+        fs::write(dir.join("WATERMARK"), log.watermark).unwrap();
+        if let Some(name) = log.name {
+            fs::write(dir.join(name), log.bytes).unwrap();
+        }
+    }
+
+    /// The offset of the sector that contains a note.
+    fn sector_of(&self, id: &str) -> usize {
+        let text = format!("<{id}>");
+        let at = self.bytes.windows(text.len()).position(|bytes| bytes == text.as_bytes());
+        at.expect("the note is in the log") / SECTOR_BYTES * SECTOR_BYTES
+    }
+
+    /// The offset behind the last record.
+    fn end(&self) -> usize {
+        (self.bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1).next_multiple_of(SECTOR_BYTES)
+    }
+
+    fn flip(&mut self, sector: usize) {
+        self.bytes[sector + 40] ^= 4;
+    }
+}
+
+#[tokio::test]
+async fn a_damaged_or_foreign_log_without_peers_is_refused() {
+    for store in STORES {
+        let mut cluster = Cluster::start_on(&[store]).await;
+        let mut stranger = Launch::new(cluster.dir(), "stranger", store).start().await;
+        write(&stranger, &NOTES).await;
+        stranger.kill();
+        let foreign = Log::read(&stranger.launch.data_dir);
+        // Move the store's position past all records of the foreign log, so that they look flushed.
+        for _ in 0..30 {
+            cluster[0].http.incr("fleet/totals", "count", 1).await.ok();
+        }
+        cluster[0].stop().await;
+        let dir = cluster[0].launch.data_dir.clone();
+        let old = fs::read(files::log_dir(&dir).join("WATERMARK")).unwrap();
+        cluster.restart(0).await;
+        write(&cluster[0], &NOTES).await;
+        cluster[0].kill();
+
+        let good = Log::read(&dir);
+        let (middle, newest, last) = (good.sector_of("middle"), good.sector_of("newest"), good.end() - SECTOR_BYTES);
+        let flip_after_power_cut = |log: &mut Log| {
+            log.flip(last);
+            log.watermark.clone_from(&old);
+        };
+        let faults: [(&str, Fault<'_>, &str); 11] = [
+            ("bit in the header", &|log| log.flip(0), "flipped bit"),
+            ("bit in a middle record", &|log| log.flip(middle), "flipped bit"),
+            ("bit in the last record", &|log| log.flip(last), "flipped bit"),
+            ("bit in the last record, old watermark", &flip_after_power_cut, "flipped bit"),
+            ("bit in the watermark", &|log| log.watermark[0] ^= 1, "log/WATERMARK"),
+            ("middle record zeroed", &|log| log.bytes[middle..][..SECTOR_BYTES].fill(0), "later ones follow"),
+            ("last record zeroed", &|log| log.bytes[newest..].fill(0), "was durable"),
+            ("file truncated", &|log| log.bytes.truncate(newest + 100), "was durable"),
+            ("file deleted", &|log| log.name = None, "was durable"),
+            ("file of another node", &|log| log.bytes.clone_from(&foreign.bytes), "belongs to another"),
+            ("whole log of another node", &|log| log.clone_from(&foreign), "belongs to another"),
+        ];
+        for (name, fault, reason) in faults {
+            eprintln!("{store}: {name}");
+            good.install(&dir, fault);
+            let ended = cluster[0].launch.refused().await;
+            assert!(ended.failed(INTEGRITY).contains(reason), "{ended:?}");
+            assert!(ended.stdout.is_empty() && files::set_aside(&dir).is_empty(), "{ended:?}");
+        }
+        good.install(&dir, &|_| ());
+        cluster.restart(0).await;
+        has_all_notes(&cluster[0]).await;
+    }
+}
+
+#[tokio::test]
+async fn a_damaged_log_is_set_aside_with_its_store_and_unsent_writes_survive() {
+    let faults: [(&str, Fault<'_>); 4] = [
+        ("sled", &|log| log.flip(0)),
+        ("sled", &|log| log.flip(log.sector_of("middle"))),
+        ("redb", &|log| log.flip(log.sector_of("middle"))),
+        ("redb", &|log| log.watermark[0] ^= 1),
+    ];
+    for (store, fault) in faults {
+        let mut cluster = Cluster::start_on(&["sled", store]).await;
+        write(&cluster[1], &NOTES[..2]).await;
+        cluster.agree().await;
+        cluster[0].stop().await;
+        write(&cluster[1], &NOTES[2..]).await;
+        cluster[1].kill();
+        let dir = cluster[1].launch.data_dir.clone();
+        let log = Log::read(&dir);
+        log.install(&dir, fault);
+
+        cluster.restart(0).await;
+        assert_eq!(cluster[0].http.get("/v1/docs/notes/newest").await.status, 404);
+        cluster.restart(1).await;
+        let aside = files::set_aside(&dir);
+        assert_eq!(aside.len(), 1, "{aside:?}");
+        assert!(aside[0].join("FORMAT").exists() && aside[0].join("log").join(log.name.unwrap()).exists());
+        for node in &cluster.nodes {
+            has_all_notes(node).await;
+        }
+        cluster[1].kill();
+        cluster.restart(1).await;
+        assert_eq!(files::set_aside(&dir), aside, "the new log fits the new store");
+    }
+}
+
+#[tokio::test]
+async fn garbage_behind_the_last_record_is_ignored_with_a_warning() {
+    let mut cluster = Cluster::start(1).await;
+    write(&cluster[0], &NOTES[..2]).await;
+    cluster[0].kill();
+    let dir = cluster[0].launch.data_dir.clone();
+    Log::read(&dir).install(&dir, &|log| {
+        let end = log.end();
+        log.bytes.truncate(end);
+        log.bytes.extend([0xa5; 700]);
+    });
+    cluster.restart(0).await;
+    assert!(cluster[0].stderr().contains("behind the last complete record"));
+    write(&cluster[0], &NOTES[2..]).await;
+    cluster[0].kill();
+    cluster.restart(0).await;
+    has_all_notes(&cluster[0]).await;
+}
+
+#[tokio::test]
+async fn a_store_of_format_1_gets_a_log() {
+    for store in STORES {
+        let mut cluster = Cluster::start_on(&[store]).await;
+        write(&cluster[0], &NOTES[..2]).await;
+        cluster[0].stop().await;
+        let log = files::log_dir(&cluster[0].launch.data_dir);
+        let format = log.with_file_name("FORMAT");
+        fs::remove_dir_all(log).unwrap();
+        assert!(cluster[0].launch.refused().await.failed(INTEGRITY).contains("is missing"), "format 2 needs its log");
+        fs::write(&format, format!("folkmoot-store 1 {store}\n")).unwrap();
+
+        cluster.restart(0).await;
+        assert_eq!(fs::read_to_string(format).unwrap(), format!("folkmoot-store 2 {store}\n"));
+        write(&cluster[0], &NOTES[2..]).await;
+        cluster[0].kill();
+        cluster.restart(0).await;
+        has_all_notes(&cluster[0]).await;
+    }
+}
+
+#[tokio::test]
+async fn the_log_stays_bounded_while_60_mib_are_written() {
+    // The log has two files during a flush. Each can reach twice the flush size, plus a record and some zeros.
+    const LOG_BYTES_MAX: u64 = 2 * (2 * FLUSH_BYTES + (1 << 20));
+    for store in STORES {
+        let cluster = Cluster::start_on(&[store]).await;
+        let dir = files::log_dir(&cluster[0].launch.data_dir);
+        for n in 0..120 {
+            cluster[0].http.put("notes/large", json!({ "text": format!("{n:08}").repeat(64 << 10) })).await.ok();
+            let bytes: u64 = files::below(&dir).iter().map(|file| files::size(file)).sum();
+            assert!(bytes <= LOG_BYTES_MAX, "{store}: the log has {bytes} bytes after write {n}");
+        }
+    }
+}
