@@ -31,6 +31,8 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(30);
 const ANSWER_BYTES_PER_S: u64 = 256 << 10;
 /// The maximum size of a request head. It covers the limits for the URL and the headers in `gate.rs`, plus separators.
 const HEAD_BYTES_MAX: usize = 48 << 10;
+/// Most requests have at most this size.
+const FIRST_READ_BYTES: usize = 1 << 10;
 
 /// After the last answer, the server reads and drops up to this many bytes. Closing a connection with unread bytes
 /// causes a TCP reset, and the client might lose the answer.
@@ -65,7 +67,7 @@ pub(super) async fn serve<S, B>(
 {
     // Send answers at once: waiting for more data would only delay them.
     let _ = stream.set_nodelay(true);
-    let socket = Socket { stream, activity: activity.clone() };
+    let socket = Socket { stream, filled_buffer: false, activity: activity.clone() };
     let mut builder = http1::Builder::new();
     // `Guard` enforces the deadlines.
     builder.half_close(true).max_buf_size(HEAD_BYTES_MAX).header_read_timeout(None::<Duration>);
@@ -261,11 +263,14 @@ impl Guard {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<&'static str> {
         loop {
             let due = self.due();
-            if self.timer.deadline() != due {
+            // The time changes with every request. A timer that fires too early costs less than moving it each time.
+            if due < self.timer.deadline() {
                 self.timer.as_mut().reset(due);
             }
             ready!(self.timer.as_mut().poll(cx));
-            if let Some(reason) = self.look(Instant::now()) {
+            if due > self.timer.deadline() {
+                self.timer.as_mut().reset(due);
+            } else if let Some(reason) = self.look(Instant::now()) {
                 return Poll::Ready(reason);
             }
         }
@@ -327,6 +332,8 @@ fn is_read_closed(stream: &TcpStream) -> bool {
 #[derive(Clone)]
 struct Socket {
     stream: Arc<TcpStream>,
+    /// True if the last read filled its buffer.
+    filled_buffer: bool,
     activity: Arc<Activity>,
 }
 
@@ -349,13 +356,16 @@ impl Socket {
 }
 
 impl AsyncRead for Socket {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         loop {
             ready!(self.stream.poll_read_ready(cx))?;
-            match self.stream.try_read(buf.initialize_unfilled()) {
+            // The buffer must be zeroed first, so use only a small part of it for small requests.
+            let wanted = if self.filled_buffer { buf.remaining() } else { buf.remaining().min(FIRST_READ_BYTES) };
+            match self.stream.try_read(buf.initialize_unfilled_to(wanted)) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
                 Ok(len @ 1..) => {
                     buf.advance(len);
+                    self.filled_buffer = len == wanted;
                     self.activity.on_read();
                 }
                 outcome => _ = outcome?,

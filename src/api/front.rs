@@ -1,7 +1,8 @@
-//! The front accepts connections, answers `/healthz`, and hands all other requests to workers.
+//! The front accepts connections. It answers `/healthz` and small writes of documents, and hands all other requests to
+//! workers. A small write takes less time than passing it to another thread and back.
 //!
-//! It runs on its own thread, which does no long computations and holds locks only briefly. So it answers health checks
-//! even while all workers are busy. Requests also do not delay the node's own tasks.
+//! The front has its own thread, so it answers health checks even while all workers are busy. If a write turns out to
+//! be slow, the workers take all writes for a while. Requests do not delay the node's own tasks.
 //!
 //! The front accepts every new connection. At the connection limit, it first closes the connections that have waited
 //! longest for their clients. Such a client is idle, is still sending its request, or has not read a small answer. The
@@ -9,28 +10,32 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use axum::Router;
 use axum::body::{Body, Bytes, HttpBody};
-use axum::http::{Request, Response};
+use axum::http::{Method, Request, Response};
 use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
-use hyper::service::{Service, service_fn};
-use hyper_util::service::TowerToHyperService;
+use hyper::service::service_fn;
+use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{self, Handle};
-use tokio::sync::watch;
+use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, Id, JoinSet};
 
 use super::connection::{self, Activity, Exchange};
+use super::gate::gate;
 use super::health;
 use super::problem::{Kind, Problem};
 use super::room::Share;
+use super::routes::Route;
+use super::serve::Api;
+use crate::node::front_thread;
 
 /// At the connection limit, the front closes 1/32 of all connections at once. Closing them one by one would be slow,
 /// because finding the oldest connection needs a full scan.
@@ -41,32 +46,37 @@ const NO_DESCRIPTOR_PAUSE: Duration = Duration::from_millis(10);
 const CHECKS_MAX: usize = 8;
 /// When the API shuts down, requests in progress must finish within this time.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
+/// A write is small if its body has at most this size.
+const SMALL_WRITE_BYTES: u64 = 2 << 10;
+/// A write is slow if it occupies the front for this long.
+const SLOW_WRITE: Duration = Duration::from_millis(5);
+/// The front polls up to this many requests before it finishes a commit. More writes then share the next commit.
+const POLLS_BETWEEN_COMMITS: u32 = 64;
 
-/// Serves until `stopping` turns true or its sender is gone. Blocks its thread.
-pub(super) fn run(
-    listener: std::net::TcpListener,
-    router: Router,
-    connections_max: usize,
-    stopping: watch::Receiver<bool>,
-) -> io::Result<()> {
+/// Serves until `api.stopping` turns true or its sender is gone. Blocks its thread.
+pub(super) fn run(listener: std::net::TcpListener, api: Api) -> io::Result<()> {
     let workers = runtime::Builder::new_multi_thread().thread_name("api-worker").enable_all().build()?;
-    let front = runtime::Builder::new_current_thread().max_blocking_threads(CHECKS_MAX).enable_all().build()?;
-    let dispatch = Dispatch { router, workers: workers.handle().clone() };
-    let outcome = front.block_on(accept(listener, dispatch, connections_max, stopping));
+    // This kind of runtime can replace its thread when a write has to block.
+    let mut front = runtime::Builder::new_multi_thread();
+    front.worker_threads(1).thread_name("api-front").on_thread_start(front_thread::mark);
+    let front = front.global_queue_interval(POLLS_BETWEEN_COMMITS).enable_all().build()?;
+    let dispatch = Dispatch {
+        api: Arc::new(api),
+        workers: workers.handle().clone(),
+        checks: Arc::new(Semaphore::new(CHECKS_MAX)),
+        writes_from: Mutex::new(Instant::now()),
+    };
+    let outcome = front.block_on(front.spawn(accept(listener, Arc::new(dispatch))));
     front.shutdown_background();
     workers.shutdown_background();
-    outcome
+    outcome?
 }
 
-async fn accept(
-    listener: std::net::TcpListener,
-    dispatch: Dispatch,
-    connections_max: usize,
-    mut stopping: watch::Receiver<bool>,
-) -> io::Result<()> {
+async fn accept(listener: std::net::TcpListener, dispatch: Arc<Dispatch>) -> io::Result<()> {
     let listener = TcpListener::from_std(listener)?;
-    let mut connections = Connections { tasks: JoinSet::new(), open: HashMap::new(), max: connections_max };
-    let stop = stopping.clone();
+    let mut connections =
+        Connections { tasks: JoinSet::new(), open: HashMap::new(), max: dispatch.api.rooms.connections };
+    let mut stopping = dispatch.api.stopping.clone();
     loop {
         let accepted = tokio::select! {
             _ = stopping.wait_for(|stopping| *stopping) => break,
@@ -77,7 +87,7 @@ async fn accept(
             accepted = listener.accept() => accepted,
         };
         match accepted {
-            Ok((stream, _)) => connections.open(stream, &dispatch, &stop),
+            Ok((stream, _)) => connections.open(stream, &dispatch),
             // The client left before its connection was accepted.
             Err(error) if matches!(error.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) => {
             }
@@ -104,7 +114,7 @@ struct Connections {
 }
 
 impl Connections {
-    fn open(&mut self, stream: TcpStream, dispatch: &Dispatch, stopping: &watch::Receiver<bool>) {
+    fn open(&mut self, stream: TcpStream, dispatch: &Arc<Dispatch>) {
         if self.open.len() >= self.max {
             self.replace();
         }
@@ -116,9 +126,9 @@ impl Connections {
         }
         let stream = Arc::new(stream);
         let (activity, dispatch) = (Activity::new(&stream), dispatch.clone());
-        let of_requests = activity.clone();
+        let (of_requests, stopping) = (activity.clone(), dispatch.api.stopping.clone());
         let service = service_fn(move |request| dispatch.clone().answer(request, of_requests.clone()));
-        let task = self.tasks.spawn(connection::serve(stream, activity.clone(), service, stopping.clone()));
+        let task = self.tasks.spawn(connection::serve(stream, activity.clone(), service, stopping));
         self.open.insert(task.id(), (activity, task));
     }
 
@@ -135,43 +145,68 @@ impl Connections {
     }
 }
 
-/// The runtime that handles requests.
-#[derive(Clone)]
+/// Chooses the thread for each request.
 struct Dispatch {
-    router: Router,
+    api: Arc<Api>,
     workers: Handle,
+    checks: Arc<Semaphore>,
+    /// The front runs writes from this time on. Locked while the front runs a write.
+    writes_from: Mutex<Instant>,
 }
 
 impl Dispatch {
     async fn answer(
-        self,
+        self: Arc<Self>,
         request: Request<Incoming>,
         activity: Arc<Activity>,
     ) -> Result<Response<Outgoing>, Infallible> {
         let exchange = activity.begin(request.version());
-        let path = request.uri().path().to_owned();
+        let (uri, route) = (request.uri().clone(), Route::of(request.uri().path()));
+        let is_small_write = route.label().starts_with("/v1/docs/")
+            && matches!(*request.method(), Method::PUT | Method::PATCH | Method::DELETE)
+            && request.body().size_hint().exact().is_some_and(|len| len <= SMALL_WRITE_BYTES);
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(activity);
-        let answering = TowerToHyperService::new(self.router).call(request);
+        let mut answering = Box::pin(gate(self.api.clone(), route, request));
+        if is_small_write && let Some(answer) = poll_fn(|cx| self.poll_write(answering.as_mut(), cx)).await {
+            return Ok(Outgoing::of(answer, exchange));
+        }
         // If the client disconnects, this future is dropped. Dropping its `JoinSet` cancels the request.
         let mut task = JoinSet::new();
-        match &*path {
-            health::ALIVE => return answering.await.map(|answer| Outgoing::of(answer, exchange)),
+        match uri.path() {
+            health::ALIVE => return Ok(Outgoing::of(answering.await, exchange)),
             path if health::is_check(path) => {
-                let front = Handle::current();
-                task.spawn_blocking(move || front.block_on(answering));
+                let (front, permit) = (Handle::current(), self.checks.clone().acquire_owned().await);
+                task.spawn_blocking(move || {
+                    let _permit = permit;
+                    front.block_on(answering)
+                });
             }
             _ => _ = task.spawn_on(answering, &self.workers),
         }
         let answer = match task.join_next().await {
-            Some(Ok(Ok(answer))) => answer,
+            Some(Ok(answer)) => answer,
             _ => {
                 let detail = "the request ended without an answer. A write may have been applied: read the document \
                               before you repeat it";
-                Problem::new(Kind::Internal, detail).render(&path)
+                Problem::new(Kind::Internal, detail).render(uri.path())
             }
         };
         Ok(Outgoing::of(answer, exchange))
+    }
+
+    /// Polls a write on the front. Returns `None` if a worker must continue it.
+    fn poll_write<F: Future>(&self, write: Pin<&mut F>, cx: &mut Context<'_>) -> Poll<Option<F::Output>> {
+        let start = Instant::now();
+        let Some(mut from) = self.writes_from.try_lock().filter(|from| **from <= start) else {
+            return Poll::Ready(None);
+        };
+        let (polled, took) = (write.poll(cx), start.elapsed());
+        if took >= SLOW_WRITE {
+            // Slow writes get at most a third of the front's time.
+            *from = start + 3 * took;
+        }
+        polled.map(Some)
     }
 }
 

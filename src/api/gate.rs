@@ -3,39 +3,36 @@
 //! error.
 
 use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::time::Instant;
 
-use axum::extract::{MatchedPath, Request, State};
+use axum::extract::Request;
 use axum::http::Method;
-use axum::middleware::Next;
 use axum::response::Response;
-use futures::FutureExt;
+use futures::{FutureExt, TryFutureExt};
 
 use super::host;
-use super::operation::{clock_of, with_clock};
+use super::operation::{Outcome, clock_of, with_clock};
 use super::problem::{Kind, Problem};
-use super::routes::operations;
+use super::routes::Route;
 use super::serve::Api;
 
 /// An id has at most 512 bytes. Percent-encoding can triple this size. The rest of the limit is for parameters.
 const URL_BYTES_MAX: usize = 8 << 10;
 const HEADERS_BYTES_MAX: usize = 32 << 10;
 
-pub(super) async fn gate(State(api): State<Api>, request: Request, next: Next) -> Response {
+pub(super) async fn gate(api: Arc<Api>, route: Route, request: Request) -> Response {
     let started = Instant::now();
     // A refusal carries the clock, too: a client keeps the clock of its last answer.
     let clock = clock_of(request.headers()).unwrap_or_default();
-    let (route, method) = (route_of(&request), method_of(request.method()));
-    let instance: String = request.uri().path().chars().take(512).collect();
-    let response = match admit(&api, &request) {
-        Err(problem) => problem.render(&instance),
-        Ok(()) => AssertUnwindSafe(next.run(request)).catch_unwind().await.unwrap_or_else(|_| {
-            tracing::error!(route, method, "a handler panicked; this is a bug");
-            let detail = "the request failed because of a bug in this node. A write may have been applied. Please \
-                          report it with this node's log";
-            Problem::new(Kind::Internal, detail).render(&instance)
-        }),
+    let (uri, method) = (request.uri().clone(), method_of(request.method()));
+    let instance = &uri.path()[..uri.path().floor_char_boundary(512)];
+    let outcome = match admit(&api, &request).map(|()| route.operation(request.method())) {
+        Ok(Some(operation)) => without_panic(operation.serve(api.clone(), request)).await,
+        Ok(None) => Ok(route.refuse(request.method(), instance)),
+        Err(problem) => Err(problem),
     };
+    let (response, route) = (outcome.unwrap_or_else(|problem| problem.render(instance)), route.label());
     let (status, took) = (response.status().as_u16(), started.elapsed());
     api.metrics.on_request(route, method, status, took);
     tracing::debug!(route, method, status, took_us = took.as_micros() as u64, "answered");
@@ -56,12 +53,13 @@ fn admit(api: &Api, request: &Request) -> Result<(), Problem> {
     host::check(api.is_open, request.uri(), request.headers())
 }
 
-/// Returns the route label for the metrics. The set of labels is fixed, so that clients cannot create an unlimited
-/// number of time series.
-fn route_of(request: &Request) -> &'static str {
-    let matched = request.extensions().get::<MatchedPath>().map(MatchedPath::as_str);
-    let operation = matched.and_then(|path| operations().find(|operation| operation.path == path));
-    operation.map_or("unmatched", |operation| operation.path)
+fn without_panic(handler: impl Future<Output = Outcome<Response>>) -> impl Future<Output = Outcome<Response>> {
+    AssertUnwindSafe(handler).catch_unwind().unwrap_or_else(|_| {
+        tracing::error!("a handler panicked; this is a bug");
+        let detail = "the request failed because of a bug in this node. A write may have been applied. Please report \
+                      it with this node's log";
+        Err(Problem::new(Kind::Internal, detail))
+    })
 }
 
 fn method_of(method: &Method) -> &'static str {
@@ -71,8 +69,7 @@ fn method_of(method: &Method) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use super::super::room::RequestLimits;
-    use super::super::server::{Server, ask, node};
+    use super::super::server::Server;
     use super::*;
     use serde_json::json;
 
@@ -97,20 +94,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_panic_in_a_handler_gives_a_problem_and_the_server_continues() {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let (_running, stopping) = tokio::sync::watch::channel(false);
-        let api = Api::new(node(false).await, address, RequestLimits::of(64), stopping);
-        // The compiler must not know that the handler always panics, or the handler would have no type.
-        let boom = move || async move { assert_eq!(address.port(), 0, "on purpose") };
-        let router = axum::Router::new()
-            .route("/boom", axum::routing::get(boom))
-            .layer(axum::middleware::from_fn_with_state(api, gate));
-        tokio::spawn(async move { axum::serve(listener, router).await });
-        for _ in 0..2 {
-            ask(address, "GET", "/boom", &[], b"").await.problem("internal");
-        }
+    async fn a_panic_in_a_handler_gives_a_problem() {
+        let outcome = without_panic(async { panic!("on purpose") }).await;
+        assert_eq!(outcome.unwrap_err().kind(), Kind::Internal);
     }
 
     #[tokio::test]

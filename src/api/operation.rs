@@ -13,7 +13,6 @@ use futures::future::BoxFuture;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::json;
 
 use super::body::{self, Accepted, JSON, Received};
 use super::docs::DURABILITY;
@@ -58,7 +57,7 @@ pub(super) type Outcome<T = Raw> = Result<T, Problem>;
 /// An operation as data. The router, the checks and the API's description are made from it.
 pub(super) struct Operation {
     pub method: Method,
-    /// The path in axum's notation. `{*id}` matches the rest of the path.
+    /// The path as a template. `{*id}` matches the rest of the path.
     pub path: &'static str,
     pub id: &'static str,
     pub says: &'static str,
@@ -269,7 +268,7 @@ pub(super) type Ask = Arc<Asked>;
 pub(super) struct Asked {
     operation: &'static Operation,
     pub node: Node,
-    pub api: Api,
+    pub api: Arc<Api>,
     pub params: Params,
     pub headers: HeaderMap,
     /// The clock that the client sent with this request.
@@ -375,11 +374,8 @@ impl Operation {
         implied.flatten().chain(&self.problems).copied().collect()
     }
 
-    pub async fn serve(&'static self, api: Api, request: Request) -> Response {
-        let instance = request.uri().path().to_owned();
-        let rooms = api.rooms.clone();
-        let run = async { self.held(self.run(api, request).await?, &rooms) };
-        let outcome = tokio::time::timeout(REQUEST_TIME_MAX, run).await;
+    pub async fn serve(&'static self, api: Arc<Api>, request: Request) -> Result<Response, Problem> {
+        let outcome = tokio::time::timeout(REQUEST_TIME_MAX, self.run(api.clone(), request)).await;
         let outcome = outcome.unwrap_or_else(|_| {
             let detail = format!(
                 "no answer within {} s. A write may have been applied: read before you repeat it",
@@ -387,10 +383,10 @@ impl Operation {
             );
             Err(Problem::new(Kind::TimedOut, detail))
         });
-        outcome.unwrap_or_else(|problem| problem.render(&instance))
+        self.held(outcome?, &api.rooms)
     }
 
-    async fn run(&'static self, api: Api, request: Request) -> Result<Response, Problem> {
+    async fn run(&'static self, api: Arc<Api>, request: Request) -> Result<Response, Problem> {
         let (parts, body) = request.into_parts();
         let clock = clock_of(&parts.headers)?;
         let params = Params::parse(parts.uri.query(), &self.all_parameters())?;
@@ -446,7 +442,7 @@ impl Operation {
 
 /// A JSON answer that moves the session's clock to `clock`.
 pub(super) fn answer(clock: &Token, body: &impl Serialize) -> Raw {
-    let mut response = Response::new(Body::from(json!(body).to_string()));
+    let mut response = Response::new(Body::from(serde_json::to_vec(body).unwrap_or_default()));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     Raw(with_clock(response, clock))
 }

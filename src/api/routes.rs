@@ -1,20 +1,17 @@
-//! Lists all operations, and builds the router from this list.
+//! Lists all operations, and finds the operation of a request.
 
 use std::sync::LazyLock;
 
-use axum::Router;
-use axum::extract::{Request, State};
-use axum::middleware::from_fn_with_state;
+use axum::http::{HeaderValue, Method, header};
 use axum::response::Response;
-use axum::routing::{MethodFilter, on};
 
 use super::operation::{Operation, Operations};
 use super::problem::{Kind, Problem};
-use super::serve::Api;
 use super::{
-    advisor, agents, audit, batch, capacity, cluster, conflicts, docs, gate, health, import, knowledge, locks, openapi,
+    advisor, agents, audit, batch, capacity, cluster, conflicts, docs, health, import, knowledge, locks, openapi,
     partitions, policies, replicas, schemas, tasks, vms, watch, workers,
 };
+use crate::ordered::OrderedSet;
 
 /// Every operation of the API.
 static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
@@ -51,27 +48,48 @@ pub(super) fn operations() -> impl Iterator<Item = &'static Operation> {
     OPERATIONS.iter()
 }
 
-pub(super) fn router(api: Api) -> Router {
-    let mut router = Router::new();
-    for operation in operations() {
-        let Ok(filter) = MethodFilter::try_from(operation.method.clone()) else { continue };
-        let handler = move |State(api): State<Api>, request: Request| operation.serve(api, request);
-        router = router.route(operation.path, on(filter, handler));
+/// The operations of each path.
+static ROUTER: LazyLock<matchit::Router<Vec<&'static Operation>>> = LazyLock::new(|| {
+    let mut router = matchit::Router::new();
+    for path in operations().map(|operation| operation.path).collect::<OrderedSet<_>>() {
+        let of_path = operations().filter(|operation| operation.path == path).collect();
+        router.insert(path, of_path).expect("the paths of the operations do not conflict");
     }
     router
-        .method_not_allowed_fallback(method_not_allowed)
-        .fallback(no_such_path)
-        .layer(from_fn_with_state(api.clone(), gate::gate))
-        .with_state(api)
-}
+});
 
-async fn method_not_allowed(request: Request) -> Response {
-    let method: String = request.method().as_str().chars().take(40).collect();
-    let detail = format!("this path does not support {method}: see the Allow header");
-    Problem::new(Kind::MethodNotAllowed, detail).render(request.uri().path())
-}
+/// The operations that share a path. Empty if the path is unknown.
+#[derive(Clone, Copy)]
+pub(super) struct Route(&'static [&'static Operation]);
 
-async fn no_such_path(request: Request) -> Response {
-    let detail = "this path does not exist: /openapi.json lists all paths";
-    Problem::new(Kind::NoSuchPath, detail).render(request.uri().path())
+impl Route {
+    pub fn of(path: &str) -> Self {
+        Self(ROUTER.at(path).map_or(&[], |found| found.value))
+    }
+
+    /// The label for the metrics. The set of labels is fixed, so clients cannot create an unlimited number of time
+    /// series.
+    pub fn label(self) -> &'static str {
+        self.0.first().map_or("unmatched", |operation| operation.path)
+    }
+
+    pub fn operation(self, method: &Method) -> Option<&'static Operation> {
+        let method = if method == Method::HEAD { &Method::GET } else { method };
+        self.0.iter().copied().find(|operation| operation.method == method)
+    }
+
+    /// The answer to a request that has no operation.
+    pub fn refuse(self, method: &Method, path: &str) -> Response {
+        if self.0.is_empty() {
+            return Problem::new(Kind::NoSuchPath, "this path does not exist: /openapi.json lists all paths")
+                .render(path);
+        }
+        let method: String = method.as_str().chars().take(40).collect();
+        let detail = format!("this path does not support {method}: see the Allow header");
+        let mut response = Problem::new(Kind::MethodNotAllowed, detail).render(path);
+        let allowed: Vec<&str> = self.0.iter().map(|operation| operation.method.as_str()).collect();
+        let allowed = HeaderValue::try_from(allowed.join(",").replace("GET", "GET,HEAD"));
+        response.headers_mut().extend(allowed.map(|allowed| (header::ALLOW, allowed)));
+        response
+    }
 }

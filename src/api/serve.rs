@@ -8,12 +8,11 @@ use tokio::sync::{oneshot, watch};
 
 use super::front;
 use super::room::RequestLimits;
-use super::routes::router;
 use crate::node::Node;
 use crate::telemetry::Metrics;
 
-/// The state that all requests share. It is cheap to clone.
-#[derive(Debug, Clone)]
+/// The state that all requests share.
+#[derive(Debug)]
 pub(super) struct Api {
     pub node: Node,
     pub metrics: Metrics,
@@ -52,12 +51,11 @@ pub(super) async fn serve_within(
 ) -> io::Result<()> {
     // If this future is dropped, `stop` is dropped with it, and the API stops, too.
     let (stop, stopping) = watch::channel(false);
-    let api = Api::new(node, listener.local_addr()?, rooms, stopping.clone());
+    let api = Api::new(node, listener.local_addr()?, rooms, stopping);
     let listener = listener.into_std()?;
     let (end, mut ended) = oneshot::channel();
     std::thread::Builder::new().name("api".to_owned()).spawn(move || {
-        let connections_max = api.rooms.connections;
-        let _ = end.send(front::run(listener, router(api), connections_max, stopping));
+        let _ = end.send(front::run(listener, api));
     })?;
     let lost = |_| Err(io::Error::other("the API's thread panicked: this is a bug"));
     tokio::select! {

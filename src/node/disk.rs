@@ -5,8 +5,10 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 
+use super::front_thread;
 use super::handle::{Inner, StorageTrouble};
 use crate::engine::disk::log::Append;
 use crate::engine::disk::persist::{DiskWrite, Flush};
@@ -14,7 +16,39 @@ use crate::engine::{Input, Ticket};
 use crate::store::{DataDir, Durability, Log, LogDir, Store, StoreError};
 
 /// A queue has at most one job, because the replica waits for its result.
-type Job<T> = (Ticket, Arc<T>);
+struct Job<T> {
+    ticket: Ticket,
+    write: Arc<T>,
+    /// The runtime of the [`front_thread`] that started the write.
+    front: Option<Handle>,
+}
+
+impl<T> Job<T> {
+    fn new(ticket: Ticket, write: Arc<T>) -> Self {
+        Self { ticket, write, front: front_thread::runtime() }
+    }
+
+    fn run(self, node: &Arc<Inner>, write: impl FnOnce(&Arc<T>) -> Result<(), StoreError>) {
+        let done = Done { node: node.clone(), ticket: self.ticket, result: write(&self.write) };
+        match self.front {
+            Some(front) => _ = front.spawn(async { drop(done) }),
+            None => drop(done),
+        }
+    }
+}
+
+/// Reports the result of a write when it is dropped. So the result also arrives if the runtime of its task has stopped.
+struct Done {
+    node: Arc<Inner>,
+    ticket: Ticket,
+    result: Result<(), StoreError>,
+}
+
+impl Drop for Done {
+    fn drop(&mut self) {
+        self.node.on_written(self.ticket, &self.result);
+    }
+}
 
 /// Passes writes to the threads.
 pub(super) struct Disk {
@@ -45,8 +79,8 @@ impl Disk {
     pub fn write(&self, ticket: Ticket, write: DiskWrite) {
         let Some(queues) = &*self.queues.lock() else { return };
         match write {
-            DiskWrite::Append(append) => drop(queues.appends.send((ticket, append))),
-            DiskWrite::Flush(flush) => drop(queues.flushes.send((ticket, flush))),
+            DiskWrite::Append(append) => drop(queues.appends.send(Job::new(ticket, append))),
+            DiskWrite::Flush(flush) => drop(queues.flushes.send(Job::new(ticket, flush))),
         }
     }
 
@@ -63,14 +97,14 @@ impl DiskThreads {
         let (mut store, mut log) = files.map(|(store, log)| ((store, log.dir().clone()), log)).unzip();
         let node = inner.clone();
         let log_thread = std::thread::spawn(move || {
-            for (ticket, append) in self.appends {
-                node.on_written(ticket, log.as_mut().map_or(Ok(()), |log| log.append(&append)));
+            for job in self.appends {
+                job.run(&node, |append| log.as_mut().map_or(Ok(()), |log| log.append(append)));
             }
         });
         let node = inner.clone();
         std::thread::spawn(move || {
-            for (ticket, flush) in self.flushes {
-                node.on_written(ticket, store.as_mut().map_or(Ok(()), |(store, log)| run_flush(store, log, &flush)));
+            for job in self.flushes {
+                job.run(&node, |flush| store.as_mut().map_or(Ok(()), |(store, log)| run_flush(store, log, flush)));
             }
             let _ = log_thread.join();
             // The directory stays locked until the log and the store are closed.
@@ -89,7 +123,7 @@ fn run_flush(store: &mut Store, log: &LogDir, flush: &Flush) -> Result<(), Store
 }
 
 impl Inner {
-    fn on_written(&self, ticket: Ticket, result: Result<(), StoreError>) {
+    fn on_written(&self, ticket: Ticket, result: &Result<(), StoreError>) {
         self.with_replica(|replica, now| match result {
             Ok(()) => {
                 replica.handle(Input::Persisted { ticket }, now);

@@ -40,6 +40,8 @@ impl fmt::Debug for Node {
 
 pub(super) struct Inner {
     pub id: ReplicaId,
+    /// The id as text. Every receipt contains it.
+    pub id_text: String,
     pub name: String,
     pub chaos: bool,
     pub replica: Shared,
@@ -105,6 +107,7 @@ impl Inner {
         let (low, _) = id.incarnation.0.split_first_chunk().unwrap_or((&[0; 4], &[]));
         Self {
             id,
+            id_text: id.to_string(),
             name: replica.config().name.clone(),
             chaos,
             replica: Shared::new(replica),

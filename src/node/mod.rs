@@ -21,6 +21,7 @@ mod disk;
 pub mod drafting;
 mod driver;
 pub mod figures;
+pub(crate) mod front_thread;
 pub mod handle;
 pub mod host;
 pub mod knowledge;

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
+use super::front_thread;
 use crate::engine::timing::Timing;
 use crate::engine::{Input, Replica};
 
@@ -66,12 +67,12 @@ impl Shared {
     #[track_caller]
     pub fn read(&self) -> Reading<'_> {
         let by = Holder::Code(Location::caller());
-        let replica = self.replica.read();
+        let replica = self.replica.try_read_for(LONG).unwrap_or_else(|| front_thread::block(|| self.replica.read()));
         Access { replica, _watch: Stopwatch { held: &self.held, by, writes: false, since: Instant::now() } }
     }
 
     pub fn write(&self, by: Holder) -> Writing<'_> {
-        let replica = self.replica.write();
+        let replica = self.replica.try_write_for(LONG).unwrap_or_else(|| front_thread::block(|| self.replica.write()));
         Access { replica, _watch: Stopwatch { held: &self.held, by, writes: true, since: Instant::now() } }
     }
 

@@ -177,7 +177,7 @@ impl Node {
             }
         }
         Ok(Receipt {
-            dot: written.map(|seq| format!("{replica}:{seq}")),
+            dot: written.map(|seq| format!("{}:{seq}", self.inner.id_text)),
             token,
             durability: durability.to_string(),
             version: None,

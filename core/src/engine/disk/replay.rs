@@ -61,6 +61,9 @@ impl Replay {
         let (Some(position), Some(next)) = (self.position, self.loaded.log.next) else {
             return Err(damaged("it belongs to another store, or the store is empty"));
         };
+        if contents.header.is_some_and(|header| header.store != position.store) {
+            return Err(damaged("it belongs to another store"));
+        }
         let log = &mut self.loaded.log;
         log.files.push((first, bytes.len()));
         let is_flushed = first < position.first;
