@@ -51,6 +51,11 @@ scale:
 crash rounds="20":
     FOLKMOOT_CRASH_ROUNDS={{rounds}} FOLKMOOT_KILL_ROUNDS={{rounds}} cargo test --locked --test it -- --nocapture crash durability damage log::
 
+# Test checkpoints in S3 against moto, an imitation of S3. Installs moto from PyPI.
+s3 venv="target/moto":
+    test -x {{venv}}/bin/moto_server || { python3 -m venv {{venv}} && {{venv}}/bin/pip install 'moto[s3]==5.2.7' flask flask-cors; }
+    MOTO_SERVER={{venv}}/bin/moto_server cargo test --locked --features s3 --test it -- --nocapture checkpoints::
+
 # Run scenarios with real processes in network namespaces. Needs root.
 lab *args:
     cargo build --release
@@ -82,7 +87,7 @@ doc:
     cargo test --locked --doc
 
 # Before a release: everything of `just check`, and the features that CI does not build.
-release-check: check
-    cargo clippy --locked --workspace --all-targets --features quic,folkmoot/mutants -- -D warnings
+release-check: check s3
+    cargo clippy --locked --workspace --all-targets --features quic,s3,folkmoot/mutants -- -D warnings
     cargo test --locked --features quic --test it
     cargo run --release --locked --features mutants -- sim mutants

@@ -361,14 +361,20 @@ impl AsyncRead for Socket {
             ready!(self.stream.poll_read_ready(cx))?;
             // The buffer must be zeroed first, so use only a small part of it for small requests.
             let wanted = if self.filled_buffer { buf.remaining() } else { buf.remaining().min(FIRST_READ_BYTES) };
-            match self.stream.try_read(buf.initialize_unfilled_to(wanted)) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
-                Ok(len @ 1..) => {
+            let mut len = 0;
+            let read = self.stream.try_io(Interest::READABLE, || {
+                len = self.stream.try_read(buf.initialize_unfilled_to(wanted))?;
+                // A short read has emptied the socket. If tokio knows that, it saves a system call.
+                if (1..wanted).contains(&len) { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
+            });
+            match read {
+                _ if len > 0 => {
                     buf.advance(len);
                     self.filled_buffer = len == wanted;
                     self.activity.on_read();
                 }
-                outcome => _ = outcome?,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
+                read => read?,
             }
             return Poll::Ready(Ok(()));
         }
@@ -467,14 +473,14 @@ mod tests {
             let mut answer = String::new();
             client.read_to_string(&mut answer).await.map(|_| answer)
         });
-        let mut socket = Socket { activity: Activity::new(&stream), stream };
+        let mut socket = Socket { filled_buffer: false, activity: Activity::new(&stream), stream };
         socket.read_u8().await.unwrap();
         socket.write_all(b"no").await.unwrap();
         linger(socket).await;
         assert_eq!(client.await.unwrap().unwrap(), "no");
         // The server does not wait for a silent client.
         let (_silent, stream) = pair().await;
-        let socket = Socket { activity: Activity::new(&stream), stream };
+        let socket = Socket { filled_buffer: false, activity: Activity::new(&stream), stream };
         tokio::time::timeout(LINGER_TIME_MAX / 2, linger(socket)).await.unwrap();
     }
 }

@@ -10,6 +10,7 @@ use serde_json::{Map, Value, json};
 
 use super::body::JSON;
 use super::condition::{self, quoted};
+use super::history::{self, AT, OF_THE_PAST};
 use super::operation::{Ask, CONSISTENCY, Operations, Outcome, Raw, answer};
 use super::problem::{Kind, OF_QUORUMS, Problem};
 use super::query::{AFTER, LIMIT, Parameter, Takes};
@@ -65,10 +66,10 @@ pub(super) fn operations(api: &mut Operations) {
             "Reads a document from this node. `stale` lists fields of the type `quorum` that may be out of date, \
              because this node reaches no quorum.",
         )
-        .takes(&[&READ_CONSISTENCY])
+        .takes(&[&READ_CONSISTENCY, &AT])
         .headers(&[IF_MATCH, IF_CHANGED])
         .gives::<Document>()
-        .problems_of(&[OF_QUORUMS])
+        .problems_of(&[OF_QUORUMS, OF_THE_PAST])
         .problems(&[Kind::NotFound, Kind::PreconditionFailed]);
     api.on("PUT /v1/docs/{collection}/{*id}", "putDocument", put)
         .says(
@@ -97,11 +98,15 @@ pub(super) fn operations(api: &mut Operations) {
         .problems(&[Kind::NotFound, Kind::Frozen]);
     api.on("GET /v1/docs/{collection}", "listDocuments", list)
         .says("Lists the documents of a collection, in the order of their ids.")
-        .takes(&[&PREFIX, &LIMIT, &AFTER])
+        .takes(&[&PREFIX, &LIMIT, &AFTER, &AT])
+        .problems(OF_THE_PAST)
         .gives::<Listing>();
 }
 
 async fn read(ask: Ask) -> Outcome {
+    if let Some(at) = history::moment(&ask, &AT)? {
+        return Box::pin(history::read(&ask, &at)).await;
+    }
     let address = ask.address()?;
     let if_match = condition::of(&ask.headers, &header::IF_MATCH)?;
     let if_none_match = condition::of(&ask.headers, &header::IF_NONE_MATCH)?;
@@ -197,6 +202,9 @@ async fn decide(ask: &Ask, write: &DocumentWrite, token: Option<u64>) -> Outcome
 async fn list(ask: Ask) -> Outcome {
     check_collection(ask.name())?;
     let (prefix, after) = (ask.params.text(&PREFIX).unwrap_or(""), ask.params.after());
+    if let Some(at) = history::moment(&ask, &AT)? {
+        return history::list(&ask, prefix, &at).await;
+    }
     let limit = ask.params.limit();
     let share = ask.api.rooms.answers.take_page(PAGE_BYTES_MAX);
     let (items, next) = ask.node.list_within(ask.name(), prefix, after, limit, share.len);

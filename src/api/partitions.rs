@@ -1,11 +1,12 @@
 //! `/v1/partitions`: what happened while members could not reach each other.
 
-use super::conflicts::JUDGED_WAIT;
+use super::conflicts::{JUDGED_WAIT, by};
 use super::operation::{Ask, Operations, Outcome};
-use super::problem::{Kind, Problem};
+use super::problem::{Kind, OF_WRITES, Problem};
 use super::query::{LIMIT, Parameter};
-use crate::contract::Partitions;
+use crate::contract::{Page, PartitionResolution, Partitions, ResolvedClash};
 use crate::domain::partitions::Partition;
+use crate::node::PartitionError;
 
 static BEFORE: Parameter = Parameter::text("before", 64, "Continue before this id: the `next` of the previous page.");
 
@@ -23,6 +24,12 @@ pub(super) fn operations(api: &mut Operations) {
              Nodes with the same state give the same report.",
         )
         .problems(&[Kind::NotFound]);
+    api.on("POST /v1/partitions/{id}/resolve", "resolvePartition", resolve)
+        .says(
+            "Resolves the values that the sides of a partition wrote against each other, by one rule. Writes made \
+             after the partition stay. Each request handles one page: repeat it with `after` until `next` is null.",
+        )
+        .problems_of(&[OF_WRITES, &[Kind::NotFound, Kind::NotSettled, Kind::NoHistory]]);
 }
 
 async fn list(ask: Ask) -> Outcome<Partitions> {
@@ -32,6 +39,25 @@ async fn list(ask: Ask) -> Outcome<Partitions> {
 async fn read(ask: Ask) -> Outcome<Partition> {
     let (node, id) = (&ask.node, ask.name());
     node.judged(JUDGED_WAIT).await;
-    let none = || format!("there is no finished partition `{id}`: `folkmoot partition ls` lists them");
-    node.partitions().get(id).ok_or_else(|| Problem::new(Kind::NotFound, none()))
+    node.partitions().get(id).ok_or_else(|| PartitionError::NotFound(id.to_owned()).into())
+}
+
+async fn resolve(ask: Ask, body: PartitionResolution) -> Outcome<Page<ResolvedClash>> {
+    by(body.by.as_deref())?;
+    ask.wait_for_others().await?;
+    ask.node.judged(JUDGED_WAIT).await;
+    Ok(ask.node.resolve_partition(ask.name(), &body).await?)
+}
+
+impl From<PartitionError> for Problem {
+    fn from(error: PartitionError) -> Self {
+        let kind = match error {
+            PartitionError::Archive(_) | PartitionError::Incomplete => Kind::NoHistory,
+            PartitionError::Write(error) => return error.into(),
+            PartitionError::NotFound(_) => Kind::NotFound,
+            PartitionError::NoSuchSide(_) => Kind::BadJson,
+            PartitionError::OneSide | PartitionError::NoMajority => Kind::NotSettled,
+        };
+        Problem::new(kind, error.to_string())
+    }
 }

@@ -8,8 +8,8 @@ use axum::response::Response;
 use super::operation::{Operation, Operations};
 use super::problem::{Kind, Problem};
 use super::{
-    advisor, agents, audit, batch, capacity, cluster, conflicts, docs, health, import, knowledge, locks, openapi,
-    partitions, policies, replicas, schemas, tasks, vms, watch, workers,
+    advisor, agents, audit, batch, capacity, checkpoints, cluster, conflicts, docs, health, history, import, knowledge,
+    locks, openapi, partitions, policies, replicas, schemas, tasks, vms, watch, workers,
 };
 use crate::ordered::OrderedSet;
 
@@ -20,6 +20,7 @@ static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
         docs::operations,
         batch::operations,
         import::operations,
+        history::operations,
         watch::operations,
         schemas::operations,
         conflicts::operations,
@@ -33,6 +34,7 @@ static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
         partitions::operations,
         replicas::operations,
         capacity::operations,
+        checkpoints::operations,
     ] {
         add(&mut api);
     }

@@ -16,14 +16,17 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::sync::watch::Receiver;
 
+use super::history::{OF_THE_PAST, TIME_BYTES_MAX, moment};
 use super::operation::{Ask, Operations, Outcome, Raw};
 use super::problem::{Kind, Problem, RESYNC};
 use super::query::Parameter;
 use super::room::{AnswerRoom, Share};
 use super::{openapi, wire};
-use crate::contract::{DocumentDeleted, DocumentPut, Event};
+use crate::contract::{DocumentDeleted, DocumentPut, Event, Time};
+use crate::document::Address;
 use crate::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
-use crate::node::{Change, Node, Position, WatchError, WatchEvent};
+use crate::node::past::PastChange;
+use crate::node::{Change, Moment, Node, Position, Shown, WatchError, WatchEvent};
 
 static PREFIX: Parameter = Parameter::text(
     "prefix",
@@ -34,6 +37,12 @@ static SINCE: Parameter = Parameter::text(
     "since",
     512,
     "Continue after this event: the id of the last event that you processed. `Last-Event-ID` has priority.",
+);
+static FROM: Parameter = Parameter::text(
+    "from",
+    TIME_BYTES_MAX,
+    "Before `ready`, send `replay` and then the past changes from this time on. Write it like `at` of a read. `since` \
+     has priority.",
 );
 static CONFLICTS: Parameter =
     Parameter::flag("conflicts", "Also report when conflicts begin and end, as `conflict` and `conflict-ended`.");
@@ -51,13 +60,13 @@ pub(super) fn operations(api: &mut Operations) {
              becomes visible on this node. A client that is too slow gets `gap` and must resync: open a new watch \
              without `since`, then list the collections, then apply the changes from the watch.",
         )
-        .takes(&[&PREFIX, &SINCE, &CONFLICTS])
+        .takes(&[&PREFIX, &SINCE, &FROM, &CONFLICTS])
         .headers(&[(
             "Last-Event-ID",
             "The id of the last event that was processed. Browsers send it when they reconnect.",
         )])
         .gives_as("text/event-stream", openapi::of::<Event>())
-        .problems(&[Kind::PositionExpired]);
+        .problems_of(&[OF_THE_PAST, &[Kind::PositionExpired]]);
 }
 
 async fn watch(ask: Ask) -> Outcome {
@@ -66,13 +75,16 @@ async fn watch(ask: Ask) -> Outcome {
     let subject = Subject { node, prefix, conflicts: ask.params.flag(&CONFLICTS) };
     ask.turn.enter(&ask.api.rooms.watches).await?;
     let (start, told) = subject.follow(since)?;
-    let events = events(subject, start, told, ask.api.rooms.events.clone(), ask.api.stopping.clone());
+    let live = events(subject, start, told, ask.api.rooms.events.clone(), ask.api.stopping.clone()).boxed();
+    let mut events = match moment(&ask, &FROM)?.filter(|_| since.is_none()) {
+        Some(from) => after_replay(&ask, &from, live).await?,
+        None => live,
+    };
     let place = ask.turn.take();
     // This task reads the changes. The connection thread only forwards the finished events.
     let (sender, mut receiver) = mpsc::channel(1);
     tokio::spawn(async move {
         let _place = place;
-        let mut events = std::pin::pin!(events);
         loop {
             let event = tokio::select! {
                 () = sender.closed() => return,
@@ -89,6 +101,31 @@ async fn watch(ask: Ask) -> Outcome {
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
     response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     Ok(Raw(response))
+}
+
+/// Puts the past changes before the `live` events. The live watch began first, so no change falls between the two.
+async fn after_replay(ask: &Ask, from: &Moment, live: BoxStream<'static, Bytes>) -> Outcome<BoxStream<'static, Bytes>> {
+    let (changes, coverage) = ask.node.replay(ask.params.text(&PREFIX).unwrap_or(""), from).await?;
+    let (room, stopping) = (ask.api.rooms.events.clone(), ask.api.stopping.clone());
+    let events = async_stream::stream! {
+        yield Bytes::from(named("replay", None, &coverage));
+        for await change in changes {
+            let event = match change {
+                Ok(PastChange { at, address, document }) => event(&address, document, None, Some(at)),
+                Err(error) => {
+                    yield Bytes::from(named("gap", None, &json!({ "detail": error.to_string() })));
+                    return;
+                }
+            };
+            // Without memory for a large event, the stream ends. The client resumes from the time of its last event.
+            let Some(share) = room.take(event.len()).filter(|_| !*stopping.borrow()) else { return };
+            yield Bytes::from_owner(Unsent { event, _share: share });
+        }
+        for await event in live {
+            yield event;
+        }
+    };
+    Ok(events.boxed())
 }
 
 fn since(ask: &Ask) -> Result<Option<Position>, Problem> {
@@ -135,7 +172,9 @@ fn events(
                 // There was no change for this client up to `newest`. Send that position, so that the client can still
                 // resume after its old position has expired.
                 Err(_) => (newest, format!(": keep-alive\nid: {newest}\n\n")),
-                Ok(Some(WatchEvent::Change(change))) => (change.position, event(change)),
+                Ok(Some(WatchEvent::Change(Change { position, address, document }))) => {
+                    (position, event(&address, document, Some(position), None))
+                }
                 Ok(Some(WatchEvent::Conflict { position, note, ended })) => {
                     (position, named(if ended { "conflict-ended" } else { "conflict" }, Some(position), &note))
                 }
@@ -170,17 +209,12 @@ impl AsRef<[u8]> for Unsent {
     }
 }
 
-fn event(Change { position, address, document }: Change) -> String {
-    let (collection, at) = (address.collection().to_owned(), position.to_string());
-    match document {
-        Some(shown) => {
-            let document = wire::document(address.id(), shown);
-            named("put", Some(position), &DocumentPut { collection, document, position: at })
-        }
-        None => {
-            let deleted = DocumentDeleted { collection, id: address.id().to_owned(), position: at };
-            named("delete", Some(position), &deleted)
-        }
+/// A live change has a position, and a replayed change has a time.
+fn event(address: &Address, document: Option<Shown>, id: Option<Position>, at: Option<Time>) -> String {
+    let (collection, position) = (address.collection().to_owned(), id.map(|id| id.to_string()).unwrap_or_default());
+    match document.map(|shown| wire::document(address.id(), shown)) {
+        Some(document) => named("put", id, &DocumentPut { collection, document, at, position }),
+        None => named("delete", id, &DocumentDeleted { collection, id: address.id().to_owned(), at, position }),
     }
 }
 

@@ -55,6 +55,8 @@ pub fn config(ConfigCommand::Show(args): ConfigCommand, output: Output) -> Resul
 fn plain(key: &str, value: &Value) -> String {
     match value {
         Value::Null if key == "mdns" => String::from("auto"),
+        Value::Null if key == "checkpoint_every" => String::from("off"),
+        Value::Null if key == "checkpoint_to" => String::from("<data_dir>/checkpoints"),
         Value::Null => String::from("none"),
         Value::String(text) => text.clone(),
         Value::Array(items) if items.is_empty() => String::from("none"),

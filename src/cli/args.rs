@@ -6,8 +6,8 @@ use clap::{Parser, Subcommand};
 
 use crate::cli::ask::Ask;
 use crate::cli::{
-    about, advisor, agent, audit, capacity, conflicts, knowledge, lock, overview, partition, policy, read, replica,
-    run as node, status, task, transfer, vm, watch, worker, write,
+    about, advisor, agent, audit, capacity, checkpoint, conflicts, history, knowledge, lock, overview, partition,
+    policy, read, replica, run as node, status, task, transfer, vm, watch, worker, write,
 };
 use crate::lab::{bench, chaos, cluster, demo, replay, sim};
 use crate::terminal::api::ApiArg;
@@ -87,6 +87,9 @@ Examples:
     /// Remove elements from a set.
     Rm(write::ElementsArgs),
     Watch(watch::WatchArgs),
+    History(history::HistoryArgs),
+    Diff(history::DiffArgs),
+    Restore(history::RestoreArgs),
     Conflicts(Ask<conflicts::ConflictsCommand>),
     Policy(Ask<policy::PolicyCommand>),
     Audit(Ask<audit::AuditCommand>),
@@ -105,6 +108,7 @@ Examples:
     Peers(Ask<status::PeersCommand>),
     Replica(Ask<replica::ReplicaCommand>),
     Leave(status::LeaveArgs),
+    Checkpoint(Ask<checkpoint::CheckpointCommand>),
     Export(transfer::ExportArgs),
     Import(transfer::ImportArgs),
     Sim(sim::SimArgs),
@@ -161,6 +165,9 @@ async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
         Command::Add(args) => write::add(args, output).await,
         Command::Rm(args) => write::rm(args, output).await,
         Command::Watch(args) => watch::watch(args, output).await,
+        Command::History(args) => history::history(args, output).await,
+        Command::Diff(args) => history::diff(args, output).await,
+        Command::Restore(args) => history::restore(args, output).await,
         Command::Conflicts(args) => conflicts::conflicts(args, output).await,
         Command::Policy(args) => policy::policy(args, output).await,
         Command::Audit(args) => audit::audit(args, output).await,
@@ -178,6 +185,7 @@ async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
         Command::Replica(args) => replica::replica(args, output).await,
         Command::Peers(args) => status::peers(args, output).await,
         Command::Leave(args) => status::leave(args, output).await,
+        Command::Checkpoint(args) => checkpoint::checkpoint(args, output).await,
         Command::Export(args) => transfer::export(args, output).await,
         Command::Import(args) => transfer::import(args, output).await,
         Command::Chaos(args) => chaos::chaos(args, output).await,

@@ -101,6 +101,8 @@ pub enum AuditCommand {
     Patterns(Period),
     /// List the changes for which the audit also describes the state before the change
     ///
+    /// Pass the time in the column `restore at` to `folkmoot restore DOCUMENT --at`.
+    ///
     /// The column `clock` shows how precisely the earlier state is known. `exact` means that the record has the clock
     /// of that state. `time only` means that only the time of the record is known.
     RollbackPoints {
@@ -169,10 +171,10 @@ pub async fn audit(Ask { api, command }: Ask<AuditCommand>, output: Output) -> R
             show_patterns(&api.client()?.audit().patterns(&period.query()).await?, output)
         }
         AuditCommand::RollbackPoints { limit } => {
-            let mut table = Table::new(["index", "at", "before", "document", "by", "clock"]);
+            let mut table = Table::new(["index", "restore at", "before", "document", "by", "clock"]);
             for point in api.client()?.audit().rollback_points(limit.clamp(1, PAGE)).await?.items {
-                let Summary { index, at_ms, before, document, actor, exact } = &point;
-                let (index, at, document) = (index.to_string(), at_ms.to_string(), document.as_deref());
+                let Summary { index, before, document, actor, exact, .. } = &point.summary;
+                let (index, at, document) = (index.to_string(), point.restore_at.to_string(), document.as_deref());
                 let clock = if *exact { "exact" } else { "time only" };
                 let cells = [&index, &at, before.as_str(), document.unwrap_or_default(), actor, clock];
                 output.row(&mut table, &point, cells)?;

@@ -12,9 +12,12 @@ use tokio::sync::watch;
 
 use crate::api;
 use crate::cli::config::Config;
-use crate::cli::settings::keys;
+use crate::cli::settings::{age_ms, keys, size_bytes};
 use crate::clock::NodeId;
+use crate::contract::KeepCheckpoints;
+use crate::history::archive::Retention;
 use crate::net::{is_open, parse_swarm_key};
+use crate::node::checkpoints::Schedule;
 use crate::node::{Builder, Node, NodeSettings, Ready, RunError};
 use crate::ordered::OrderedSet;
 
@@ -30,9 +33,10 @@ pub struct Orders {
 }
 
 /// Runs a node until it gets a stop command, leaves its cluster, or is refused as a member. Calls `ready` when the API
-/// accepts requests.
+/// accepts requests. `restore` has the files of a checkpoint, if the node starts from one.
 pub async fn run(
     Config { settings, given }: Config,
+    restore: Option<Vec<Vec<u8>>>,
     ready: impl FnOnce(&Ready) + Send,
     mut orders: watch::Receiver<Orders>,
 ) -> Result<(), RunError> {
@@ -53,7 +57,7 @@ pub async fn run(
         ))
     })?;
     let address = listener.local_addr().map_err(|error| RunError::Failed(error.to_string()))?;
-    let node = builder(&settings)?.start().await?;
+    let node = restore.into_iter().fold(builder(&settings)?, Builder::restore).start().await?;
     let api = format!("http://{address}");
     node.announce(&api);
     if let Some(error) = node.admission(REFUSAL_WAIT).await {
@@ -142,11 +146,21 @@ fn builder(settings: &NodeSettings) -> Result<Builder, RunError> {
         .name(&settings.name)
         .data_dir(&settings.data_dir)
         .store(settings.store.parse().map_err(|error: String| wrong(&error))?)
+        .history(history_retention(settings).map_err(RunError::Settings)?)
         .chaos(settings.chaos)
         .host_report(settings.host_report)
         .insecure(settings.insecure)
         .mdns(settings.mdns.unwrap_or_else(|| settings.listen.iter().any(|address| is_open(address))))
         .region(&settings.region)
+        .checkpoints(Schedule {
+            destination: settings.checkpoint_to.clone(),
+            every: settings.checkpoint_every.map(|every| Duration::from_millis(every.0)),
+            keep: KeepCheckpoints {
+                last: settings.keep_last,
+                hourly: settings.keep_hourly,
+                daily: settings.keep_daily,
+            },
+        })
         .max_clock_skew_ms(settings.max_clock_skew_ms)
         .replace_voters_after(Duration::from_secs(settings.replace_voters_after_s));
     builder = settings.listen.iter().fold(builder, Builder::listen);
@@ -158,6 +172,13 @@ fn builder(settings: &NodeSettings) -> Result<Builder, RunError> {
         builder = builder.allow(nodes);
     }
     Ok(builder)
+}
+
+fn history_retention(settings: &NodeSettings) -> Result<Option<Retention>, String> {
+    let (age_ms, bytes) = (age_ms(&settings.history_age)?, size_bytes(&settings.history_size)?);
+    // Old history is deleted only up to a base. So a short history needs frequent bases.
+    let base_ms = (age_ms / 4).clamp(1_000, Retention::default().base_ms);
+    Ok(settings.history.then_some(Retention { age_ms, bytes, base_ms }))
 }
 
 fn swarm_key(settings: &NodeSettings) -> Result<Option<[u8; 32]>, RunError> {

@@ -2,15 +2,16 @@
 
 use clap::{Command, Subcommand};
 
-const GROUPS: [(&str, &[&str]); 7] = [
+const GROUPS: [(&str, &[&str]); 8] = [
     ("Run a node", &["run", "leave", "config"]),
     (
         "Read and write documents",
         &["get", "ls", "put", "patch", "del", "incr", "add", "rm", "watch", "export", "import"],
     ),
+    ("Look back and undo", &["history", "diff", "restore"]),
     ("Coordinate hosts and agents", &["lock", "vm", "task", "queue", "worker", "capacity", "agent", "knowledge"]),
     ("Resolve conflicts", &["conflicts", "policy", "advisor"]),
-    ("Inspect and repair the cluster", &["status", "peers", "voters", "partition", "replica", "audit"]),
+    ("Inspect and repair the cluster", &["status", "peers", "voters", "partition", "replica", "audit", "checkpoint"]),
     ("Try, test and measure", &["demo", "cluster", "sim", "chaos", "replay", "bench"]),
     ("Set up this command", &["completions", "version"]),
 ];

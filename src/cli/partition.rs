@@ -1,15 +1,18 @@
-//! `partition`: reports on network partitions that are over.
+//! `partition`: reports on network partitions that are over, and resolves their conflicts.
 
 use clap::Subcommand;
 use jiff::Timestamp;
+use serde_json::Value;
 
-use crate::cli::ask::Ask;
-use crate::contract::PartitionSummary;
+use crate::cli::ask::{Ask, each};
+use crate::cli::conflicts::actor_name;
+use crate::client::Client;
+use crate::contract::{ClashOutcome, PartitionResolution, PartitionSummary, ResolvedClash};
 use crate::domain::partitions::{Dispute, Partition};
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Block, Output, many, word};
 
-/// Show what happened during a network partition, after it is over.
+/// Show what happened during a network partition, and resolve its conflicts.
 ///
 /// Each node writes a report a few seconds after it reaches the others again. Every node combines the same reports, so
 /// all nodes print the same result.
@@ -19,7 +22,8 @@ Examples:
   folkmoot partition ls
   folkmoot partition report            the newest
   folkmoot partition report ID
-  folkmoot --json partition report")]
+  folkmoot --json partition report
+  folkmoot partition resolve ID --keep majority --dry-run")]
 pub enum PartitionCommand {
     /// List the finished partitions, the newest first
     Ls,
@@ -27,6 +31,20 @@ pub enum PartitionCommand {
     Report {
         /// The partition [default: the newest]
         id: Option<String>,
+    },
+    /// Resolve everything that the sides wrote against each other, by one rule
+    Resolve {
+        /// The partition
+        id: String,
+        /// The values to keep. SIDE is the number of a side in the report, or the name of one of its nodes
+        #[arg(long, value_name = "majority|newest|SIDE")]
+        keep: String,
+        /// Show what would change, and write nothing
+        #[arg(long)]
+        dry_run: bool,
+        /// The name to record with the decisions [default: $USER]
+        #[arg(long, value_name = "NAME")]
+        by: Option<String>,
     },
 }
 
@@ -36,6 +54,10 @@ pub async fn partition(Ask { api, command }: Ask<PartitionCommand>, output: Outp
     let id = match command {
         PartitionCommand::Ls => {
             return output.list(async |before| partitions.list(before, None).await, |_| false, line).await;
+        }
+        PartitionCommand::Resolve { id, keep, dry_run, by } => {
+            let request = PartitionResolution { keep, dry_run, after: None, by: Some(actor_name(by)) };
+            return resolve(&client, &id, &request, output).await;
         }
         PartitionCommand::Report { id: Some(id) } => Some(id),
         PartitionCommand::Report { id: None } => {
@@ -49,6 +71,35 @@ pub async fn partition(Ask { api, command }: Ask<PartitionCommand>, output: Outp
         return if output.json { output.compact(&()) } else { Ok(()) };
     };
     output.answer(partitions.get(&id).await?, told)
+}
+
+async fn resolve(client: &Client, id: &str, request: &PartitionResolution, output: Output) -> Result<(), Error> {
+    let page = async |after| client.partitions().resolve(id, &PartitionResolution { after, ..request.clone() }).await;
+    let mut counts = [0_u64; 4];
+    let show = |clash: ResolvedClash| {
+        counts[clash.outcome as usize] += 1;
+        output.answer(clash, clash_line)
+    };
+    each(page, show).await?;
+    let [resolved, unchanged, later, refused] = counts;
+    let verb = if request.dry_run { "would resolve" } else { "resolved" };
+    output.say(format!("{verb} {resolved}; {unchanged} unchanged, {later} written again, {refused} refused"));
+    if refused > 0 && !request.dry_run {
+        return Err(Error::Failed(format!("could not resolve {}: see the causes above", many(refused, "conflict"))));
+    }
+    Ok(())
+}
+
+fn clash_line(clash: &ResolvedClash) -> String {
+    let text = |value: &Option<Value>| value.as_ref().map_or_else(|| "(deleted)".to_owned(), Value::to_string);
+    let (before, after) = (text(&clash.before), text(&clash.after));
+    let result = match clash.outcome {
+        ClashOutcome::Resolved => format!("{before} -> {after} (side {})", clash.side.unwrap_or_default()),
+        ClashOutcome::Unchanged => format!("is already {before}"),
+        ClashOutcome::WrittenSince => format!("stays {before}: written again after the partition"),
+        ClashOutcome::Refused => format!("refused: {}", clash.cause.as_deref().unwrap_or_default()),
+    };
+    [&clash.document, clash.field.as_deref().unwrap_or("(document)"), &result].map(word).join("\t")
 }
 
 fn line(partition: &PartitionSummary) -> String {

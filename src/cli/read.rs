@@ -3,7 +3,8 @@
 use clap::Args;
 use serde_json::json;
 
-use crate::cli::input;
+use crate::cli::history::Warnings;
+use crate::cli::{input, time};
 use crate::client::Terms;
 use crate::client::view::ClusterView;
 use crate::contract::{Document, Sibling};
@@ -21,6 +22,7 @@ use crate::terminal::output::{Output, many};
 #[command(after_long_help = "\
 Examples:
   folkmoot get vms/vm-1
+  folkmoot get vms/vm-1 --at 14:03
   folkmoot get vms/vm-1 --json | jq .siblings
   folkmoot get tasks/t-9 --clock \"$CLOCK\"      at least as new as an earlier answer")]
 pub struct GetArgs {
@@ -34,6 +36,10 @@ pub struct GetArgs {
     /// The Folkmoot-Clock of an earlier answer. The node waits up to 2 s to catch up with this clock
     #[arg(long, value_name = "CLOCK")]
     clock: Option<String>,
+    /// Read the state at this time: 14:03, yesterday, -2h, an ISO time, a checkpoint id, a dot or a clock token
+    #[arg(long, value_name = "TIME", value_parser = time::parse, allow_hyphen_values = true)]
+    #[arg(conflicts_with_all = ["consistency", "clock"])]
+    at: Option<String>,
     #[command(flatten)]
     api: ApiArg,
 }
@@ -49,7 +55,14 @@ pub fn line(name: &str, document: &Document) -> String {
 
 pub async fn get(args: GetArgs, output: Output) -> Result<(), Error> {
     let terms = Terms { clock: args.clock, if_match: None };
-    let document = args.api.client()?.documents().get(&args.address, args.consistency, &terms).await?;
+    let client = args.api.client()?;
+    let document = match &args.at {
+        Some(at) => client.history().get(&args.address, at).await?,
+        None => client.documents().get(&args.address, args.consistency, &terms).await?,
+    };
+    if let Some(coverage) = &document.coverage {
+        Warnings::new(output).say(coverage);
+    }
     if output.json {
         return output.compact(&document);
     }
@@ -84,6 +97,7 @@ fn disagreeing(siblings: &[Sibling]) -> Option<Vec<String>> {
 Examples:
   folkmoot ls                                    lists the collections
   folkmoot ls vms
+  folkmoot ls vms --at yesterday
   folkmoot ls tasks --prefix run-7/ --limit 20
   folkmoot ls workers --json | jq -r .id
 
@@ -102,6 +116,9 @@ pub struct LsArgs {
     /// Start after this id
     #[arg(long, value_name = "ID", requires = "collection")]
     after: Option<String>,
+    /// List the state at this time: 14:03, yesterday, -2h, an ISO time, a checkpoint id, a dot or a clock token
+    #[arg(long, value_name = "TIME", value_parser = time::parse, allow_hyphen_values = true, requires = "collection")]
+    at: Option<String>,
     #[command(flatten)]
     api: ApiArg,
 }
@@ -115,10 +132,14 @@ pub async fn ls(args: LsArgs, output: Output) -> Result<(), Error> {
             output.either(&json, || format!("{name}\t{}", many(*count, "document")))
         });
     };
-    let mut pages = client.documents().list(&collection, args.prefix).after(args.after);
+    let mut pages = client.documents().list(&collection, args.prefix).after(args.after).at(args.at);
+    let mut warnings = Warnings::new(output);
     let mut left = args.limit.unwrap_or(u64::MAX);
     while left > 0 {
         let Some(documents) = pages.next(&client, left).await? else { break };
+        if let Some(coverage) = pages.coverage() {
+            warnings.say(coverage);
+        }
         for document in documents {
             left = left.saturating_sub(1);
             match output.json {

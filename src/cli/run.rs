@@ -8,6 +8,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
+use crate::cli::checkpoint::read_chain;
 use crate::cli::config;
 use crate::cli::daemon::{self, Orders};
 use crate::cli::settings::{Given, Layer, keys};
@@ -46,6 +47,10 @@ To accept peers from other hosts, a node needs --psk, --allow, or --insecure.";
 #[derive(Debug, Clone, Default, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub struct RunArgs {
+    /// Create a new cluster from a checkpoint, after all hosts were lost. Name a file, a directory or an s3:// URL. Use
+    /// this once, on one host, with a new data directory and without --join
+    #[arg(long, value_name = "FILE|DIR|URL")]
+    pub restore: Option<String>,
     #[command(flatten)]
     pub settings: SettingArgs,
     /// Stop when stdin is closed. With this option, the process also ends if its parent crashes.
@@ -91,6 +96,15 @@ pub struct SettingArgs {
     /// The store: sled, redb, or memory (all data is lost when the node stops) [default: sled]
     #[arg(long, value_name = "sled|redb|memory")]
     store: Option<String>,
+    /// Keep the history of documents on this node. With `off`, the node asks a member that keeps it [default: on]
+    #[arg(long, value_name = "on|off")]
+    history: Option<String>,
+    /// Delete history that is older than this [default: 7d]
+    #[arg(long, value_name = "AGE")]
+    history_age: Option<String>,
+    /// Delete the oldest history if it needs more space than this [default: 2GiB]
+    #[arg(long, value_name = "SIZE")]
+    history_size: Option<String>,
     /// The name of this host's region. It matters in a cluster of more than 32 members. A member that gets a change
     /// from another region forwards it within its own region [default: none]
     #[arg(long, value_name = "NAME")]
@@ -109,6 +123,22 @@ pub struct SettingArgs {
     /// Replace a voter with another member if the voter is unreachable for this many seconds [default: 120]
     #[arg(long, value_name = "SECONDS")]
     replace_voters_after_s: Option<String>,
+    /// Write checkpoints to this directory, or to s3://BUCKET/PREFIX. Choose a place that survives the loss of this
+    /// host [default: `checkpoints` in the data directory]
+    #[arg(long, value_name = "DIR|URL")]
+    checkpoint_to: Option<String>,
+    /// The time between two checkpoints [default: 5m]
+    #[arg(long, value_name = "TIME|off")]
+    checkpoint_every: Option<String>,
+    /// Keep the N newest checkpoints [default: 12]
+    #[arg(long, value_name = "N")]
+    keep_last: Option<String>,
+    /// Also keep the newest checkpoint of each of N hours [default: 24]
+    #[arg(long, value_name = "N")]
+    keep_hourly: Option<String>,
+    /// Also keep the newest checkpoint of each of N days [default: 7]
+    #[arg(long, value_name = "N")]
+    keep_daily: Option<String>,
     /// The log filter, as in info,folkmoot=debug [default: info]
     #[arg(long, value_name = "FILTER")]
     log: Option<String>,
@@ -144,6 +174,10 @@ impl SettingArgs {
 pub async fn run(args: RunArgs, output: Output) -> Result<(), Error> {
     let config = args.settings.load()?;
     let filter = start_log(&config.settings.log)?;
+    let restore = match &args.restore {
+        Some(location) => Some(read_chain(location, output).await?),
+        None => None,
+    };
     // Create the receiver before a thread reads stdin, because stdin may close at once. A receiver that is created
     // later would miss the stop command.
     let (orders, told) = watch::channel(Orders::default());
@@ -157,7 +191,7 @@ pub async fn run(args: RunArgs, output: Output) -> Result<(), Error> {
         });
     }
     tokio::spawn(handle_signals(Signals::listen()?, args.settings, filter, orders));
-    let ended = daemon::run(config, move |ready| announce(ready, output), told).await;
+    let ended = daemon::run(config, restore, move |ready| announce(ready, output), told).await;
     log::flush();
     Ok(ended?)
 }

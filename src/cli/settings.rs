@@ -9,13 +9,15 @@ use libp2p::Multiaddr;
 use tracing_subscriber::filter::Targets;
 
 use crate::clock::NodeId;
+use crate::node::past::duration_ms;
 use crate::node::settings::NodeSettings;
 use crate::ordered::OrderedMap;
+use crate::sim::duration::Millis;
 use crate::store::StoreKind;
 use crate::terminal::exit::Error;
 
 /// The keys and their defaults. `config show` prints them in this order. The first two defaults depend on the host.
-pub const DEFAULTS: [(&str, Option<&str>); 16] = [
+pub const DEFAULTS: [(&str, Option<&str>); 24] = [
     ("data_dir", None),
     ("name", None),
     ("host_report", Some("on")),
@@ -26,11 +28,19 @@ pub const DEFAULTS: [(&str, Option<&str>); 16] = [
     ("psk", None),
     ("allow", None),
     ("store", Some("sled")),
+    ("history", Some("on")),
+    ("history_age", Some("7d")),
+    ("history_size", Some("2GiB")),
     ("region", Some("")),
     ("chaos", Some("off")),
     ("insecure", Some("off")),
     ("max_clock_skew_ms", Some("500")),
     ("replace_voters_after_s", Some("120")),
+    ("checkpoint_to", None),
+    ("checkpoint_every", Some("5m")),
+    ("keep_last", Some("12")),
+    ("keep_hourly", Some("24")),
+    ("keep_daily", Some("7")),
     ("log", Some("info")),
 ];
 
@@ -62,11 +72,19 @@ pub fn read(given: &Layer) -> Result<NodeSettings, Error> {
         psk: list(given, "psk", path)?.pop(),
         allow: list(given, "allow", node_id)?,
         store: one(given, "store", store)?,
+        history: one(given, "history", on_off)?,
+        history_age: one(given, "history_age", |text| age_ms(text).map(|_| text.to_owned()))?,
+        history_size: one(given, "history_size", |text| size_bytes(text).map(|_| text.to_owned()))?,
         region: one(given, "region", region)?,
         chaos: one(given, "chaos", on_off)?,
         insecure: one(given, "insecure", on_off)?,
         max_clock_skew_ms: one(given, "max_clock_skew_ms", skew)?,
         replace_voters_after_s: one(given, "replace_voters_after_s", patience)?,
+        checkpoint_to: list(given, "checkpoint_to", |text| path(text).map(|_| text.to_owned()))?.pop(),
+        checkpoint_every: one(given, "checkpoint_every", interval)?,
+        keep_last: one(given, "keep_last", kept)?,
+        keep_hourly: one(given, "keep_hourly", kept)?,
+        keep_daily: one(given, "keep_daily", kept)?,
         log: one(given, "log", log)?,
     })
 }
@@ -142,6 +160,17 @@ fn store(text: &str) -> Result<String, String> {
     text.parse::<StoreKind>().map(|kind| kind.to_string())
 }
 
+pub fn age_ms(text: &str) -> Result<u64, String> {
+    duration_ms(text).filter(|ms| *ms > 0).ok_or_else(|| format!("`{text}` is not an age: write it as 12h or 7d"))
+}
+
+pub fn size_bytes(text: &str) -> Result<u64, String> {
+    let units = [("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("MB", 1_000_000), ("GB", 1_000_000_000)];
+    let in_unit = |(unit, bytes): (&str, u64)| text.strip_suffix(unit)?.trim().parse::<u64>().ok()?.checked_mul(bytes);
+    let bytes = units.into_iter().find_map(in_unit).filter(|bytes| *bytes > 0);
+    bytes.ok_or_else(|| format!("`{text}` is not a size: write a whole number and a unit, as in 500MiB or 2GiB"))
+}
+
 /// The limit is one day. A larger value is probably a typing error.
 const CLOCK_SKEW_MS_MAX: u64 = 86_400_000;
 
@@ -160,6 +189,18 @@ fn patience(text: &str) -> Result<u64, String> {
         Ok(seconds) if seconds >= REPLACE_AFTER_S_MIN => Ok(seconds),
         _ => Err(format!("`{text}` is not valid: give a number of seconds, {REPLACE_AFTER_S_MIN} or more")),
     }
+}
+
+fn interval(text: &str) -> Result<Option<Millis>, String> {
+    match text.parse() {
+        _ if text == "off" => Ok(None),
+        Ok(time @ Millis(1_000..)) => Ok(Some(time)),
+        _ => Err(format!("`{text}` is not valid: give `off`, or a time of 1s or more, such as 5m")),
+    }
+}
+
+fn kept(text: &str) -> Result<usize, String> {
+    text.parse::<u16>().map(usize::from).map_err(|_| format!("`{text}` is not a number from 0 to {}", u16::MAX))
 }
 
 fn log(text: &str) -> Result<String, String> {
@@ -183,6 +224,8 @@ mod tests {
     #[test]
     fn invalid_values_are_refused() {
         assert!(store("rocksdb").is_err());
+        assert_eq!((age_ms("7d"), size_bytes("2GiB")), (Ok(604_800_000), Ok(2 << 30)));
+        assert!(age_ms("7").is_err() && size_bytes("2").is_err() && size_bytes("0GiB").is_err());
         assert!(on_off("maybe").is_err());
         assert_eq!(on_off_auto("auto"), Ok(None));
         assert_eq!(on_off_auto("off"), Ok(Some(false)));

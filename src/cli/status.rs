@@ -18,6 +18,10 @@ pub async fn status(api: ApiArg, output: Output) -> Result<(), Error> {
         return output.compact(&view);
     }
     output.line(Block(headline(&view)))?;
+    if let Some(checkpoints) = &view.checkpoints {
+        let age = checkpoints.last.as_ref().map_or("none yet".to_owned(), |last| format!("{} ago", ago(last.at)));
+        output.line(format!("last verified checkpoint: {age}, in {}", checkpoints.destination))?;
+    }
     output.line(Block::from(members(&view.members)))?;
     for alert in &view.alerts {
         output.line(format!("alert, {} ago: {}", ago(alert.at), alert.text))?;

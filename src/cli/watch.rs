@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use clap::Args;
 
-use crate::cli::read;
+use crate::cli::history::Warnings;
+use crate::cli::{read, time};
 use crate::client::{WatchError, WatchOptions};
-use crate::contract::{ConflictNote, DocumentDeleted, DocumentPut, Event};
+use crate::contract::{ConflictNote, DocumentDeleted, DocumentPut, Event, Time};
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Output, word};
@@ -20,6 +21,7 @@ use crate::terminal::output::{Output, word};
 #[command(after_long_help = "\
 Examples:
   folkmoot watch
+  folkmoot watch vms/ --from 14:03
   folkmoot watch vms/ --json | jq .fields.power_state
   folkmoot watch tasks/run-7/ --since \"$LAST_ID\" --limit 100")]
 pub struct WatchArgs {
@@ -28,6 +30,9 @@ pub struct WatchArgs {
     /// Continue after this event id
     #[arg(long, value_name = "ID")]
     since: Option<String>,
+    /// First replay the changes from this time on, such as 14:03 or -2h. A replayed change ends with its time
+    #[arg(long, value_name = "TIME", value_parser = time::parse, allow_hyphen_values = true, conflicts_with = "since")]
+    from: Option<String>,
     /// Also report when conflicts begin and end
     #[arg(long)]
     conflicts: bool,
@@ -39,12 +44,18 @@ pub struct WatchArgs {
 }
 
 pub async fn watch(args: WatchArgs, output: Output) -> Result<(), Error> {
-    let WatchArgs { prefix, since, conflicts, limit, api } = args;
-    let mut watch = api.client()?.watch(WatchOptions { prefix, since, conflicts });
+    let WatchArgs { prefix, since, from, conflicts, limit, api } = args;
+    let mut watch = api.client()?.watch(WatchOptions { prefix, since, from, conflicts });
     let tell =
         |error: &_, pause: Duration| output.say(format!("{error}; trying again in {:.1} s", pause.as_secs_f64()));
-    for _ in 0..limit.unwrap_or(u64::MAX) {
+    let (mut left, mut warnings) = (limit.unwrap_or(u64::MAX), Warnings::new(output));
+    while left > 0 {
         let event = watch.next_or_retry(tell).await.map_err(ended)?;
+        if let Event::Replay(coverage) = &event {
+            warnings.say(coverage);
+            continue;
+        }
+        left -= 1;
         output.either(&event, || describe(&event))?;
     }
     Ok(())
@@ -61,11 +72,15 @@ fn ended(error: WatchError) -> Error {
 }
 
 fn describe(event: &Event) -> String {
+    let time = |at: &Option<Time>| at.map(|at| format!("\t{at}")).unwrap_or_default();
     match event {
-        Event::Put(DocumentPut { collection, document, .. }) => {
-            read::line(&format!("{}/{}", word(collection), word(&document.id)), document)
+        Event::Replay(coverage) => format!("replay from {}", coverage.at),
+        Event::Put(DocumentPut { collection, document, at, .. }) => {
+            read::line(&format!("{}/{}", word(collection), word(&document.id)), document) + &time(at)
         }
-        Event::Delete(DocumentDeleted { collection, id, .. }) => format!("{}/{}\tdeleted", word(collection), word(id)),
+        Event::Delete(DocumentDeleted { collection, id, at, .. }) => {
+            format!("{}/{}\tdeleted{}", word(collection), word(id), time(at))
+        }
         Event::Conflict(note) => of_conflict(note, "conflict", &note.status),
         Event::ConflictEnded(note) => of_conflict(note, "conflict-ended", "over"),
     }

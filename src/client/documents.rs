@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 use super::address::{Address, path, query};
 use super::{Body, Client, DocumentClient, Error, Terms};
-use crate::contract::{Document, Listing, Op, Receipt};
+use crate::contract::{Coverage, Document, Listing, Op, Receipt};
 use crate::node::Durability;
 
 /// The maximum number of documents in one page.
@@ -82,17 +82,30 @@ pub struct Pages {
     collection: String,
     prefix: Option<String>,
     after: Option<String>,
+    at: Option<String>,
+    coverage: Option<Coverage>,
     done: bool,
 }
 
 impl Pages {
     pub fn new(collection: &str, prefix: Option<String>) -> Self {
-        Self { collection: collection.to_owned(), prefix, after: None, done: false }
+        Self { collection: collection.to_owned(), prefix, after: None, at: None, coverage: None, done: false }
     }
 
     pub fn after(mut self, id: Option<String>) -> Self {
         self.after = id;
         self
+    }
+
+    /// Lists the documents as they were at a time. All pages show the same state.
+    pub fn at(mut self, time: Option<String>) -> Self {
+        self.at = time;
+        self
+    }
+
+    /// The coverage of the last page. `None` without [`Pages::at`].
+    pub fn coverage(&self) -> Option<&Coverage> {
+        self.coverage.as_ref()
     }
 
     /// Reads the next page, which has at most `wanted` documents. Returns `None` after the last page.
@@ -103,12 +116,16 @@ impl Pages {
         let page = self.page(client, wanted).await?;
         self.done = page.next.is_none();
         self.after = page.next;
+        self.coverage = page.coverage;
+        if let (Some(coverage), Some(at)) = (&self.coverage, &mut self.at) {
+            coverage.pin(at);
+        }
         Ok(Some(page.items))
     }
 
     async fn page(&self, client: &Client, wanted: u64) -> Result<Listing, Error> {
         let limit = wanted.clamp(1, PAGE_LEN_MAX);
-        let query = query(&json!({ "prefix": self.prefix, "limit": limit, "after": self.after }));
+        let query = query(&json!({ "prefix": self.prefix, "limit": limit, "after": self.after, "at": self.at }));
         let path = format!("/v1/docs/{}{query}", self.collection);
         let mut tries = 1;
         loop {

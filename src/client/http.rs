@@ -91,11 +91,14 @@ impl Client {
     /// A client of the node at `api`: `http://host:port`, `host:port`, or a port of this host.
     pub fn new(api: &str) -> Result<Self, Error> {
         let base = base_url(api)?;
-        let built = reqwest::Client::builder()
-            .no_proxy()
-            .connect_timeout(CONNECT_TIMEOUT)
-            .redirect(reqwest::redirect::Policy::none())
-            .build();
+        let builder = reqwest::Client::builder().no_proxy().connect_timeout(CONNECT_TIMEOUT);
+        // S3 turns on TLS in reqwest. Every client then needs a provider, and would load the system's certificates.
+        #[cfg(feature = "s3")]
+        let builder = {
+            let _ = rustls::crypto::ring::default_provider().install_default();
+            builder.tls_certs_only([])
+        };
+        let built = builder.redirect(reqwest::redirect::Policy::none()).build();
         let http = built.map_err(|error| Error::Setup(chain(&error)))?;
         Ok(Self { http, base })
     }

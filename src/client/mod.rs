@@ -6,6 +6,7 @@
 pub mod address;
 mod documents;
 mod error;
+mod history;
 mod http;
 mod resources;
 pub mod view;

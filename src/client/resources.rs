@@ -57,6 +57,24 @@ resources! {
         batch(batch: &Batch) -> Receipt = POST "/v1/batch" batch;
     }
 
+    /// The past states of documents. See `docs/history.md` for how to name times and documents.
+    HistoryClient = history {
+        /// Returns a page of the documents that differ. The page starts after the given name.
+        diff(documents: &str, from: &str, to: &str, after: Option<String>) -> Diff
+            = GET "/v1/diff" json!({ "documents": documents, "from": from, "to": to, "after": after, "limit": 1_000 });
+        restore(request: &RestoreRequest) -> RestoreReport = POST "/v1/restore" request;
+    }
+
+    /// The checkpoints in the node's destination. See `docs/checkpoints.md`.
+    CheckpointClient = checkpoints {
+        create(request: &NewCheckpoint) -> CheckpointView = POST "/v1/checkpoints" request;
+        /// Returns a page of checkpoints, the newest first. The page starts after the given id.
+        list(after: Option<String>) -> CheckpointPage = GET "/v1/checkpoints" json!({ "after": after });
+        get[id] -> CheckpointView = GET "/v1/checkpoints/{id}";
+        verify[id] -> CheckpointView = POST "/v1/checkpoints/{id}/verify";
+        forget(request: &ForgetCheckpoints) -> ForgottenCheckpoints = POST "/v1/checkpoints/forget" request;
+    }
+
     /// The VMs of a cluster. See `docs/vms.md` for what each call means.
     VmClient = vms {
         create[id](spec: &VmSpec) -> Receipt = POST "/v1/vms/{id}" spec;
@@ -188,6 +206,8 @@ resources! {
         list(before: Option<String>, limit: Option<usize>) -> Partitions
             = GET "/v1/partitions" json!({ "before": before, "limit": limit });
         get[id] -> Partition = GET "/v1/partitions/{id}";
+        /// Resolves one page of the values that the sides wrote against each other.
+        resolve[id](request: &PartitionResolution) -> Page<ResolvedClash> = POST "/v1/partitions/{id}/resolve" request;
     }
 
     /// The advisor of a node.
@@ -249,6 +269,19 @@ impl PolicyClient<'_> {
     pub async fn preview(self, definition: &Policy, after: Option<String>) -> Result<PolicyPreview, Error> {
         let query = query(&json!({ "limit": 1_000, "after": after }));
         self.0.call(Method::POST, &format!("/v1/policies/preview{query}"), definition).await
+    }
+}
+
+impl CheckpointClient<'_> {
+    /// Downloads a checkpoint as one full file. It can be as large as the node's state.
+    pub async fn export(self, id: &str) -> Result<Vec<u8>, Error> {
+        let mut stream = self.0.open(&format!("/v1/checkpoints/{}/export", segment(id)?), None).await?;
+        let mut file = Vec::new();
+        while let Some(chunk) = self.0.next(&mut stream).await? {
+            file.try_reserve(chunk.len()).map_err(|error| self.0.malformed(error))?;
+            file.extend_from_slice(&chunk);
+        }
+        Ok(file)
     }
 }
 

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 use super::address::query;
 use super::{Client, Error};
-use crate::contract::Event;
+use crate::contract::{Coverage, DocumentDeleted, DocumentPut, Event};
 
 /// A watch gives up after this many failures in a row, which takes about a minute.
 const RECONNECTS_MAX: u32 = 12;
@@ -21,6 +21,8 @@ pub struct WatchOptions {
     pub prefix: Option<String>,
     /// Continue after this position. If no position is given, the watch begins now.
     pub since: Option<String>,
+    /// First replay the changes from this time on. `since` has priority.
+    pub from: Option<String>,
     /// Also report when conflicts begin and end.
     pub conflicts: bool,
 }
@@ -72,7 +74,7 @@ impl Watch {
                     "ready" => continue,
                     _ if message.data.is_empty() => continue,
                     "gap" => return Err(WatchError::Gap(message.data)),
-                    _ => return message.event().map_err(|error| self.client.malformed(error).into()),
+                    _ => return Ok(self.receive(&message)?),
                 }
             }
             let Err(error) = self.fill().await else { continue };
@@ -85,6 +87,18 @@ impl Watch {
             on_retry(&error, pause);
             tokio::time::sleep(pause).await;
         }
+    }
+
+    /// Parses an event. During a replay, notes the time from which a new connection continues.
+    fn receive(&mut self, message: &Message) -> Result<Event, Error> {
+        let event = message.event().map_err(|error| self.client.malformed(error))?;
+        if let Event::Replay(Coverage { at, .. })
+        | Event::Put(DocumentPut { at: Some(at), .. })
+        | Event::Delete(DocumentDeleted { at: Some(at), .. }) = &event
+        {
+            self.options.from = Some(at.to_string());
+        }
+        Ok(event)
     }
 
     async fn fill(&mut self) -> Result<(), Error> {
@@ -108,7 +122,7 @@ impl Watch {
         self.open = None;
         self.failures += 1;
         let lasting = match error {
-            Error::Refused(problem) => problem.status < 500,
+            Error::Refused(problem) => problem.status < 500 || problem.kind.ends_with(":no-history"),
             Error::Unreachable { .. } => self.options.since.is_none(),
             Error::NoAnswer { .. } => false,
             _ => true,
@@ -212,7 +226,6 @@ mod tests {
 
     use super::*;
     use crate::client::http::tests::serve;
-    use crate::contract::DocumentDeleted;
 
     /// Sends only one change per connection: the change that follows `Last-Event-ID`.
     fn one_event_at_a_time(connections: Arc<AtomicUsize>) -> Router {
@@ -241,7 +254,7 @@ mod tests {
         let mut watch = client.watch(WatchOptions::default());
         for n in 1..=2 {
             let (collection, id) = ("vms".to_owned(), "a".to_owned());
-            let deleted = DocumentDeleted { collection, id, position: n.to_string() };
+            let deleted = DocumentDeleted { collection, id, at: None, position: n.to_string() };
             assert_eq!(watch.next().await.unwrap(), Event::Delete(deleted));
         }
         let error = watch.next().await.unwrap_err();

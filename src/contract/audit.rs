@@ -3,6 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::Time;
 use crate::engine::audit::Verified;
 use crate::history::audit::finding::Span;
 use crate::history::audit::mark::Summary;
@@ -72,8 +73,17 @@ pub struct AuditAnchors {
 /// A page of rollback points, the newest first. Each point is a change. The audit also has the state before it.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct RollbackPoints {
-    pub items: Vec<Summary>,
+    pub items: Vec<RollbackPoint>,
     pub next: Option<u64>,
+}
+
+/// A change that can be undone.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct RollbackPoint {
+    #[serde(flatten)]
+    pub summary: Summary,
+    /// The time just before the change. A restore accepts it as `at`.
+    pub restore_at: Time,
 }
 
 /// The chain that was imported.

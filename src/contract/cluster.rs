@@ -56,6 +56,9 @@ pub struct ClusterView {
     pub serving: u64,
     #[serde(default)]
     pub storage_failed: bool,
+    /// Null if the node has no place for checkpoints.
+    #[serde(default)]
+    pub checkpoints: Option<super::CheckpointStatus>,
     #[serde(default)]
     pub alerts: Vec<AlertView>,
     #[serde(default)]

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::{Indexed, Sibling, present};
+use super::{Coverage, Indexed, Sibling, present};
 
 /// The maximum number of operations in one patch. The same limit applies to the edits in one write.
 pub const PATCH_OPS_MAX: usize = 1_000;
@@ -42,6 +42,9 @@ pub struct Document {
     /// The session's clock after this answer. Absent in a list, which has one clock for all documents.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clock: Option<String>,
+    /// Present if the request has `at`. A list has it once, for all documents.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub coverage: Option<Box<Coverage>>,
 }
 
 /// A page of documents, in the order of their ids.
@@ -51,6 +54,9 @@ pub struct Listing {
     /// To get the next page, send this id as `after`. Null on the last page.
     pub next: Option<String>,
     pub clock: String,
+    /// Present if the request has `at`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub coverage: Option<Coverage>,
 }
 
 /// An edit of a field. It needs `field` and exactly one operation, such as `set` or `add`. `key` is allowed only with

@@ -7,10 +7,12 @@ mod advisor;
 mod agents;
 mod audit;
 mod capacity;
+mod checkpoints;
 mod cluster;
 mod conflicts;
 mod documents;
 mod health;
+mod history;
 mod knowledge;
 mod list;
 mod locks;
@@ -20,14 +22,15 @@ mod receipt;
 mod replicas;
 mod schemas;
 mod tasks;
+mod time;
 mod vms;
 mod watch;
 mod workers;
 
 pub use self::{
-    advisor::*, agents::*, audit::*, capacity::*, cluster::*, conflicts::*, documents::*, health::*, knowledge::*,
-    list::*, locks::*, partitions::*, policies::*, receipt::*, replicas::*, schemas::*, tasks::*, vms::*, watch::*,
-    workers::*,
+    advisor::*, agents::*, audit::*, capacity::*, checkpoints::*, cluster::*, conflicts::*, documents::*, health::*,
+    history::*, knowledge::*, list::*, locks::*, partitions::*, policies::*, receipt::*, replicas::*, schemas::*,
+    tasks::*, time::*, vms::*, watch::*, workers::*,
 };
 
 pub use crate::document::view::{Sibling, present};

@@ -2,8 +2,9 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
-use super::Page;
+use super::{Page, present};
 use crate::domain::partitions::Partition;
 
 /// The summary of a partition.
@@ -23,6 +24,52 @@ pub struct PartitionSummary {
 
 /// A page of partitions, the newest first.
 pub type Partitions = Page<PartitionSummary>;
+
+/// A request to resolve everything that the sides of a partition wrote against each other.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PartitionResolution {
+    /// `majority`, `newest`, the number of a side (from 1), or the name or id of a node on that side.
+    pub keep: String,
+    /// Show what would be written, and write nothing.
+    #[serde(default)]
+    pub dry_run: bool,
+    /// The `next` of the previous page.
+    pub after: Option<String>,
+    /// The person or program that resolves the conflicts. This name is recorded.
+    pub by: Option<String>,
+}
+
+/// A field or a document that the sides of a partition wrote against each other.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct ResolvedClash {
+    pub document: String,
+    /// `field` or `field.key`. Null if one side deleted the document. Then the values are whole documents.
+    pub field: Option<String>,
+    pub outcome: ClashOutcome,
+    /// The side whose value the rule selects, from 1.
+    pub side: Option<usize>,
+    /// The value that readers saw before this request. Absent if there was none.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    pub before: Option<Value>,
+    /// The value that the rule selects. Absent for a deletion.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    pub after: Option<Value>,
+    /// The cause of a refusal.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
+}
+
+/// `resolved`: the selected value was written, or would be written in a dry run. `unchanged`: it is already the only
+/// value. `written_since`: a write after the partition stays. `refused`: see `cause`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ClashOutcome {
+    Resolved,
+    Unchanged,
+    WrittenSince,
+    Refused,
+}
 
 impl From<Partition> for PartitionSummary {
     fn from(partition: Partition) -> Self {

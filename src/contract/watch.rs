@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Document;
+use super::{Coverage, Document, Time};
 
 /// An event of a watch. In the stream, `event` is the name of the event, and the other fields are its data. The stream
 /// has two more kinds of events. `ready` gives the `position` where the stream begins. `gap` ends the stream if changes
@@ -16,14 +16,19 @@ pub enum Event {
     Delete(DocumentDeleted),
     Conflict(ConflictNote),
     ConflictEnded(ConflictNote),
+    /// The first event of a watch with `from`.
+    Replay(Coverage),
 }
 
-/// A document as it is now.
+/// A document as it is now, or as it was after a replayed change.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct DocumentPut {
     pub collection: String,
     #[serde(flatten)]
     pub document: Document,
+    /// The time of a replayed change. Such a change has an empty position: resume with this time as `from`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub at: Option<Time>,
     /// The position of this event. Use it to resume a watch.
     pub position: String,
 }
@@ -32,6 +37,9 @@ pub struct DocumentPut {
 pub struct DocumentDeleted {
     pub collection: String,
     pub id: String,
+    /// The time of a replayed change. Such a change has an empty position: resume with this time as `from`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub at: Option<Time>,
     /// The position of this event. Use it to resume a watch.
     pub position: String,
 }

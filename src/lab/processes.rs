@@ -44,6 +44,8 @@ pub struct Plan {
     pub store: Option<String>,
     pub chaos: bool,
     pub host_report: bool,
+    /// Further flags for `folkmoot run`.
+    pub flags: Vec<String>,
     /// The namespace of each node. The list is empty if all nodes run on loopback.
     pub seats: Vec<HostNetwork>,
 }
@@ -359,6 +361,7 @@ fn arguments(plan: &Plan, index: usize, join: Option<&str>) -> Result<Vec<String
         format!("--host-report={}", if plan.host_report { "on" } else { "off" }),
     ]);
     arguments.extend(plan.store.iter().map(|store| format!("--store={store}")));
+    arguments.extend(plan.flags.iter().cloned());
     arguments.extend(join.map(|join| format!("--join={join}")));
     arguments.extend(plan.chaos.then(|| String::from("--chaos")));
     // Clients are outside of the namespace, so the API cannot listen on loopback. Only this machine reaches its

@@ -3,10 +3,11 @@
 use super::handle::Node;
 use crate::clock::NodeId;
 use crate::clock::id::ParseIdError;
+use crate::contract::{RollbackPoint, Time};
 use crate::engine::Replica;
 use crate::engine::audit::{ChainImportError, Verified};
 use crate::history::audit::export::ExportError;
-use crate::history::audit::mark::{ROLLBACK_KINDS, Summary};
+use crate::history::audit::mark::ROLLBACK_KINDS;
 use crate::history::audit::survey::Patterns;
 use crate::history::audit::{Anchor, Imported, Page, Query, Window, rollback_points};
 
@@ -54,10 +55,12 @@ impl Node {
         &self,
         limit: usize,
         cursor: Option<u64>,
-    ) -> Result<(Vec<Summary>, Option<u64>), AuditError> {
+    ) -> Result<(Vec<RollbackPoint>, Option<u64>), AuditError> {
         let query = Query { kinds: ROLLBACK_KINDS.to_vec(), newest_first: true, limit, cursor, ..Query::default() };
         let page = self.audit(None, &query)?;
-        Ok((rollback_points(page.records).map(|point| point.summary()).collect(), page.next))
+        let points = rollback_points(page.records);
+        let points = points.map(|point| RollbackPoint { summary: point.summary(), restore_at: Time(point.mark.at) });
+        Ok((points.collect(), page.next))
     }
 
     /// An audit as JSON lines, with its known anchors.

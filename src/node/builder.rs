@@ -7,6 +7,9 @@ use std::time::Duration;
 
 use rand::random;
 
+use super::archive::History;
+use super::checkpoints::{Schedule, Writer};
+use super::disaster;
 use super::driver::{Effects, FREE_BYTES_MIN, run_network};
 use super::handle::{Inner, Node, wall_ms};
 use super::open::{self, Opened};
@@ -17,6 +20,7 @@ use crate::engine::hooks::Hooks;
 use crate::engine::keys::{Ed25519, Keys};
 use crate::engine::message::{MESSAGE_BYTES_MAX, Refusal};
 use crate::engine::{Config, Limits, Loaded, Now, Replica};
+use crate::history::archive::Retention;
 use crate::net;
 use crate::ordered::OrderedSet;
 use crate::store::{DataDir, DataDirError, StoreKind, disk_id};
@@ -30,6 +34,7 @@ pub struct Builder {
     name: String,
     data_dir: Option<PathBuf>,
     store: StoreKind,
+    history: Option<Retention>,
     /// [`Builder::start`] fills in the secret key.
     network: net::Config,
     insecure: bool,
@@ -38,7 +43,9 @@ pub struct Builder {
     region: String,
     max_clock_skew_ms: u64,
     replace_voters_after: Duration,
+    checkpoints: Schedule,
     custom_resolvers: CustomResolvers,
+    restore: Option<Vec<Vec<u8>>>,
 }
 
 impl Node {
@@ -48,6 +55,7 @@ impl Node {
             name: "node".to_owned(),
             data_dir: None,
             store: StoreKind::Sled,
+            history: Some(Retention::default()),
             network: net::Config { listen: Vec::new(), kademlia: true, limits, ..net::Config::loopback([0; 32]) },
             insecure: false,
             chaos: false,
@@ -55,7 +63,9 @@ impl Node {
             region: String::new(),
             max_clock_skew_ms: 500,
             replace_voters_after: Duration::from_secs(120),
+            checkpoints: Schedule::default(),
             custom_resolvers: CustomResolvers::default(),
+            restore: None,
         }
     }
 }
@@ -78,6 +88,12 @@ impl Builder {
     /// of the node is on the disk.
     pub fn store(mut self, kind: StoreKind) -> Self {
         self.store = kind;
+        self
+    }
+
+    /// Sets how much history the node keeps. With `None`, it keeps no history, and asks its peers about the past.
+    pub fn history(mut self, retention: Option<Retention>) -> Self {
+        self.history = retention;
         self
     }
 
@@ -153,6 +169,13 @@ impl Builder {
         self
     }
 
+    /// Sets where and how often the node writes checkpoints, and how many it keeps. By default, a node with a store on
+    /// a disk writes one into its data directory every 5 minutes.
+    pub fn checkpoints(mut self, schedule: Schedule) -> Self {
+        self.checkpoints = schedule;
+        self
+    }
+
     /// Registers a resolver for fields with `resolver = "custom"` and `custom = "<name>"`. The resolver runs at the
     /// first read after a change of the document. Its result must depend only on the [`Case`] that it receives.
     /// Register the resolver on every node. A node without the resolver reports the conflict as unresolved.
@@ -165,9 +188,25 @@ impl Builder {
         self
     }
 
+    /// Creates a new cluster from a checkpoint, after all nodes of the old cluster were lost. `chain` holds the files:
+    /// a full checkpoint, and then its incremental ones. In the new cluster, the old members have left, all locks are
+    /// free, VMs are stopped, unfinished tasks are pending, and no capacity is reserved. If this host's clock is right,
+    /// fencing tokens are higher than all earlier ones.
+    ///
+    /// The store must be empty. If an earlier start has done this restore, the node starts as usual.
+    pub fn restore(mut self, chain: Vec<Vec<u8>>) -> Self {
+        self.restore = Some(chain);
+        self
+    }
+
     /// Opens the store, and starts the network and the node. Needs a tokio runtime.
-    pub async fn start(self) -> Result<Node, RunError> {
+    pub async fn start(mut self) -> Result<Node, RunError> {
         self.refuse_strangers()?;
+        let checkpoints = Writer::new(&self.checkpoints, self.data_dir.as_deref(), self.store == StoreKind::Memory)?;
+        if self.restore.is_some() && !self.network.seeds.is_empty() {
+            let why = "--restore creates a new cluster: start this node without --join, and let the others join it";
+            return Err(RunError::Settings(why.to_owned()));
+        }
         let dir = self.data_dir.as_deref().map(DataDir::lock).transpose().map_err(|error| denied(&error))?;
         let seed = match &dir {
             Some(dir) => dir.node_key().map_err(|error| denied(&error))?,
@@ -176,13 +215,17 @@ impl Builder {
         let keys: Arc<dyn Keys> = Arc::new(Ed25519::from_seed(&seed));
         let joins = !self.network.seeds.is_empty();
         let Opened { store, loaded, set_aside } = self.open(dir.as_ref(), &keys.node())?;
+        let history = History::open(store.as_ref().and(self.data_dir.as_deref()), self.history)?;
+        store.iter().for_each(|(_, log)| history.0.recover(log.dir()));
+        let checkpoint = self.restore.take().map(|chain| disaster::load(&chain, &loaded)).transpose()?.flatten();
+        let restores = checkpoint.is_some();
         // A node that joins must first hear from the cluster, unless it was a member before.
-        let known = loaded.cluster.is_some();
+        let known = loaded.cluster.is_some() || restores;
         let awaits_contact = set_aside.is_some() || !known && joins;
         let config = net::Config { secret_key: seed, ..self.network.clone() };
         let network = (joins || !config.listen.is_empty()).then(|| net::start(config)).transpose();
         let (network, events) = network.map_err(|error| RunError::Settings(error.to_string()))?.unzip();
-        let (effects, engines) = Effects::new(network);
+        let (effects, engines) = Effects::new(network, history);
         if !joins && loaded.has_left(&keys.node()) {
             return Err(RunError::Denied(
                 "this node left its cluster: start it with --join and the address of a member to come back, or with an \
@@ -190,9 +233,12 @@ impl Builder {
                     .to_owned(),
             ));
         }
-        let founds = !known && !joins && !self.network.mdns;
+        let founds = restores || !known && !joins && !self.network.mdns;
         let config = self.config(dir.as_ref(), founds, set_aside.is_some());
-        let replica = Replica::new(config, keys.clone(), loaded, Now { wall_ms: wall_ms(), mono_us: 0 });
+        let replica = match checkpoint {
+            Some(checkpoint) => disaster::restore(checkpoint, config, keys.clone()).await?,
+            None => Replica::new(config, keys.clone(), loaded, Now { wall_ms: wall_ms(), mono_us: 0 }),
+        };
         let inner = Arc::new(Inner::new(replica, effects, self.chaos, awaits_contact));
         let data_dir = dir.as_ref().map(|dir| dir.path().to_owned());
         engines.start(&inner, store, dir, keys);
@@ -204,6 +250,9 @@ impl Builder {
             tokio::spawn(run_network(inner.clone(), events));
         }
         let node = Node { inner };
+        if restores {
+            node.wait_restored().await?;
+        }
         if let Some(dir) = data_dir {
             tokio::spawn(watch_space(node.clone(), dir));
         }
@@ -212,6 +261,9 @@ impl Builder {
         tokio::spawn(super::membership::replace_namesakes(node.clone()));
         tokio::spawn(super::ballots::tidy(node.clone()));
         tokio::spawn(super::capacity::tend(node.clone()));
+        if let Some(writer) = checkpoints {
+            writer.start(node.clone());
+        }
         if !known && joins {
             tokio::spawn(super::membership::found_with_others(node.clone()));
         }

@@ -8,10 +8,12 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
+use super::archive::{HistoryThread, Request};
 use super::front_thread;
 use super::handle::{Inner, StorageTrouble};
 use crate::engine::disk::log::Append;
 use crate::engine::disk::persist::{DiskWrite, Flush};
+use crate::engine::past::archive_record;
 use crate::engine::{Input, Ticket};
 use crate::store::{DataDir, Durability, Log, LogDir, Store, StoreError};
 
@@ -93,20 +95,30 @@ impl Disk {
 
 impl DiskThreads {
     /// Without `files`, every write succeeds at once.
-    pub fn start(self, inner: &Arc<Inner>, files: Option<(Store, Log)>, dir: Option<DataDir>) {
+    pub fn start(self, inner: &Arc<Inner>, files: Option<(Store, Log)>, dir: Option<DataDir>, history: HistoryThread) {
+        let node = inner.clone();
+        let history_thread = std::thread::spawn(move || history.run(&node));
         let (mut store, mut log) = files.map(|(store, log)| ((store, log.dir().clone()), log)).unzip();
         let node = inner.clone();
         let log_thread = std::thread::spawn(move || {
             for job in self.appends {
-                job.run(&node, |append| log.as_mut().map_or(Ok(()), |log| log.append(append)));
+                job.run(&node, |append| {
+                    log.iter_mut().try_for_each(|log| log.append(append))?;
+                    archive_record(&node.effects.history.archive, &append.record);
+                    Ok(())
+                });
             }
         });
         let node = inner.clone();
         std::thread::spawn(move || {
             for job in self.flushes {
-                job.run(&node, |flush| store.as_mut().map_or(Ok(()), |(store, log)| run_flush(store, log, flush)));
+                job.run(&node, |flush| {
+                    node.save_history(flush);
+                    store.iter_mut().try_for_each(|(store, log)| run_flush(store, log, flush))
+                });
             }
-            let _ = log_thread.join();
+            let _ = node.effects.history.requests.send(Request::Stop);
+            let _ = (log_thread.join(), history_thread.join());
             // The directory stays locked until the log and the store are closed.
             drop((store, dir));
             self.closed.send_replace(true);
@@ -123,6 +135,15 @@ fn run_flush(store: &mut Store, log: &LogDir, flush: &Flush) -> Result<(), Store
 }
 
 impl Inner {
+    /// Saves the ops that the flush takes out of the log. A failure does not stop the flush.
+    fn save_history(&self, flush: &Flush) {
+        let (archive, omitted) = (&self.effects.history.archive, self.replica.read().omitted_fields());
+        archive_record(archive, &flush.record);
+        if let Err(error) = archive.save(&omitted) {
+            tracing::warn!(%error, "cannot save the history; the next flush tries again");
+        }
+    }
+
     fn on_written(&self, ticket: Ticket, result: &Result<(), StoreError>) {
         self.with_replica(|replica, now| match result {
             Ok(()) => {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+use super::archive::{History, HistoryThread, Request};
 use super::disk::{Disk, DiskThreads};
 use super::handle::{Inner, Node};
 use super::shared::Holder;
@@ -29,6 +30,7 @@ const CLAIMS_MAX: usize = 4_096;
 /// Channels to the network, the disk, the signature thread and the timer.
 pub(super) struct Effects {
     pub net: Option<net::Handle>,
+    pub history: History,
     disk: Disk,
     claims: mpsc::SyncSender<Signed>,
     /// The time of the next tick.
@@ -39,18 +41,19 @@ pub(super) struct Effects {
 
 /// The other ends of the channels in [`Effects`]. The threads that use them start once the node exists.
 pub(super) struct Engines {
+    history: HistoryThread,
     disk: DiskThreads,
     claims: mpsc::Receiver<Signed>,
     wake_us: watch::Receiver<u64>,
 }
 
 impl Effects {
-    pub fn new(net: Option<net::Handle>) -> (Self, Engines) {
+    pub fn new(net: Option<net::Handle>, history: (History, HistoryThread)) -> (Self, Engines) {
         let (disk, threads) = Disk::new();
         let (claims, claimed) = mpsc::sync_channel(CLAIMS_MAX);
         let (wake_us, woken) = watch::channel(0);
-        let effects = Self { net, disk, claims, wake_us, armed_us: AtomicU64::new(0) };
-        (effects, Engines { disk: threads, claims: claimed, wake_us: woken })
+        let effects = Self { net, history: history.0, disk, claims, wake_us, armed_us: AtomicU64::new(0) };
+        (effects, Engines { history: history.1, disk: threads, claims: claimed, wake_us: woken })
     }
 
     /// Closes the network, and then the store.
@@ -65,8 +68,8 @@ impl Effects {
 impl Engines {
     /// Starts the disk threads, the signature thread and the timer.
     pub fn start(self, inner: &Arc<Inner>, store: Option<(Store, Log)>, dir: Option<DataDir>, keys: Arc<dyn Keys>) {
-        let Self { disk, claims, wake_us } = self;
-        disk.start(inner, store, dir);
+        let Self { history, disk, claims, wake_us } = self;
+        disk.start(inner, store, dir, history);
         let checker = Arc::downgrade(inner);
         std::thread::spawn(move || {
             while let Ok(claim) = claims.recv() {
@@ -148,6 +151,9 @@ impl Inner {
                     *wake_us = at_us;
                     at_us < armed_us.load(Ordering::Relaxed)
                 });
+            }
+            Output::Archive { peer, message } => {
+                _ = self.effects.history.requests.try_send(Request::Message { peer, message })
             }
             Output::Verify(claim) => {
                 let _ = self.effects.claims.try_send(claim);

@@ -30,6 +30,7 @@ impl Node {
             labelled(gauge("folkmoot_workers", help, count as f64), [("state", state)])
         }));
         figures.extend(self.capacity().figures());
+        figures.extend(self.checkpoints().figures());
         if let Some(net) = &self.inner.effects.net {
             figures.extend(network_figures(&net.statistics()));
         }
@@ -68,6 +69,11 @@ impl Node {
             members("suspect", Liveness::Suspect),
             members("down", Liveness::Down),
             gauge("folkmoot_log_bytes", "Size of the write-ahead log", replica.log_bytes() as f64),
+            gauge(
+                "folkmoot_history_bytes",
+                "Size of the history",
+                self.inner.effects.history.bytes.load(Ordering::Relaxed) as f64,
+            ),
             counter("folkmoot_commits", "Commits; each one syncs a group of writes", replica.tally().commits),
             counter("folkmoot_flushes", "Flushes of committed writes to the store", replica.tally().flushes),
             flag("folkmoot_storage_failed", "1 if the store refuses writes", storage_failed),
@@ -228,7 +234,7 @@ pub(super) fn gauge(name: &'static str, help: &'static str, value: f64) -> Figur
     Figure { name, help, kind: FigureKind::Gauge, labels: Vec::new(), value }
 }
 
-fn counter(name: &'static str, help: &'static str, value: u64) -> Figure {
+pub(super) fn counter(name: &'static str, help: &'static str, value: u64) -> Figure {
     Figure { name, help, kind: FigureKind::Counter, labels: Vec::new(), value: value as f64 }
 }
 

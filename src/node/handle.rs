@@ -74,6 +74,8 @@ pub(super) struct Inner {
     /// The index of waiting tasks.
     pub queue_index: std::sync::Mutex<QueueIndex>,
     pub accounts: Accounts<Instant>,
+    /// Empty if the node has no place for checkpoints.
+    pub checkpoints: std::sync::OnceLock<Arc<super::checkpoints::Writer>>,
     /// Counts the VMs that were found running on two hosts at once. The count begins when the node starts.
     pub split_brains: AtomicU64,
     /// Locked while the advisor is trained on this node.
@@ -129,6 +131,7 @@ impl Inner {
             known: super::knowledge::Known::default(),
             queue_index: std::sync::Mutex::default(),
             accounts: Accounts::default(),
+            checkpoints: std::sync::OnceLock::new(),
             split_brains: AtomicU64::new(0),
             training: tokio::sync::Mutex::default(),
             stopping: watch::channel(false).0,
@@ -152,6 +155,9 @@ impl Inner {
     pub fn with_replica_for<R>(&self, holder: Holder, step: impl FnOnce(&mut Replica, Now) -> R) -> R {
         let mut replica = self.replica.write(holder);
         let result = step(&mut replica, self.now());
+        if let Some(write) = replica.take_disk_write() {
+            self.carry_out(write, &replica);
+        }
         let outputs: Vec<_> = replica.drain().collect();
         for output in outputs {
             self.carry_out(output, &replica);

@@ -144,7 +144,7 @@ impl Copied {
 }
 
 /// Copies a document if it is slow to read. Returns `None` for all other documents.
-fn copy_if_large(replica: &Replica, name: &str, document: &Document) -> Option<Copied> {
+pub(super) fn copy_if_large(replica: &Replica, name: &str, document: &Document) -> Option<Copied> {
     let takes_long = document.bytes() > BYTES_AT_ONCE || is_cold(document, &replica.state().replica_table);
     takes_long.then(|| Copied::new(replica, name, document))
 }

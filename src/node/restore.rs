@@ -61,15 +61,7 @@ impl Node {
         // Decide first and write the document later. Otherwise a worker could see a completed task as pending.
         decide().await?;
         let wanted = self.with_grown(address, wanted);
-        match self.write_back(address, &wanted).await {
-            Err(RestoreError::Write(WriteError::TooLarge { .. })) => {
-                for part in self.parts(address, &wanted) {
-                    self.write_back(address, &part).await?;
-                }
-                self.write_back(address, &wanted).await?;
-            }
-            written => written?,
-        }
+        self.write_whole(address, &wanted, &OrderedSet::new()).await?;
         // Repeat the decision now that the document exists. This writes the decided fields into the document, even if
         // the voters have already deleted the first decision.
         decide().await?;
@@ -88,12 +80,35 @@ impl Node {
         Ok(())
     }
 
-    fn fields_here(&self, address: &Address) -> Map<String, Json> {
+    pub(super) fn fields_here(&self, address: &Address) -> Map<String, Json> {
         self.read(address).document.map(|shown| shown.view.fields).unwrap_or_default()
     }
 
+    /// Like [`Node::write_back`], for a document of any size. The fields in `untouched` keep their current values.
+    pub(super) async fn write_whole(
+        &self,
+        address: &Address,
+        wanted: &Map<String, Json>,
+        untouched: &OrderedSet<String>,
+    ) -> Result<(), RestoreError> {
+        match self.write_back(address, wanted, untouched).await {
+            Err(RestoreError::Write(WriteError::TooLarge { .. })) => {
+                for part in self.parts(address, wanted) {
+                    self.write_back(address, &part, untouched).await?;
+                }
+                self.write_back(address, wanted, untouched).await
+            }
+            written => written,
+        }
+    }
+
     /// Restores the fields that merge. If a field does not accept an older value, the field keeps its current value.
-    async fn write_back(&self, address: &Address, wanted: &Map<String, Json>) -> Result<(), RestoreError> {
+    async fn write_back(
+        &self,
+        address: &Address,
+        wanted: &Map<String, Json>,
+        untouched: &OrderedSet<String>,
+    ) -> Result<(), RestoreError> {
         let (mut stays, mut tries) = (self.decided_fields(address), 0);
         while tries < TRIES_MAX {
             let here = self.read(address).document;
@@ -105,7 +120,7 @@ impl Node {
                 workers::COLLECTION => field == "heartbeat" || !here.is_empty() && workers::is_own(field),
                 _ => false,
             };
-            let stay = |field: &str| stays.contains(field) || is_own(field);
+            let stay = |field: &str| stays.contains(field) || untouched.contains(field) || is_own(field);
             let given = wanted.iter().filter(|(field, _)| !stay(field));
             let kept = here.iter().filter(|(field, _)| stay(field));
             let fields = given.chain(kept).map(|(field, value)| (field.clone(), value.clone())).collect();
@@ -220,7 +235,7 @@ fn not_taken_back(error: &WriteError, here: &Map<String, Json>) -> Option<String
 }
 
 /// The fields whose values differ between `wanted` and `here`, sorted by name.
-fn differing(wanted: &Map<String, Json>, here: &Map<String, Json>) -> Vec<String> {
+pub(super) fn differing(wanted: &Map<String, Json>, here: &Map<String, Json>) -> Vec<String> {
     let names: OrderedSet<&String> = wanted.keys().chain(here.keys()).collect();
     let differs = |field: &&String| match (wanted.get(*field), here.get(*field)) {
         // Ignore the order of the elements. Sets have no order, so a handwritten file may list them in any order.

@@ -29,6 +29,12 @@ pub struct NodeSettings {
     pub allow: Vec<String>,
     /// `sled`, `redb` or `memory`.
     pub store: String,
+    /// Keep the history of documents on this node.
+    pub history: bool,
+    /// The maximum age of the history, as in `7d`.
+    pub history_age: String,
+    /// The maximum size of the history, as in `2GiB`.
+    pub history_size: String,
     /// The location of the host, as free text. Optional.
     pub region: String,
     /// Enable `/v1/chaos`, which cuts connections on request.
@@ -39,6 +45,16 @@ pub struct NodeSettings {
     pub max_clock_skew_ms: u64,
     /// Replace a voter after it has been unreachable for this many seconds.
     pub replace_voters_after_s: u64,
+    /// A directory or an S3 URL for checkpoints. With `None`, they are in the data directory.
+    pub checkpoint_to: Option<String>,
+    /// The time between two checkpoints. With `None`, the node writes them only on demand.
+    pub checkpoint_every: Option<crate::sim::duration::Millis>,
+    /// Keep this many of the newest checkpoints.
+    pub keep_last: usize,
+    /// Keep one checkpoint for each of this many hours.
+    pub keep_hourly: usize,
+    /// Keep one checkpoint for each of this many days.
+    pub keep_daily: usize,
     /// The log filter, as in `info,folkmoot=debug`.
     pub log: String,
 }

@@ -64,11 +64,13 @@ impl Node {
             pulling: replica.puller().current().is_some(),
             serving: replica.server().len() as u64,
             storage_failed: replica.storage_failed(),
+            checkpoints: self.checkpoints().status(),
             alerts: replica
                 .alarms()
                 .map(alert)
                 .chain(lost_voters(&replica, now))
                 .chain(not_voting(&replica, now))
+                .chain(self.checkpoints().alert())
                 .collect(),
             uptime_ms: now.mono_ms(),
         }

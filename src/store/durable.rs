@@ -19,17 +19,17 @@ pub(super) fn write_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()>
     sync_dir(dir)
 }
 
-pub(super) fn remove_if_present(path: &Path) -> io::Result<()> {
+pub(crate) fn remove_if_present(path: &Path) -> io::Result<()> {
     fs::remove_file(path).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
 /// Makes the names in a directory durable. The sync of a file does not cover its name.
-pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
+pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
 /// Creates a directory and makes its name durable. Does not change an existing one.
-pub(super) fn create_dir(dir: &Path, mode: u32) -> io::Result<()> {
+pub(crate) fn create_dir(dir: &Path, mode: u32) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
     }
@@ -47,7 +47,7 @@ pub(super) fn create_dir(dir: &Path, mode: u32) -> io::Result<()> {
 }
 
 /// The space that an ordinary user can still use on the disk that holds `path`.
-pub(super) fn free_bytes(path: &Path) -> io::Result<u64> {
+pub(crate) fn free_bytes(path: &Path) -> io::Result<u64> {
     let disk = rustix::fs::statvfs(path)?;
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
 }

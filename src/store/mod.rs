@@ -9,6 +9,7 @@
 //! checked     the code that all backends share: trees, checksums, tallies, panics, the space reserve
 //! sled, redb  the backends: one flat ordered map each
 //! log         the write-ahead log, which takes each commit before the store does
+//! history     the files of the archive
 //! open        the directory's layout and format
 //! datadir     the lock and the key
 //! tally       finds missing records
@@ -23,7 +24,8 @@
 mod checked;
 mod contract;
 mod datadir;
-mod durable;
+pub(crate) mod durable;
+mod history;
 mod log;
 mod open;
 mod quarantine;
@@ -45,6 +47,7 @@ mod full;
 pub use checked::Store;
 pub use contract::{Changed, Durability, KEY_BYTES_MAX, StoreError, Visit};
 pub use datadir::{DataDir, DataDirError};
+pub use history::HistoryDir;
 pub use log::{Log, LogDir};
 pub use open::{OpenError, StoreKind, disk_id, open};
 pub use quarantine::{Salvaged, quarantine, salvage};

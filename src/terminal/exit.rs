@@ -59,7 +59,7 @@ fn code_of(problem: &Problem) -> u8 {
     match (problem.status, kind) {
         // The status is 404, but no item is missing: the advisor has no model.
         (_, "advisor-off") => 1,
-        (_, "audit-tampered") => 8,
+        (_, "audit-tampered" | "checkpoint-unusable") => 8,
         // Somebody else has the lock.
         (401 | 403 | 423, _) => 6,
         (404, _) => 4,

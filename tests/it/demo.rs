@@ -22,6 +22,8 @@ async fn the_demo_converges_within_a_minute_and_says_what_happened() {
         "an undo on elm",
         "oak takes over the VM",
         "after elm reports the stop",
+        "yes  after `restore vms/ --at TIME`",
+        "yes  a task that ash created after the mistake",
     ];
     for word in ["oak", "ash", "elm"].into_iter().chain(conflict) {
         assert!(ended.stdout.contains(word), "`{word}` is missing in:\n{}", ended.stdout);

@@ -20,7 +20,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::harness::{Cluster, free_port};
 
 /// The number of blocks that are not tested. Adding one needs a good reason.
-const BY_HAND: usize = 8;
+const BY_HAND: usize = 9;
 
 /// Shell code that runs before each block. `up` waits until nodes serve, and `curl` fails if a node refuses a request.
 const PRELUDE: &str = r#"

@@ -1,4 +1,4 @@
-//! After a partition, every node returns the same report of it.
+//! After a partition, every node returns the same report of it. One command resolves its conflicts.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ async fn all_told(cluster: &Cluster) {
         .await;
     }
     // A missing observation may still change the report.
-    until("five observations", LIMIT, async || {
+    until("all observations", LIMIT, async || {
         let told = cluster[0].http.list("partitions").await.len();
         if told == cluster.nodes.len() { Ok(()) } else { Err(format!("{told:?}")) }
     })
@@ -107,4 +107,89 @@ async fn a_node_that_was_only_down_makes_no_partition() {
         assert_eq!(cluster[0].http.get("/v1/partitions").await.ok()["items"], json!([]));
     })
     .await;
+}
+
+/// More conflicts than fit into a report, or into one page.
+const BULK: usize = 300;
+
+/// Node 2 is the minority. It writes last, except to `notes/late`. Returns the id of the partition.
+async fn disputed() -> (Cluster, String) {
+    let cluster = Cluster::voting(3).await;
+    let (major, minor) = (&cluster[0].http, &cluster[2].http);
+    let schema = json!({ "fields": { "last": { "type": "lww" }, "count": { "type": "pncounter" } } });
+    major.ask("PUT", "/v1/schemas/notes", &[], schema).await.ok();
+    for id in ["typed", "again", "late", "unset", "edited", "replaced", "deleted", "alone"] {
+        major.put(&format!("notes/{id}"), json!({ "note": "old", "count": 5 })).await.ok();
+    }
+    cluster.agree().await;
+    cluster.partition(&[&[0, 1], &[2]]).await;
+    for node in cluster.running() {
+        node.http.shows("/v1/cluster", |view| view["partitioned"] == true).await;
+    }
+    set(&cluster, 2, "notes/late", "minor").await;
+    set(&cluster, 0, "notes/unset", "major").await;
+    cluster[1].http.incr("notes/edited", "count", 2).await.ok();
+    major.put("notes/replaced", json!({ "note": "major", "count": 5 })).await.ok();
+    major.delete("notes/deleted").await.ok();
+    for (node, value) in [(0, "major"), (2, "minor")] {
+        let ops = json!([{ "field": "last", "set": value }, { "field": "count", "incr": 1 },
+                         { "field": "map", "key": "k", "set": value }]);
+        cluster[node].http.ops("notes/typed", ops).await.ok();
+        set(&cluster, node, "notes/again", value).await;
+        let put =
+            |n: usize| json!({ "op": "put", "collection": "bulk", "id": n.to_string(), "fields": { "v": value } });
+        cluster[node].http.post("/v1/batch", json!({ "writes": (0..BULK).map(put).collect::<Value>() })).await.ok();
+    }
+    minor.ops("notes/unset", json!([{ "field": "note", "unset": true }])).await.ok();
+    minor.delete("notes/edited").await.ok();
+    minor.delete("notes/replaced").await.ok();
+    minor.put("notes/deleted", json!({ "note": "minor", "count": 5 })).await.ok();
+    set(&cluster, 2, "notes/alone", "minor").await;
+    set(&cluster, 0, "notes/late", "major").await;
+    cluster.heal().await;
+    all_told(&cluster).await;
+    set(&cluster, 1, "notes/again", "healed").await;
+    let id = major.get("/v1/partitions").await.ok()["items"][0]["id"].as_str().unwrap().to_owned();
+    (cluster, id)
+}
+
+#[tokio::test]
+async fn one_rule_resolves_all_conflicts_of_a_partition_and_later_writes_stay() {
+    let (cluster, id) = disputed().await;
+    let node = &cluster[1];
+    let resolve = async |args: &[&str]| -> Vec<Value> {
+        let ended = node.cli(&[&["--json", "partition", "resolve", &id, "--keep"], args].concat()).await;
+        ended.ok().lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    };
+    let having = |items: &[Value], key: &str, value: Value| -> Value {
+        items.iter().filter(|item| item[key] == value).map(|item| item["document"].clone()).collect()
+    };
+    let before = node.http.list("notes").await;
+    let preview = resolve(&["majority", "--dry-run"]).await;
+    assert_eq!(preview.len(), BULK + 8, "{:#?}", preview.get(BULK..));
+    assert_eq!(having(&preview, "outcome", json!("written_since")), json!(["notes/again"]));
+    assert_eq!(having(&resolve(&["newest", "--dry-run"]).await, "side", json!(1)), json!(["notes/late"]));
+    assert_eq!(resolve(&["node-0", "--dry-run"]).await, preview);
+    assert!(node.cli(&["partition", "resolve", &id, "--keep", "3"]).await.failed(2).contains("not a side"));
+    assert_eq!(node.http.list("notes").await, before, "nothing was written");
+
+    assert_eq!(resolve(&["majority"]).await, preview);
+    cluster.agree().await;
+    let (other, note) = (&cluster[2].http, |note: &str| json!({ "note": note, "count": 5 }));
+    let expected = json!({
+        "again": note("healed"), "alone": note("minor"), "late": note("major"), "replaced": note("major"),
+        "unset": note("major"), "edited": { "note": "old", "count": 7 },
+        "typed": { "note": "old", "count": 7, "last": "major", "map": { "k": "major" } },
+    });
+    assert_eq!(Value::from_iter(other.list("notes").await), expected);
+    assert_eq!(other.list("bulk").await.iter().filter(|(_, fields)| fields["v"] == "major").count(), BULK);
+    assert_eq!(other.get("/v1/conflicts").await.ok()["items"], json!([]));
+    assert_eq!(other.get(&format!("/v1/partitions/{id}")).await.ok()["conflicts"][0]["status"], "resolved");
+
+    let again = resolve(&["majority"]).await;
+    assert_eq!(having(&again, "outcome", json!("resolved")), json!([]));
+    assert_eq!(having(&again, "outcome", json!("written_since")), json!(["notes/again"]));
+    // The first rule needed no write for this field, so another rule can still remove it.
+    assert_eq!(having(&resolve(&["2"]).await, "outcome", json!("resolved")), json!(["notes/unset"]));
+    assert_eq!(node.http.fields("notes/unset").await, json!({ "count": 5 }));
 }

@@ -6,10 +6,25 @@ use std::fmt;
 
 /// A timestamp. The high 48 bits hold the milliseconds since the Unix epoch, and the low 16 bits hold a counter.
 /// Timestamps order *concurrent* values only.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, serde::Serialize, serde::Deserialize)]
 pub struct HybridTime(pub u64);
 
 impl HybridTime {
+    pub const MAX: Self = Self(u64::MAX);
+    /// The highest bit of the counter.
+    const RAISED: u64 = 1 << 15;
+
+    /// The last timestamp of a millisecond.
+    pub fn end_of_ms(ms: u64) -> Self {
+        Self(ms.saturating_mul(1 << 16) | 0xffff)
+    }
+
+    /// True if the timestamp may have been raised by [`HybridClock::stamp_after`]. Such a timestamp says nothing about
+    /// the clock of its writer.
+    pub fn is_raised(self) -> bool {
+        self.0 & Self::RAISED != 0
+    }
+
     pub fn from_ms(ms: u64) -> Self {
         Self(ms << 16)
     }
@@ -49,6 +64,19 @@ impl HybridClock {
     pub fn stamp(&mut self, now_ms: u64) -> HybridTime {
         self.last = HybridTime::from_ms(now_ms).max(HybridTime(self.last.0 + 1));
         self.last
+    }
+
+    /// Like [`HybridClock::stamp`], but the result is also later than `replaced`. If `replaced` is too far ahead, the
+    /// result is *raised* above it, and this clock does not follow.
+    pub fn stamp_after(&mut self, replaced: HybridTime, now_ms: u64) -> HybridTime {
+        let _ = self.observe(replaced, now_ms);
+        let stamp = self.stamp(now_ms);
+        if stamp > replaced { stamp } else { HybridTime(replaced.0.saturating_add(1) | HybridTime::RAISED) }
+    }
+
+    /// True if all future timestamps of this clock are later than `stamp`.
+    pub fn has_seen(&self, stamp: HybridTime) -> bool {
+        stamp <= self.last
     }
 
     /// Returns how far the host's clock is behind the last timestamp, in ms. Returns `None` if the difference is within

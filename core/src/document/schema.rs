@@ -15,6 +15,7 @@
 //! | `inner` | `map` | the type of every key. By default, the type of each key is inferred |
 //! | `keeps_base` | `contested` | if true, each write stores the value that it replaces, for any resolver |
 //! | `ttl_ms` | any | the field expires when its newest entry is older than this. It keeps its value |
+//! | `history` | any | if false, the field is absent from past states, and a restore leaves it alone |
 //!
 //! A schema can also have [`Rule`]s for whole documents, see [`rule`](super::rule).
 
@@ -90,6 +91,8 @@ pub struct Field {
     pub ttl_ms: Option<u64>,
     /// If true, each write of a contested value also stores the value that it replaces.
     pub keeps_base: bool,
+    /// If false, the archive leaves out the ops on this field.
+    pub has_history: bool,
 }
 
 /// An error in a schema's text. Lines and columns count from 1.
@@ -109,7 +112,10 @@ impl Schema {
         for (name, field) in &base.fields {
             match self.fields.get_mut(name) {
                 Some(_) if !relied_on(name) => {}
-                Some(own) if own.serves_as(field) => own.ttl_ms = own.ttl_ms.or(field.ttl_ms),
+                Some(own) if own.serves_as(field) => {
+                    own.ttl_ms = own.ttl_ms.or(field.ttl_ms);
+                    own.has_history &= field.has_history;
+                }
                 _ => {
                     self.fields.insert(name.clone(), *field);
                     self.settings.remove(name);
@@ -230,6 +236,7 @@ impl Field {
             inner: None,
             ttl_ms: None,
             keeps_base: false,
+            has_history: true,
         }
     }
 
@@ -278,6 +285,9 @@ impl Field {
         if let Some(ttl_ms) = self.ttl_ms {
             json["ttl_ms"] = ttl_ms.into();
         }
+        if !self.has_history {
+            json["history"] = false.into();
+        }
         if self.keeps_base && !self.resolver.needs_base() {
             json["keeps_base"] = true.into();
         }
@@ -323,6 +333,7 @@ struct Declaration {
     #[serde(default)]
     fallback: Vec<Named<Resolver>>,
     keeps_base: Option<bool>,
+    history: Option<bool>,
 }
 
 impl TryFrom<Declaration> for Declared {
@@ -371,6 +382,7 @@ impl TryFrom<Declaration> for Declared {
             disable_wins: declared.disable_wins.unwrap_or(false),
             inner,
             ttl_ms: declared.ttl_ms,
+            has_history: declared.history != Some(false),
             keeps_base: (contested || is_map) && (needs_base || declared.keeps_base == Some(true)),
         };
         Ok(Declared { field, settings })

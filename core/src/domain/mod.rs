@@ -7,6 +7,7 @@
 pub mod agents;
 pub mod capacity;
 pub mod deciding;
+pub mod disaster;
 pub mod host;
 pub mod knowledge;
 pub mod leases;

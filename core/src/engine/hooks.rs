@@ -123,5 +123,12 @@ mutants! {
     TornRecordReplayed, "torn-record-replayed", "a start applies the beginning of a torn record of the log";
     RecordReplayedTwice, "record-replayed-twice", "a start applies records of the log that the store already has";
     StoreAheadOfLog, "store-ahead-of-log", "a flush includes changes that are not in the log yet";
+    CheckpointForgetsDeletion, "checkpoint-forgets-deletion", "an incremental checkpoint omits documents that are gone";
+    RestoreRepeatsToken, "restore-repeats-token", "the tokens of a restored cluster do not depend on the time";
     LogOutlivesStore, "log-outlives-store", "the log of a damaged store is replayed onto the rebuilt store";
+    AnyBase, "any-base", "a read of the past takes the newest base, even if it is later than the time";
+    GapsIgnored, "gaps-ignored", "a read of the past counts as complete although ops are missing";
+    ReplacedAcrossCells, "replaced-across-cells", "in the past, an op also replaces the dots of other cells that it names";
+    StampBelowReplaced, "stamp-below-replaced", "an op can have an earlier stamp than an entry that it replaces";
+    DiscardedReturn, "discarded-return", "a read of the past includes ops that the live clock does not cover";
 }

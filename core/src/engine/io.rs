@@ -65,6 +65,8 @@ pub enum Output {
     Schedule { at_us: u64 },
     /// Check this signature when convenient. Pass [`Input::Forged`] if it is wrong.
     Verify(Signed),
+    /// Pass this message of a peer to the [`Exchange`](crate::history::archive::Exchange).
+    Archive { peer: NodeId, message: Vec<u8> },
     /// Pass this event to the embedding program.
     Emit(Event),
 }
@@ -90,7 +92,7 @@ pub enum Event {
     StorageFailed { reason: String },
     /// The store works again.
     StorageRecovered,
-    /// A peer reported which ops are on its disk.
+    /// A peer reported which ops it has.
     Reported { peer: NodeId },
     /// The failure detector changed the status of a peer.
     Liveness { peer: NodeId, liveness: Liveness },

@@ -7,8 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::consensus::{BallotMessage, DurabilityEvidence, StoreId};
 use super::fingerprint::{SHARDS, Shards};
+use super::past::Word;
 use super::sync::iblt;
-use crate::clock::{ClusterId, Dot, ReplicaId, Slot};
+use crate::clock::{ClusterId, Dot, HybridTime, ReplicaId, Slot};
 use crate::document::batch::{BATCH_BYTES_MAX, Batch, Naming, OPS_MAX, OwnSlots, PeerSlots};
 use crate::document::codec::{DecodeError, FORMAT_VERSION, Reader, Writer, decode_serde, encode_serde};
 
@@ -93,8 +94,8 @@ pub enum Message<'a> {
     /// to repair; only these are sent.
     SyncRequest { session: u64, resume: Option<u32>, repair: Option<Shards>, clock: Vec<AskEntry> },
     /// Begins a catch-up. `clock`: the entries that differ from the request's clock. `floor`: the sender's whole
-    /// collection floor.
-    SyncStart { session: u64, mode: Mode, clock: Vec<ClockEntry>, floor: Vec<(Slot, u64)> },
+    /// collection floor. `latest`: the latest stamp of all its ops.
+    SyncStart { session: u64, mode: Mode, clock: Vec<ClockEntry>, floor: Vec<(Slot, u64)>, latest: HybridTime },
     /// Cells, as [`chunk`](super::sync::chunk) writes them.
     SyncChunk { session: u64, index: u32, last: bool, body: &'a [u8] },
     /// The receiver has all chunks before `next`.
@@ -108,6 +109,10 @@ pub enum Message<'a> {
     SyncMore { session: u64, have: usize },
     /// Ends the comparison. `wanted`: the entries to send. `whole`: the difference is too large, so send everything.
     SyncFound { session: u64, whole: bool, wanted: Vec<u64> },
+    /// The clock of the sender at one time.
+    Word(Word),
+    /// A request for history, or a part of the reply.
+    Archive(&'a [u8]),
     /// A consensus message to or from a voter.
     Ballot(BallotMessage),
     /// Asks for the digests of the peer's shards.
@@ -155,6 +160,8 @@ const SYNC_FOUND: u8 = 15;
 const CHECK: u8 = 16;
 const SHARD_DIGESTS: u8 = 17;
 const BALLOT: u8 = 18;
+const WORD: u8 = 19;
+const ARCHIVE: u8 = 20;
 
 impl Message<'_> {
     pub fn is_ballot(bytes: &[u8]) -> bool {
@@ -181,6 +188,8 @@ impl Message<'_> {
             Some(&CHECK) => "check",
             Some(&SHARD_DIGESTS) => "sums",
             Some(&BALLOT) => "ballot",
+            Some(&WORD) => "word",
+            Some(&ARCHIVE) => "archive",
             _ => "noise",
         }
     }
@@ -223,7 +232,7 @@ impl Message<'_> {
                     w.raw(&shards.to_bytes());
                 }
             }
-            Message::SyncStart { session, mode, clock, floor } => {
+            Message::SyncStart { session, mode, clock, floor, latest } => {
                 begin(&mut w, SYNC_START, *session);
                 w.u8(*mode as u8);
                 w.varint(clock.len() as u64);
@@ -234,6 +243,18 @@ impl Message<'_> {
                     w.raw(&entry.head);
                 }
                 write_pairs(&mut w, floor);
+                w.u64(latest.0);
+            }
+            Message::Word(word) => {
+                w.u8(WORD);
+                w.u8(u8::from(word.asks));
+                w.u64(word.at.0);
+                w.u64(word.final_until.0);
+                write_pairs(&mut w, &Vec::from_iter(word.clock.iter()));
+            }
+            Message::Archive(message) => {
+                w.u8(ARCHIVE);
+                w.raw(message);
             }
             Message::SyncChunk { session, index, last, body } => {
                 begin(&mut w, SYNC_CHUNK, *session);
@@ -323,7 +344,13 @@ impl Message<'_> {
                     let (slot, seq, head_seq) = (names.read(r)?, read_seq(r)?, read_seq(r)?);
                     Ok(ClockEntry { slot, seq, head_seq, head: r.array()? })
                 })?;
-                Message::SyncStart { session, mode, clock, floor: read_pairs(&mut r, names)? }
+                Message::SyncStart {
+                    session,
+                    mode,
+                    clock,
+                    floor: read_pairs(&mut r, names)?,
+                    latest: HybridTime(r.u64()?),
+                }
             }
             SYNC_CHUNK => {
                 let (session, index) = (r.u64()?, read_size(&mut r, u32::MAX as usize)? as u32);
@@ -348,6 +375,13 @@ impl Message<'_> {
                 }
                 Message::SyncFound { session, whole, wanted }
             }
+            WORD => Message::Word(Word {
+                asks: r.u8()? != 0,
+                at: HybridTime(r.u64()?),
+                final_until: HybridTime(r.u64()?),
+                clock: read_pairs(&mut r, names)?.into_iter().collect(),
+            }),
+            ARCHIVE => return Ok(Message::Archive(r.rest())),
             BALLOT => return Ok(Message::Ballot(decode_serde(r.rest())?)),
             CHECK => Message::Check { session: r.u64()?, clock: read_asked(&mut r, names)? },
             SHARD_DIGESTS => {

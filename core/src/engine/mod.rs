@@ -12,8 +12,10 @@
 //! | [`consensus`] | decisions by a majority of the voters |
 //! | [`conflicts`], [`schemas`] | open conflicts and the ledger of resolved ones; schemas and policies in use |
 //! | [`partition`] | reports of finished partitions |
+//! | [`past`] | the link to the archive, and when a past time is final |
 //! | [`audit`] | a hash chain of findings and decisions |
 //! | [`disk`] | the log, the rows of the store, and removal of old data |
+//! | [`checkpoint`] | files with the whole state, and starting a new cluster from them |
 //! | [`keys`], [`alarm`], [`arrivals`] | signatures, alarms, ages of ops |
 //! | [`limits`], [`timing`], [`hooks`] | bounds, durations, planted bugs |
 //!
@@ -22,6 +24,7 @@
 pub mod alarm;
 pub mod arrivals;
 pub mod audit;
+pub mod checkpoint;
 pub mod conflicts;
 pub mod consensus;
 pub mod disk;
@@ -36,6 +39,7 @@ pub mod members;
 pub mod message;
 pub mod own;
 pub mod partition;
+pub mod past;
 pub mod replica;
 pub mod schemas;
 pub mod state;

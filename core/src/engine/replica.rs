@@ -22,6 +22,7 @@ use super::members::member::Members;
 use super::members::peer::{Link, Peer};
 use super::message::{Digests, Founding, Message};
 use super::partition::Cuts;
+use super::past::Words;
 use super::schemas::Schemas;
 use super::state::State;
 use super::sync::check::{Checker, ShardDigests};
@@ -127,6 +128,7 @@ pub struct Replica {
     pub(super) audit: Audit,
     pub(super) consensus: Consensus,
     pub(super) cuts: Cuts,
+    pub(super) words: Words,
     pub(super) group: Group,
     pub(super) parked: Parked,
     pub(super) puller: Puller,
@@ -168,7 +170,7 @@ impl Replica {
         }
         state.hooks = config.hooks.clone();
         let mut hybrid = HybridClock::new(config.max_clock_skew_ms);
-        let _ = hybrid.observe(state.latest_stamp(), now.wall_ms);
+        let _ = hybrid.observe(state.latest, now.wall_ms);
         let replicas = state.replica_table.iter().map(|(of, id)| (*id, state.clock.get(of)));
         let mut replica = Self {
             group: Group::new(slot),
@@ -186,6 +188,7 @@ impl Replica {
             audit: Audit::load(id.node, audit, &|node, message, signature| keys.verify(node, message, signature)),
             consensus: Consensus::load(ballots, config.disk_id, id, replicas),
             cuts: Cuts::default(),
+            words: Words::default(),
             parked: Parked::default(),
             puller: Puller::new(&config.incarnation),
             server: Server::default(),
@@ -241,7 +244,14 @@ impl Replica {
 
     /// The outputs since the last call, in order.
     pub fn drain(&mut self) -> impl Iterator<Item = Output> + use<'_> {
+        self.send_sealed();
         self.outputs.drain(..)
+    }
+
+    /// Takes a write to the disk out of the outputs. If you start it before [`Replica::drain`], the disk works while
+    /// the replica signs its batch.
+    pub fn take_disk_write(&mut self) -> Option<Output> {
+        self.outputs.remove(self.outputs.iter().position(|output| matches!(output, Output::Persist { .. }))?)
     }
 
     pub fn id(&self) -> ReplicaId {
@@ -306,6 +316,7 @@ impl Replica {
         self.tick_audit(now);
         self.tick_ballots(now);
         self.tick_cuts();
+        self.send_word_if_due(now);
         self.retry_persist(now);
     }
 
@@ -406,9 +417,12 @@ impl Replica {
             Message::SyncRequest { session, resume, repair, clock } => {
                 self.on_sync_request(peer, session, resume, repair, &clock, now);
             }
-            Message::SyncStart { session, mode, clock, floor } => {
+            Message::SyncStart { session, mode, clock, floor, latest } => {
+                self.pull_mut(peer, session).into_iter().for_each(|pull| pull.latest = latest);
                 self.on_sync_start(peer, session, mode, &clock, &floor, now);
             }
+            Message::Word(word) => self.on_word(peer, word, now),
+            Message::Archive(message) => self.output(Output::Archive { peer, message: message.to_vec() }),
             Message::SyncChunk { session, index, last, body } => {
                 return self.on_sync_chunk(peer, session, (index, last), body, table, now);
             }

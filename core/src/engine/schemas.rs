@@ -106,6 +106,15 @@ impl Schemas {
         }
     }
 
+    /// The schema of each collection that has one.
+    pub fn active(&self) -> impl Iterator<Item = (&str, &Arc<Schema>)> {
+        let builtin = self.builtin.iter().filter(|(name, _)| !self.declared.contains_key(**name));
+        self.declared
+            .iter()
+            .map(|(name, schema)| (&**name, schema))
+            .chain(builtin.map(|(name, schema)| (*name, schema)))
+    }
+
     pub fn judge(&self, collection: &str) -> Arc<Judge> {
         self.judges.get(collection).unwrap_or(&self.no_judge).clone()
     }

@@ -242,12 +242,30 @@ impl Replica {
         let is_large = planned.len() > self.config.limits.batch_ops
             || planned.iter().map(op_bytes).sum::<usize>() > BATCH_BYTES_MAX;
         self.check_fence(planned.len())?;
-        let at = self.hybrid.stamp(now.wall_ms);
+        let at = self.hybrid.stamp_after(self.latest_replaced(planned), now.wall_ms);
         self.check_own_clock(now);
         if is_large || !self.group.has_room_for(planned.len(), &self.config.limits) {
             self.flush_group(now);
         }
         Ok(self.apply_own(planned, is_large, at, now))
+    }
+
+    /// The latest stamp of the entries that the ops replace. In the history, a value must not end before it begins.
+    fn latest_replaced(&self, planned: &[(&Address, PlannedOp)]) -> HybridTime {
+        // Usually the clock has seen every stamp, so no cell must be read.
+        if self.hybrid.has_seen(self.state.latest) || self.config.hooks.planted(Mutant::StampBelowReplaced) {
+            return HybridTime(0);
+        }
+        let of_op = |(address, op): &(&Address, PlannedOp)| {
+            let entries = self.state.document(address.as_str())?.cell(&op.key)?.entries();
+            entries.filter(|entry| op.supersedes.contains(&entry.dot)).map(|entry| entry.at).max()
+        };
+        planned.iter().filter_map(of_op).max().unwrap_or_default()
+    }
+
+    /// Returns a stamp that separates the earlier writes of this node from its later writes.
+    pub fn next_stamp(&mut self, now: Now) -> HybridTime {
+        self.hybrid.stamp(now.wall_ms)
     }
 
     /// Keeps an alarm raised while the host's clock is behind the timestamps that this node gives its writes.
@@ -281,7 +299,7 @@ impl Replica {
             self.state.apply(dot, &op);
             self.group.push(dot, &op);
             if is_large && n + 1 == planned.len() {
-                self.flush(Some(&op), now);
+                self.seal_group(Some(&op), now);
             }
             if self.config.hooks.planted(Mutant::TornTransaction) {
                 self.state.clock.set(self.slot, seq);

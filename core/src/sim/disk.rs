@@ -5,6 +5,7 @@
 //! a model with atomic writes. Each row has a checksum over its tree, its key and its bytes, as in `store/checked.rs`.
 //! A checksum cannot detect an old version of a row; only the engine's own digest can.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use xxhash_rust::xxh3::Xxh3;
@@ -12,12 +13,13 @@ use xxhash_rust::xxh3::Xxh3;
 use super::rng::Rng;
 use crate::clock::NodeId;
 use crate::engine::disk::journal::Change;
-use crate::engine::disk::log::{Append, Header, SECTOR_BYTES};
+use crate::engine::disk::log::{Append, Contents, Header, SECTOR_BYTES};
 use crate::engine::disk::persist::{DiskWrite, Tree, WriteBatch};
 use crate::engine::disk::rows::POSITION;
 use crate::engine::disk::salvage::Salvage;
 use crate::engine::hooks::Hooks;
 use crate::engine::{LoadError, Loaded, Loader, Mutant, Ticket};
+use crate::history::archive::MemoryFiles;
 use crate::ordered::OrderedMap;
 
 type Place = (Tree, Vec<u8>);
@@ -65,6 +67,8 @@ pub struct Disk {
     /// The previous version of each replaced or removed row. [`Disk::lose_write`] brings one back.
     before: OrderedMap<Place, Row>,
     pub in_flight: OrderedMap<Ticket, DiskWrite>,
+    /// The files of the archive. They stay when the store is rebuilt or restored.
+    pub history: Arc<MemoryFiles>,
     /// The position of the next record in the current log file.
     log_end: usize,
     /// The number of the last record that was synced. A power cut can reset it.
@@ -258,6 +262,10 @@ impl Disk {
 
     fn tree(&self, tree: Tree) -> impl Iterator<Item = (&Place, &Row)> {
         self.image.rows.range((tree, Vec::new())..).take_while(move |(place, _)| place.0 == tree)
+    }
+
+    pub fn log_records(&self) -> impl Iterator<Item = Cow<'_, [u8]>> {
+        self.image.log.iter().flat_map(|(first, file)| Contents::read(*first, file).records)
     }
 
     pub fn is_tampered(&self) -> bool {

@@ -111,6 +111,7 @@ pub struct Process {
     pub sim_host: SimHost,
     /// The next planned wake-up of its workflows, µs.
     pub wakes_us: u64,
+    pub history: Option<super::history::History>,
     pub shadow: Shadow,
     pub removed_entries: RemovedEntries,
     /// The time of the tick that was requested last, µs. Earlier requests are ignored.

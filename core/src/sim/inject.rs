@@ -282,6 +282,7 @@ impl World {
         let lost = std::mem::replace(&mut host.node, new);
         host.keys = Arc::new(SimKeys(new));
         host.disk.wipe();
+        host.disk.history = Default::default();
         let starts_us = self.rng.between(100_000, REPLACE_MS_MAX * 1_000);
         self.after(starts_us, Next::Start { host: node });
         self.after(starts_us + 1_000, Next::Dial { host: node });

@@ -34,6 +34,7 @@
 //! | [`network`], [`disk`], [`host`], [`keys`], [`rng`] | the parts of a simulated world |
 //! | `inject`, `evictions`, `hostile` | faults; members that are evicted and come back; a hostile member |
 //! | [`workload`], `disputes`, `locks`, `decisions`, `tasks`, `placements`, `vms`, `fences` | the work of clients |
+//! | `checkpoints` | chains of checkpoints, and a restore at the end |
 //! | [`oracle`] | the invariants, one file each |
 //! | [`shrink`](mod@shrink), [`report`] | reducing a failing run; HTML, JSON and JUnit reports |
 //! | [`probe`], [`trace`] | events that must occur in at least one run; the steps of a run |
@@ -41,6 +42,7 @@
 //! Nothing here does I/O or reads a clock. All randomness comes from the seed.
 
 mod asking;
+mod checkpoints;
 mod client;
 mod conflict_actions;
 pub mod decisions;
@@ -53,6 +55,7 @@ pub mod fault;
 mod fences;
 pub mod figures;
 pub mod flows;
+mod history;
 pub mod host;
 mod hostile;
 mod inject;

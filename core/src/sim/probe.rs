@@ -32,6 +32,9 @@ probes! {
     CrashInFlush, "power fails during a flush to the store";
     TornRecord, "a node ignores a torn record at the end of a log file";
     LogDamaged, "a node starts with a damaged log";
+    PastIncomplete, "a node says that an answer about the past is incomplete";
+    PastFinal, "a node says that a past time is final";
+    HistoryExpired, "the retention deletes old history";
     StoreDamaged, "a node starts with a damaged store";
     Rebuilt, "a node sets its store aside and copies the state of its peers";
     Salvaged, "a node recovers its own batches from the store that it set aside";

@@ -81,9 +81,17 @@ impl World {
         let id = replica.id();
         let removed_entries = RemovedEntries::default();
         let sim_host = SimHost::new(host, self.hosts[host].generation, now);
-        let replica = Lent::new(replica);
-        let process =
-            Process { replica, sim_host, wakes_us: 0, shadow, removed_entries, tick_us: 0, waiting: Vec::new() };
+        let (replica, history) = (Lent::new(replica), self.open_history(host));
+        let process = Process {
+            replica,
+            history,
+            sim_host,
+            wakes_us: 0,
+            shadow,
+            removed_entries,
+            tick_us: 0,
+            waiting: Vec::new(),
+        };
         self.hosts[host].process = Some(process);
         self.happened(host, None, What::Start, u64::from(id.incarnation.0[0]), || format!("starts as {id:?}"));
         self.begin_work(host);
@@ -235,6 +243,9 @@ impl World {
         let end = if works { "is durable" } else { "failed" };
         let detail = ticket.0 ^ u64::from(works) << 63;
         self.happened(host, None, What::Disk, detail, || format!("write {} {end}", ticket.0));
+        if let Some(write) = self.hosts[host].disk.in_flight.get(&ticket).filter(|_| works) {
+            self.archive_write(host, write, true);
+        }
         let disk = &mut self.hosts[host].disk;
         if works {
             if disk.finish(ticket) {

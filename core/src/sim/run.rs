@@ -112,6 +112,7 @@ impl World {
         self.read_decisions_at_end();
         self.end_all_tasks();
         self.run_all_vms();
+        self.ask_past_at_end();
         // The nodes must still agree later, and their disks must have the same state.
         let agreed = self.clocks();
         self.run_until(self.now_us + 1_500_000);
@@ -189,6 +190,7 @@ impl World {
             self.check_disk(host);
         }
         self.check_expectations();
+        self.check_disaster();
     }
 
     fn check_process(&self, Process { replica, shadow, .. }: &Process, in_use: &[DiskEpoch]) -> Verdict {

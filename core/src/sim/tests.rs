@@ -129,6 +129,8 @@ fn planted_bugs_are_found() {
         Mutant::JudgedBeyondClock,
         Mutant::UnknownFieldLost,
         Mutant::AuditSkips,
+        Mutant::CheckpointForgetsDeletion,
+        Mutant::RestoreRepeatsToken,
     ];
     for mutant in quickest {
         let fails = |scenario: &Scenario, seed| run(scenario, seed, with(mutant)).finding.is_some();

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::asking::Question;
+use super::checkpoints::Checkpoints;
 use super::client::Clients;
 use super::decisions::Decisions;
 use super::evictions::Evictions;
@@ -74,6 +75,10 @@ pub(super) enum Due {
     Refused,
     // Workflows and evictions continue.
     Workflows,
+    // The archive does the work that is due.
+    History,
+    // The archive gets a message of a peer.
+    Archive { peer: NodeId, message: Vec<u8> },
 }
 
 #[derive(Default)]
@@ -103,6 +108,7 @@ pub struct World {
     pub(super) fences: Fences,
     pub(super) flows: Flows,
     pub(super) vms: Vms,
+    pub(super) checkpoints: Checkpoints,
     pub(super) evictions: Evictions,
     /// The questions that the voters have not answered yet. The key is (host, generation of the host, question id).
     pub(super) asked: OrderedMap<(usize, u64, AskId), Question>,
@@ -134,6 +140,8 @@ pub struct Tally {
     pub starts: u64,
     pub power_cuts: u64,
     pub kills: u64,
+    /// The number of complete answers about the past that were checked.
+    pub past_answers: u64,
     pub full_paths: u64,
     pub rebuilt: u64,
     pub conflict_checks: u64,
@@ -160,6 +168,7 @@ impl World {
             placements: Placements::new(seed),
             fences: Fences::new(seed),
             vms: Vms::new(seed),
+            checkpoints: Checkpoints::new(seed),
             evictions: Evictions::new(seed),
             hooks,
             plan,
@@ -210,6 +219,7 @@ impl World {
             self.now_us = at_us;
             self.tally.events += 1;
             self.happen(next);
+            self.checkpoint_if_due();
         }
         if self.finding.is_none() {
             self.now_us = self.now_us.max(until_us);
@@ -264,6 +274,8 @@ impl World {
                     self.after(1_000_000, Next::Start { host });
                     self.after(1_001_000, Next::Dial { host });
                 }
+                Due::History => self.run_history(host, None),
+                Due::Archive { peer, message } => self.run_history(host, Some((peer, message))),
                 Due::Workflows => self.continue_host(host),
             },
             Next::Due { .. } => {}
@@ -392,7 +404,9 @@ impl World {
                     self.probes.reached(Probe::MalformedPeer);
                     self.close_end(link.0, host, &reason);
                 }
+                Output::Archive { peer, message } => self.due_at(host, self.now_us, Due::Archive { peer, message }),
                 Output::Persist { ticket, write } => {
+                    self.archive_write(host, &write, false);
                     self.hosts[host].disk.in_flight.insert(ticket, write);
                     self.disk_starts(host, ticket);
                 }

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::lab::bench::figure::{Figure, table};
-use crate::lab::bench::{cluster, core, locks, writes};
+use crate::lab::bench::{cluster, core, history, locks, writes};
 use crate::lab::processes::until_signal;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Block, Output};
@@ -25,6 +25,7 @@ Examples:
   folkmoot bench --only core
   folkmoot bench locks
   folkmoot bench writes
+  folkmoot bench history
   folkmoot bench --store redb --json > figures.json"
 )]
 pub struct BenchArgs {
@@ -45,12 +46,14 @@ pub struct BenchArgs {
 enum What {
     Locks(locks::LocksArgs),
     Writes(writes::WritesArgs),
+    History(history::HistoryArgs),
 }
 
 pub async fn bench(args: BenchArgs, output: Output) -> Result<(), Error> {
     match &args.what {
         Some(What::Locks(args)) => return locks::locks(args, output).await,
         Some(What::Writes(args)) => return writes::writes(args, output).await,
+        Some(What::History(args)) => return history::history(args, output).await,
         None => {}
     }
     let profile = profile(output);

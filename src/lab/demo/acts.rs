@@ -1,4 +1,4 @@
-//! The last two steps of the demo. In the first, a policy resolves a conflict, and an undo restores the overruled
+//! Two steps after the partition. In the first, a policy resolves a conflict, and an undo restores the overruled
 //! value. In the second, another host takes over a VM.
 
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use crate::lab::demo::script::{ASH, CONTESTED, ELM, OAK};
 use crate::lab::processes::{LocalCluster, until, wait_for_voters};
 use crate::terminal::exit::Error;
 
-const EQUAL_TIMEOUT: Duration = Duration::from_secs(10);
+pub const EQUAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The answers of all nodes to one request.
 async fn read_all(clients: &[Client], path: &str) -> Result<Vec<Value>, Error> {

@@ -11,7 +11,7 @@ use crate::client::{Client, Document};
 use crate::lab::cluster::directory;
 use crate::lab::demo::report::Report;
 use crate::lab::demo::script::{self, ASH, ELM, NAMES, OAK, Step};
-use crate::lab::demo::{acts, checks};
+use crate::lab::demo::{acts, checks, mistake};
 use crate::lab::processes::{LocalCluster, Plan, until};
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Block, Output, bytes};
@@ -92,6 +92,7 @@ async fn play(args: &DemoArgs, dir: PathBuf, output: Output) -> Result<(LocalClu
     let title = "A conflict: list it, resolve it with a policy, find it in the ledger, undo the decision";
     report.tell_checks("conflict", title, &acts::settle_conflict(&cluster).await?)?;
     report.tell_checks("vm", "A VM on the side that was cut off", &acts::move_vm(&cluster).await?)?;
+    report.tell_checks("restore", "A wrong bulk update is undone", &mistake::undo_bulk_update(&cluster).await?)?;
     let held = report.end(begin.elapsed().as_secs_f64())?;
     Ok((cluster, held))
 }

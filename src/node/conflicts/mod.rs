@@ -4,14 +4,17 @@
 //!
 //! [`list`] shows the conflicts, the ledger and the effect of another policy. [`resolve`] resolves and reopens
 //! conflicts, and restores overruled values. The module `note` defines the document that records a decision.
+//! [`partition`] resolves all conflicts of a partition by one rule.
 
 pub mod error;
 pub mod list;
 mod note;
+pub mod partition;
 pub mod resolve;
 
 pub use error::ResolveError;
 pub use list::ConflictFilter;
+pub use partition::PartitionError;
 pub use resolve::{Resolution, Resolved};
 
 pub(super) use resolve::contested;

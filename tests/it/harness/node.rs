@@ -31,6 +31,7 @@ pub struct Launch {
     pub listen: String,
     pub join: Vec<String>,
     pub more: Vec<String>,
+    pub variables: Vec<(&'static str, String)>,
 }
 
 /// The line that a node prints once it serves requests.
@@ -82,6 +83,7 @@ impl Launch {
             listen: format!("/ip4/127.0.0.1/tcp/{}", free_port()),
             join: Vec::new(),
             more: vec!["--chaos".to_owned()],
+            variables: Vec::new(),
         }
     }
 
@@ -132,6 +134,7 @@ impl Launch {
 async fn spawn(launch: &Launch, log: &Path) -> (Reaped, String) {
     let words = std::fs::File::options().create(true).append(true).open(log).unwrap();
     let mut command = program();
+    command.envs(launch.variables.clone());
     command.args(launch.args()).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(words);
     let mut child = Reaped(command.spawn().unwrap());
     let stdout = child.0.stdout.take().unwrap();

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`account`] | combines the observations of many nodes |
 //! | `sides` | finds out which nodes were on which side |
+//! | [`clash`] | finds the places where the sides wrote against each other |
 //! | [`dispute`] | describes how a conflict between the sides was resolved |
 //!
 //! Each node writes an observation when it reaches the others again ([`engine::partition`](crate::engine::partition)).
@@ -14,6 +15,7 @@
 //! with the same data print exactly the same report.
 
 pub mod account;
+pub mod clash;
 pub mod dispute;
 mod sides;
 

@@ -22,6 +22,7 @@ use crate::clock::NodeId;
 use crate::conflict::Conflict;
 use crate::document::Sibling;
 use crate::document::rule::Severity;
+use crate::engine::checkpoint::Header;
 use crate::engine::consensus::Voters;
 use crate::engine::members::member::Member;
 use crate::engine::{Alarm, Now, Replica};
@@ -189,6 +190,13 @@ impl Replica {
     pub(in crate::engine) fn record_recovery(&mut self, voters: &Voters, now: Now) {
         let entry = self.entry(Kind::MemberChanged, now);
         self.record(entry.detail(json!({ "change": "voters_recovered", "version": voters.version })));
+    }
+
+    /// Records that this node created its cluster from a checkpoint.
+    pub(in crate::engine) fn record_restore(&mut self, checkpoint: &Header, voters: &Voters, now: Now) {
+        let entry = self.entry(Kind::MemberChanged, now);
+        let detail = json!({ "change": "cluster_restored", "checkpoint": checkpoint.id, "version": voters.version });
+        self.record(entry.detail(detail));
     }
 
     pub(in crate::engine) fn record_alarm(&mut self, alarm: &Alarm, now: Now) {

@@ -1,7 +1,9 @@
 //! The kinds of requests to the voters.
 
+use std::sync::Arc;
+
 use super::lock::{LockChange, LockVerdict};
-use super::{Applied, Change, Fields, FieldsChange, FieldsVerdict, Guard, Voter, Voters};
+use super::{Applied, Change, Fields, FieldsChange, FieldsVerdict, Guard, Registers, Voter, Voters};
 use crate::document::codec::{decode_serde, encode_serde};
 
 pub const VOTERS: &str = "voters";
@@ -25,6 +27,8 @@ pub enum AskReply {
     /// The voters after this decision. Another node's change may have come first.
     Voters(Voters),
     Again,
+    /// All registers, as a majority has accepted them.
+    Registers(Arc<Registers>),
     /// A newer version of this program wrote the register. This request did not change it.
     Unreadable,
     /// The voters do not have the register, and this node may lack the document. Nothing was changed.

@@ -52,6 +52,13 @@ impl Replica {
         self.ask_about(name, Ask::Fields(change), now)
     }
 
+    /// Reads all registers from a majority of the voters. [`Event::Asked`] brings the result.
+    pub fn read_registers(&mut self, now: Now) -> AskId {
+        let id = self.drive(now, Consensus::begin_survey);
+        self.settle(now);
+        id
+    }
+
     /// Makes this node the only voter. An operator calls this when a majority of the voters is lost for good. If the
     /// other voters are still running, both sides can make different decisions.
     pub fn recover_voters(&mut self, now: Now) -> Voters {
@@ -110,6 +117,7 @@ impl Replica {
     pub(in crate::engine) fn tick_ballots(&mut self, now: Now) {
         self.drive(now, Consensus::handle_timeout);
         self.drive(now, Consensus::sweep_if_due);
+        self.drive(now, Consensus::expire_surveys);
         self.publish_if_due(now);
         self.tick_votes(now);
     }

@@ -92,6 +92,13 @@ impl Fields {
         self.values.get(field)?.value.as_deref()
     }
 
+    /// True if these fields have each decision of `other`, or a later decision on the same field.
+    pub fn includes(&self, other: &Self) -> bool {
+        other
+            .iter()
+            .all(|(field, old)| self.values.get(field).is_some_and(|new| new.version > old.version || new == old))
+    }
+
     /// True if no field was ever decided.
     pub fn is_empty(&self) -> bool {
         self.values.is_empty()

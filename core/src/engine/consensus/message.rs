@@ -7,7 +7,7 @@ use super::ask::GUARD;
 use super::lock::{NAME_MAX, RequestId};
 use super::sweep::Idle;
 use super::vote::NOMINATION_MAX;
-use super::{Answer, Ballot, Question, StoreId, Voters};
+use super::{Accepted, Answer, Ballot, Question, StoreId, Voters};
 use crate::document::codec::DecodeError;
 
 /// The maximum length of a register's name, in bytes.
@@ -80,6 +80,19 @@ pub enum BallotMessage {
         version: u64,
         registers: Vec<Idle>,
     },
+    /// Asks for the accepted values of the registers that follow the name `after`.
+    Survey {
+        survey: u64,
+        version: u64,
+        after: Option<String>,
+    },
+    Surveyed {
+        survey: u64,
+        store: StoreId,
+        registers: Vec<(String, Accepted)>,
+        /// The `after` of the next question. `None` if no registers are left.
+        next: Option<String>,
+    },
 }
 
 impl BallotMessage {
@@ -88,6 +101,7 @@ impl BallotMessage {
         match self {
             Self::Answer { store, .. }
             | Self::Listed { store, .. }
+            | Self::Surveyed { store, .. }
             | Self::Nominated { store, .. }
             | Self::Agreed { store, .. } => Some(*store),
             _ => None,
@@ -114,7 +128,13 @@ impl BallotMessage {
                 };
                 name(register) && fits
             }
-            Self::List { after, .. } => after.iter().all(name),
+            Self::List { after, .. } | Self::Survey { after, .. } => after.iter().all(name),
+            Self::Surveyed { registers, next, .. } => {
+                let fits = |(register, Accepted { ballot, value }): &(String, Accepted)| {
+                    name(register) && ballot.round < ROUND_MAX && value.len() <= VALUE_MAX
+                };
+                next.iter().all(name) && registers.iter().all(fits) && registers.len() <= LISTED_MAX
+            }
             Self::Listed { after, registers, .. } => {
                 after.iter().chain(registers).all(name) && registers.len() <= LISTED_MAX
             }

@@ -16,6 +16,7 @@
 //! | `state` | [`Consensus`], the state at one node, and its interface to the replica |
 //! | `attempts`, `answers` | how this node sends and retries requests; how it answers as a voter |
 //! | `transfer` | the change from one set of voters to another |
+//! | `survey` | reads all registers from a majority, for a checkpoint |
 //! | [`sweep`] | frees unused registers |
 //! | `storage`, `rollback` | the rows on the disk; detects that a voter's disk was rolled back |
 //! | `driving` | how the replica passes in events and carries out actions |
@@ -41,6 +42,7 @@ mod publish;
 mod rollback;
 mod state;
 mod storage;
+mod survey;
 pub mod sweep;
 mod transfer;
 pub mod vote;
@@ -62,4 +64,5 @@ pub use proposal::{Applied, Change, Promise, Proposal, Step};
 pub use rollback::DurabilityEvidence;
 pub(in crate::engine) use state::Context;
 pub use state::{AskError, AskId, BallotTally, Consensus, Due, Outcome};
+pub use survey::Registers;
 pub use voters::{StoreId, Voter, Voters};

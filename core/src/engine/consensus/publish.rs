@@ -17,7 +17,7 @@ use crate::engine::replica::Replica;
 
 impl Replica {
     /// Writes the decided fields that are missing in the document.
-    pub(super) fn publish(&mut self, name: &str, fields: &Fields, now: Now) {
+    pub(in crate::engine) fn publish(&mut self, name: &str, fields: &Fields, now: Now) {
         let Ok(address) = Address::parse(name) else { return };
         self.enforce_decided(name, fields, now);
         let planned: Vec<(&Address, PlannedOp)> =

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use super::attempts::Running;
 use super::lock::Watch;
 use super::storage::Storage;
+use super::survey::Survey;
 use super::sweep::Sweep;
 use super::transfer::Transfer;
 use super::vote::Votes;
@@ -130,6 +131,7 @@ pub struct Consensus {
     /// The voters that are down. Each has the time when this node noticed the failure, in ms of the monotonic clock.
     pub(super) gone: OrderedMap<NodeId, u64>,
     pub(super) sweep: Sweep,
+    pub(super) surveys: OrderedMap<AskId, Survey>,
     /// The latest version of the voters that is on the disk. A former voter updates it only after it has removed its
     /// old registers.
     pub(super) version_on_disk: u64,
@@ -269,6 +271,12 @@ impl Consensus {
             BallotMessage::List { version, after } => self.on_list(peer, version, after),
             BallotMessage::Listed { version, store, after, registers } => {
                 self.on_listed(Voter { node: peer, store }, version, after, registers, cx);
+            }
+            BallotMessage::Survey { survey, version, after } => {
+                self.on_survey(peer, survey, version, after.as_deref(), cx);
+            }
+            BallotMessage::Surveyed { survey, store, registers, next } => {
+                self.on_surveyed(Voter { node: peer, store }, AskId(survey), registers, next, cx);
             }
             BallotMessage::Passed { request } => self.actions.push(Action::Emit(Event::LockPassed(request))),
             BallotMessage::Idle { version, registers } => self.on_idle(peer, version, registers, cx),

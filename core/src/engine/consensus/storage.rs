@@ -92,6 +92,7 @@ impl Consensus {
             transfer: Transfer::default(),
             gone: OrderedMap::new(),
             sweep: Sweep::default(),
+            surveys: OrderedMap::new(),
             version_on_disk: 0,
             version_reported: 0,
             publish_checks: OrderedMap::new(),

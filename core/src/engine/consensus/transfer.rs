@@ -66,6 +66,14 @@ impl Consensus {
         voters
     }
 
+    /// Makes this node the only voter of a restored cluster. See [`Voters::restored_by`].
+    pub(in crate::engine) fn restore_voters(&mut self, token_max: u64, taken_ms: u64, cx: &Context<'_>) -> Voters {
+        let wall_ms = if cx.planted(Mutant::RestoreRepeatsToken) { taken_ms } else { cx.now.wall_ms };
+        let voters = Voters::restored_by(self.own(), token_max, taken_ms, wall_ms);
+        self.take_voters(voters.clone(), cx);
+        voters
+    }
+
     /// Adopts voters received from another node. A later version always wins, because it was decided.
     pub(super) fn on_voters(&mut self, voters: Voters, cx: &Context<'_>) {
         if self.voters.as_ref().is_none_or(|known| known.version < voters.version) {

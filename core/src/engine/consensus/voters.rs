@@ -72,11 +72,19 @@ impl Voters {
     /// good. Decisions that only the lost voters know are forgotten. So new tokens and versions start above any number
     /// that the lost voters may have issued. See [`Voters::floor`].
     pub fn recovered_by(voter: Voter, known: Option<&Self>, wall_ms: u64) -> Self {
-        // Use the time, so that two recoveries from the same backup get different versions. The upper limit keeps
-        // tokens exact in JavaScript.
-        let by_time = (wall_ms / 1_000).min(u32::MAX.into()) * EPOCH;
-        let version = known.map_or(0, Self::floor).saturating_add(RECOVERY).max(by_time).saturating_add(1);
-        Self { version, set: vec![voter], next: None }
+        Self::alone(voter, known.map_or(0, Self::floor).saturating_add(RECOVERY), wall_ms)
+    }
+
+    /// Like [`Voters::recovered_by`], for a checkpoint from the time `taken_ms` with tokens up to `token_max`. After a
+    /// recovery, tokens can be ahead of the time. They keep this lead, so a later restore still starts higher.
+    pub fn restored_by(voter: Voter, token_max: u64, taken_ms: u64, wall_ms: u64) -> Self {
+        let since = floor_at(wall_ms).checked_sub(floor_at(taken_ms)).unwrap_or(RECOVERY);
+        Self::alone(voter, (token_max / EPOCH * EPOCH).saturating_add(EPOCH + since), wall_ms)
+    }
+
+    /// Uses the time, so that two starts from the same backup get different epochs.
+    fn alone(voter: Voter, floor_min: u64, wall_ms: u64) -> Self {
+        Self { version: floor_min.max(floor_at(wall_ms)).saturating_add(1), set: vec![voter], next: None }
     }
 
     /// The same voters in a new epoch. `round` is the highest ballot round so far. Returns `None` during a change of
@@ -147,6 +155,11 @@ impl Voters {
     }
 }
 
+/// The seconds since 1970 × 2^21. No cluster uses tokens that fast. The upper limit keeps tokens exact in JavaScript.
+fn floor_at(wall_ms: u64) -> u64 {
+    (wall_ms / 1_000).min(u32::MAX.into()) << 21
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::tests::voter;
@@ -161,6 +174,16 @@ mod tests {
         let with_wrong_clock = Voters::recovered_by(voter(1), Some(&first), 0);
         assert!(with_wrong_clock.floor() >= first.floor() + RECOVERY);
         assert!(Voters::recovered_by(voter(1), None, u64::MAX).version < 1 << 53);
+    }
+
+    #[test]
+    fn a_later_restore_gives_higher_tokens_even_if_they_are_ahead_of_the_time() {
+        let taken_ms = 1_800_000_000_000;
+        let floor = |token_max, wall_ms| Voters::restored_by(voter(1), token_max, taken_ms, wall_ms).floor();
+        assert_eq!(floor(7, taken_ms + 5_000), 1_800_000_005 << 21);
+        let ahead = floor_at(taken_ms) + RECOVERY + 7;
+        assert!(ahead < floor(ahead, taken_ms) && floor(ahead, taken_ms) < floor(ahead, taken_ms + 1_000));
+        assert!(floor(ahead, 0) > ahead + RECOVERY, "the clock is wrong");
     }
 
     fn voters(set: &[u8], next: Option<&[u8]>) -> Voters {

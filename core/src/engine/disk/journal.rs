@@ -4,7 +4,7 @@
 //! 1 replica   id 48
 //! 2 batch     replica id 48 | previous head 32 | first varint | count varint | signature 64 | ops slice, with full ids
 //! 3 cell      document slice | cell key slice | dropped dots slice, u64 each | added entries slice
-//! 4 joined    slot varint | seq varint | head's seq varint | head 32
+//! 4 joined    slot varint | seq varint | head's seq varint | head 32 | latest stamp u64
 //! 5 repaired
 //! 6 floor     slice of (slot varint | seq varint)…
 //! 7 row       tree u8 | key slice | value length + 1 varint (0 = removed), value
@@ -13,7 +13,7 @@
 
 use super::persist::Tree;
 use super::rows::PortableBatch;
-use crate::clock::{Clock, Dot, ReplicaId, Slot};
+use crate::clock::{Clock, Dot, HybridTime, ReplicaId, Slot};
 use crate::document::CellKey;
 use crate::document::batch::check_name;
 use crate::document::cell::entries_are_whole;
@@ -25,11 +25,13 @@ pub enum Change<'a> {
     /// A replica got the next slot.
     Replica(ReplicaId),
     /// A batch was applied. `previous` is the hash of the batch before it, which is needed to check the signature.
+    /// The node's own batches have zeros as their signature, because it signs them while the disk writes.
     Batch { replica: ReplicaId, previous: [u8; 32], batch: PortableBatch<'a> },
     /// A catch-up or a repair changed a cell. `dropped` contains dots, and `added` contains packed entries.
     Cell { document: &'a str, key: &'a [u8], dropped: &'a [u8], added: &'a [u8] },
-    /// A catch-up advanced the clock to `last`. The log does not contain the ops that it skipped.
-    Joined { last: Dot, head: (u64, [u8; 32]) },
+    /// A catch-up advanced the clock to `last`. The log does not contain the ops that it skipped. None of them is
+    /// stamped after `latest`.
+    Joined { last: Dot, head: (u64, [u8; 32]), latest: HybridTime },
     /// A repair made the changes of cells directly before this mark.
     Repaired,
     /// The collection floor rose to this clock.
@@ -65,7 +67,7 @@ impl<'a> Change<'a> {
                 }
                 Self::Cell { document, key, dropped, added }
             }
-            4 => Self::Joined { last: read_dot(r)?, head: (r.varint()?, r.array()?) },
+            4 => Self::Joined { last: read_dot(r)?, head: (r.varint()?, r.array()?), latest: HybridTime(r.u64()?) },
             5 => Self::Repaired,
             6 => Self::Floor(decode_clock(r.slice()?)?),
             7 => {
@@ -96,10 +98,11 @@ impl<'a> Change<'a> {
                 w.u8(3);
                 [document.as_bytes(), key, dropped, added].into_iter().for_each(|part| w.slice(part));
             }
-            Self::Joined { last, head } => {
+            Self::Joined { last, head, latest } => {
                 w.u8(4);
                 [last.slot().0.into(), last.seq(), head.0].into_iter().for_each(|number| w.varint(number));
                 w.raw(&head.1);
+                w.u64(latest.0);
             }
             Self::Repaired => w.u8(5),
             Self::Floor(floor) => {

@@ -138,15 +138,28 @@ impl<'a> Sector<'a> {
     }
 }
 
-/// True if the sector would be correct with one bit changed. An unfinished write does not leave such a sector.
-fn has_flipped_bit(sector: &[u8]) -> bool {
+/// Returns the sector with one bit changed, if this makes it correct. An unfinished write leaves no such sector.
+fn without_flipped_bit(sector: &[u8]) -> Option<Vec<u8>> {
     let mut sector = sector.to_vec();
-    (0..sector.len() * 8).any(|bit| {
+    for bit in 0..sector.len() * 8 {
         sector[bit / 8] ^= 1 << (bit % 8);
-        let is_correct = Sector::read(&sector).is_some();
+        if Sector::read(&sector).is_some() {
+            return Some(sector);
+        }
         sector[bit / 8] ^= 1 << (bit % 8);
-        is_correct
-    })
+    }
+    None
+}
+
+/// Returns a copy of the file in which single flipped bits are corrected.
+pub(super) fn corrected(file: &[u8]) -> Vec<u8> {
+    let mut file = file.to_vec();
+    let broken =
+        file.chunks_mut(SECTOR_BYTES).filter(|sector| Sector::read(sector).is_none() && **sector != [0; SECTOR_BYTES]);
+    for sector in broken.take(SEARCHED_SECTORS_MAX) {
+        without_flipped_bit(sector).into_iter().for_each(|correct| sector.copy_from_slice(&correct));
+    }
+    file
 }
 
 /// The readable contents of one file.
@@ -178,7 +191,7 @@ impl<'a> Contents<'a> {
             let Some(sector) = Sector::read(bytes) else {
                 contents.stray_sectors += 1;
                 searched += 1;
-                if searched <= SEARCHED_SECTORS_MAX && has_flipped_bit(bytes) {
+                if searched <= SEARCHED_SECTORS_MAX && without_flipped_bit(bytes).is_some() {
                     contents.damage.get_or_insert_with(|| format!("the sector at byte {start} has a flipped bit"));
                 }
                 continue;

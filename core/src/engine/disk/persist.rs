@@ -24,6 +24,8 @@ pub struct Flush {
     pub(super) pages: Vec<(Arc<str>, Arc<Page>)>,
     /// True if this flush is also a commit. It then contains changes that are not in the log.
     pub is_commit: bool,
+    /// The record of this commit, for the archive. It has no batches if they exceeded the limit.
+    pub record: Vec<u8>,
     /// After the flush, delete the log files whose names are below this number.
     pub keep_from: u64,
 }

@@ -31,6 +31,8 @@ pub struct Persistence {
     /// The clock of the state on this disk.
     pub durable: Clock,
     touched: bool,
+    /// No commit starts while a restore prepares the state.
+    pub(in crate::engine) is_paused: bool,
     next_ticket: u64,
     /// The writes that the disk has not confirmed yet.
     running: Vec<Running>,
@@ -86,14 +88,13 @@ struct Commit {
 impl Persistence {
     /// Call this before the first change of `state`.
     pub(in crate::engine) fn new(state: &mut State, log: LoadedLog, node: NodeId, limits: &Limits) -> Self {
-        if log.next.is_some() {
-            state.journal.restart(limits.record_bytes);
-        }
+        state.journal.restart(limits.record_bytes);
         let next = log.next.map_or(1, |header| header.first);
         let files = log.files.into_iter().filter(|(first, _)| *first < next);
         Self {
             durable: state.clock.clone(),
             touched: false,
+            is_paused: log.is_restoring,
             next_ticket: 1,
             running: Vec::new(),
             header: log.next,
@@ -128,7 +129,7 @@ impl Replica {
     /// Starts a commit if there are changes and the disk is ready for them.
     pub(in crate::engine) fn persist_if_due(&mut self, now: Now) {
         let (disk, limits) = (&self.persistence, &self.config.limits);
-        if disk.running.iter().any(|running| running.commit.is_some()) {
+        if disk.is_paused || disk.running.iter().any(|running| running.commit.is_some()) {
             return;
         }
         let (is_flushing, file_bytes) = (!disk.running.is_empty(), disk.current_file_bytes());
@@ -141,33 +142,40 @@ impl Replica {
             return;
         }
         // A stored clock must cover only whole batches.
-        self.flush_group(now);
-        if self.state.journal.is_recording() || !is_flushing {
+        self.seal_group(None, now);
+        if self.log_file().is_some() || !is_flushing {
             self.start_commit(flush_is_due, now);
         }
+    }
+
+    /// The file for the next commit. `None` if the commit must skip the log.
+    fn log_file(&self) -> Option<Header> {
+        // Log files name their cluster, so the store must learn a new id first.
+        self.persistence.header.filter(|header| header.cluster == self.cluster && self.state.journal.is_recording())
     }
 
     fn start_commit(&mut self, with_flush: bool, now: Now) {
         let (mut rows, answers) = self.take_side_rows();
         let (number, own_seq) = (self.persistence.next, self.own_seq());
-        let mut record = self.state.journal.restart(self.config.limits.record_bytes);
-        if let Some(record) = &mut record {
-            for StoreWrite { tree, key, value } in &rows.writes {
-                Change::Row { tree: *tree, key, value: value.as_deref() }.write(record);
-            }
-            Change::End { at_ms: now.wall_ms, checksum: self.state.checksum() }.write(record);
+        let file = self.log_file();
+        let mut record = self.state.journal.restart(self.config.limits.record_bytes).unwrap_or_default();
+        for StoreWrite { tree, key, value } in rows.writes.iter().filter(|_| file.is_some()) {
+            Change::Row { tree: *tree, key, value: value.as_deref() }.write(&mut record);
         }
+        Change::End { at_ms: now.wall_ms, checksum: self.state.checksum() }.write(&mut record);
         let disk = &mut self.persistence;
         (disk.touched, disk.next) = (false, number + 1);
         disk.rows.append(&mut rows.writes);
         disk.flush_due_ms.get_or_insert(now.mono_ms() + self.config.limits.flush_ms);
-        let (write, flush) = match record.zip(disk.header) {
-            Some((record, file)) => {
+        let (write, flush) = match file {
+            Some(file) => {
                 let append = Append { file, number, record: record.bytes };
                 disk.note_append(&append, own_seq);
                 (DiskWrite::Append(Arc::new(append)), with_flush.then(|| self.take_flush()))
             }
-            None => (DiskWrite::Flush(Arc::new(Flush { is_commit: true, ..self.take_flush() })), None),
+            None => {
+                (DiskWrite::Flush(Arc::new(Flush { is_commit: true, record: record.bytes, ..self.take_flush() })), None)
+            }
         };
         let clock = self.state.clock.clone();
         if self.config.hooks.planted(Mutant::AckBeforeDisk) {
@@ -267,6 +275,7 @@ impl Replica {
             self.on_cluster_durable(now);
         }
         self.report_durable();
+        self.note_covered_words();
         self.drive(now, |consensus, cx| consensus.handle_persisted(commit.answers, cx));
     }
 
@@ -309,8 +318,6 @@ impl Replica {
     /// Joins a cluster. This takes effect once the cluster's id is on the disk.
     pub(in crate::engine) fn adopt(&mut self, cluster: ClusterId) {
         self.cluster = Some(cluster);
-        // Log files name their cluster, so the store must learn the id first.
-        self.state.journal.stop();
         self.persistence.touch();
     }
 

@@ -7,7 +7,7 @@
 use super::journal::Change;
 use super::log::{Contents, Header};
 use super::persist::{StoreWrite, Tree};
-use super::rows::{LoadError, Loaded, PortableBatch};
+use super::rows::{LoadError, Loaded, PortableBatch, RESTORED};
 use crate::clock::{Dot, ReplicaId};
 use crate::document::batch::{Batch, FullIds, chain};
 use crate::document::codec::DecodeError;
@@ -33,6 +33,18 @@ pub struct LoadedLog {
     pub replayed: u64,
     /// Faults that cost no data: torn writes, and damage in files that the store does not need.
     pub warnings: Vec<String>,
+    /// The id of the checkpoint from which the store was restored.
+    pub restored_from: Option<String>,
+    /// True if the state comes from a checkpoint, and the store does not have it yet.
+    pub(super) is_restoring: bool,
+}
+
+impl LoadedLog {
+    /// The log of an empty store that will get the state of this checkpoint.
+    pub(in crate::engine) fn restoring(checkpoint: &str) -> Self {
+        let row = StoreWrite { tree: Tree::Meta, key: RESTORED.to_vec(), value: Some(checkpoint.into()) };
+        Self { rows: vec![row], is_restoring: true, ..Self::default() }
+    }
 }
 
 /// Takes the files of the log, oldest first. Call [`Replay::finish`] at the end.
@@ -129,7 +141,8 @@ impl Replay {
                 Change::Replica(id) => _ = state.intern(id),
                 Change::Batch { replica, previous, batch } => state.replay_batch(&replica, &previous, batch)?,
                 Change::Cell { document, key, dropped, added } => state.replay_cell(document, key, dropped, added)?,
-                Change::Joined { last, head } => {
+                Change::Joined { last, head, latest } => {
+                    state.latest = state.latest.max(latest);
                     *state.heads.get_mut(last.slot().index()).ok_or(UNKNOWN_REPLICA)? = head;
                     state.clock.set(last.slot(), last.seq());
                 }

@@ -6,7 +6,9 @@
 //! | `meta` | `replica/` slot u32 BE | replica id, seq, and the head of its batch chain: seq and hash |
 //! | `meta` | `log` | the [`Header`] of the first log file that the store lacks |
 //! | `meta` | `floor` | (slot, seq) pairs, varints |
+//! | `meta` | `latest` | the latest stamp of any op, u64 |
 //! | `meta` | `digest` | clock digest, state digest, digest of the removal records, number of entries |
+//! | `meta` | `restored` | the id of the checkpoint from which this store was restored, if any |
 //! | `cells` | document, 0, page id u32 BE | the page's bytes |
 //! | `history` | see [`ledger`] | one of several concurrent values |
 //! | `audit` | see [`row`](crate::history::audit::row) | a record or an [anchor](crate::engine::audit::anchors) |
@@ -25,7 +27,7 @@ use super::journal::{decode_clock, encode_clock};
 use super::log::Header;
 use super::persist::{Flush, Tree};
 use super::replay::{LoadedLog, Replay, SideRows};
-use crate::clock::{ClusterId, Dot, Incarnation, ReplicaId, Slot};
+use crate::clock::{ClusterId, Dot, HybridTime, Incarnation, ReplicaId, Slot};
 use crate::document::Document;
 use crate::document::batch::check_name;
 use crate::document::codec::{DecodeError, FORMAT_VERSION, Reader, Writer};
@@ -69,7 +71,7 @@ impl DirtyRows {
     }
 }
 
-pub(super) fn page_key(name: &str, page: u32) -> Vec<u8> {
+pub(in crate::engine) fn page_key(name: &str, page: u32) -> Vec<u8> {
     let mut key = Vec::with_capacity(name.len() + 5);
     key.extend_from_slice(name.as_bytes());
     key.push(0);
@@ -81,6 +83,8 @@ pub(super) fn page_key(name: &str, page: u32) -> Vec<u8> {
 pub const CLUSTER: &[u8] = b"cluster";
 /// The position of the store in the log is stored under this key in `meta`.
 pub const POSITION: &[u8] = b"log";
+/// The id of the checkpoint from which the store was restored is stored under this key in `meta`.
+pub(super) const RESTORED: &[u8] = b"restored";
 
 fn replica_key(slot: Slot) -> Vec<u8> {
     [b"replica/".as_slice(), &slot.0.to_be_bytes()].concat()
@@ -160,25 +164,40 @@ impl State {
                 flush.pages.push((stored.name.clone(), page.clone()));
             }
         }
-        for (slot, id) in self.replica_table.iter() {
-            let (head_seq, head) = self.heads[slot.index()];
-            let row = (self.clock.get(slot), head_seq);
+        for (slot, _) in self.replica_table.iter() {
+            let row = (self.clock.get(slot), self.head(slot).0);
             if self.dirty.written.get(slot.index()) != Some(&row) {
                 // Slots are in order, so the list grows by at most one.
                 self.dirty.written.resize(self.dirty.written.len().max(slot.index() + 1), (0, 0));
                 self.dirty.written[slot.index()] = row;
-                let mut writer = Writer::new();
-                writer.raw(&id.to_bytes());
-                writer.u64(row.0);
-                writer.u64(row.1);
-                writer.raw(&head);
-                rows.put(Tree::Meta, replica_key(slot), writer.bytes);
+                rows.put(Tree::Meta, replica_key(slot), self.replica_row(slot));
             }
         }
         if std::mem::take(&mut self.dirty.floor) {
             rows.put(Tree::Meta, b"floor".as_slice(), encode_clock(&self.floor));
         }
+        rows.put(Tree::Meta, b"latest".as_slice(), self.latest.0.to_le_bytes());
         rows.put(Tree::Meta, b"digest".as_slice(), self.digest_row());
+    }
+
+    /// All rows of `meta` that describe the state, as keys and values.
+    pub(in crate::engine) fn meta_rows(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
+        let replicas = self.replica_table.iter().map(|(slot, _)| (replica_key(slot), self.replica_row(slot)));
+        let others = [
+            (b"floor".to_vec(), encode_clock(&self.floor)),
+            (b"latest".to_vec(), self.latest.0.to_le_bytes().to_vec()),
+            (b"digest".to_vec(), self.digest_row()),
+        ];
+        replicas.chain(others).collect()
+    }
+
+    fn replica_row(&self, slot: Slot) -> Vec<u8> {
+        let (mut writer, (head_seq, head)) = (Writer::new(), self.head(slot));
+        writer.raw(&self.replica_table.id(slot).to_bytes());
+        writer.u64(self.clock.get(slot));
+        writer.u64(head_seq);
+        writer.raw(&head);
+        writer.bytes
     }
 
     /// A hash of the clock and of all entries.
@@ -315,6 +334,8 @@ impl Loader {
             CLUSTER => self.loaded.cluster = Some(ClusterId(reader.array()?)),
             b"digest" => self.digest = Some(reader.raw(value.len())?.to_vec()),
             b"floor" => state.floor = decode_clock(reader.raw(value.len())?)?,
+            b"latest" => state.latest = HybridTime(reader.u64()?),
+            RESTORED => self.loaded.log.restored_from = Some(String::from_utf8_lossy(reader.raw(value.len())?).into()),
             POSITION => self.loaded.log.next = Some(Header::decode(reader.raw(value.len())?)?),
             key => {
                 let slot = key.strip_prefix(b"replica/").and_then(|slot| slot.try_into().ok());

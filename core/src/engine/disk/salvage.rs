@@ -3,7 +3,7 @@
 //! The promises of the voter are never recovered. A voter that remembers only some of them must not vote.
 
 use super::journal::Change;
-use super::log::{Contents, Header};
+use super::log::{Contents, Header, corrected};
 use super::persist::{StoreWrite, Tree, WriteBatch};
 use super::replay::SideRows;
 use super::rows::{CLUSTER, POSITION};
@@ -40,7 +40,8 @@ impl Salvage {
     }
 
     pub fn file(&mut self, first: u64, bytes: &[u8]) {
-        let contents = Contents::read(first, bytes);
+        let bytes = corrected(bytes);
+        let contents = Contents::read(first, &bytes);
         if let Some(cluster) = contents.header.and_then(|header| header.cluster)
             && *self.rows.entry((Tree::Meta, CLUSTER.to_vec())).or_insert(cluster.0.to_vec()) != cluster.0
         {

@@ -80,6 +80,7 @@ fn own_writes_that_nobody_else_has_survive_a_damaged_store() {
     (0..20).for_each(|_| world.incr(1, "vms/1", 1));
     world.put(0, "vms/3", json!({"a": 3}));
     world.settle();
+    world.nodes[1].log.values_mut().for_each(|file| file[600] ^= 1);
     let mut salvage = Salvage::new(world.id(1));
     world.nodes[1].log.iter().for_each(|(first, file)| salvage.file(*first, file));
     world.damaged =

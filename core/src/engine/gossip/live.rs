@@ -7,7 +7,7 @@
 
 use crate::ordered::OrderedMap;
 
-use crate::clock::{Dot, NodeId, Slot};
+use crate::clock::{Dot, HybridTime, NodeId, Slot};
 use crate::document::batch::{Batch, FullIds, OpRef, OwnSlots, PeerSlots, chain};
 use crate::document::codec::DecodeError;
 use crate::engine::disk::journal::Change;
@@ -158,8 +158,10 @@ impl Replica {
         self.persistence.touch();
         self.tally.batches_applied += 1;
         self.tally.ops_applied += ops.len() as u64;
-        self.observe_stamps(batch.replica, ops, now);
-        self.check_twin(batch.replica, ops.iter().map(|op| op.at.ms()).max().unwrap_or(0), now);
+        if let Some(latest) = ops.iter().map(|op| op.at).filter(|at| !at.is_raised()).max() {
+            self.observe_stamp(batch.replica, latest, now);
+            self.check_twin(batch.replica, latest.ms(), now);
+        }
         Ok(())
     }
 
@@ -183,7 +185,8 @@ impl Replica {
         let hash = chain(&previous, &replica, batch.first, batch.count, &signed);
         // The signature also covers the previous batch. If this node does not know the hash of that batch, it cannot
         // check the signature. In that case, the chain restarts with the new batch.
-        let checkable = head_seq + 1 == batch.first;
+        // Batches from this node's own log have no signature.
+        let checkable = head_seq + 1 == batch.first && (from, replica.node) != (self.id.node, self.id.node);
         if checkable && replica.node == from {
             let claim = Signed { replica, seq: batch.last(), hash, signature: batch.signature };
             self.output(Output::Verify(claim));
@@ -223,8 +226,7 @@ impl Replica {
         }
     }
 
-    fn observe_stamps(&mut self, replica: Slot, ops: &[OpRef<'_>], now: Now) {
-        let Some(latest) = ops.iter().map(|op| op.at).max() else { return };
+    fn observe_stamp(&mut self, replica: Slot, latest: HybridTime, now: Now) {
         if self.config.hooks.planted(Mutant::FutureFolded) {
             let _ = self.hybrid.observe(latest, latest.ms());
         }

@@ -20,11 +20,23 @@ pub struct Group {
     ops: OpWriter<OwnSlots>,
     pub prompt: bool,
     sent_us: u64,
+    /// The previous group, if it is not sent yet.
+    sealed: Option<Sealed>,
+}
+
+/// A batch that is in the journal, but not signed yet.
+#[derive(Debug)]
+struct Sealed {
+    first: u64,
+    count: usize,
+    ops: Vec<u8>,
+    head: [u8; 32],
+    prompt: bool,
 }
 
 impl Group {
     pub fn new(slot: Slot) -> Self {
-        Self { first: 0, count: 0, ops: OpWriter::new(slot, OwnSlots), prompt: false, sent_us: 0 }
+        Self { first: 0, count: 0, ops: OpWriter::new(slot, OwnSlots), prompt: false, sent_us: 0, sealed: None }
     }
 
     pub fn push(&mut self, dot: Dot, op: &OpRef<'_>) {
@@ -48,31 +60,33 @@ impl Replica {
         (self.group.count > 0).then_some(self.group.sent_us + self.config.limits.group_us)
     }
 
-    /// Sends the group if it is full or due. After an idle period, the first write is sent at once. Writes that follow
+    /// Seals the group if it is full or due. After an idle period, the first write is sent at once. Writes that follow
     /// quickly are grouped.
     pub(in crate::engine) fn flush_group_if_due(&mut self, now: Now) {
         let full = self.group.ops.len() >= self.config.limits.group_bytes;
         if full || self.group_due_us().is_some_and(|due| due <= now.mono_us) {
-            self.flush_group(now);
+            self.seal_group(None, now);
         }
     }
 
     /// Signs and sends the group. Call this before you show this node's clock to anybody, so that the clock covers only
     /// whole batches.
     pub(in crate::engine) fn flush_group(&mut self, now: Now) {
-        self.flush(None, now);
+        self.seal_group(None, now);
+        self.send_sealed();
     }
 
-    /// Signs the group as a batch, logs it and sends it. If the group is one large transaction, `last` is its last op,
-    /// and only this op is sent. The receivers cannot apply it, but they notice the gap before it and catch up at once.
-    pub(in crate::engine) fn flush(&mut self, last: Option<&OpRef<'_>>, now: Now) {
+    /// Turns the group into a batch, and adds it to the journal. The batch is sent with the next outputs. If the group
+    /// is one large transaction, `last` is its last op, and only this op is sent. The receivers cannot apply it, but
+    /// they notice the gap before it and catch up at once.
+    pub(in crate::engine) fn seal_group(&mut self, last: Option<&OpRef<'_>>, now: Now) {
         if self.group.count == 0 {
             return;
         }
+        self.send_sealed();
         let group = std::mem::replace(&mut self.group, Group::new(self.slot));
         let ops = group.ops.into_bytes();
-        let mut batch =
-            Batch { replica: self.slot, first: group.first, count: group.count, signature: [0; 64], ops: &ops };
+        let batch = Batch { replica: self.slot, first: group.first, count: group.count, signature: [0; 64], ops: &ops };
         let mut full = OpWriter::new(self.slot, FullIds { replica_table: &self.state.replica_table });
         for (op, seq) in OpReader::new(&batch, OwnSlots).zip(batch.first..) {
             // This node's own ops always decode.
@@ -82,19 +96,28 @@ impl Replica {
         let full = full.into_bytes();
         let (_, previous) = self.state.heads[self.slot.index()];
         let head = chain(&previous, &self.id, batch.first, batch.count, &full);
-        batch.signature = self.keys.sign(&head);
         self.extend_chain(&batch, &full, head);
-        let last_op;
-        if let Some(last) = last {
-            batch = Batch { first: batch.last(), count: 1, ..batch };
-            last_op = batch.encode_ops(std::slice::from_ref(last), OwnSlots);
-            batch.ops = &last_op;
-        }
+        let (first, count, ops) = match last {
+            Some(last) => (
+                batch.last(),
+                1,
+                Batch { first: batch.last(), ..batch }.encode_ops(std::slice::from_ref(last), OwnSlots),
+            ),
+            None => (group.first, group.count, ops),
+        };
+        self.group.sealed = Some(Sealed { first, count, ops, head, prompt: group.prompt });
         self.group.sent_us = now.mono_us;
         self.tally.batches_sent += 1;
-        let last = Dot::new(self.slot, batch.last());
+    }
+
+    /// Signs and sends the sealed batch. A signature takes about 40 µs, so the commit starts before this call.
+    pub(in crate::engine) fn send_sealed(&mut self) {
+        let Some(Sealed { first, count, ops, head, prompt }) = self.group.sealed.take() else { return };
         let to = self.receivers(None, &self.id.node);
-        self.send_live(last, &to, Message::Batch { batch, prompt: group.prompt }.encode().into());
+        if !to.is_empty() {
+            let batch = Batch { replica: self.slot, first, count, signature: self.keys.sign(&head), ops: &ops };
+            self.send_live(Dot::new(self.slot, batch.last()), &to, Message::Batch { batch, prompt }.encode().into());
+        }
     }
 
     /// Sends a batch to the nodes in `to`. Skips nodes that have no link or are lagging. `last` is the last dot of the

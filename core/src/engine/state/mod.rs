@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use hashbrown::HashTable;
 
+use super::checkpoint::ChangeLog;
 use super::disk::journal::{Change, Journal};
 use super::disk::rows::DirtyRows;
 use super::fingerprint::{self, Fingerprint, Shards};
@@ -40,6 +41,8 @@ pub(super) struct Stored {
     pub document: Document,
     visible: bool,
     dispute: Dispute,
+    /// See [`ChangeLog::note`].
+    listed: u64,
 }
 
 /// The size of the state.
@@ -62,6 +65,8 @@ pub struct State {
     pub(super) heads: Vec<(u64, [u8; 32])>,
     /// Removal records that this clock covers may have been deleted (rule R3).
     pub floor: Clock,
+    /// The latest stamp of all ops that the clock covers, including replaced ones.
+    pub(super) latest: HybridTime,
     stored: Vec<Stored>,
     free: Vec<u32>,
     by_name: HashTable<u32>,
@@ -74,6 +79,7 @@ pub struct State {
     counts: Counts,
     visible: OrderedMap<Box<str>, usize>,
     pub(super) dirty: DirtyRows,
+    pub(super) change_log: ChangeLog,
     pub(super) journal: Journal,
     /// Documents changed since the last [`State::take_changed`], in order, without consecutive duplicates.
     changed: Vec<Arc<str>>,
@@ -119,13 +125,6 @@ impl State {
     /// Returns true if the document has a live existence entry.
     pub fn is_visible(&self, name: &str) -> bool {
         self.find(name).is_some_and(|at| self.stored[at as usize].visible)
-    }
-
-    /// The latest time of any live entry. After a start, new writes must not get earlier times than those that this
-    /// node already wrote.
-    pub fn latest_stamp(&self) -> HybridTime {
-        let entries = self.stored.iter().flat_map(|stored| stored.document.cells()).flat_map(|cell| cell.entries());
-        entries.map(|entry| entry.at).max().unwrap_or_default()
     }
 
     /// The documents with names at or after `from`, in order. Includes hidden documents.
@@ -288,6 +287,15 @@ impl State {
         self.changed.clear();
     }
 
+    /// Makes the next flush write the whole state. A state that did not come from the store needs this.
+    pub(super) fn mark_all_dirty(&mut self) {
+        self.dirty = DirtyRows::default();
+        self.dirty.floor = true;
+        for (stored, at) in self.stored.iter().zip(0..) {
+            stored.document.pages().iter().for_each(|page| self.dirty.page(at, page.id));
+        }
+    }
+
     /// Replaces the entries of a cell. `change` gets the old entries, and writes the new ones into an empty buffer.
     fn edit_cell(&mut self, at: u32, key: &[u8], change: impl FnOnce(&[u8], &mut Vec<u8>)) {
         let (mut old, mut new) = (std::mem::take(&mut self.scratch_old), std::mem::take(&mut self.scratch));
@@ -317,6 +325,7 @@ impl State {
             Touched::Gone(id) => self.dirty.gone(&stored.name, id),
             Touched::Nothing => {}
         }
+        self.change_log.note(&stored.name, &mut stored.listed);
         if self.changed.last().is_none_or(|last| !Arc::ptr_eq(last, &stored.name)) {
             self.changed.push(stored.name.clone());
         }
@@ -355,6 +364,7 @@ impl State {
         let hash = if is_new { hash } else { hash.wrapping_neg() };
         let records = usize::from(entry.value.is_none());
         if is_new {
+            self.latest = self.latest.max(entry.at);
             self.counts.entries += 1;
             self.counts.removal_records += records;
             self.added.push((entry.dot, at));
@@ -425,7 +435,7 @@ impl State {
         }
         let (name, hash): (Arc<str>, _) = (name.into(), fingerprint::document_hash(name));
         let (document, dispute) = (Document::default(), Dispute::default());
-        let stored = Stored { name: name.clone(), hash, document, visible: false, dispute };
+        let stored = Stored { name: name.clone(), hash, document, visible: false, dispute, listed: 0 };
         let at = self.free.pop().unwrap_or(self.stored.len() as u32);
         match self.stored.get_mut(at as usize) {
             Some(free) => *free = stored,

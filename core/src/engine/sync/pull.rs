@@ -12,7 +12,7 @@ use std::ops::Bound;
 use super::chunk::{for_each_document, read_cells, staged_cells};
 use super::compare::{Repair, Scope};
 use super::iblt::Decoder;
-use crate::clock::{Clock, Dot, Incarnation, NodeId, ReplicaId, Slot};
+use crate::clock::{Clock, Dot, HybridTime, Incarnation, NodeId, ReplicaId, Slot};
 use crate::document::codec::DecodeError;
 use crate::engine::disk::journal::Change;
 use crate::engine::fingerprint::Shards;
@@ -53,6 +53,8 @@ pub(in crate::engine) struct Pull {
     pub session: u64,
     asked: Clock,
     pub start: Option<Start>,
+    /// The latest stamp of all ops in the sender's snapshot.
+    pub latest: HybridTime,
     /// Set while the states are compared.
     pub decoder: Option<Decoder>,
     /// The scope of the comparison, and the hashes of the entries that only this side has.
@@ -181,6 +183,7 @@ impl Replica {
             session: self.puller.next_session,
             asked: self.state.clock.clone(),
             start: None,
+            latest: HybridTime(0),
             decoder: None,
             compared: None,
             staged: Vec::new(),
@@ -335,7 +338,8 @@ impl Replica {
             if start.clock.get(entry.slot) > self.state.clock.get(entry.slot) {
                 let (last, head) = (Dot::new(entry.slot, start.clock.get(entry.slot)), (entry.head_seq, entry.head));
                 self.state.heads[entry.slot.index()] = head;
-                self.state.journal.push(&Change::Joined { last, head });
+                self.state.latest = self.state.latest.max(pull.latest);
+                self.state.journal.push(&Change::Joined { last, head, latest: pull.latest });
             }
         }
         self.state.clock.join(&start.clock);
@@ -375,7 +379,7 @@ impl Replica {
         }
         let mut latest: OrderedMap<Slot, u64> = OrderedMap::new();
         let entries = staged_cells(chunks, table).flat_map(|(_, cell)| cell.entries).map(|staged| staged.entry);
-        for entry in entries.filter(|entry| !self.state.clock.covers(entry.dot)) {
+        for entry in entries.filter(|entry| !self.state.clock.covers(entry.dot) && !entry.at.is_raised()) {
             let at = latest.entry(entry.dot.slot()).or_default();
             *at = entry.at.ms().max(*at);
         }

@@ -187,6 +187,7 @@ impl Replica {
             mode,
             clock: self.clock_beyond(&theirs),
             floor: self.state.floor.iter().collect(),
+            latest: self.state.latest,
         };
         self.send(peer, &start);
         let serve = Serve {

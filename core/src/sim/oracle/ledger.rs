@@ -25,6 +25,8 @@ pub struct Op {
     pub killed_by: SmallVec<[GlobalDot; 2]>,
     /// True if this is the last op of its transaction.
     pub ends: bool,
+    /// 0 if the op has no entry.
+    pub stamp: HybridTime,
     content: u64,
     /// The time when the op was written, or 0 if the op is excluded from measurements.
     pub at_us: u64,
@@ -67,10 +69,14 @@ impl Ledger {
         self.ops.get(dot.0 as usize)?.get(usize::try_from(dot.1).ok()?.checked_sub(1)?)
     }
 
+    /// The ops of each replica, in the order of the replicas' numbers.
+    pub fn all(&self) -> impl Iterator<Item = (&ReplicaId, &Vec<Op>)> {
+        self.replicas.iter().zip(&self.ops)
+    }
+
     /// Values that nothing has superseded so far, with their writers.
     pub fn standing(&self) -> impl Iterator<Item = (&ReplicaId, &Op)> {
-        let all = self.replicas.iter().zip(&self.ops);
-        let all = all.flat_map(|(replica, ops)| ops.iter().map(move |op| (replica, op)));
+        let all = self.all().flat_map(|(replica, ops)| ops.iter().map(move |op| (replica, op)));
         all.filter(|(_, op)| op.entry.is_some() && op.killed_by.is_empty())
     }
 
@@ -120,11 +126,11 @@ impl Ledger {
             let Some(op) = ops.get_mut(&dot.seq()) else {
                 return wrong("dots", format!("{document} holds the own dot {}, beyond the own clock {to}", dot.seq()));
             };
-            (op.entry, op.lives) = (value.map(hash), true);
+            (op.entry, op.lives, op.stamp) = (value.map(hash), true, *at);
             op.cell = format!("{document} {}", cell_name(key));
             op.content = xxh3_64_with_seed(value.unwrap_or(b"-"), at.0 ^ cell ^ u64::from(value.is_some()));
         }
-        for ((document, key, dot), (_, value)) in before.iter().filter(|(key, _)| !after.contains_key(*key)) {
+        for ((document, key, dot), (at, value)) in before.iter().filter(|(key, _)| !after.contains_key(*key)) {
             let in_cell = after.range((*document, *key, Dot(0))..);
             let in_cell = in_cell.take_while(|((d, k, _), _)| d == document && k == key).map(|((_, _, dot), _)| *dot);
             let Some(killer) = in_cell.filter(|dot| Some(dot.slot()) == own && dot.seq() > from).max() else {
@@ -135,6 +141,12 @@ impl Ledger {
             };
             let killed = self.global(replica_table.id(dot.slot()), *dot);
             if let Some(op) = ops.get_mut(&killer.seq()) {
+                if op.stamp <= *at && value.is_some() {
+                    return wrong(
+                        "history",
+                        format!("a write of {} is not later than the value that it replaces", op.cell),
+                    );
+                }
                 op.kills.push(killed);
             }
             if let Some(op) = self.op_mut(killed) {

@@ -11,6 +11,7 @@
 //! | a reader with a session does not go back in time | [`session`] |
 //! | a counter is the sum of the increments that the clock covers | [`counter`] |
 //! | conflicts follow from the state, and every overruled value is in the node's `history::ledger` | [`conflicts`] |
+//! | a past state is the join of the ops that are stamped up to its time | [`past`] |
 //! | the audit on a disk matches its anchors | [`audit`] |
 //! | one holder for each token, one set of voters for each version, one value for each ballot | [`locks`] |
 //! | the decisions of a quorum form one history, and nodes read only decided values | [`decisions`] |
@@ -21,6 +22,7 @@
 //! | placements stay within a worker's limits, and acknowledged placements are not lost | [`capacity`] |
 //! | a node that knows of a fence applies no writes beyond it, except writes that another member has already applied | [`replicas`] |
 //! | the age of a value does not depend on the clock of its writer | [`ages`] |
+//! | a chain of checkpoints holds the state of its node, and a restore repeats no token | [`checkpoints`] |
 //! | buffers are bounded | [`bounds`] |
 //! | all nodes reach equal clocks, states and bytes within a bounded time | [`agreement`] |
 
@@ -29,6 +31,7 @@ pub mod agreement;
 pub mod audit;
 pub mod bounds;
 pub mod capacity;
+pub mod checkpoints;
 pub mod conflicts;
 pub mod counter;
 pub mod decisions;
@@ -38,6 +41,7 @@ pub mod fence;
 pub mod ledger;
 pub mod locks;
 pub mod partitions;
+pub mod past;
 pub mod removal;
 pub mod replicas;
 pub mod session;

@@ -9,6 +9,7 @@ mod redis;
 mod report;
 
 pub use command::{WritesArgs, measure, writes};
+pub use load::{KEYS, Protocol, Server};
 
 /// The numbers of clients that write at the same time.
 const CLIENTS: [usize; 3] = [1, 8, 64];

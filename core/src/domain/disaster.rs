@@ -1,0 +1,35 @@
+//! Restores a lost cluster from a checkpoint. VMs, tasks and capacity follow the same rules as in an import.
+
+use std::sync::Arc;
+
+use serde_json::{Map, Value as Json, json};
+
+use super::capacity::{self, ESCROW, Escrow, FREED, PLACED};
+use super::{tasks, vms};
+use crate::engine::checkpoint::Checkpoint;
+use crate::engine::keys::Keys;
+use crate::engine::write::WriteError;
+use crate::engine::{Config, Now, Replica};
+
+/// Starts the first replica of the new cluster `config.found`. All locks are free, all VMs that had a host are stopped,
+/// all unfinished tasks are pending, and no capacity is reserved.
+///
+/// The first fencing token depends on the second of `now`. Carry out the replica's outputs only after that second has
+/// ended. Otherwise another restore could begin with the same token.
+pub fn restore(checkpoint: Checkpoint, config: Config, keys: Arc<dyn Keys>, now: Now) -> Result<Replica, WriteError> {
+    let mut restoring = checkpoint.restore(config, keys, now)?;
+    restoring.adjust(vms::COLLECTION, vms::restored);
+    // Unlike an import, a checkpoint keeps the time of each write. So the delay of a task needs no correction.
+    restoring.adjust(tasks::COLLECTION, |fields| tasks::restored(fields, 0));
+    restoring.adjust(capacity::COLLECTION, only_limits);
+    Ok(restoring.finish())
+}
+
+fn only_limits(mut fields: Map<String, Json>) -> Map<String, Json> {
+    if let Ok(Escrow { limits, .. }) = Escrow::of(fields.get(ESCROW)) {
+        fields.insert(ESCROW.to_owned(), json!(Escrow { limits, ..Escrow::default() }));
+        fields.remove(PLACED);
+        fields.remove(FREED);
+    }
+    fields
+}

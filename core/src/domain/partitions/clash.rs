@@ -1,0 +1,162 @@
+//! Finds the *clashes* of a partition: the places where its sides wrote against each other.
+//!
+//! The input is a document from the history, as it was at the end of the partition. The present state is not enough:
+//! it forgets removal records, and the fields of a deleted document. Entries of one cell are always concurrent. So the
+//! times only tell this partition from earlier ones.
+
+use serde_json::Value as Json;
+
+use super::Partition;
+use crate::clock::{Dot, HybridTime, ReplicaTable, Slot};
+use crate::crdt::{FieldKind, Value, map};
+use crate::document::view::{EXISTENCE_KEY, print_dot};
+use crate::document::{CellKey, CellRef, Document, DocumentView, EntryRef, Schema};
+use crate::ordered::OrderedMap;
+
+/// A field, or one key of a map.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Register {
+    pub field: String,
+    pub key: Option<String>,
+}
+
+impl Register {
+    /// Returns the register of a cell, and the type of the cell's values.
+    pub fn of(cell: &CellRef<'_>) -> Option<(Self, FieldKind)> {
+        let CellKey { field, tag, sub } = CellKey::decode(cell.key)?;
+        let kind = FieldKind::from_tag(tag)?;
+        let of_map = map::decode_key(sub).filter(|_| kind == FieldKind::Map);
+        let register = Self { field: field.to_owned(), key: of_map.map(|(_, key)| key.to_owned()) };
+        Some((register, of_map.map_or(kind, |(kind, _)| kind)))
+    }
+
+    /// `field` or `field.key`.
+    pub fn name(&self) -> String {
+        self.key.as_ref().map_or_else(|| self.field.clone(), |key| format!("{}.{key}", self.field))
+    }
+}
+
+/// A write that takes part in a clash.
+#[derive(Clone, Debug)]
+pub struct SideWrite {
+    /// An index into the sides of the report.
+    pub side: usize,
+    pub dot: Dot,
+    pub at: HybridTime,
+    /// `None` for a removal.
+    pub value: Option<Json>,
+}
+
+#[derive(Clone, Debug)]
+pub struct Clash {
+    /// `None` if one side deleted the document and another side changed it. Then the values are whole documents.
+    pub register: Option<Register>,
+    /// The newest write comes first.
+    pub writes: Vec<SideWrite>,
+}
+
+/// The sides of one partition, by replica.
+#[derive(Debug)]
+pub struct Split<'a> {
+    sides: OrderedMap<Slot, usize>,
+    from: HybridTime,
+    replica_table: &'a ReplicaTable,
+}
+
+impl<'a> Split<'a> {
+    pub fn new(partition: &Partition, replica_table: &'a ReplicaTable) -> Self {
+        let side = |node: String| partition.sides.iter().position(|side| side.members.contains(&node));
+        let sides = replica_table.iter().filter_map(|(slot, id)| Some((slot, side(id.node.to_string())?))).collect();
+        Self { sides, from: HybridTime::from_ms(partition.from_ms), replica_table }
+    }
+
+    /// Returns false if the document cannot have a clash. This check is fast.
+    pub fn touches(&self, document: &Document) -> bool {
+        document.cells().flat_map(|cell| cell.entries()).any(|entry| entry.at >= self.from)
+    }
+
+    /// Lists the clashes of a document, which must have exactly the removal records of the partition.
+    /// `earlier` reads the same document at an earlier time.
+    pub fn clashes<E>(
+        &self,
+        document: &Document,
+        schema: &Schema,
+        earlier: impl FnOnce(HybridTime) -> Result<Document, E>,
+    ) -> Result<Vec<Clash>, E> {
+        let Some((deletion, mut writes)) = self.deletion(document) else { return Ok(self.registers(document, schema)) };
+        let before = earlier(HybridTime(deletion.at.0.saturating_sub(1)))?;
+        let edited = DocumentView::of(&self.undeleted(before, document, deletion.side), schema, self.replica_table);
+        let fields = edited.map(|view| Json::Object(view.fields));
+        writes.iter_mut().for_each(|write| write.value.clone_from(&fields));
+        writes.push(deletion);
+        Ok(self.clash(None, writes).into_iter().collect())
+    }
+
+    /// Finds a deletion, and the last write of each other side that the deletion did not see.
+    fn deletion(&self, document: &Document) -> Option<(SideWrite, Vec<SideWrite>)> {
+        let removals = document.cell(EXISTENCE_KEY)?.entries().filter(|entry| entry.value.is_none());
+        let deletion = removals.filter_map(|entry| self.write(&entry, None)).min_by_key(|write| write.at)?;
+        let edits = document.cells().flat_map(|cell| cell.valued()).filter_map(|entry| self.write(&entry, None));
+        let mut edits: Vec<_> = edits.filter(|edit| edit.side != deletion.side).collect();
+        edits.sort_by_key(|edit| (edit.side, std::cmp::Reverse(edit.at)));
+        edits.dedup_by_key(|edit| edit.side);
+        (!edits.is_empty()).then_some((deletion, edits))
+    }
+
+    /// Applies the writes of the other sides to the document from before the deletion.
+    fn undeleted(&self, mut before: Document, deleted: &Document, deleter: usize) -> Document {
+        for cell in deleted.cells() {
+            let is_other = |entry: &EntryRef<'_>| self.sides.get(&entry.dot.slot()) != Some(&deleter);
+            let edits: Vec<_> = cell.entries().filter(is_other).collect();
+            let Some((_, kind)) = Register::of(&cell).filter(|_| !edits.is_empty()) else { continue };
+            // An edit of a text or a counter adds to the old entries. Any other edit replaces them.
+            let stays = |old: &EntryRef<'_>| match kind {
+                _ if edits.iter().all(|edit| edit.value.is_none()) => false,
+                FieldKind::Text | FieldKind::Json => edits.iter().all(|edit| edit.dot != old.dot),
+                _ => kind.is_counter() && edits.iter().all(|edit| edit.dot.slot() != old.dot.slot()),
+            };
+            let old = before.cell(cell.key).into_iter().flat_map(|cell| cell.valued());
+            let mut entries: Vec<_> = old.filter(stays).chain(edits.iter().copied()).collect();
+            entries.sort_by_key(|entry| entry.dot);
+            let mut packed = Vec::new();
+            entries.iter().for_each(|entry| entry.encode_into(&mut packed));
+            before.put(cell.key, &packed);
+        }
+        before
+    }
+
+    fn registers(&self, document: &Document, schema: &Schema) -> Vec<Clash> {
+        use FieldKind::{Contested, Flag, Fww, Lww, Mv};
+        let Some(view) = DocumentView::of(document, schema, self.replica_table) else { return Vec::new() };
+        let mut registers: OrderedMap<Register, Vec<SideWrite>> = OrderedMap::new();
+        for cell in document.cells() {
+            let Some((register, kind)) = Register::of(&cell) else { continue };
+            let siblings = view.siblings.get(&register.name());
+            let write = |entry: EntryRef<'_>| match (kind, entry.value) {
+                (Contested | Flag | Fww | Lww | Mv, value) => {
+                    self.write(&entry, value.map(Value::decode).transpose().ok()?.map(Value::into_json))
+                }
+                // The other types merge, unless the sides gave the field different types.
+                _ => {
+                    let sibling = siblings?.iter().find(|it| it.dot == print_dot(entry.dot, self.replica_table))?;
+                    self.write(&entry, Some(sibling.value.clone()))
+                }
+            };
+            registers.entry(register).or_default().extend(cell.entries().filter_map(write));
+        }
+        registers.into_iter().filter_map(|(register, writes)| self.clash(Some(register), writes)).collect()
+    }
+
+    fn clash(&self, register: Option<Register>, mut writes: Vec<SideWrite>) -> Option<Clash> {
+        // A change of type leaves a removal record beside the new value.
+        let valued: Vec<usize> = writes.iter().filter(|write| write.value.is_some()).map(|write| write.side).collect();
+        writes.retain(|write| write.value.is_some() || !valued.contains(&write.side));
+        writes.sort_by_key(|it| std::cmp::Reverse((it.at, *self.replica_table.id(it.dot.slot()), it.dot.seq())));
+        let is_opposed = |one: &SideWrite| writes.iter().any(|it| it.side != one.side && it.value != one.value);
+        writes.iter().any(|write| write.at >= self.from && is_opposed(write)).then_some(Clash { register, writes })
+    }
+
+    fn write(&self, entry: &EntryRef<'_>, value: Option<Json>) -> Option<SideWrite> {
+        Some(SideWrite { side: *self.sides.get(&entry.dot.slot())?, dot: entry.dot, at: entry.at, value })
+    }
+}

@@ -1,0 +1,44 @@
+//! Checkpoints: files that hold the state of a node at one clock, and the registers of the voters.
+//!
+//! A *full* checkpoint holds every document. An *incremental* one holds the documents that changed since its *parent*.
+//! A *chain* is a full checkpoint and the incremental ones that follow it. `ARCHITECTURE.md` describes the format.
+//!
+//! | | |
+//! |---|---|
+//! | `change_log` | tracks the documents that changed since a checkpoint |
+//! | `snapshot` | takes a [`Snapshot`] of a replica, and encodes it |
+//! | `format` | the [`Header`], the blocks and the records of a file |
+//! | `chain` | loads a chain into memory as a [`Checkpoint`], which verifies the chain |
+//! | `restore` | starts a replica from a checkpoint: to read its [`Contents`], or as a new cluster |
+//!
+//! Nothing here knows where the files are, or when a checkpoint is due.
+
+mod chain;
+mod change_log;
+mod format;
+mod restore;
+mod snapshot;
+
+#[cfg(test)]
+mod tests;
+
+pub use chain::Checkpoint;
+pub(super) use change_log::ChangeLog;
+pub use format::{HEADER_BYTES_MAX, Header};
+pub use restore::{Contents, Restoring};
+pub use snapshot::{Mark, Snapshot};
+
+/// The reason why a checkpoint cannot be taken or read. Nothing was changed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CheckpointError {
+    #[error("the file is not a checkpoint, or its header is damaged: choose another file")]
+    NotACheckpoint,
+    #[error("the checkpoint has the format {0}: use the newer version of folkmoot that wrote it")]
+    NewerFormat(u8),
+    #[error("checkpoint {id} is damaged ({reason}): use an earlier checkpoint, or another copy of this one")]
+    Damaged { id: String, reason: String },
+    #[error("{0}: provide a full checkpoint and all incremental ones after it, in order")]
+    BrokenChain(String),
+    #[error("this node has not reached its cluster yet, so it has no state to save: try again soon")]
+    NoCluster,
+}

@@ -1,0 +1,158 @@
+//! Starts a replica from a checkpoint.
+//!
+//! The new cluster begins without registers, as if the voters had freed all of them. So every lock is free, tokens
+//! start above the floor of the new epoch, and the next decision on a document starts from the fields in the document.
+
+use std::ops::Bound;
+use std::sync::Arc;
+
+use serde_json::{Map, Value as Json};
+
+use super::Checkpoint;
+use crate::clock::{Incarnation, NodeId};
+use crate::conflict::CustomResolvers;
+use crate::crdt::quorum::Decided;
+use crate::crdt::{FieldKind, Value};
+use crate::document::decided::plan_decided;
+use crate::document::{Address, Edit, Write};
+use crate::engine::consensus::ask::GUARD;
+use crate::engine::consensus::{Accepted, Fields, Guard, Voters};
+use crate::engine::disk::replay::LoadedLog;
+use crate::engine::hooks::Hooks;
+use crate::engine::keys::{Ed25519, Keys};
+use crate::engine::members::eviction::departure;
+use crate::engine::write::WriteError;
+use crate::engine::{Config, Limits, Loaded, Now, Replica};
+use crate::ordered::OrderedSet;
+
+/// The documents of a checkpoint, as a node with the checkpoint's schemas and policies reads them.
+#[derive(Debug)]
+pub struct Contents(Replica);
+
+/// The first replica of a restored cluster. It stores nothing until [`Restoring::finish`]. Then one atomic write stores
+/// everything, so a crash leaves either an empty store or the whole new cluster.
+#[derive(Debug)]
+pub struct Restoring {
+    replica: Replica,
+    now: Now,
+}
+
+impl Checkpoint {
+    pub fn into_contents(self) -> Contents {
+        let config = Config {
+            name: self.header.node.clone(),
+            incarnation: Incarnation([0; 16]),
+            found: None,
+            joins: false,
+            rebuilt: false,
+            disk_id: 0,
+            max_clock_skew_ms: 0,
+            replace_voters_after_ms: 0,
+            region: String::new(),
+            software: String::new(),
+            limits: Limits::default(),
+            hooks: Hooks::default(),
+            custom_resolvers: CustomResolvers::default(),
+        };
+        let now = Now { wall_ms: self.header.at_ms, mono_us: 0 };
+        Contents(self.into_replica(config, Arc::new(Ed25519::from_seed(&[0; 32])), now))
+    }
+
+    /// Creates the cluster `config.found` on an empty store. This node is its only member and its only voter.
+    pub fn restore(mut self, config: Config, keys: Arc<dyn Keys>, now: Now) -> Result<Restoring, WriteError> {
+        let header = self.header.clone();
+        self.state.mark_all_dirty();
+        let mut replica = self.into_replica(config, keys, now);
+        let voters = replica.drive(now, |consensus, cx| consensus.restore_voters(header.token_max, header.at_ms, cx));
+        replica.record_restore(&header, &voters, now);
+        let lost: Vec<NodeId> = replica.members.present().filter(|node| *node != replica.id.node).collect();
+        for node in lost {
+            replica.write(&[(replica.member_address(node)?, Write::Edits(vec![departure()]))], false, now)?;
+        }
+        Ok(Restoring { replica, now })
+    }
+
+    fn into_replica(self, config: Config, keys: Arc<dyn Keys>, now: Now) -> Replica {
+        let loaded = Loaded { state: self.state, log: LoadedLog::restoring(&self.header.id), ..Loaded::default() };
+        let mut replica = Replica::new(config, keys, loaded, now);
+        for (register, accepted) in self.registers.iter() {
+            if let Some((name, fields)) = newer_fields(&replica, register, accepted) {
+                replica.publish(name, &fields, now);
+            }
+        }
+        replica.settle(now);
+        replica
+    }
+}
+
+/// The decided fields of a register, unless the document has a decision that the register lacks. Such a register is
+/// outdated, and its value may never have been decided.
+fn newer_fields<'a>(replica: &Replica, register: &'a str, accepted: &Accepted) -> Option<(&'a str, Fields)> {
+    let name = register.strip_prefix(GUARD)?;
+    let fields = Guard::decode(Some(&accepted.value)).ok()?.fields;
+    let published = Fields::published(replica.state.document(name)?, &replica.state.replica_table);
+    fields.includes(&published).then_some((name, fields))
+}
+
+impl Contents {
+    /// The visible documents whose names start with `prefix`, in order of names.
+    pub fn documents<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (String, Map<String, Json>)> + 'a {
+        let from = self.0.state.names_from(Bound::Included(prefix));
+        let within = from.take_while(move |(name, _)| name.starts_with(prefix));
+        within.filter_map(|(name, document)| Some((name.to_string(), self.0.show(name, document)?.fields)))
+    }
+
+    /// The number of visible documents of each collection, in order.
+    pub fn collections(&self) -> impl Iterator<Item = (&str, usize)> {
+        self.0.state.collections()
+    }
+}
+
+impl Restoring {
+    /// Replaces the fields of each document of a collection with the result of `adjust`. This also changes decided
+    /// fields. It needs no ballot, because no other node exists yet.
+    pub fn adjust(&mut self, collection: &str, adjust: impl Fn(Map<String, Json>) -> Map<String, Json>) {
+        let names: Vec<Arc<str>> = self.replica.state.collection(collection).map(|(name, _)| name.clone()).collect();
+        for name in names {
+            let Some(before) = self.replica.view(&name).map(|view| view.fields) else { continue };
+            let after = adjust(before.clone());
+            let differs = |field: &&String| before.get(*field) != after.get(*field);
+            for field in before.keys().chain(after.keys()).filter(differs).collect::<OrderedSet<_>>() {
+                // A single odd document must not prevent the restore of all others.
+                if let Err(error) = self.set(&name, field, after.get(field)) {
+                    tracing::warn!(document = &*name, field, %error, "this field keeps its value from the checkpoint");
+                }
+            }
+        }
+    }
+
+    /// Starts the write to the store. The cluster exists once [`Replica::cluster`] returns its id.
+    pub fn finish(mut self) -> Replica {
+        self.replica.persistence.is_paused = false;
+        self.replica.settle(self.now);
+        self.replica
+    }
+
+    fn set(&mut self, name: &str, field: &str, value: Option<&Json>) -> Result<(), WriteError> {
+        let address = Address::parse(name)?;
+        let declared = self.replica.schema(address.collection()).0.field(field);
+        if declared.is_some_and(|declared| declared.kind == FieldKind::Quorum) {
+            return self.set_decided(&address, field, value);
+        }
+        let edit = match value {
+            Some(value) => Edit::Set { field: field.to_owned(), value: value.clone() },
+            None => Edit::Unset { field: field.to_owned() },
+        };
+        self.replica.write(&[(address, Write::Edits(vec![edit]))], false, self.now).map(drop)
+    }
+
+    fn set_decided(&mut self, address: &Address, field: &str, value: Option<&Json>) -> Result<(), WriteError> {
+        let Replica { state, consensus, .. } = &self.replica;
+        let value = value.map(Value::encode_json);
+        // The floor is above all versions of the lost cluster, and below all versions that the new voters will decide.
+        let decided = Decided { version: consensus.voters().map_or(0, Voters::floor), value: value.as_deref() };
+        let plan = |document| plan_decided(document, &state.replica_table, field, &decided);
+        let Some(op) = state.document(address.as_str()).and_then(plan) else { return Ok(()) };
+        self.replica.commit(&[(address, op)], self.now).map(drop)
+    }
+}

@@ -1,0 +1,128 @@
+//! Takes a snapshot of a replica. The snapshot shares its pages with the state, so it needs the replica only briefly.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::format::{FileWriter, Record};
+use super::{CheckpointError, Header};
+use crate::clock::ReplicaId;
+use crate::document::Document;
+use crate::document::codec::encode_serde;
+use crate::engine::consensus::Registers;
+use crate::engine::state::State;
+use crate::engine::{Mutant, Now, Replica};
+
+/// The data that the next incremental checkpoint needs from its parent. A mark is valid until its process ends.
+#[derive(Clone, Debug)]
+pub struct Mark {
+    id: String,
+    position: Option<(ReplicaId, u64)>,
+    registers: Arc<Registers>,
+}
+
+/// A checkpoint that is not encoded yet.
+#[derive(Debug)]
+pub struct Snapshot {
+    /// You can set `id` and `missing` before you call a method.
+    pub header: Header,
+    meta: Vec<(Vec<u8>, Vec<u8>)>,
+    documents: Vec<(Arc<str>, Document)>,
+    registers: Arc<Registers>,
+    parent_registers: Arc<Registers>,
+    /// The position in the change log of a replica.
+    position: Option<(ReplicaId, u64)>,
+}
+
+impl Replica {
+    /// Takes a snapshot of the changes since a mark. Without a valid mark, the snapshot is a full one. `registers` is
+    /// the result of [`Replica::read_registers`], or `None` if no majority answered.
+    pub fn checkpoint(
+        &mut self,
+        since: Option<&Mark>,
+        registers: Option<Arc<Registers>>,
+        now: Now,
+    ) -> Result<Snapshot, CheckpointError> {
+        let cluster = self.cluster().ok_or(CheckpointError::NoCluster)?;
+        let (parent, changed) = since.and_then(|mark| Some((mark, self.changed_since(mark)?))).unzip();
+        let documents = changed.unwrap_or_else(|| self.state.snapshot());
+        let position = Some((self.id, self.state.change_log.cut()));
+        let parent_id = parent.map(|mark| mark.id.clone());
+        let header = Header {
+            id: format!("cp-{}-{:08x}", now.wall_ms, xxh3_64(&encode_serde(&(position, &parent_id))) as u32),
+            parent: parent_id,
+            cluster,
+            node: self.config.name.clone(),
+            at_ms: now.wall_ms,
+            documents: self.state.counts().documents as u64,
+            changed: documents.len() as u64,
+            digest: self.state.digest(),
+            registers: registers.as_ref().map(|registers| registers.len() as u64),
+            token_max: self.consensus.token_max(),
+            missing: Vec::new(),
+        };
+        let parent_registers = parent.map(|mark| mark.registers.clone()).unwrap_or_default();
+        let (meta, registers) = (self.state.meta_rows(), registers.unwrap_or_default());
+        Ok(Snapshot { header, meta, documents, registers, parent_registers, position })
+    }
+
+    fn changed_since(&self, mark: &Mark) -> Option<Vec<(Arc<str>, Document)>> {
+        let (_, position) = mark.position.filter(|(replica, _)| *replica == self.id)?;
+        let mut names: Vec<&Arc<str>> = self.state.change_log.since(position)?.collect();
+        names.sort_unstable();
+        names.dedup();
+        if self.config.hooks.planted(Mutant::CheckpointForgetsDeletion) {
+            names.retain(|name| self.state.document(name).is_some());
+        }
+        let share = |name: &Arc<str>| (name.clone(), self.state.document(name).cloned().unwrap_or_default());
+        Some(names.into_iter().map(share).collect())
+    }
+}
+
+impl Snapshot {
+    /// A full snapshot of a state that belongs to no replica.
+    pub(super) fn of(header: &Header, state: &State, registers: Arc<Registers>) -> Self {
+        let documents = state.snapshot();
+        let header = Header { parent: None, changed: documents.len() as u64, ..header.clone() };
+        Self { header, meta: state.meta_rows(), documents, registers, parent_registers: Arc::default(), position: None }
+    }
+
+    /// Keep the mark once the file is stored. If the file cannot be stored, the previous mark is still valid.
+    pub fn mark(&self) -> Mark {
+        Mark { id: self.header.id.clone(), position: self.position, registers: self.registers.clone() }
+    }
+
+    /// The size of the pages before compression.
+    pub fn raw_bytes(&self) -> usize {
+        self.documents.iter().map(|(_, document)| document.bytes()).sum()
+    }
+
+    /// Passes the file to `write` in small parts, and returns its size. Do not hold the replica's lock meanwhile.
+    pub fn encode<E>(&self, write: impl FnMut(&[u8]) -> Result<(), E>) -> Result<u64, E> {
+        let mut file = FileWriter::new(&self.header, write);
+        for (key, value) in &self.meta {
+            file.push(Record::Meta { key, value })?;
+        }
+        for (name, value) in self.registers.iter().filter(|(name, now)| self.parent_registers.get(*name) != Some(now)) {
+            file.push(Record::Register { name, value: Some(&encode_serde(value)) })?;
+        }
+        for name in self.parent_registers.keys().filter(|name| !self.registers.contains_key(*name)) {
+            file.push(Record::Register { name, value: None })?;
+        }
+        for (name, document) in &self.documents {
+            file.push(Record::Document(name))?;
+            document.pages().iter().try_for_each(|page| file.push(Record::Page(page.bytes())))?;
+        }
+        file.finish()
+    }
+
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        let Ok(_) = self.encode(|part| {
+            bytes.extend_from_slice(part);
+            Ok::<(), Infallible>(())
+        });
+        bytes
+    }
+}

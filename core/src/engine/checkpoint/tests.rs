@@ -1,0 +1,118 @@
+//! Tests of chains, of damaged files, and of the registers in a checkpoint.
+
+use std::sync::Arc;
+
+use serde_json::{Value as Json, json};
+
+use super::{Checkpoint, CheckpointError, Header, Mark, Snapshot};
+use crate::crdt::Value;
+use crate::document::Write;
+use crate::engine::Event;
+use crate::engine::consensus::lock::RequestId;
+use crate::engine::consensus::message::LISTED_MAX;
+use crate::engine::consensus::{AskReply, FieldsChange, Registers};
+use crate::engine::test_cluster::TestCluster;
+
+fn settled(nodes: usize) -> TestCluster {
+    let mut net = TestCluster::new(nodes);
+    net.settle();
+    net
+}
+
+fn take(net: &mut TestCluster, since: Option<&Mark>, registers: Option<Arc<Registers>>) -> Snapshot {
+    net.nodes[0].replica.checkpoint(since, registers, net.now).unwrap()
+}
+
+fn documents(chain: &[&Snapshot], prefix: &str) -> Json {
+    let files: Vec<Vec<u8>> = chain.iter().map(|snapshot| snapshot.to_bytes()).collect();
+    let folded = Checkpoint::load(&files).unwrap().fold().to_bytes();
+    Checkpoint::load(&[folded]).unwrap().into_contents().documents(prefix).collect()
+}
+
+fn decide_host(net: &mut TestCluster, node: usize, name: &str, host: &str) {
+    net.next_request += 1;
+    let set = vec![("host".to_owned(), Some(Value::encode_json(&json!(host))))];
+    let change = FieldsChange { set, ..FieldsChange::read(RequestId(net.next_request)) };
+    net.nodes[node].replica.ask_fields(name, change, net.now);
+    net.carry_out(node);
+}
+
+fn survey(net: &mut TestCluster, node: usize) -> Option<Arc<Registers>> {
+    let asked = net.nodes[node].replica.read_registers(net.now);
+    net.carry_out(node);
+    net.run(3_000);
+    let answer = net.nodes[node].events.iter().find_map(|event| match event {
+        Event::Asked { id, outcome } if *id == asked => Some(outcome.clone()),
+        _ => None,
+    });
+    if let Ok(AskReply::Registers(registers)) = answer.expect("every survey ends") { Some(registers) } else { None }
+}
+
+#[test]
+fn an_incremental_checkpoint_has_catch_ups_and_collected_deletions_but_not_the_rest() {
+    let mut net = settled(2);
+    (0..100).for_each(|n| net.put(0, &format!("still/{n}"), json!({ "text": "x".repeat(1_000) })));
+    net.put(0, "notes/old", json!({ "n": 1 }));
+    net.settle();
+    let full = take(&mut net, None, None);
+    net.partition(&[0], &[1]);
+    net.write(1, "notes/old", Write::Delete);
+    net.put(1, "notes/new", json!({ "n": 2 }));
+    net.heal();
+    net.run(12_000);
+    assert!(net.replica(0).state().document("notes/old").is_none(), "the removal records are collected");
+    let _never_stored = take(&mut net, Some(&full.mark()), None);
+    let next = take(&mut net, Some(&full.mark()), None);
+    assert!(next.header.changed < 10, "{:?}", next.header);
+    assert_eq!(documents(&[&full], "notes/"), json!({ "notes/old": { "n": 1 } }));
+    assert_eq!(documents(&[&full, &next], "notes/"), json!({ "notes/new": { "n": 2 } }));
+    assert!(matches!(Checkpoint::load(&[next.to_bytes()]), Err(CheckpointError::BrokenChain(_))));
+    net.restart(0, None);
+    assert_eq!(take(&mut net, Some(&next.mark()), None).header.parent, None, "a mark ends with its process");
+}
+
+#[test]
+fn every_changed_byte_and_every_cut_is_detected() {
+    let snapshot = take(&mut settled(1), None, None);
+    let file = snapshot.to_bytes();
+    assert_eq!(Header::read(&file[..200]), Ok(snapshot.header));
+    for at in 0..file.len() {
+        let mut changed = file.clone();
+        changed[at] ^= 1 << (at % 8);
+        assert!(Checkpoint::load(&[changed]).is_err(), "byte {at}");
+        assert!(Checkpoint::load(&[&file[..at]]).is_err(), "cut at {at}");
+    }
+}
+
+#[test]
+fn a_survey_needs_a_majority_and_finds_decisions_that_this_voter_missed() {
+    let mut net = settled(3);
+    (0..2 * LISTED_MAX).for_each(|n| decide_host(&mut net, 0, &format!("vms/{n}"), "ash"));
+    net.settle();
+    net.partition(&[0], &[1, 2]);
+    decide_host(&mut net, 1, "vms/99", "oak");
+    assert_eq!(survey(&mut net, 0), None);
+    net.heal_but(&[(0, 2)]);
+    net.run(1_000);
+    let registers = survey(&mut net, 0).unwrap();
+    let accepted = |node| net.replica(node).ballots().acceptor().get("guard/vms/99").unwrap().accepted.clone().unwrap();
+    assert_ne!(accepted(0), accepted(1));
+    assert_eq!(registers["guard/vms/99"], accepted(1));
+    assert_eq!(registers.keys().filter(|name| name.starts_with("guard/vms/")).count(), 2 * LISTED_MAX);
+}
+
+#[test]
+fn a_register_supplies_a_decision_that_the_document_lacks() {
+    let mut net = settled(3);
+    net.put(0, "vms/1", json!({}));
+    net.settle();
+    net.partition(&[0], &[1, 2]);
+    decide_host(&mut net, 1, "vms/1", "oak");
+    net.settle();
+    let registers = survey(&mut net, 1);
+    let full = take(&mut net, None, registers.clone());
+    let same = take(&mut net, Some(&full.mark()), registers);
+    let without = take(&mut net, Some(&same.mark()), None);
+    assert_eq!(documents(&[&full, &same], "vms/")["vms/1"]["host"], "oak");
+    assert_eq!(documents(&[&full, &same, &without], "vms/")["vms/1"]["host"], Json::Null);
+}

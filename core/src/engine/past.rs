@@ -1,0 +1,150 @@
+//! Connects the replica to the [`archive`](crate::history::archive), and finds out when a past time is final.
+//!
+//! The past can still change while a member has old ops that this node lacks. So each member regularly sends its
+//! *word*: its whole clock at one time. A time is *final* when this node covers a later word of every member.
+
+use super::disk::journal::Change;
+use super::message::Message;
+use super::{Event, Mutant, Now, Replica};
+use crate::clock::{Clock, HybridTime, NodeId};
+use crate::history::archive::{Archive, Flaw, Live, Omitted, Snapshot, Surroundings};
+use crate::ordered::OrderedMap;
+
+const WORD_EVERY_MS: u64 = 5_000;
+
+/// A member had this clock at this time. Its later ops have later stamps.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Word {
+    /// True if the receiver must answer with its own word.
+    pub asks: bool,
+    pub at: HybridTime,
+    /// The sender's final time. Through it, a node also hears from members to which it has no link.
+    pub final_until: HybridTime,
+    pub clock: Clock,
+}
+
+#[derive(Debug, Default)]
+pub struct Words {
+    /// The last word of each member, until the durable clock covers it.
+    waiting: OrderedMap<NodeId, Word>,
+    /// The time of each member's last covered word.
+    heard: OrderedMap<NodeId, HybridTime>,
+    /// The latest final time of a covered word.
+    final_until: HybridTime,
+    due_ms: u64,
+}
+
+/// Passes the batches of a committed record to the archive.
+pub fn archive_record(archive: &Archive, record: &[u8]) {
+    for change in Change::read_all(record) {
+        if let Ok(Change::Batch { replica, batch, .. }) = change {
+            archive.add_batch(replica, batch.first, batch.last(), batch.ops);
+        }
+    }
+}
+
+impl Replica {
+    /// The fields that today's schemas declare with `history = false`.
+    pub fn omitted_fields(&self) -> Omitted {
+        let mut omitted = Omitted::default();
+        for (collection, schema) in self.schemas.active() {
+            let fields = schema.fields.iter().filter(|(_, field)| !field.has_history);
+            fields.for_each(|(field, _)| omitted.insert(collection, field));
+        }
+        omitted
+    }
+
+    /// Describes the committed state for the archive.
+    pub fn live(&self) -> Live {
+        let flaws = [
+            (Mutant::AnyBase, Flaw::AnyBase),
+            (Mutant::GapsIgnored, Flaw::GapsIgnored),
+            (Mutant::ReplacedAcrossCells, Flaw::ReplacedAcrossCells),
+            (Mutant::DiscardedReturn, Flaw::DiscardedReturn),
+        ];
+        Live {
+            replica_table: self.state.replica_table.clone(),
+            clock: self.durable().clone(),
+            omitted: self.omitted_fields(),
+            flaw: flaws.into_iter().find(|(mutant, _)| self.config.hooks.planted(*mutant)).map(|(_, flaw)| flaw),
+        }
+    }
+
+    pub fn surroundings(&self, now: Now) -> Surroundings {
+        let (peers, repaired) =
+            (self.neighbours().filter(|peer| !self.is_fenced(peer)).collect(), self.tally.entries_mended);
+        Surroundings { live: self.live(), peers, wall_ms: now.wall_ms, mono_ms: now.mono_ms(), repaired }
+    }
+
+    pub fn base_snapshot(&self) -> Snapshot {
+        let live = Live { clock: self.state.clock.clone(), ..self.live() };
+        Snapshot { live, documents: self.state.snapshot(), latest: self.state.latest }
+    }
+
+    /// Sends a message of the archive. Does nothing without a link to the peer.
+    pub fn send_for_archive(&mut self, peer: NodeId, message: &[u8]) {
+        if self.peers.get(&peer).is_some_and(|peer| peer.established().is_some()) {
+            self.send(peer, &Message::Archive(message));
+        }
+    }
+
+    /// The other members that may still have unknown ops with stamps up to `at`.
+    pub fn unheard(&self, at: HybridTime) -> impl Iterator<Item = NodeId> {
+        self.heard().filter(move |(_, heard)| *heard < at).map(|(node, _)| node)
+    }
+
+    fn heard(&self) -> impl Iterator<Item = (NodeId, HybridTime)> {
+        let heard = |node| self.words.heard.get(&node).copied().unwrap_or_default().max(self.words.final_until);
+        self.members.present().filter(|node| *node != self.id.node).map(move |node| (node, heard(node)))
+    }
+
+    /// Asks the neighbours for a word that is later than `at`.
+    pub fn ask_for_words(&mut self, at: HybridTime, now: Now) {
+        let _ = self.hybrid.observe(at, now.wall_ms);
+        self.send_word(&Vec::from_iter(self.neighbours()), true, now);
+        self.settle(now);
+    }
+
+    pub(super) fn send_word_if_due(&mut self, now: Now) {
+        if now.mono_ms() >= self.words.due_ms {
+            self.words.due_ms = now.mono_ms() + WORD_EVERY_MS;
+            self.send_word(&Vec::from_iter(self.neighbours()), false, now);
+        }
+    }
+
+    fn send_word(&mut self, to: &[NodeId], asks: bool, now: Now) {
+        self.flush_group(now);
+        let at = self.hybrid.stamp(now.wall_ms);
+        // A node that knows no other member may just not have caught up yet.
+        let final_until = self.heard().map(|(_, heard)| heard.min(at)).min().filter(|_| self.met).unwrap_or_default();
+        let message = Message::Word(Word { asks, at, final_until, clock: self.state.clock.clone() }).encode().into();
+        to.iter().for_each(|peer| self.send_bytes(*peer, std::sync::Arc::clone(&message)));
+    }
+
+    pub(super) fn on_word(&mut self, peer: NodeId, mut word: Word, now: Now) {
+        // If the sender's clock is ahead, somebody may correct it. Its next ops then have earlier stamps.
+        if !self.hybrid.observe(word.at, now.wall_ms) {
+            word.at = HybridTime::end_of_ms(now.wall_ms);
+        }
+        if word.asks {
+            self.send_word(&[peer], false, now);
+        }
+        if self.members.get(&peer).is_some() {
+            self.words.waiting.insert(peer, word);
+            self.note_covered_words();
+            self.emit(Event::Reported { peer });
+        }
+    }
+
+    pub(super) fn note_covered_words(&mut self) {
+        let Words { waiting, heard, final_until, .. } = &mut self.words;
+        waiting.retain(|node, word| {
+            let is_covered = self.persistence.durable.covers_all(&word.clock);
+            if is_covered {
+                heard.insert(*node, word.at);
+                *final_until = word.final_until.min(word.at).max(*final_until);
+            }
+            !is_covered
+        });
+    }
+}

@@ -1,0 +1,89 @@
+//! Makes a base from the live state.
+//!
+//! Clocks can run ahead, so the live state can contain ops that are stamped after the time of the base. The base keeps
+//! these ops, and also the values that they replaced. It takes both from the archive. So one base is enough for a read.
+
+use std::sync::Arc;
+
+use super::files::Result;
+use super::merge::{Selection, sort};
+use super::segment::{Kind, Omitted, PastOp, Segment, SegmentWriter, Summary};
+use super::store::Archive;
+use super::view::{Live, View, exact_from, replaced_by};
+use crate::clock::HybridTime;
+use crate::document::Document;
+use crate::document::batch::Dots;
+
+/// The live state at one clock. It shares its pages with the replica.
+#[derive(Debug)]
+pub struct Snapshot {
+    pub live: Live,
+    /// Sorted by name.
+    pub documents: Vec<(Arc<str>, Document)>,
+    /// The latest stamp of all ops that the clock covers.
+    pub latest: HybridTime,
+}
+
+impl View {
+    /// The best start for all times from `now` on.
+    pub(super) fn current_start(&self, now: HybridTime) -> Option<&Arc<Segment>> {
+        let mut starts = self.starts().rev().filter(|base| base.is_none_or(|base| base.summary.at <= now));
+        starts.clone().find(|base| self.gaps(*base).is_empty()).or(starts.next()).flatten()
+    }
+}
+
+impl Archive {
+    /// Saves a base for the times from `at` on. All ops of the snapshot must be committed.
+    pub(super) fn add_base(&self, Snapshot { live, documents, latest }: Snapshot, at: HybridTime) -> Result<()> {
+        let view = self.view(live)?;
+        let start = view.current_start(at);
+        // Missing ops can have any stamp up to the latest one.
+        let exact_from = if view.gaps(start).is_empty() { exact_from(start).min(latest) } else { latest }.max(at);
+        let mut summary =
+            Summary { kind: Kind::Base, covered: view.wanted.clone(), at, exact_from, omitted: Omitted::default() };
+        let mut writer = SegmentWriter::new(view.replica_table());
+        let mut push = |name: &str, archived: Vec<PastOp<'_>>, live: Option<&Document>| {
+            let mut ops: Vec<PastOp<'_>> = archived;
+            for cell in live.into_iter().flat_map(Document::cells) {
+                ops.extend(cell.valued().map(|entry| PastOp { key: cell.key, entry, supersedes: Dots::new() }));
+            }
+            view.live.omitted.filter(name, &mut ops, |collection, field| summary.omitted.insert(collection, field));
+            sort(&mut ops);
+            writer.push(name, &ops);
+        };
+        let mut documents = documents.iter().peekable();
+        let mut archived = view.read_from(start, HybridTime::MAX, false).merge(&Selection::default());
+        while latest > at
+            && let Some((name, mut ops)) = archived.next_document()?
+        {
+            while let Some((earlier, document)) = documents.next_if(|(other, _)| **other < *name) {
+                push(earlier, Vec::new(), Some(document));
+            }
+            ops.retain(|op| view.live.clock.covers(op.entry.dot));
+            let document = documents.next_if(|(other, _)| **other == *name).map(|(_, document)| document);
+            push(name, ahead_of(at, &ops, document), document);
+        }
+        documents.for_each(|(name, document)| push(name, Vec::new(), Some(document)));
+        self.replace(&[], &writer.finish(&summary))
+    }
+}
+
+/// The ops that are stamped after `at`, and the values that only these ops replace.
+fn ahead_of<'a>(at: HybridTime, ops: &[PastOp<'a>], live: Option<&Document>) -> Vec<PastOp<'a>> {
+    let mut kept = Vec::new();
+    for cell in ops.chunk_by(|a, b| a.key == b.key).filter(|cell| cell.iter().any(|op| op.entry.at > at)) {
+        let (ever, by_then) = (replaced_by(cell), replaced_by(cell.iter().filter(|op| op.entry.at <= at)));
+        let live = live.and_then(|document| document.cell(cell[0].key));
+        for mut op in cell.iter().filter(|op| by_then.binary_search(&op.entry.dot).is_err()).cloned() {
+            let is_replaced = ever.binary_search(&op.entry.dot).is_ok();
+            // If a value is gone although no known op replaces it, a missing op or a repair has removed it.
+            if !is_replaced && !live.is_some_and(|cell| cell.valued().any(|entry| entry.dot == op.entry.dot)) {
+                op.entry.value = None;
+            }
+            if is_replaced || op.entry.at > at {
+                kept.push(op);
+            }
+        }
+    }
+    kept
+}

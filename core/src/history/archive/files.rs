@@ -1,0 +1,68 @@
+//! The files of an archive. The node keeps them in a directory, and the simulator in memory.
+
+use std::fmt;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use crate::document::codec::DecodeError;
+use crate::ordered::OrderedMap;
+
+/// Files that are written once. Each has a number as its name.
+pub trait Files: fmt::Debug + Send + Sync {
+    /// The name and the length of each file.
+    fn list(&self) -> Result<Vec<(u64, usize)>>;
+    fn read(&self, name: u64, offset: usize, len: usize) -> Result<Vec<u8>>;
+    /// After a crash, the file is complete or absent.
+    fn write(&self, name: u64, bytes: &[u8]) -> Result<()>;
+    fn delete(&self, name: u64);
+}
+
+pub(super) type Result<T> = std::result::Result<T, ArchiveError>;
+
+/// The live state is never affected by these errors.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ArchiveError {
+    #[error("a file of the history is damaged ({0}). The node drops it and asks its peers for the contents: try again")]
+    Damaged(String),
+    #[error("the files of the history cannot be used: {0}. Check the disk")]
+    Disk(String),
+    #[error(
+        "this node keeps no history, and no peer provided it. Ask a node that keeps history, or ask for fewer documents"
+    )]
+    Unavailable,
+}
+
+impl From<DecodeError> for ArchiveError {
+    fn from(error: DecodeError) -> Self {
+        Self::Damaged(error.to_string())
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct MemoryFiles(Mutex<OrderedMap<u64, Vec<u8>>>);
+
+impl Files for MemoryFiles {
+    fn list(&self) -> Result<Vec<(u64, usize)>> {
+        Ok(locked(&self.0).iter().map(|(name, bytes)| (*name, bytes.len())).collect())
+    }
+
+    fn read(&self, name: u64, offset: usize, len: usize) -> Result<Vec<u8>> {
+        part(locked(&self.0).get(&name).map_or(&[], Vec::as_slice), offset, len)
+    }
+
+    fn write(&self, name: u64, bytes: &[u8]) -> Result<()> {
+        locked(&self.0).insert(name, bytes.to_vec());
+        Ok(())
+    }
+
+    fn delete(&self, name: u64) {
+        locked(&self.0).remove(&name);
+    }
+}
+
+pub(super) fn part(bytes: &[u8], offset: usize, len: usize) -> Result<Vec<u8>> {
+    Ok(bytes.get(offset..).and_then(|rest| rest.get(..len)).ok_or(DecodeError::Truncated)?.to_vec())
+}
+
+pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,180 @@
+//! Reads several segments at once, document by document.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::files::Result;
+use super::ranges::{Ranges, Span};
+use super::segment::{Kind, PastOp, Segment, SegmentWriter, Summary};
+use crate::clock::{Clock, ReplicaTable, Slot};
+use crate::document::CellKey;
+use crate::document::batch::check_name;
+use crate::document::codec::{DecodeError, Reader};
+
+/// Selects documents by their names, which have the form `collection/id`. The default selects all.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Selection {
+    pub prefix: String,
+    /// If true, the name must be equal to `prefix`.
+    pub exact: bool,
+    /// Selects only names after this one.
+    pub after: Option<String>,
+}
+
+impl Selection {
+    pub fn document(name: &str) -> Self {
+        Self { exact: true, ..Self::prefix(name) }
+    }
+
+    pub fn prefix(prefix: &str) -> Self {
+        Self { prefix: prefix.to_owned(), ..Self::default() }
+    }
+
+    pub fn contains(&self, name: &str) -> bool {
+        !self.starts_after(name) && name.starts_with(&self.prefix) && (!self.exact || name == self.prefix)
+    }
+
+    fn starts_after(&self, name: &str) -> bool {
+        name < self.prefix.as_str() || self.after.as_deref().is_some_and(|after| name <= after)
+    }
+}
+
+/// A position in one segment.
+struct Cursor {
+    segment: Arc<Segment>,
+    slots: Vec<Slot>,
+    next_block: usize,
+    block: Vec<u8>,
+    /// The current document. Empty at the start and at the end.
+    document: String,
+    /// The place of the document's ops in `block`.
+    ops: Range<usize>,
+}
+
+impl Cursor {
+    fn advance(&mut self, selection: &Selection) -> Result<()> {
+        self.document.clear();
+        loop {
+            if self.ops.end == self.block.len() {
+                let Some(block) = self.segment.index.blocks.get(self.next_block) else { return Ok(()) };
+                (self.block, self.next_block, self.ops) = (self.segment.block(block)?, self.next_block + 1, 0..0);
+            }
+            let mut reader = Reader::new(&self.block[self.ops.end..]);
+            let (name, ops) = (reader.str()?, reader.slice()?);
+            let end = self.block.len() - reader.rest().len();
+            self.ops = end - ops.len()..end;
+            if !selection.starts_after(name) {
+                self.document.extend(selection.contains(name).then_some(name));
+                return Ok(());
+            }
+        }
+    }
+}
+
+pub struct Merge {
+    cursors: Vec<Cursor>,
+    selection: Selection,
+    /// Ops that this clock covers are taken only from bases.
+    base: Clock,
+    /// The document that was returned last.
+    document: String,
+}
+
+impl Merge {
+    /// The ops get the slots of `table`. Replicas that are not in the table get a slot that no clock covers.
+    pub fn new(segments: &[Arc<Segment>], table: &ReplicaTable, selection: &Selection, base: Clock) -> Self {
+        let cursor = |segment: &Arc<Segment>| Cursor {
+            segment: segment.clone(),
+            slots: segment.index.replicas.iter().map(|id| table.slot(id).unwrap_or(Slot(Slot::MAX))).collect(),
+            next_block: segment.index.blocks.partition_point(|block| selection.starts_after(&block.last_document)),
+            block: Vec::new(),
+            document: String::new(),
+            ops: 0..0,
+        };
+        Self {
+            cursors: segments.iter().map(cursor).collect(),
+            selection: selection.clone(),
+            base,
+            document: String::new(),
+        }
+    }
+
+    /// Returns the next document and its ops. They are sorted by cell and dot, without duplicates.
+    pub fn next_document(&mut self) -> Result<Option<(&str, Vec<PastOp<'_>>)>> {
+        for cursor in self.cursors.iter_mut().filter(|cursor| cursor.document == self.document) {
+            cursor.advance(&self.selection)?;
+        }
+        self.cursors.retain(|cursor| !cursor.document.is_empty());
+        let Some(first) = self.cursors.iter().map(|cursor| &cursor.document).min() else { return Ok(None) };
+        self.document.clone_from(first);
+        let mut ops = Vec::with_capacity(32);
+        for cursor in self.cursors.iter().filter(|cursor| cursor.document == self.document) {
+            let mut reader = Reader::new(&cursor.block[cursor.ops.clone()]);
+            while !reader.is_empty() {
+                let op = PastOp::read(&mut reader, &cursor.slots)?;
+                if cursor.segment.summary.kind == Kind::Base || !self.base.covers(op.entry.dot) {
+                    ops.push(op);
+                }
+            }
+        }
+        sort(&mut ops);
+        Ok(Some((&self.document, ops)))
+    }
+}
+
+/// Sorts by cell and dot. Of two ops with the same dot, the first one stays.
+pub fn sort(ops: &mut Vec<PastOp<'_>>) {
+    ops.sort_by_key(|op| (op.key, op.entry.dot));
+    ops.dedup_by_key(|op| op.entry.dot);
+}
+
+fn replicas_of(segments: &[Arc<Segment>]) -> ReplicaTable {
+    let mut table = ReplicaTable::default();
+    segments.iter().flat_map(|segment| &segment.index.replicas).for_each(|id| _ = table.intern(*id));
+    table
+}
+
+/// Builds one segment from the selected documents of several. It gets only the ops that `summary` covers.
+pub fn rewrite(segments: &[Arc<Segment>], selection: &Selection, mut summary: Summary) -> Result<Vec<u8>> {
+    segments.iter().for_each(|segment| summary.omitted.extend(&segment.summary.omitted));
+    let takes_all = segments.iter().all(|segment| summary.covered.covers(&segment.summary.covered));
+    let table = replicas_of(segments);
+    let (mut merge, mut writer) = (Merge::new(segments, &table, selection, Clock::new()), SegmentWriter::new(&table));
+    while let Some((document, mut ops)) = merge.next_document()? {
+        ops.retain(|op| takes_all || is_in(&summary.covered, op, &table));
+        writer.push(document, &ops);
+    }
+    Ok(writer.finish(&summary))
+}
+
+/// Builds one segment with all ops of several.
+pub fn combine(segments: &[Arc<Segment>]) -> Result<Vec<u8>> {
+    rewrite(segments, &Selection::default(), Summary::of_ops(covered_by(segments)))
+}
+
+pub fn covered_by(segments: &[Arc<Segment>]) -> Ranges {
+    Ranges::union(segments.iter().map(|segment| &segment.summary.covered))
+}
+
+fn is_in(ranges: &Ranges, op: &PastOp<'_>, table: &ReplicaTable) -> bool {
+    let dot = op.entry.dot;
+    ranges.contains(Span::new(*table.id(dot.slot()), dot.seq(), dot.seq()))
+}
+
+/// Checks every op of a segment that came from a peer.
+pub fn verify(segment: &Arc<Segment>) -> Result<()> {
+    let segments = std::slice::from_ref(segment);
+    let (table, mut previous) = (replicas_of(segments), String::new());
+    let is_valid = |op: &PastOp<'_>| CellKey::decode(op.key).is_some() && is_in(&segment.summary.covered, op, &table);
+    let mut merge = Merge::new(segments, &table, &Selection::default(), Clock::new());
+    while let Some((document, ops)) = merge.next_document()? {
+        check_name(document)?;
+        if *document <= *previous || !ops.iter().all(is_valid) {
+            return Err(DecodeError::Bounds("an op of a segment").into());
+        }
+        document.clone_into(&mut previous);
+    }
+    Ok(())
+}

@@ -1,0 +1,37 @@
+//! The archive keeps past ops, so that a node can read documents as they were at any time.
+//!
+//! > The state at the time T is the join of all ops that are stamped up to T.
+//!
+//! The archive is a set of immutable *segments*. Each one is sorted by document, and names the ops that it covers. A
+//! *base* is a segment that covers a whole clock, but leaves out the ops that were already replaced at its time. A read
+//! takes one base, and adds the ops of the other segments that the base does not cover. It ignores all ops outside the
+//! node's live clock. So discarded writes stay away.
+//!
+//! | | |
+//! |---|---|
+//! | [`ranges`] | sets of dots with gaps |
+//! | [`segment`], [`merge`] | the format of a segment; reading several segments at once |
+//! | [`files`] | the interface to the disk |
+//! | [`store`] | the segments of a node, and new ops on their way into a segment |
+//! | [`view`], [`base`] | reading the past; making a base |
+//! | [`upkeep`] | when to merge, make a base, or delete |
+//! | [`exchange`] | fetching missing ops from peers |
+
+mod base;
+mod exchange;
+mod files;
+mod merge;
+mod ranges;
+mod segment;
+mod store;
+mod upkeep;
+mod view;
+
+pub use base::Snapshot;
+pub use exchange::{Exchange, Output};
+pub use files::{ArchiveError, Files, MemoryFiles};
+pub use merge::Selection;
+pub use segment::Omitted;
+pub use store::Archive;
+pub use upkeep::{Retention, Surroundings, Upkeep};
+pub use view::{Changed, Flaw, Live, Past, View};

@@ -1,0 +1,314 @@
+//! An immutable file of ops, sorted by document.
+//!
+//! ```text
+//! segment  block… | bincode of the summary and the index | its length u64 | its xxh3-64 | "fkmhist1"
+//! block    LZ4 of (document slice | slice of its ops)…
+//! op       cell key slice | dot | stamp u64 | value length + 1 varint (0 = removal), value | count varint, replaced dots
+//! dot      position in the index's list of replicas varint | seq varint
+//! ```
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::files::{ArchiveError, Files, Result, part};
+use super::ranges::Ranges;
+use crate::clock::{Dot, HybridTime, ReplicaId, ReplicaTable, Slot};
+use crate::document::batch::Dots;
+use crate::document::codec::{DecodeError, Reader, Writer, encode_serde};
+use crate::document::{CellKey, EntryRef};
+use crate::ordered::{OrderedMap, OrderedSet};
+
+const MAGIC: [u8; 8] = *b"fkmhist1";
+const FOOTER_BYTES: usize = 24;
+/// A block ends with the document that brings it to this size. A read of one document decompresses one block.
+const BLOCK_BYTES: usize = 16 << 10;
+/// LZ4 cannot compress data by more than this factor.
+const COMPRESSION_MAX: usize = 255;
+const DECODED_BYTES_MAX: usize = 64 << 20;
+
+/// The fields without history, by collection.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Omitted(OrderedMap<String, OrderedSet<String>>);
+
+impl Omitted {
+    pub fn insert(&mut self, collection: &str, field: &str) {
+        if !self.contains(collection, field) {
+            self.0.entry(collection.to_owned()).or_default().insert(field.to_owned());
+        }
+    }
+
+    pub fn contains(&self, collection: &str, field: &str) -> bool {
+        self.0.get(collection).is_some_and(|fields| fields.contains(field))
+    }
+
+    pub(super) fn extend(&mut self, other: &Self) {
+        for (collection, fields) in &other.0 {
+            fields.iter().for_each(|field| self.insert(collection, field));
+        }
+    }
+
+    /// Removes the ops on these fields. Calls `removed` with the collection and the field of each.
+    pub(super) fn filter(&self, document: &str, ops: &mut Vec<PastOp<'_>>, mut removed: impl FnMut(&str, &str)) {
+        let collection = document.split('/').next().unwrap_or_default();
+        let Some(fields) = self.0.get(collection) else { return };
+        ops.retain(|op| {
+            let omitted = CellKey::decode(op.key).filter(|key| fields.contains(key.field));
+            omitted.inspect(|key| removed(collection, key.field)).is_none()
+        });
+    }
+}
+
+/// An op of a known document.
+#[derive(Clone, Debug)]
+pub struct PastOp<'a> {
+    pub key: &'a [u8],
+    pub entry: EntryRef<'a>,
+    pub supersedes: Dots,
+}
+
+impl<'a> PastOp<'a> {
+    /// `slots` has the reader's slot for each replica of the segment.
+    pub fn read(r: &mut Reader<'a>, slots: &[Slot]) -> std::result::Result<Self, DecodeError> {
+        let dot = |r: &mut Reader<'_>| match (slots.get(r.varint()? as usize), r.varint()?) {
+            (Some(slot), seq @ 1..=Dot::SEQ_MAX) => Ok(Dot::new(*slot, seq)),
+            _ => Err(DecodeError::Bounds("a dot")),
+        };
+        let key = r.slice()?;
+        let entry = EntryRef { dot: dot(r)?, at: HybridTime(r.u64()?), value: r.optional_slice()? };
+        let mut supersedes = Dots::new();
+        for _ in 0..r.count(2)? {
+            supersedes.push(dot(r)?);
+        }
+        Ok(Self { key, entry, supersedes })
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Kind {
+    /// Contains all ops that it covers.
+    Ops,
+    /// Contains the covered ops that matter from its time on.
+    Base,
+    /// Contains nothing. It records that the retention has deleted the history before its time.
+    Horizon,
+}
+
+/// Describes the contents of a segment.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Summary {
+    pub kind: Kind,
+    pub covered: Ranges,
+    /// The time of a base or a horizon.
+    pub at: HybridTime,
+    /// A base is known to be correct from this time on. This can be later than `at` if the base closed a gap.
+    pub exact_from: HybridTime,
+    /// The fields whose ops were left out.
+    pub omitted: Omitted,
+}
+
+impl Summary {
+    pub fn of_ops(covered: Ranges) -> Self {
+        Self { kind: Kind::Ops, covered, at: HybridTime(0), exact_from: HybridTime(0), omitted: Omitted::default() }
+    }
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Index {
+    pub replicas: Vec<ReplicaId>,
+    /// The range of the stamps. Without ops, `earliest` is later than `latest`.
+    pub earliest: HybridTime,
+    pub latest: HybridTime,
+    pub blocks: Vec<Block>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Block {
+    pub last_document: String,
+    offset: usize,
+    len: usize,
+    raw_len: usize,
+    checksum: u64,
+}
+
+#[derive(Debug)]
+pub enum Source {
+    Memory(Vec<u8>),
+    File { files: Arc<dyn Files>, name: u64, len: usize },
+}
+
+impl Source {
+    pub fn bytes(&self) -> usize {
+        match self {
+            Self::Memory(bytes) => bytes.len(),
+            Self::File { len, .. } => *len,
+        }
+    }
+
+    pub fn read(&self, offset: usize, len: usize) -> Result<Vec<u8>> {
+        match self {
+            Self::Memory(bytes) => part(bytes, offset, len),
+            Self::File { .. } if offset.saturating_add(len) > self.bytes() => Err(DecodeError::Truncated.into()),
+            Self::File { files, name, .. } => files.read(*name, offset, len),
+        }
+    }
+
+    fn read_checked(&self, offset: usize, len: usize, checksum: u64) -> Result<Vec<u8>> {
+        let bytes = Some(self.read(offset, len)?).filter(|bytes| xxh3_64(bytes) == checksum);
+        bytes.ok_or_else(|| ArchiveError::Damaged("a checksum is wrong".to_owned()))
+    }
+}
+
+#[derive(Debug)]
+pub struct Segment {
+    pub summary: Summary,
+    pub index: Index,
+    pub source: Source,
+    is_retired: AtomicBool,
+}
+
+impl Segment {
+    pub fn open(source: Source) -> Result<Arc<Self>> {
+        let end = source.bytes().saturating_sub(FOOTER_BYTES);
+        let footer = source.read(end, FOOTER_BYTES)?;
+        let mut footer = Reader::new(&footer);
+        let (len, checksum) = (footer.u64()? as usize, footer.u64()?);
+        if footer.array()? != MAGIC {
+            return Err(ArchiveError::Damaged("its format is unknown".to_owned()));
+        }
+        let (summary, index) = decode(&source.read_checked(end.saturating_sub(len), len, checksum)?)?;
+        Ok(Arc::new(Self { summary, index, source, is_retired: AtomicBool::new(false) }))
+    }
+
+    /// The decompressed bytes of a block. Retires the segment if it is damaged.
+    pub fn block(&self, block: &Block) -> Result<Vec<u8>> {
+        let bytes = self.source.read_checked(block.offset, block.len, block.checksum).and_then(|bytes| {
+            let len = block.raw_len.min(bytes.len() * COMPRESSION_MAX);
+            lz4_flex::block::decompress(&bytes, len).map_err(|error| ArchiveError::Damaged(error.to_string()))
+        });
+        if let Err(ArchiveError::Damaged(_)) = bytes {
+            self.retire();
+        }
+        bytes
+    }
+
+    pub fn is_saved(&self) -> bool {
+        matches!(self.source, Source::File { .. })
+    }
+
+    /// Takes the segment out of the archive. Its file is deleted when the last reader is done.
+    pub fn retire(&self) {
+        self.is_retired.store(true, Ordering::Relaxed);
+    }
+
+    pub fn is_retired(&self) -> bool {
+        self.is_retired.load(Ordering::Relaxed)
+    }
+}
+
+impl Drop for Segment {
+    fn drop(&mut self) {
+        if let (true, Source::File { files, name, .. }) = (self.is_retired(), &self.source) {
+            files.delete(*name);
+        }
+    }
+}
+
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
+    let decoded =
+        bincode::serde::decode_from_slice(bytes, bincode::config::standard().with_limit::<DECODED_BYTES_MAX>());
+    decoded.map(|(value, _)| value).map_err(|error| ArchiveError::Damaged(error.to_string()))
+}
+
+/// Builds the bytes of a segment.
+#[derive(Debug)]
+pub struct SegmentWriter<'a> {
+    table: &'a ReplicaTable,
+    /// For each slot of `table`, its position in the index's list of replicas.
+    positions: Vec<Option<u64>>,
+    index: Index,
+    last_document: String,
+    ops: Writer,
+    block: Writer,
+    file: Writer,
+}
+
+impl<'a> SegmentWriter<'a> {
+    /// The dots of all ops must have the slots of `table`.
+    pub fn new(table: &'a ReplicaTable) -> Self {
+        let index = Index { earliest: HybridTime::MAX, ..Index::default() };
+        let (last_document, ops, block, file) = Default::default();
+        Self { table, positions: vec![None; table.len()], index, last_document, ops, block, file }
+    }
+
+    /// Adds all ops of a document. Add the documents in the order of their names.
+    pub fn push(&mut self, document: &str, ops: &[PastOp<'_>]) {
+        if ops.is_empty() {
+            return;
+        }
+        self.ops.bytes.clear();
+        for PastOp { key, entry, supersedes } in ops {
+            (self.index.earliest, self.index.latest) =
+                (self.index.earliest.min(entry.at), self.index.latest.max(entry.at));
+            self.ops.slice(key);
+            self.push_dot(entry.dot);
+            self.ops.u64(entry.at.0);
+            self.ops.optional_slice(entry.value);
+            // An op from a hostile peer can name a replica that this node does not know.
+            let slots = self.positions.len();
+            let known = supersedes.iter().filter(|dot| dot.slot().index() < slots);
+            self.ops.varint(known.clone().count() as u64);
+            known.for_each(|dot| self.push_dot(*dot));
+        }
+        self.block.slice(document.as_bytes());
+        self.block.slice(&self.ops.bytes);
+        document.clone_into(&mut self.last_document);
+        if self.block.bytes.len() >= BLOCK_BYTES {
+            self.end_block();
+        }
+    }
+
+    fn push_dot(&mut self, dot: Dot) {
+        let position = self.positions[dot.slot().index()].get_or_insert_with(|| {
+            self.index.replicas.push(*self.table.id(dot.slot()));
+            self.index.replicas.len() as u64 - 1
+        });
+        self.ops.varint(*position);
+        self.ops.varint(dot.seq());
+    }
+
+    fn end_block(&mut self) {
+        let bytes = lz4_flex::block::compress(&self.block.bytes);
+        self.index.blocks.push(Block {
+            last_document: self.last_document.clone(),
+            offset: self.file.bytes.len(),
+            len: bytes.len(),
+            raw_len: self.block.bytes.len(),
+            checksum: xxh3_64(&bytes),
+        });
+        self.file.raw(&bytes);
+        self.block.bytes.clear();
+    }
+
+    pub fn finish(mut self, summary: &Summary) -> Vec<u8> {
+        if !self.block.bytes.is_empty() {
+            self.end_block();
+        }
+        let description = encode_serde(&(summary, &self.index));
+        self.file.raw(&description);
+        self.file.u64(description.len() as u64);
+        self.file.u64(xxh3_64(&description));
+        self.file.raw(&MAGIC);
+        self.file.bytes
+    }
+}
+
+impl Index {
+    /// The size of the ops before compression.
+    pub fn raw_bytes(&self) -> usize {
+        self.blocks.iter().fold(0, |sum, block| sum.saturating_add(block.raw_len))
+    }
+}

@@ -1,0 +1,197 @@
+//! The segments of one node.
+//!
+//! Committed batches wait in memory until a read or a flush needs them. A flush saves them as a file, before the
+//! write-ahead log deletes them. After a crash, the log provides the unsaved batches again.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use super::files::{ArchiveError, Files, Result, locked};
+use super::merge::{combine, sort};
+use super::ranges::{Ranges, Span};
+use super::segment::{Kind, Omitted, PastOp, Segment, SegmentWriter, Source, Summary};
+use super::view::{Live, View};
+use crate::clock::{Dot, ReplicaId, ReplicaTable, Slot};
+use crate::document::EntryRef;
+use crate::document::batch::{Batch, Naming, OpReader};
+use crate::document::codec::{DecodeError, Reader, Writer};
+
+/// The limit for the waiting batches, and also for the unsaved segments. Above it, the oldest ops become a gap. Only a
+/// failing disk leads there, because the log holds less.
+const UNSAVED_BYTES_MAX: usize = 192 << 20;
+/// The same limit for a node without history. It keeps its newest ops, because its peers may have missed them.
+const RECENT_BYTES_MAX: usize = 8 << 20;
+/// Each read can add an unsaved segment. This many are merged into one.
+const UNSAVED_SEGMENTS_MAX: usize = 32;
+
+/// The threads of a node share one archive. A commit never waits for a read or for a file.
+#[derive(Debug, Default)]
+pub struct Archive {
+    /// `None` if the node keeps no history.
+    files: Option<Arc<dyn Files>>,
+    next_name: AtomicU64,
+    segments: Mutex<Vec<Arc<Segment>>>,
+    waiting: Mutex<Waiting>,
+}
+
+#[derive(Debug, Default)]
+struct Waiting {
+    batches: VecDeque<(Span, Vec<u8>)>,
+    bytes: usize,
+}
+
+impl Archive {
+    /// Deletes damaged files. Their ops count as missing.
+    pub fn open(files: Arc<dyn Files>) -> Result<Self> {
+        let (mut segments, mut next_name) = (Vec::new(), 0);
+        for (name, len) in files.list()? {
+            next_name = name.saturating_add(1).max(next_name);
+            match Segment::open(Source::File { files: files.clone(), name, len }) {
+                Err(ArchiveError::Damaged(reason)) => {
+                    tracing::warn!(file = name, reason, "dropped a damaged file of the history");
+                    files.delete(name);
+                }
+                opened => segments.push(opened?),
+            }
+        }
+        Ok(Self { files: Some(files), next_name: next_name.into(), segments: segments.into(), ..Self::default() })
+    }
+
+    pub fn keeps_history(&self) -> bool {
+        self.files.is_some()
+    }
+
+    fn unsaved_bytes_max(&self) -> usize {
+        if self.keeps_history() { UNSAVED_BYTES_MAX } else { RECENT_BYTES_MAX }
+    }
+
+    /// Adds the committed ops `first..=last` of a replica. `ops` names replicas by full ids.
+    pub fn add_batch(&self, replica: ReplicaId, first: u64, last: u64, ops: &[u8]) {
+        let size = |ops: &[u8]| ops.len() + size_of::<(Span, Vec<u8>)>();
+        let mut waiting = locked(&self.waiting);
+        waiting.bytes += size(ops);
+        waiting.batches.push_back((Span::new(replica, first, last), ops.to_vec()));
+        while waiting.bytes > self.unsaved_bytes_max()
+            && let Some((_, oldest)) = waiting.batches.pop_front()
+        {
+            waiting.bytes -= size(&oldest);
+        }
+    }
+
+    /// A view of all ops that were added so far.
+    pub fn view(&self, live: Live) -> Result<View> {
+        let mut segments = locked(&self.segments);
+        self.index_waiting(&mut segments, &live.omitted)?;
+        Ok(View::new(live, &segments, &Ranges::default()))
+    }
+
+    /// A cheaper view, which only tells which ops the archive has. Do not read documents from it.
+    pub(super) fn outline(&self, live: Live) -> View {
+        let mut segments = locked(&self.segments);
+        segments.retain(|segment| !segment.is_retired());
+        let waiting: Vec<Span> = locked(&self.waiting).batches.iter().map(|(span, _)| *span).collect();
+        View::new(live, &segments, &waiting.into())
+    }
+
+    /// Writes all unsaved ops to a file. After an error, they stay in memory for the next attempt.
+    pub fn save(&self, omitted: &Omitted) -> Result<()> {
+        if !self.keeps_history() {
+            return Ok(());
+        }
+        let unsaved = self.index_waiting(&mut locked(&self.segments), omitted)?;
+        match &unsaved[..] {
+            [] => Ok(()),
+            [only] => self.replace(&unsaved, &only.source.read(0, only.source.bytes())?),
+            _ => self.replace(&unsaved, &combine(&unsaved)?),
+        }
+    }
+
+    /// Saves a new segment, and then retires the `old` ones.
+    pub(super) fn replace(&self, old: &[Arc<Segment>], new: &[u8]) -> Result<()> {
+        let files = self.files.clone().ok_or(ArchiveError::Unavailable)?;
+        let name = self.next_name.fetch_add(1, Ordering::Relaxed);
+        files.write(name, new)?;
+        let new = Segment::open(Source::File { files, name, len: new.len() })?;
+        let mut segments = locked(&self.segments);
+        old.iter().for_each(|old| old.retire());
+        segments.retain(|segment| !segment.is_retired());
+        segments.push(new);
+        Ok(())
+    }
+
+    /// Turns the waiting batches into a segment in memory. Returns all unsaved segments.
+    fn index_waiting(&self, segments: &mut Vec<Arc<Segment>>, omitted: &Omitted) -> Result<Vec<Arc<Segment>>> {
+        segments.retain(|segment| !segment.is_retired());
+        let mut batches = std::mem::take(&mut *locked(&self.waiting)).batches;
+        if !batches.is_empty() {
+            let summaries =
+                segments.iter().map(|segment| &segment.summary).filter(|summary| summary.kind != Kind::Base);
+            let known = Ranges::union(summaries.map(|summary| &summary.covered));
+            batches.retain(|(span, _)| !known.contains(*span));
+        }
+        let mut unsaved: Vec<_> = segments.extract_if(.., |segment| !segment.is_saved()).collect();
+        if !batches.is_empty() {
+            unsaved.push(Segment::open(Source::Memory(segment_of(&batches, omitted)?))?);
+        }
+        while unsaved.iter().map(|segment| segment.source.bytes()).sum::<usize>() > self.unsaved_bytes_max() {
+            unsaved.remove(0);
+        }
+        if unsaved.len() >= UNSAVED_SEGMENTS_MAX {
+            unsaved = vec![Segment::open(Source::Memory(combine(&unsaved)?))?];
+        }
+        segments.extend(unsaved.iter().cloned());
+        Ok(unsaved)
+    }
+}
+
+fn segment_of(batches: &VecDeque<(Span, Vec<u8>)>, omitted: &Omitted) -> Result<Vec<u8>> {
+    let (table, mut spans, mut all) = (GrowingTable::default(), Vec::new(), Vec::new());
+    for (span, ops) in batches {
+        let (mut span, replica) = (*span, table.slot(span.replica)?);
+        let count = (span.last + 1 - span.first) as usize;
+        let batch = Batch { replica, first: span.first, count, signature: [0; 64], ops };
+        for (op, seq) in OpReader::new(&batch, &table).zip(span.first..) {
+            let op = op?;
+            if !op.at.is_raised() {
+                span.next_after = op.at;
+            }
+            let entry = EntryRef { dot: Dot::new(replica, seq), at: op.at, value: op.value };
+            all.push((op.document, PastOp { key: op.key, entry, supersedes: op.supersedes }));
+        }
+        spans.push(span);
+    }
+    let mut order: Vec<(&str, usize)> = all.iter().enumerate().map(|(at, (document, _))| (*document, at)).collect();
+    order.sort_by_key(|(document, _)| *document);
+    let table = table.0.into_inner();
+    let (mut writer, mut summary) = (SegmentWriter::new(&table), Summary::of_ops(spans.into()));
+    for of_document in order.chunk_by(|a, b| a.0 == b.0) {
+        let (document, mut ops) = (of_document[0].0, of_document.iter().map(|(_, at)| all[*at].1.clone()).collect());
+        omitted.filter(document, &mut ops, |collection, field| summary.omitted.insert(collection, field));
+        sort(&mut ops);
+        writer.push(document, &ops);
+    }
+    Ok(writer.finish(&summary))
+}
+
+/// Reads full ids, and gives each new replica a slot.
+#[derive(Default)]
+struct GrowingTable(RefCell<ReplicaTable>);
+
+impl GrowingTable {
+    fn slot(&self, id: ReplicaId) -> std::result::Result<Slot, DecodeError> {
+        self.0.borrow_mut().intern(id).ok_or(DecodeError::Bounds("the number of replicas"))
+    }
+}
+
+impl Naming for &GrowingTable {
+    fn write(&self, _: Slot, _: &mut Writer) {
+        unreachable!("the archive only reads batches")
+    }
+
+    fn read(&self, reader: &mut Reader<'_>) -> std::result::Result<Slot, DecodeError> {
+        let _one = reader.u8()?;
+        self.slot(ReplicaId::from_bytes(&reader.array()?))
+    }
+}

@@ -1,0 +1,270 @@
+//! Reads the past.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use super::files::Result;
+use super::merge::{Merge, Selection, covered_by};
+use super::ranges::Ranges;
+use super::segment::{Kind, Omitted, PastOp, Segment};
+use crate::clock::{Clock, Dot, HybridTime, ReplicaId, ReplicaTable};
+use crate::document::Document;
+
+/// The facts about the live state that the archive depends on.
+#[derive(Clone, Debug)]
+pub struct Live {
+    pub replica_table: ReplicaTable,
+    /// Only the ops that this clock covers are part of the past.
+    pub clock: Clock,
+    pub omitted: Omitted,
+    pub flaw: Option<Flaw>,
+}
+
+/// A bug that the simulator can plant in a read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flaw {
+    AnyBase,
+    GapsIgnored,
+    ReplacedAcrossCells,
+    DiscardedReturn,
+}
+
+/// A snapshot of the archive. Its reads block while they wait for files.
+#[derive(Debug)]
+pub struct View {
+    pub(super) live: Live,
+    /// The live clock.
+    pub(super) wanted: Ranges,
+    pub(super) all: Vec<Arc<Segment>>,
+    pub(super) ops: Vec<Arc<Segment>>,
+    /// The bases that the live clock covers, oldest first.
+    pub(super) bases: Vec<Arc<Segment>>,
+    pub(super) horizon: Option<Arc<Segment>>,
+    /// The ops that `ops` cover.
+    pub(super) kept: Ranges,
+    /// The live clock without `kept`.
+    pub(super) missing: Ranges,
+}
+
+/// A transaction changed a document.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Changed {
+    pub at: HybridTime,
+    pub document: String,
+    pub writer: ReplicaId,
+}
+
+impl View {
+    /// The ops in `waiting` count as kept.
+    pub(super) fn new(live: Live, segments: &[Arc<Segment>], waiting: &Ranges) -> Self {
+        let of = |kind| segments.iter().filter(move |segment| segment.summary.kind == kind).cloned();
+        let wanted = Ranges::of_clock(&live.clock, &live.replica_table);
+        let is_valid =
+            |base: &Arc<Segment>| wanted.covers(&base.summary.covered) || live.flaw == Some(Flaw::DiscardedReturn);
+        let (ops, mut bases) = (Vec::from_iter(of(Kind::Ops)), Vec::from_iter(of(Kind::Base).filter(is_valid)));
+        bases.sort_by_key(|base| base.summary.at);
+        let horizon = of(Kind::Horizon).max_by_key(|horizon| horizon.summary.at);
+        let kept = Ranges::union([&covered_by(&ops), waiting]);
+        Self { missing: wanted.without(&kept), live, wanted, all: segments.to_vec(), ops, bases, horizon, kept }
+    }
+
+    /// The documents of this view use these slots.
+    pub fn replica_table(&self) -> &ReplicaTable {
+        &self.live.replica_table
+    }
+
+    /// The size of all segments.
+    pub fn bytes(&self) -> usize {
+        self.all.iter().map(|segment| segment.source.bytes()).sum()
+    }
+
+    /// The retention has deleted the history before this time.
+    pub fn retained_from(&self) -> HybridTime {
+        self.horizon.as_ref().map_or(HybridTime(0), |horizon| horizon.summary.at)
+    }
+
+    /// The places where a read can start, oldest first. `None` stands for the empty state.
+    pub(super) fn starts(&self) -> impl DoubleEndedIterator<Item = Option<&Arc<Segment>>> + Clone {
+        [None].into_iter().chain(self.bases.iter().map(Some))
+    }
+
+    /// The ops that a read from this start lacks.
+    pub(super) fn gaps(&self, base: Option<&Arc<Segment>>) -> Ranges {
+        base.map_or_else(|| self.missing.clone(), |base| self.missing.without(&base.summary.covered))
+    }
+
+    /// All times from the result on are complete. `None` while recent ops are missing.
+    pub fn complete_from(&self) -> Option<HybridTime> {
+        self.starts().filter(|base| self.gaps(*base).is_empty()).map(exact_from).min()
+    }
+
+    /// True if this node could answer completely for `at`, after fetching the segments that it may keep from `peers`.
+    pub fn could_complete<'a>(&self, at: HybridTime, peers: impl Iterator<Item = &'a Self>) -> bool {
+        let is_retained = |base: &&Arc<Segment>| base.summary.at >= self.retained_from();
+        let theirs = peers.flat_map(|peer| peer.ops.iter().chain(peer.bases.iter().filter(is_retained)));
+        let joined =
+            Self::new(self.live.clone(), &Vec::from_iter(self.all.iter().cloned().chain(theirs.cloned())), &self.kept);
+        at >= self.retained_from() && joined.complete_from().is_some_and(|from| from <= at)
+    }
+
+    /// The join of all ops that are stamped up to `at`.
+    pub fn at(&self, at: HybridTime) -> Past<'_> {
+        self.with_base_until(at, at)
+    }
+
+    /// Like [`View::at`], but the documents keep the removal records from `since` on. Bases have no such records.
+    pub fn with_removals(&self, since: HybridTime, at: HybridTime) -> Past<'_> {
+        Past { removals_since: Some(since), ..self.with_base_until(since.min(at), at) }
+    }
+
+    fn with_base_until(&self, base_until: HybridTime, at: HybridTime) -> Past<'_> {
+        let is_flawed = |flaw| self.live.flaw == Some(flaw);
+        let is_reached = |time| time <= base_until || is_flawed(Flaw::AnyBase);
+        let is_complete = |base: &Option<&Arc<Segment>>| {
+            let is_later = |gap| at <= self.kept.stamp_before(gap) || is_flawed(Flaw::GapsIgnored);
+            is_reached(exact_from(*base)) && self.gaps(*base).spans().iter().all(is_later)
+        };
+        let mut starts = self.starts().rev().filter(|base| base.is_none_or(|base| is_reached(base.summary.at)));
+        let complete = starts.clone().find(is_complete);
+        self.read_from(complete.or(starts.next()).flatten(), at, complete.is_some())
+    }
+
+    pub(super) fn read_from(&self, base: Option<&Arc<Segment>>, at: HybridTime, is_complete: bool) -> Past<'_> {
+        let later =
+            self.ops.iter().filter(|ops| base.is_none_or(|base| !base.summary.covered.covers(&ops.summary.covered)));
+        let mut segments: Vec<_> = base.into_iter().chain(later).cloned().collect();
+        let mut omitted = self.live.omitted.clone();
+        segments.iter().for_each(|segment| omitted.extend(&segment.summary.omitted));
+        segments.retain(|segment| segment.index.earliest <= at);
+        let base = base.map(|base| base.summary.covered.clock(self.replica_table())).unwrap_or_default();
+        Past { view: self, at, segments, base, omitted, is_complete, removals_since: None }
+    }
+
+    /// The oldest or newest changes within `range`. The result exceeds `limit` only by changes with the same stamp as
+    /// the last one. So the next page can begin at the next stamp.
+    pub fn changes(
+        &self,
+        selection: &Selection,
+        range: RangeInclusive<HybridTime>,
+        limit: usize,
+        newest_first: bool,
+    ) -> Result<Vec<Changed>> {
+        let overlaps =
+            |segment: &&Arc<Segment>| segment.index.earliest <= *range.end() && *range.start() <= segment.index.latest;
+        // Only a base knows the values whose ops are missing.
+        let bases = self.bases.iter().filter(|base| base.summary.covered.overlaps(&self.missing));
+        let segments: Vec<_> = self.ops.iter().chain(bases).filter(overlaps).cloned().collect();
+        let mut merge = Merge::new(&segments, self.replica_table(), selection, Clock::new());
+        let (mut changes, mut range, mut trim_at) = (Vec::new(), range, limit);
+        while let Some((document, mut ops)) = merge.next_document()? {
+            ops.retain(|op| range.contains(&op.entry.at) && self.live.clock.covers(op.entry.dot));
+            self.live.omitted.filter(document, &mut ops, |_, _| ());
+            let mut writes: Vec<_> = ops.iter().map(|op| (op.entry.at, op.entry.dot.slot())).collect();
+            writes.sort_unstable();
+            writes.dedup();
+            let changed =
+                |(at, slot)| Changed { at, document: document.to_owned(), writer: *self.replica_table().id(slot) };
+            changes.extend(writes.into_iter().map(changed));
+            if changes.len() > trim_at {
+                trim(&mut changes, &mut range, limit, newest_first);
+                trim_at = 2 * changes.len();
+            }
+        }
+        trim(&mut changes, &mut range, limit, newest_first);
+        Ok(changes)
+    }
+
+    /// The latest stamp of the archived ops that `dots` covers. `None` if the archive has none of its newest ops.
+    pub fn stamp_of(&self, dots: &Clock) -> Result<Option<HybridTime>> {
+        let table = self.replica_table();
+        let earlier: Clock = dots.iter().map(|(slot, seq)| (slot, seq.saturating_sub(1))).collect();
+        let newest = Ranges::of_clock(dots, table).without(&Ranges::of_clock(&earlier, table));
+        let segments: Vec<_> = self.ops.iter().filter(|ops| ops.summary.covered.overlaps(&newest)).cloned().collect();
+        let (mut merge, mut latest) = (Merge::new(&segments, table, &Selection::default(), Clock::new()), None);
+        while let Some((_, ops)) = merge.next_document()? {
+            latest = ops.iter().filter(|op| dots.covers(op.entry.dot)).map(|op| op.entry.at).max().max(latest);
+        }
+        Ok(latest)
+    }
+}
+
+pub(super) fn exact_from(base: Option<&Arc<Segment>>) -> HybridTime {
+    base.map_or(HybridTime(0), |base| base.summary.exact_from)
+}
+
+/// Sorts the changes. If there are enough for a page, narrows them and `range` to this page.
+fn trim(changes: &mut Vec<Changed>, range: &mut RangeInclusive<HybridTime>, limit: usize, newest_first: bool) {
+    changes.sort_unstable_by(|a, b| if newest_first { b.cmp(a) } else { a.cmp(b) });
+    if let Some(last) = changes.get(limit.saturating_sub(1)) {
+        *range = if newest_first { last.at..=*range.end() } else { *range.start()..=last.at };
+        changes.retain(|change| range.contains(&change.at));
+    }
+}
+
+/// The state at one time.
+#[derive(Debug)]
+pub struct Past<'a> {
+    view: &'a View,
+    at: HybridTime,
+    pub(super) segments: Vec<Arc<Segment>>,
+    /// The clock of the base.
+    base: Clock,
+    omitted: Omitted,
+    is_complete: bool,
+    removals_since: Option<HybridTime>,
+}
+
+impl Past<'_> {
+    /// False if the archive lacks ops that may be stamped up to this time.
+    pub fn is_complete(&self) -> bool {
+        self.is_complete
+    }
+
+    /// True if the field has no history. It is then absent from all documents.
+    pub fn omits(&self, collection: &str, field: &str) -> bool {
+        self.omitted.contains(collection, field)
+    }
+
+    pub(super) fn merge(&self, selection: &Selection) -> Merge {
+        Merge::new(&self.segments, self.view.replica_table(), selection, self.base.clone())
+    }
+
+    /// Iterates over the documents that have values, in the order of their names. This includes hidden documents.
+    pub fn documents<'a>(
+        &'a self,
+        selection: &Selection,
+    ) -> impl Iterator<Item = Result<(String, Document)>> + use<'a> {
+        let (mut merge, mut has_failed) = (self.merge(selection), false);
+        let all = std::iter::from_fn(move || {
+            let next = (!has_failed).then(|| merge.next_document())?.transpose()?;
+            has_failed = next.is_err();
+            Some(next.map(|(name, ops)| (name.to_owned(), self.document(name, ops))))
+        });
+        all.filter(|next| !next.as_ref().is_ok_and(|(_, document)| document.is_empty()))
+    }
+
+    fn document(&self, name: &str, mut ops: Vec<PastOp<'_>>) -> Document {
+        let Live { clock, flaw, .. } = &self.view.live;
+        ops.retain(|op| op.entry.at <= self.at && (clock.covers(op.entry.dot) || *flaw == Some(Flaw::DiscardedReturn)));
+        self.omitted.filter(name, &mut ops, |_, _| ());
+        let is_kept =
+            |op: &PastOp<'_>| op.entry.value.is_some() || self.removals_since.is_some_and(|since| op.entry.at >= since);
+        let (mut document, mut packed) = (Document::default(), Vec::new());
+        for cell in ops.chunk_by(|a, b| a.key == b.key) {
+            // An op can name dots of other cells, such as the creation of its document. That replaces nothing.
+            let replaced = replaced_by(if *flaw == Some(Flaw::ReplacedAcrossCells) { &ops } else { cell });
+            let alive = cell.iter().filter(|op| is_kept(op) && replaced.binary_search(&op.entry.dot).is_err());
+            packed.clear();
+            alive.for_each(|op| op.entry.encode_into(&mut packed));
+            document.put(cell[0].key, &packed);
+        }
+        document
+    }
+}
+
+/// The dots that these ops name, sorted.
+pub(super) fn replaced_by<'a>(ops: impl IntoIterator<Item = &'a PastOp<'a>>) -> Vec<Dot> {
+    let mut dots: Vec<Dot> = ops.into_iter().flat_map(|op| op.supersedes.iter().copied()).collect();
+    dots.sort_unstable();
+    dots
+}

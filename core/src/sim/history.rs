@@ -1,0 +1,150 @@
+//! Runs the archive of each node, and asks it about random times. Large worlds have no archives.
+
+use super::host::EPOCH_MS;
+use super::oracle::{past, wrong};
+use super::probe::Probe;
+use super::rng::Rng;
+use super::world::{Due, World};
+use crate::clock::{HybridTime, NodeId};
+use crate::engine::disk::persist::DiskWrite;
+use crate::engine::past::archive_record;
+use crate::history::archive::{Archive, Exchange, Files, Output, Retention, Upkeep, View};
+
+const TICK_US: u64 = 500_000;
+const PATIENCE_MS: u64 = 2_000;
+/// At the end of a run, the archives get this long to fetch missing ops.
+const FETCH_US: u64 = 20_000_000;
+
+/// The archive of a process.
+#[derive(Debug)]
+pub struct History {
+    archive: Archive,
+    exchange: Exchange,
+    upkeep: Upkeep,
+    rng: Rng,
+}
+
+impl World {
+    /// Opens the archive of a new process. Each host draws its own retention.
+    pub(super) fn open_history(&mut self, host: usize) -> Option<History> {
+        if self.is_large() {
+            return None;
+        }
+        let mut rng = Rng::of(self.plan.seed, &format!("history {host} {}", self.hosts[host].generation));
+        let age_ms = if rng.happens(0.3) { rng.between(4_000, 10_000) } else { u64::MAX };
+        let bytes = if rng.happens(0.1) { rng.between(20_000, 100_000) } else { u64::MAX };
+        let retention = Retention { age_ms, bytes, base_ms: rng.between(2_000, 12_000) };
+        let disk = &self.hosts[host].disk;
+        // Some restarts find that a file is lost.
+        rng.pick(&disk.history.list().ok()?)
+            .filter(|_| rng.happens(0.2))
+            .into_iter()
+            .for_each(|(name, _)| disk.history.delete(*name));
+        let archive = Archive::open(disk.history.clone()).ok()?;
+        disk.log_records().for_each(|record| archive_record(&archive, &record));
+        self.due_at(host, self.now_us + rng.below(TICK_US), Due::History);
+        let (exchange, upkeep) = (Exchange::new(PATIENCE_MS, rng.bits()), Upkeep::new(retention, PATIENCE_MS));
+        Some(History { archive, exchange, upkeep, rng })
+    }
+
+    /// Passes a write of the disk to the archive: a flush when it starts, and an append when it is durable.
+    pub(super) fn archive_write(&self, host: usize, write: &DiskWrite, is_durable: bool) {
+        let Some(process) = &self.hosts[host].process else { return };
+        match (&process.history, write, is_durable) {
+            (Some(history), DiskWrite::Append(append), true) => archive_record(&history.archive, &append.record),
+            (Some(history), DiskWrite::Flush(flush), false) => {
+                archive_record(&history.archive, &flush.record);
+                history.archive.save(&process.replica.omitted_fields()).expect("files in memory do not fail");
+            }
+            _ => {}
+        }
+    }
+
+    /// Passes a message of a peer to the archive. Without a message, lets the archive do the work that is due.
+    pub(super) fn run_history(&mut self, host: usize, message: Option<(NodeId, Vec<u8>)>) {
+        if message.is_none() {
+            self.due_at(host, self.now_us + TICK_US, Due::History);
+        }
+        let (now, is_up) = (self.now(host), self.hosts[host].is_up());
+        let Some(process) = self.hosts[host].process.as_mut().filter(|_| is_up) else { return };
+        let Some(History { archive, exchange, upkeep, rng }) = &mut process.history else { return };
+        let now = process.replica.surroundings(now);
+        if let Some((peer, message)) = &message {
+            exchange.handle(archive, *peer, message, &now);
+        } else {
+            exchange.tick(archive, &now);
+            upkeep.tick(archive, &now, || process.replica.base_snapshot()).expect("files in memory do not fail");
+        }
+        for output in exchange.take_outputs() {
+            if let Output::Send { peer, message } = output {
+                process.replica.send_for_archive(peer, &message);
+            }
+        }
+        if message.is_none() && rng.happens(0.1) {
+            let at = self.draw_time(host);
+            self.ask_past(host, at);
+        }
+        self.flush(host);
+    }
+
+    /// Draws a time of the run, or the stamp of an op. Such a stamp can be far in the future.
+    fn draw_time(&mut self, host: usize) -> HybridTime {
+        let history = self.hosts[host].process.as_mut().and_then(|process| process.history.as_mut());
+        let Some(History { rng, .. }) = history else { return HybridTime(0) };
+        let writer = self.ledger.all().nth(rng.index(self.ledger.all().count()));
+        match writer.and_then(|(_, ops)| rng.pick(ops)).filter(|_| rng.happens(0.5)) {
+            Some(op) => HybridTime(op.stamp.0.saturating_sub(rng.below(2))),
+            None => HybridTime::from_ms(EPOCH_MS + rng.below(self.now_us / 1_000 + 500)),
+        }
+    }
+
+    fn view(&self, host: usize) -> Option<View> {
+        let process = self.hosts[host].process.as_ref()?;
+        Some(process.history.as_ref()?.archive.view(process.replica.live()).expect("files in memory do not fail"))
+    }
+
+    fn ask_past(&mut self, host: usize, at: HybridTime) {
+        // After a fork, no past is the correct one.
+        let process = self.hosts[host].process.as_ref().filter(|process| !process.shadow.is_blind());
+        let (Some(process), Some(view)) = (process, self.view(host)) else { return };
+        let (past, replica) = (view.at(at), &*process.replica);
+        self.probes.reached_if(Probe::HistoryExpired, view.retained_from() > HybridTime(0));
+        self.probes.reached_if(Probe::PastIncomplete, !past.is_complete());
+        self.tally.past_answers += u64::from(past.is_complete());
+        let mut verdict = if past.is_complete() { past::check(&past, at, replica, &self.ledger) } else { Ok(()) };
+        // A word does not bind a later process of the member, or a copy of it.
+        if replica.unheard(at).next().is_none() && self.hosts.iter().all(|host| host.copy_of.is_none()) {
+            let first = self.hosts.iter().take(self.plan.scenario.cluster.nodes);
+            let writers = first.filter(|other| !other.disturbed).filter_map(|other| Some(other.replica()?.id()));
+            for writer in
+                writers.filter(|id| *id != replica.id() && replica.members().present().any(|node| node == id.node))
+            {
+                self.probes.reached(Probe::PastFinal);
+                verdict = verdict.and_then(|()| past::check_final(at, replica, &writer, &self.ledger));
+            }
+        }
+        self.judge(host, verdict);
+    }
+
+    /// Checks that each node gives a complete answer if it and its neighbours have the data for one.
+    pub(super) fn ask_past_at_end(&mut self) {
+        for host in self.stayers() {
+            let at = self.draw_time(host);
+            if !self.pursue(self.now_us + FETCH_US, TICK_US / 2, |world| !world.could_know_more(host, at), |_| ()) {
+                self.judge(
+                    host,
+                    wrong("history", format!("the state at {at:?} stays incomplete, although peers have the data")),
+                );
+            }
+            self.ask_past(host, at);
+        }
+    }
+
+    fn could_know_more(&self, host: usize, at: HybridTime) -> bool {
+        let (Some(replica), Some(view)) = (self.hosts[host].replica(), self.view(host)) else { return false };
+        let is_neighbour = |other: &usize| replica.neighbours().any(|node| node == self.hosts[*other].node);
+        let peers =
+            || Vec::from_iter(self.stayers().into_iter().filter(is_neighbour).filter_map(|other| self.view(other)));
+        !view.at(at).is_complete() && view.could_complete(at, peers().iter())
+    }
+}

@@ -1,0 +1,105 @@
+//! `/v1/checkpoints`: the checkpoints in this node's destination. Clients name ids, never paths.
+
+use std::convert::Infallible;
+
+use axum::body::{Body, Bytes};
+use axum::http::{HeaderValue, header};
+use axum::response::Response;
+use tokio::sync::Semaphore;
+
+use super::openapi::TEXT;
+use super::operation::{Ask, Operations, Outcome, Raw};
+use super::problem::{Kind, Problem};
+use super::query::{AFTER, LIMIT};
+use crate::contract::{CheckpointPage, CheckpointView, ForgetCheckpoints, ForgottenCheckpoints, NewCheckpoint};
+use crate::node::checkpoints::CheckpointsError;
+
+const OF_DESTINATIONS: &[Kind] = &[Kind::WrongState, Kind::Storage];
+const OF_CHAINS: &[Kind] = &[Kind::NotFound, Kind::CheckpointUnusable];
+const BINARY: &str = "application/octet-stream";
+const WAIT_MS_DEFAULT: u64 = 5_000;
+
+/// Each download keeps its file in memory until the client has read it.
+static DOWNLOADS: Semaphore = Semaphore::const_new(2);
+
+pub(super) fn operations(api: &mut Operations) {
+    api.on("GET /v1/checkpoints", "listCheckpoints", list)
+        .says("Lists the checkpoints in this node's destination, the newest first.")
+        .takes(&[&AFTER, &LIMIT])
+        .problems(OF_DESTINATIONS);
+    api.on("POST /v1/checkpoints", "createCheckpoint", create)
+        .says(
+            "Waits for the writes of all members, then writes a checkpoint and verifies it. `missing` names the \
+             members that did not answer.",
+        )
+        .body::<NewCheckpoint>()
+        .problems_of(&[OF_DESTINATIONS, OF_CHAINS, &[Kind::NotReady, Kind::StorageFull]]);
+    api.on("POST /v1/checkpoints/forget", "forgetCheckpoints", forget)
+        .says("Deletes checkpoints. Refuses to break a chain, or to delete the cluster's last intact checkpoint.")
+        .problems_of(&[OF_DESTINATIONS, &[Kind::NotFound, Kind::NotReady]]);
+    api.on("GET /v1/checkpoints/{id}", "readCheckpoint", read)
+        .says("Describes a checkpoint.")
+        .problems_of(&[OF_DESTINATIONS, &[Kind::NotFound]]);
+    api.on("POST /v1/checkpoints/{id}/verify", "verifyCheckpoint", verify)
+        .says("Reads a checkpoint again, and restores it into memory.")
+        .problems_of(&[OF_DESTINATIONS, OF_CHAINS]);
+    api.on("GET /v1/checkpoints/{id}/export", "exportCheckpoint", export)
+        .says("Returns a checkpoint as one file that needs no other files.")
+        .gives_as(BINARY, TEXT)
+        .problems_of(&[OF_DESTINATIONS, OF_CHAINS]);
+}
+
+async fn list(ask: Ask) -> Outcome<CheckpointPage> {
+    ask.wait_for_others().await?;
+    Ok(ask.node.checkpoints().list(ask.params.after(), ask.params.limit()).await?)
+}
+
+async fn create(ask: Ask) -> Outcome<CheckpointView> {
+    let NewCheckpoint { full, wait_ms } = ask.received()?.json_or_default()?;
+    let wait = ask.wait(wait_ms.unwrap_or(WAIT_MS_DEFAULT)).await?;
+    Ok(ask.node.checkpoints().create(full, wait).await?)
+}
+
+async fn forget(ask: Ask, request: ForgetCheckpoints) -> Outcome<ForgottenCheckpoints> {
+    ask.wait_for_others().await?;
+    Ok(ask.node.checkpoints().forget(&request).await?)
+}
+
+async fn read(ask: Ask) -> Outcome<CheckpointView> {
+    ask.wait_for_others().await?;
+    Ok(ask.node.checkpoints().get(ask.name()).await?)
+}
+
+async fn verify(ask: Ask) -> Outcome<CheckpointView> {
+    ask.wait_for_others().await?;
+    Ok(ask.node.checkpoints().verify(ask.name()).await?)
+}
+
+async fn export(ask: Ask) -> Outcome {
+    let busy = |_| Problem::new(Kind::Busy, "other clients are downloading checkpoints: try again");
+    let permit = DOWNLOADS.try_acquire().map_err(busy)?;
+    ask.wait_for_others().await?;
+    let file = ask.node.checkpoints().export(ask.name()).await?;
+    let mut response = Response::new(Body::from_stream(async_stream::stream! {
+        let _permit = permit;
+        for chunk in file.chunks(64 << 10) {
+            yield Ok::<_, Infallible>(Bytes::copy_from_slice(chunk));
+        }
+    }));
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(BINARY));
+    Ok(Raw(response))
+}
+
+impl From<CheckpointsError> for Problem {
+    fn from(error: CheckpointsError) -> Self {
+        let kind = match error {
+            CheckpointsError::NotFound(_) => Kind::NotFound,
+            CheckpointsError::NotReady(_) => Kind::NotReady,
+            CheckpointsError::Refused(_) | CheckpointsError::Location(_) => Kind::WrongState,
+            CheckpointsError::Unusable(_) => Kind::CheckpointUnusable,
+            CheckpointsError::Full(_) => Kind::StorageFull,
+            CheckpointsError::Io { .. } => Kind::Storage,
+        };
+        Self::new(kind, error.to_string())
+    }
+}

@@ -1,0 +1,125 @@
+//! `/v1/history`, `/v1/diff`, `/v1/restore` and the parameter `at`: past states of documents.
+
+use serde_json::json;
+
+use super::operation::{Ask, Operations, Outcome, answer};
+use super::problem::{Kind, OF_WRITES, Problem};
+use super::query::{LIMIT, Parameter};
+use super::wire;
+use crate::contract::{Diff, Document, History, Listing, RestoreReport, RestoreRequest, Time};
+use crate::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
+use crate::history::archive::Selection;
+use crate::node::past::{Moment, PastError, PastPage, selection};
+
+/// A clock token is the longest way to name a time.
+pub(super) const TIME_BYTES_MAX: usize = 4 << 10;
+const NAME_BYTES_MAX: usize = COLLECTION_BYTES_MAX + 2 + ID_BYTES_MAX;
+
+pub(super) static AT: Parameter = Parameter::text(
+    "at",
+    TIME_BYTES_MAX,
+    "Read the state at this time: an ISO time with a zone, an age such as `-2h`, `now`, a checkpoint id, the `dot` of \
+     a receipt, or a clock token. The answer has `coverage`, and no ETag.",
+);
+static FROM: Parameter = Parameter::text("from", TIME_BYTES_MAX, "The first time, written like `at`. Required.");
+static TO: Parameter = Parameter::text("to", TIME_BYTES_MAX, "The second time, written like `at` (default `now`).");
+static BEFORE: Parameter =
+    Parameter::text("before", TIME_BYTES_MAX, "Only versions before this time: the `next` of the previous page.");
+static AFTER: Parameter =
+    Parameter::text("after", NAME_BYTES_MAX, "Continue after this document: the `next` of the previous page.");
+static DOCUMENTS: Parameter = Parameter::text(
+    "documents",
+    NAME_BYTES_MAX,
+    "A document (`vms/vm-1`), a collection (`vms/`), the start of names (`vms/eu-*`), or everything (`*`, default).",
+);
+
+/// Operations that take a time can return these problems.
+pub(super) const OF_THE_PAST: &[Kind] = &[Kind::BadName, Kind::BadTime, Kind::NoHistory];
+
+pub(super) fn operations(api: &mut Operations) {
+    api.on("GET /v1/history/{collection}/{*id}", "listVersions", history)
+        .says("Lists the versions of a document, the newest first. It also works for a deleted document.")
+        .takes(&[&BEFORE, &LIMIT])
+        .problems(OF_THE_PAST);
+    api.on("GET /v1/diff", "diffDocuments", diff)
+        .says("Lists the documents and fields that differ between two times.")
+        .takes(&[&DOCUMENTS, &FROM, &TO, &AFTER, &LIMIT])
+        .problems(OF_THE_PAST);
+    api.on("POST /v1/restore", "restoreDocuments", restore)
+        .says(
+            "Writes the past values of documents again, and deletes documents that were created since. The writes are \
+             ordinary writes, in batches. The restore continues if the client disconnects. `left_alone` lists \
+             documents that still differ. A restore to `undo_at` undoes it.",
+        )
+        .problems_of(&[OF_THE_PAST, OF_WRITES, &[Kind::UnreliableTime]]);
+}
+
+pub(super) fn moment(ask: &Ask, parameter: &Parameter) -> Outcome<Option<Moment>> {
+    Ok(ask.params.text(parameter).map(str::parse::<Moment>).transpose().map_err(PastError::from)?)
+}
+
+pub(super) async fn read(ask: &Ask, at: &Moment) -> Outcome {
+    let address = ask.address()?;
+    ask.wait_for_others().await?;
+    let (shown, coverage) = ask.node.read_at(&address, at).await?;
+    let clock = ask.clock_now();
+    let Some(shown) = shown else {
+        let mut detail = vec![format!("{address} was not found at {}", coverage.at)];
+        detail.extend(coverage.warnings());
+        detail.push(format!("`folkmoot history {address}` lists its versions"));
+        return Err(Problem::new(Kind::NotFound, detail.join("; ")).with("coverage", json!(coverage)).seen(clock));
+    };
+    let (collection, coverage) = (Some(address.collection().to_owned()), Some(Box::new(coverage)));
+    let document = wire::document(address.id(), shown);
+    Ok(answer(&clock, &Document { collection, clock: Some(clock.to_string()), coverage, ..document }))
+}
+
+pub(super) async fn list(ask: &Ask, prefix: &str, at: &Moment) -> Outcome {
+    ask.wait_for_others().await?;
+    let PastPage { items, next, coverage } =
+        ask.node.list_at(ask.name(), prefix, ask.params.after(), ask.params.limit(), at).await?;
+    let items = items.into_iter().map(|(id, shown)| wire::document(&id, shown)).collect();
+    let clock = ask.clock_now();
+    Ok(answer(&clock, &Listing { items, next, clock: clock.to_string(), coverage: Some(coverage) }))
+}
+
+async fn history(ask: Ask) -> Outcome<History> {
+    ask.wait_for_others().await?;
+    let before = match moment(&ask, &BEFORE)? {
+        Some(before) => Some(Time(ask.node.time_of(&before).await?)),
+        None => None,
+    };
+    Ok(ask.node.history(&ask.address()?, before, ask.params.limit()).await?)
+}
+
+async fn diff(ask: Ask) -> Outcome<Diff> {
+    let missing = || Problem::new(Kind::BadParameter, "the parameter `from` is missing: give a time, such as -1h");
+    let (from, to) = (moment(&ask, &FROM)?.ok_or_else(missing)?, moment(&ask, &TO)?.unwrap_or(Moment::Now));
+    let after = ask.params.text(&AFTER).map(str::to_owned);
+    let selection = Selection { after, ..selection(ask.params.text(&DOCUMENTS).unwrap_or("*"))? };
+    ask.wait_for_others().await?;
+    Ok(ask.node.diff(&selection, &from, &to, ask.params.limit()).await?)
+}
+
+async fn restore(ask: Ask, request: RestoreRequest) -> Outcome<RestoreReport> {
+    ask.wait_for_others().await?;
+    // The task keeps the request's permit, so clients that hang up cannot start an unlimited number of restores.
+    let restored = tokio::spawn(async move { ask.node.restore_at(&request).await }).await;
+    Ok(restored.map_err(|_| Problem::new(Kind::Internal, "the restore failed: see this node's log"))??)
+}
+
+impl From<PastError> for Problem {
+    fn from(error: PastError) -> Self {
+        let said = error.to_string();
+        match error {
+            PastError::Name(error) => error.into(),
+            PastError::Write(error) => error.into(),
+            PastError::Moment(_) | PastError::NoCheckpoint(_) | PastError::NoWrite => Self::new(Kind::BadTime, said),
+            PastError::Archive(_) => Self::new(Kind::NoHistory, said),
+            PastError::Unreliable(coverage) => Self::new(Kind::UnreliableTime, said).with("coverage", json!(coverage)),
+            PastError::Interrupted { cause, undo_at } => {
+                Self::new(Self::from(*cause).kind(), said).with("undo_at", undo_at.to_string())
+            }
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! `history`, `diff` and `restore`: shows past states, and takes documents back to them.
+
+use clap::Args;
+use serde_json::Value;
+
+use crate::cli::time;
+use crate::client;
+use crate::contract::{
+    Coverage, DiffKind, DocumentDiff, DocumentVersion, FieldDiff, LeftAlone, NOW, RestoreRequest, Time,
+};
+use crate::document::Address;
+use crate::terminal::api::ApiArg;
+use crate::terminal::exit::Error;
+use crate::terminal::output::{Block, Output, many, word};
+
+/// The number of versions to request at once.
+const PAGE: u64 = 100;
+
+/// List the versions of a document.
+///
+/// Prints the newest version first: its time, the node that wrote it, and the values that it replaced. Pass a printed
+/// time to `get --at` or `restore --at` to select exactly that version. The document may be deleted.
+#[derive(Debug, Args)]
+#[command(after_long_help = "\
+Examples:
+  folkmoot history vms/vm-1
+  folkmoot history vms/vm-1 --before yesterday --limit 5
+  folkmoot history vms/vm-1 --json | jq -c '[.at, .fields]'")]
+pub struct HistoryArgs {
+    /// The document's name, as collection/id
+    #[arg(value_name = "DOCUMENT")]
+    address: Address,
+    /// Only versions before this time
+    #[arg(long, value_name = "TIME", value_parser = time::parse, allow_hyphen_values = true)]
+    before: Option<String>,
+    /// The maximum number of versions to list [default: all]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    limit: Option<u64>,
+    #[command(flatten)]
+    api: ApiArg,
+}
+
+pub async fn history(args: HistoryArgs, output: Output) -> Result<(), Error> {
+    let (client, address, mut left) = (args.api.client()?, &args.address, args.limit.unwrap_or(u64::MAX));
+    let mut page = client.history().versions(address, args.before, left.min(PAGE)).await?;
+    Warnings::new(output).say(&page.coverage);
+    if let Some(from) = page.coverage.complete_from.filter(|from| *from != Time::default()) {
+        output.say(format!("the history is complete from {from}"));
+    }
+    if page.items.is_empty() {
+        return Err(Error::Nothing(format!("the history has no version of {address}: check the name and the time")));
+    }
+    loop {
+        page.items.iter().try_for_each(|version| output.either(version, || describe(version)))?;
+        left = left.saturating_sub(page.items.len() as u64);
+        let Some(next) = page.next.filter(|_| left > 0) else { return Ok(()) };
+        page = client.history().versions(address, Some(next.to_string()), left.min(PAGE)).await?;
+    }
+}
+
+fn describe(DocumentVersion { at, by, diff, complete, .. }: &DocumentVersion) -> Block {
+    let event = match diff {
+        _ if by.is_empty() => "older than the history".to_owned(),
+        Some(diff) => format!("{} by {}", verb(diff.change), by.join(", ")),
+        None => format!("written by {}, no visible change", by.join(", ")),
+    };
+    let doubt = if *complete { "" } else { "\tincomplete" };
+    with_fields(format!("{at}\t{}{doubt}", word(&event)), diff.as_ref().map_or(&[], |diff| &diff.fields))
+}
+
+/// Show how documents differ between two times.
+#[derive(Debug, Args)]
+#[command(after_long_help = "\
+Examples:
+  folkmoot diff vms/ --from 14:00
+  folkmoot diff vms/vm-1 --from yesterday --to -2h")]
+pub struct DiffArgs {
+    /// A document (vms/vm-1), a collection (vms/), the start of names ('vms/eu-*'), or everything ('*')
+    #[arg(default_value = "*")]
+    documents: String,
+    /// The first time: 14:03, yesterday, -2h, an ISO time, a checkpoint id, a dot or a clock token
+    #[arg(long, value_name = "TIME", value_parser = time::parse, allow_hyphen_values = true)]
+    from: String,
+    /// The second time
+    #[arg(long, value_name = "TIME", value_parser = time::parse, allow_hyphen_values = true, default_value = NOW)]
+    to: String,
+    #[command(flatten)]
+    api: ApiArg,
+}
+
+pub async fn diff(DiffArgs { documents, mut from, mut to, api }: DiffArgs, output: Output) -> Result<(), Error> {
+    let (client, mut after, mut warnings) = (api.client()?, None, Warnings::new(output));
+    loop {
+        let page = client.history().diff(&documents, &from, &to, after).await?;
+        for (coverage, time) in [(&page.from, &mut from), (&page.to, &mut to)] {
+            warnings.say(coverage);
+            coverage.pin(time);
+        }
+        print_diffs(&page.items, output)?;
+        after = page.next;
+        if after.is_none() {
+            return Ok(());
+        }
+    }
+}
+
+/// Prints each document with its changed fields. With `--json`, prints one object per document.
+pub fn print_diffs(diffs: &[DocumentDiff], output: Output) -> Result<(), Error> {
+    let head = |diff: &DocumentDiff| format!("{}\t{}", word(&diff.document), verb(diff.change));
+    diffs.iter().try_for_each(|diff| output.either(diff, || with_fields(head(diff), &diff.fields)))
+}
+
+fn verb(change: DiffKind) -> &'static str {
+    match change {
+        DiffKind::Created => "created",
+        DiffKind::Changed => "changed",
+        DiffKind::Deleted => "deleted",
+    }
+}
+
+fn with_fields(mut text: String, fields: &[FieldDiff]) -> Block {
+    let value = |value: &Option<Value>| value.as_ref().map_or_else(|| "(none)".to_owned(), Value::to_string);
+    for FieldDiff { field, before, after } in fields {
+        text += &format!("\n  {}: {} -> {}", word(field), value(before), value(after));
+    }
+    Block(text)
+}
+
+/// Take documents back to a past time.
+///
+/// Writes the past values again, creates documents that were deleted since, and deletes documents that were created
+/// since. These are ordinary writes, and the command prints how to undo them. Fields that a quorum decides, locks,
+/// capacity and fields without history never change. The node finishes the restore even if you stop this command.
+#[derive(Debug, Args)]
+#[command(after_long_help = "\
+Examples:
+  folkmoot restore vms/ --at 14:03 --dry-run
+  folkmoot restore vms/ --at 14:03
+  folkmoot restore vms/vm-1 --at -2h")]
+pub struct RestoreArgs {
+    /// A document (vms/vm-1), a collection (vms/), the start of names ('vms/eu-*'), or everything ('*')
+    documents: String,
+    /// The time to go back to: 14:03, yesterday, -2h, an ISO time, a checkpoint id, a dot or a clock token
+    #[arg(long, value_name = "TIME", value_parser = time::parse, allow_hyphen_values = true)]
+    at: String,
+    /// Print the changes, and write nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Accept a time in the future, or a time at which the history is incomplete. Documents that the history lacks are
+    /// then deleted
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    api: ApiArg,
+}
+
+pub async fn restore(args: RestoreArgs, output: Output) -> Result<(), Error> {
+    let RestoreArgs { documents, at, dry_run, force, api } = args;
+    let mut request = RestoreRequest { documents, at, dry_run, force, after: None };
+    if dry_run {
+        return preview(request, &api, output).await;
+    }
+    let report = api.client()?.history().restore(&request).await.inspect_err(|error| {
+        if client::Error::is_unknown(error) {
+            output.say("the restore may still run: the node's log says when it ends, and its undo_at time");
+        }
+    })?;
+    Warnings::new(output).say(&report.coverage);
+    say_left_alone(&report.left_alone, report.left_alone_count, output);
+    report.coverage.pin(&mut request.at);
+    let (created, changed, deleted) = (report.created, report.changed, report.deleted);
+    let mut text = format!("restored to {}: {created} created, {changed} changed, {deleted} deleted", request.at);
+    if let Some(undo_at) = report.undo_at.filter(|_| created + changed + deleted > 0) {
+        let api = api.url.map(|url| format!(" --api {}", quoted(&url))).unwrap_or_default();
+        text += &format!("\nto undo it: folkmoot restore {} --at {undo_at}{api}", quoted(&request.documents));
+    }
+    output.either(&report, || Block(text))
+}
+
+async fn preview(mut request: RestoreRequest, api: &ApiArg, output: Output) -> Result<(), Error> {
+    let (client, mut warnings, mut count) = (api.client()?, Warnings::new(output), 0);
+    loop {
+        let page = client.history().restore(&request).await?;
+        warnings.say(&page.coverage);
+        page.coverage.pin(&mut request.at);
+        print_diffs(&page.changes, output)?;
+        say_left_alone(&page.left_alone, page.left_alone_count, output);
+        count += page.changes.len() as u64;
+        request.after = page.next;
+        if request.after.is_none() {
+            output.say(format!("dry run: a restore with --at {} would write {}", request.at, many(count, "document")));
+            return Ok(());
+        }
+    }
+}
+
+fn say_left_alone(listed: &[LeftAlone], count: u64, output: Output) {
+    for LeftAlone { document, fields, reason } in listed {
+        let place = format!("{document} {}", fields.join(", "));
+        output.say(format!("left alone: {}: {reason}", place.trim_end()));
+    }
+    if let more @ 1.. = count.saturating_sub(listed.len() as u64) {
+        output.say(format!("left alone: {more} more; repeat the command with --dry-run to list all"));
+    }
+}
+
+/// Quotes an argument for a shell, if needed.
+fn quoted(text: &str) -> String {
+    match text.chars().all(|c| c.is_ascii_alphanumeric() || "/-_.:".contains(c)) {
+        true => text.to_owned(),
+        false => format!("'{}'", word(text).replace('\'', r"'\''")),
+    }
+}
+
+/// Prints the doubts about an answer. Each is printed once, even if the answer has many pages.
+#[derive(Debug)]
+pub struct Warnings {
+    output: Output,
+    said: Vec<String>,
+}
+
+impl Warnings {
+    pub fn new(output: Output) -> Self {
+        Self { output, said: Vec::new() }
+    }
+
+    pub fn say(&mut self, coverage: &Coverage) {
+        for warning in coverage.warnings() {
+            if !self.said.contains(&warning) {
+                self.output.say(format!("warning: {warning}"));
+                self.said.push(warning);
+            }
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! `/v1/checkpoints`: copies of the whole state, from which a lost cluster is restored.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::Page;
+use crate::engine::checkpoint::Header;
+
+/// A checkpoint, as the header of its file describes it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Checkpoint")]
+pub struct CheckpointView {
+    pub id: String,
+    /// The path or the URL of the file.
+    pub file: String,
+    /// The size of the file.
+    pub bytes: u64,
+    /// The reason why the header cannot be read. If it is set, the following fields are empty.
+    pub unreadable: Option<String>,
+    /// An incremental checkpoint has only the changes since this checkpoint. Null for a full checkpoint.
+    pub parent: Option<String>,
+    pub cluster: String,
+    /// The name of the node that wrote the file.
+    pub node: String,
+    /// Milliseconds since the Unix epoch.
+    pub at: u64,
+    /// The number of documents that a restore gives.
+    pub documents: u64,
+    /// The number of documents in this file.
+    pub changed: u64,
+    /// True if a majority of the voters confirmed the fields that they decide.
+    pub quorum: bool,
+    /// The members that did not answer. The checkpoint may lack their latest writes.
+    pub missing: Vec<String>,
+}
+
+impl CheckpointView {
+    pub fn new(header: Header, file: String, bytes: u64) -> Self {
+        let Header { id, parent, node, at_ms: at, documents, changed, missing, .. } = header;
+        let (cluster, quorum) = (header.cluster.to_string(), header.registers.is_some());
+        Self { id, file, bytes, unreadable: None, parent, cluster, node, at, documents, changed, quorum, missing }
+    }
+}
+
+pub type CheckpointPage = Page<CheckpointView>;
+
+/// A request for a checkpoint.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct NewCheckpoint {
+    /// Write the whole state, even if an incremental checkpoint is possible.
+    pub full: bool,
+    /// The maximum time to wait for the writes of other members, in milliseconds (default 5000).
+    pub wait_ms: Option<u64>,
+}
+
+/// A retention rule. It applies to each node's checkpoints separately, and always keeps the newest.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct KeepCheckpoints {
+    /// Keep this many of the newest checkpoints.
+    pub last: usize,
+    /// Keep the newest checkpoint of each hour, for this many hours that have one.
+    pub hourly: usize,
+    /// Keep the newest checkpoint of each day (UTC), for this many days that have one.
+    pub daily: usize,
+}
+
+/// A request to delete checkpoints.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct ForgetCheckpoints {
+    /// Delete these checkpoints.
+    pub ids: Vec<String>,
+    /// Delete the checkpoints of this cluster that this rule does not keep.
+    pub keep: Option<KeepCheckpoints>,
+    /// Answer as usual, but delete nothing.
+    pub dry_run: bool,
+}
+
+/// The checkpoints that were deleted, or that would be deleted without `dry_run`.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct ForgottenCheckpoints {
+    pub ids: Vec<String>,
+    pub bytes: u64,
+}
+
+/// The state of a node's own checkpoints.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct CheckpointStatus {
+    /// The directory or the S3 URL.
+    pub destination: String,
+    /// The last checkpoint that this node wrote and verified.
+    pub last: Option<CheckpointView>,
+}

@@ -1,0 +1,186 @@
+//! `/v1/history`, `/v1/diff` and `/v1/restore`: past states of documents.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use super::{Time, present};
+use crate::ordered::OrderedSet;
+
+/// The time that stands for the live state.
+pub const NOW: &str = "now";
+
+/// Says how far you can rely on an answer about the past.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Coverage {
+    /// The exact time of the answer.
+    pub at: Time,
+    /// False if the history lacks writes that may matter at this time.
+    pub complete: bool,
+    /// The history is complete from this time on. A time in 1970 means since the cluster began. Null while the node
+    /// still fetches recent history.
+    pub complete_from: Option<Time>,
+    /// The members that have not confirmed their writes up to this time. The answer may change when they do.
+    pub missing_members: Vec<String>,
+    /// True if the time has not come yet.
+    pub future: bool,
+}
+
+impl Coverage {
+    /// The reasons to doubt the answer, for a person.
+    pub fn warnings(&self) -> Vec<String> {
+        let Self { at, complete, complete_from, missing_members, future } = self;
+        if *future {
+            return vec![format!("{at} is in the future")];
+        }
+        let incomplete = (!complete).then(|| match complete_from {
+            Some(from) => format!("the history is incomplete at {at}: it is complete from {from}"),
+            None => format!("the history is incomplete at {at}: this node lacks the history of recent writes"),
+        });
+        let members = missing_members.join(", ");
+        let unheard = (!members.is_empty()).then(|| format!("writes of {members} up to {at} may still arrive"));
+        incomplete.into_iter().chain(unheard).collect()
+    }
+
+    /// Replaces a time such as `-2h` by the exact time, so that the next page shows the same state.
+    pub fn pin(&self, time: &mut String) {
+        if time != NOW {
+            *time = self.at.to_string();
+        }
+    }
+}
+
+/// A page of the versions of a document, the newest first.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct History {
+    pub items: Vec<DocumentVersion>,
+    /// To get the next page, send this time as `before`. Null on the last page.
+    pub next: Option<Time>,
+    pub coverage: Coverage,
+}
+
+/// A document after a write.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub struct DocumentVersion {
+    /// The time of the write. Send it as `at` to read or restore this version.
+    pub at: Time,
+    /// The names of the nodes that wrote at this time. Empty if the write is older than the history.
+    pub by: Vec<String>,
+    /// Null if the document was deleted.
+    pub fields: Option<Map<String, Value>>,
+    /// The difference from the previous version. Null if readers saw no change.
+    pub diff: Option<DocumentDiff>,
+    /// False if the history lacks writes that may matter for this version.
+    pub complete: bool,
+}
+
+/// A page of the documents that differ between two times, in the order of their names.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Diff {
+    pub items: Vec<DocumentDiff>,
+    /// To get the next page, send this name as `after`. Null on the last page.
+    pub next: Option<String>,
+    pub from: Coverage,
+    pub to: Coverage,
+}
+
+/// The difference between two states of a document.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct DocumentDiff {
+    /// The document, as `collection/id`.
+    pub document: String,
+    pub change: DiffKind,
+    pub fields: Vec<FieldDiff>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+#[schemars(inline)]
+pub enum DiffKind {
+    Created,
+    Changed,
+    Deleted,
+}
+
+/// The two values of a field. A value is absent if the field did not exist.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct FieldDiff {
+    pub field: String,
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    pub before: Option<Value>,
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    pub after: Option<Value>,
+}
+
+impl DocumentDiff {
+    /// Compares two states. A state is `None` if the document does not exist. Returns `None` for equal states.
+    pub fn between(
+        name: &str,
+        before: Option<&Map<String, Value>>,
+        after: Option<&Map<String, Value>>,
+    ) -> Option<Self> {
+        let change = match (before, after) {
+            _ if before == after => return None,
+            (None, _) => DiffKind::Created,
+            (_, None) => DiffKind::Deleted,
+            _ => DiffKind::Changed,
+        };
+        let names: OrderedSet<&String> = before.into_iter().chain(after).flat_map(Map::keys).collect();
+        let compare = |field: &String| {
+            let [before, after] = [before, after].map(|fields| fields?.get(field));
+            (before != after).then(|| FieldDiff {
+                field: field.clone(),
+                before: before.cloned(),
+                after: after.cloned(),
+            })
+        };
+        Some(Self { document: name.to_owned(), change, fields: names.into_iter().filter_map(compare).collect() })
+    }
+}
+
+/// Asks a node to write the past values of documents again.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RestoreRequest {
+    /// A document (`vms/vm-1`), a collection (`vms/`), the start of names (`vms/eu-*`), or everything (`*`).
+    pub documents: String,
+    /// An ISO time with a zone, an age such as `-2h`, a checkpoint id, the `dot` of a receipt, or a clock token.
+    pub at: String,
+    /// Write nothing, and list a page of the changes.
+    #[serde(default)]
+    pub dry_run: bool,
+    /// Accept a time in the future, or a time at which the history is incomplete.
+    #[serde(default)]
+    pub force: bool,
+    /// Continue after this document: the `next` of the previous page of a dry run.
+    #[serde(default)]
+    pub after: Option<String>,
+}
+
+/// The result of a restore, or a page of a dry run.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct RestoreReport {
+    pub created: u64,
+    pub changed: u64,
+    pub deleted: u64,
+    /// The number of documents that still differ from their past state.
+    pub left_alone_count: u64,
+    /// The first 1,000 of these documents.
+    pub left_alone: Vec<LeftAlone>,
+    /// The planned changes. Only a dry run lists them.
+    pub changes: Vec<DocumentDiff>,
+    /// To get the next page of a dry run, send this name as `after`. Null on the last page.
+    pub next: Option<String>,
+    /// Restore the same documents to this time to undo the restore. Null for a dry run.
+    pub undo_at: Option<Time>,
+    pub coverage: Coverage,
+}
+
+/// A document that a restore did not take back completely.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct LeftAlone {
+    pub document: String,
+    /// The fields that differ from their past values. Empty if the reason applies to the whole document.
+    pub fields: Vec<String>,
+    pub reason: String,
+}

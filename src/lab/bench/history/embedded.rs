@@ -1,0 +1,138 @@
+//! Measures reads of the past and checkpoints through the library.
+
+use std::fs::File;
+use std::io::Write;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use serde_json::{Map, json};
+
+use super::Measured;
+use super::writes::archive_size;
+use crate::document::Address;
+use crate::engine::checkpoint::Mark;
+use crate::lab::bench::figure::{Figure, Target};
+use crate::lab::documents::address;
+use crate::node::checkpoints::Schedule;
+use crate::node::{DocumentWrite, Durability, Moment, Node, WriteBody};
+
+const COLLECTION: &str = "bench";
+/// Each document has this many versions. The reads ask for the one in the middle.
+const VERSIONS: u64 = 3;
+/// Each version writes three fields, and the existence of the document.
+const OPS_PER_VERSION: u64 = 4;
+/// The size of a batch, of a page and of an incremental checkpoint, in documents. Also the number of single reads.
+const BATCH: u64 = 1_000;
+
+pub async fn measure(dir: &Path, rounds: u64, documents: u64) -> Measured<Vec<Figure>> {
+    let data_dir = dir.join("embedded");
+    let start =
+        || Node::builder().data_dir(&data_dir).checkpoints(Schedule { every: None, ..Schedule::default() }).start();
+    let (node, mut moments) = (start().await?, Vec::new());
+    for version in 0..VERSIONS {
+        write(&node, documents, version).await?;
+        moments.push(Moment::At(node.time_of(&Moment::Now).await?));
+    }
+    // After a restart, all reads of the past come from the files of the archive.
+    node.shutdown().await;
+    drop(node);
+    let mut figures = vec![archive_size("small values", &data_dir, documents * VERSIONS * OPS_PER_VERSION)?];
+    let node = start().await?;
+    let measured = async {
+        figures.extend(reads(&node, rounds, documents, ("now", &Moment::Now, VERSIONS - 1)).await?);
+        let [one, all] = reads(&node, rounds, documents, ("at a past time", &moments[1], 1)).await?;
+        figures.extend([one.with_target(Target::AtMost(1.0)), all.with_target(Target::AtMost(1_000.0))]);
+        figures.extend(checkpoints(&node, dir, rounds, documents.min(BATCH)).await?);
+        Measured::Ok(figures)
+    };
+    let figures = measured.await;
+    node.shutdown().await;
+    figures
+}
+
+fn document(n: u64) -> Address {
+    address(&format!("{COLLECTION}/{n:07}"))
+}
+
+/// Writes a new version of the first `documents` documents.
+async fn write(node: &Node, documents: u64, version: u64) -> Measured<()> {
+    let put = |n: u64| {
+        let (host, note) = (format!("host-{}", (n + version) % 500), format!("{:016x}", rand::random::<u64>()));
+        let fields = [("version", json!(version)), ("host", json!(host)), ("note", json!(note))];
+        DocumentWrite::new(document(n), WriteBody::Put(Map::from_iter(fields.map(|(name, it)| (name.to_owned(), it)))))
+    };
+    for first in (0..documents).step_by(BATCH as usize) {
+        node.write((first..documents.min(first + BATCH)).map(put).collect(), Durability::Local).await?;
+    }
+    Ok(())
+}
+
+/// Reads single documents, and then all. Fails unless each has the expected version.
+async fn reads(node: &Node, rounds: u64, documents: u64, state: (&str, &Moment, u64)) -> Measured<[Figure; 2]> {
+    let (when, at, version) = state;
+    let (mut one, mut all, mut right) = (Vec::new(), Vec::new(), 0);
+    for _ in 0..BATCH {
+        let (address, start) = (document(rand::random::<u64>() % documents), Instant::now());
+        let (shown, _) = node.read_at(&address, at).await?;
+        one.push(start.elapsed());
+        right += shown.iter().filter(|shown| shown.view.fields.get("version") == Some(&json!(version))).count();
+    }
+    for _ in 0..rounds {
+        let (mut next, start) = (Some(String::new()), Instant::now());
+        while let Some(after) = next {
+            let page = node.list_at(COLLECTION, "", Some(&after), BATCH as usize, at).await?;
+            right += page.items.iter().filter(|(_, it)| it.view.fields.get("version") == Some(&json!(version))).count();
+            next = page.next;
+        }
+        all.push(start.elapsed());
+    }
+    if right as u64 != BATCH + rounds * documents {
+        return Err(format!("some reads {when} gave wrong answers: please report this bug").into());
+    }
+    let all = Figure::times(format!("read all {documents} documents {when}"), &all);
+    Ok([Figure::times(format!("read one document {when}"), &one), all])
+}
+
+async fn checkpoints(node: &Node, dir: &Path, rounds: u64, changed: u64) -> Measured<Vec<Figure>> {
+    let (mut samples, mut bytes) = (Vec::new(), 0);
+    let verified = async |full: bool| {
+        let start = Instant::now();
+        node.checkpoints().create(full, Duration::ZERO).await.map(|view| (start.elapsed(), view.bytes))
+    };
+    for round in 0..rounds {
+        let (mark, full, raw) = checkpoint(node, dir, None).await?;
+        let (full_verified, size) = verified(true).await?;
+        write(node, changed, VERSIONS + round).await?;
+        let (_, incremental, _) = checkpoint(node, dir, Some(&mark)).await?;
+        samples.push([raw, full, full_verified, incremental, verified(false).await?.0]);
+        bytes = size;
+    }
+    let times = |n: usize, name: &str| Figure::times(name, &samples.iter().map(|it| it[n]).collect::<Vec<_>>());
+    let (raw, full) = (times(0, "raw write and sync of the same bytes"), times(1, "full checkpoint"));
+    let ratio = Figure::once("full checkpoint, compared", full.value / raw.value, "× raw");
+    Ok(vec![
+        Figure::once("size of a full checkpoint", bytes as f64 / 1e6, "MB"),
+        full,
+        raw,
+        ratio.with_target(Target::AtMost(1.2)),
+        times(2, "full checkpoint, with verification"),
+        times(3, &format!("incremental checkpoint of {changed} documents")).with_target(Target::AtMost(10.0)),
+        times(4, "incremental checkpoint, with verification"),
+    ])
+}
+
+/// Writes a checkpoint without verifying it. Returns its mark, the whole time, and the time to write and sync.
+async fn checkpoint(node: &Node, dir: &Path, since: Option<&Mark>) -> Measured<(Mark, Duration, Duration)> {
+    let (path, start) = (dir.join("checkpoint"), Instant::now());
+    let snapshot = node.capture(since).await?;
+    if snapshot.header.parent.is_some() != since.is_some() {
+        return Err("the node took a full checkpoint instead of an incremental one: run the command again".into());
+    }
+    let (mark, bytes, encoded) = (snapshot.mark(), snapshot.to_bytes(), Instant::now());
+    let mut file = File::create(&path)?;
+    file.write_all(&bytes)?;
+    file.sync_all()?;
+    let measured = (mark, start.elapsed(), encoded.elapsed());
+    std::fs::remove_file(path)?;
+    Ok(measured)
+}

@@ -1,0 +1,166 @@
+//! Runs the [`archive`](crate::history::archive) of a node. A separate thread does the upkeep and talks to peers.
+
+use std::collections::VecDeque;
+use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+use tokio::sync::oneshot;
+
+use super::handle::{Inner, Node};
+use super::settings::RunError;
+use super::shared::beside_others;
+use crate::clock::{HybridTime, NodeId};
+use crate::engine::disk::log::Contents;
+use crate::engine::members::detector::Liveness;
+use crate::engine::past::archive_record;
+use crate::history::archive::{
+    Archive, ArchiveError, Exchange, MemoryFiles, Output, Retention, Selection, Upkeep, View,
+};
+use crate::store::{HistoryDir, LogDir};
+
+const TICK: Duration = Duration::from_secs(1);
+/// The time limit for a reply of a peer, and for missing ops to arrive.
+const PATIENCE_MS: u64 = 10_000;
+/// The maximum time that a read waits for the disk, and then for missing ops.
+const READ_WAIT: Duration = Duration::from_secs(2);
+/// Further messages of peers are dropped. The peers ask again.
+const REQUESTS_MAX: usize = 256;
+/// The maximum size of the history of a node without a disk.
+const MEMORY_BYTES_MAX: u64 = 64 << 20;
+
+pub(super) enum Request {
+    Message {
+        peer: NodeId,
+        message: Vec<u8>,
+    },
+    /// Fetch missing ops now. The sender is dropped when the peers have nothing more.
+    Fetch(oneshot::Sender<()>),
+    Query(Selection, oneshot::Sender<Result<Box<View>, ArchiveError>>),
+    Stop,
+}
+
+/// The archive, and the channel to its thread.
+pub(super) struct History {
+    pub archive: Archive,
+    pub requests: mpsc::SyncSender<Request>,
+    pub bytes: AtomicUsize,
+}
+
+pub(super) struct HistoryThread {
+    requests: mpsc::Receiver<Request>,
+    upkeep: Option<Upkeep>,
+}
+
+impl History {
+    /// Without a directory, the history is in memory. Without a retention, the node keeps no history.
+    pub fn open(data_dir: Option<&Path>, mut retention: Option<Retention>) -> Result<(Self, HistoryThread), RunError> {
+        let archive = match (&mut retention, data_dir) {
+            (None, _) => Ok(Archive::default()),
+            (Some(_), Some(dir)) => Archive::open(Arc::new(HistoryDir::of(dir))),
+            (Some(retention), None) => {
+                retention.bytes = retention.bytes.min(MEMORY_BYTES_MAX);
+                Archive::open(Arc::new(MemoryFiles::default()))
+            }
+        };
+        let archive = archive.map_err(|error| RunError::Failed(format!("{error}, or start with `--history off`")))?;
+        let (sender, requests) = mpsc::sync_channel(REQUESTS_MAX);
+        let upkeep = retention.map(|retention| Upkeep::new(retention, PATIENCE_MS));
+        Ok((Self { archive, requests: sender, bytes: AtomicUsize::new(0) }, HistoryThread { requests, upkeep }))
+    }
+
+    /// Adds the batches of the write-ahead log, because a crash may have kept them from being saved.
+    pub fn recover(&self, log: &LogDir) {
+        for first in log.files().unwrap_or_default() {
+            let file = log.read(first).unwrap_or_default();
+            Contents::read(first, &file).records.iter().for_each(|record| archive_record(&self.archive, record));
+        }
+    }
+}
+
+impl HistoryThread {
+    /// Runs until [`Request::Stop`].
+    pub fn run(mut self, node: &Inner) {
+        let History { archive, bytes, .. } = &node.effects.history;
+        let mut exchange = Exchange::new(PATIENCE_MS, rand::random());
+        let (mut queries, mut readers, mut due) = (VecDeque::new(), Vec::new(), Instant::now() + TICK);
+        loop {
+            let request = self.requests.recv_timeout(due.saturating_duration_since(Instant::now()));
+            let now = node.replica.read().surroundings(node.now());
+            match request {
+                Ok(Request::Message { peer, message }) => exchange.handle(archive, peer, &message, &now),
+                Ok(Request::Fetch(reader)) => readers.push(reader),
+                Ok(Request::Query(selection, answer)) => queries.extend(exchange.query(selection).then_some(answer)),
+                Ok(Request::Stop) => return,
+                Err(_) => {}
+            }
+            exchange.tick(archive, &now);
+            for output in exchange.take_outputs() {
+                match output {
+                    Output::Send { peer, message } => {
+                        node.with_replica(|replica, _| replica.send_for_archive(peer, &message))
+                    }
+                    Output::Answer(view) => _ = queries.pop_front().map(|answer| answer.send(view)),
+                }
+            }
+            readers.retain(|reader| exchange.is_fetching() && !reader.is_closed());
+            if Instant::now() < due {
+                continue;
+            }
+            if let Some(upkeep) = &mut self.upkeep {
+                if let Err(error) = upkeep.tick(archive, &now, || node.replica.read().base_snapshot()) {
+                    tracing::warn!(%error, "the upkeep of the history failed; trying again later");
+                }
+                bytes.store(upkeep.bytes, Ordering::Relaxed);
+            }
+            due = Instant::now() + TICK;
+        }
+    }
+}
+
+impl Node {
+    /// A view of the history that includes all writes so far. Read only the selected documents from it.
+    pub async fn history_view(&self, selection: &Selection) -> Result<View, ArchiveError> {
+        let (inner, History { archive, requests, .. }) = (&self.inner, &self.inner.effects.history);
+        let clock = inner.replica.read().state().clock.clone();
+        let _ = inner.wait_durable(|| inner.replica.read().durable().covers_all(&clock), READ_WAIT).await;
+        if !archive.keeps_history() {
+            let (answer, answered) = oneshot::channel();
+            let _ = requests.try_send(Request::Query(selection.clone(), answer));
+            return answered.await.unwrap_or(Err(ArchiveError::Unavailable)).map(|view| *view);
+        }
+        // If the disk has not taken some writes, they count as missing.
+        let mut live = inner.replica.read().live();
+        live.clock.join(&clock);
+        let view = beside_others(|| archive.view(live.clone()))?;
+        if view.complete_from().is_some_and(|from| from <= view.retained_from()) {
+            return Ok(view);
+        }
+        let (reader, fetched) = oneshot::channel();
+        let _ = requests.try_send(Request::Fetch(reader));
+        let _ = tokio::time::timeout(READ_WAIT, fetched).await;
+        beside_others(|| archive.view(live))
+    }
+
+    /// Waits up to `wait` until this node has all ops of the reachable members with stamps up to `at`. Returns the
+    /// names of the members that may have more such ops. If there are none, the past up to `at` is final.
+    pub async fn hear_members(&self, at: HybridTime, wait: Duration) -> Vec<String> {
+        let inner = &self.inner;
+        let is_done = || {
+            let replica = inner.replica.read();
+            let can_answer =
+                |node| replica.liveness(&node) == Liveness::Alive && replica.neighbours().any(|other| other == node);
+            !replica.unheard(at).any(can_answer)
+        };
+        if !is_done() {
+            inner.with_replica(|replica, now| replica.ask_for_words(at, now));
+            inner.wait_until(wait, is_done).await;
+        }
+        let replica = inner.replica.read();
+        let mut names: Vec<_> =
+            replica.unheard(at).filter_map(|node| Some(replica.members().get(&node)?.name.clone())).collect();
+        names.sort();
+        names
+    }
+}

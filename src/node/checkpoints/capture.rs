@@ -1,0 +1,27 @@
+//! Takes the snapshot for a checkpoint.
+
+use std::sync::Arc;
+
+use crate::engine::Replica;
+use crate::engine::checkpoint::{CheckpointError, Mark, Snapshot};
+use crate::engine::consensus::{AskError, AskReply, Registers};
+use crate::node::Node;
+use crate::node::shared::beside_others;
+
+impl Node {
+    /// Reads the registers from a majority of the voters, and then takes a snapshot of the changes since a mark.
+    /// Without a valid mark, the snapshot is a full one. Without a majority, it has no registers.
+    pub async fn capture(&self, since: Option<&Mark>) -> Result<Snapshot, CheckpointError> {
+        let registers = self.read_registers().await;
+        beside_others(|| self.inner.with_replica(|replica, now| replica.checkpoint(since, registers, now)))
+    }
+
+    async fn read_registers(&self) -> Option<Arc<Registers>> {
+        // The voters do not answer if their set has just changed. The second attempt asks the new set.
+        let outcome = match self.inner.ask(Replica::read_registers).await {
+            Err(AskError::Unknown) => self.inner.ask(Replica::read_registers).await,
+            outcome => outcome,
+        };
+        if let Ok(AskReply::Registers(registers)) = outcome { Some(registers) } else { None }
+    }
+}

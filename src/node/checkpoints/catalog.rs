@@ -1,0 +1,150 @@
+//! Names, lists and reads the checkpoints of a destination. There is no index that could be lost or outdated.
+//!
+//! An id is `cp-<milliseconds>-<series>`. A *series* is the checkpoints of one node in one cluster, so nodes that share
+//! a destination never use the same name. A *chain* is a full checkpoint and the incremental ones that build on it.
+
+use futures::future::join_all;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::destination::Destination;
+use super::error::{CheckpointsError, Result};
+use crate::clock::{ClusterId, NodeId};
+use crate::contract::CheckpointView;
+use crate::engine::checkpoint::{Checkpoint, HEADER_BYTES_MAX, Header};
+use crate::node::shared::beside_others;
+
+/// The end of the name of a verified file.
+pub(super) const VERIFIED: &str = ".checkpoint";
+/// The end of the name of a file that is being written or verified.
+pub(super) const PARTIAL: &str = ".partial";
+/// The maximum number of files in a chain: four hours of the default schedule.
+pub(super) const CHAIN_FILES_MAX: usize = 48;
+const READS_AT_ONCE: usize = 16;
+
+/// True if the text has the form of a checkpoint's id. Such a text is safe as the name of a file.
+pub fn is_id(text: &str) -> bool {
+    parse_id(text).is_some()
+}
+
+/// The time and the series in an id.
+pub(super) fn parse_id(id: &str) -> Option<(u64, &str)> {
+    let (ms, series) = id.strip_prefix("cp-")?.split_once('-')?;
+    let is_valid = id.len() <= 64 && !series.is_empty() && series.bytes().all(|byte| byte.is_ascii_hexdigit());
+    is_valid.then_some((ms.parse().ok()?, series))
+}
+
+/// Ids sort by their time.
+pub(super) fn new_id(ms: u64, series: &str) -> String {
+    format!("cp-{ms:013}-{series}")
+}
+
+pub(super) fn new_series(cluster: ClusterId, node: NodeId) -> String {
+    format!("{:012x}", xxh3_64(format!("{cluster}{node}").as_bytes()) >> 16)
+}
+
+pub(super) fn series_of(id: &str) -> &str {
+    parse_id(id).map_or("", |(_, series)| series)
+}
+
+/// The file of a checkpoint. Ids come from clients and from headers, so this function refuses all other text.
+pub(super) fn file_name(id: &str) -> Result<String> {
+    is_id(id).then(|| format!("{id}{VERIFIED}")).ok_or_else(|| unknown(id))
+}
+
+pub(super) fn unknown(id: &str) -> CheckpointsError {
+    CheckpointsError::NotFound(format!("there is no checkpoint `{id:.64}`: `folkmoot checkpoint ls` lists them"))
+}
+
+/// The ids of the files whose names end in `suffix`, the newest first.
+pub(super) fn ids_in(names: &[String], suffix: &str) -> Vec<String> {
+    let ids = names.iter().filter_map(|name| name.strip_suffix(suffix)).filter(|id| is_id(id));
+    let mut ids: Vec<String> = ids.map(str::to_owned).collect();
+    ids.sort_by(|a, b| b.cmp(a));
+    ids
+}
+
+/// A checkpoint that was restored into memory.
+pub(super) struct Verified {
+    pub view: CheckpointView,
+    /// The contents of the files, the full checkpoint first.
+    pub chain: Vec<Vec<u8>>,
+    pub checkpoint: Checkpoint,
+}
+
+impl Destination {
+    /// The ids of all checkpoints, the newest first.
+    pub async fn ids(&self) -> Result<Vec<String>> {
+        Ok(ids_in(&self.names().await?, VERIFIED))
+    }
+
+    /// Reads the header of a file. A damaged header is not an error: the result describes the damage.
+    pub async fn describe(&self, name: &str) -> Result<CheckpointView> {
+        let (start, bytes) = self.read(name, Some(HEADER_BYTES_MAX as u64)).await?;
+        let (id, file) = (name.trim_end_matches(VERIFIED).to_owned(), self.place(name));
+        let reason = match Header::read(&start) {
+            Ok(header) if is_id(&id) && header.id != id => format!("the file contains {}", header.id),
+            Ok(header) => return Ok(CheckpointView::new(header, file, bytes)),
+            Err(error) => error.to_string(),
+        };
+        Ok(CheckpointView { id, file, bytes, unreadable: Some(reason), ..CheckpointView::default() })
+    }
+
+    /// Reads several headers. Skips the files that their node has deleted in the meantime.
+    pub async fn describe_all(&self, ids: &[String]) -> Result<Vec<CheckpointView>> {
+        let mut views = Vec::new();
+        for ids in ids.chunks(READS_AT_ONCE) {
+            for view in join_all(ids.iter().map(|id| self.describe_id(id))).await {
+                match view {
+                    Err(CheckpointsError::NotFound(_)) => {}
+                    view => views.push(view?),
+                }
+            }
+        }
+        Ok(views)
+    }
+
+    pub async fn describe_id(&self, id: &str) -> Result<CheckpointView> {
+        self.describe(&file_name(id)?).await
+    }
+
+    /// Reads a file and the files that it builds on, and restores them into memory.
+    pub async fn verify(&self, name: &str) -> Result<Verified> {
+        let view = self.describe(name).await?;
+        let unusable = |reason| CheckpointsError::Unusable(format!("{} cannot be restored: {reason}", view.file));
+        if let Some(reason) = view.unreadable.clone() {
+            return Err(unusable(reason));
+        }
+        let (mut chain, mut parent) = (vec![self.read(name, None).await?.0], view.parent.clone());
+        // With more files, the chain has no full checkpoint, and `load` refuses it.
+        while let Some(id) = parent.filter(|_| chain.len() < CHAIN_FILES_MAX) {
+            let (bytes, _) = self.read(&file_name(&id)?, None).await.map_err(|error| match error {
+                CheckpointsError::NotFound(_) => unusable(format!("it builds on {id}, which is not in {self}")),
+                error => error,
+            })?;
+            parent = Header::read(&bytes).map_err(|error| unusable(format!("it builds on {id}: {error}")))?.parent;
+            chain.insert(0, bytes);
+        }
+        let checkpoint = beside_others(|| Checkpoint::load(&chain)).map_err(|error| unusable(error.to_string()))?;
+        Ok(Verified { view, chain, checkpoint })
+    }
+
+    /// Like [`Destination::verify`], and frees the restored state.
+    pub async fn check(&self, name: &str) -> Result<CheckpointView> {
+        let Verified { view, checkpoint, .. } = self.verify(name).await?;
+        beside_others(|| drop(checkpoint));
+        Ok(view)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_cannot_name_a_file_outside_the_destination() {
+        assert_eq!(file_name(&new_id(7, "ab")).unwrap(), "cp-0000000000007-ab.checkpoint");
+        for text in ["", "../cp-1-a", "cp-1-a/../b", "cp-../1-a", "/etc/passwd", "cp-1-", "cp-1-a.checkpoint"] {
+            assert!(file_name(text).is_err(), "{text}");
+        }
+    }
+}

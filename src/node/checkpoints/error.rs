@@ -1,0 +1,44 @@
+//! The errors of operations on checkpoints.
+
+use crate::engine::checkpoint::CheckpointError;
+use crate::node::RunError;
+
+/// The reason why an operation on checkpoints failed. No error leaves a broken chain behind.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum CheckpointsError {
+    /// The path or URL cannot be used, or does not say clearly which checkpoint it means.
+    #[error("{0}")]
+    Location(String),
+    #[error("{0}")]
+    NotFound(String),
+    /// The state of this node is no safe copy of the cluster's state.
+    #[error("no checkpoint was written: {0}")]
+    NotReady(&'static str),
+    #[error("{0}")]
+    Refused(String),
+    /// A file is damaged, has a newer format, or lacks its parent.
+    #[error("{0}")]
+    Unusable(String),
+    #[error("{0}; free some space, for example with `folkmoot checkpoint forget`, or change --checkpoint-to")]
+    Full(String),
+    #[error("cannot {action} {place}: {cause}; check that it exists and that this user has access to it")]
+    Io { action: &'static str, place: String, cause: String },
+}
+
+pub(super) type Result<T> = std::result::Result<T, CheckpointsError>;
+
+impl From<CheckpointError> for CheckpointsError {
+    fn from(error: CheckpointError) -> Self {
+        Self::Unusable(error.to_string())
+    }
+}
+
+impl From<CheckpointsError> for RunError {
+    fn from(error: CheckpointsError) -> Self {
+        match error {
+            CheckpointsError::Location(text) | CheckpointsError::NotFound(text) => Self::Settings(text),
+            CheckpointsError::Unusable(text) => Self::Integrity(text),
+            error => Self::Failed(error.to_string()),
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! The operations on the checkpoints in a node's destination.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::catalog::{file_name, series_of, unknown};
+use super::error::{CheckpointsError, Result};
+use super::retention::expired;
+use super::writer::Writer;
+use crate::clock::HybridTime;
+use crate::contract::{
+    AlertView, CheckpointPage, CheckpointStatus, CheckpointView, ForgetCheckpoints, ForgottenCheckpoints,
+};
+use crate::domain::Host;
+use crate::node::figures::{counter, gauge};
+use crate::node::read::page;
+use crate::node::shared::beside_others;
+use crate::node::{Figure, Node};
+use crate::ordered::{OrderedMap, OrderedSet};
+
+/// The checkpoints in a node's destination, including those of other nodes.
+#[derive(Debug, Clone)]
+pub struct Checkpoints {
+    node: Node,
+}
+
+impl Node {
+    pub fn checkpoints(&self) -> Checkpoints {
+        Checkpoints { node: self.clone() }
+    }
+
+    /// The time of a checkpoint in this node's destination, in milliseconds since 1970.
+    pub async fn checkpoint_time(&self, id: &str) -> Option<u64> {
+        self.checkpoints().get(id).await.ok().filter(|view| view.unreadable.is_none()).map(|view| view.at)
+    }
+}
+
+impl Checkpoints {
+    /// Writes and verifies a checkpoint with all writes that any member has acknowledged so far. Waits for them up to
+    /// `wait`. The result names the members that did not answer.
+    pub async fn create(&self, full: bool, wait: Duration) -> Result<CheckpointView> {
+        let (node, writer) = (self.node.clone(), self.writer()?.clone());
+        node.inner.wait_until(wait, || node.may_checkpoint().is_ok()).await;
+        node.may_checkpoint()?;
+        let missing = node.hear_members(HybridTime::end_of_ms(node.wall_ms()), wait).await;
+        let mut series = writer.series.clone().lock_owned().await;
+        if full {
+            series.chain = None;
+        }
+        self.node.to_end(async move { writer.create(&node, &mut series, &missing).await }).await
+    }
+
+    /// Lists checkpoints, the newest first. The page starts after the id `after`.
+    pub async fn list(&self, after: Option<&str>, limit: usize) -> Result<CheckpointPage> {
+        let destination = &self.writer()?.destination;
+        let mut ids = destination.ids().await?;
+        ids.retain(|id| after.is_none_or(|after| id.as_str() < after));
+        let (ids, next) = page(ids, limit, String::as_str);
+        Ok(CheckpointPage { items: destination.describe_all(&ids).await?, next })
+    }
+
+    pub async fn get(&self, id: &str) -> Result<CheckpointView> {
+        self.writer()?.destination.describe_id(id).await
+    }
+
+    /// Reads a checkpoint again, and restores it into memory.
+    pub async fn verify(&self, id: &str) -> Result<CheckpointView> {
+        let writer = self.writer()?;
+        let _series = writer.series.lock().await;
+        writer.destination.check(&file_name(id)?).await
+    }
+
+    /// Returns a checkpoint as one full file.
+    pub async fn export(&self, id: &str) -> Result<Vec<u8>> {
+        let writer = self.writer()?;
+        let _series = writer.series.lock().await;
+        let checkpoint = writer.destination.verify(&file_name(id)?).await?.checkpoint;
+        Ok(beside_others(move || checkpoint.fold().to_bytes()))
+    }
+
+    /// Deletes checkpoints. Refuses to break a chain, or to leave the cluster without an intact checkpoint.
+    pub async fn forget(&self, request: &ForgetCheckpoints) -> Result<ForgottenCheckpoints> {
+        let writer = self.writer()?;
+        let mut series = writer.series.lock().await;
+        let cluster = self.node.inner.replica.read().cluster().map(|id| id.to_string()).unwrap_or_default();
+        let all = writer.destination.describe_all(&writer.destination.ids().await?).await?;
+        let chosen = choose(&all, &cluster, request)?;
+        let (gone, kept): (Vec<_>, Vec<_>) = all.into_iter().partition(|view| chosen.contains(&view.id));
+        if !gone.is_empty() {
+            self.check_rest(&kept, &cluster, &chosen).await?;
+        }
+        let bytes = gone.iter().map(|view| view.bytes).sum();
+        let ids: Vec<String> = gone.into_iter().map(|view| view.id).collect();
+        if !request.dry_run {
+            writer.delete(&ids).await?;
+            writer.survey(&self.node, &mut series).await?;
+        }
+        Ok(ForgottenCheckpoints { ids, bytes })
+    }
+
+    /// Checks that the `kept` checkpoints are enough to restore the cluster.
+    async fn check_rest(&self, kept: &[CheckpointView], cluster: &str, gone: &OrderedSet<String>) -> Result<()> {
+        let refused = |reason: &str| CheckpointsError::Refused(format!("nothing was deleted: {reason}"));
+        for view in kept {
+            if let Some(parent) = view.parent.as_ref().filter(|parent| gone.contains(*parent)) {
+                return Err(refused(&format!("{} builds on {parent}; forget both, or neither", view.id)));
+            }
+        }
+        let advice = "Run `folkmoot checkpoint create --full` first";
+        let newest = kept.iter().find(|view| view.unreadable.is_none() && view.cluster == cluster);
+        let newest = newest.ok_or_else(|| refused(&format!("this cluster would have no checkpoint. {advice}")))?;
+        let checked = self.writer()?.destination.check(&file_name(&newest.id)?).await;
+        checked.map(drop).map_err(|error| refused(&format!("{error}. {advice}")))
+    }
+
+    /// `None` if the node has no destination.
+    pub fn status(&self) -> Option<CheckpointStatus> {
+        let writer = self.writer().ok()?;
+        Some(CheckpointStatus { destination: writer.destination.to_string(), last: writer.health.lock().last.clone() })
+    }
+
+    pub(in crate::node) fn alert(&self) -> Option<AlertView> {
+        let (at, error) = self.writer().ok()?.health.lock().failure.clone()?;
+        let details = [("kind".to_owned(), "checkpoint_failed".into())].into_iter().collect();
+        Some(AlertView { at, text: format!("checkpoints fail: {error}"), details })
+    }
+
+    pub(in crate::node) fn figures(&self) -> Vec<Figure> {
+        let Ok(writer) = self.writer() else { return Vec::new() };
+        let health = writer.health.lock();
+        let help = "Failed attempts to write, verify, list or delete this node's checkpoints";
+        let failures = counter("folkmoot_checkpoint_failures", help, health.failures);
+        let Some(last) = &health.last else { return vec![failures] };
+        let age = self.node.wall_ms().saturating_sub(last.at) as f64 / 1e3;
+        vec![failures, gauge("folkmoot_checkpoint_age_seconds", "Age of this node's last verified checkpoint", age)]
+    }
+
+    fn writer(&self) -> Result<&Arc<Writer>> {
+        let reason = "this node has no place for checkpoints: start it with a data directory or a destination";
+        self.node.inner.checkpoints.get().ok_or_else(|| CheckpointsError::Refused(reason.to_owned()))
+    }
+}
+
+/// The ids that a request names, and the ids of this cluster that its rule does not keep.
+fn choose(all: &[CheckpointView], cluster: &str, request: &ForgetCheckpoints) -> Result<OrderedSet<String>> {
+    let mut chosen: OrderedSet<String> = request.ids.iter().cloned().collect();
+    if let Some(id) = chosen.difference(&all.iter().map(|view| view.id.clone()).collect()).next() {
+        return Err(unknown(id));
+    }
+    let Some(keep) = request.keep else { return Ok(chosen) };
+    let mut by_series: OrderedMap<&str, Vec<CheckpointView>> = OrderedMap::new();
+    for view in all.iter().filter(|view| view.cluster == cluster) {
+        by_series.entry(series_of(&view.id)).or_default().push(view.clone());
+    }
+    chosen.extend(by_series.values().flat_map(|series| expired(series, &series[0].id, keep)));
+    Ok(chosen)
+}

@@ -1,0 +1,32 @@
+//! Checkpoints: copies of the whole state in a directory or in S3. See `docs/checkpoints.md`.
+//!
+//! ```text
+//! writer       the schedule; writes a checkpoint and verifies it. Start reading here
+//! capture      takes the snapshot
+//! handle       the operations for programs and the API; status and metrics
+//! retention    chooses the checkpoints to delete
+//! catalog      names, lists and reads the checkpoints of a destination. Needs no node
+//! source       chooses the checkpoint for a path that a person gives. Needs no node
+//! destination  files in a directory or in a bucket
+//! ```
+//!
+//! No file gets its final name before it was read back and restored into memory. No file changes afterwards. A node
+//! never deletes the checkpoint of another node or cluster, unless an operator asks for it.
+
+mod capture;
+mod catalog;
+mod destination;
+mod error;
+mod handle;
+mod retention;
+#[cfg(feature = "s3")]
+mod s3;
+mod source;
+mod writer;
+
+pub use catalog::is_id;
+pub use error::CheckpointsError;
+pub use handle::Checkpoints;
+pub use source::Source;
+pub use writer::Schedule;
+pub(super) use writer::Writer;

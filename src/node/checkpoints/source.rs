@@ -1,0 +1,137 @@
+//! Reads checkpoints without a node, because no node is left after a disaster.
+
+use std::path::Path;
+
+use super::catalog::{CHAIN_FILES_MAX, VERIFIED, Verified, file_name, series_of};
+use super::destination::Destination;
+use super::error::{CheckpointsError, Result};
+use crate::contract::CheckpointView;
+use crate::engine::checkpoint::Checkpoint;
+use crate::ordered::OrderedSet;
+
+/// A checkpoint file, or a directory or S3 prefix that stands for its newest checkpoint.
+#[derive(Debug)]
+pub struct Source {
+    destination: Destination,
+    file: Option<String>,
+}
+
+impl Source {
+    /// Takes a path or an `s3://` URL. A URL names a file if it ends in `.checkpoint`.
+    pub fn open(location: &str) -> Result<Self> {
+        let is_file =
+            if location.contains("://") { location.ends_with(VERIFIED) } else { !Path::new(location).is_dir() };
+        if !is_file {
+            return Ok(Self { destination: Destination::parse(location)?, file: None });
+        }
+        let (dir, file) = location.rsplit_once('/').unwrap_or((".", location));
+        Ok(Self { destination: Destination::parse(&format!("{dir}/"))?, file: Some(file.to_owned()) })
+    }
+
+    /// All checkpoints of the source, the newest first.
+    pub async fn list(&self) -> Result<Vec<CheckpointView>> {
+        match &self.file {
+            Some(file) => Ok(vec![self.destination.describe(file).await?]),
+            None => self.destination.describe_all(&self.destination.ids().await?).await,
+        }
+    }
+
+    /// Describes the checkpoint that the source stands for. Fails if a person must choose between several.
+    pub async fn describe(&self) -> Result<CheckpointView> {
+        let all = self.list().await?;
+        match candidates(&all)[..] {
+            [] => Err(CheckpointsError::NotFound(format!(
+                "{} has no checkpoints: name a checkpoint file, or the directory with the files cp-…{VERIFIED}",
+                self.destination
+            ))),
+            [newest] => Ok(newest.clone()),
+            ref several => Err(CheckpointsError::Location(format!(
+                "{} has checkpoints of several clusters, or of both sides of a partition. Name one of these files, \
+                 which are listed newest first:\n{}",
+                self.destination,
+                several.iter().map(|view| choice(view)).collect::<Vec<_>>().join("\n")
+            ))),
+        }
+    }
+
+    /// Verifies the checkpoint by restoring it into memory.
+    pub async fn load(&self) -> Result<(CheckpointView, Checkpoint)> {
+        self.verify().await.map(|verified| (verified.view, verified.checkpoint))
+    }
+
+    /// Verifies the checkpoint, and returns its files for [`Builder::restore`](crate::node::Builder::restore).
+    pub async fn chain(&self) -> Result<(CheckpointView, Vec<Vec<u8>>)> {
+        self.verify().await.map(|verified| (verified.view, verified.chain))
+    }
+
+    /// Never falls back to an older checkpoint, because only a person can accept the loss of more data.
+    async fn verify(&self) -> Result<Verified> {
+        let view = self.describe().await?;
+        let name = self.file.clone().map_or_else(|| file_name(&view.id), Ok)?;
+        let reason = match self.destination.verify(&name).await {
+            Err(CheckpointsError::Unusable(reason)) => reason,
+            verified => return verified,
+        };
+        Err(CheckpointsError::Unusable(match self.intact_before(&view).await {
+            Some(older) => format!("{reason}. To use an older checkpoint that is intact, name {}", choice(&older)),
+            None => format!("{reason}. `folkmoot checkpoint ls {}` lists the other checkpoints", self.destination),
+        }))
+    }
+
+    /// The newest intact checkpoint of the same cluster before a damaged one. Gives up after two chains.
+    async fn intact_before(&self, damaged: &CheckpointView) -> Option<CheckpointView> {
+        let mut older = self.destination.ids().await.ok()?;
+        older.retain(|id| *id < damaged.id);
+        for id in older.into_iter().take(2 * CHAIN_FILES_MAX) {
+            if let Ok(view) = self.destination.check(&file_name(&id).ok()?).await
+                && (view.cluster == damaged.cluster || damaged.unreadable.is_some())
+            {
+                return Some(view);
+            }
+        }
+        None
+    }
+}
+
+/// The newest checkpoint, followed by the checkpoints that may be a better choice. The newest may belong to an empty
+/// cluster that somebody started by mistake, or to a node that was cut off from the majority.
+fn candidates(all: &[CheckpointView]) -> Vec<&CheckpointView> {
+    let mut series = OrderedSet::new();
+    let mut chosen: Vec<&CheckpointView> = Vec::new();
+    if let Some(newest) = all.first().filter(|newest| newest.unreadable.is_some()) {
+        return vec![newest];
+    }
+    for view in all.iter().filter(|view| view.unreadable.is_none()) {
+        let is_outdated = chosen.iter().any(|newer| newer.cluster == view.cluster && (newer.quorum || !view.quorum));
+        if series.insert(series_of(&view.id)) && !is_outdated {
+            chosen.push(view);
+        }
+    }
+    chosen
+}
+
+fn choice(CheckpointView { file, cluster, at, documents, quorum, .. }: &CheckpointView) -> String {
+    let time = jiff::Timestamp::from_millisecond(*at as i64).unwrap_or_default();
+    let quorum = if *quorum { "" } else { ", no quorum" };
+    format!("{file} ({time:.0}, cluster {cluster:.6}, {documents} documents{quorum})")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_checkpoint_is_not_chosen_silently_over_another_cluster_or_the_majority() {
+        let count = |older_id: &str, older_cluster: &str, newest_has_quorum| {
+            let view = |id: &str, cluster: &str, quorum| CheckpointView {
+                id: id.into(),
+                cluster: cluster.into(),
+                quorum,
+                ..CheckpointView::default()
+            };
+            candidates(&[view("cp-2-a", "x", newest_has_quorum), view(older_id, older_cluster, true)]).len()
+        };
+        assert_eq!([count("cp-1-b", "x", true), count("cp-1-a", "x", false)], [1, 1]);
+        assert_eq!([count("cp-1-b", "y", true), count("cp-1-b", "x", false)], [2, 2]);
+    }
+}

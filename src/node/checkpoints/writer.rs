@@ -1,0 +1,279 @@
+//! Writes a node's checkpoints: on a schedule, and on demand.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::catalog::{CHAIN_FILES_MAX, PARTIAL, VERIFIED, file_name, ids_in, new_id, new_series, parse_id, series_of};
+use super::destination::Destination;
+use super::error::{CheckpointsError, Result};
+use super::retention::{DAY_MS, expired};
+use crate::contract::{CheckpointView, KeepCheckpoints};
+use crate::engine::checkpoint::Mark;
+use crate::node::Node;
+use crate::node::shared::beside_others;
+
+/// A chain ends when its incremental files are larger than its full file, and larger than this.
+const CHAIN_BYTES_MIN: u64 = 1 << 20;
+/// The maximum pause after a scheduled checkpoint failed.
+const RETRY_AFTER: Duration = Duration::from_secs(60);
+
+/// The settings for a node's checkpoints.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Schedule {
+    /// A directory, or `s3://BUCKET/PREFIX`. Choose a place that survives the loss of this host. The default,
+    /// `checkpoints` in the data directory, does not.
+    pub destination: Option<String>,
+    /// The time between two checkpoints. A disaster loses the writes since the last one. With `None`, the node writes
+    /// checkpoints only on demand.
+    pub every: Option<Duration>,
+    pub keep: KeepCheckpoints,
+}
+
+impl Default for Schedule {
+    fn default() -> Self {
+        let keep = KeepCheckpoints { last: 12, hourly: 24, daily: 7 };
+        Self { destination: None, every: Some(Duration::from_secs(300)), keep }
+    }
+}
+
+#[derive(Debug)]
+pub(in crate::node) struct Writer {
+    pub(super) destination: Destination,
+    every: Option<Duration>,
+    keep: KeepCheckpoints,
+    /// Locked by every operation that changes the destination or restores a checkpoint. So the node has at most one
+    /// extra copy of its state in memory.
+    pub(super) series: Arc<tokio::sync::Mutex<Series>>,
+    pub(super) health: Mutex<Health>,
+}
+
+/// This node's own checkpoints.
+#[derive(Debug, Default)]
+pub(super) struct Series {
+    /// The newest first.
+    files: Vec<CheckpointView>,
+    /// `None` if the next checkpoint must be full.
+    pub chain: Option<Chain>,
+}
+
+/// The chain that the next checkpoint continues.
+#[derive(Debug)]
+pub(super) struct Chain {
+    mark: Mark,
+    files: usize,
+    bytes_left: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Health {
+    pub last: Option<CheckpointView>,
+    /// The time and the error of the last attempt, if it failed.
+    pub failure: Option<(u64, String)>,
+    pub failures: u64,
+}
+
+impl Writer {
+    /// Returns `None` if there is no destination. A node that keeps its data `in_memory` follows the schedule only if
+    /// the schedule names a destination.
+    pub fn new(schedule: &Schedule, data_dir: Option<&Path>, in_memory: bool) -> Result<Option<Self>> {
+        let (destination, every) = match (&schedule.destination, data_dir) {
+            (Some(location), _) => (Destination::parse(location)?, schedule.every),
+            (None, Some(dir)) => {
+                (Destination::Directory(dir.join("checkpoints")), schedule.every.filter(|_| !in_memory))
+            }
+            (None, None) => return Ok(None),
+        };
+        Ok(Some(Self { destination, every, keep: schedule.keep, series: Arc::default(), health: Mutex::default() }))
+    }
+
+    /// Gives the writer to the node, and follows the schedule until the node stops.
+    pub fn start(self, node: Node) {
+        let writer = node.inner.checkpoints.get_or_init(|| Arc::new(self)).clone();
+        tokio::spawn(async move {
+            tokio::select! {
+                () = writer.follow_schedule(&node) => {}
+                () = node.stopping() => {}
+            }
+        });
+    }
+
+    async fn follow_schedule(&self, node: &Node) {
+        if node.checkpoint_series().is_ok()
+            && let Err(error) = self.survey(node, &mut *self.series.lock().await).await
+        {
+            self.on_failure(node, &error);
+        }
+        let Some(every) = self.every else { return };
+        // The first pause counts from the last checkpoint, so that frequent restarts do not prevent checkpoints.
+        let age_ms = self.health.lock().last.as_ref().map_or(0, |last| node.wall_ms().saturating_sub(last.at));
+        let mut pause = every.saturating_sub(Duration::from_millis(age_ms));
+        loop {
+            tokio::time::sleep(pause).await;
+            node.inner.wait_until(RETRY_AFTER, || node.may_checkpoint().is_ok()).await;
+            let mut series = self.series.lock().await;
+            let created = self.create(node, &mut series, &node.unreachable_member_names()).await;
+            pause = if created.is_ok() { every } else { every.min(RETRY_AFTER) };
+        }
+    }
+
+    /// Writes and verifies a checkpoint, and then applies the retention rule.
+    pub(super) async fn create(&self, node: &Node, series: &mut Series, missing: &[String]) -> Result<CheckpointView> {
+        let is_incremental = series.chain.is_some();
+        let mut written = self.write(node, series, missing).await;
+        if is_incremental && let Err(CheckpointsError::Unusable(reason)) = &written {
+            tracing::warn!(reason, "the chain of checkpoints is broken; this node writes a full checkpoint");
+            written = self.write(node, series, missing).await;
+        }
+        let view = written.inspect_err(|error| self.on_failure(node, error))?;
+        self.on_verified(&view);
+        let position = series.files.partition_point(|newer| newer.id > view.id);
+        series.files.insert(position, view.clone());
+        if let Err(error) = self.delete(&expired(&series.files, &view.id, self.keep)).await {
+            self.on_failure(node, &error);
+        }
+        Ok(view)
+    }
+
+    async fn write(&self, node: &Node, series: &mut Series, missing: &[String]) -> Result<CheckpointView> {
+        node.may_checkpoint()?;
+        self.survey(node, series).await?;
+        // If this attempt fails, the next checkpoint is full.
+        let chain = series.chain.take();
+        let mut snapshot = node.capture(chain.as_ref().map(|chain| &chain.mark)).await?;
+        // Retention relies on an id that is higher than the id of the parent, even if the clock was set back.
+        let after_parent = snapshot.header.parent.as_deref().and_then(parse_id).map_or(0, |(ms, _)| ms + 1);
+        let id = series.unused_id(snapshot.header.at_ms.max(after_parent), &node.checkpoint_series()?);
+        (snapshot.header.id, snapshot.header.missing) = (id.clone(), missing.to_vec());
+        let (mark, bytes) = beside_others(move || (snapshot.mark(), snapshot.to_bytes()));
+        let view = self.store(&id, bytes).await?;
+        let (files, bytes_left) = match chain.filter(|_| view.parent.is_some()) {
+            Some(chain) => (chain.files + 1, chain.bytes_left.saturating_sub(view.bytes)),
+            None => (1, view.bytes.max(CHAIN_BYTES_MIN)),
+        };
+        series.chain = (files < CHAIN_FILES_MAX && bytes_left > 0).then_some(Chain { mark, files, bytes_left });
+        Ok(view)
+    }
+
+    async fn store(&self, id: &str, bytes: Vec<u8>) -> Result<CheckpointView> {
+        let (partial, name) = (format!("{id}{PARTIAL}"), file_name(id)?);
+        let steps = async {
+            self.destination.write(&partial, bytes).await?;
+            let view = self.destination.check(&partial).await?;
+            self.destination.rename(&partial, &name).await?;
+            Ok(CheckpointView { file: self.destination.place(&name), ..view })
+        };
+        let stored = steps.await;
+        if stored.is_err() {
+            // If this fails too, the next survey deletes the file.
+            let _ = self.destination.delete(&partial).await;
+        }
+        stored
+    }
+
+    /// Finds this node's checkpoints in the destination, and deletes the files that crashes left behind.
+    pub(super) async fn survey(&self, node: &Node, series: &mut Series) -> Result<()> {
+        let (own, names) = (node.checkpoint_series()?, self.destination.names().await?);
+        for id in ids_in(&names, PARTIAL) {
+            // Another node may still be writing its file.
+            let is_left = parse_id(&id).is_some_and(|(ms, of)| of == own || node.wall_ms().saturating_sub(ms) > DAY_MS);
+            if is_left && let Err(error) = self.destination.delete(&format!("{id}{PARTIAL}")).await {
+                tracing::warn!(%error, "an unfinished checkpoint was not deleted");
+            }
+        }
+        let mut ids = ids_in(&names, VERIFIED);
+        ids.retain(|id| series_of(id) == own);
+        series.files.retain(|view| ids.binary_search_by(|id| view.id.cmp(id)).is_ok());
+        ids.retain(|id| !series.has(id));
+        series.files.extend(self.destination.describe_all(&ids).await?);
+        series.files.sort_by(|a, b| b.id.cmp(&a.id));
+        let last = &mut self.health.lock().last;
+        if last.as_ref().is_none_or(|last| !series.has(&last.id)) {
+            *last = series.files.iter().find(|view| view.unreadable.is_none()).cloned();
+            series.chain = None;
+        }
+        Ok(())
+    }
+
+    /// `ids` has the newest first, so an interruption leaves no checkpoint without its parent.
+    pub(super) async fn delete(&self, ids: &[String]) -> Result<()> {
+        for id in ids {
+            self.destination.delete(&file_name(id)?).await?;
+        }
+        Ok(())
+    }
+
+    fn on_verified(&self, view: &CheckpointView) {
+        tracing::debug!(file = view.file, bytes = view.bytes, "wrote and verified a checkpoint");
+        let mut health = self.health.lock();
+        (health.last, health.failure) = (Some(view.clone()), None);
+    }
+
+    fn on_failure(&self, node: &Node, error: &CheckpointsError) {
+        tracing::error!(%error, "checkpoints fail");
+        let mut health = self.health.lock();
+        health.failure = Some((node.wall_ms(), error.to_string()));
+        health.failures += 1;
+    }
+}
+
+impl Series {
+    fn has(&self, id: &str) -> bool {
+        self.files.binary_search_by(|view| id.cmp(&view.id)).is_ok()
+    }
+
+    fn unused_id(&self, mut ms: u64, series: &str) -> String {
+        while self.has(&new_id(ms, series)) {
+            ms += 1;
+        }
+        new_id(ms, series)
+    }
+}
+
+impl Node {
+    pub(super) fn checkpoint_series(&self) -> Result<String> {
+        let series = self.inner.replica.read().cluster().map(|cluster| new_series(cluster, self.id()));
+        series.ok_or(CheckpointsError::NotReady("this node has no cluster yet; `folkmoot status` says why"))
+    }
+
+    /// A restore takes the newest checkpoint. So a node must not write one with old or rejected data.
+    pub(super) fn may_checkpoint(&self) -> Result<()> {
+        let replica = self.inner.replica.read();
+        let reason = if !replica.has_met() || self.inner.awaits_contact.load(Ordering::Relaxed) {
+            "this node has not caught up with its cluster since it started. Ask another node, or save this node's \
+             documents with `folkmoot export`"
+        } else if replica.check_fence(1).is_err() {
+            "this node is fenced; ask another node"
+        } else if self.inner.is_stopping() {
+            "this node is shutting down; ask another node"
+        } else {
+            return Ok(());
+        };
+        Err(CheckpointsError::NotReady(reason))
+    }
+
+    fn unreachable_member_names(&self) -> Vec<String> {
+        let replica = self.inner.replica.read();
+        replica.unreachable().iter().filter_map(|id| Some(replica.members().get(id)?.name.clone())).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_chain_ends_at_its_maximum_length_and_stays_until_then() {
+        let dir = tempfile::tempdir().unwrap();
+        let destination = Some(dir.path().display().to_string());
+        let schedule = Schedule { destination, every: None, keep: KeepCheckpoints::default() };
+        let node = Node::builder().checkpoints(schedule).start().await.unwrap();
+        for files in (1..=CHAIN_FILES_MAX).chain([1]) {
+            let view = node.checkpoints().create(false, Duration::ZERO).await.unwrap();
+            assert_eq!((view.parent.is_none(), dir.path().read_dir().unwrap().count()), (files == 1, files));
+        }
+    }
+}

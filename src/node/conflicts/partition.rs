@@ -1,0 +1,245 @@
+//! Resolves all [clashes](crate::domain::partitions::clash) of a partition by one rule.
+
+use serde_json::Value as Json;
+
+use super::super::handle::Node;
+use super::super::read::{Copied, register_of};
+use super::super::shared::beside_others;
+use super::super::write::{DocumentWrite, Durability, IfMatch, Missing, WriteBody, WriteError};
+use super::{COLLECTION, Resolution, ResolveError, SYSTEM};
+use crate::clock::{Dot, HybridTime};
+use crate::contract::{ClashOutcome, Page, PartitionResolution, ResolvedClash};
+use crate::crdt::FieldKind;
+use crate::document::view::print_dot;
+use crate::document::{Address, Document, Edit};
+use crate::domain::capacity;
+use crate::domain::partitions::Partition;
+use crate::domain::partitions::clash::{Clash, Register, Split};
+use crate::engine::members::{fence, member};
+use crate::history::archive::{ArchiveError, Past, Selection, View};
+
+/// The nodes maintain these collections themselves.
+const INTERNAL: [&str; 4] = [COLLECTION, member::COLLECTION, fence::COLLECTION, capacity::COLLECTION];
+/// A page ends with the document that reaches this number of clashes, or this stored size.
+const PAGE_LEN: usize = 256;
+const PAGE_BYTES: usize = 4 << 20;
+
+/// After `Write`, some clashes may be resolved. After any other error, nothing was written.
+#[derive(Debug, thiserror::Error)]
+pub enum PartitionError {
+    #[error("there is no finished partition `{0}`: `folkmoot partition ls` lists them")]
+    NotFound(String),
+    #[error("the report shows only one side: wait until it is complete, or use `folkmoot conflicts resolve`")]
+    OneSide,
+    #[error("the report does not show exactly one side with a quorum: keep `newest`, or name a side")]
+    NoMajority,
+    #[error("`{0}` is not a side: use majority, newest, or a number or a node from `folkmoot partition report`")]
+    NoSuchSide(String),
+    #[error("this node lacks a part of the partition's history: ask another node, or use `folkmoot conflicts resolve`")]
+    Incomplete,
+    #[error(transparent)]
+    Archive(#[from] ArchiveError),
+    #[error(transparent)]
+    Write(#[from] WriteError),
+}
+
+/// A clash, with its document as it was at the end of the partition.
+struct Found {
+    address: Address,
+    document: Document,
+    /// The fields without history.
+    omitted: Vec<String>,
+    clash: Clash,
+}
+
+enum Action {
+    /// Resolves a listed conflict, which records a decision.
+    Resolve(String, Resolution),
+    Write(DocumentWrite),
+}
+
+impl Node {
+    /// Resolves one page of the values that the sides of a partition wrote against each other. Call it again with
+    /// `after` set to the page's `next`, until that is `None`. The writes are on this node's disk when it returns.
+    pub async fn resolve_partition(
+        &self,
+        id: &str,
+        request: &PartitionResolution,
+    ) -> Result<Page<ResolvedClash>, PartitionError> {
+        let partition = self.partitions().get(id).ok_or_else(|| PartitionError::NotFound(id.to_owned()))?;
+        let side = kept_side(&partition, &request.keep)?;
+        let selection = Selection { after: request.after.clone(), ..Selection::prefix("") };
+        let view = self.history_view(&selection).await?;
+        let Page { items: found, next } = beside_others(|| self.find_clashes(&partition, &view, &selection))?;
+        let mut items = Vec::new();
+        for found in found {
+            let (mut item, action) = beside_others(|| self.plan_clash(&found, side));
+            if let Some(action) = action.filter(|_| !request.dry_run)
+                && let Some(cause) = self.carry_out(action, request.by.as_deref().unwrap_or("api")).await?
+            {
+                (item.outcome, item.cause) = (ClashOutcome::Refused, Some(cause));
+            }
+            items.push(item);
+        }
+        if !request.dry_run {
+            // An empty write waits until all earlier writes are durable.
+            self.write(Vec::new(), Durability::Local).await?;
+        }
+        Ok(Page { items, next })
+    }
+
+    fn find_clashes(&self, of: &Partition, view: &View, selection: &Selection) -> Result<Page<Found>, PartitionError> {
+        let since = HybridTime::from_ms(of.from_ms);
+        let at =
+            |time| Some(view.with_removals(since, time)).filter(Past::is_complete).ok_or(PartitionError::Incomplete);
+        let (past, split) = (at(HybridTime::end_of_ms(of.until_ms))?, Split::new(of, view.replica_table()));
+        let (mut items, mut bytes) = (Vec::new(), 0);
+        for read in past.documents(selection) {
+            let (name, document) = read?;
+            let is_wanted = |address: &Address| !INTERNAL.contains(&address.collection()) && split.touches(&document);
+            let Some(address) = Address::parse(&name).ok().filter(is_wanted) else { continue };
+            let schema = self.inner.replica.read().schema(address.collection()).0.clone();
+            let clashes = split.clashes(&document, &schema, |time| {
+                let read = at(time)?.documents(&Selection::document(&name)).next().transpose()?;
+                let earlier = read.map(|(_, document)| document).unwrap_or_default();
+                bytes += earlier.bytes();
+                Ok::<_, PartitionError>(earlier)
+            })?;
+            bytes += if clashes.is_empty() { 0 } else { document.bytes() };
+            for clash in clashes {
+                let omitted = schema.fields.keys().filter(|field| past.omits(address.collection(), field));
+                let omitted = omitted.map(ToString::to_string).collect();
+                items.push(Found { address: address.clone(), document: document.clone(), omitted, clash });
+            }
+            if items.len() >= PAGE_LEN || bytes >= PAGE_BYTES {
+                return Ok(Page { items, next: Some(name) });
+            }
+        }
+        Ok(Page { items, next: None })
+    }
+
+    /// Compares a clash with the present document. The action fails if the document changes before it runs.
+    fn plan_clash(&self, found: &Found, side: Option<usize>) -> (ResolvedClash, Option<Action>) {
+        let (name, Clash { register, writes }) = (found.address.as_str(), &found.clash);
+        let field = register.as_ref().map(Register::name);
+        let kept = writes.iter().find(|write| side.is_none_or(|side| write.side == side));
+        let replica = self.inner.replica.read();
+        let present = replica.state().document(name).cloned().unwrap_or_default();
+        let copied = Copied::new(&replica, name, &present);
+        let listed = replica.conflicts().of(name).iter().find(|it| field.is_some() && it.field == field).cloned();
+        let dot = kept.map(|kept| print_dot(kept.dot, &replica.state().replica_table));
+        drop(replica);
+        let (fields, etag) = self.inner.show_copied(&copied, self.now()).map(|it| (it.view.fields, it.etag)).unzip();
+        let mut after = kept.and_then(|kept| kept.value.clone());
+        if let (None, Some(Json::Object(after)), Some(fields)) = (register, &mut after, &fields) {
+            after.extend(found.omitted.iter().filter_map(|name| Some((name.clone(), fields.get(name)?.clone()))));
+        }
+        let before = match &field {
+            Some(field) => fields.and_then(|fields| register_of(&fields, field).cloned()),
+            None => fields.map(Json::Object),
+        };
+        let (outcome, cause) = found.outcome(&present, before.as_ref(), kept.map(|_| after.as_ref()));
+        let action = (outcome == ClashOutcome::Resolved).then(|| match listed.zip(dot).filter(|_| after.is_some()) {
+            Some((conflict, dot)) => Action::Resolve(conflict.id.clone(), Resolution::Choose(dot)),
+            None => Action::Write(self.overrule(found, after.clone(), etag)),
+        });
+        let (document, side, cause) = (name.to_owned(), kept.map(|kept| kept.side + 1), cause.map(str::to_owned));
+        (ResolvedClash { document, field, outcome, side, before, after, cause }, action)
+    }
+
+    /// Builds the write for a clash that is not in the list of conflicts. `etag` is `None` for a deleted document.
+    fn overrule(&self, found: &Found, value: Option<Json>, etag: Option<String>) -> DocumentWrite {
+        let body = match (found.clash.register.clone(), value) {
+            (None, Some(Json::Object(fields))) => WriteBody::Restore(fields),
+            (None, _) => WriteBody::Delete,
+            (Some(Register { field, key }), Some(value)) => {
+                WriteBody::Edits(Edit::overrule(&self.schema(found.address.collection()).0, field, key, value))
+            }
+            (Some(Register { field, key: Some(key) }), None) => WriteBody::Edits(vec![Edit::UnsetKey { field, key }]),
+            (Some(Register { field, key: None }), None) => WriteBody::Edits(vec![Edit::Unset { field }]),
+        };
+        let (create_only, if_match) = (etag.is_none(), etag.map(|tag| IfMatch::Tags(vec![tag])));
+        let missing = if found.clash.register.is_none() { Missing::Create } else { Missing::Refuse };
+        DocumentWrite { address: found.address.clone(), body, if_match, create_only, missing }
+    }
+
+    /// Returns the cause if this write was refused. Fails if the node refuses all writes.
+    async fn carry_out(&self, action: Action, by: &str) -> Result<Option<String>, WriteError> {
+        use WriteError::{Fenced, Precondition, ShuttingDown, Storage};
+        let error = match action {
+            Action::Resolve(id, resolution) => {
+                self.resolve(&id, &resolution, by, false, Durability::Memory).await.err()
+            }
+            Action::Write(write) => self.write(vec![write], Durability::Memory).await.err().map(ResolveError::Write),
+        };
+        match error {
+            Some(ResolveError::Write(error @ (Storage(_) | Fenced(_) | ShuttingDown))) => Err(error),
+            Some(ResolveError::Write(Precondition { .. })) => {
+                Ok(Some("the document has just changed: try again".into()))
+            }
+            error => Ok(error.map(|error| error.to_string())),
+        }
+    }
+}
+
+impl Found {
+    /// Decides what to do, and gives the cause of a refusal. `kept` is `None` if the rule selects no write.
+    fn outcome(
+        &self,
+        present: &Document,
+        shown: Option<&Json>,
+        kept: Option<Option<&Json>>,
+    ) -> (ClashOutcome, Option<&'static str>) {
+        let refused = |cause| (ClashOutcome::Refused, Some(cause));
+        let is_whole = self.clash.register.is_none();
+        // Readers see the only value of an `mv` register as a list.
+        let is_shown = |kept: Option<&Json>| shown == kept || shown == kept.map(|it| vec![it.clone()].into()).as_ref();
+        if self.dots(present) != self.dots(&self.document) {
+            return (
+                if kept.is_some_and(is_shown) { ClashOutcome::Unchanged } else { ClashOutcome::WrittenSince },
+                None,
+            );
+        }
+        let Some(kept) = kept else { return refused("only other sides wrote here: keep one of them, or `newest`") };
+        let mut values = self.clash.writes.iter().filter_map(|write| write.value.as_ref());
+        let mut kinds = self.document.cells().filter_map(|cell| Some(Register::of(&cell)?.1));
+        if is_shown(kept) && (is_whole || values.all(|value| Some(value) == kept)) {
+            (ClashOutcome::Unchanged, None)
+        } else if SYSTEM.contains(&self.address.collection()) {
+            refused("all nodes depend on this document: write it with its own command")
+        } else if is_whole && kinds.any(|kind| kind == FieldKind::Quorum) {
+            refused("a quorum decides some of its fields: create or delete it with its own command")
+        } else {
+            (ClashOutcome::Resolved, None)
+        }
+    }
+
+    /// The dots of the values that a resolution would replace in `document`.
+    fn dots(&self, document: &Document) -> Vec<Dot> {
+        let counts = |of: Register| match &self.clash.register {
+            Some(register) => of.field == register.field && (register.key.is_none() || of.key == register.key),
+            None => !self.omitted.contains(&of.field),
+        };
+        let cells = document.cells().filter(|cell| Register::of(cell).is_some_and(|(of, _)| counts(of)));
+        cells.flat_map(|cell| cell.valued()).map(|entry| entry.dot).collect()
+    }
+}
+
+/// Returns the index of the side that `keep` names, or `None` for `newest`.
+fn kept_side(partition: &Partition, keep: &str) -> Result<Option<usize>, PartitionError> {
+    let sides = &partition.sides;
+    let only = |fits: &dyn Fn(&usize) -> bool| {
+        let mut found = (0..sides.len()).filter(fits);
+        found.next().filter(|_| found.next().is_none())
+    };
+    let is_named = |id: &String| id == keep || partition.names.get(id).is_some_and(|name| name == keep);
+    match keep {
+        _ if sides.len() < 2 => Err(PartitionError::OneSide),
+        "newest" => Ok(None),
+        "majority" => only(&|n| sides[*n].quorum == Some(true)).map(Some).ok_or(PartitionError::NoMajority),
+        _ => only(&|n| keep.parse() == Ok(n + 1))
+            .or_else(|| only(&|n| sides[*n].members.iter().any(is_named)))
+            .map(Some)
+            .ok_or_else(|| PartitionError::NoSuchSide(keep.chars().take(80).collect())),
+    }
+}

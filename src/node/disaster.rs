@@ -1,0 +1,73 @@
+//! Starts a node from a checkpoint, as the first member of a new cluster. See [`Builder::restore`].
+//!
+//! [`Builder::restore`]: super::Builder::restore
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::handle::{Node, wall_ms};
+use super::settings::RunError;
+use super::shared::beside_others;
+use crate::domain::disaster;
+use crate::engine::checkpoint::{Checkpoint, CheckpointError, Header};
+use crate::engine::keys::Keys;
+use crate::engine::{Config, Loaded, Now, Replica};
+
+/// The time limit for writing the restored state to the store.
+const STORE_WAIT: Duration = Duration::from_secs(600);
+
+/// Verifies the chain if the store is empty. Returns `None` if an earlier start has done the restore.
+pub(super) fn load(chain: &[Vec<u8>], store: &Loaded) -> Result<Option<Checkpoint>, RunError> {
+    if store.cluster.is_none() && store.state.replica_table.is_empty() {
+        return beside_others(|| Checkpoint::load(chain)).map(Some).map_err(|error| unusable(&error));
+    }
+    let last = Header::read(chain.last().map_or(&[], Vec::as_slice)).map_err(|error| unusable(&error))?;
+    // The new cluster may write its own checkpoints into the directory that it was restored from.
+    match store.log.restored_from.as_ref().filter(|from| **from == last.id || store.cluster == Some(last.cluster)) {
+        Some(from) => {
+            tracing::warn!(from, "--restore is ignored, because this data directory was restored before");
+            Ok(None)
+        }
+        None => Err(RunError::Denied(format!(
+            "the data directory already holds data, so checkpoint {} was not restored: use an empty --data-dir, or \
+             start without --restore",
+            last.id
+        ))),
+    }
+}
+
+pub(super) async fn restore(checkpoint: Checkpoint, config: Config, keys: Arc<dyn Keys>) -> Result<Replica, RunError> {
+    let now = Now { wall_ms: wall_ms(), mono_us: 0 };
+    // Tokens start at a number that depends on this second. No later restore may begin in the same second.
+    let next_second = tokio::time::sleep(Duration::from_millis(1_000 - now.wall_ms % 1_000));
+    let Header { id, documents, registers, missing, .. } = checkpoint.header();
+    tracing::info!(id, documents, "restoring a checkpoint as a new cluster");
+    if registers.is_none() || !missing.is_empty() {
+        let quorum = registers.is_some();
+        tracing::warn!(quorum, ?missing, "this checkpoint may lack the last changes of members that did not answer");
+    }
+    let restored = beside_others(|| disaster::restore(checkpoint, config, keys, now));
+    next_second.await;
+    restored.map_err(|error| RunError::Failed(format!("the restore failed ({error}): try an earlier checkpoint")))
+}
+
+impl Node {
+    /// Waits until the restored cluster is on the disk. Stops the node if the disk fails.
+    pub(super) async fn wait_restored(&self) -> Result<(), RunError> {
+        let is_stored = || self.inner.replica.read().cluster().is_some();
+        self.inner.wait_until(STORE_WAIT, || is_stored() || self.inner.replica.read().storage_failed()).await;
+        if is_stored() {
+            return Ok(());
+        }
+        let cause = self.inner.storage_trouble().map_or("the disk does not answer".to_owned(), |trouble| trouble.cause);
+        self.shutdown().await;
+        Err(RunError::Failed(format!("the restored data cannot be stored ({cause}): check the disk, and start again")))
+    }
+}
+
+fn unusable(error: &CheckpointError) -> RunError {
+    match error {
+        CheckpointError::NewerFormat(_) => RunError::Denied(error.to_string()),
+        _ => RunError::Integrity(error.to_string()),
+    }
+}

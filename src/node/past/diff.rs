@@ -1,0 +1,75 @@
+//! Compares two states, document by document.
+
+use std::cmp::Ordering;
+
+use super::state::Documents;
+use super::{Moment, PAGE_BYTES_MAX, PastError};
+use crate::clock::Dot;
+use crate::contract::{Diff, DocumentDiff};
+use crate::document::Document;
+use crate::history::archive::{ArchiveError, Selection};
+use crate::node::Node;
+use crate::node::shared::beside_others;
+
+/// The name of a document, and the document in two states. It is empty in a state that does not have it.
+type Pair = (String, [Document; 2]);
+
+/// Pairs the documents of two states by name. Skips documents that have the same writes in both.
+pub(super) fn differing(a: Documents<'_>, b: Documents<'_>) -> impl Iterator<Item = Result<Pair, ArchiveError>> {
+    let (mut a, mut b) = (a.peekable(), b.peekable());
+    let pairs = std::iter::from_fn(move || {
+        let order = match (a.peek(), b.peek()) {
+            (None, None) => return None,
+            (Some(Ok((a, _))), Some(Ok((b, _)))) => a.cmp(b),
+            (Some(Err(_)), _) | (_, None) => Ordering::Less,
+            _ => Ordering::Greater,
+        };
+        let mut pair = || {
+            let a = a.next_if(|_| order.is_le()).transpose()?.unwrap_or_default();
+            let b = b.next_if(|_| order.is_ge()).transpose()?.unwrap_or_default();
+            Ok((if order.is_le() { a.0 } else { b.0 }, [a.1, b.1]))
+        };
+        Some(pair())
+    });
+    pairs.filter(|pair| !pair.as_ref().is_ok_and(|(_, [a, b])| dots(a).eq(dots(b))))
+}
+
+fn dots(document: &Document) -> impl Iterator<Item = Dot> {
+    document.cells().flat_map(|cell| cell.valued()).map(|entry| entry.dot)
+}
+
+impl Node {
+    /// Lists up to `limit` documents that differ between two moments. Fields without history are not compared.
+    pub async fn diff(
+        &self,
+        selection: &Selection,
+        from: &Moment,
+        to: &Moment,
+        limit: usize,
+    ) -> Result<Diff, PastError> {
+        let (from, to) = (self.state_at(selection, from).await?, self.state_at(selection, to).await?);
+        let mut page = Diff { items: Vec::new(), next: None, from: from.coverage.clone(), to: to.coverage.clone() };
+        let (from, to) = (from.reader(), to.reader());
+        let fields = |name: &str, document: &Document| {
+            let collection = name.split('/').next().unwrap_or_default();
+            let mut fields = self.show_copy(name, document)?.view.fields;
+            fields.retain(|field, _| !from.omits(collection, field) && !to.omits(collection, field));
+            Some(fields)
+        };
+        beside_others(|| {
+            let mut bytes = 0;
+            for pair in differing(from.documents(selection), to.documents(selection)) {
+                let (name, [a, b]) = pair?;
+                let (before, after) = (fields(&name, &a), fields(&name, &b));
+                let Some(diff) = DocumentDiff::between(&name, before.as_ref(), after.as_ref()) else { continue };
+                if page.items.len() >= limit || bytes >= PAGE_BYTES_MAX {
+                    page.next = page.items.last().map(|last| last.document.clone());
+                    break;
+                }
+                bytes += a.bytes() + b.bytes();
+                page.items.push(diff);
+            }
+            Ok(page)
+        })
+    }
+}

@@ -1,0 +1,21 @@
+//! Reads past states of documents from the archive, and writes them back.
+//!
+//! `moment` turns the user's words for a time into a stamp. `state` reads the documents at a moment, and `diff`
+//! compares two states. `versions` follows the changes through time. `target` decides how far a document can go
+//! back, and `restore` writes the result. All reads use today's schemas and policies.
+
+mod diff;
+mod error;
+mod moment;
+mod restore;
+mod state;
+mod target;
+mod versions;
+
+pub use error::PastError;
+pub use moment::{Moment, ParseMomentError, duration_ms};
+pub use state::{PastPage, selection};
+pub use versions::PastChange;
+
+/// A page or a batch ends when its values have this size.
+const PAGE_BYTES_MAX: usize = 2 << 20;

@@ -1,0 +1,126 @@
+//! The ways to name a time, and their stamps.
+
+use std::str::FromStr;
+
+use super::PastError;
+use crate::clock::{Clock, HybridTime};
+use crate::contract::{NOW, Time};
+use crate::history::archive::Selection;
+use crate::node::shared::beside_others;
+use crate::node::{Node, Token};
+use crate::sim::duration::Millis;
+
+/// A point in the history of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Moment {
+    /// The live state.
+    Now,
+    /// The state with all writes up to this stamp.
+    At(HybridTime),
+    /// This many milliseconds ago, by the node's clock.
+    Ago(u64),
+    /// The time of the checkpoint with this id.
+    Checkpoint(String),
+    /// The time of the latest write that the token names.
+    Writes(Token),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ParseMomentError {
+    #[error(
+        "`{0}` is not a time: give an ISO time such as 2026-03-01T14:03:00Z, an age such as -2h, now, a checkpoint \
+         id, the dot of a receipt, or a clock token"
+    )]
+    Unknown(String),
+    #[error("this clock token names no write, because all members had its writes: use the `dot` of the receipt")]
+    EmptyToken,
+}
+
+impl FromStr for Moment {
+    type Err = ParseMomentError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        if text == NOW {
+            return Ok(Self::Now);
+        }
+        if text.starts_with("cp-") {
+            return Ok(Self::Checkpoint(text.to_owned()));
+        }
+        if let Some(ms) = text.strip_prefix('-').and_then(duration_ms) {
+            return Ok(Self::Ago(ms));
+        }
+        if let Ok(Time(at)) = text.parse() {
+            return Ok(Self::At(at));
+        }
+        match token_of_dot(text).or_else(|| text.parse().ok()) {
+            Some(token) if !token.is_empty() => Ok(Self::Writes(token)),
+            Some(_) if !text.is_empty() => Err(ParseMomentError::EmptyToken),
+            _ => Err(ParseMomentError::Unknown(text.chars().take(80).collect())),
+        }
+    }
+}
+
+/// Parses a length of time, such as `90s`, `1.5h` or `7d`.
+pub fn duration_ms(text: &str) -> Option<u64> {
+    match text.strip_suffix('d') {
+        Some(days) => Some(format!("{days}h").parse::<Millis>().ok()?.0 * 24),
+        None => Some(text.parse::<Millis>().ok()?.0),
+    }
+}
+
+fn token_of_dot(text: &str) -> Option<Token> {
+    let (replica, seq) = text.rsplit_once(':')?;
+    let mut token = Token::default();
+    token.see(&replica.parse().ok()?, seq.parse().ok()?);
+    Some(token)
+}
+
+impl Node {
+    /// The stamp of a moment. For [`Moment::Now`], all later writes of this node have a later stamp.
+    pub async fn time_of(&self, moment: &Moment) -> Result<HybridTime, PastError> {
+        match moment {
+            Moment::Now => Ok(self.present()),
+            Moment::At(at) => Ok(*at),
+            Moment::Ago(ms) => Ok(HybridTime::end_of_ms(self.wall_ms().saturating_sub(*ms))),
+            Moment::Checkpoint(id) => {
+                let ms = self.checkpoint_time(id).await;
+                ms.map(HybridTime::end_of_ms).ok_or_else(|| PastError::NoCheckpoint(id.clone()))
+            }
+            Moment::Writes(token) => {
+                let dots = self.dots_of(token).ok_or(PastError::NoWrite)?;
+                let view = self.history_view(&Selection::prefix("")).await?;
+                beside_others(|| view.stamp_of(&dots))?.ok_or(PastError::NoWrite)
+            }
+        }
+    }
+
+    pub(super) fn present(&self) -> HybridTime {
+        self.inner.with_replica(|replica, now| replica.next_stamp(now))
+    }
+
+    /// Returns `None` if this node lacks a write that the token names.
+    fn dots_of(&self, token: &Token) -> Option<Clock> {
+        let replica = self.inner.replica.read();
+        let slots = self.inner.replica_keys(&replica.state().replica_table);
+        let mut dots = Clock::new();
+        for (key, seq) in token.iter() {
+            dots.raise(*slots.get(&key)?, seq);
+        }
+        replica.state().clock.covers_all(&dots).then_some(dots)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ages_are_parsed_and_ambiguous_times_are_refused() {
+        assert_eq!("-2h".parse(), Ok(Moment::Ago(7_200_000)));
+        assert_eq!("-1.5d".parse(), Ok(Moment::Ago(129_600_000)));
+        assert_eq!(Token::default().to_string().parse::<Moment>(), Err(ParseMomentError::EmptyToken));
+        for text in ["", "2h", "-d", "14:03", "2026-03-01T14:03:00"] {
+            assert_eq!(text.parse::<Moment>(), Err(ParseMomentError::Unknown(text.to_owned())));
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! Reads documents as they were at a moment.
+
+use std::ops::Bound;
+use std::time::Duration;
+
+use super::{Moment, PAGE_BYTES_MAX, PastError};
+use crate::clock::HybridTime;
+use crate::contract::{Coverage, Time};
+use crate::document::address::check_collection;
+use crate::document::view::exists;
+use crate::document::{Address, AddressError, Document};
+use crate::history::archive::{ArchiveError, Past, Selection, View};
+use crate::node::read::{copy_if_large, show};
+use crate::node::shared::beside_others;
+use crate::node::{Node, Shown};
+
+/// The maximum time to wait until the reachable members have confirmed their writes.
+const MEMBERS_WAIT: Duration = Duration::from_secs(1);
+/// A reader of the live state releases the replica's lock after this many documents.
+const COPIED_AT_ONCE: usize = 256;
+
+/// Documents in the order of their names, including deleted ones.
+pub(super) type Documents<'a> = Box<dyn Iterator<Item = Result<(String, Document), ArchiveError>> + 'a>;
+
+/// Parses the name of a document (`vms/vm-1`), of a collection (`vms` or `vms/`), or a prefix (`tasks/run-7/`,
+/// `vms/eu-*`, `*`). A plain name is never a prefix, so a restore of `vms/1` does not change `vms/10`.
+pub fn selection(text: &str) -> Result<Selection, AddressError> {
+    if text == "*" {
+        return Ok(Selection::prefix(""));
+    }
+    let (collection, id) = text.split_once('/').unwrap_or((text, ""));
+    check_collection(collection)?;
+    if id.is_empty() || id.ends_with(['/', '*']) {
+        return Ok(Selection::prefix(&format!("{collection}/{}", id.strip_suffix('*').unwrap_or(id))));
+    }
+    Ok(Selection::document(Address::parse(text)?.as_str()))
+}
+
+/// A page of a collection at a moment.
+#[derive(Debug, Clone)]
+pub struct PastPage {
+    /// The documents with their ids.
+    pub items: Vec<(String, Shown)>,
+    /// The value of `after` for the next page.
+    pub next: Option<String>,
+    pub coverage: Coverage,
+}
+
+/// The state at a moment.
+pub(super) struct State {
+    node: Node,
+    /// `None` for the live state.
+    view: Option<View>,
+    pub coverage: Coverage,
+}
+
+impl State {
+    pub fn reader(&self) -> Reader<'_> {
+        Reader { node: &self.node, past: self.view.as_ref().map(|view| view.at(self.coverage.at.0)) }
+    }
+}
+
+/// Reads a [`State`].
+pub(super) struct Reader<'a> {
+    node: &'a Node,
+    past: Option<Past<'a>>,
+}
+
+impl Reader<'_> {
+    /// The iterator blocks on files.
+    pub fn documents<'a>(&'a self, selection: &'a Selection) -> Documents<'a> {
+        match &self.past {
+            Some(past) => Box::new(past.documents(selection)),
+            None => Box::new(self.node.live_documents(selection).map(Ok)),
+        }
+    }
+
+    /// True if this state lacks the field, because the field has no history.
+    pub fn omits(&self, collection: &str, field: &str) -> bool {
+        self.past.as_ref().is_some_and(|past| past.omits(collection, field))
+    }
+
+    /// Reads up to `limit` existing documents. The second result is true if more follow.
+    fn page(&self, selection: &Selection, limit: usize) -> Result<(Vec<(String, Shown)>, bool), PastError> {
+        let show = if self.past.is_some() { Node::show_past } else { Node::show_copy };
+        let (mut items, mut bytes) = (Vec::new(), 0);
+        for found in self.documents(selection) {
+            let (name, document) = found?;
+            if exists(&document) && (items.len() >= limit || bytes >= PAGE_BYTES_MAX) {
+                return Ok((items, true));
+            }
+            if let Some(shown) = show(self.node, &name, &document) {
+                bytes += document.bytes();
+                items.push((name, shown));
+            }
+        }
+        Ok((items, false))
+    }
+}
+
+impl Node {
+    /// Reads a document as it was at a moment. The first result is `None` if it did not exist then.
+    pub async fn read_at(&self, address: &Address, at: &Moment) -> Result<(Option<Shown>, Coverage), PastError> {
+        let selection = Selection::document(address.as_str());
+        let state = self.state_at(&selection, at).await?;
+        let (mut items, _) = beside_others(|| state.reader().page(&selection, 1))?;
+        Ok((items.pop().map(|(_, shown)| shown), state.coverage))
+    }
+
+    /// Like [`Node::list`], at a moment. Read the next pages at `coverage.at`, so that all show the same state.
+    pub async fn list_at(
+        &self,
+        collection: &str,
+        prefix: &str,
+        after: Option<&str>,
+        limit: usize,
+        at: &Moment,
+    ) -> Result<PastPage, PastError> {
+        let after = after.filter(|after| *after >= prefix).map(|after| format!("{collection}/{after}"));
+        let selection = Selection { after, ..Selection::prefix(&format!("{collection}/{prefix}")) };
+        let state = self.state_at(&selection, at).await?;
+        let (mut items, has_more) = beside_others(|| state.reader().page(&selection, limit))?;
+        items.iter_mut().for_each(|(name, _)| name.replace_range(..=collection.len(), ""));
+        let next = items.last().filter(|_| has_more).map(|(id, _)| id.clone());
+        Ok(PastPage { items, next, coverage: state.coverage })
+    }
+
+    pub(super) async fn state_at(&self, selection: &Selection, moment: &Moment) -> Result<State, PastError> {
+        let at = Time(self.time_of(moment).await?);
+        if *moment == Moment::Now {
+            let coverage = Coverage { at, complete: true, complete_from: Some(at), ..Coverage::default() };
+            return Ok(State { node: self.clone(), view: None, coverage });
+        }
+        let (view, coverage) = self.view_at(selection, at.0).await?;
+        Ok(State { node: self.clone(), view: Some(view), coverage })
+    }
+
+    pub(super) async fn view_at(&self, selection: &Selection, at: HybridTime) -> Result<(View, Coverage), PastError> {
+        let future = at.ms() > self.wall_ms() && at > self.present();
+        // Hear the members first, so that the view has all writes that they confirmed.
+        let missing_members = self.hear_members(at, if future { Duration::ZERO } else { MEMBERS_WAIT }).await;
+        let view = self.history_view(selection).await?;
+        let (complete, complete_from) = (view.at(at).is_complete(), view.complete_from().map(Time));
+        Ok((view, Coverage { at: Time(at), complete, complete_from, missing_members, future }))
+    }
+
+    /// Copies documents of the live state. A copy shares its pages with the original.
+    pub(super) fn live_documents(&self, selection: &Selection) -> impl Iterator<Item = (String, Document)> {
+        let prefix = selection.prefix.as_str();
+        let is_selected = move |name: &str| if selection.exact { name == prefix } else { name.starts_with(prefix) };
+        let mut after = selection.after.clone().filter(|after| after.as_str() >= prefix);
+        let pages = std::iter::from_fn(move || {
+            let replica = self.inner.replica.read();
+            let all = replica.state().names_from(after.as_deref().map_or(Bound::Included(prefix), Bound::Excluded));
+            let page = all.take_while(|(name, _)| is_selected(name)).take(COPIED_AT_ONCE);
+            let page: Vec<_> = page.map(|(name, document)| (name.to_string(), document.clone())).collect();
+            after = Some(page.last()?.0.clone());
+            Some(page)
+        });
+        pages.flatten()
+    }
+
+    /// Reads a document that is not part of the replica. Returns `None` if it is deleted.
+    pub(super) fn show_copy(&self, name: &str, document: &Document) -> Option<Shown> {
+        let (now, replica) = (self.now(), self.inner.replica.read());
+        let Some(copied) = copy_if_large(&replica, name, document) else { return show(&replica, name, document, now) };
+        drop(replica);
+        self.inner.show_copied(&copied, now)
+    }
+
+    /// Like [`Node::show_copy`], without the marks that describe the present.
+    pub(super) fn show_past(&self, name: &str, document: &Document) -> Option<Shown> {
+        let Shown { mut view, etag, .. } = self.show_copy(name, document)?;
+        view.ttl_ms.clear();
+        Some(Shown { view, etag, ..Shown::default() })
+    }
+}

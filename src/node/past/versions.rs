@@ -1,0 +1,115 @@
+//! Follows changes through time: backwards for the history of a document, and forwards for a watch.
+
+use futures::StreamExt;
+use futures::stream::BoxStream;
+
+use super::{Moment, PAGE_BYTES_MAX, PastError};
+use crate::clock::{HybridTime, ReplicaId};
+use crate::contract::{Coverage, DocumentDiff, DocumentVersion, History, Time};
+use crate::document::Address;
+use crate::history::archive::{Changed, Selection, View};
+use crate::node::patch::text_bytes;
+use crate::node::shared::beside_others;
+use crate::node::{Node, Shown};
+
+/// The end of a range that includes the writes of hosts whose clocks are ahead.
+const LAST: HybridTime = HybridTime(u64::MAX);
+/// A replay reads the names of this many changes from the archive at once.
+const REPLAYED_AT_ONCE: usize = 10_000;
+
+/// A document after a past write. `document` is `None` if the document was deleted.
+#[derive(Debug, Clone, PartialEq)]
+pub struct PastChange {
+    pub at: Time,
+    pub address: Address,
+    pub document: Option<Shown>,
+}
+
+impl Node {
+    /// Lists up to `limit` versions of a document that are older than `before`, the newest first.
+    pub async fn history(&self, address: &Address, before: Option<Time>, limit: usize) -> Result<History, PastError> {
+        let (view, coverage) = self.view_at(&Selection::document(address.as_str()), self.present()).await?;
+        let mut page = History { items: Vec::new(), next: None, coverage };
+        let until = before.map_or(LAST, |before| previous(before.0));
+        beside_others(|| self.add_versions(&mut page, &view, address.as_str(), until, limit))?;
+        Ok(page)
+    }
+
+    fn add_versions(
+        &self,
+        page: &mut History,
+        view: &View,
+        name: &str,
+        mut until: HybridTime,
+        limit: usize,
+    ) -> Result<(), PastError> {
+        let fields_at = |at| self.version(view, name, at).map(|shown| shown.map(|shown| shown.view.fields));
+        let changes = view.changes(&Selection::document(name), HybridTime(0)..=until, limit, true)?;
+        let (mut fields, mut bytes) = (fields_at(changes.first().map_or(until, |newest| newest.at))?, 0);
+        for writes in changes.chunk_by(|a, b| a.at == b.at) {
+            let at = writes[0].at;
+            until = previous(at);
+            let older = fields_at(until)?;
+            bytes += fields.iter().flat_map(|fields| fields.values()).map(text_bytes).sum::<usize>();
+            page.items.push(DocumentVersion {
+                at: Time(at),
+                by: writes.iter().map(|write| self.writer_name(&write.writer)).collect(),
+                diff: DocumentDiff::between(name, older.as_ref(), fields.as_ref()),
+                fields: std::mem::replace(&mut fields, older),
+                complete: view.at(at).is_complete(),
+            });
+            if bytes >= PAGE_BYTES_MAX {
+                break;
+            }
+        }
+        if changes.len() >= limit || bytes >= PAGE_BYTES_MAX {
+            page.next = page.items.last().map(|oldest| oldest.at);
+        } else if fields.is_some() {
+            // The document is older than the history. Its first known state needs a time too.
+            let at = until.min(page.coverage.at.0);
+            let (diff, complete) = (DocumentDiff::between(name, None, fields.as_ref()), view.at(at).is_complete());
+            page.items.push(DocumentVersion { at: Time(at), by: Vec::new(), fields, diff, complete });
+        }
+        Ok(())
+    }
+
+    /// Streams the changes from a moment up to now, the oldest first. To go on live without a gap, call [`Node::watch`]
+    /// before this function, and read the watch after the replay. A change can then appear in both streams.
+    pub async fn replay(
+        &self,
+        prefix: &str,
+        from: &Moment,
+    ) -> Result<(BoxStream<'static, Result<PastChange, PastError>>, Coverage), PastError> {
+        let (node, selection, from) = (self.clone(), Selection::prefix(prefix), self.time_of(from).await?);
+        let (view, mut coverage) = self.view_at(&selection, from).await?;
+        // A replay needs every later time too.
+        coverage.complete = view.complete_from().is_some_and(|start| start <= from);
+        let changes = async_stream::try_stream! {
+            let mut next = Some(from);
+            while let Some(from) = next {
+                let changes = beside_others(|| view.changes(&selection, from..=LAST, REPLAYED_AT_ONCE, false))?;
+                next = changes.last().and_then(|last| last.at.0.checked_add(1)).map(HybridTime);
+                for Changed { at, document: name, .. } in changes {
+                    let Ok(address) = Address::parse(&name) else { continue };
+                    let document = beside_others(|| node.version(&view, &name, at))?;
+                    yield PastChange { at: Time(at), address, document };
+                }
+            }
+        };
+        Ok((changes.boxed(), coverage))
+    }
+
+    fn version(&self, view: &View, name: &str, at: HybridTime) -> Result<Option<Shown>, PastError> {
+        let found = view.at(at).documents(&Selection::document(name)).next().transpose()?;
+        Ok(found.and_then(|(_, document)| self.show_past(name, &document)))
+    }
+
+    fn writer_name(&self, writer: &ReplicaId) -> String {
+        let replica = self.inner.replica.read();
+        replica.members().get(&writer.node).map_or_else(|| writer.node.to_string(), |member| member.name.clone())
+    }
+}
+
+fn previous(at: HybridTime) -> HybridTime {
+    HybridTime(at.0.saturating_sub(1))
+}

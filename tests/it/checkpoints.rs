@@ -1,0 +1,239 @@
+//! Checkpoints: the schedule, retention, damaged files, crashes, and the restore of a lost cluster.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use crate::harness::{Cluster, LIMIT, Launch, Node, eventually, files, run};
+
+/// The id and the file of a new checkpoint.
+async fn create(node: &Node, full: bool) -> [String; 2] {
+    let view = node.http.post("/v1/checkpoints", json!({ "full": full })).await.ok();
+    ["id", "file"].map(|key| view[key].as_str().unwrap().to_owned())
+}
+
+async fn ids(node: &Node) -> Vec<String> {
+    let page = node.http.get("/v1/checkpoints").await.ok();
+    page["items"].as_array().unwrap().iter().map(|view| view["id"].as_str().unwrap().to_owned()).collect()
+}
+
+fn damage(file: &str) {
+    let mut bytes = fs::read(file).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    fs::write(file, bytes).unwrap();
+}
+
+fn restoring(cluster: &Cluster, name: &str, from: &str) -> Launch {
+    Launch::new(cluster.dir(), name, "sled").with(format!("--restore={from}"))
+}
+
+#[tokio::test]
+async fn nodes_and_successive_clusters_share_a_destination() {
+    let mut cluster = Cluster::empty().await;
+    let shared = format!("{}/shared", cluster.dir().display());
+    let flags = [&format!("--checkpoint-to={shared}"), "--keep-last=1", "--keep-hourly=0", "--keep-daily=0"];
+    let sharing = |launch| flags.into_iter().fold(launch, Launch::with);
+    for _ in 0..3 {
+        cluster.launch(sharing(cluster.next("sled"))).await;
+    }
+    cluster.voters(3).await;
+    let [other, _] = create(&cluster[1], false).await;
+    create(&cluster[0], false).await;
+    let [full, _] = create(&cluster[0], true).await;
+    cluster.nodes[2].kill();
+    cluster[1].http.put("notes/a", json!({ "n": 1 })).await.ok();
+    let last = cluster[0].cli(&["checkpoint", "create", "--json", "--wait=2s"]).await.json();
+    assert_eq!((&last["missing"], &last["parent"]), (&json!(["node-2"]), &json!(full)));
+    assert_eq!(json!(ids(&cluster[1]).await), json!([last["id"], full, other]));
+    cluster.nodes[..2].iter_mut().for_each(Node::kill);
+
+    cluster.restart(2).await;
+    cluster[2].http.post("/v1/checkpoints", json!({ "wait_ms": 0 })).await.refused(503, "not-ready");
+    cluster.nodes[2].kill();
+
+    assert!(run(&["checkpoint", "ls", &shared], LIMIT).await.ok().contains("may lack writes of node-2"));
+    assert_eq!(run(&["checkpoint", "show", &shared, "--json"], LIMIT).await.json(), last);
+    // The steps of the manual: restore one host, stop it, and start all hosts with their usual settings.
+    let mut first = restoring(&cluster, "first", &shared).start().await;
+    first.stop().await;
+    let second = Launch::new(cluster.dir(), "second", "sled").joining(first.address());
+    first.launch.more.clear();
+    first.launch = sharing(first.launch.clone()).joining(&second.listen);
+    first.restart().await;
+    let second = second.start().await;
+    eventually("the restored document", async || second.http.get("/v1/docs/notes/a").await.status, |s| *s == 200).await;
+
+    let [id, file] = create(&first, false).await;
+    assert_eq!(json!(ids(&first).await), json!([id, last["id"], full, other]));
+    let unclear = restoring(&cluster, "third", &shared).refused().await;
+    assert!(unclear.failed(2).contains(&file) && unclear.stderr.contains(last["file"].as_str().unwrap()));
+}
+
+#[tokio::test]
+async fn the_schedule_reports_failures_and_a_restarted_node_knows_its_last_checkpoint() {
+    let mut cluster = Cluster::empty().await;
+    let place = cluster.dir().join("place");
+    fs::write(&place, "not a directory").unwrap();
+    let launch = cluster.next("sled").with(format!("--checkpoint-to={}", place.display()));
+    cluster.launch(launch.with("--checkpoint-every=1s")).await;
+    let node = &mut cluster.nodes[0];
+    node.http.shows("/v1/cluster", |view| view["alerts"][0]["kind"] == "checkpoint_failed").await;
+    assert!(node.http.metric("folkmoot_checkpoint_failures_total").await >= 1.0);
+    fs::remove_file(place).unwrap();
+    node.http.shows("/v1/cluster", |view| view["checkpoints"]["last"]["parent"].is_string()).await;
+    assert_eq!(node.http.cluster().await["alerts"], json!([]));
+    node.kill();
+    node.launch.more.pop();
+    node.restart().await;
+    let newest = ids(node).await.remove(0);
+    node.http.shows("/v1/cluster", |view| view["checkpoints"]["last"]["id"] == newest).await;
+    assert!(node.cli(&["status"]).await.ok().contains(" s ago, in "));
+    assert!(node.http.metric("folkmoot_checkpoint_age_seconds").await > 0.0);
+    assert_eq!(node.http.post("/v1/checkpoints", json!({})).await.ok()["parent"], Value::Null);
+}
+
+#[tokio::test]
+async fn a_damaged_checkpoint_is_an_error_that_names_an_intact_one() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster[0];
+    let [_, intact] = create(node, false).await;
+    let [_, middle] = create(node, false).await;
+    let [newest, _] = create(node, false).await;
+    damage(&middle);
+    node.cli(&["checkpoint", "verify", &newest]).await.failed(8);
+    let dir = Path::new(&intact).parent().unwrap().to_str().unwrap();
+    let launch = restoring(&cluster, "new", dir);
+    assert!(launch.refused().await.failed(8).contains(&intact));
+    assert!(!launch.data_dir.exists());
+    let next = node.http.post("/v1/checkpoints", json!({})).await.ok();
+    assert_eq!(next["parent"], Value::Null, "the node does not continue a broken chain");
+    fs::write(next["file"].as_str().unwrap(), "").unwrap();
+    assert!(run(&["checkpoint", "verify", dir], LIMIT).await.failed(8).contains(&intact));
+}
+
+#[tokio::test]
+async fn forget_keeps_chains_whole_and_one_checkpoint_intact() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster[0];
+    let forget = async |args: &[&str]| node.cli(&[&["checkpoint", "forget"], args].concat()).await;
+    let [full, _] = create(node, false).await;
+    let [child, _] = create(node, false).await;
+    assert!(forget(&[&full]).await.failed(5).contains(&child));
+    forget(&[&full, &child]).await.failed(5);
+    forget(&["../node.key"]).await.failed(4);
+    forget(&[]).await.failed(2);
+    damage(&create(node, true).await[1]);
+    forget(&["--keep-last=1"]).await.failed(5);
+    let [last, _] = create(node, true).await;
+    assert_eq!(forget(&["--keep-last=0", "--dry-run"]).await.ok().lines().count(), 3);
+    assert_eq!(ids(node).await.len(), 4);
+    forget(&["--keep-last=0"]).await.ok();
+    assert_eq!(ids(node).await, [last]);
+}
+
+#[tokio::test]
+async fn an_export_needs_no_other_file_and_a_diff_lists_only_changes() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster[0];
+    for name in ["notes/changed", "notes/gone", "notes/same"] {
+        node.http.put(name, json!({ "n": 1 })).await.ok();
+    }
+    let [before, file] = create(node, false).await;
+    node.http.delete("notes/gone").await.ok();
+    for name in ["notes/changed", "notes/new", "other/new"] {
+        node.http.put(name, json!({ "n": 2 })).await.ok();
+    }
+    let [after, _] = create(node, false).await;
+    let export = format!("{}/export", cluster.dir().display());
+    node.cli(&["checkpoint", "export", &after, &export]).await.ok();
+    node.cli(&["checkpoint", "export", &before, &export]).await.failed(1);
+    assert_eq!([&file, &export].map(|file| fs::metadata(file).unwrap().permissions().mode() & 0o777), [0o600; 2]);
+    let diff = node.cli(&["checkpoint", "diff", &before, &export, "notes/", "--json"]).await;
+    let names = diff.ok().lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["document"].clone());
+    assert_eq!(names.collect::<Vec<_>>(), ["notes/changed", "notes/gone", "notes/new"]);
+    let restored = restoring(&cluster, "new", &export).start().await;
+    assert_eq!(restored.http.list("notes").await, node.http.list("notes").await);
+}
+
+#[tokio::test]
+async fn kill_9_while_a_checkpoint_is_written_leaves_the_earlier_ones_usable() {
+    let mut cluster = Cluster::start(1).await;
+    let node = &mut cluster.nodes[0];
+    for n in 0..32 {
+        node.http.put(&format!("notes/{n}"), json!({ "text": "x".repeat(60_000) })).await.ok();
+    }
+    create(node, true).await;
+    let dir = node.launch.data_dir.join("checkpoints");
+    let has_partial = || files::below(&dir).iter().any(|file| file.extension().unwrap() == "partial");
+    // The node may finish the file just before the signal arrives.
+    for attempt in 0.. {
+        assert!(attempt < 50, "no kill happened during a write");
+        tokio::select! {
+            _ = create(node, true) => continue,
+            () = async { while !has_partial() { tokio::task::yield_now().await } } => {}
+        }
+        node.kill();
+        let was_writing = has_partial();
+        let newest = run(&["checkpoint", "verify", dir.to_str().unwrap(), "--json"], LIMIT).await.json();
+        assert!(newest["file"].as_str().unwrap().ends_with(".checkpoint") && newest["documents"].as_u64() >= Some(32));
+        node.restart().await;
+        node.http.shows("/v1/cluster", |view| view["checkpoints"]["last"] == newest).await;
+        assert!(!has_partial(), "the node deletes the unfinished file");
+        if was_writing {
+            break;
+        }
+    }
+    create(node, false).await;
+}
+
+#[cfg(not(feature = "s3"))]
+#[tokio::test]
+async fn a_build_without_s3_says_so() {
+    let cluster = Cluster::empty().await;
+    for flag in ["--checkpoint-to=s3://bucket/a", "--restore=s3://bucket/a"] {
+        assert!(cluster.next("sled").with(flag).refused().await.failed(2).contains("--features s3"));
+    }
+}
+
+#[cfg(feature = "s3")]
+#[tokio::test]
+async fn a_lost_cluster_is_restored_from_s3() {
+    use std::process::{Command, Stdio};
+
+    use crate::harness::{Http, Reaped, free_port, run_with_input, until};
+
+    let Some(moto) = std::env::var_os("MOTO_SERVER") else {
+        return eprintln!("SKIPPED: $MOTO_SERVER does not name the program moto_server; `just s3` installs it");
+    };
+    let (cluster, port) = (Cluster::empty().await, free_port().to_string());
+    let _moto = Reaped(Command::new(moto).args(["-p", &port]).stderr(Stdio::null()).spawn().unwrap());
+    let s3 = Http::new(&format!("http://127.0.0.1:{port}"));
+    let create_bucket = async || s3.send("PUT", "/backups", &[], "").await.map_err(|error| error.to_string());
+    assert_eq!(until("the start of moto", 3 * LIMIT, create_bucket).await.status, 200);
+    let variables = [
+        ("AWS_ENDPOINT_URL", s3.base.as_str()),
+        ("AWS_ALLOW_HTTP", "true"),
+        ("AWS_ACCESS_KEY_ID", "test"),
+        ("AWS_SECRET_ACCESS_KEY", "test"),
+        ("NO_PROXY", "127.0.0.1"),
+    ];
+    let with_s3 = |launch| Launch { variables: variables.map(|(name, value)| (name, value.into())).into(), ..launch };
+    let flags = ["--checkpoint-to=s3://backups/a/b", "--keep-last=1", "--keep-hourly=0", "--keep-daily=0"];
+    let mut node = flags.into_iter().fold(with_s3(cluster.next("sled")), Launch::with).start().await;
+    create(&node, true).await;
+    let [full, full_url] = create(&node, true).await;
+    node.http.put("notes/a", json!({ "n": 1 })).await.ok();
+    let [last, last_url] = create(&node, false).await;
+    assert_eq!(ids(&node).await, [last, full]);
+    node.http.get("/v1/checkpoints/cp-1-a").await.refused(404, "not-found");
+    node.kill();
+
+    let restored = with_s3(restoring(&cluster, "new", "s3://backups/a/b")).start().await;
+    assert_eq!(restored.http.fields("notes/a").await, json!({ "n": 1 }));
+    assert_eq!(s3.send("PUT", "/backups/a/b/cp-9999999999999-a.checkpoint", &[], "").await.unwrap().status, 200);
+    let verify = async |url: &str| run_with_input(&["checkpoint", "verify", url], &variables, "", LIMIT).await;
+    assert!(verify("s3://backups/a/b/").await.failed(8).contains(&last_url));
+    verify(&full_url).await.ok();
+}

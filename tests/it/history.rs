@@ -1,0 +1,184 @@
+//! `history`, `--at`, `diff`, `restore` and `watch --from` on real nodes.
+
+use serde_json::{Value, json};
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+
+use crate::harness::{Cluster, Ended, Events, Http, eventually};
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap()
+}
+
+fn lines(ended: &Ended) -> Vec<Value> {
+    ended.ok().lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+/// A time between all earlier and all later writes of the node.
+async fn now(http: &Http) -> String {
+    text(&http.get("/v1/docs/none?at=now").await.ok()["coverage"]["at"]).to_owned()
+}
+
+#[tokio::test]
+async fn each_listed_time_selects_exactly_its_version() {
+    let cluster = Cluster::start(1).await;
+    let (node, http) = (&cluster[0], &cluster[0].http);
+    let first = http.incr("notes/a", "n", 1).await.ok();
+    // Concurrent requests put several writes into one millisecond.
+    futures::future::join_all((1..110).map(async |_| http.incr("notes/a", "n", 1).await.ok())).await;
+    let versions = lines(&node.cli(&["history", "notes/a", "--json"]).await);
+    assert_eq!(versions.len(), 110, "two pages");
+    for (version, n) in versions.iter().rev().zip(1..) {
+        assert_eq!((&version["fields"]["n"], &version["by"]), (&json!(n), &json!([node.launch.name])));
+        let read = http.document(&format!("notes/a?at={}", text(&version["at"]))).await;
+        assert_eq!((&read["fields"]["n"], &read["coverage"]["complete"]), (&json!(n), &json!(true)));
+    }
+    assert_eq!(node.cli(&["get", "notes/a", "--at", text(&first["dot"])]).await.json(), json!({ "n": 1 }));
+    for (at, code) in [("-2h", 4), ("yesterday", 4), ("soon", 2), ("cp-none", 2)] {
+        node.cli(&["get", "notes/a", "--at", at]).await.failed(code);
+    }
+    node.cli(&["history", "notes/none"]).await.failed(4);
+}
+
+#[tokio::test]
+async fn a_restore_takes_back_only_the_selected_documents_and_can_be_undone() {
+    let cluster = Cluster::start(1).await;
+    let (node, http) = (&cluster[0], &cluster[0].http);
+    let types = json!({ "n": { "type": "pncounter" }, "tags": { "type": "orset" }, "text": { "type": "text" } });
+    http.ask("PUT", "/v1/schemas/notes", &[], json!({ "fields": types })).await.ok();
+    for name in ["notes/1", "notes/2", "notes/same"] {
+        http.put(name, json!({ "n": 5, "tags": ["a"], "text": "good" })).await.ok();
+    }
+    let (good, at) = (http.list("notes").await, now(http).await);
+    for name in ["notes/1", "notes/10", "notes2/1"] {
+        http.put(name, json!({ "n": 9, "tags": ["b"], "text": "bad", "more": null })).await.ok();
+    }
+    http.delete("notes/2").await.ok();
+    let bad = http.list("notes").await;
+    let changes = async |args: &[&str]| -> Value {
+        lines(&node.cli(args).await).iter().map(|diff| json!([diff["document"], diff["change"]])).collect()
+    };
+    let diff = changes(&["diff", "notes", "--from", &at, "--json"]).await;
+    assert_eq!(diff, json!([["notes/1", "changed"], ["notes/10", "created"], ["notes/2", "deleted"]]));
+    let planned = changes(&["restore", "notes/1", "--at", &at, "--dry-run", "--json"]).await;
+    assert_eq!((planned, &http.list("notes").await), (json!([["notes/1", "changed"]]), &bad));
+
+    let restored = node.cli(&["restore", "notes/", "--at", &at]).await;
+    assert!(restored.ok().contains("1 created, 1 changed, 1 deleted"), "{restored:?}");
+    assert_eq!((http.list("notes").await, http.list("notes2").await.len()), (good, 1));
+    // The harness names the node itself.
+    let undo: Vec<&str> = restored.ok().split_once("folkmoot ").unwrap().1.split_whitespace().take(4).collect();
+    node.cli(&undo).await.ok();
+    assert_eq!(http.list("notes").await, bad);
+
+    assert!(node.cli(&["restore", "notes/", "--at", "2999-01-01"]).await.failed(5).contains("future"));
+    node.cli(&["restore", "notes/", "--at", "2999-01-01", "--force"]).await.ok();
+}
+
+#[tokio::test]
+async fn a_restore_reports_the_data_that_it_must_leave_alone() {
+    let cluster = Cluster::start(1).await;
+    let (node, http) = (&cluster[0], &cluster[0].http);
+    let types = json!({ "best": { "type": "max" }, "beat": { "type": "lww", "history": false } });
+    http.ask("PUT", "/v1/schemas/things", &[], json!({ "fields": types })).await.ok();
+    http.put("things/a", json!({ "best": 1, "beat": 1, "plain": 1 })).await.ok();
+    node.cli(&["vm", "create", "old", "--cpus", "1", "--memory-mb", "64"]).await.ok();
+    http.post("/v1/tasks/done", json!({ "payload": 1 })).await.ok();
+    let claim = http.post("/v1/tasks/done/claim", json!({ "worker": "ash", "lease_ms": 600_000 })).await.ok();
+    http.post("/v1/tasks/done/complete", json!({ "token": claim["token"], "result": 1 })).await.ok();
+    let at = now(http).await;
+    http.delete("tasks/done").await.ok();
+    http.put("things/a", json!({ "best": 2, "beat": 2, "plain": 2 })).await.ok();
+    http.ask("PUT", "/v1/schemas/later", &[], json!({ "fields": types })).await.ok();
+    node.cli(&["vm", "create", "new", "--cpus", "1", "--memory-mb", "64"]).await.ok();
+    for vm in ["old", "new"] {
+        node.cli(&["vm", "run", vm, "--worker", "ash", "--lease", "10m"]).await.ok();
+    }
+    let vms = http.list("vms").await;
+    let restored = node.cli(&["restore", "*", "--at", &at]).await;
+    restored.ok();
+    for left in ["things/a best:", "vms/old host", "vms/new:", "tasks/done:", "schemas/later:"] {
+        assert!(restored.stderr.contains(&format!("left alone: {left}")), "{left}: {restored:?}");
+    }
+    assert_eq!(http.fields("things/a").await, json!({ "best": 2, "beat": 2, "plain": 1 }));
+    assert_eq!((http.list("vms").await, http.list("tasks").await), (vms, vec![]));
+    assert_eq!(node.cli(&["restore", "schemas/", "--at", &at, "--json"]).await.json()["deleted"], 1);
+}
+
+#[tokio::test]
+async fn large_answers_have_pages_and_a_restore_outlives_its_client() {
+    let count = if std::env::var_os("FOLKMOOT_LONG").is_some() { 100_000 } else { 2_000 };
+    let cluster = Cluster::start(1).await;
+    let (node, http) = (&cluster[0], &cluster[0].http);
+    let fill = async |n: u64| {
+        let put = |id: usize| json!({ "op": "put", "collection": "rows", "id": id.to_string(), "fields": { "n": n } });
+        for first in (0..count).step_by(1_000) {
+            http.post("/v1/batch", json!({ "writes": (first..first + 1_000).map(put).collect::<Value>() })).await.ok();
+        }
+    };
+    fill(1).await;
+    let at = now(http).await;
+    fill(2).await;
+    for command in ["ls rows --at", "diff rows --from", "restore rows --dry-run --at"] {
+        let args: Vec<&str> = command.split(' ').chain([at.as_str(), "--json"]).collect();
+        assert_eq!(lines(&node.cli(&args).await).len(), count, "{command}");
+    }
+    let (host, body) = (http.base.trim_start_matches("http://"), json!({ "documents": "rows", "at": at }).to_string());
+    let head = format!("host: {host}\r\ncontent-type: application/json\r\ncontent-length: {}", body.len());
+    let mut stream = TcpStream::connect(host).await.unwrap();
+    stream.write_all(format!("POST /v1/restore HTTP/1.1\r\n{head}\r\n\r\n{body}").as_bytes()).await.unwrap();
+    http.shows("/v1/docs/rows/0", |first| first["fields"]["n"] == 1).await;
+    drop(stream);
+    http.shows(&format!("/v1/docs/rows/{}", "9".repeat(count.ilog10() as usize)), |last| last["fields"]["n"] == 1)
+        .await;
+    assert_eq!(node.cli(&["diff", "rows", "--from", &at]).await.ok(), "");
+}
+
+#[tokio::test]
+async fn a_watch_replays_the_past_and_goes_on_live() {
+    let cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    http.put("notes/a", json!({ "n": 0 })).await.ok();
+    let from = now(http).await;
+    http.put("notes/a", json!({ "n": 1 })).await.ok();
+    http.put("other/a", json!({})).await.ok();
+    http.delete("notes/a").await.ok();
+    let mut events = Events::open(http, &format!("/v1/watch?prefix=notes/&from={from}"), None).await;
+    http.put("notes/a", json!({ "n": 2 })).await.ok();
+    for (name, n) in [("replay", None), ("put", Some(1)), ("delete", None), ("ready", None), ("put", Some(2))] {
+        let event = events.next().await;
+        assert_eq!((event.name.as_str(), event.data["fields"]["n"].as_u64()), (name, n));
+    }
+    let printed = lines(&cluster[0].cli(&["watch", "notes/", "--from", &from, "--limit", "2", "--json"]).await);
+    assert!(printed[1]["event"] == "delete" && printed[1]["at"].is_string(), "{printed:?}");
+}
+
+#[tokio::test]
+async fn an_answer_names_the_members_that_are_cut_off_until_their_writes_arrive() {
+    let cluster = Cluster::start(2).await;
+    cluster.partition(&[&[0], &[1]]).await;
+    cluster[1].http.put("notes/far", json!({ "n": 1 })).await.ok();
+    let (at, name) = (now(&cluster[1].http).await, &cluster[1].launch.name);
+    let read = async || cluster[0].http.get(&format!("/v1/docs/notes/far?at={at}")).await.json();
+    let cut_off = read().await;
+    assert_eq!((&cut_off["status"], &cut_off["coverage"]["missing_members"]), (&json!(404), &json!([name])));
+    let listed = cluster[0].cli(&["ls", "notes", "--at", &at]).await;
+    assert!(listed.ok().is_empty() && listed.stderr.contains(&format!("writes of {name}")), "{listed:?}");
+    cluster.heal().await;
+    let is_final = |read: &Value| read["fields"]["n"] == 1 && read["coverage"]["missing_members"] == json!([]);
+    eventually("the final answer", read, is_final).await;
+}
+
+#[tokio::test]
+async fn a_rollback_point_is_a_time_that_restore_accepts() {
+    let cluster = Cluster::start(1).await;
+    let (node, http) = (&cluster[0], &cluster[0].http);
+    let policy = |how: &str| json!({ "definition": { "rules": [{ "name": "r", "fields": ["f"], "resolver": how }] } });
+    for (count, how) in [(1, "max"), (2, "min")] {
+        http.put("policies/p", policy(how)).await.ok();
+        http.shows("/v1/audit/rollback-points", |points| points["items"].as_array().unwrap().len() == count).await;
+    }
+    let points = lines(&node.cli(&["audit", "rollback-points", "--json"]).await);
+    node.cli(&["restore", "policies/p", "--at", text(&points[0]["restore_at"])]).await.ok();
+    assert_eq!(http.fields("policies/p").await, policy("max"));
+}
