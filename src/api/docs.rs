@@ -120,7 +120,10 @@ async fn read(ask: Ask) -> Outcome {
             let detail = format!("{address} does not exist, but If-Match requires an existing document");
             return Err(Problem::new(Kind::PreconditionFailed, detail).with("etag", Value::Null).seen(clock));
         }
-        let detail = format!("{address} does not exist on this node: create it with `folkmoot put`");
+        let detail = format!(
+            "{address} does not exist on this node: create it with `folkmoot put`, or find a deleted version with \
+             `folkmoot history`"
+        );
         return Err(Problem::new(Kind::NotFound, detail).seen(clock));
     };
     let etag = quoted(&shown.etag);

@@ -51,6 +51,7 @@ pub(super) fn operations(api: &mut Operations) {
              ordinary writes, in batches. The restore continues if the client disconnects. `left_alone` lists \
              documents that still differ. A restore to `undo_at` undoes it.",
         )
+        .may_take(RestoreRequest::TIME_MAX)
         .problems_of(&[OF_THE_PAST, OF_WRITES, &[Kind::UnreliableTime]]);
 }
 

@@ -69,6 +69,7 @@ pub(super) struct Operation {
     pub gives: Accepted,
     /// True if a request waits until this node has caught up with the client's clock.
     pub session: bool,
+    time_max: Duration,
     problems: Vec<Kind>,
     handler: HandlerFn,
 }
@@ -112,6 +113,7 @@ impl Operations {
             accepts: body.map(|shape| (JSON, shape)).into_iter().collect(),
             gives: (JSON, answer),
             session: self.session,
+            time_max: REQUEST_TIME_MAX,
             problems: Vec::new(),
             handler,
         });
@@ -121,6 +123,12 @@ impl Operations {
 }
 
 impl Operation {
+    /// Replaces the default time limit of a request.
+    pub fn may_take(&mut self, time_max: Duration) -> &mut Self {
+        self.time_max = time_max;
+        self
+    }
+
     /// The summary in the API's description.
     pub fn says(&mut self, says: &'static str) -> &mut Self {
         self.says = says;
@@ -375,11 +383,11 @@ impl Operation {
     }
 
     pub async fn serve(&'static self, api: Arc<Api>, request: Request) -> Result<Response, Problem> {
-        let outcome = tokio::time::timeout(REQUEST_TIME_MAX, self.run(api.clone(), request)).await;
+        let outcome = tokio::time::timeout(self.time_max, self.run(api.clone(), request)).await;
         let outcome = outcome.unwrap_or_else(|_| {
             let detail = format!(
                 "no answer within {} s. A write may have been applied: read before you repeat it",
-                REQUEST_TIME_MAX.as_secs()
+                self.time_max.as_secs()
             );
             Err(Problem::new(Kind::TimedOut, detail))
         });

@@ -81,6 +81,7 @@ pub struct Named {
 /// kept checkpoint builds on.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("rule").multiple(true))]
+#[command(override_usage = "folkmoot checkpoint forget <IDS...|--keep-last N|--keep-hourly N|--keep-daily N>")]
 pub struct ForgetArgs {
     /// The ids of the checkpoints to delete
     #[arg(required_unless_present = "rule", conflicts_with = "rule")]
@@ -133,8 +134,7 @@ pub async fn checkpoint(Ask { api, command }: Ask<CheckpointCommand>, output: Ou
 
 /// Reads and verifies the files for `folkmoot run --restore`.
 pub async fn read_chain(location: &str, output: Output) -> Result<Vec<Vec<u8>>, Error> {
-    let chain = Source::open(location)?.chain().await;
-    let (view, chain) = chain.inspect_err(|_| output.say("if this node is already restored, leave --restore out"))?;
+    let (view, chain) = Source::open(location)?.chain().await?;
     output.say(format!("--restore uses {}", summary(&view)));
     Ok(chain)
 }

@@ -136,7 +136,10 @@ fn with_fields(mut text: String, fields: &[FieldDiff]) -> Block {
 Examples:
   folkmoot restore vms/ --at 14:03 --dry-run
   folkmoot restore vms/ --at 14:03
-  folkmoot restore vms/vm-1 --at -2h")]
+  folkmoot restore vms/vm-1 --at -2h
+
+To bring back a deleted document, run `folkmoot history DOCUMENT`, and use the time of the last
+version before the deletion. To bring back a lost cluster, use `folkmoot run --restore`.")]
 pub struct RestoreArgs {
     /// A document (vms/vm-1), a collection (vms/), the start of names ('vms/eu-*'), or everything ('*')
     documents: String,
@@ -147,7 +150,7 @@ pub struct RestoreArgs {
     #[arg(long)]
     dry_run: bool,
     /// Accept a time in the future, or a time at which the history is incomplete. Documents that the history lacks are
-    /// then deleted
+    /// then deleted. Also overwrite values that have a time in the future, although the undo cannot bring them back
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -174,21 +177,33 @@ pub async fn restore(args: RestoreArgs, output: Output) -> Result<(), Error> {
         let api = api.url.map(|url| format!(" --api {}", quoted(&url))).unwrap_or_default();
         text += &format!("\nto undo it: folkmoot restore {} --at {undo_at}{api}", quoted(&request.documents));
     }
+    if created + changed + deleted == 0 {
+        text = format!("nothing to restore at {}", request.at);
+        if report.left_alone_count == 0 {
+            text += ": check the name and the time. For a deleted document, use a time before the deletion";
+        }
+    }
     output.either(&report, || Block(text))
 }
 
 async fn preview(mut request: RestoreRequest, api: &ApiArg, output: Output) -> Result<(), Error> {
-    let (client, mut warnings, mut count) = (api.client()?, Warnings::new(output), 0);
+    let (client, mut warnings) = (api.client()?, Warnings::new(output));
+    let (mut created, mut changed, mut deleted) = (0u64, 0u64, 0u64);
     loop {
         let page = client.history().restore(&request).await?;
         warnings.say(&page.coverage);
         page.coverage.pin(&mut request.at);
         print_diffs(&page.changes, output)?;
         say_left_alone(&page.left_alone, page.left_alone_count, output);
-        count += page.changes.len() as u64;
+        page.changes.iter().for_each(|diff| match diff.change {
+            DiffKind::Created => created += 1,
+            DiffKind::Changed => changed += 1,
+            DiffKind::Deleted => deleted += 1,
+        });
         request.after = page.next;
         if request.after.is_none() {
-            output.say(format!("dry run: a restore with --at {} would write {}", request.at, many(count, "document")));
+            let counts = format!("create {created}, change {changed} and delete {}", many(deleted, "document"));
+            output.say(format!("dry run: a restore with --at {} would {counts}", request.at));
             return Ok(());
         }
     }

@@ -29,8 +29,9 @@ pub fn value(text: &str) -> Result<Value, Error> {
     }
 }
 
-/// Validates the name of a collection.
+/// Validates the name of a collection. Also accepts `vms/`, as `diff` and `restore` do.
 pub fn collection(name: &str) -> Result<String, AddressError> {
+    let name = name.strip_suffix('/').unwrap_or(name);
     check_collection(name).map(|()| name.to_owned())
 }
 

@@ -12,7 +12,7 @@ use crate::domain::partitions::{Dispute, Partition};
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Block, Output, many, word};
 
-/// Show what happened during a network partition, and resolve its conflicts.
+/// Show a past network partition, and resolve its conflicts.
 ///
 /// Each node writes a report a few seconds after it reaches the others again. Every node combines the same reports, so
 /// all nodes print the same result.
@@ -32,9 +32,9 @@ pub enum PartitionCommand {
         /// The partition [default: the newest]
         id: Option<String>,
     },
-    /// Resolve everything that the sides wrote against each other, by one rule
+    /// Resolve all conflicts between the sides of a partition by one rule
     Resolve {
-        /// The partition
+        /// The id of the partition, from `folkmoot partition ls`
         id: String,
         /// The values to keep. SIDE is the number of a side in the report, or the name of one of its nodes
         #[arg(long, value_name = "majority|newest|SIDE")]

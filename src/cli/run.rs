@@ -12,7 +12,7 @@ use crate::cli::checkpoint::read_chain;
 use crate::cli::config;
 use crate::cli::daemon::{self, Orders};
 use crate::cli::settings::{Given, Layer, keys};
-use crate::node::Ready;
+use crate::node::{Ready, was_restored};
 use crate::telemetry::{LogError, LogFilter, log};
 use crate::terminal::exit::Error;
 use crate::terminal::output::Output;
@@ -20,23 +20,24 @@ use crate::terminal::signals::{SignalAction, Signals};
 
 const EXAMPLES: &str = "\
 Examples:
-  folkmoot run                                          create a cluster; the API is on 127.0.0.1:7117
+  folkmoot run                                   create a cluster; the API is on 127.0.0.1:7117
   folkmoot run --join /ip4/10.0.0.5/tcp/7118 --listen /ip4/0.0.0.0/tcp/7118 --psk swarm.key
   folkmoot run --api 127.0.0.1:7127 --listen /ip4/127.0.0.1/tcp/7128 --data-dir ./second \\
                --join /ip4/127.0.0.1/tcp/7118 --name second
   FOLKMOOT_STORE=redb folkmoot run --config /etc/folkmoot.toml
+  folkmoot run --restore /mnt/backup/folkmoot    bring back a cluster whose hosts were all lost
 
-Each flag is also a variable (FOLKMOOT_DATA_DIR, lists with commas) and a key of folkmoot.toml
+Each setting is also a variable (FOLKMOOT_DATA_DIR, lists with commas) and a key of folkmoot.toml
 (data_dir = \"…\"). Flags override variables, and variables override the file. To see the result, run
 `folkmoot config show --origin`.
 
 When the node is ready, it prints one line. With --json it is
   {\"event\":\"ready\",\"node\":\"…\",\"replica\":\"…\",\"api\":\"http://…\",\"listen\":[\"…/p2p/…\"]}
 
-After SIGTERM or Ctrl-C, the node saves all acknowledged writes and stops within 10 s. A second Ctrl-C ends it at once.
-SIGHUP reloads log, and also psk and allow if the node started with them. For other changed settings, the log says that
-they need a restart. A node that was started in a terminal stops when that terminal is closed, unless it was started
-with nohup.
+After SIGTERM or Ctrl-C, the node saves all acknowledged writes and stops within 10 s. A second
+Ctrl-C ends it at once. SIGHUP reloads log, and also psk and allow if the node started with them.
+For other changed settings, the log says that they need a restart. A node that was started in a
+terminal stops when that terminal is closed, unless it was started with nohup.
 
 To accept peers from other hosts, a node needs --psk, --allow, or --insecure.";
 
@@ -48,7 +49,7 @@ To accept peers from other hosts, a node needs --psk, --allow, or --insecure.";
 #[command(after_long_help = EXAMPLES)]
 pub struct RunArgs {
     /// Create a new cluster from a checkpoint, after all hosts were lost. Name a file, a directory or an s3:// URL. Use
-    /// this once, on one host, with a new data directory and without --join
+    /// this on one host, with a new data directory and without --join. A node that is already restored ignores it
     #[arg(long, value_name = "FILE|DIR|URL")]
     pub restore: Option<String>,
     #[command(flatten)]
@@ -175,6 +176,8 @@ pub async fn run(args: RunArgs, output: Output) -> Result<(), Error> {
     let config = args.settings.load()?;
     let filter = start_log(&config.settings.log)?;
     let restore = match &args.restore {
+        // The node ignores the files, and they may be gone.
+        Some(_) if was_restored(&config.settings.data_dir) => Some(Vec::new()),
         Some(location) => Some(read_chain(location, output).await?),
         None => None,
     };

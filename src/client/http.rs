@@ -38,7 +38,7 @@ pub struct Body {
     media: &'static str,
     text: String,
     /// The request allows the node to wait this long before it answers.
-    wait: Duration,
+    pub(super) wait: Duration,
 }
 
 impl Body {

@@ -62,7 +62,6 @@ resources! {
         /// Returns a page of the documents that differ. The page starts after the given name.
         diff(documents: &str, from: &str, to: &str, after: Option<String>) -> Diff
             = GET "/v1/diff" json!({ "documents": documents, "from": from, "to": to, "after": after, "limit": 1_000 });
-        restore(request: &RestoreRequest) -> RestoreReport = POST "/v1/restore" request;
     }
 
     /// The checkpoints in the node's destination. See `docs/checkpoints.md`.

@@ -1,5 +1,7 @@
 //! `/v1/history`, `/v1/diff` and `/v1/restore`: past states of documents.
 
+use std::time::Duration;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -149,12 +151,18 @@ pub struct RestoreRequest {
     /// Write nothing, and list a page of the changes.
     #[serde(default)]
     pub dry_run: bool,
-    /// Accept a time in the future, or a time at which the history is incomplete.
+    /// Accept a time in the future, or a time at which the history is incomplete. Also overwrite values that have a
+    /// time in the future, although the undo cannot bring them back.
     #[serde(default)]
     pub force: bool,
     /// Continue after this document: the `next` of the previous page of a dry run.
     #[serde(default)]
     pub after: Option<String>,
+}
+
+impl RestoreRequest {
+    /// The node and the client wait this long for a restore, because its answer has the time for the undo.
+    pub const TIME_MAX: Duration = Duration::from_secs(24 * 3_600);
 }
 
 /// The result of a restore, or a page of a dry run.

@@ -37,7 +37,7 @@ pub(super) enum Request {
     },
     /// Fetch missing ops now. The sender is dropped when the peers have nothing more.
     Fetch(oneshot::Sender<()>),
-    Query(Selection, oneshot::Sender<Result<Box<View>, ArchiveError>>),
+    Query(Selection, HybridTime, oneshot::Sender<Result<Box<View>, ArchiveError>>),
     Stop,
 }
 
@@ -91,7 +91,9 @@ impl HistoryThread {
             match request {
                 Ok(Request::Message { peer, message }) => exchange.handle(archive, peer, &message, &now),
                 Ok(Request::Fetch(reader)) => readers.push(reader),
-                Ok(Request::Query(selection, answer)) => queries.extend(exchange.query(selection).then_some(answer)),
+                Ok(Request::Query(selection, from, answer)) => {
+                    queries.extend(exchange.query(selection, from).then_some(answer))
+                }
                 Ok(Request::Stop) => return,
                 Err(_) => {}
             }
@@ -120,14 +122,28 @@ impl HistoryThread {
 }
 
 impl Node {
-    /// A view of the history that includes all writes so far. Read only the selected documents from it.
-    pub async fn history_view(&self, selection: &Selection) -> Result<View, ArchiveError> {
+    /// Starts the history with the present state. After a restore, no peer has the ops that led to this state.
+    pub(super) async fn begin_history(&self) {
+        let (inner, archive) = (&self.inner, &self.inner.effects.history.archive);
+        let snapshot = inner.replica.read().base_snapshot();
+        let at = snapshot.latest.min(HybridTime::end_of_ms(inner.now().wall_ms));
+        let is_committed = || inner.replica.read().durable().covers_all(&snapshot.live.clock);
+        let _ = inner.wait_durable(is_committed, READ_WAIT).await;
+        if archive.keeps_history() && is_committed() {
+            // After an error, the upkeep makes the base later.
+            let _ = beside_others(|| archive.add_base(snapshot, at));
+        }
+    }
+
+    /// A view of the history that includes all writes so far. Read only the selected documents from it. A node without
+    /// history looks for a peer whose history reaches back to `from`.
+    pub async fn history_view(&self, selection: &Selection, from: HybridTime) -> Result<View, ArchiveError> {
         let (inner, History { archive, requests, .. }) = (&self.inner, &self.inner.effects.history);
         let clock = inner.replica.read().state().clock.clone();
         let _ = inner.wait_durable(|| inner.replica.read().durable().covers_all(&clock), READ_WAIT).await;
         if !archive.keeps_history() {
             let (answer, answered) = oneshot::channel();
-            let _ = requests.try_send(Request::Query(selection.clone(), answer));
+            let _ = requests.try_send(Request::Query(selection.clone(), from, answer));
             return answered.await.unwrap_or(Err(ArchiveError::Unavailable)).map(|view| *view);
         }
         // If the disk has not taken some writes, they count as missing.
@@ -153,7 +169,7 @@ impl Node {
                 |node| replica.liveness(&node) == Liveness::Alive && replica.neighbours().any(|other| other == node);
             !replica.unheard(at).any(can_answer)
         };
-        if !is_done() {
+        if !wait.is_zero() && !is_done() {
             inner.with_replica(|replica, now| replica.ask_for_words(at, now));
             inner.wait_until(wait, is_done).await;
         }

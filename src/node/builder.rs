@@ -193,7 +193,7 @@ impl Builder {
     /// free, VMs are stopped, unfinished tasks are pending, and no capacity is reserved. If this host's clock is right,
     /// fencing tokens are higher than all earlier ones.
     ///
-    /// The store must be empty. If an earlier start has done this restore, the node starts as usual.
+    /// The store must be empty. If the data directory was restored before, the node ignores `chain` and starts.
     pub fn restore(mut self, chain: Vec<Vec<u8>>) -> Self {
         self.restore = Some(chain);
         self
@@ -203,8 +203,11 @@ impl Builder {
     pub async fn start(mut self) -> Result<Node, RunError> {
         self.refuse_strangers()?;
         let checkpoints = Writer::new(&self.checkpoints, self.data_dir.as_deref(), self.store == StoreKind::Memory)?;
+        let was_restored = self.data_dir.as_deref().is_some_and(disaster::was_restored);
+        let skips_restore = self.restore.take_if(|_| was_restored).is_some();
         if self.restore.is_some() && !self.network.seeds.is_empty() {
-            let why = "--restore creates a new cluster: start this node without --join, and let the others join it";
+            let why = "--restore creates a new cluster: start this node without --join, and without `join` in its \
+                       settings. Then let the others join it";
             return Err(RunError::Settings(why.to_owned()));
         }
         let dir = self.data_dir.as_deref().map(DataDir::lock).transpose().map_err(|error| denied(&error))?;
@@ -217,6 +220,10 @@ impl Builder {
         let Opened { store, loaded, set_aside } = self.open(dir.as_ref(), &keys.node())?;
         let history = History::open(store.as_ref().and(self.data_dir.as_deref()), self.history)?;
         store.iter().for_each(|(_, log)| history.0.recover(log.dir()));
+        if skips_restore {
+            disaster::skip(&loaded, joins)?;
+        }
+        let needs_marker = self.restore.is_some() && store.is_some();
         let checkpoint = self.restore.take().map(|chain| disaster::load(&chain, &loaded)).transpose()?.flatten();
         let restores = checkpoint.is_some();
         // A node that joins must first hear from the cluster, unless it was a member before.
@@ -254,6 +261,9 @@ impl Builder {
             node.wait_restored().await?;
         }
         if let Some(dir) = data_dir {
+            if needs_marker {
+                disaster::mark_restored(&dir);
+            }
             tokio::spawn(watch_space(node.clone(), dir));
         }
         tokio::spawn(super::knowledge::follow(node.clone()));

@@ -2,6 +2,7 @@
 //!
 //! [`Builder::restore`]: super::Builder::restore
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,9 +13,33 @@ use crate::domain::disaster;
 use crate::engine::checkpoint::{Checkpoint, CheckpointError, Header};
 use crate::engine::keys::Keys;
 use crate::engine::{Config, Loaded, Now, Replica};
+use crate::store::durable;
 
 /// The time limit for writing the restored state to the store.
 const STORE_WAIT: Duration = Duration::from_secs(600);
+/// An empty file in the data directory. It is outside the store, so it survives a rebuild of the store from peers.
+const MARKER: &str = "restored";
+
+/// True if a restore into this directory has finished. The node then needs no checkpoint to start.
+pub(crate) fn was_restored(data_dir: &Path) -> bool {
+    data_dir.join(MARKER).exists()
+}
+
+pub(super) fn mark_restored(data_dir: &Path) {
+    if let Err(error) = durable::write_file(&data_dir.join(MARKER), b"", 0o600) {
+        tracing::warn!(%error, "cannot note that the restore is done: leave --restore out at the next start");
+    }
+}
+
+/// Lets a restored node start as usual, unless it would create an empty cluster.
+pub(super) fn skip(store: &Loaded, joins: bool) -> Result<(), RunError> {
+    if store.cluster.is_none() && !joins {
+        let why = "this data directory was restored before, but has lost its data: use an empty --data-dir";
+        return Err(RunError::Denied(why.to_owned()));
+    }
+    tracing::warn!("--restore is ignored: this node is already restored. To restore again, use an empty --data-dir");
+    Ok(())
+}
 
 /// Verifies the chain if the store is empty. Returns `None` if an earlier start has done the restore.
 pub(super) fn load(chain: &[Vec<u8>], store: &Loaded) -> Result<Option<Checkpoint>, RunError> {
@@ -22,12 +47,9 @@ pub(super) fn load(chain: &[Vec<u8>], store: &Loaded) -> Result<Option<Checkpoin
         return beside_others(|| Checkpoint::load(chain)).map(Some).map_err(|error| unusable(&error));
     }
     let last = Header::read(chain.last().map_or(&[], Vec::as_slice)).map_err(|error| unusable(&error))?;
-    // The new cluster may write its own checkpoints into the directory that it was restored from.
-    match store.log.restored_from.as_ref().filter(|from| **from == last.id || store.cluster == Some(last.cluster)) {
-        Some(from) => {
-            tracing::warn!(from, "--restore is ignored, because this data directory was restored before");
-            Ok(None)
-        }
+    match store.log.restored_from {
+        // The node stopped before it wrote the marker.
+        Some(_) => skip(store, false).map(|()| None),
         None => Err(RunError::Denied(format!(
             "the data directory already holds data, so checkpoint {} was not restored: use an empty --data-dir, or \
              start without --restore",
@@ -57,6 +79,7 @@ impl Node {
         let is_stored = || self.inner.replica.read().cluster().is_some();
         self.inner.wait_until(STORE_WAIT, || is_stored() || self.inner.replica.read().storage_failed()).await;
         if is_stored() {
+            self.begin_history().await;
             return Ok(());
         }
         let cause = self.inner.storage_trouble().map_or("the disk does not answer".to_owned(), |trouble| trouble.cause);

@@ -164,7 +164,12 @@ impl Inner {
     pub async fn flush_to_disk(&self, wait: Duration) {
         let (commit, clock) =
             self.with_replica(|replica, now| (replica.flush_store(now), replica.state().clock.clone()));
-        self.wait_until(wait, || self.replica.read().is_flushed(commit)).await;
+        let is_done = || {
+            let replica = self.replica.read();
+            // If the store fails, it is enough that the log has the writes.
+            replica.is_flushed(commit) || replica.storage_failed() && replica.durable().covers_all(&clock)
+        };
+        self.wait_until(wait, is_done).await;
         if !self.replica.read().durable().covers_all(&clock) {
             tracing::error!("the node stops, but some writes are not on the disk");
         }

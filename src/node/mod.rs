@@ -57,6 +57,7 @@ pub use checkpoints::{Checkpoints, CheckpointsError};
 pub use collection::{Collection, CollectionError};
 pub use conflicts::{ConflictFilter, PartitionError, Resolution, ResolveError, Resolved};
 pub use decide::{DecideError, Decided, Decision, Take};
+pub(crate) use disaster::was_restored;
 pub use figures::{Figure, FigureKind};
 pub use handle::{LeaveError, Node, StorageTrouble};
 pub use knowledge::{Added, KnowledgeError};

@@ -334,11 +334,12 @@ impl Node {
         if bytes > bytes_max || writes.iter().any(DocumentWrite::deletes_vm) {
             return undrafted();
         }
+        let growth = writes.iter().map(|write| write.body.growth_max()).max().unwrap_or(1);
         let bodies = copies_of(writes);
         self.inner.with_replica(|replica, now| {
             let document = |write: &DocumentWrite| replica.state().document(write.address.as_str());
             let concerned = writes.iter().map(|write| document(write).map_or(0, |document| write.concerns(document)));
-            if bytes + concerned.sum::<usize>() > bytes_max {
+            if bytes + concerned.sum::<usize>() >= bytes_max / growth {
                 return undrafted();
             }
             refuse_all_frozen(replica, writes)?;
@@ -443,6 +444,13 @@ fn place_of(replica: &Replica, written: Written) -> Result<(Option<u64>, Clock),
 }
 
 impl WriteBody {
+    /// The factor by which this body can multiply the size of a document. Each `copy` of a JSON Patch can double it.
+    fn growth_max(&self) -> usize {
+        let Self::JsonPatch(patch) = self else { return 1 };
+        let copies = patch.0.iter().filter(|step| matches!(step, PatchOperation::Copy(_)));
+        copies.fold(1, |growth, _| growth.saturating_mul(2))
+    }
+
     /// The approximate length of the body as text.
     fn bytes(&self) -> usize {
         match self {
@@ -544,6 +552,17 @@ mod tests {
             let (took, held) = (start.elapsed(), node.inner.replica.longest());
             assert!(held < took / 4, "the lock was held for {held:?} of {took:?}");
         }
+        node.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_patch_that_doubles_itself_is_planned_without_the_lock() {
+        let node = Node::builder().start().await.unwrap();
+        let copies = (0..18).map(|n| json!({ "op": "copy", "from": "", "path": format!("/f{n}") }));
+        let body = WriteBody::JsonPatch(serde_json::from_value(copies.collect()).unwrap());
+        let writes = [DocumentWrite::new(Address::new("docs", "1").unwrap(), body)];
+        let tried = node.try_apply(&writes, 0, QUICK_BYTES_MAX, &Drafts::quick(), Durability::Memory);
+        assert!(matches!(tried, Err(WriteError::Plan { error: PlanError::Undrafted, .. })));
         node.shutdown().await;
     }
 

@@ -59,7 +59,8 @@ impl LogDir {
     }
 
     pub fn read(&self, first: u64) -> io::Result<Vec<u8>> {
-        fs::read(self.path(first))
+        let path = self.path(first);
+        fs::read(&path).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
     }
 
     pub fn delete_below(&self, keep_from: u64) -> io::Result<()> {

@@ -59,7 +59,6 @@ async fn nodes_and_successive_clusters_share_a_destination() {
     let mut first = restoring(&cluster, "first", &shared).start().await;
     first.stop().await;
     let second = Launch::new(cluster.dir(), "second", "sled").joining(first.address());
-    first.launch.more.clear();
     first.launch = sharing(first.launch.clone()).joining(&second.listen);
     first.restart().await;
     let second = second.start().await;
@@ -69,6 +68,12 @@ async fn nodes_and_successive_clusters_share_a_destination() {
     assert_eq!(json!(ids(&first).await), json!([id, last["id"], full, other]));
     let unclear = restoring(&cluster, "third", &shared).refused().await;
     assert!(unclear.failed(2).contains(&file) && unclear.stderr.contains(last["file"].as_str().unwrap()));
+
+    // The first node still has --restore among its flags, and needs no checkpoint to start.
+    first.kill();
+    fs::remove_dir_all(&shared).unwrap();
+    first.restart().await;
+    assert_eq!(first.http.fields("notes/a").await, json!({ "n": 1 }));
 }
 
 #[tokio::test]
@@ -155,6 +160,9 @@ async fn an_export_needs_no_other_file_and_a_diff_lists_only_changes() {
     assert_eq!(names.collect::<Vec<_>>(), ["notes/changed", "notes/gone", "notes/new"]);
     let restored = restoring(&cluster, "new", &export).start().await;
     assert_eq!(restored.http.list("notes").await, node.http.list("notes").await);
+    restored.http.delete("notes/same").await.ok();
+    let history = restored.cli(&["history", "notes/same"]).await;
+    assert!(history.ok().contains("n: 1 -> (none)"), "the history begins with the restored state: {history:?}");
 }
 
 #[tokio::test]

@@ -76,6 +76,20 @@ async fn a_restore_takes_back_only_the_selected_documents_and_can_be_undone() {
 }
 
 #[tokio::test]
+async fn a_restore_refuses_a_time_at_which_the_history_is_incomplete() {
+    let mut cluster = Cluster::start_on(&["redb"]).await;
+    let node = &mut cluster.nodes[0];
+    node.http.put("notes/a", json!({ "n": 1 })).await.ok();
+    let at = now(&node.http).await;
+    node.http.put("notes/a", json!({ "n": 2 })).await.ok();
+    node.stop().await;
+    std::fs::remove_dir_all(node.launch.data_dir.join("history")).unwrap();
+    node.restart().await;
+    assert!(node.cli(&["restore", "notes/", "--at", &at]).await.failed(5).contains("incomplete"));
+    assert_eq!(node.http.fields("notes/a").await, json!({ "n": 2 }));
+}
+
+#[tokio::test]
 async fn a_restore_reports_the_data_that_it_must_leave_alone() {
     let cluster = Cluster::start(1).await;
     let (node, http) = (&cluster[0], &cluster[0].http);

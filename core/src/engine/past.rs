@@ -71,8 +71,12 @@ impl Replica {
     }
 
     pub fn surroundings(&self, now: Now) -> Surroundings {
-        let (peers, repaired) =
-            (self.neighbours().filter(|peer| !self.is_fenced(peer)).collect(), self.tally.entries_mended);
+        // A fenced replica is not trusted.
+        let is_fenced =
+            |id| self.state.replica_table.slot(&id).is_some_and(|slot| self.fences.bars(slot, u64::MAX).is_some());
+        let trusted =
+            self.peers.iter().filter(|(_, peer)| peer.established().is_some() && !peer.replica.is_some_and(is_fenced));
+        let (peers, repaired) = (trusted.map(|(node, _)| *node).collect(), self.tally.entries_mended);
         Surroundings { live: self.live(), peers, wall_ms: now.wall_ms, mono_ms: now.mono_ms(), repaired }
     }
 

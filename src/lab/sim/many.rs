@@ -88,6 +88,9 @@ struct Sum {
     events: u64,
     faults: u64,
     writes: u64,
+    power_cuts: u64,
+    kills: u64,
+    past_answers: u64,
     messages: u64,
     virtual_s: f64,
     slowest_convergence_ms: u64,
@@ -102,6 +105,9 @@ impl Sum {
         self.events += outcome.tally.events;
         self.faults += outcome.tally.faults;
         self.writes += outcome.tally.writes;
+        self.power_cuts += outcome.tally.power_cuts;
+        self.kills += outcome.tally.kills;
+        self.past_answers += outcome.tally.past_answers;
         self.messages += outcome.tally.messages;
         self.virtual_s += outcome.took_us as f64 / 1e6;
         self.slowest_convergence_ms = self.slowest_convergence_ms.max(outcome.converged_us.unwrap_or(0) / 1_000);

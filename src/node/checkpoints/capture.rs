@@ -1,6 +1,7 @@
 //! Takes the snapshot for a checkpoint.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::engine::Replica;
 use crate::engine::checkpoint::{CheckpointError, Mark, Snapshot};
@@ -9,11 +10,18 @@ use crate::node::Node;
 use crate::node::shared::beside_others;
 
 impl Node {
-    /// Reads the registers from a majority of the voters, and then takes a snapshot of the changes since a mark.
-    /// Without a valid mark, the snapshot is a full one. Without a majority, it has no registers.
-    pub async fn capture(&self, since: Option<&Mark>) -> Result<Snapshot, CheckpointError> {
+    /// Reads the registers from a majority of the voters, waits up to `wait` for the writes of the members, and then
+    /// takes a snapshot of the changes since a mark. Without a valid mark, the snapshot is a full one. Without a
+    /// majority, it has no registers.
+    pub async fn capture(&self, since: Option<&Mark>, wait: Duration) -> Result<Snapshot, CheckpointError> {
+        // The order matters: if a register says that a task is done, the snapshot needs the writes of its worker.
         let registers = self.read_registers().await;
-        beside_others(|| self.inner.with_replica(|replica, now| replica.checkpoint(since, registers, now)))
+        let at = self.inner.with_replica(Replica::checkpoint_stamp);
+        let missing = self.hear_members(at, wait).await;
+        let take = || self.inner.with_replica(|replica, now| replica.checkpoint(since, registers, now));
+        let mut snapshot = beside_others(take)?;
+        snapshot.header.missing = missing;
+        Ok(snapshot)
     }
 
     async fn read_registers(&self) -> Option<Arc<Registers>> {

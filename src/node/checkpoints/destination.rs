@@ -61,7 +61,7 @@ impl Destination {
         };
         read.map_err(|error| match error.kind() {
             ErrorKind::NotFound => CheckpointsError::NotFound(format!(
-                "{} does not exist: `folkmoot checkpoint ls` lists the checkpoints",
+                "{} does not exist: check the path or the id. `folkmoot checkpoint ls [DIR]` lists the checkpoints",
                 self.place(name)
             )),
             _ => self.failed("read", name)(error),

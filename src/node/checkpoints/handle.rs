@@ -7,7 +7,6 @@ use super::catalog::{file_name, series_of, unknown};
 use super::error::{CheckpointsError, Result};
 use super::retention::expired;
 use super::writer::Writer;
-use crate::clock::HybridTime;
 use crate::contract::{
     AlertView, CheckpointPage, CheckpointStatus, CheckpointView, ForgetCheckpoints, ForgottenCheckpoints,
 };
@@ -42,12 +41,11 @@ impl Checkpoints {
         let (node, writer) = (self.node.clone(), self.writer()?.clone());
         node.inner.wait_until(wait, || node.may_checkpoint().is_ok()).await;
         node.may_checkpoint()?;
-        let missing = node.hear_members(HybridTime::end_of_ms(node.wall_ms()), wait).await;
         let mut series = writer.series.clone().lock_owned().await;
         if full {
             series.chain = None;
         }
-        self.node.to_end(async move { writer.create(&node, &mut series, &missing).await }).await
+        self.node.to_end(async move { writer.create(&node, &mut series, wait).await }).await
     }
 
     /// Lists checkpoints, the newest first. The page starts after the id `after`.

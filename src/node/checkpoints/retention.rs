@@ -8,8 +8,8 @@ pub(super) const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// The ids that `keep` does not keep. `series` and the result have the newest first, so a parent follows its child.
 ///
-/// The rule counts back from `latest`, and always keeps it. Later ids exist if the clock was set back. They stay, and
-/// so do unreadable files, which a newer version of this program may have written.
+/// The rule counts back from `latest`, and always keeps it. Later ids stay, and so do unreadable files, which a newer
+/// version of this program may have written.
 pub(super) fn expired(series: &[CheckpointView], latest: &str, keep: KeepCheckpoints) -> Vec<String> {
     let (counted, exempt): (Vec<_>, Vec<_>) =
         series.iter().partition(|view| view.unreadable.is_none() && view.id.as_str() <= latest);

@@ -102,7 +102,10 @@ fn candidates(all: &[CheckpointView]) -> Vec<&CheckpointView> {
         return vec![newest];
     }
     for view in all.iter().filter(|view| view.unreadable.is_none()) {
-        let is_outdated = chosen.iter().any(|newer| newer.cluster == view.cluster && (newer.quorum || !view.quorum));
+        let is_outdated = chosen.iter().any(|newer| {
+            let was_cut_off = !newer.quorum && (view.quorum || newer.missing.contains(&view.node));
+            newer.cluster == view.cluster && !was_cut_off
+        });
         if series.insert(series_of(&view.id)) && !is_outdated {
             chosen.push(view);
         }
@@ -119,6 +122,13 @@ fn choice(CheckpointView { file, cluster, at, documents, quorum, .. }: &Checkpoi
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_person_chooses_between_two_sides_without_a_quorum() {
+        let older = CheckpointView { id: "cp-1-b".into(), node: "oak".into(), ..CheckpointView::default() };
+        let newer = CheckpointView { id: "cp-2-a".into(), missing: vec!["oak".into()], ..CheckpointView::default() };
+        assert_eq!(candidates(&[newer, older]).len(), 2);
+    }
 
     #[test]
     fn the_newest_checkpoint_is_not_chosen_silently_over_another_cluster_or_the_majority() {

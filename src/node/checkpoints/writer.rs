@@ -20,6 +20,10 @@ use crate::node::shared::beside_others;
 const CHAIN_BYTES_MIN: u64 = 1 << 20;
 /// The maximum pause after a scheduled checkpoint failed.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
+/// A scheduled checkpoint waits this long for the writes of the members that it can reach.
+const MEMBERS_WAIT: Duration = Duration::from_secs(5);
+/// New ids ignore foreign ids above this time (the year 2255), so that they keep their 13 digits and sort as text.
+const FOREIGN_MS_MAX: u64 = 9_000_000_000_000;
 
 /// The settings for a node's checkpoints.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,6 +60,8 @@ pub(in crate::node) struct Writer {
 pub(super) struct Series {
     /// The newest first.
     files: Vec<CheckpointView>,
+    /// The lowest time for the next id. It is above the ids of all nodes in the destination.
+    next_ms: u64,
     /// `None` if the next checkpoint must be full.
     pub chain: Option<Chain>,
 }
@@ -115,18 +121,18 @@ impl Writer {
             tokio::time::sleep(pause).await;
             node.inner.wait_until(RETRY_AFTER, || node.may_checkpoint().is_ok()).await;
             let mut series = self.series.lock().await;
-            let created = self.create(node, &mut series, &node.unreachable_member_names()).await;
+            let created = self.create(node, &mut series, MEMBERS_WAIT).await;
             pause = if created.is_ok() { every } else { every.min(RETRY_AFTER) };
         }
     }
 
     /// Writes and verifies a checkpoint, and then applies the retention rule.
-    pub(super) async fn create(&self, node: &Node, series: &mut Series, missing: &[String]) -> Result<CheckpointView> {
+    pub(super) async fn create(&self, node: &Node, series: &mut Series, wait: Duration) -> Result<CheckpointView> {
         let is_incremental = series.chain.is_some();
-        let mut written = self.write(node, series, missing).await;
+        let mut written = self.write(node, series, wait).await;
         if is_incremental && let Err(CheckpointsError::Unusable(reason)) = &written {
             tracing::warn!(reason, "the chain of checkpoints is broken; this node writes a full checkpoint");
-            written = self.write(node, series, missing).await;
+            written = self.write(node, series, wait).await;
         }
         let view = written.inspect_err(|error| self.on_failure(node, error))?;
         self.on_verified(&view);
@@ -138,16 +144,16 @@ impl Writer {
         Ok(view)
     }
 
-    async fn write(&self, node: &Node, series: &mut Series, missing: &[String]) -> Result<CheckpointView> {
+    async fn write(&self, node: &Node, series: &mut Series, wait: Duration) -> Result<CheckpointView> {
         node.may_checkpoint()?;
         self.survey(node, series).await?;
         // If this attempt fails, the next checkpoint is full.
         let chain = series.chain.take();
-        let mut snapshot = node.capture(chain.as_ref().map(|chain| &chain.mark)).await?;
-        // Retention relies on an id that is higher than the id of the parent, even if the clock was set back.
-        let after_parent = snapshot.header.parent.as_deref().and_then(parse_id).map_or(0, |(ms, _)| ms + 1);
-        let id = series.unused_id(snapshot.header.at_ms.max(after_parent), &node.checkpoint_series()?);
-        (snapshot.header.id, snapshot.header.missing) = (id.clone(), missing.to_vec());
+        let mut snapshot = node.capture(chain.as_ref().map(|chain| &chain.mark), wait).await?;
+        node.may_checkpoint()?;
+        // Restore and retention take the highest id as the newest, even if an earlier writer's clock was ahead.
+        let id = new_id(snapshot.header.at_ms.max(series.next_ms), &node.checkpoint_series()?);
+        snapshot.header.id.clone_from(&id);
         let (mark, bytes) = beside_others(move || (snapshot.mark(), snapshot.to_bytes()));
         let view = self.store(&id, bytes).await?;
         let (files, bytes_left) = match chain.filter(|_| view.parent.is_some()) {
@@ -185,6 +191,8 @@ impl Writer {
             }
         }
         let mut ids = ids_in(&names, VERIFIED);
+        let earlier = ids.iter().filter_map(|id| parse_id(id)).filter(|(ms, of)| *of == own || *ms < FOREIGN_MS_MAX);
+        series.next_ms = earlier.map(|(ms, _)| ms.saturating_add(1)).max().unwrap_or_default();
         ids.retain(|id| series_of(id) == own);
         series.files.retain(|view| ids.binary_search_by(|id| view.id.cmp(id)).is_ok());
         ids.retain(|id| !series.has(id));
@@ -224,13 +232,6 @@ impl Series {
     fn has(&self, id: &str) -> bool {
         self.files.binary_search_by(|view| id.cmp(&view.id)).is_ok()
     }
-
-    fn unused_id(&self, mut ms: u64, series: &str) -> String {
-        while self.has(&new_id(ms, series)) {
-            ms += 1;
-        }
-        new_id(ms, series)
-    }
 }
 
 impl Node {
@@ -254,16 +255,21 @@ impl Node {
         };
         Err(CheckpointsError::NotReady(reason))
     }
-
-    fn unreachable_member_names(&self) -> Vec<String> {
-        let replica = self.inner.replica.read();
-        replica.unreachable().iter().filter_map(|id| Some(replica.members().get(id)?.name.clone())).collect()
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_new_checkpoint_sorts_after_one_from_a_clock_that_was_ahead() {
+        let dir = tempfile::tempdir().unwrap();
+        let schedule = Schedule { destination: Some(dir.path().display().to_string()), ..Schedule::default() };
+        let node = Node::builder().checkpoints(schedule).start().await.unwrap();
+        let ahead = new_id(node.wall_ms() + DAY_MS, "a");
+        std::fs::write(dir.path().join(file_name(&ahead).unwrap()), "").unwrap();
+        assert!(node.checkpoints().create(true, Duration::ZERO).await.unwrap().id > ahead);
+    }
 
     #[tokio::test]
     async fn a_chain_ends_at_its_maximum_length_and_stays_until_then() {

@@ -69,7 +69,7 @@ impl Node {
         let partition = self.partitions().get(id).ok_or_else(|| PartitionError::NotFound(id.to_owned()))?;
         let side = kept_side(&partition, &request.keep)?;
         let selection = Selection { after: request.after.clone(), ..Selection::prefix("") };
-        let view = self.history_view(&selection).await?;
+        let view = self.history_view(&selection, HybridTime::from_ms(partition.from_ms)).await?;
         let Page { items: found, next } = beside_others(|| self.find_clashes(&partition, &view, &selection))?;
         let mut items = Vec::new();
         for found in found {

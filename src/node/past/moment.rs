@@ -88,7 +88,7 @@ impl Node {
             }
             Moment::Writes(token) => {
                 let dots = self.dots_of(token).ok_or(PastError::NoWrite)?;
-                let view = self.history_view(&Selection::prefix("")).await?;
+                let view = self.history_view(&Selection::prefix(""), self.present()).await?;
                 beside_others(|| view.stamp_of(&dots))?.ok_or(PastError::NoWrite)
             }
         }
@@ -96,6 +96,10 @@ impl Node {
 
     pub(super) fn present(&self) -> HybridTime {
         self.inner.with_replica(|replica, now| replica.next_stamp(now))
+    }
+
+    pub(super) fn is_future(&self, at: HybridTime) -> bool {
+        at.ms() > self.wall_ms() && at > self.present()
     }
 
     /// Returns `None` if this node lacks a write that the token names.

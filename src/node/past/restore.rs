@@ -11,7 +11,7 @@ use super::state::{Reader, selection};
 use super::target::{Comparison, Target};
 use super::{PAGE_BYTES_MAX, PastError};
 use crate::contract::{Coverage, DiffKind, DocumentDiff, LeftAlone, RestoreReport, RestoreRequest, Time};
-use crate::document::{Address, Document, Edit};
+use crate::document::{Address, CellKey, CellRef, Document, Edit};
 use crate::history::archive::Selection;
 use crate::node::read::register_of;
 use crate::node::{DocumentWrite, Durability, IfMatch, Missing, Node, RestoreError, WriteBody, WriteError, restore};
@@ -33,9 +33,9 @@ impl Node {
         if !request.force && (past.coverage.future || !past.coverage.complete) {
             return Err(PastError::Unreliable(past.coverage));
         }
-        let (node, dry_run) = (self.clone(), request.dry_run);
+        let (node, dry_run, force) = (self.clone(), request.dry_run, request.force);
         let work = move || {
-            let restore = Restore { node, selection, past: past.reader(), coverage: &past.coverage };
+            let restore = Restore { node, selection, past: past.reader(), coverage: &past.coverage, force };
             if dry_run { restore.preview() } else { restore.run() }
         };
         match tokio::task::spawn_blocking(work).await {
@@ -52,6 +52,7 @@ struct Restore<'a> {
     selection: Selection,
     past: Reader<'a>,
     coverage: &'a Coverage,
+    force: bool,
 }
 
 /// The plan for a document that differs from its past state.
@@ -117,6 +118,8 @@ impl Restore<'_> {
         if diff.is_none() && kept.is_empty() {
             return None;
         }
+        let is_ahead = !self.force && diff.is_some() && self.has_future_values(&both[1], &omitted);
+        let refusal = refusal.or(is_ahead.then_some("it has values from the future; --force restores it without undo"));
         let etag = shown[1].as_ref().map(|live| live.etag.clone());
         let has_siblings = live.is_some_and(|live| !live.siblings.is_empty());
         let bytes = both.iter().map(Document::bytes).sum();
@@ -126,6 +129,13 @@ impl Restore<'_> {
             None => kept.into_iter().for_each(|(field, reason)| step.keep(field, reason)),
         }
         Some(step)
+    }
+
+    /// A host whose clock is ahead writes such values. The state at `undo_at` lacks them.
+    fn has_future_values(&self, live: &Document, omitted: &OrderedSet<String>) -> bool {
+        let has_history = |cell: &CellRef<'_>| CellKey::decode(cell.key).is_none_or(|key| !omitted.contains(key.field));
+        let stamps = live.cells().filter(has_history).flat_map(|cell| cell.valued()).map(|entry| entry.at);
+        stamps.max().is_some_and(|latest| self.node.is_future(latest))
     }
 
     fn write_all(

@@ -136,10 +136,10 @@ impl Node {
     }
 
     pub(super) async fn view_at(&self, selection: &Selection, at: HybridTime) -> Result<(View, Coverage), PastError> {
-        let future = at.ms() > self.wall_ms() && at > self.present();
+        let future = self.is_future(at);
         // Hear the members first, so that the view has all writes that they confirmed.
         let missing_members = self.hear_members(at, if future { Duration::ZERO } else { MEMBERS_WAIT }).await;
-        let view = self.history_view(selection).await?;
+        let view = self.history_view(selection, at).await?;
         let (complete, complete_from) = (view.at(at).is_complete(), view.complete_from().map(Time));
         Ok((view, Coverage { at: Time(at), complete, complete_from, missing_members, future }))
     }

@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::format::{FileWriter, Record};
 use super::{CheckpointError, Header};
-use crate::clock::ReplicaId;
+use crate::clock::{HybridTime, ReplicaId};
 use crate::document::Document;
 use crate::document::codec::encode_serde;
 use crate::engine::consensus::Registers;
@@ -36,6 +36,12 @@ pub struct Snapshot {
 }
 
 impl Replica {
+    /// The time up to which a checkpoint must hear the members. The wall clock is not enough: if a member's clock is
+    /// a little ahead, its old word would count as a new one.
+    pub fn checkpoint_stamp(&mut self, now: Now) -> HybridTime {
+        self.hybrid.stamp(now.wall_ms).max(HybridTime::end_of_ms(now.wall_ms))
+    }
+
     /// Takes a snapshot of the changes since a mark. Without a valid mark, the snapshot is a full one. `registers` is
     /// the result of [`Replica::read_registers`], or `None` if no majority answered.
     pub fn checkpoint(

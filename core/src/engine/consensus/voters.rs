@@ -78,7 +78,10 @@ impl Voters {
     /// Like [`Voters::recovered_by`], for a checkpoint from the time `taken_ms` with tokens up to `token_max`. After a
     /// recovery, tokens can be ahead of the time. They keep this lead, so a later restore still starts higher.
     pub fn restored_by(voter: Voter, token_max: u64, taken_ms: u64, wall_ms: u64) -> Self {
-        let since = floor_at(wall_ms).checked_sub(floor_at(taken_ms)).unwrap_or(RECOVERY);
+        // A checkpoint from the future means that a clock is wrong. Trust this clock if it is ahead of the tokens,
+        // because a fixed step gives the same tokens in every restore.
+        let step = if floor_at(wall_ms) > token_max { 0 } else { RECOVERY };
+        let since = floor_at(wall_ms).checked_sub(floor_at(taken_ms)).unwrap_or(step);
         Self::alone(voter, (token_max / EPOCH * EPOCH).saturating_add(EPOCH + since), wall_ms)
     }
 
@@ -184,6 +187,8 @@ mod tests {
         let ahead = floor_at(taken_ms) + RECOVERY + 7;
         assert!(ahead < floor(ahead, taken_ms) && floor(ahead, taken_ms) < floor(ahead, taken_ms + 1_000));
         assert!(floor(ahead, 0) > ahead + RECOVERY, "the clock is wrong");
+        let usual = floor_at(taken_ms - 9_000);
+        assert!(floor(usual, taken_ms - 5_000) < floor(usual, taken_ms - 4_000), "the writer's clock was ahead");
     }
 
     fn voters(set: &[u8], next: Option<&[u8]>) -> Voters {

@@ -34,7 +34,7 @@ impl View {
 
 impl Archive {
     /// Saves a base for the times from `at` on. All ops of the snapshot must be committed.
-    pub(super) fn add_base(&self, Snapshot { live, documents, latest }: Snapshot, at: HybridTime) -> Result<()> {
+    pub fn add_base(&self, Snapshot { live, documents, latest }: Snapshot, at: HybridTime) -> Result<()> {
         let view = self.view(live)?;
         let start = view.current_start(at);
         // Missing ops can have any stamp up to the latest one.

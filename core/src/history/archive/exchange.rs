@@ -94,7 +94,9 @@ pub struct Exchange {
     asked_for: Ranges,
     pause_ms: u64,
     next_round_ms: u64,
-    queries: VecDeque<Selection>,
+    queries: VecDeque<(Selection, HybridTime)>,
+    /// The reply to the current query that reaches furthest back.
+    best: Option<Box<View>>,
     replies: OrderedMap<NodeId, Reply>,
     outputs: Vec<Output>,
 }
@@ -113,11 +115,11 @@ impl Exchange {
         self.download.is_some()
     }
 
-    /// Asks the peers for the history of some documents, at the next tick. Only for a node without history. Returns
-    /// false if too many queries wait.
-    pub fn query(&mut self, selection: Selection) -> bool {
+    /// Asks the peers for the history of some documents, at the next tick. Only for a node without history. It takes
+    /// the first reply that is complete from `from` on, or else the best one. Returns false if too many queries wait.
+    pub fn query(&mut self, selection: Selection, from: HybridTime) -> bool {
         let fits = self.queries.len() < QUERIES_MAX;
-        self.queries.extend(fits.then_some(selection));
+        self.queries.extend(fits.then_some((selection, from)));
         fits
     }
 
@@ -152,13 +154,13 @@ impl Exchange {
     }
 
     fn ask_next_peer(&mut self, now: &Surroundings) {
-        match self.round.pop() {
-            Some(peer) => self.ask(peer, self.queries.front().cloned().map_or(Request::Catalog, Request::Query), now),
-            None => self.answer(Err(ArchiveError::Unavailable)),
-        }
+        let Some(peer) = self.round.pop() else { return self.answer() };
+        let query = self.queries.front().map(|(selection, _)| Request::Query(selection.clone()));
+        self.ask(peer, query.unwrap_or(Request::Catalog), now);
     }
 
-    fn answer(&mut self, view: Result<Box<View>>) {
+    fn answer(&mut self) {
+        let view = self.best.take().ok_or(ArchiveError::Unavailable);
         self.outputs.extend(self.queries.pop_front().map(|_| Output::Answer(view)));
     }
 
@@ -249,7 +251,13 @@ impl Exchange {
                 while !reader.is_empty() {
                     segments.push(received(reader.slice()?)?);
                 }
-                self.answer(Ok(Box::new(View::new(view.live, &segments, &Ranges::default()))));
+                let view = Box::new(View::new(view.live, &segments, &Ranges::default()));
+                let start = |view: &View| view.complete_from().unwrap_or(HybridTime::MAX);
+                if self.queries.front().is_some_and(|(_, from)| start(&view) <= *from) {
+                    self.round.clear();
+                }
+                self.best = self.best.take().filter(|best| start(best) < start(&view)).or(Some(view));
+                self.ask_next_peer(now);
                 self.tick(archive, now);
             }
         }

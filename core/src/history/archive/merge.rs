@@ -63,6 +63,10 @@ impl Cursor {
             }
             let mut reader = Reader::new(&self.block[self.ops.end..]);
             let (name, ops) = (reader.str()?, reader.slice()?);
+            // An empty name would end this cursor, and hide the rest of the segment from `verify`.
+            if name.is_empty() {
+                return Err(DecodeError::Bounds("a document's name").into());
+            }
             let end = self.block.len() - reader.rest().len();
             self.ops = end - ops.len()..end;
             if !selection.starts_after(name) {

@@ -24,6 +24,8 @@ mod merge;
 mod ranges;
 mod segment;
 mod store;
+#[cfg(test)]
+mod tests;
 mod upkeep;
 mod view;
 

@@ -3,7 +3,7 @@
 //! ```text
 //! segment  block… | bincode of the summary and the index | its length u64 | its xxh3-64 | "fkmhist1"
 //! block    LZ4 of (document slice | slice of its ops)…
-//! op       cell key slice | dot | stamp u64 | value length + 1 varint (0 = removal), value | count varint, replaced dots
+//! op       cell key slice | dot | stamp u64 | value length + 1 varint (0 = removal), value | count, replaced dots
 //! dot      position in the index's list of replicas varint | seq varint
 //! ```
 
@@ -28,6 +28,8 @@ const FOOTER_BYTES: usize = 24;
 const BLOCK_BYTES: usize = 16 << 10;
 /// LZ4 cannot compress data by more than this factor.
 const COMPRESSION_MAX: usize = 255;
+/// A peer can claim any size for a block, and a failed allocation ends the process.
+const RAW_BYTES_MAX: usize = 1 << 30;
 const DECODED_BYTES_MAX: usize = 64 << 20;
 
 /// The fields without history, by collection.
@@ -43,6 +45,10 @@ impl Omitted {
 
     pub fn contains(&self, collection: &str, field: &str) -> bool {
         self.0.get(collection).is_some_and(|fields| fields.contains(field))
+    }
+
+    pub(super) fn covers(&self, other: &Self) -> bool {
+        other.0.iter().all(|(collection, fields)| fields.iter().all(|field| self.contains(collection, field)))
     }
 
     pub(super) fn extend(&mut self, other: &Self) {
@@ -186,7 +192,7 @@ impl Segment {
     /// The decompressed bytes of a block. Retires the segment if it is damaged.
     pub fn block(&self, block: &Block) -> Result<Vec<u8>> {
         let bytes = self.source.read_checked(block.offset, block.len, block.checksum).and_then(|bytes| {
-            let len = block.raw_len.min(bytes.len() * COMPRESSION_MAX);
+            let len = block.raw_len.min(bytes.len() * COMPRESSION_MAX).min(RAW_BYTES_MAX);
             lz4_flex::block::decompress(&bytes, len).map_err(|error| ArchiveError::Damaged(error.to_string()))
         });
         if let Err(ArchiveError::Damaged(_)) = bytes {

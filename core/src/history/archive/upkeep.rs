@@ -104,6 +104,8 @@ impl Upkeep {
         let later = view.ops.iter().filter(is_later);
         let since = start.map(|base| base.summary.at).or(later.clone().map(|ops| ops.index.earliest).min());
         std::mem::replace(&mut self.repaired, now.repaired) != now.repaired
+            // A field that gets its history back is readable only from the next base on.
+            || later.clone().chain(start).any(|segment| !now.live.omitted.covers(&segment.summary.omitted))
             || since.is_some_and(|since| since.ms().saturating_add(self.retention.base_ms) <= now.wall_ms)
             || later.map(|ops| ops.source.bytes() as u64).sum::<u64>() > self.retention.bytes / 4
     }

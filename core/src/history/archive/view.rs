@@ -174,17 +174,22 @@ impl View {
         Ok(changes)
     }
 
-    /// The latest stamp of the archived ops that `dots` covers. `None` if the archive has none of its newest ops.
+    /// The latest stamp of the newest ops that `dots` covers. `None` if the archive has none of them. Older ops do not
+    /// count, because their stamps may be raised.
     pub fn stamp_of(&self, dots: &Clock) -> Result<Option<HybridTime>> {
         let table = self.replica_table();
         let earlier: Clock = dots.iter().map(|(slot, seq)| (slot, seq.saturating_sub(1))).collect();
         let newest = Ranges::of_clock(dots, table).without(&Ranges::of_clock(&earlier, table));
         let segments: Vec<_> = self.ops.iter().filter(|ops| ops.summary.covered.overlaps(&newest)).cloned().collect();
-        let (mut merge, mut latest) = (Merge::new(&segments, table, &Selection::default(), Clock::new()), None);
+        let mut merge = Merge::new(&segments, table, &Selection::default(), Clock::new());
+        let mut last = vec![None; table.len()];
         while let Some((_, ops)) = merge.next_document()? {
-            latest = ops.iter().filter(|op| dots.covers(op.entry.dot)).map(|op| op.entry.at).max().max(latest);
+            for PastOp { entry, .. } in ops.iter().filter(|op| dots.covers(op.entry.dot)) {
+                let last = &mut last[entry.dot.slot().index()];
+                *last = Some((entry.dot, entry.at)).max(*last);
+            }
         }
-        Ok(latest)
+        Ok(last.into_iter().flatten().map(|(_, at)| at).max())
     }
 }
 

@@ -124,7 +124,7 @@ async fn checkpoints(node: &Node, dir: &Path, rounds: u64, changed: u64) -> Meas
 /// Writes a checkpoint without verifying it. Returns its mark, the whole time, and the time to write and sync.
 async fn checkpoint(node: &Node, dir: &Path, since: Option<&Mark>) -> Measured<(Mark, Duration, Duration)> {
     let (path, start) = (dir.join("checkpoint"), Instant::now());
-    let snapshot = node.capture(since).await?;
+    let snapshot = node.capture(since, Duration::ZERO).await?;
     if snapshot.header.parent.is_some() != since.is_some() {
         return Err("the node took a full checkpoint instead of an incremental one: run the command again".into());
     }

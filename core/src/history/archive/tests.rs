@@ -1,0 +1,166 @@
+use std::sync::Arc;
+
+use super::*;
+use crate::clock::{Clock, Dot, HybridTime, NodeId, ReplicaId, ReplicaTable, Slot};
+use crate::crdt::FieldKind;
+use crate::document::batch::{OpRef, OpWriter, OwnSlots};
+use crate::document::{CellKey, Document, EntryRef};
+
+const WRITER: Slot = Slot(0);
+const NAME: &str = "notes/a";
+const FOREVER: Retention = Retention { age_ms: u64::MAX, bytes: u64::MAX, base_ms: u64::MAX };
+
+/// A node with one writer, which overwrites one field. Times are milliseconds.
+struct Host {
+    files: Arc<MemoryFiles>,
+    archive: Archive,
+    upkeep: Upkeep,
+    live: Live,
+    document: Document,
+    latest: HybridTime,
+}
+
+impl Host {
+    /// The op number n has the time 10 n. Each op gets its own file, and a tick follows it.
+    fn new(retention: Retention, ops: u64) -> Self {
+        let (files, mut replica_table) = (Arc::new(MemoryFiles::default()), ReplicaTable::default());
+        replica_table.intern(ReplicaId::from_bytes(&[1; 48])).unwrap();
+        let live = Live { replica_table, clock: Clock::new(), omitted: Omitted::default(), flaw: None };
+        let (archive, upkeep) = (Archive::open(files.clone()).unwrap(), Upkeep::new(retention, 100));
+        let mut host = Self { files, archive, upkeep, live, document: Document::default(), latest: HybridTime(0) };
+        for seq in 1..=ops {
+            host.write(10 * seq);
+            host.tick(10 * seq);
+        }
+        host
+    }
+
+    fn write(&mut self, ms: u64) {
+        let (seq, at, value) = (self.live.clock.get(WRITER) + 1, HybridTime::from_ms(ms), Some(b"v".as_slice()));
+        let key = CellKey { field: "f", tag: FieldKind::Lww.tag(), sub: &[] }.encode();
+        let supersedes = (seq > 1).then(|| Dot::new(WRITER, seq - 1)).into_iter().collect();
+        let (mut ops, mut packed) = (OpWriter::new(WRITER, OwnSlots), Vec::new());
+        ops.push(seq, &OpRef { document: NAME, key: &key, value, at, supersedes });
+        self.archive.add_batch(*self.live.replica_table.id(WRITER), seq, seq, &ops.into_bytes());
+        self.archive.save(&self.live.omitted).unwrap();
+        EntryRef { dot: Dot::new(WRITER, seq), at, value }.encode_into(&mut packed);
+        self.document.put(&key, &packed);
+        self.live.clock.set(WRITER, seq);
+        self.latest = self.latest.max(at);
+    }
+
+    fn now(&self, ms: u64) -> Surroundings {
+        Surroundings { live: self.live.clone(), peers: Vec::new(), wall_ms: ms, mono_ms: ms, repaired: 0 }
+    }
+
+    fn tick(&mut self, ms: u64) {
+        let (now, documents) = (self.now(ms), vec![(NAME.into(), self.document.clone())]);
+        let snapshot = Snapshot { live: self.live.clone(), documents, latest: self.latest };
+        self.upkeep.tick(&self.archive, &now, || snapshot).unwrap();
+    }
+
+    fn view(&self) -> View {
+        self.archive.view(self.live.clone()).unwrap()
+    }
+
+    /// Runs one round with the peers. Returns the answer to a query.
+    fn talk(&self, mut exchange: Exchange, peers: &[Self]) -> Option<Box<View>> {
+        let ids: Vec<NodeId> = (0..peers.len()).map(|n| ReplicaId::from_bytes(&[n as u8; 48]).node).collect();
+        let now = Surroundings { peers: ids, ..self.now(0) };
+        exchange.tick(&self.archive, &now);
+        loop {
+            let (peer, message) = match exchange.take_outputs().pop()? {
+                Output::Send { peer, message } => (peer, message),
+                Output::Answer(view) => return view.ok(),
+            };
+            let (host, mut server) = (&peers[now.peers.iter().position(|id| *id == peer)?], Exchange::new(100, 0));
+            server.handle(&host.archive, peer, &message, &host.now(0));
+            let Some(Output::Send { message, .. }) = server.take_outputs().pop() else { panic!("no reply") };
+            exchange.handle(&self.archive, peer, &message, &now);
+        }
+    }
+}
+
+/// The number of the op that is visible at this time, or 0. Returns `None` if the answer is incomplete.
+fn read(view: &View, ms: u64) -> Option<u64> {
+    let past = Some(view.at(HybridTime::end_of_ms(ms))).filter(Past::is_complete)?;
+    let (_, document) = past.documents(&Selection::default()).next().transpose().unwrap().unwrap_or_default();
+    Some(document.cells().flat_map(|cell| cell.valued()).map(|entry| entry.dot.seq()).sum())
+}
+
+#[test]
+fn merged_files_keep_every_version() {
+    let host = Host::new(FOREVER, 30);
+    assert!(host.files.list().unwrap().len() < 8);
+    (0..=30).for_each(|seq| assert_eq!(read(&host.view(), 10 * seq), Some(seq)));
+}
+
+#[test]
+fn old_history_expires_but_a_clock_jump_does_not_delete_the_rest() {
+    let mut host = Host::new(Retention { age_ms: 200, ..FOREVER }, 60);
+    assert_eq!(read(&host.view(), 200), None);
+    (40..=60).for_each(|seq| assert_eq!(read(&host.view(), 10 * seq), Some(seq)));
+    (0..10).for_each(|ms| host.tick(1_000_000 + ms));
+    assert_eq!(read(&host.view(), 520), Some(52));
+}
+
+#[test]
+fn the_oldest_history_goes_when_the_files_are_too_large() {
+    let host = Host::new(Retention { bytes: 2_000, ..FOREVER }, 100);
+    assert!(host.files.list().unwrap().iter().map(|(_, len)| len).sum::<usize>() < 3_000);
+    assert_eq!([10, 990].map(|ms| read(&host.view(), ms)), [None, Some(99)]);
+}
+
+#[test]
+fn damage_to_any_byte_leaves_a_gap_that_a_peer_fills() {
+    let peers = [Host::new(FOREVER, 3)];
+    let (name, len) = peers[0].files.list().unwrap()[1];
+    for offset in 0..len {
+        let mut host = Host::new(FOREVER, 3);
+        let mut bytes = host.files.read(name, 0, len).unwrap();
+        bytes[offset] ^= 1;
+        host.files.write(name, &bytes).unwrap();
+        host.archive = Archive::open(host.files.clone()).unwrap();
+        // Only a read finds damage in a block.
+        host.view().at(HybridTime::MAX).documents(&Selection::default()).for_each(drop);
+        assert_eq!(read(&host.view(), 20), None, "byte {offset}");
+        host.talk(Exchange::new(100, 0), &peers);
+        assert_eq!(read(&host.view(), 20), Some(2), "byte {offset}");
+    }
+}
+
+#[test]
+fn an_omitted_field_is_absent_until_it_gets_its_history_back() {
+    let mut host = Host::new(FOREVER, 1);
+    host.live.omitted.insert("notes", "f");
+    host.write(20);
+    host.live.omitted = Omitted::default();
+    host.tick(30);
+    assert!(host.view().at(HybridTime::from_ms(20)).omits("notes", "f"));
+    assert_eq!([20, 30].map(|ms| read(&host.view(), ms)), [Some(0), Some(2)]);
+}
+
+#[test]
+fn a_node_without_history_finds_the_peer_that_has_the_time() {
+    let without = || Host { archive: Archive::default(), ..Host::new(FOREVER, 60) };
+    let peers = [Host::new(FOREVER, 60), without(), Host::new(Retention { age_ms: 200, ..FOREVER }, 60)];
+    let ask = |seed, peers: &[Host]| {
+        let mut exchange = Exchange::new(100, seed);
+        assert!(exchange.query(Selection::document(NAME), HybridTime::from_ms(10)));
+        without().talk(exchange, peers).map(|view| read(&view, 10))
+    };
+    for seed in 0..3 {
+        assert_eq!(ask(seed, &peers), Some(Some(1)));
+        assert_eq!(ask(seed, &peers[1..]), Some(None), "an incomplete answer is better than none");
+        assert_eq!(ask(seed, &peers[1..2]), None);
+    }
+}
+
+#[test]
+fn the_time_of_a_write_ignores_earlier_writes_with_raised_stamps() {
+    let mut host = Host::new(FOREVER, 6);
+    host.write(1_000_000);
+    host.write(80);
+    host.tick(80);
+    assert_eq!(host.view().stamp_of(&host.live.clock), Ok(Some(HybridTime::from_ms(80))));
+}
