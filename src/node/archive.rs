@@ -25,7 +25,7 @@ const TICK: Duration = Duration::from_secs(1);
 const PATIENCE_MS: u64 = 10_000;
 /// The maximum time that a read waits for the disk, and then for missing ops.
 const READ_WAIT: Duration = Duration::from_secs(2);
-/// Further messages of peers are dropped. The peers ask again.
+/// Above this limit, messages from peers are dropped. The peers ask again.
 const REQUESTS_MAX: usize = 256;
 /// The maximum size of the history of a node without a disk.
 const MEMORY_BYTES_MAX: u64 = 64 << 20;
@@ -70,7 +70,7 @@ impl History {
         Ok((Self { archive, requests: sender, bytes: AtomicUsize::new(0) }, HistoryThread { requests, upkeep }))
     }
 
-    /// Adds the batches of the write-ahead log, because a crash may have kept them from being saved.
+    /// Adds the batches of the write-ahead log, because the node may have crashed before it saved them.
     pub fn recover(&self, log: &LogDir) {
         for first in log.files().unwrap_or_default() {
             let file = log.read(first).unwrap_or_default();

@@ -69,7 +69,7 @@ impl LogDir {
     }
 }
 
-/// Appends records. Each process starts a new file, so it never writes behind a torn record.
+/// Appends records. Each process starts a new file, so it never appends after a torn record.
 #[derive(Debug)]
 pub struct Log {
     dir: LogDir,

@@ -167,6 +167,15 @@ fn planted_bugs_of_the_log_are_found() {
 }
 
 #[test]
+fn planted_bugs_of_the_history_are_found() {
+    for mutant in [Mutant::AnyBase, Mutant::ReplacedAcrossCells, Mutant::StampBelowReplaced] {
+        check_found("clocks-go-wrong", mutant, "history");
+    }
+    check_found("crashes-lose-nothing-acknowledged", Mutant::GapsIgnored, "history");
+    check_found("replicas-are-fenced", Mutant::DiscardedReturn, "history");
+}
+
+#[test]
 fn a_vm_that_two_hosts_run_at_once_is_found() {
     for mutant in [Mutant::OwnerGoesOn, Mutant::LeaseNotAwaited] {
         check_found("vms-run-once", mutant, "vms");

@@ -17,7 +17,7 @@ const MAGIC: [u8; 4] = *b"fkcp";
 const VERSION: u8 = 1;
 /// A block ends with the record that reaches this size. LZ4 uses a smaller, faster table for blocks below 64 KiB.
 const BLOCK_BYTES: usize = 56 << 10;
-/// LZ4 cannot compress better than this. The limit keeps a false length from allocating much memory.
+/// LZ4 cannot compress better than this. The limit prevents a huge allocation if a length is wrong.
 const RATIO_MAX: u64 = 255;
 
 /// The description of a checkpoint.

@@ -118,7 +118,7 @@ impl Restoring {
             let after = adjust(before.clone());
             let differs = |field: &&String| before.get(*field) != after.get(*field);
             for field in before.keys().chain(after.keys()).filter(differs).collect::<OrderedSet<_>>() {
-                // A single odd document must not prevent the restore of all others.
+                // An error in a single document must not prevent the restore of all others.
                 if let Err(error) = self.set(&name, field, after.get(field)) {
                     tracing::warn!(document = &*name, field, %error, "this field keeps its value from the checkpoint");
                 }

@@ -36,8 +36,8 @@ pub struct Snapshot {
 }
 
 impl Replica {
-    /// The time up to which a checkpoint must hear the members. The wall clock is not enough: if a member's clock is
-    /// a little ahead, its old word would count as a new one.
+    /// A checkpoint needs the writes of all members up to this time. The wall clock is not enough: if a member's clock
+    /// is a little ahead, its old clock report (word) would count as a new one.
     pub fn checkpoint_stamp(&mut self, now: Now) -> HybridTime {
         self.hybrid.stamp(now.wall_ms).max(HybridTime::end_of_ms(now.wall_ms))
     }
@@ -124,7 +124,7 @@ impl Snapshot {
     }
 
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut bytes = Vec::new();
+        let mut bytes = Vec::with_capacity(self.raw_bytes() / 2);
         let Ok(_) = self.encode(|part| {
             bytes.extend_from_slice(part);
             Ok::<(), Infallible>(())

@@ -32,11 +32,11 @@ pub enum Change<'a> {
     /// A catch-up advanced the clock to `last`. The log does not contain the ops that it skipped. None of them is
     /// stamped after `latest`.
     Joined { last: Dot, head: (u64, [u8; 32]), latest: HybridTime },
-    /// A repair made the changes of cells directly before this mark.
+    /// The cell changes directly before this mark came from a repair.
     Repaired,
     /// The collection floor rose to this clock.
     Floor(Clock),
-    /// A row changed that is not part of the state, for example a voter's promise.
+    /// A change of a row outside the state, for example a voter's promise.
     Row { tree: Tree, key: &'a [u8], value: Option<&'a [u8]> },
     /// The last change of each record.
     End { at_ms: u64, checksum: u64 },

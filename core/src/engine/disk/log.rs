@@ -25,7 +25,7 @@ const HEADER_NUMBER: u64 = 0;
 /// The search for a flipped bit takes 4,096 hashes for each sector. So it covers only this many sectors of a file.
 const SEARCHED_SECTORS_MAX: usize = 16;
 
-/// Says to which store a file belongs. Each flush saves the header of the next file in the store.
+/// Names the store that owns a file. Each flush saves the header of the next file in the store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Header {
     /// A random id. A rebuilt store gets a new one.
@@ -75,7 +75,7 @@ impl Append {
         (self.record.len().div_ceil(DATA_BYTES) + usize::from(self.starts_file())) * SECTOR_BYTES
     }
 
-    /// The bytes to write behind the previous record.
+    /// The bytes to write after the previous record.
     pub fn sectors(&self) -> Vec<u8> {
         let mut sectors = Vec::with_capacity(self.bytes());
         if self.starts_file() {

@@ -28,7 +28,8 @@ impl View {
     /// The best start for all times from `now` on.
     pub(super) fn current_start(&self, now: HybridTime) -> Option<&Arc<Segment>> {
         let mut starts = self.starts().rev().filter(|base| base.is_none_or(|base| base.summary.at <= now));
-        starts.clone().find(|base| self.gaps(*base).is_empty()).or(starts.next()).flatten()
+        let whole = starts.clone().filter(|base| self.gaps(*base).is_empty());
+        whole.min_by_key(|base| exact_from(*base).max(now)).or(starts.next()).flatten()
     }
 }
 

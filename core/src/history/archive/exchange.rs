@@ -27,7 +27,7 @@ const PART_BYTES: usize = 256 << 10;
 const REPLY_BYTES_MAX: usize = 2 << 30;
 /// The maximum size of the reply to a query.
 const QUERY_BYTES_MAX: usize = 64 << 20;
-/// A reply with ops takes no further segment once it has read this many bytes.
+/// The node stops adding segments to a reply with ops after it has read this many bytes.
 const OPS_BYTES: usize = 8 << 20;
 /// The maximum number of peers that get a reply of several parts at the same time.
 const REPLIES_MAX: usize = 4;
@@ -141,7 +141,8 @@ impl Exchange {
         if !archive.keeps_history() || now.peers.is_empty() {
             return false;
         }
-        let missing = archive.outline(now.live.clone()).to_fetch();
+        let view = archive.outline(now.live.clone());
+        let missing = if view.is_inexact() { view.missing } else { view.to_fetch() };
         if !self.asked_for.covers(&missing) {
             (self.pause_ms, self.next_round_ms) = (self.patience_ms / 32, 0);
         }
@@ -226,9 +227,11 @@ impl Exchange {
         match request {
             Request::Catalog => {
                 let (kept, bases): (Ranges, Vec<Summary>) = decode(&bytes)?;
-                let missing = view.to_fetch();
+                // Expired ops are worth fetching again only if they make the answers exact.
+                let takes_all = view.is_inexact() && kept.covers(&view.missing);
+                let missing = if takes_all { view.missing.clone() } else { view.to_fetch() };
                 match bases.into_iter().find(|base| view.needs(base)) {
-                    _ if missing.is_empty() => {}
+                    _ if missing.is_empty() && !view.is_inexact() => {}
                     _ if missing.overlaps(&kept) => self.ask(peer, Request::Ops(missing), now),
                     Some(base) => self.ask(peer, Request::Base(base.at, base.covered), now),
                     None => self.ask_next_peer(now),
@@ -278,7 +281,12 @@ impl View {
         }
     }
 
-    /// True if a peer's base covers ops that every read for its time lacks.
+    /// True if some answers within the retention are incomplete.
+    fn is_inexact(&self) -> bool {
+        self.complete_from().is_none_or(|from| from > self.retained_from())
+    }
+
+    /// True if a peer's base helps: without it, every read at the time of the base lacks ops that the base covers.
     fn needs(&self, base: &Summary) -> bool {
         let mut own = self.starts().filter(|own| exact_from(*own) <= base.exact_from);
         base.at >= self.retained_from()

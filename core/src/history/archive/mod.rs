@@ -5,7 +5,7 @@
 //! The archive is a set of immutable *segments*. Each one is sorted by document, and names the ops that it covers. A
 //! *base* is a segment that covers a whole clock, but leaves out the ops that were already replaced at its time. A read
 //! takes one base, and adds the ops of the other segments that the base does not cover. It ignores all ops outside the
-//! node's live clock. So discarded writes stay away.
+//! node's live clock. So discarded writes do not reappear.
 //!
 //! | | |
 //! |---|---|

@@ -97,7 +97,7 @@ impl<'a> PastOp<'a> {
 pub enum Kind {
     /// Contains all ops that it covers.
     Ops,
-    /// Contains the covered ops that matter from its time on.
+    /// Contains the covered ops that are needed for reads at its time or later.
     Base,
     /// Contains nothing. It records that the retention has deleted the history before its time.
     Horizon,

@@ -18,12 +18,12 @@ use crate::document::EntryRef;
 use crate::document::batch::{Batch, Naming, OpReader};
 use crate::document::codec::{DecodeError, Reader, Writer};
 
-/// The limit for the waiting batches, and also for the unsaved segments. Above it, the oldest ops become a gap. Only a
-/// failing disk leads there, because the log holds less.
+/// The limit for the waiting batches, and also for the unsaved segments. Above it, the oldest ops become a gap. This
+/// happens only if the disk fails, because the log is smaller than this limit.
 const UNSAVED_BYTES_MAX: usize = 192 << 20;
 /// The same limit for a node without history. It keeps its newest ops, because its peers may have missed them.
 const RECENT_BYTES_MAX: usize = 8 << 20;
-/// Each read can add an unsaved segment. This many are merged into one.
+/// Each read can add an unsaved segment. At this count, the unsaved segments are merged into one.
 const UNSAVED_SEGMENTS_MAX: usize = 32;
 
 /// The threads of a node share one archive. A commit never waits for a read or for a file.

@@ -65,7 +65,7 @@ pub struct Upkeep {
 
 impl Upkeep {
     pub fn new(retention: Retention, gap_ms: u64) -> Self {
-        // Only a base lets old history go, so a short retention needs frequent bases.
+        // History can be deleted only up to a base, so a short retention needs frequent bases.
         let retention = Retention { base_ms: retention.base_ms.min(retention.age_ms / 4).max(1), ..retention };
         Self { retention, gap_ms, gap: None, snapshot: None, repaired: 0, paused_until_ms: 0, bytes: 0 }
     }
@@ -104,13 +104,13 @@ impl Upkeep {
         let later = view.ops.iter().filter(is_later);
         let since = start.map(|base| base.summary.at).or(later.clone().map(|ops| ops.index.earliest).min());
         std::mem::replace(&mut self.repaired, now.repaired) != now.repaired
-            // A field that gets its history back is readable only from the next base on.
+            // If history is turned on again for a field, its history begins at the next base.
             || later.clone().chain(start).any(|segment| !now.live.omitted.covers(&segment.summary.omitted))
             || since.is_some_and(|since| since.ms().saturating_add(self.retention.base_ms) <= now.wall_ms)
             || later.map(|ops| ops.source.bytes() as u64).sum::<u64>() > self.retention.bytes / 4
     }
 
-    /// Returns a base if the history before it must go.
+    /// Returns a base if the history before it must be deleted.
     fn new_horizon<'a>(&self, view: &'a View, wall_ms: u64) -> Option<&'a Arc<Segment>> {
         let Retention { age_ms, bytes, base_ms } = self.retention;
         let is_candidate =

@@ -40,7 +40,7 @@ pub struct View {
     /// The bases that the live clock covers, oldest first.
     pub(super) bases: Vec<Arc<Segment>>,
     pub(super) horizon: Option<Arc<Segment>>,
-    /// The ops that `ops` cover.
+    /// The ops that the segments in `ops` cover.
     pub(super) kept: Ranges,
     /// The live clock without `kept`.
     pub(super) missing: Ranges,
@@ -93,7 +93,7 @@ impl View {
         base.map_or_else(|| self.missing.clone(), |base| self.missing.without(&base.summary.covered))
     }
 
-    /// All times from the result on are complete. `None` while recent ops are missing.
+    /// The time from which the history is complete. `None` while recent ops are missing.
     pub fn complete_from(&self) -> Option<HybridTime> {
         self.starts().filter(|base| self.gaps(*base).is_empty()).map(exact_from).min()
     }

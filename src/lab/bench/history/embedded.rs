@@ -108,7 +108,7 @@ async fn checkpoints(node: &Node, dir: &Path, rounds: u64, changed: u64) -> Meas
         bytes = size;
     }
     let times = |n: usize, name: &str| Figure::times(name, &samples.iter().map(|it| it[n]).collect::<Vec<_>>());
-    let (raw, full) = (times(0, "raw write and sync of the same bytes"), times(1, "full checkpoint"));
+    let (raw, full) = (times(0, "raw write and sync of the uncompressed state"), times(1, "full checkpoint"));
     let ratio = Figure::once("full checkpoint, compared", full.value / raw.value, "× raw");
     Ok(vec![
         Figure::once("size of a full checkpoint", bytes as f64 / 1e6, "MB"),
@@ -121,18 +121,25 @@ async fn checkpoints(node: &Node, dir: &Path, rounds: u64, changed: u64) -> Meas
     ])
 }
 
-/// Writes a checkpoint without verifying it. Returns its mark, the whole time, and the time to write and sync.
+/// Writes a checkpoint without verifying it. Returns its mark, its time, and the time of a raw write.
 async fn checkpoint(node: &Node, dir: &Path, since: Option<&Mark>) -> Measured<(Mark, Duration, Duration)> {
     let (path, start) = (dir.join("checkpoint"), Instant::now());
     let snapshot = node.capture(since, Duration::ZERO).await?;
     if snapshot.header.parent.is_some() != since.is_some() {
         return Err("the node took a full checkpoint instead of an incremental one: run the command again".into());
     }
-    let (mark, bytes, encoded) = (snapshot.mark(), snapshot.to_bytes(), Instant::now());
-    let mut file = File::create(&path)?;
-    file.write_all(&bytes)?;
+    let (mark, bytes) = (snapshot.mark(), snapshot.to_bytes());
+    let took = start.elapsed() + write_and_sync(&path, &bytes)?;
+    let raw: Vec<u8> = bytes.iter().copied().cycle().take(snapshot.raw_bytes()).collect();
+    Ok((mark, took, write_and_sync(&path, &raw)?))
+}
+
+fn write_and_sync(path: &Path, bytes: &[u8]) -> Measured<Duration> {
+    let start = Instant::now();
+    let mut file = File::create(path)?;
+    file.write_all(bytes)?;
     file.sync_all()?;
-    let measured = (mark, start.elapsed(), encoded.elapsed());
+    let took = start.elapsed();
     std::fs::remove_file(path)?;
-    Ok(measured)
+    Ok(took)
 }
