@@ -103,7 +103,7 @@ impl World {
         Some(process.history.as_ref()?.archive.view(process.replica.live()).expect("files in memory do not fail"))
     }
 
-    fn ask_past(&mut self, host: usize, at: HybridTime) {
+    pub(super) fn ask_past(&mut self, host: usize, at: HybridTime) {
         // After a fork, no past is the correct one.
         let process = self.hosts[host].process.as_ref().filter(|process| !process.shadow.is_blind());
         let (Some(process), Some(view)) = (process, self.view(host)) else { return };

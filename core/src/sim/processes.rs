@@ -10,7 +10,7 @@ use super::probe::Probe;
 use super::rng::Rng;
 use super::trace::What;
 use super::world::{Due, Next, World};
-use crate::clock::{ClusterId, Incarnation, NodeId};
+use crate::clock::{ClusterId, HybridTime, Incarnation, NodeId};
 use crate::document::Address;
 use crate::document::plan::Write;
 use crate::engine::disk::persist::DiskWrite;
@@ -94,6 +94,8 @@ impl World {
         };
         self.hosts[host].process = Some(process);
         self.happened(host, None, What::Start, u64::from(id.incarnation.0[0]), || format!("starts as {id:?}"));
+        // After a rebuild or a rollback, the archive has ops that the store lacks. They must not show.
+        self.ask_past(host, HybridTime::MAX);
         self.begin_work(host);
         self.worker_starts(host);
         self.placer_starts(host);
