@@ -55,6 +55,7 @@ impl DisputeCluster {
     }
 
     pub async fn conflicts_of(&self, document: &str) -> Vec<Value> {
+        self.0.agree().await;
         let of = async |node: usize| {
             let mut listed = listed(self.http(node), "").await;
             listed.retain(|conflict| conflict["document"] == document);
