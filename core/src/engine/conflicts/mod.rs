@@ -26,7 +26,12 @@ use super::members::member;
 use super::schemas;
 
 /// System collections. The nodes themselves use them, so policies do not apply to them.
-pub const SYSTEM: [&str; 4] = [schemas::COLLECTION, schemas::POLICIES, schemas::ADVISOR, member::COLLECTION];
+pub const SYSTEM: [&str; 6] =
+    [schemas::COLLECTION, schemas::POLICIES, schemas::ADVISOR, member::COLLECTION, TOKENS, IDEMPOTENCY];
+/// The collection of the API's access tokens.
+pub const TOKENS: &str = "tokens";
+/// The collection of the requests that had an idempotency key.
+pub const IDEMPOTENCY: &str = "idempotency";
 
 pub(super) fn collection_of(name: &str) -> &str {
     name.split('/').next().unwrap_or_default()
