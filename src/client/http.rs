@@ -92,12 +92,9 @@ impl Client {
     pub fn new(api: &str) -> Result<Self, Error> {
         let base = base_url(api)?;
         let builder = reqwest::Client::builder().no_proxy().connect_timeout(CONNECT_TIMEOUT);
-        // S3 turns on TLS in reqwest. Every client then needs a provider, and would load the system's certificates.
-        #[cfg(feature = "s3")]
-        let builder = {
-            let _ = rustls::crypto::ring::default_provider().install_default();
-            builder.tls_certs_only([])
-        };
+        // reqwest needs a provider even for plain HTTP, and by default it loads the system's certificates.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let builder = builder.tls_certs_only([]);
         let built = builder.redirect(reqwest::redirect::Policy::none()).build();
         let http = built.map_err(|error| Error::Setup(chain(&error)))?;
         Ok(Self { http, base })

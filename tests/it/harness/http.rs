@@ -27,9 +27,8 @@ pub struct Reply {
 
 impl Http {
     pub fn new(base: &str) -> Self {
-        #[cfg(feature = "s3")]
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let client = reqwest::Client::builder().no_proxy().timeout(TIMEOUT).build().unwrap();
+        let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).timeout(TIMEOUT).build().unwrap();
         Self { base: base.to_owned(), client }
     }
 
