@@ -215,6 +215,7 @@ impl Builder {
             Some(dir) => dir.node_key().map_err(|error| denied(&error))?,
             None => random(),
         };
+        let ca_seed = super::keys::load(dir.as_ref()).map_err(|error| denied(&error))?;
         let keys: Arc<dyn Keys> = Arc::new(Ed25519::from_seed(&seed));
         let joins = !self.network.seeds.is_empty();
         let Opened { store, loaded, set_aside } = self.open(dir.as_ref(), &keys.node())?;
@@ -246,7 +247,7 @@ impl Builder {
             Some(checkpoint) => disaster::restore(checkpoint, config, keys.clone()).await?,
             None => Replica::new(config, keys.clone(), loaded, Now { wall_ms: wall_ms(), mono_us: 0 }),
         };
-        let inner = Arc::new(Inner::new(replica, effects, self.chaos, awaits_contact));
+        let inner = Arc::new(Inner::new(replica, effects, ca_seed, self.chaos, awaits_contact));
         let data_dir = dir.as_ref().map(|dir| dir.path().to_owned());
         engines.start(&inner, store, dir, keys);
         // Carries out the first outputs of the replica: rows to store, and the first timer.
@@ -407,7 +408,9 @@ async fn watch_space(node: Node, dir: PathBuf) {
 fn denied(error: &DataDirError) -> RunError {
     match error {
         DataDirError::Io { .. } | DataDirError::NoRandomness { .. } => RunError::Failed(error.to_string()),
-        DataDirError::KeyIsDamaged { .. } => RunError::Integrity(error.to_string()),
+        DataDirError::KeyIsDamaged { .. } | DataDirError::ClusterKeysAreDamaged { .. } => {
+            RunError::Integrity(error.to_string())
+        }
         _ => RunError::Denied(error.to_string()),
     }
 }

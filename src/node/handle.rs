@@ -47,6 +47,7 @@ pub(super) struct Inner {
     pub replica: Shared,
     pub drafting: Drafting,
     pub effects: Effects,
+    pub ca_seed: [u8; 32],
     pub ring: Ring,
     /// Requests to the quorum.
     pub asks: Asks,
@@ -104,7 +105,7 @@ pub enum LeaveError {
 }
 
 impl Inner {
-    pub fn new(replica: Replica, effects: Effects, chaos: bool, awaits_contact: bool) -> Self {
+    pub fn new(replica: Replica, effects: Effects, ca_seed: [u8; 32], chaos: bool, awaits_contact: bool) -> Self {
         let id = replica.id();
         let (low, _) = id.incarnation.0.split_first_chunk().unwrap_or((&[0; 4], &[]));
         Self {
@@ -115,6 +116,7 @@ impl Inner {
             replica: Shared::new(replica),
             drafting: Drafting::default(),
             effects,
+            ca_seed,
             asks: Asks::default(),
             ring: Ring::new(u32::from_le_bytes(*low)),
             progress: watch::channel(()).0,

@@ -27,6 +27,7 @@ pub mod figures;
 pub(crate) mod front_thread;
 pub mod handle;
 pub mod host;
+pub mod keys;
 pub mod knowledge;
 pub mod lock;
 pub mod membership;

@@ -1,4 +1,5 @@
-//! The data directory. It contains the node's key. Only one process at a time can use the directory.
+//! The data directory. It contains the node's key and the cluster's keys. Only one process at a time can use the
+//! directory.
 
 use std::fs::{File, TryLockError};
 use std::io::{self, Read, Seek, Write};
@@ -10,6 +11,11 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::durable;
 use crate::clock::id::parse_hex;
+
+const CLUSTER_KEYS: &str = "cluster.keys";
+const CLUSTER_KEYS_MAGIC: &[u8] = b"folkmoot-cluster-keys 1\n";
+/// The largest secret file is `cluster.keys`. It has up to 5 keys, each with up to 4,096 ids of 32 bytes.
+const SECRET_BYTES_MAX: u64 = 2 << 20;
 
 /// A locked data directory. The lock is released when this value is dropped or the process ends.
 #[derive(Debug)]
@@ -54,29 +60,52 @@ impl DataDir {
     /// is never replaced, because a node with a new key is a new node.
     pub fn node_key(&self) -> Result<[u8; 32], DataDirError> {
         let path = self.path.join("node.key");
-        let io = |what: &'static str| move |cause| DataDirError::Io { what, path: self.path.join("node.key"), cause };
-        let file = match File::open(&path) {
-            Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return self.draw_key(&path),
-            Err(cause) => return Err(io("read")(cause)),
-        };
-        let mode = file.metadata().map_err(io("read"))?.permissions().mode() & 0o777;
-        if mode & 0o077 != 0 {
-            return Err(DataDirError::KeyIsOpen { path, mode });
-        }
-        let mut text = Vec::new();
-        file.take(256).read_to_end(&mut text).map_err(io("read"))?;
+        let Some(text) = self.read_secret(&path)? else { return self.draw_key(&path) };
         parse_key(&text).ok_or(DataDirError::KeyIsDamaged { path })
+    }
+
+    /// Reads `cluster.keys`, and passes its body to `parse`. Returns `None` if the file does not exist.
+    ///
+    /// The file has mode 0600. It contains the line `folkmoot-cluster-keys 1`, the body, and the xxh3-64 of the body.
+    pub fn cluster_keys<T>(&self, parse: impl FnOnce(&[u8]) -> Option<T>) -> Result<Option<T>, DataDirError> {
+        let path = self.path.join(CLUSTER_KEYS);
+        let Some(bytes) = self.read_secret(&path)? else { return Ok(None) };
+        let parts = bytes.strip_prefix(CLUSTER_KEYS_MAGIC).and_then(<[u8]>::split_last_chunk);
+        let intact = parts.filter(|(body, checksum)| xxh3_64(body).to_le_bytes() == **checksum);
+        intact.and_then(|(body, _)| parse(body)).map(Some).ok_or(DataDirError::ClusterKeysAreDamaged { path })
+    }
+
+    /// Replaces `cluster.keys`. After a power cut, the file has its old body or its new body.
+    pub fn save_cluster_keys(&self, body: &[u8]) -> Result<(), DataDirError> {
+        let bytes = [CLUSTER_KEYS_MAGIC, body, &xxh3_64(body).to_le_bytes()].concat();
+        self.write_secret(&self.path.join(CLUSTER_KEYS), &bytes)
+    }
+
+    /// Returns `None` if the file does not exist. Refuses a file that other users can read.
+    fn read_secret(&self, path: &Path) -> Result<Option<Vec<u8>>, DataDirError> {
+        let unread = |cause| DataDirError::Io { what: "read", path: path.to_owned(), cause };
+        let file = match File::open(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            opened => opened.map_err(unread)?,
+        };
+        let mode = file.metadata().map_err(unread)?.permissions().mode() & 0o777;
+        if mode & 0o077 != 0 {
+            return Err(DataDirError::KeyIsOpen { path: path.to_owned(), mode });
+        }
+        let mut bytes = Vec::new();
+        file.take(SECRET_BYTES_MAX).read_to_end(&mut bytes).map_err(unread)?;
+        Ok(Some(bytes))
+    }
+
+    fn write_secret(&self, path: &Path, bytes: &[u8]) -> Result<(), DataDirError> {
+        let unwritten = |cause| DataDirError::Io { what: "write", path: path.to_owned(), cause };
+        durable::write_file(path, bytes, 0o600).map_err(unwritten)
     }
 
     fn draw_key(&self, path: &Path) -> Result<[u8; 32], DataDirError> {
         let mut seed = [0; 32];
         rand::rngs::SysRng.try_fill_bytes(&mut seed).map_err(|error| DataDirError::NoRandomness(error.to_string()))?;
-        durable::write_file(path, print_key(&seed).as_bytes(), 0o600).map_err(|cause| DataDirError::Io {
-            what: "write",
-            path: path.to_owned(),
-            cause,
-        })?;
+        self.write_secret(path, print_key(&seed).as_bytes())?;
         Ok(seed)
     }
 }
@@ -90,6 +119,8 @@ pub enum DataDirError {
     KeyIsOpen { path: PathBuf, mode: u32 },
     #[error("{path} is not a valid node key; restore it from a backup, or move it away to start as a new node", path = path.display())]
     KeyIsDamaged { path: PathBuf },
+    #[error("{path} is damaged. Move it away, run `folkmoot invite` on another member, and start this node with --join", path = path.display())]
+    ClusterKeysAreDamaged { path: PathBuf },
     #[error("the system gave no random bytes for a key: {0}; try again")]
     NoRandomness(String),
     #[error("cannot {what} {path}: {cause}; check its owner, its permissions and the disk", path = path.display())]
@@ -170,6 +201,24 @@ mod tests {
         }
         fs::set_permissions(&path, fs::Permissions::from_mode(0o400)).unwrap();
         data_dir.node_key().unwrap();
+    }
+
+    #[test]
+    fn the_cluster_keys_are_private_and_every_changed_bit_is_detected() {
+        let (dir, data_dir, _) = with_key();
+        let read = || data_dir.cluster_keys(|body| Some(body.to_vec()));
+        assert_eq!(read().unwrap(), None);
+        data_dir.save_cluster_keys(b"body").unwrap();
+        assert_eq!(read().unwrap().unwrap(), b"body");
+        let path = dir.path().join(CLUSTER_KEYS);
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        let good = fs::read(&path).unwrap();
+        for bit in 0..good.len() * 8 {
+            let mut flipped = good.clone();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            fs::write(&path, &flipped).unwrap();
+            assert!(matches!(read(), Err(DataDirError::ClusterKeysAreDamaged { .. })), "bit {bit}");
+        }
     }
 
     #[test]
