@@ -10,17 +10,18 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::http::Version;
-use futures::FutureExt;
 use hyper::body::{Body, Incoming};
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Interest, ReadBuf};
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
 
-/// The maximum time from the first byte of a request to the end of its headers.
+use super::stream::Stream;
+use super::tls::Tls;
+
+/// The maximum time from the first byte of a request to the end of its headers. A TLS handshake has the same limit.
 const HEAD_TIME_MAX: Duration = Duration::from_secs(10);
 /// The maximum time that a connection may be idle. A request in progress does not count as idle time.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(60);
@@ -55,8 +56,9 @@ const REFUSAL_TIME_MAX: Duration = Duration::from_millis(200);
 
 /// Serves a connection until the client closes it, a deadline passes, or the API stops.
 pub(super) async fn serve<S, B>(
-    stream: Arc<TcpStream>,
+    stream: Arc<Stream>,
     activity: Arc<Activity>,
+    tls: Arc<Tls>,
     service: S,
     mut stopping: watch::Receiver<bool>,
 ) where
@@ -65,14 +67,21 @@ pub(super) async fn serve<S, B>(
     B: Body + 'static,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    // Send answers at once: waiting for more data would only delay them.
-    let _ = stream.set_nodelay(true);
+    let mut guard = Guard::new(stream.clone(), activity.clone());
+    let opened = tokio::select! {
+        biased;
+        opened = open(&stream, &activity, &tls) => opened,
+        reason = std::future::poll_fn(|cx| guard.poll(cx)) => Err(io::Error::other(reason)),
+        _ = stopping.wait_for(|stopping| *stopping) => return,
+    };
+    if let Err(reason) = opened {
+        return tracing::debug!(%reason, "a connection was closed before its first request");
+    }
     let socket = Socket { stream, filled_buffer: false, activity: activity.clone() };
     let mut builder = http1::Builder::new();
     // `Guard` enforces the deadlines.
     builder.half_close(true).max_buf_size(HEAD_BYTES_MAX).header_read_timeout(None::<Duration>);
     let mut http = std::pin::pin!(builder.serve_connection(TokioIo::new(socket.clone()), service));
-    let mut guard = Guard::new(socket.stream.clone(), activity.clone());
     let mut ending = false;
     loop {
         tokio::select! {
@@ -81,11 +90,11 @@ pub(super) async fn serve<S, B>(
             _ = http.as_mut() => break,
             reason = std::future::poll_fn(|cx| guard.poll(cx)) => {
                 tracing::debug!(reason, "a connection was closed");
-                return;
+                return socket.close_if_idle();
             }
             _ = stopping.wait_for(|stopping| *stopping), if !ending => {
-                if !activity.has_request() {
-                    return;
+                if !activity.has_request() && !socket.stream.has_unsent() {
+                    return socket.close_if_idle();
                 }
                 ending = true;
                 http.as_mut().graceful_shutdown();
@@ -98,10 +107,19 @@ pub(super) async fn serve<S, B>(
     }
 }
 
+/// Waits for the first byte. If the client asks for TLS, runs the handshake.
+async fn open(stream: &Stream, activity: &Activity, tls: &Arc<Tls>) -> io::Result<()> {
+    let Some(address) = stream.asks_for_tls().await? else { return Ok(()) };
+    activity.turn(ConnectionState::Head);
+    stream.encrypt(tls.accept(&stream.transport, address).await?);
+    activity.turn(ConnectionState::Idle);
+    Ok(())
+}
+
 /// Shuts down the sending side of the connection. Then reads and drops data until the client closes its side, stays
 /// silent, or exceeds a limit.
 async fn linger(mut socket: Socket) {
-    let _ = rustix::net::shutdown(&*socket.stream, rustix::net::Shutdown::Write);
+    socket.stream.shut_down_sending();
     let (mut bytes, mut left) = (vec![0; 16 << 10], LINGER_BYTES_MAX);
     let reading = async {
         while left > 0
@@ -117,7 +135,7 @@ async fn linger(mut socket: Socket) {
 #[derive(Debug)]
 pub(super) struct Activity {
     /// The reference is weak, so that the connection closes as soon as nobody serves it.
-    stream: Weak<TcpStream>,
+    stream: Weak<Stream>,
     state: Mutex<State>,
 }
 
@@ -135,7 +153,7 @@ struct State {
 enum ConnectionState {
     /// No request has started since the last answer, or since the client connected.
     Idle,
-    /// Part of a request head has arrived.
+    /// Part of a request head or of a TLS handshake has arrived.
     Head,
     /// The head is complete. The body is arriving, or the request waits for a permit.
     Request,
@@ -148,7 +166,7 @@ enum ConnectionState {
 }
 
 impl Activity {
-    pub fn new(stream: &Arc<TcpStream>) -> Arc<Self> {
+    pub fn new(stream: &Arc<Stream>) -> Arc<Self> {
         let (doing, since) = (ConnectionState::Idle, Instant::now());
         let state = Mutex::new(State { doing, since, stalled: None, takes_probes: false });
         Arc::new(Self { stream: Arc::downgrade(stream), state })
@@ -158,7 +176,7 @@ impl Activity {
     /// sending side still reads. A probe tells the two cases apart: it fails only on a closed connection.
     pub async fn client_left(&self) -> bool {
         let Some(stream) = self.stream.upgrade() else { return true };
-        if !is_read_closed(&stream) {
+        if !stream.is_read_closed() {
             return false;
         }
         let can_probe = {
@@ -169,7 +187,7 @@ impl Activity {
             // A full buffer means that the client has not read its last answer yet.
             return error.kind() != io::ErrorKind::WouldBlock;
         }
-        tokio::time::timeout(REFUSAL_TIME_MAX, stream.ready(Interest::ERROR)).await.is_ok()
+        tokio::time::timeout(REFUSAL_TIME_MAX, stream.transport.ready(Interest::ERROR)).await.is_ok()
     }
 
     fn turn(&self, doing: ConnectionState) {
@@ -243,7 +261,7 @@ impl Drop for Exchange {
 
 /// Decides when a connection must end: a deadline passed, or the client is gone.
 struct Guard {
-    stream: Arc<TcpStream>,
+    stream: Arc<Stream>,
     activity: Arc<Activity>,
     timer: Pin<Box<Sleep>>,
     /// The last seen value of `State::since`. When this value changes, `next_look` and `next_probe` are reset.
@@ -253,7 +271,7 @@ struct Guard {
 }
 
 impl Guard {
-    fn new(stream: Arc<TcpStream>, activity: Arc<Activity>) -> Self {
+    fn new(stream: Arc<Stream>, activity: Arc<Activity>) -> Self {
         let now = Instant::now();
         let timer = Box::pin(tokio::time::sleep_until(now));
         Self { stream, activity, timer, since: now, next_look: now, next_probe: now }
@@ -308,11 +326,11 @@ impl Guard {
             ConnectionState::Request | ConnectionState::Work => INTERIM_ANSWER,
             ConnectionState::Events => EMPTY_COMMENT,
         };
-        if !matches!(self.stream.take_error(), Ok(None)) {
+        if self.stream.has_failed() {
             return Some("the client is gone");
         }
         // Unless the connection is stalled, hyper has no unsent data. So the probe cannot land inside a message.
-        if is_read_closed(&self.stream) && takes_probes && stalled.is_none() && now >= self.next_probe {
+        if self.stream.is_read_closed() && takes_probes && stalled.is_none() && now >= self.next_probe {
             if !matches!(self.stream.try_write(probe), Ok(len) if len == probe.len()) {
                 return Some("the client is gone");
             }
@@ -323,26 +341,30 @@ impl Guard {
     }
 }
 
-/// True if the client has ended its sending side. It may also have closed the whole connection.
-fn is_read_closed(stream: &TcpStream) -> bool {
-    matches!(stream.ready(Interest::READABLE).now_or_never(), Some(Ok(ready)) if ready.is_read_closed())
-}
-
 /// The client's socket, as hyper sees it.
 #[derive(Clone)]
 struct Socket {
-    stream: Arc<TcpStream>,
+    stream: Arc<Stream>,
     /// True if the last read filled its buffer.
     filled_buffer: bool,
     activity: Arc<Activity>,
 }
 
 impl Socket {
-    fn poll_write_with(
+    /// Tells an idle TLS client that the connection ends, if this needs no waiting. An incomplete answer must not get
+    /// this message, because the client could take the answer as complete.
+    fn close_if_idle(&self) {
+        if !self.activity.has_request() {
+            self.stream.queue_close();
+            let _ = self.stream.try_flush();
+        }
+    }
+
+    fn poll_write_with<T>(
         &self,
         cx: &mut Context<'_>,
-        write: impl Fn(&TcpStream) -> io::Result<usize>,
-    ) -> Poll<io::Result<usize>> {
+        write: impl Fn(&Stream) -> io::Result<T>,
+    ) -> Poll<io::Result<T>> {
         loop {
             let ready = self.stream.poll_write_ready(cx);
             self.activity.on_write(ready.is_pending());
@@ -357,27 +379,14 @@ impl Socket {
 
 impl AsyncRead for Socket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        loop {
-            ready!(self.stream.poll_read_ready(cx))?;
-            // The buffer must be zeroed first, so use only a small part of it for small requests.
-            let wanted = if self.filled_buffer { buf.remaining() } else { buf.remaining().min(FIRST_READ_BYTES) };
-            let mut len = 0;
-            let read = self.stream.try_io(Interest::READABLE, || {
-                len = self.stream.try_read(buf.initialize_unfilled_to(wanted))?;
-                // A short read has emptied the socket. If tokio knows that, it saves a system call.
-                if (1..wanted).contains(&len) { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
-            });
-            match read {
-                _ if len > 0 => {
-                    buf.advance(len);
-                    self.filled_buffer = len == wanted;
-                    self.activity.on_read();
-                }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
-                read => read?,
-            }
-            return Poll::Ready(Ok(()));
+        // The buffer must be zeroed first, so use only a small part of it for small requests.
+        let wanted = if self.filled_buffer { buf.remaining() } else { buf.remaining().min(FIRST_READ_BYTES) };
+        let len = ready!(self.stream.poll_read(cx, buf, wanted))?;
+        if len > 0 {
+            self.filled_buffer = len == wanted;
+            self.activity.on_read();
         }
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -398,13 +407,14 @@ impl AsyncWrite for Socket {
         true
     }
 
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.stream.has_unsent() { self.poll_write_with(cx, Stream::try_flush) } else { Poll::Ready(Ok(())) }
     }
 
-    /// Does nothing, because [`linger`] ends the connection.
-    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
+    /// Ends only TLS, because [`linger`] ends the connection.
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream.queue_close();
+        self.poll_flush(cx)
     }
 }
 
@@ -412,13 +422,14 @@ impl AsyncWrite for Socket {
 mod tests {
     use super::*;
     use tokio::io::AsyncWriteExt;
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
 
     /// Both ends of a connection: the client's and the server's.
-    async fn pair() -> (TcpStream, Arc<TcpStream>) {
+    async fn pair() -> (TcpStream, Arc<Stream>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        (client, Arc::new(listener.accept().await.unwrap().0))
+        let (socket, peer) = listener.accept().await.unwrap();
+        (client, Arc::new(Stream::tcp(socket, peer)))
     }
 
     #[tokio::test]

@@ -23,7 +23,7 @@ use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use parking_lot::Mutex;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, UnixListener};
 use tokio::runtime::{self, Handle};
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, Id, JoinSet};
@@ -35,6 +35,8 @@ use super::problem::{Kind, Problem};
 use super::room::Share;
 use super::routes::Route;
 use super::serve::Api;
+use super::stream::Stream;
+use super::tls::OverTls;
 use crate::node::front_thread;
 
 /// At the connection limit, the front closes 1/32 of all connections at once. Closing them one by one would be slow,
@@ -53,8 +55,11 @@ const SLOW_WRITE: Duration = Duration::from_millis(5);
 /// The front polls up to this many requests before it finishes a commit. More writes then share the next commit.
 const POLLS_BETWEEN_COMMITS: u32 = 64;
 
+/// The listeners while they move to the runtime of the front.
+type Detached = (std::net::TcpListener, Option<std::os::unix::net::UnixListener>);
+
 /// Serves until `api.stopping` turns true or its sender is gone. Blocks its thread.
-pub(super) fn run(listener: std::net::TcpListener, api: Api) -> io::Result<()> {
+pub(super) fn run(listeners: Detached, api: Api) -> io::Result<()> {
     let workers = runtime::Builder::new_multi_thread().thread_name("api-worker").enable_all().build()?;
     // This kind of runtime can replace its thread when a write has to block.
     let mut front = runtime::Builder::new_multi_thread();
@@ -66,14 +71,14 @@ pub(super) fn run(listener: std::net::TcpListener, api: Api) -> io::Result<()> {
         checks: Arc::new(Semaphore::new(CHECKS_MAX)),
         writes_from: Mutex::new(Instant::now()),
     };
-    let outcome = front.block_on(front.spawn(accept(listener, Arc::new(dispatch))));
+    let outcome = front.block_on(front.spawn(accept(listeners, Arc::new(dispatch))));
     front.shutdown_background();
     workers.shutdown_background();
     outcome?
 }
 
-async fn accept(listener: std::net::TcpListener, dispatch: Arc<Dispatch>) -> io::Result<()> {
-    let listener = TcpListener::from_std(listener)?;
+async fn accept((tcp, unix): Detached, dispatch: Arc<Dispatch>) -> io::Result<()> {
+    let (tcp, unix) = (TcpListener::from_std(tcp)?, unix.map(UnixListener::from_std).transpose()?);
     let mut connections =
         Connections { tasks: JoinSet::new(), open: HashMap::new(), max: dispatch.api.rooms.connections };
     let mut stopping = dispatch.api.stopping.clone();
@@ -84,10 +89,13 @@ async fn accept(listener: std::net::TcpListener, dispatch: Arc<Dispatch>) -> io:
                 connections.open.remove(&ended.map_or_else(|error| error.id(), |(id, ())| id));
                 continue;
             }
-            accepted = listener.accept() => accepted,
+            accepted = tcp.accept() => accepted.map(|(socket, peer)| Stream::tcp(socket, peer)),
+            Some(accepted) = async { Some(unix.as_ref()?.accept().await) } => {
+                accepted.map(|(socket, _)| Stream::unix(socket))
+            }
         };
         match accepted {
-            Ok((stream, _)) => connections.open(stream, &dispatch),
+            Ok(stream) => connections.open(stream, &dispatch),
             // The client left before its connection was accepted.
             Err(error) if matches!(error.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) => {
             }
@@ -98,7 +106,7 @@ async fn accept(listener: std::net::TcpListener, dispatch: Arc<Dispatch>) -> io:
             }
         }
     }
-    drop(listener);
+    drop((tcp, unix));
     let drained = async { while connections.tasks.join_next().await.is_some() {} };
     if tokio::time::timeout(DRAIN_TIME_MAX, drained).await.is_err() {
         tracing::warn!("requests were still running {} s after the API was told to stop", DRAIN_TIME_MAX.as_secs());
@@ -114,7 +122,7 @@ struct Connections {
 }
 
 impl Connections {
-    fn open(&mut self, stream: TcpStream, dispatch: &Arc<Dispatch>) {
+    fn open(&mut self, stream: Stream, dispatch: &Arc<Dispatch>) {
         if self.open.len() >= self.max {
             self.replace();
         }
@@ -126,9 +134,16 @@ impl Connections {
         }
         let stream = Arc::new(stream);
         let (activity, dispatch) = (Activity::new(&stream), dispatch.clone());
-        let (of_requests, stopping) = (activity.clone(), dispatch.api.stopping.clone());
-        let service = service_fn(move |request| dispatch.clone().answer(request, of_requests.clone()));
-        let task = self.tasks.spawn(connection::serve(stream, activity.clone(), service, stopping));
+        let (tls, stopping) = (dispatch.api.tls.clone(), dispatch.api.stopping.clone());
+        let (of_requests, source) = (activity.clone(), stream.clone());
+        let service = service_fn(move |mut request: Request<Incoming>| {
+            request.extensions_mut().insert(source.via);
+            if source.is_encrypted() {
+                request.extensions_mut().insert(OverTls);
+            }
+            dispatch.clone().answer(request, of_requests.clone())
+        });
+        let task = self.tasks.spawn(connection::serve(stream, activity.clone(), tls, service, stopping));
         self.open.insert(task.id(), (activity, task));
     }
 

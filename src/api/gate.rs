@@ -11,7 +11,6 @@ use axum::http::Method;
 use axum::response::Response;
 use futures::{FutureExt, TryFutureExt};
 
-use super::host;
 use super::operation::{Outcome, clock_of, with_clock};
 use super::problem::{Kind, Problem};
 use super::routes::Route;
@@ -50,7 +49,7 @@ fn admit(api: &Api, request: &Request) -> Result<(), Problem> {
         let detail = format!("the headers are larger than {HEADERS_BYTES_MAX} bytes: send fewer");
         return Err(Problem::new(Kind::HeadersTooLarge, detail));
     }
-    host::check(api.is_open, request.uri(), request.headers())
+    api.hosts.check(request)
 }
 
 fn without_panic(handler: impl Future<Output = Outcome<Response>>) -> impl Future<Output = Outcome<Response>> {

@@ -1,4 +1,4 @@
-//! Refuses requests that were not meant for this API.
+//! Refuses requests that were not meant for this API, or that crossed the network without TLS.
 //!
 //! A web page can make a browser send requests to a loopback port. Two checks refuse such requests. First, the `Host`
 //! must be an address or a name of this API. This check stops DNS rebinding: if an attacker's domain resolves to
@@ -7,41 +7,87 @@
 
 use std::net::IpAddr;
 
-use axum::http::{HeaderMap, HeaderName, Uri, header};
+use axum::http::{HeaderMap, HeaderName, Request, header};
 
 use super::problem::{Kind, Problem};
+use super::tls::OverTls;
+use super::via::Via;
 
-/// `is_open` means that the API listens on a non-loopback address. Such an API accepts any IP address as `Host`,
-/// because DNS rebinding works only with names.
-pub(super) fn check(is_open: bool, uri: &Uri, headers: &HeaderMap) -> Result<(), Problem> {
-    let host = single(headers, header::HOST)?;
-    let Some(host) = host.or(uri.authority().map(|authority| authority.as_str())) else {
-        return Err(Problem::new(Kind::BadRequest, "the Host header is missing: HTTP/1.1 requires it"));
-    };
-    // A request in absolute form names its host in the URL, too. Check both the URL and the header.
-    let target = uri.authority().map_or(host, |authority| authority.as_str());
-    if !names_this(is_open, host) || !names_this(is_open, target) {
-        let shown: String = host.chars().take(80).collect();
-        let detail = format!("`{shown}` is not a name of this API: use its loopback address or `localhost`");
-        return Err(Problem::new(Kind::ForeignHost, detail));
-    }
-    let Some(origin) = single(headers, header::ORIGIN)? else { return Ok(()) };
-    if origin.strip_prefix("http://").is_some_and(|origin| origin.eq_ignore_ascii_case(host)) {
-        return Ok(());
-    }
-    let shown: String = origin.chars().take(80).collect();
-    let detail = format!(
-        "web pages from `{shown}` may not use this API: call it from a program, or from a page of its own origin"
-    );
-    Err(Problem::new(Kind::ForeignOrigin, detail))
+/// The names of this API.
+#[derive(Debug, Default)]
+pub(super) struct Hosts {
+    /// True if the API listens on a non-loopback address. Such an API accepts any IP address as `Host`, because DNS
+    /// rebinding works only with names.
+    pub is_open: bool,
+    /// True if other hosts may use plain HTTP.
+    pub insecure: bool,
+    /// The hosts in the setting `api_names`.
+    pub configured: Vec<String>,
+    /// The name of this host. It counts only with TLS: others on the LAN can make a browser resolve it as they like.
+    pub own: Option<String>,
 }
 
-fn names_this(is_open: bool, host: &str) -> bool {
-    let Some(name) = without_port(host) else { return false };
-    match name.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>() {
-        Ok(address) => is_open || address.is_loopback(),
-        Err(_) => name.eq_ignore_ascii_case("localhost"),
+impl Hosts {
+    pub fn check<B>(&self, request: &Request<B>) -> Result<(), Problem> {
+        let (uri, headers, extensions) = (request.uri(), request.headers(), request.extensions());
+        let is_tls = extensions.get::<OverTls>().is_some();
+        if !is_tls && !self.insecure && !matches!(extensions.get(), Some(Via::Socket | Via::Loopback)) {
+            return Err(tls_required(headers));
+        }
+        let host = single(headers, header::HOST)?;
+        let Some(host) = host.or(uri.authority().map(|authority| authority.as_str())) else {
+            return Err(Problem::new(Kind::BadRequest, "the Host header is missing: HTTP/1.1 requires it"));
+        };
+        // A request in absolute form names its host in the URL, too. Check both the URL and the header.
+        let target = uri.authority().map_or(host, |authority| authority.as_str());
+        if !self.names_this(host, is_tls) || !self.names_this(target, is_tls) {
+            let shown: String = host.chars().take(80).collect();
+            let detail = format!(
+                "`{shown}` is not a name of this API: use its address or `localhost`, or add the name to the node's \
+                 setting `api_names`"
+            );
+            return Err(Problem::new(Kind::ForeignHost, detail));
+        }
+        single(headers, header::ORIGIN)?.map_or(Ok(()), |origin| self.check_origin(origin, host, is_tls))
     }
+
+    fn check_origin(&self, origin: &str, host: &str, is_tls: bool) -> Result<(), Problem> {
+        let is_own = match origin.split_once("://").filter(|(_, origin)| origin.eq_ignore_ascii_case(host)) {
+            Some(("http", _)) => !is_tls,
+            // A proxy may end TLS, and forward the request as plain HTTP.
+            Some(("https", _)) => is_tls || name_of(host).is_some_and(|name| self.is_configured(name)),
+            _ => false,
+        };
+        if is_own {
+            return Ok(());
+        }
+        let shown: String = origin.chars().take(80).collect();
+        let detail = format!(
+            "web pages from `{shown}` may not use this API: call it from a program, or from a page of its own origin"
+        );
+        Err(Problem::new(Kind::ForeignOrigin, detail))
+    }
+
+    fn names_this(&self, host: &str, is_tls: bool) -> bool {
+        let Some(name) = name_of(host) else { return false };
+        let is_own = || is_tls && self.own.as_ref().is_some_and(|own| own.eq_ignore_ascii_case(name));
+        match name.parse::<IpAddr>() {
+            Ok(address) => self.is_open || address.is_loopback() || self.is_configured(name),
+            Err(_) => name.eq_ignore_ascii_case("localhost") || self.is_configured(name) || is_own(),
+        }
+    }
+
+    fn is_configured(&self, name: &str) -> bool {
+        self.configured.iter().any(|configured| configured.eq_ignore_ascii_case(name))
+    }
+}
+
+fn tls_required(headers: &HeaderMap) -> Problem {
+    let mut detail = "this API accepts plain HTTP only on loopback addresses: use https://".to_owned();
+    if headers.contains_key(header::AUTHORIZATION) {
+        detail += ". Your token was sent unencrypted: replace it if others can read this network";
+    }
+    Problem::new(Kind::TlsRequired, detail)
 }
 
 fn single(headers: &HeaderMap, name: HeaderName) -> Result<Option<&str>, Problem> {
@@ -56,8 +102,8 @@ fn single(headers: &HeaderMap, name: HeaderName) -> Result<Option<&str>, Problem
         .map_err(|_| Problem::new(Kind::BadRequest, format!("the header {name} has bytes that are not ASCII")))
 }
 
-/// Removes `:port` from the host. Returns `None` if the port is malformed.
-fn without_port(host: &str) -> Option<&str> {
+/// Removes `:port` and the brackets of an IPv6 address. Returns `None` if the port is malformed.
+fn name_of(host: &str) -> Option<&str> {
     let end = match host.strip_prefix('[') {
         Some(rest) => rest.find(']')? + 2,
         None => host.find(':').unwrap_or(host.len()),
@@ -65,20 +111,58 @@ fn without_port(host: &str) -> Option<&str> {
     let (name, port) = host.split_at(end);
     let port = port.strip_prefix(':');
     let good = port.map_or(host.len() == end, |port| port.parse::<u16>().is_ok());
-    (good && !name.is_empty()).then_some(name)
+    (good && !name.is_empty()).then(|| name.trim_start_matches('[').trim_end_matches(']'))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn ask(is_open: bool, host: &str, origin: Option<&str>) -> Option<Kind> {
-        let mut headers = HeaderMap::new();
-        headers.insert(header::HOST, host.parse().unwrap());
-        if let Some(origin) = origin {
-            headers.insert(header::ORIGIN, origin.parse().unwrap());
+    fn hosts(is_open: bool) -> Hosts {
+        let configured = vec!["db.example.com".to_owned(), "203.0.113.7".to_owned()];
+        Hosts { is_open, insecure: false, configured, own: Some("worker-1".to_owned()) }
+    }
+
+    fn request(via: Via, is_tls: bool, host: &str, origin: Option<&str>) -> Request<()> {
+        let mut request = Request::get("/v1/peers").header(header::HOST, host).extension(via).body(()).unwrap();
+        request.headers_mut().extend(origin.map(|origin| (header::ORIGIN, origin.parse().unwrap())));
+        if is_tls {
+            request.extensions_mut().insert(OverTls);
         }
-        check(is_open, &"/v1/peers".parse().unwrap(), &headers).err().map(|problem| problem.kind())
+        request
+    }
+
+    fn ask(is_open: bool, host: &str, origin: Option<&str>) -> Option<Kind> {
+        hosts(is_open).check(&request(Via::Loopback, false, host, origin)).err().map(|problem| problem.kind())
+    }
+
+    fn ask_with_tls(host: &str, origin: Option<&str>) -> Option<Kind> {
+        hosts(true).check(&request(Via::Network, true, host, origin)).err().map(|problem| problem.kind())
+    }
+
+    #[test]
+    fn plain_http_from_the_network_needs_the_insecure_setting() {
+        let plain = request(Via::Network, false, "localhost", None);
+        assert_eq!(hosts(true).check(&plain).unwrap_err().kind(), Kind::TlsRequired);
+        assert!(Hosts { insecure: true, ..hosts(true) }.check(&plain).is_ok());
+        assert!(hosts(true).check(&request(Via::Socket, false, "localhost", None)).is_ok());
+    }
+
+    #[test]
+    fn configured_names_always_pass_and_the_host_name_passes_with_tls() {
+        assert_eq!((ask(false, "DB.example.com:443", None), ask(false, "203.0.113.7", None)), (None, None));
+        assert_eq!(ask_with_tls("worker-1:7117", None), None);
+        assert_eq!(ask(true, "worker-1:7117", None), Some(Kind::ForeignHost));
+        assert_eq!(ask_with_tls("evil.example", None), Some(Kind::ForeignHost));
+    }
+
+    #[test]
+    fn the_origin_has_the_scheme_of_the_connection_or_of_a_proxy() {
+        assert_eq!(ask_with_tls("10.0.0.1:7117", Some("https://10.0.0.1:7117")), None);
+        for origin in ["http://10.0.0.1:7117", "https://10.0.0.1", "https://db.example.com"] {
+            assert_eq!(ask_with_tls("10.0.0.1:7117", Some(origin)), Some(Kind::ForeignOrigin), "{origin}");
+        }
+        assert_eq!(ask(false, "db.example.com", Some("https://db.example.com")), None);
     }
 
     #[test]
@@ -120,12 +204,11 @@ mod tests {
 
     #[test]
     fn a_foreign_url_in_absolute_form_is_refused_whatever_the_host_header_says() {
-        let mut headers = HeaderMap::new();
-        headers.insert(header::HOST, "localhost:7070".parse().unwrap());
-        let refused = check(false, &"http://evil.example/healthz".parse().unwrap(), &headers).unwrap_err();
-        assert_eq!(refused.kind(), Kind::ForeignHost);
-        headers.append(header::HOST, "evil.example".parse().unwrap());
-        let refused = check(false, &"/healthz".parse().unwrap(), &headers).unwrap_err();
-        assert_eq!(refused.kind(), Kind::BadRequest);
+        let mut request = request(Via::Loopback, false, "localhost:7070", None);
+        *request.uri_mut() = "http://evil.example/healthz".parse().unwrap();
+        assert_eq!(hosts(false).check(&request).unwrap_err().kind(), Kind::ForeignHost);
+        *request.uri_mut() = "/healthz".parse().unwrap();
+        request.headers_mut().append(header::HOST, "evil.example".parse().unwrap());
+        assert_eq!(hosts(false).check(&request).unwrap_err().kind(), Kind::BadRequest);
     }
 }

@@ -8,6 +8,8 @@
 //! → [`operation`] (parameters, the session's clock, permits) → the handler. Every step reports errors as
 //! [`Problem`](problem::Problem)s. [`room`] limits what all clients together can use.
 //!
+//! A connection is a [`stream`]: TCP with or without [`tls`], or a [`unix`] socket.
+//!
 //! The API does not decide what a write means. The node does. To learn this layer, read [`docs`] first.
 
 mod advisor;
@@ -15,6 +17,7 @@ mod agents;
 mod audit;
 mod batch;
 mod body;
+mod ca;
 mod capacity;
 mod checkpoints;
 mod cluster;
@@ -42,7 +45,12 @@ mod room;
 mod routes;
 mod schemas;
 mod serve;
+mod stream;
 mod tasks;
+mod tls;
+mod unix;
+mod urls;
+mod via;
 mod vms;
 mod watch;
 mod wire;
@@ -61,4 +69,7 @@ pub fn read_any_body(bytes: &[u8]) {
 }
 
 pub use operation::WAIT_MS_MAX;
-pub use serve::serve;
+pub use serve::{Listeners, Options, serve};
+pub use tls::{CertificateError, CertificateFiles};
+pub use unix::SocketFile;
+pub use urls::ApiName;

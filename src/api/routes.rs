@@ -8,8 +8,8 @@ use axum::response::Response;
 use super::operation::{Operation, Operations};
 use super::problem::{Kind, Problem};
 use super::{
-    advisor, agents, audit, batch, capacity, checkpoints, cluster, conflicts, docs, health, history, import, knowledge,
-    locks, openapi, partitions, policies, replicas, schemas, tasks, vms, watch, workers,
+    advisor, agents, audit, batch, ca, capacity, checkpoints, cluster, conflicts, docs, health, history, import,
+    knowledge, locks, openapi, partitions, policies, replicas, schemas, tasks, vms, watch, workers,
 };
 use crate::ordered::OrderedSet;
 
@@ -43,6 +43,7 @@ static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
     for add in [audit::operations, locks::operations, cluster::operations, health::operations, openapi::operations] {
         add(&mut api);
     }
+    ca::operations(&mut api);
     api.all
 });
 

@@ -2,60 +2,108 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{oneshot, watch};
 
 use super::front;
+use super::host::Hosts;
 use super::room::RequestLimits;
+use super::tls::{CertificateFiles, Tls};
+use super::urls::ApiName;
 use crate::node::Node;
 use crate::telemetry::Metrics;
+
+/// The settings of an API server.
+#[derive(Debug, Clone, Default)]
+pub struct Options {
+    /// Let other hosts use the API with plain HTTP and without a token.
+    pub insecure: bool,
+    /// More names under which clients reach the API.
+    pub names: Vec<ApiName>,
+    /// The certificate for TLS. With `None`, the node issues its own with the CA of its cluster.
+    pub certificate: Option<Arc<CertificateFiles>>,
+}
+
+/// The sockets on which the API accepts connections.
+#[derive(Debug)]
+pub struct Listeners {
+    pub tcp: TcpListener,
+    /// See [`SocketFile::bind`](super::SocketFile::bind).
+    pub unix: Option<UnixListener>,
+}
+
+impl From<TcpListener> for Listeners {
+    fn from(tcp: TcpListener) -> Self {
+        Self { tcp, unix: None }
+    }
+}
 
 /// The state that all requests share.
 #[derive(Debug)]
 pub(super) struct Api {
     pub node: Node,
+    pub options: Options,
+    /// The address of the TCP listener.
+    pub bound: SocketAddr,
+    pub hosts: Hosts,
+    pub tls: Arc<Tls>,
     pub metrics: Metrics,
-    /// True if other hosts can reach this API.
-    pub is_open: bool,
     pub rooms: RequestLimits,
     /// Becomes true when the API stops. This signal also ends the open streams.
     pub stopping: watch::Receiver<bool>,
 }
 
 impl Api {
-    pub fn new(node: Node, bound: SocketAddr, rooms: RequestLimits, stopping: watch::Receiver<bool>) -> Self {
-        let figures = node.clone();
-        let metrics = Metrics::new(move || figures.figures());
-        Self { node, metrics, is_open: !bound.ip().is_loopback(), rooms, stopping }
+    pub fn new(
+        node: Node,
+        bound: SocketAddr,
+        options: Options,
+        rooms: RequestLimits,
+        stopping: watch::Receiver<bool>,
+    ) -> Self {
+        let hosts = Hosts {
+            is_open: !bound.ip().is_loopback(),
+            insecure: options.insecure,
+            configured: options.names.iter().map(|name| name.host.clone()).collect(),
+            own: ApiName::of_host().map(|name| name.host),
+        };
+        let names = hosts.configured.iter().chain(&hosts.own).cloned();
+        let tls = Arc::new(Tls::new(&node, names, options.certificate.clone()));
+        let measured = (node.clone(), tls.clone());
+        let metrics = Metrics::new(move || measured.0.figures().into_iter().chain(measured.1.expiry()).collect());
+        Self { node, options, bound, hosts, tls, metrics, rooms, stopping }
     }
 }
 
-/// Serves the API of `node` on `listener` until `shutdown` completes. After that, the server accepts no new requests
-/// and ends all watches. It waits up to five seconds for running requests to finish.
+/// Serves the API of `node` until `shutdown` completes. After that, the server accepts no new requests and ends all
+/// watches. It waits up to five seconds for running requests to finish.
 ///
-/// The API has neither authentication nor TLS. Everybody who can reach the port can read and write everything.
+/// The TCP listener accepts TLS. It accepts plain HTTP only on loopback addresses, unless [`Options::insecure`] is set.
 pub async fn serve(
     node: Node,
-    listener: TcpListener,
+    listeners: impl Into<Listeners>,
+    options: Options,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
-    serve_within(node, listener, RequestLimits::of_this_process(), shutdown).await
+    serve_within(node, listeners.into(), options, RequestLimits::of_this_process(), shutdown).await
 }
 
 pub(super) async fn serve_within(
     node: Node,
-    listener: TcpListener,
+    Listeners { tcp, unix }: Listeners,
+    options: Options,
     rooms: RequestLimits,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
     // If this future is dropped, `stop` is dropped with it, and the API stops, too.
     let (stop, stopping) = watch::channel(false);
-    let api = Api::new(node, listener.local_addr()?, rooms, stopping);
-    let listener = listener.into_std()?;
+    let api = Api::new(node, tcp.local_addr()?, options, rooms, stopping);
+    let listeners = (tcp.into_std()?, unix.map(UnixListener::into_std).transpose()?);
     let (end, mut ended) = oneshot::channel();
     std::thread::Builder::new().name("api".to_owned()).spawn(move || {
-        let _ = end.send(front::run(listener, api));
+        let _ = end.send(front::run(listeners, api));
     })?;
     let lost = |_| Err(io::Error::other("the API's thread panicked: this is a bug"));
     tokio::select! {

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use super::room::RequestLimits;
-use super::serve::serve_within;
+use super::serve::{Options, serve_within};
 use crate::node::Node;
 use crate::store::StoreKind;
 
@@ -50,7 +50,7 @@ impl Server {
         let address = listener.local_addr().unwrap();
         let (stop, stopped) = oneshot::channel::<()>();
         let shutdown = async { drop(stopped.await) };
-        let task = tokio::spawn(serve_within(node.clone(), listener, rooms, shutdown));
+        let task = tokio::spawn(serve_within(node.clone(), listener.into(), Options::default(), rooms, shutdown));
         Self { node, address, stop: Some(stop), task }
     }
 

@@ -57,6 +57,7 @@ fn plain(key: &str, value: &Value) -> String {
         Value::Null if key == "mdns" => String::from("auto"),
         Value::Null if key == "checkpoint_every" => String::from("off"),
         Value::Null if key == "checkpoint_to" => String::from("<data_dir>/checkpoints"),
+        Value::Null if key == "socket" => String::from("<data_dir>/api.sock"),
         Value::Null => String::from("none"),
         Value::String(text) => text.clone(),
         Value::Array(items) if items.is_empty() => String::from("none"),

@@ -6,7 +6,7 @@ use clap::{Parser, Subcommand};
 
 use crate::cli::ask::Ask;
 use crate::cli::{
-    about, advisor, agent, audit, capacity, checkpoint, conflicts, history, knowledge, lock, overview, partition,
+    about, advisor, agent, audit, ca, capacity, checkpoint, conflicts, history, knowledge, lock, overview, partition,
     policy, read, replica, run as node, status, task, transfer, vm, watch, worker, write,
 };
 use crate::lab::{bench, chaos, cluster, demo, replay, sim};
@@ -108,6 +108,7 @@ Examples:
     Peers(Ask<status::PeersCommand>),
     Replica(Ask<replica::ReplicaCommand>),
     Leave(status::LeaveArgs),
+    Ca(ca::CaArgs),
     Checkpoint(Ask<checkpoint::CheckpointCommand>),
     Export(transfer::ExportArgs),
     Import(transfer::ImportArgs),
@@ -185,6 +186,7 @@ async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
         Command::Replica(args) => replica::replica(args, output).await,
         Command::Peers(args) => status::peers(args, output).await,
         Command::Leave(args) => status::leave(args, output).await,
+        Command::Ca(args) => ca::ca(args, output).await,
         Command::Checkpoint(args) => checkpoint::checkpoint(args, output).await,
         Command::Export(args) => transfer::export(args, output).await,
         Command::Import(args) => transfer::import(args, output).await,

@@ -11,11 +11,12 @@ use toml::de::{DeTable, DeValue};
 use crate::cli::settings::{self, DEFAULTS, Given, Layer, keys};
 use crate::node::settings::NodeSettings;
 use crate::terminal::exit::Error;
+use crate::terminal::local::{CONFIG_FILE_DEFAULT, data_dir_default};
 
-const FILE_DEFAULT: &str = "folkmoot.toml";
 const VARIABLE_PREFIX: &str = "FOLKMOOT_";
 /// This program uses these environment variables, but they are not settings of a node.
-const OTHER_VARIABLES: [&str; 2] = ["FOLKMOOT_CONFIG", "FOLKMOOT_TRACES"];
+const OTHER_VARIABLES: [&str; 5] =
+    ["FOLKMOOT_CONFIG", "FOLKMOOT_TRACES", "FOLKMOOT_CONNECT", "FOLKMOOT_TOKEN", "FOLKMOOT_CA_FILE"];
 /// Kubernetes sets these variables in every pod if a service is called `folkmoot`.
 const FOREIGN_PREFIXES: [&str; 2] = ["FOLKMOOT_SERVICE_", "FOLKMOOT_PORT"];
 
@@ -35,7 +36,7 @@ pub fn load(flags: Layer, file: Option<&Path>) -> Result<Config, Error> {
         let path = variables.iter().find(|(name, _)| name == "FOLKMOOT_CONFIG").map(|(_, path)| path);
         path.filter(|path| !path.is_empty()).map(PathBuf::from)
     });
-    let path = named.as_deref().unwrap_or(Path::new(FILE_DEFAULT));
+    let path = named.as_deref().unwrap_or(Path::new(CONFIG_FILE_DEFAULT));
     let file = match std::fs::read_to_string(path) {
         Ok(text) => from_file(path, &text)?,
         Err(error) if named.is_none() && error.kind() == std::io::ErrorKind::NotFound => Layer::new(),
@@ -126,7 +127,7 @@ fn known_keys() -> String {
 }
 
 fn is_list(key: &str) -> bool {
-    matches!(key, "listen" | "join" | "allow")
+    matches!(key, "listen" | "join" | "allow" | "api_names")
 }
 
 fn split(value: &str) -> Vec<String> {
@@ -139,17 +140,6 @@ fn line_of(text: &str, at: usize) -> usize {
 
 fn host_name() -> String {
     sysinfo::System::host_name().ok().filter(|name| !name.is_empty()).unwrap_or_else(|| String::from("node"))
-}
-
-/// The user root gets `/var/lib/folkmoot`. Other users get `$XDG_DATA_HOME/folkmoot`, or `~/.local/share/folkmoot` if
-/// this variable is not set.
-fn data_dir_default() -> PathBuf {
-    if rustix::process::geteuid().is_root() {
-        return PathBuf::from("/var/lib/folkmoot");
-    }
-    let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let data = variable("XDG_DATA_HOME").or_else(|| Some(variable("HOME")?.join(".local/share")));
-    data.map_or_else(|| PathBuf::from("folkmoot-data"), |dir| dir.join("folkmoot"))
 }
 
 #[cfg(test)]
@@ -199,6 +189,9 @@ mod tests {
                 ("FOLKMOOT_PORT", "tcp://10.0.0.1:7117"),
                 ("FOLKMOOT_SERVICE_HOST", "10.0.0.1"),
                 ("FOLKMOOT_TRACES", "/t"),
+                ("FOLKMOOT_CONNECT", "fmc1"),
+                ("FOLKMOOT_TOKEN", "fmt1_"),
+                ("FOLKMOOT_CA_FILE", "/ca.pem"),
                 ("FOLKMOOT_STORE", ""),
                 ("HOME", "/h"),
             ],

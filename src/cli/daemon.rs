@@ -4,10 +4,11 @@ use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 
 use crate::api;
@@ -20,6 +21,7 @@ use crate::net::{is_open, parse_swarm_key};
 use crate::node::checkpoints::Schedule;
 use crate::node::{Builder, Node, NodeSettings, Ready, RunError};
 use crate::ordered::OrderedSet;
+use crate::terminal::local::socket_path;
 
 /// The time to wait for the cluster to accept or refuse this node. After the wait, the node reports that it is ready.
 const REFUSAL_WAIT: Duration = Duration::from_millis(1_500);
@@ -40,13 +42,7 @@ pub async fn run(
     ready: impl FnOnce(&Ready) + Send,
     mut orders: watch::Receiver<Orders>,
 ) -> Result<(), RunError> {
-    if !settings.insecure && !settings.api.ip().is_loopback() {
-        return Err(RunError::Settings(format!(
-            "--api {} is not a loopback address, and the API has no tokens or TLS yet. Use 127.0.0.1, or allow \
-             everybody who can reach the address to read and write, with --insecure",
-            settings.api
-        )));
-    }
+    let options = api_options(&settings)?;
     raise_descriptor_limit();
     let listener = TcpListener::bind(settings.api).await.map_err(|error| {
         let origin = given.get("api").map_or("default", |given| &given.origin);
@@ -58,14 +54,15 @@ pub async fn run(
     })?;
     let address = listener.local_addr().map_err(|error| RunError::Failed(error.to_string()))?;
     let node = restore.into_iter().fold(builder(&settings)?, Builder::restore).start().await?;
-    let api = format!("http://{address}");
+    let api = options.url(address);
     node.announce(&api);
     if let Some(error) = node.admission(REFUSAL_WAIT).await {
         node.shutdown().await;
         return Err(error);
     }
+    let (socket_file, unix) = bind_socket(&settings).unzip();
     let (close_api, api_closed) = tokio::sync::oneshot::channel::<()>();
-    let serving = tokio::spawn(api::serve(node.clone(), listener, async {
+    let serving = tokio::spawn(api::serve(node.clone(), api::Listeners { tcp: listener, unix }, options, async {
         let _ = api_closed.await;
     }));
     ready(&Ready {
@@ -90,10 +87,39 @@ pub async fn run(
             error = node.refused() => break Err(error),
         }
     };
+    // Remove the file while this node still holds the lock of the data directory.
+    drop(socket_file);
     let _ = close_api.send(());
     let _ = tokio::time::timeout(Duration::from_secs(2), serving).await;
     node.shutdown().await;
     outcome
+}
+
+fn api_options(settings: &NodeSettings) -> Result<api::Options, RunError> {
+    let certificate = match (&settings.tls_cert, &settings.tls_key) {
+        (Some(chain), Some(key)) => Some(api::CertificateFiles::load(chain, key).map_err(|error| wrong(&error))?),
+        (None, None) => None,
+        _ => return Err(wrong(&"--tls-cert and --tls-key belong together: give both, or none")),
+    };
+    let names = settings.api_names.iter().map(|name| name.parse().map_err(RunError::Settings));
+    Ok(api::Options {
+        insecure: settings.insecure,
+        names: names.collect::<Result<_, _>>()?,
+        certificate: certificate.map(Arc::new),
+    })
+}
+
+/// The node can run without its socket, because commands then use TCP. The data directory must be locked.
+fn bind_socket(settings: &NodeSettings) -> Option<(api::SocketFile, UnixListener)> {
+    let path = socket_path(settings.socket.as_deref(), &settings.data_dir)?;
+    let warn = |error: &std::io::Error| {
+        tracing::warn!(
+            "cannot serve the API on the socket {}: {error}. Commands on this host use TCP instead. Choose another path \
+             with --socket, or use --socket off",
+            path.display()
+        );
+    };
+    api::SocketFile::bind(&path).inspect_err(warn).ok()
 }
 
 /// Clients, peers and the store all need file descriptors. Many systems start a process with a limit of 1,024, but

@@ -174,7 +174,7 @@ pub async fn restore(args: RestoreArgs, output: Output) -> Result<(), Error> {
     let (created, changed, deleted) = (report.created, report.changed, report.deleted);
     let mut text = format!("restored to {}: {created} created, {changed} changed, {deleted} deleted", request.at);
     if let Some(undo_at) = report.undo_at.filter(|_| created + changed + deleted > 0) {
-        let api = api.url.map(|url| format!(" --api {}", quoted(&url))).unwrap_or_default();
+        let api: String = api.flags().map(|(flag, value)| format!(" {flag} {}", quoted(&value))).collect();
         text += &format!("\nto undo it: folkmoot restore {} --at {undo_at}{api}", quoted(&request.documents));
     }
     if created + changed + deleted == 0 {

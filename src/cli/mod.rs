@@ -11,6 +11,7 @@ mod agent;
 mod args;
 mod ask;
 mod audit;
+mod ca;
 mod capacity;
 mod checkpoint;
 mod config;

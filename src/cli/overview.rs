@@ -3,7 +3,7 @@
 use clap::{Command, Subcommand};
 
 const GROUPS: [(&str, &[&str]); 8] = [
-    ("Run a node", &["run", "leave", "config"]),
+    ("Run a node", &["run", "leave", "config", "ca"]),
     (
         "Read and write documents",
         &["get", "ls", "put", "patch", "del", "incr", "add", "rm", "watch", "export", "import"],

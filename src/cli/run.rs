@@ -80,9 +80,23 @@ pub struct SettingArgs {
     /// Listen for peers on this address. You can repeat this option [default: /ip4/127.0.0.1/tcp/7118]
     #[arg(long, value_name = "MULTIADDR")]
     listen: Vec<String>,
-    /// Serve the HTTP API on this address [default: 127.0.0.1:7117]
+    /// Serve the HTTP API on this address. Clients on other hosts need TLS and a token [default: 127.0.0.1:7117]
     #[arg(long, value_name = "ADDR")]
     api: Option<String>,
+    /// A DNS name of the API, or its address behind a NAT or a load balancer. The node adds it to its certificate and
+    /// to client strings. You can repeat this option
+    #[arg(long, value_name = "NAME[:PORT]")]
+    api_names: Vec<String>,
+    /// Also serve the API on this Unix socket. Commands on this host use it [default: api.sock in the data directory]
+    #[arg(long, value_name = "PATH|off")]
+    socket: Option<String>,
+    /// Use the certificate chain in this PEM file for the API. The node notices when the file changes [default: the
+    /// node issues its own certificates]
+    #[arg(long, value_name = "FILE")]
+    tls_cert: Option<String>,
+    /// The PEM file with the private key for --tls-cert
+    #[arg(long, value_name = "FILE")]
+    tls_key: Option<String>,
     /// Join the cluster of the node at this address. You can repeat this option. If all hosts are new and have the same
     /// list of addresses, they create one cluster together
     #[arg(long, value_name = "MULTIADDR")]
@@ -113,7 +127,8 @@ pub struct SettingArgs {
     /// Let tests cut this node's connections, through /v1/chaos
     #[arg(long)]
     chaos: bool,
-    /// Let other hosts reach the API, and let peers connect without --psk or --allow. Anyone can then read and write
+    /// Let other hosts use the API without TLS and tokens, and let peers connect without --psk or --allow. Anyone can
+    /// then read and write
     #[arg(long)]
     insecure: bool,
     /// The maximum time by which a write's timestamp may be ahead of this host's clock. A larger difference raises an
@@ -210,6 +225,9 @@ fn announce(ready: &Ready, output: Output) {
     let Ready { node, api, listen, .. } = ready;
     let text = || format!("folkmoot node {node} serves {api} and listens on {}", listen.join(" "));
     let _ = output.either(&Line { event: "ready", ready }, text);
+    if api.starts_with("https://") && !output.json {
+        let _ = output.line("To connect a client from another host, run here: folkmoot token create NAME --role read");
+    }
 }
 
 /// Sets up logging. Returns `None` if the process already has a logger, for example in a test or in a program that

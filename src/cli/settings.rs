@@ -8,7 +8,9 @@ use std::path::PathBuf;
 use libp2p::Multiaddr;
 use tracing_subscriber::filter::Targets;
 
+use crate::api::ApiName;
 use crate::clock::NodeId;
+use crate::contract::has_secret;
 use crate::node::past::duration_ms;
 use crate::node::settings::NodeSettings;
 use crate::ordered::OrderedMap;
@@ -17,13 +19,17 @@ use crate::store::StoreKind;
 use crate::terminal::exit::Error;
 
 /// The keys and their defaults. `config show` prints them in this order. The first two defaults depend on the host.
-pub const DEFAULTS: [(&str, Option<&str>); 24] = [
+pub const DEFAULTS: [(&str, Option<&str>); 28] = [
     ("data_dir", None),
     ("name", None),
     ("host_report", Some("on")),
     ("mdns", Some("auto")),
     ("listen", Some("/ip4/127.0.0.1/tcp/7118")),
     ("api", Some("127.0.0.1:7117")),
+    ("api_names", None),
+    ("socket", None),
+    ("tls_cert", None),
+    ("tls_key", None),
     ("join", None),
     ("psk", None),
     ("allow", None),
@@ -68,6 +74,10 @@ pub fn read(given: &Layer) -> Result<NodeSettings, Error> {
         mdns: one(given, "mdns", on_off_auto)?,
         listen: list(given, "listen", multiaddr)?,
         api: one(given, "api", socket)?,
+        api_names: list(given, "api_names", |text| text.parse::<ApiName>().map(|name| name.to_string()))?,
+        socket: list(given, "socket", |text| path(text).map(|_| text.to_owned()))?.pop(),
+        tls_cert: list(given, "tls_cert", pem_path)?.pop(),
+        tls_key: list(given, "tls_key", pem_path)?.pop(),
         join: list(given, "join", multiaddr)?,
         psk: list(given, "psk", path)?.pop(),
         allow: list(given, "allow", node_id)?,
@@ -102,6 +112,11 @@ fn list<T>(given: &Layer, key: &str, parse: fn(&str) -> Result<T, String>) -> Re
 
 fn path(text: &str) -> Result<PathBuf, String> {
     if text.is_empty() { Err(String::from("the path is empty")) } else { Ok(PathBuf::from(text)) }
+}
+
+/// The error does not quote the text, because it may be a private key.
+fn pem_path(text: &str) -> Result<PathBuf, String> {
+    if text.contains("-----") { Err(String::from("give the path of a PEM file, not its content")) } else { path(text) }
 }
 
 const NAME_BYTES_MAX: usize = 128;
@@ -144,7 +159,10 @@ fn multiaddr(text: &str) -> Result<String, String> {
 
 /// Accepts the same address formats as the client. So `run` and the other commands can share FOLKMOOT_API.
 fn socket(text: &str) -> Result<SocketAddr, String> {
-    let bare = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
+    if has_secret(text) {
+        return Err(String::from("give the address to listen on, not a secret; write it as 127.0.0.1:7117"));
+    }
+    let bare = text.strip_prefix("http://").or(text.strip_prefix("https://")).unwrap_or(text).trim_end_matches('/');
     if let Ok(port) = bare.parse::<u16>() {
         return Ok(([127, 0, 0, 1], port).into());
     }
@@ -218,7 +236,8 @@ mod tests {
             assert_eq!(socket(text), Ok("127.0.0.1:7117".parse().unwrap()), "{text}");
         }
         assert!(socket("127.0.0.1").is_err());
-        assert!(socket("https://127.0.0.1:7117").is_err());
+        assert_eq!(socket("https://10.0.0.5:7117"), socket("10.0.0.5:7117"));
+        assert!(socket("unix:/run/api.sock").is_err());
     }
 
     #[test]

@@ -11,7 +11,7 @@ const UNKNOWN: &str = ". The write may have been applied: read before you repeat
 /// The reason why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The address of the API is wrong. Nothing was sent.
+    /// The address of the API, the token or the CA file cannot be used. Nothing was sent.
     #[error("{0}")]
     Address(String),
     /// A name cannot be part of a URL. Nothing was sent.
@@ -23,6 +23,9 @@ pub enum Error {
     /// No connection was made. Nothing was sent.
     #[error("cannot reach a node at {api}: {cause}")]
     Unreachable { api: String, cause: String },
+    /// The certificate of the node was refused. Nothing was sent.
+    #[error("cannot trust the node at {api}: {cause}")]
+    Untrusted { api: String, cause: String },
     /// The request was sent, but no complete answer came back. A write may have been applied.
     #[error("{api} did not answer: {cause}{}", if *is_write { UNKNOWN } else { "" })]
     NoAnswer { api: String, cause: String, is_write: bool },

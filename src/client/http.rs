@@ -3,20 +3,22 @@
 use std::time::Duration;
 
 use axum::body::Bytes;
-use reqwest::{Method, Response};
+use reqwest::{Method, RequestBuilder, Response};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::address::query;
+use super::connection::{Connection, failure};
 use super::error::{Error, Problem};
+use super::target::Target;
 use crate::api::WAIT_MS_MAX;
+use crate::contract::ClientString;
 use crate::document::address::has_dot_segment;
 
 /// The default address of a node's API.
 pub const API_DEFAULT: &str = "http://127.0.0.1:7117";
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// This timeout is longer than the node's own timeouts, so the client gets the node's error message. The node waits 2 s
 /// for a clock, 10 s for `replicas:N` and 30 s for its disk. The `wait_ms` of a request extends this timeout.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(45);
@@ -26,11 +28,10 @@ const STREAM_SILENCE_MAX: Duration = Duration::from_secs(60);
 /// The maximum size of an answer. A page of 1,000 documents is much smaller.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 
-/// A client for the API of one node. It is cheap to clone, and the clones share their connections.
+/// A client for the API of a node. It is cheap to clone, and the clones share their connections.
 #[derive(Debug, Clone)]
 pub struct Client {
-    http: reqwest::Client,
-    base: String,
+    connection: Connection,
 }
 
 #[derive(Debug, Clone)]
@@ -88,20 +89,27 @@ pub struct Answer {
 }
 
 impl Client {
-    /// A client of the node at `api`: `http://host:port`, `host:port`, or a port of this host.
+    /// A client of the node at `api`. This is a client string (`fmc1…`), or one address as in [`Target::addresses`].
     pub fn new(api: &str) -> Result<Self, Error> {
-        let base = base_url(api)?;
-        let builder = reqwest::Client::builder().no_proxy().connect_timeout(CONNECT_TIMEOUT);
-        // reqwest needs a provider even for plain HTTP, and by default it loads the system's certificates.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let builder = builder.tls_certs_only([]);
-        let built = builder.redirect(reqwest::redirect::Policy::none()).build();
-        let http = built.map_err(|error| Error::Setup(chain(&error)))?;
-        Ok(Self { http, base })
+        Self::of(&match ClientString::resembles(api) {
+            true => api.parse::<ClientString>().map_err(|error| Error::Address(error.to_string()))?.into(),
+            false => Target { addresses: vec![api.to_owned()], ..Target::default() },
+        })
     }
 
+    pub fn of(target: &Target) -> Result<Self, Error> {
+        Ok(Self { connection: Connection::new(target)? })
+    }
+
+    /// Sends `token` with every request. Fails if the token would leave this host without TLS.
+    pub fn with_token(mut self, token: &str) -> Result<Self, Error> {
+        self.connection = self.connection.with_token(token)?;
+        Ok(self)
+    }
+
+    /// The address of the node that gets the next request.
     pub fn api(&self) -> &str {
-        &self.base
+        self.connection.api()
     }
 
     pub async fn get(&self, path: &str) -> Result<Answer, Error> {
@@ -152,7 +160,7 @@ impl Client {
     }
 
     async fn exchange(&self, method: Method, path: &str, body: Option<Body>, terms: &Terms) -> Result<Answer, Error> {
-        let mut request = self.http.request(method, self.url(path)?).timeout(ANSWER_TIMEOUT);
+        let mut request = self.request(method, path)?.timeout(ANSWER_TIMEOUT);
         if let Some(clock) = &terms.clock {
             request = request.header("folkmoot-clock", clock);
         }
@@ -162,7 +170,7 @@ impl Client {
         if let Some(Body { media, text, wait }) = body {
             request = request.header("content-type", media).body(text).timeout(ANSWER_TIMEOUT + wait);
         }
-        let response = self.accepted(request.send().await).await?;
+        let response = self.accepted(self.connection.send(request).await?).await?;
         let header = |name: &str| response.headers().get(name)?.to_str().ok().map(str::to_owned);
         let (clock, etag) = (header("folkmoot-clock"), header("etag"));
         Ok(Answer { clock, etag, body: self.body(response).await? })
@@ -170,32 +178,32 @@ impl Client {
 
     /// Opens an event stream. The stream has no total timeout, but it fails if the node is silent for too long.
     pub async fn open(&self, path: &str, last_event: Option<&str>) -> Result<Response, Error> {
-        let mut request = self.http.get(self.url(path)?).header("accept", "text/event-stream");
+        let mut request = self.request(Method::GET, path)?.header("accept", "text/event-stream");
         if let Some(id) = last_event {
             request = request.header("last-event-id", id);
         }
-        let Ok(sent) = tokio::time::timeout(STREAM_SILENCE_MAX, request.send()).await else {
+        let Ok(sent) = tokio::time::timeout(STREAM_SILENCE_MAX, self.connection.send(request)).await else {
             return Err(self.silent());
         };
-        self.accepted(sent).await
+        self.accepted(sent?).await
     }
 
     /// Reads the next part of a streamed answer. Returns `None` at the end of the stream.
     pub async fn next(&self, stream: &mut Response) -> Result<Option<Bytes>, Error> {
         match tokio::time::timeout(STREAM_SILENCE_MAX, stream.chunk()).await {
-            Ok(chunk) => chunk.map_err(|error| self.unanswered(&error)),
+            Ok(chunk) => chunk.map_err(|error| failure(self.api(), &error)),
             Err(_) => Err(self.silent()),
         }
     }
 
     fn silent(&self) -> Error {
         let cause = format!("the node sent nothing for {} s", STREAM_SILENCE_MAX.as_secs());
-        Error::NoAnswer { api: self.base.clone(), cause, is_write: false }
+        Error::NoAnswer { api: self.api().to_owned(), cause, is_write: false }
     }
 
     /// The error for an answer that does not have the expected form.
     pub(super) fn malformed(&self, cause: impl ToString) -> Error {
-        Error::Answer { api: self.base.clone(), cause: cause.to_string() }
+        Error::Answer { api: self.api().to_owned(), cause: cause.to_string() }
     }
 
     /// Parses the JSON body of an answer as `T`.
@@ -205,19 +213,18 @@ impl Client {
         serde_json::from_slice(bytes).map_err(|error| self.malformed(error))
     }
 
-    /// The URL of a path. A name with a `.` or `..` segment is refused: the request would go to another resource.
-    fn url(&self, path: &str) -> Result<String, Error> {
+    /// Starts a request. A name with a `.` or `..` segment is refused: the request would go to another resource.
+    fn request(&self, method: Method, path: &str) -> Result<RequestBuilder, Error> {
         let names = path.split_once('?').map_or(path, |(names, _)| names);
         if has_dot_segment(names) {
             return Err(Error::Name(
                 "a name cannot have `.` or `..` between slashes, because HTTP removes them; choose another name",
             ));
         }
-        Ok(format!("{}{path}", self.base))
+        Ok(self.connection.request(method, path))
     }
 
-    async fn accepted(&self, sent: Result<Response, reqwest::Error>) -> Result<Response, Error> {
-        let response = sent.map_err(|error| self.unanswered(&error))?;
+    async fn accepted(&self, response: Response) -> Result<Response, Error> {
         if response.status().is_success() {
             return Ok(response);
         }
@@ -227,7 +234,7 @@ impl Client {
 
     async fn body(&self, mut response: Response) -> Result<Vec<u8>, Error> {
         let mut body = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(|error| self.unanswered(&error))? {
+        while let Some(chunk) = response.chunk().await.map_err(|error| failure(self.api(), &error))? {
             if body.len() + chunk.len() > ANSWER_BYTES_MAX {
                 return Err(self.malformed(format!("it is over {ANSWER_BYTES_MAX} bytes")));
             }
@@ -235,49 +242,6 @@ impl Client {
         }
         Ok(body)
     }
-
-    fn unanswered(&self, error: &reqwest::Error) -> Error {
-        let api = self.base.clone();
-        match error.is_connect() || error.is_builder() {
-            // Show only the innermost cause, from the operating system. The message already says that the connection
-            // failed.
-            true => Error::Unreachable { api, cause: causes(error).last().unwrap_or_default() },
-            false => Error::NoAnswer { api, cause: chain(error), is_write: false },
-        }
-    }
-}
-
-/// Converts `api` to `http://host:port`, without a trailing slash. A plain number means a port on this host.
-fn base_url(api: &str) -> Result<String, Error> {
-    let trimmed = api.trim().trim_end_matches('/');
-    if let Ok(port) = trimmed.strip_prefix("http://").unwrap_or(trimmed).parse::<u16>() {
-        return Ok(format!("http://127.0.0.1:{port}"));
-    }
-    if trimmed.starts_with("https://") {
-        return Err(Error::Address(format!("{api}: the API speaks plain HTTP on loopback; write http://…")));
-    }
-    if trimmed.ends_with(':') {
-        return Err(Error::Address(format!("`{api}` has no port; write http://host:port")));
-    }
-    let full = match trimmed.contains("://") {
-        true => trimmed.to_owned(),
-        false => format!("http://{trimmed}"),
-    };
-    match reqwest::Url::parse(&full) {
-        Ok(url) if url.scheme() == "http" && url.has_host() && url.path() == "/" && url.query().is_none() => Ok(full),
-        _ => Err(Error::Address(format!("`{api}` is not an API address; write http://host:port"))),
-    }
-}
-
-/// An error and its causes, the outermost first.
-fn causes(error: &(dyn std::error::Error + 'static)) -> impl Iterator<Item = String> {
-    std::iter::successors(Some(error), |error| error.source()).map(ToString::to_string)
-}
-
-/// Formats an error with all its causes, because the outermost error rarely explains the problem.
-fn chain(error: &(dyn std::error::Error + 'static)) -> String {
-    let add = |text: String, cause: String| if text.contains(&cause) { text } else { format!("{text}: {cause}") };
-    causes(error).reduce(add).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -328,9 +292,9 @@ pub(super) mod tests {
     async fn a_name_with_dots_reaches_no_other_resource() {
         let client = Client::new("127.0.0.1:1").unwrap();
         for path in ["/v1/vms/..", "/v1/locks/../leave", "/v1/docs/a/./b"] {
-            assert!(matches!(client.url(path), Err(Error::Name(_))), "{path}");
+            assert!(matches!(client.request(Method::GET, path), Err(Error::Name(_))), "{path}");
         }
-        assert!(client.url("/v1/docs?prefix=a/../b").is_ok());
+        assert!(client.request(Method::GET, "/v1/docs?prefix=a/../b").is_ok());
         assert!(matches!(client.locks().get("").await, Err(Error::Name(_))), "it would list all locks");
         let echo =
             |path: axum::extract::Path<String>| async move { json!({ "name": path.0, "released": true }).to_string() };
@@ -370,15 +334,5 @@ pub(super) mod tests {
             assert!(ANSWER_TIMEOUT + wait > Duration::from_secs(least), "{wait:?}");
         }
         assert_eq!(Body::json(json!({ "wait_ms": u64::MAX })).wait, Duration::from_millis(WAIT_MS_MAX));
-    }
-
-    #[test]
-    fn an_api_is_a_host_and_a_port() {
-        assert_eq!(base_url("127.0.0.1:7117").unwrap(), "http://127.0.0.1:7117");
-        assert_eq!(base_url("http://[::1]:7117/").unwrap(), "http://[::1]:7117");
-        assert_eq!(base_url("7202").unwrap(), "http://127.0.0.1:7202");
-        for bad in ["https://a:1", "ftp://a", "http://a/b", "", "http://"] {
-            assert!(base_url(bad).is_err(), "{bad:?} was accepted");
-        }
     }
 }

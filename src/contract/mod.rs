@@ -8,6 +8,7 @@ mod agents;
 mod audit;
 mod capacity;
 mod checkpoints;
+mod client_string;
 mod cluster;
 mod conflicts;
 mod documents;
@@ -28,9 +29,9 @@ mod watch;
 mod workers;
 
 pub use self::{
-    advisor::*, agents::*, audit::*, capacity::*, checkpoints::*, cluster::*, conflicts::*, documents::*, health::*,
-    history::*, knowledge::*, list::*, locks::*, partitions::*, policies::*, receipt::*, replicas::*, schemas::*,
-    tasks::*, time::*, vms::*, watch::*, workers::*,
+    advisor::*, agents::*, audit::*, capacity::*, checkpoints::*, client_string::*, cluster::*, conflicts::*,
+    documents::*, health::*, history::*, knowledge::*, list::*, locks::*, partitions::*, policies::*, receipt::*,
+    replicas::*, schemas::*, tasks::*, time::*, vms::*, watch::*, workers::*,
 };
 
 pub use crate::document::view::{Sibling, present};

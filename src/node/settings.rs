@@ -20,6 +20,14 @@ pub struct NodeSettings {
     pub listen: Vec<String>,
     /// The address of the HTTP API.
     pub api: SocketAddr,
+    /// More DNS names or addresses under which clients reach the API, each with an optional port.
+    pub api_names: Vec<String>,
+    /// The path of the API's Unix socket, or `off`. With `None`, the socket is in the data directory.
+    pub socket: Option<String>,
+    /// A PEM file with the certificate chain of the API. With `None`, the node issues its own certificates.
+    pub tls_cert: Option<PathBuf>,
+    /// A PEM file with the private key for `tls_cert`.
+    pub tls_key: Option<PathBuf>,
     /// The multiaddrs of nodes in the cluster that this node should join. If the list is empty, the node stays in its
     /// previous cluster. If it has no previous cluster, it creates one.
     pub join: Vec<String>,
@@ -39,7 +47,7 @@ pub struct NodeSettings {
     pub region: String,
     /// Enable `/v1/chaos`, which cuts connections on request.
     pub chaos: bool,
-    /// Let other hosts use the API. Also let them connect as peers without `psk` or `allow`.
+    /// Let other hosts use the API without TLS and tokens. Also let them connect as peers without `psk` or `allow`.
     pub insecure: bool,
     /// Raise an alarm if the time of a write is this far ahead of this host's clock. The node applies the write anyway.
     pub max_clock_skew_ms: u64,
@@ -64,7 +72,7 @@ pub struct NodeSettings {
 pub struct Ready {
     pub node: String,
     pub replica: String,
-    /// `http://…`, with the port that was bound.
+    /// The URL of the API, with the port that was bound. It is `https://…` if clients on other hosts need TLS.
     pub api: String,
     /// Multiaddrs with `/p2p/<node id>`, for `--join` on other nodes.
     pub listen: Vec<String>,

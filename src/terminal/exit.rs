@@ -83,7 +83,7 @@ impl Error {
             Self::Client(client::Error::Refused(problem)) => code_of(problem),
             Self::Nothing(_) => 4,
             Self::Waiting(_) => 5,
-            Self::Node(RunError::Denied(_)) => 6,
+            Self::Client(client::Error::Untrusted { .. }) | Self::Node(RunError::Denied(_)) => 6,
             Self::Tampered(_) | Self::Node(RunError::Integrity(_)) => 8,
             Self::Oracle(_) => 9,
             Self::Client(client::Error::Setup(_) | client::Error::Answer { .. })

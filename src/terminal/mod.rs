@@ -2,5 +2,6 @@
 
 pub mod api;
 pub mod exit;
+pub mod local;
 pub mod output;
 pub mod signals;

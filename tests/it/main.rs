@@ -48,4 +48,5 @@ mod signals;
 mod surfaces;
 mod tasks;
 mod texts;
+mod tls;
 mod vms;

@@ -107,17 +107,6 @@ async fn a_node_cannot_take_the_name_of_a_live_node() {
 }
 
 #[tokio::test]
-async fn an_api_beyond_loopback_needs_the_insecure_flag() {
-    let mut cluster = Cluster::empty().await;
-    let mut open = cluster.next("memory");
-    open.api = "0.0.0.0:0".to_owned();
-    let words = open.refused().await.failed(USAGE).to_owned();
-    says(&words, &["0.0.0.0", "not a loopback address", "--insecure"]);
-    let index = cluster.launch(open.with("--insecure")).await;
-    assert!(cluster[index].ready.api.starts_with("http://0.0.0.0:"));
-}
-
-#[tokio::test]
 async fn a_public_listener_needs_a_key_an_allow_list_or_the_insecure_flag() {
     let cluster = Cluster::empty().await;
     let launch = |listen: &str| Launch { listen: listen.to_owned(), ..cluster.next("memory") };

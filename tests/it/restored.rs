@@ -14,6 +14,8 @@ fn copy(from: &Path, to: &Path) {
         let entry = entry.unwrap();
         let target = to.join(entry.file_name());
         match entry.file_type().unwrap().is_dir() {
+            // Like most backup tools, this skips the socket of a running node.
+            false if entry.file_name() == "api.sock" => {}
             true => copy(&entry.path(), &target),
             // `fs::copy` also copies the mode, which the key file needs.
             false => drop(fs::copy(entry.path(), target).unwrap()),

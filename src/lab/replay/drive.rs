@@ -48,7 +48,7 @@ The files have the columns of the openb traces. An empty scheduled_time or delet
 pub struct ReplayArgs {
     #[command(flatten)]
     files: TraceFiles,
-    /// Write through these nodes; may be repeated [default: $FOLKMOOT_API, or http://127.0.0.1:7117]
+    /// Write through these nodes; may be repeated [default: the node that the other commands ask]
     #[arg(long, value_name = "URL")]
     api: Vec<String>,
 }
@@ -71,7 +71,11 @@ const EQUAL_TIMEOUT: Duration = Duration::from_secs(120);
 pub async fn replay(args: ReplayArgs, output: Output) -> Result<(), Error> {
     let clients = match args.api.is_empty() {
         true => vec![ApiArg::default().client()?],
-        false => args.api.iter().map(|url| Client::new(url)).collect::<Result<_, _>>()?,
+        false => args
+            .api
+            .iter()
+            .map(|url| ApiArg { url: Some(url.clone()), ..ApiArg::default() }.client())
+            .collect::<Result<_, _>>()?,
     };
     let mut plan = args.files.plan()?;
     // Check that all nodes answer before the first write.

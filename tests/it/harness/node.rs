@@ -45,6 +45,17 @@ pub struct Ready {
     pub listen: Vec<String>,
 }
 
+impl Ready {
+    pub fn api_port(&self) -> u16 {
+        self.api.rsplit_once(':').unwrap().1.parse().unwrap()
+    }
+
+    /// The URL for plain HTTP on loopback. It also works for a node that listens on `0.0.0.0`.
+    fn local_api(&self) -> String {
+        format!("http://127.0.0.1:{}", self.api_port())
+    }
+}
+
 pub struct Node {
     pub launch: Launch,
     /// The ready line of the last start.
@@ -118,7 +129,7 @@ impl Launch {
         let log = self.data_dir.with_extension("log");
         let (process, ready_line) = spawn(&self, &log).await;
         let ready = parse(&ready_line);
-        let http = Http::new(&ready.api);
+        let http = Http::new(&ready.local_api());
         Node { launch: self, ready, ready_line, http, log, process: Some(process) }
     }
 
@@ -165,7 +176,7 @@ fn parse(line: &str) -> Ready {
 impl Node {
     /// Runs a command against this node.
     pub async fn cli(&self, args: &[&str]) -> Ended {
-        run_with_input(args, &[("FOLKMOOT_API", &self.ready.api)], "", COMMAND_TIMEOUT).await
+        run_with_input(args, &[("FOLKMOOT_API", &self.http.base)], "", COMMAND_TIMEOUT).await
     }
 
     /// Waits until this node knows that it reaches no quorum.
@@ -176,13 +187,13 @@ impl Node {
     /// Starts the node again, on the same ports.
     pub async fn restart(&mut self) {
         assert!(self.process.is_none(), "{} still runs", self.launch.name);
-        self.launch.api = self.ready.api.trim_start_matches("http://").to_owned();
+        self.launch.api = format!("{}:{}", self.launch.api.rsplit_once(':').unwrap().0, self.ready.api_port());
         self.launch.listen = self.address().split("/p2p/").next().unwrap().to_owned();
         let (process, line) = spawn(&self.launch, &self.log).await;
         let ready = parse(&line);
         assert_eq!(ready.node, self.ready.node, "a restart keeps the node's key");
         assert_ne!(ready.replica, self.ready.replica, "every start is a new incarnation");
-        self.http = Http::new(&ready.api);
+        self.http = Http::new(&ready.local_api());
         (self.process, self.ready, self.ready_line) = (Some(process), ready, line);
     }
 

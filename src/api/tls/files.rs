@@ -1,0 +1,171 @@
+//! A certificate that the operator provides as two PEM files. The node reads the files again while it runs.
+
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::sign::CertifiedKey;
+
+use super::authority::Certificate;
+
+/// The maximum size of each file. A chain of ten RSA certificates has about 20 KiB.
+const FILE_BYTES_MAX: u64 = 256 << 10;
+
+/// The files do not contain a usable certificate and key. The message never quotes the files.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct CertificateError(String);
+
+/// The files of a certificate chain and of its private key.
+#[derive(Debug)]
+pub struct CertificateFiles {
+    chain: PathBuf,
+    key: PathBuf,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    certificate: Certificate,
+    /// The second in which the files were last read.
+    read_s: u64,
+    /// The last error that was logged.
+    error: Option<CertificateError>,
+}
+
+impl CertificateFiles {
+    /// Reads both PEM files. The chain starts with the certificate of the server.
+    pub fn load(chain: &Path, key: &Path) -> Result<Self, CertificateError> {
+        let certificate = read_pair(chain, key)?;
+        if certificate.expires_s < UnixTime::now().as_secs() {
+            tracing::warn!(
+                "the certificate in {} has expired: clients refuse it until you replace it",
+                chain.display()
+            );
+        }
+        let state = Mutex::new(State { certificate, read_s: 0, error: None });
+        Ok(Self { chain: chain.to_owned(), key: key.to_owned(), state })
+    }
+
+    /// Returns the last good certificate. Reads the files at most once in each second.
+    pub(super) fn certificate(&self, now_s: u64) -> Certificate {
+        let mut state = self.state.lock();
+        if std::mem::replace(&mut state.read_s, now_s) != now_s {
+            let error = self.reload(&mut state.certificate, now_s).err();
+            if let Some(error) = error.as_ref().filter(|_| error != state.error) {
+                tracing::error!(%error, "the API keeps its old certificate");
+            }
+            state.error = error;
+        }
+        state.certificate.clone()
+    }
+
+    fn reload(&self, current: &mut Certificate, now_s: u64) -> Result<(), CertificateError> {
+        let new = read_pair(&self.chain, &self.key)?;
+        if new.expires_s < now_s {
+            return Err(CertificateError(format!("the certificate in {} has expired", self.chain.display())));
+        }
+        if new.key.cert != current.key.cert {
+            tracing::info!("the API uses the new certificate in {}", self.chain.display());
+            *current = new;
+        }
+        Ok(())
+    }
+}
+
+fn read_pair(chain_path: &Path, key_path: &Path) -> Result<Certificate, CertificateError> {
+    let (chain_file, key_file) = (chain_path.display(), key_path.display());
+    let no_chain = || CertificateError(format!("{chain_file} (tls_cert) is not a complete certificate in PEM format"));
+    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(chain_path)?).collect();
+    let chain = chain.map_err(|_| no_chain())?;
+    let expires_s = chain.first().and_then(expiry_s).ok_or_else(no_chain)?;
+    let key = PrivateKeyDer::from_pem_slice(&read(key_path)?).map_err(|_| {
+        CertificateError(format!("{key_file} (tls_key) is not a complete private key in PEM format without a password"))
+    })?;
+    match CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider()) {
+        Ok(key) => Ok(Certificate { key: Arc::new(key), expires_s }),
+        Err(rustls::Error::InconsistentKeys(_)) => Err(CertificateError(format!(
+            "the key in {key_file} does not belong to the first certificate in {chain_file}"
+        ))),
+        Err(_) => Err(CertificateError(format!(
+            "the key in {key_file} is not supported: use RSA with 2048 to 4096 bits, P-256, P-384 or Ed25519"
+        ))),
+    }
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, CertificateError> {
+    let mut bytes = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
+    match read {
+        Ok(len) if len as u64 <= FILE_BYTES_MAX => Ok(bytes),
+        Ok(_) => Err(CertificateError(format!("{} is larger than {FILE_BYTES_MAX} bytes", path.display()))),
+        Err(error) => Err(CertificateError(format!("cannot read {}: {error}", path.display()))),
+    }
+}
+
+/// `rustls` tells the expiry of a certificate only in an error. So this verifies the certificate at the end of time.
+fn expiry_s(certificate: &CertificateDer<'_>) -> Option<u64> {
+    let (parsed, roots) = (ParsedCertificate::try_from(certificate).ok()?, rustls::RootCertStore::empty());
+    let never = UnixTime::since_unix_epoch(Duration::MAX);
+    match verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], never, &[]) {
+        Err(rustls::Error::InvalidCertificate(rustls::CertificateError::ExpiredContext { not_after, .. })) => {
+            Some(not_after.as_secs())
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    /// The first second of the years 2040 and 2041.
+    const EXPIRIES_S: [u64; 2] = [2_208_988_800, 2_240_611_200];
+    const NOW_S: u64 = 1_800_000_000;
+
+    /// A certificate that expires when `year` starts, and its key.
+    fn pair(year: i32) -> (String, String) {
+        let (key, mut params) = (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
+        params.not_after = rcgen::date_time_ymd(year, 1, 1);
+        (params.self_signed(&key).unwrap().pem(), key.serialize_pem())
+    }
+
+    #[test]
+    fn only_a_complete_and_valid_pair_replaces_the_certificate() {
+        let dir = tempfile::tempdir().unwrap();
+        let (chain, key) = (dir.path().join("chain.pem"), dir.path().join("key.pem"));
+        let write = |pair: (&str, &str)| fs::write(&chain, pair.0).and_then(|()| fs::write(&key, pair.1)).unwrap();
+        let (old, new, expired) = (pair(2040), pair(2041), pair(2020));
+        write((&old.0, &old.1));
+        let files = CertificateFiles::load(&chain, &key).unwrap();
+        let mut now_s = NOW_S;
+        for (pair, says) in [
+            ((&*new.0, &*old.1), "does not belong"),
+            ((&new.0[..200], &*new.1), "not a complete certificate"),
+            ((&*new.0, &new.1[..100]), "not a complete private key"),
+            (("", ""), "not a complete certificate"),
+            ((&*new.1, &*new.0), "not a complete certificate"),
+            ((&*expired.0, &*expired.1), "has expired"),
+        ] {
+            write(pair);
+            now_s += 1;
+            assert_eq!(files.certificate(now_s).expires_s, EXPIRIES_S[0], "{says}");
+            let error = files.state.lock().error.clone().unwrap().to_string();
+            assert!(error.contains(says) && !error.contains(&new.1[30..60]), "{error}");
+        }
+        write((&new.0, &new.1));
+        assert_eq!(files.certificate(now_s + 1).expires_s, EXPIRIES_S[1]);
+        fs::remove_file(&key).unwrap();
+        assert_eq!(files.certificate(now_s + 2).expires_s, EXPIRIES_S[1]);
+        assert!(CertificateFiles::load(&chain, &key).unwrap_err().to_string().starts_with("cannot read"));
+    }
+}

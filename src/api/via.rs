@@ -1,0 +1,12 @@
+//! The kinds of connections to the API.
+
+/// How a request reached the API.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Via {
+    /// The Unix socket. Its file permissions decide who can connect.
+    Socket,
+    /// TCP, with a loopback address at both ends.
+    Loopback,
+    /// TCP from any other address.
+    Network,
+}

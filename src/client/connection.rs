@@ -1,0 +1,220 @@
+//! Connects to one of the addresses of a client, and adds the token to each request.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use reqwest::header::{AUTHORIZATION, HeaderValue};
+use reqwest::{Method, Request, RequestBuilder, Response};
+
+use super::error::Error;
+use super::target::{Endpoint, Target};
+use super::trust::{self, Trust};
+use crate::contract::ClientString;
+
+/// The time limit for a connection to one address. It includes the TLS handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Clone)]
+pub(super) struct Connection {
+    http: reqwest::Client,
+    /// There is at least one endpoint.
+    endpoints: Arc<[Endpoint]>,
+    /// The index of the endpoint that last accepted a connection.
+    current: Arc<AtomicUsize>,
+    /// It is marked as sensitive, so `Debug` does not show it.
+    authorization: Option<HeaderValue>,
+}
+
+impl Connection {
+    pub fn new(target: &Target) -> Result<Self, Error> {
+        let endpoints = target.addresses.iter().map(|api| Endpoint::parse(api)).collect::<Result<Arc<[_]>, _>>()?;
+        let mut builder = reqwest::Client::builder().no_proxy().connect_timeout(CONNECT_TIMEOUT);
+        match &*endpoints {
+            [Endpoint { socket: Some(path), .. }] => builder = builder.unix_socket(path.clone()),
+            all if !all.is_empty() && all.iter().all(|endpoint| endpoint.socket.is_none()) => {}
+            _ => return Err(Error::Address("a client needs one Unix socket, or at least one URL".to_owned())),
+        }
+        let trust = endpoints.iter().any(Endpoint::uses_tls).then_some(&target.trust);
+        let built = trust::configure(builder, trust)?.redirect(reqwest::redirect::Policy::none()).build();
+        let advice = if matches!(trust, Some(Trust::System)) { ". Use a client string, or --ca-file" } else { "" };
+        let http = built.map_err(|error| Error::Setup(chain(&error) + advice))?;
+        let connection = Self { http, endpoints, current: Arc::default(), authorization: None };
+        target.token.iter().try_fold(connection, |connection, token| connection.with_token(token))
+    }
+
+    pub fn with_token(self, token: &str) -> Result<Self, Error> {
+        if let Some(Endpoint { api, .. }) = self.endpoints.iter().find(|at| !at.uses_tls() && !at.is_local()) {
+            return Err(Error::Address(format!(
+                "{api} is not encrypted, so others could read the token; use https://"
+            )));
+        }
+        let header = HeaderValue::try_from(format!("Bearer {token}")).ok().filter(|_| ClientString::is_token(token));
+        let malformed = "the token is malformed: a token starts with `fmt1_`, and has at most 128 characters";
+        let mut header = header.ok_or_else(|| Error::Address(malformed.to_owned()))?;
+        header.set_sensitive(true);
+        Ok(Self { authorization: Some(header), ..self })
+    }
+
+    /// The address of the node that gets the next request.
+    pub fn api(&self) -> &str {
+        &self.endpoints[self.current.load(Ordering::Relaxed)].api
+    }
+
+    /// Starts a request. `path` starts with a slash. Pass the request to [`Connection::send`].
+    pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
+        let request =
+            self.http.request(method, format!("{}{path}", self.endpoints[0].url.as_str().trim_end_matches('/')));
+        self.authorization.iter().fold(request, |request, header| request.header(AUTHORIZATION, header.clone()))
+    }
+
+    /// Sends the request to the first node that accepts a connection. The request is never sent twice.
+    pub async fn send(&self, request: RequestBuilder) -> Result<Response, Error> {
+        let request = request.build().map_err(|error| failure(self.api(), &error))?;
+        if let [only] = &*self.endpoints {
+            return self.http.execute(request).await.map_err(|error| failure(&only.api, &error));
+        }
+        let (first, mut failures) = (self.current.load(Ordering::Relaxed), Vec::new());
+        for index in (first..self.endpoints.len()).chain(0..first) {
+            let endpoint = &self.endpoints[index];
+            match self.http.execute(addressed(&request, endpoint)?).await {
+                Err(error) if error.is_connect() => failures.push(failure(&endpoint.api, &error)),
+                sent => {
+                    // If this node hangs, it still accepts connections. So the next request starts with another node.
+                    let next = if sent.is_ok() { index } else { (index + 1) % self.endpoints.len() };
+                    self.current.store(next, Ordering::Relaxed);
+                    return sent.map_err(|error| failure(&endpoint.api, &error));
+                }
+            }
+        }
+        Err(summary(failures))
+    }
+}
+
+/// A copy of `request` for another node.
+fn addressed(request: &Request, endpoint: &Endpoint) -> Result<Request, Error> {
+    let mut copy = request.try_clone().ok_or_else(|| Error::Setup("a streamed body needs one address".to_owned()))?;
+    *copy.url_mut() = endpoint.url.clone();
+    copy.url_mut().set_path(request.url().path());
+    copy.url_mut().set_query(request.url().query());
+    Ok(copy)
+}
+
+/// One error for all addresses. A refused certificate is reported first, because waiting does not repair it.
+fn summary(failures: Vec<Error>) -> Error {
+    let (mut apis, mut causes) = (Vec::new(), Vec::new());
+    for failure in failures {
+        let Error::Unreachable { api, cause } = failure else { return failure };
+        apis.push(api);
+        causes.push(cause);
+    }
+    causes.dedup();
+    Error::Unreachable { api: apis.join(", "), cause: causes.join("; ") }
+}
+
+/// The error for a request to `api` that got no complete answer.
+pub(super) fn failure(api: &str, error: &reqwest::Error) -> Error {
+    let api = api.to_owned();
+    if !error.is_connect() && !error.is_builder() {
+        return Error::NoAnswer { api, cause: chain(error), is_write: false };
+    }
+    match trust::tls_error(error) {
+        Some(rustls::Error::InvalidCertificate(error)) => Error::Untrusted { api, cause: trust::explain(error) },
+        Some(rustls::Error::InvalidMessage(_)) => {
+            Error::Unreachable { api, cause: "the server on this port does not speak TLS".to_owned() }
+        }
+        // Show only the innermost cause, from the operating system. The message already says that the connection
+        // failed.
+        _ => Error::Unreachable { api, cause: causes(error).last().unwrap_or_default() },
+    }
+}
+
+/// An error and its causes, the outermost first.
+fn causes(error: &(dyn std::error::Error + 'static)) -> impl Iterator<Item = String> {
+    std::iter::successors(Some(error), |error| error.source()).map(ToString::to_string)
+}
+
+/// Formats an error with all its causes, because the outermost error rarely explains the problem.
+fn chain(error: &(dyn std::error::Error + 'static)) -> String {
+    let add = |text: String, cause: String| if text.contains(&cause) { text } else { format!("{text}: {cause}") };
+    causes(error).reduce(add).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::Router;
+    use axum::extract::Request;
+    use serde_json::json;
+    use tokio::io::AsyncReadExt;
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::client::Client;
+    use crate::client::http::tests::serve;
+
+    const TOKEN: &str = "fmt1_ci_s3cret";
+    const CLOSED: &str = "http://127.0.0.1:1";
+
+    fn client(addresses: &[&str]) -> Result<Client, Error> {
+        let addresses = addresses.iter().map(|address| address.to_string()).collect();
+        Client::new(&ClientString { addresses, token: TOKEN.to_owned(), ca: Some([0; 32]) }.encode())
+    }
+
+    /// A server that answers with the URL and the token of the request. Also returns its count of requests.
+    async fn echo() -> (String, Arc<AtomicUsize>) {
+        let count = Arc::new(AtomicUsize::new(0));
+        let counted = count.clone();
+        let echo = move |request: Request| async move {
+            counted.fetch_add(1, Ordering::Relaxed);
+            format!("{} {}", request.uri(), request.headers()[AUTHORIZATION].to_str().unwrap())
+        };
+        (serve(Router::new().fallback(echo)).await.api().to_owned(), count)
+    }
+
+    #[tokio::test]
+    async fn requests_and_watches_go_to_the_first_address_that_connects_and_carry_the_token() {
+        let (api, _) = echo().await;
+        let client = client(&[CLOSED, &api]).unwrap();
+        let answer = client.post("/a%2Fb?c=%25", json!({})).await.unwrap();
+        assert_eq!(String::from_utf8(answer.body).unwrap(), format!("/a%2Fb?c=%25 Bearer {TOKEN}"));
+        assert_eq!(client.api(), api);
+        assert!(client.open("/w", None).await.unwrap().text().await.unwrap().ends_with(TOKEN));
+        assert!(!format!("{client:?}").contains("s3cret"));
+    }
+
+    #[tokio::test]
+    async fn a_request_that_was_sent_does_not_go_to_the_next_address() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (cutting, (api, count)) = (listener.local_addr().unwrap().to_string(), echo().await);
+        tokio::spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let _ = stream.read_u8().await;
+            }
+        });
+        let error = client(&[&cutting, &api]).unwrap().post("/", json!({})).await.unwrap_err();
+        assert!(error.is_unknown() && error.to_string().contains(&cutting), "{error}");
+        assert_eq!(count.load(Ordering::Relaxed), 0);
+    }
+
+    #[tokio::test]
+    async fn the_error_names_every_address_that_failed() {
+        let plain = echo().await.0.replace("http:", "https:");
+        let error = client(&[CLOSED, &plain]).unwrap().get("/").await.unwrap_err();
+        let text = error.to_string();
+        assert!(error.may_retry() && text.contains(CLOSED) && text.contains(&plain), "{text}");
+        assert!(text.contains("does not speak TLS"), "{text}");
+    }
+
+    #[test]
+    fn a_token_never_leaves_the_host_unencrypted() {
+        for api in ["http://10.0.0.5:7117", "http://db:7117", "http://localhost.example.com", "http://[fd00::1]:1"] {
+            assert!(client(&[CLOSED, api]).unwrap_err().to_string().contains("not encrypted"), "{api}");
+            assert!(Client::new(api).unwrap().with_token(TOKEN).is_err(), "{api}");
+        }
+        for api in ["https://10.0.0.5:7117", "http://localhost:7117", "http://[::1]:7117", "unix:/a.sock"] {
+            assert!(client(&[api]).is_ok(), "{api}");
+        }
+        let error = Client::new(CLOSED).unwrap().with_token("s3cret\n").unwrap_err();
+        assert!(!format!("{error} {error:?}").contains("s3cret"));
+    }
+}

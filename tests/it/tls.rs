@@ -1,0 +1,204 @@
+//! How clients reach the API: TLS from other hosts, the Unix socket, and client strings.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
+
+use folkmoot::contract::ClientString;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::server::ParsedCertificate;
+use serde_json::json;
+
+use crate::harness::{Cluster, Ended, Http, LIMIT, Launch, Node, eventually, run_with_input};
+
+const USAGE: i32 = 2;
+const DENIED: i32 = 6;
+const EXPIRY: &str = "folkmoot_tls_certificate_expiry_timestamp_seconds";
+
+async fn cli(args: &[&str], variables: &[(&str, &str)]) -> Ended {
+    run_with_input(args, variables, "", LIMIT).await
+}
+
+/// Starts a node that listens on all addresses. Returns `None` if this host has only loopback addresses.
+async fn open_node(launch: Launch) -> Option<Node> {
+    let node = Launch { api: "0.0.0.0:0".to_owned(), ..launch }.start().await;
+    if node.ready.api.contains("//127.0.0.1:") {
+        eprintln!("skipped: this host has no address besides loopback");
+        return None;
+    }
+    Some(node)
+}
+
+/// Saves the CA of `node` beside its data directory. Returns the path.
+async fn save_ca(node: &Node) -> String {
+    let path = node.launch.data_dir.with_extension("pem");
+    fs::write(&path, node.cli(&["ca"]).await.ok()).unwrap();
+    path.display().to_string()
+}
+
+/// A token for `node`.
+async fn token(_node: &Node) -> String {
+    format!("fmt1_ci_{}", "s".repeat(43))
+}
+
+/// A client string for the CA in the file `ca`.
+fn client_string(addresses: &[&str], token: &str, ca: &str) -> String {
+    let ca = CertificateDer::from_pem_file(ca).unwrap();
+    let key = ParsedCertificate::try_from(&ca).unwrap().subject_public_key_info();
+    let ca = ring::digest::digest(&ring::digest::SHA256, &key).as_ref().try_into().ok();
+    ClientString { addresses: addresses.iter().map(|url| url.to_string()).collect(), token: token.to_owned(), ca }
+        .encode()
+}
+
+#[tokio::test]
+async fn other_hosts_need_tls_and_verify_the_node_with_the_ca_of_any_member() {
+    let cluster = Cluster::start(1).await;
+    let Some(node) = open_node(cluster.next("memory").joining(cluster[0].address())).await else { return };
+    let (url, ca, token) = (&node.ready.api, save_ca(&cluster[0]).await, token(&node).await);
+    assert!(url.starts_with("https://") && !url.contains("0.0.0.0"), "{url}");
+    let announces = |view: &serde_json::Value| view["members"].as_array().unwrap().iter().any(|m| m["api"] == **url);
+    cluster[0].http.shows("/v1/cluster", announces).await;
+
+    let plain = Http::new(&url.replace("https:", "http:"));
+    assert!(plain.put("vms/a", json!({})).await.refused(403, "tls-required").contains("https://"));
+    assert_eq!(node.http.get("/v1/docs/vms/a").await.status, 404, "the refused write was not applied");
+    assert!(cli(&["status", "--api", &plain.base], &[]).await.failed(DENIED).contains("use https://"));
+
+    let variables = [("FOLKMOOT_TOKEN", &*token), ("FOLKMOOT_CA_FILE", &ca)];
+    cli(&["put", "vms/a", "{}", "--api", url], &variables).await.ok();
+    assert!(cli(&["status", "--api", &plain.base], &variables).await.failed(USAGE).contains("not encrypted"));
+    let curl =
+        Command::new("curl").args(["-sS", "--noproxy", "*", "--cacert", &ca, &format!("{url}/healthz")]).output();
+    assert_eq!(curl.as_ref().unwrap().stdout, br#"{"status":"ok"}"#, "{curl:?}");
+}
+
+#[tokio::test]
+async fn an_insecure_node_accepts_plain_http_and_tls_from_other_hosts() {
+    let cluster = Cluster::empty().await;
+    let Some(node) = open_node(cluster.next("memory").with("--insecure")).await else { return };
+    Http::new(&node.ready.api).put("vms/a", json!({})).await.ok();
+    let url = node.ready.api.replace("http:", "https:");
+    cli(&["get", "vms/a", "--api", &url, "--ca-file", &save_ca(&node).await], &[]).await.ok();
+}
+
+#[tokio::test]
+async fn a_client_string_reaches_only_the_cluster_of_its_ca() {
+    let (ours, theirs) = (Cluster::start(1).await, Cluster::start(1).await);
+    let [url, foreign] = [&ours, &theirs].map(|cluster| cluster[0].ready.api.replace("http:", "https:"));
+    let (ca, token) = (save_ca(&ours[0]).await, token(&ours[0]).await);
+    let string = client_string(&["https://127.0.0.1:1", &foreign, &url], &token, &ca);
+    let connect = [("FOLKMOOT_CONNECT", &*string)];
+    cli(&["put", "vms/a", "{}"], &connect).await.ok();
+    assert_eq!(theirs[0].http.get("/v1/docs/vms/a").await.status, 404);
+    let file = ours[0].launch.data_dir.with_extension("connect").display().to_string();
+    fs::write(&file, format!("{string}\n")).unwrap();
+    cli(&["get", "vms/a", "--connect-file", &file], &[("FOLKMOOT_CONNECT", "ignored")]).await.ok();
+
+    assert!(cli(&["status", "--api", &foreign], &connect).await.failed(DENIED).contains("keys rotate --ca"));
+    let unknown = cli(&["status", "--api", &foreign, "--ca-file", &ca], &[]).await;
+    assert!(unknown.failed(DENIED).contains("`folkmoot ca`"), "{unknown:?}");
+    // A host without CA certificates can use plain HTTP and client strings.
+    let bare = [("SSL_CERT_FILE", "/dev/null"), ("SSL_CERT_DIR", "/nonexistent"), connect[0]];
+    cli(&["status"], &bare).await.ok();
+    cli(&["status", "--api", &ours[0].ready.api], &bare[..2]).await.ok();
+    assert!(cli(&["status", "--api", &url], &bare[..2]).await.failed(1).contains("--ca-file"));
+}
+
+#[tokio::test]
+async fn a_secret_in_the_wrong_place_is_refused_and_not_printed() {
+    let token = format!("fmt1_ci_{}", "s".repeat(43));
+    let string = ClientString { addresses: vec!["https://a:1".to_owned()], token: token.clone(), ca: None }.encode();
+    let key = "--tls-key=-----BEGIN PRIVATE KEY-----ssssssss";
+    for (args, variable, says) in [
+        (&["status", "--api", &*string][..], ("A", ""), "FOLKMOOT_CONNECT"),
+        (&["status", "--api", &token], ("A", ""), "FOLKMOOT_TOKEN"),
+        (&["status", "--connect-file", &string], ("A", ""), "FOLKMOOT_CONNECT"),
+        (&["status", "--ca-file", &string], ("A", ""), "FOLKMOOT_CONNECT"),
+        (&["status"], ("FOLKMOOT_API", &*string), "FOLKMOOT_CONNECT"),
+        (&["status"], ("FOLKMOOT_TOKEN", &string), "FOLKMOOT_CONNECT"),
+        (&["status"], ("FOLKMOOT_CONNECT", &token), "not a client string"),
+        (&["status"], ("FOLKMOOT_CONNECT", &string[..60]), "damaged"),
+        (&["config", "show", "--api", &string], ("A", ""), "not a secret"),
+        (&["config", "show", key], ("A", ""), "not its content"),
+    ] {
+        let ended = cli(args, &[variable]).await;
+        let words = ended.failed(USAGE);
+        assert!(words.contains(says) && !words.contains("ssssssss") && !words.contains(&string[20..40]), "{words}");
+    }
+}
+
+#[tokio::test]
+async fn local_commands_use_the_socket_in_the_data_directory() {
+    let mut cluster = Cluster::start(1).await;
+    let dir = cluster[0].launch.data_dir.clone();
+    let (socket, config) = (dir.join("api.sock"), dir.with_extension("toml"));
+    assert_eq!(socket.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    let local = [("FOLKMOOT_DATA_DIR", dir.to_str().unwrap())];
+    cli(&["put", "vms/a", "{}"], &local).await.ok();
+    cli(&["get", "vms/a", "--api", &format!("unix:{}", socket.display())], &[]).await.ok();
+    fs::write(&config, format!("data_dir = {dir:?}")).unwrap();
+    cli(&["get", "vms/a"], &[("FOLKMOOT_CONFIG", config.to_str().unwrap())]).await.ok();
+    cli(&["get", "vms/a"], &[local[0], ("FOLKMOOT_API", "127.0.0.1:1")]).await.failed(3);
+
+    // A second node on the same directory is refused, and leaves the socket alone.
+    Launch { data_dir: dir.clone(), ..cluster.next("sled") }.refused().await.failed(DENIED);
+    cli(&["get", "vms/a"], &local).await.ok();
+    cluster[0].kill();
+    assert!(socket.exists());
+    cluster.restart(0).await;
+    cli(&["get", "vms/a"], &local).await.ok();
+    cluster[0].stop().await;
+    assert!(!socket.exists());
+}
+
+#[tokio::test]
+async fn a_node_runs_without_its_socket() {
+    let cluster = Cluster::empty().await;
+    let launch = cluster.next("memory");
+    let deep = Launch { data_dir: launch.data_dir.with_file_name("d".repeat(120)), ..launch }.start().await;
+    eventually("the warning", async || deep.stderr(), |log| log.contains("cannot serve the API on the socket")).await;
+    deep.cli(&["status"]).await.ok();
+    let off = cluster.next("memory").with("--socket=off").start().await;
+    assert!(!off.launch.data_dir.join("api.sock").exists() && !off.stderr().contains("socket"));
+}
+
+/// Writes a certificate for `localhost` that expires when `year` starts. Returns its expiry as in the metric.
+fn write_certificate(chain: &Path, key: &Path, year: i32) -> f64 {
+    let pair = rcgen::KeyPair::generate().unwrap();
+    let mut params = rcgen::CertificateParams::new(["localhost".to_owned()]).unwrap();
+    params.not_after = rcgen::date_time_ymd(year, 1, 1);
+    fs::write(chain, params.self_signed(&pair).unwrap().pem()).unwrap();
+    fs::write(key, pair.serialize_pem()).unwrap();
+    params.not_after.unix_timestamp() as f64
+}
+
+#[tokio::test]
+async fn a_node_reloads_the_certificate_of_its_operator() {
+    let cluster = Cluster::empty().await;
+    let launch = cluster.next("memory");
+    let [chain, key, old] = ["chain", "key", "old"].map(|end| launch.data_dir.with_extension(end));
+    let launch = launch.with(format!("--tls-cert={}", chain.display()));
+    assert!(launch.refused().await.failed(USAGE).contains("give both"));
+    let launch = launch.with(format!("--tls-key={}", key.display()));
+    assert!(launch.refused().await.failed(USAGE).contains("cannot read"));
+
+    let first = write_certificate(&chain, &key, 2100);
+    fs::copy(&chain, &old).unwrap();
+    let node = launch.start().await;
+    let url = format!("https://localhost:{}", node.ready.api_port());
+    let status = async |ca: &Path| cli(&["status", "--api", &url, "--ca-file", ca.to_str().unwrap()], &[]).await;
+    assert_eq!(node.http.metric(EXPIRY).await, first);
+    assert!(node.cli(&["ca"]).await.failed(4).contains("tls_cert"));
+    // The file in this variable replaces the CAs of the system.
+    cli(&["status", "--api", &url], &[("SSL_CERT_FILE", old.to_str().unwrap())]).await.ok();
+
+    fs::write(&chain, "-----BEGIN CERTIFICATE-----\n").unwrap();
+    let served = async || (status(&old).await.ok().to_owned(), node.stderr());
+    eventually("the error in the log", served, |(_, log)| log.contains("keeps its old certificate")).await;
+    let second = write_certificate(&chain, &key, 2101);
+    eventually("the new certificate", async || status(&chain).await.code, |code| *code == Some(0)).await;
+    assert_eq!(node.http.metric(EXPIRY).await, second);
+    status(&old).await.failed(DENIED);
+}
