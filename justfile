@@ -73,6 +73,12 @@ fuzz target seconds="180":
         cargo run --release --target "$(rustc -vV | sed -n 's/host: //p')" --bin {{target}} -- \
         -max_total_time={{seconds}} -rss_limit_mb=3000 -artifact_prefix=found/ grown/{{target}} corpus/{{target}}
 
+# Send over 10,000 random requests to a node, made from its OpenAPI description. Installs schemathesis from PyPI.
+fuzz-api venv="target/schemathesis":
+    test -x {{venv}}/bin/schemathesis || { python3 -m venv {{venv}} && {{venv}}/bin/pip install schemathesis==4.32.5; }
+    cargo build --locked
+    {{venv}}/bin/python fuzz/api.py "${CARGO_TARGET_DIR:-target}/debug/folkmoot"
+
 # Run the example that embeds two nodes.
 embed:
     cargo run --release --example embed
@@ -87,7 +93,7 @@ doc:
     cargo test --locked --doc
 
 # Before a release: everything of `just check`, and the features that CI does not build.
-release-check: check s3
+release-check: check s3 fuzz-api
     cargo clippy --locked --workspace --all-targets --features quic,s3,folkmoot/mutants -- -D warnings
     cargo test --locked --features quic --test it
     cargo run --release --locked --features mutants -- sim mutants

@@ -34,6 +34,7 @@ async fn write(ask: Ask) -> Outcome<Receipt> {
         return Err(Problem::new(Kind::BadJson, "the batch holds no writes: give at least one"));
     }
     for (index, write) in writes.iter().enumerate() {
+        ask.caller.check_document(write.address.as_str()).map_err(|problem| problem.at(index))?;
         owned::guard(&ask.node, write).map_err(|problem| problem.at(index))?;
     }
     ask.node.write(writes, ask.durability()).await.map_err(|error| match index_of(&error) {

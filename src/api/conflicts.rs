@@ -7,10 +7,11 @@ use super::operation::{Ask, Operations, Outcome, Raw, answer};
 use super::problem::{Kind, Problem};
 use super::query::{AFTER, BEFORE, LIMIT, Parameter};
 use super::wire;
-use crate::conflict::Status;
+use crate::conflict::{Conflict, Status};
 use crate::contract;
 use crate::crdt::Resolver;
 use crate::document::rule::Severity;
+use crate::node::conflicts::COLLECTION as NOTES;
 use crate::node::{ConflictFilter, Resolution, ResolveError, Resolved};
 
 /// The maximum length of `by`, which names the person or program that sends a request.
@@ -80,15 +81,28 @@ async fn list(ask: Ask) -> Outcome<contract::Conflicts> {
     let limit = ask.params.limit();
     let behind = !ask.node.judged(JUDGED_WAIT).await;
     let (items, next) = ask.node.conflicts(&filter, limit);
-    let items = items.into_iter().map(contract::Conflict::from).collect();
+    let items = items
+        .into_iter()
+        .filter(|conflict| ask.caller.has_collection_of(&conflict.document))
+        .map(contract::Conflict::from)
+        .collect();
     Ok(contract::Conflicts { items, next, behind })
 }
 
 async fn read(ask: Ask) -> Outcome<contract::Conflict> {
-    let id = ask.name();
     ask.node.judged(JUDGED_WAIT).await;
-    let conflict = ask.node.conflict(id).ok_or_else(|| Problem::from(ask.node.missing_conflict(id)))?;
-    Ok(contract::Conflict::from(conflict))
+    Ok(contract::Conflict::from(named(&ask)?))
+}
+
+/// The conflict that the path names, if the caller may see it.
+fn named(ask: &Ask) -> Outcome<Conflict> {
+    let id = ask.name();
+    match ask.node.conflict(id) {
+        Some(conflict) if ask.caller.has_collection_of(&conflict.document) => Ok(conflict),
+        // This error quotes the document `conflicts/<id>`.
+        None if ask.caller.has_collection_of(NOTES) => Err(ask.node.missing_conflict(id).into()),
+        _ => Err(ResolveError::NotFound(id.to_owned()).into()),
+    }
 }
 
 fn chosen(resolution: contract::Resolution) -> Result<Resolution, Problem> {
@@ -116,8 +130,11 @@ pub(super) fn by(given: Option<&str>) -> Result<&str, Problem> {
 }
 
 async fn resolve(ask: Ask, body: contract::Resolution) -> Outcome {
-    let who = by(body.by.as_deref())?.to_owned();
+    let given = by(body.by.as_deref())?;
+    // A client chooses `by` freely. The name of its token says who really decided.
+    let who = ask.caller.token().map_or_else(|| given.to_owned(), |token| format!("{given} (token {})", token.name));
     let resolution = chosen(body)?;
+    named(&ask)?;
     let preview = ask.params.flag(&PREVIEW);
     Ok(tell(&ask, ask.node.resolve(ask.name(), &resolution, &who, preview, ask.durability()).await?))
 }
@@ -145,6 +162,7 @@ async fn ledger(ask: Ask) -> Outcome {
     let mut items = ask.node.ledger(ask.params.text(&DOCUMENT), ask.params.integer(&BEFORE), limit + 1);
     let next = (items.len() > limit).then(|| items[limit - 1].number);
     items.truncate(limit);
+    items.retain(|item| ask.caller.has_document(&item.document));
     Ok(answer(&ask.clock_now(), &contract::Ledger { items, next }))
 }
 

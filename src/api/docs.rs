@@ -95,7 +95,7 @@ pub(super) fn operations(api: &mut Operations) {
         .says("Deletes a document. A concurrent patch on another node does not bring it back.")
         .takes(&[&DURABILITY])
         .headers(&[IF_MATCH])
-        .problems(&[Kind::NotFound, Kind::Frozen]);
+        .problems(&[Kind::NotFound, Kind::Frozen, Kind::DoesNotFit, Kind::BadModel]);
     api.on("GET /v1/docs/{collection}", "listDocuments", list)
         .says("Lists the documents of a collection, in the order of their ids.")
         .takes(&[&PREFIX, &LIMIT, &AFTER, &AT])
@@ -205,6 +205,7 @@ async fn decide(ask: &Ask, write: &DocumentWrite, token: Option<u64>) -> Outcome
 async fn list(ask: Ask) -> Outcome {
     check_collection(ask.name())?;
     let (prefix, after) = (ask.params.text(&PREFIX).unwrap_or(""), ask.params.after());
+    ask.caller.check_all(&format!("{}/{prefix}", ask.name()))?;
     if let Some(at) = history::moment(&ask, &AT)? {
         return history::list(&ask, prefix, &at).await;
     }

@@ -1,6 +1,6 @@
-//! Every request passes the gate, even if its path is unknown. The gate checks the host and the size of the request
-//! head. It records metrics and adds the session's clock to the answer. If a handler panics, the gate answers with an
-//! error.
+//! Every request passes the gate, even if its path is unknown. The gate checks the size of the request head, the
+//! host and the token. It records metrics and adds the session's clock to the answer. If a handler panics, the gate
+//! answers with an error.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use axum::http::Method;
 use axum::response::Response;
 use futures::{FutureExt, TryFutureExt};
 
+use super::caller::{Caller, no_token};
 use super::operation::{Outcome, clock_of, with_clock};
 use super::problem::{Kind, Problem};
 use super::routes::Route;
@@ -26,9 +27,10 @@ pub(super) async fn gate(api: Arc<Api>, route: Route, request: Request) -> Respo
     let clock = clock_of(request.headers()).unwrap_or_default();
     let (uri, method) = (request.uri().clone(), method_of(request.method()));
     let instance = &uri.path()[..uri.path().floor_char_boundary(512)];
-    let outcome = match admit(&api, &request).map(|()| route.operation(request.method())) {
-        Ok(Some(operation)) => without_panic(operation.serve(api.clone(), request)).await,
-        Ok(None) => Ok(route.refuse(request.method(), instance)),
+    let outcome = match admit(&api, &request).map(|caller| (route.operation(request.method()), caller)) {
+        Ok((Some(operation), caller)) => without_panic(operation.serve(api.clone(), caller, request)).await,
+        Ok((None, Caller::Anonymous)) => Err(no_token()),
+        Ok((None, _)) => Ok(route.refuse(request.method(), instance)),
         Err(problem) => Err(problem),
     };
     let (response, route) = (outcome.unwrap_or_else(|problem| problem.render(instance)), route.label());
@@ -38,7 +40,7 @@ pub(super) async fn gate(api: Arc<Api>, route: Route, request: Request) -> Respo
     with_clock(response, &clock)
 }
 
-fn admit(api: &Api, request: &Request) -> Result<(), Problem> {
+fn admit(api: &Api, request: &Request) -> Result<Caller, Problem> {
     let url_bytes = request.uri().path().len() + request.uri().query().map_or(0, str::len);
     if url_bytes > URL_BYTES_MAX {
         let detail = format!("the URL is longer than {URL_BYTES_MAX} bytes: an id can have at most 512");
@@ -49,7 +51,8 @@ fn admit(api: &Api, request: &Request) -> Result<(), Problem> {
         let detail = format!("the headers are larger than {HEADERS_BYTES_MAX} bytes: send fewer");
         return Err(Problem::new(Kind::HeadersTooLarge, detail));
     }
-    api.hosts.check(request)
+    api.hosts.check(request)?;
+    Caller::of(api, request)
 }
 
 fn without_panic(handler: impl Future<Output = Outcome<Response>>) -> impl Future<Output = Outcome<Response>> {

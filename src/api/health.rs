@@ -4,6 +4,7 @@ use axum::body::Body;
 use axum::http::{HeaderValue, header};
 use axum::response::Response;
 
+use super::caller::Caller;
 use super::openapi::TEXT;
 use super::operation::{Ask, Operations, Outcome, Raw};
 use super::problem::{Kind, Problem};
@@ -33,7 +34,12 @@ async fn healthy(_: Ask) -> Outcome<Health> {
 }
 
 async fn ready(ask: Ask) -> Outcome<Ready> {
-    readiness(ask.node.readiness())?;
+    let mut reasons = ask.node.readiness();
+    // The reasons can name paths and members.
+    if matches!(ask.caller, Caller::Anonymous) && !reasons.is_empty() {
+        reasons = vec!["this node is not ready, and `folkmoot status` on its host says why".to_owned()];
+    }
+    readiness(reasons)?;
     Ok(Ready { ready: true, reasons: Vec::new() })
 }
 

@@ -98,11 +98,13 @@ async fn diff(ask: Ask) -> Outcome<Diff> {
     let (from, to) = (moment(&ask, &FROM)?.ok_or_else(missing)?, moment(&ask, &TO)?.unwrap_or(Moment::Now));
     let after = ask.params.text(&AFTER).map(str::to_owned);
     let selection = Selection { after, ..selection(ask.params.text(&DOCUMENTS).unwrap_or("*"))? };
+    ask.caller.check_selection(&selection)?;
     ask.wait_for_others().await?;
     Ok(ask.node.diff(&selection, &from, &to, ask.params.limit()).await?)
 }
 
 async fn restore(ask: Ask, request: RestoreRequest) -> Outcome<RestoreReport> {
+    ask.caller.check_selection(&selection(&request.documents)?)?;
     ask.wait_for_others().await?;
     // The task keeps the request's permit, so clients that hang up cannot start an unlimited number of restores.
     let restored = tokio::spawn(async move { ask.node.restore_at(&request).await }).await;

@@ -55,6 +55,10 @@ async fn import(ask: Ask) -> Outcome {
     // This request waits for voters. Free its permit for requests that only need this node.
     ask.wait_for_others().await?;
     let names: Vec<String> = documents.iter().map(|of| format!("{}/{}", of.collection, of.id)).collect();
+    names
+        .iter()
+        .enumerate()
+        .try_for_each(|(at, name)| ask.caller.check_document(name).map_err(|error| error.at(at)))?;
     let restored = stream::iter(documents).map(|document| restore(&ask, document)).buffered(AT_ONCE);
     let restored: Vec<Result<Vec<String>, Problem>> = restored.collect().await;
     let (mut refused, mut kept) = (Vec::new(), Vec::new());

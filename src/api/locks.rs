@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::operation::{Ask, Operations, Outcome};
 use super::owned;
+use super::permission::document_of_lock;
 use super::problem::{Kind, OF_QUORUMS, Problem};
 use super::query::{AFTER, LIMIT};
 use crate::contract::{self, Ballots, LockGrant, LockReleased, LockRequest, Locks, Token, Voters, VotersVersion};
@@ -99,7 +100,8 @@ async fn read(ask: Ask) -> Outcome<contract::Lock> {
 }
 
 async fn list(ask: Ask) -> Outcome<Locks> {
-    let (items, next) = ask.node.locks_held(ask.params.after(), ask.params.limit());
+    let is_visible = |name: &str| ask.caller.has_document(&document_of_lock(name));
+    let (items, next) = ask.node.locks_held(is_visible, ask.params.after(), ask.params.limit());
     let voters = ask.node.voters();
     Ok(Locks { items, next, is_voter: voters.is_voter, stale: !voters.quorum })
 }

@@ -5,8 +5,9 @@
 //! `/openapi.json` are all made from these lists ([`routes`]), so they cannot disagree.
 //!
 //! A request passes [`front`] (one thread for all connections) → [`connection`] (deadlines) → [`gate`] (host and size)
-//! → [`operation`] (parameters, the session's clock, permits) → the handler. Every step reports errors as
-//! [`Problem`](problem::Problem)s. [`room`] limits what all clients together can use.
+//! → [`caller`] (token and rate) → [`operation`] ([`permission`], parameters, the session's clock, permits) → the
+//! handler. Every step reports errors as [`Problem`](problem::Problem)s.
+//! [`room`] limits what all clients together can use.
 //!
 //! A connection is a [`stream`]: TCP with or without [`tls`], or a [`unix`] socket.
 //!
@@ -18,6 +19,7 @@ mod audit;
 mod batch;
 mod body;
 mod ca;
+mod caller;
 mod capacity;
 mod checkpoints;
 mod cluster;
@@ -37,6 +39,7 @@ mod openapi;
 mod operation;
 mod owned;
 mod partitions;
+mod permission;
 mod policies;
 mod problem;
 mod query;
@@ -48,6 +51,7 @@ mod serve;
 mod stream;
 mod tasks;
 mod tls;
+mod tokens;
 mod unix;
 mod urls;
 mod via;

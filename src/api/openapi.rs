@@ -7,6 +7,7 @@ use schemars::{JsonSchema, Schema, json_schema};
 use serde_json::{Map, Value, json};
 
 use super::operation::{Ask, Operation, Operations, Outcome, answer};
+use super::permission::Permission;
 use super::problem::{Kind, MEDIA_TYPE};
 use super::query::{Parameter, Takes};
 use super::routes;
@@ -64,7 +65,15 @@ pub(super) fn description() -> Value {
                             session has written and read. Every error is a problem (RFC 9457) with a stable `type`.",
         },
         "paths": paths,
-        "components": { "schemas": schemas },
+        "components": {
+            "schemas": schemas,
+            "securitySchemes": { "token": {
+                "type": "http",
+                "scheme": "bearer",
+                "description": "A secret from `folkmoot token create --bearer`. Each operation names the lowest role \
+                                that may call it. By default, programs on the node's host need no token.",
+            } },
+        },
         "x-problem-types": kinds,
     })
 }
@@ -76,6 +85,9 @@ fn described(operation: &Operation, generator: &mut SchemaGenerator) -> Value {
         "parameters": parameters(operation),
         "responses": responses(operation, generator),
     });
+    if let Permission::Needs(role, _) = operation.permission {
+        described["security"] = json!([{ "token": [role] }]);
+    }
     if !operation.accepts.is_empty() {
         let content: Map<_, _> = operation
             .accepts

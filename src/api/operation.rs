@@ -1,5 +1,5 @@
-//! Describes each operation of the API as data. Before a handler runs, this module checks the parameters, waits for the
-//! session's clock, receives the body and takes a permit.
+//! Describes each operation of the API as data. Before a handler runs, this module checks the permission and the
+//! parameters, waits for the session's clock, receives the body and takes a permit.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,9 +15,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::body::{self, Accepted, JSON, Received};
+use super::caller::Caller;
 use super::docs::DURABILITY;
 use super::health;
 use super::openapi::{self, OBJECT, SCHEMA_TEXT, Shape};
+use super::permission::Permission;
 use super::problem::{ANY, Kind, OF_BODIES, OF_DURABLE_WRITES, OF_WRITES, Problem};
 use super::query::{Parameter, Params, Takes, decoded};
 use super::room::{RequestLimits, RequestPermit, Share};
@@ -61,6 +63,7 @@ pub(super) struct Operation {
     pub path: &'static str,
     pub id: &'static str,
     pub says: &'static str,
+    pub permission: Permission,
     parameters: Vec<&'static Parameter>,
     /// The request headers that the handler reads, besides the clock.
     pub headers: &'static [(&'static str, &'static str)],
@@ -103,8 +106,10 @@ impl Operations {
         handler: HandlerFn,
     ) -> &mut Operation {
         let (method, path) = route.split_once(' ').unwrap_or_default();
+        let method = Method::from_bytes(method.as_bytes()).unwrap_or_default();
         self.all.push(Operation {
-            method: Method::from_bytes(method.as_bytes()).unwrap_or_default(),
+            permission: Permission::of(&method, path),
+            method,
             path,
             id,
             says: "",
@@ -277,6 +282,7 @@ pub(super) struct Asked {
     operation: &'static Operation,
     pub node: Node,
     pub api: Arc<Api>,
+    pub caller: Caller,
     pub params: Params,
     pub headers: HeaderMap,
     /// The clock that the client sent with this request.
@@ -382,8 +388,8 @@ impl Operation {
         implied.flatten().chain(&self.problems).copied().collect()
     }
 
-    pub async fn serve(&'static self, api: Arc<Api>, request: Request) -> Result<Response, Problem> {
-        let outcome = tokio::time::timeout(self.time_max, self.run(api.clone(), request)).await;
+    pub async fn serve(&'static self, api: Arc<Api>, caller: Caller, request: Request) -> Result<Response, Problem> {
+        let outcome = tokio::time::timeout(self.time_max, self.run(api.clone(), caller, request)).await;
         let outcome = outcome.unwrap_or_else(|_| {
             let detail = format!(
                 "no answer within {} s. A write may have been applied: read before you repeat it",
@@ -394,11 +400,12 @@ impl Operation {
         self.held(outcome?, &api.rooms)
     }
 
-    async fn run(&'static self, api: Arc<Api>, request: Request) -> Result<Response, Problem> {
+    async fn run(&'static self, api: Arc<Api>, caller: Caller, request: Request) -> Result<Response, Problem> {
         let (parts, body) = request.into_parts();
+        let path = captured(self.path, parts.uri.path())?;
+        self.permission.check(&caller, &path)?;
         let clock = clock_of(&parts.headers)?;
         let params = Params::parse(parts.uri.query(), &self.all_parameters())?;
-        let path = captured(self.path, parts.uri.path())?;
         let turn = RequestPermit::new(parts.extensions.get().cloned());
         if self.session && parts.headers.contains_key(CLOCK) && params.text(&CONSISTENCY) != Some("local") {
             let wait = Duration::from_millis(params.integer(&WAIT_MS).unwrap_or(WAIT_MS_DEFAULT));
@@ -415,6 +422,7 @@ impl Operation {
             [] => None,
             accepts => Some(body::receive(&parts.headers, body, accepts, &api.rooms.bodies).await?),
         };
+        check_replicas(&api.node, params.durability(&DURABILITY))?;
         // Take the permit last. A request must not hold it while waiting for a clock or for a slow client.
         match params.durability(&DURABILITY) {
             _ if health::is_check(self.path) => {}
@@ -422,7 +430,8 @@ impl Operation {
             _ => turn.enter(&api.rooms.work).await?,
         }
         let (node, headers) = (api.node.clone(), parts.headers);
-        (self.handler)(Arc::new(Asked { operation: self, node, api, params, headers, clock, body, turn, path })).await
+        (self.handler)(Arc::new(Asked { operation: self, node, api, caller, params, headers, clock, body, turn, path }))
+            .await
     }
 
     /// Reserves memory for a large answer until the client has read it. Health checks and answers to writes are sent
@@ -446,6 +455,17 @@ impl Operation {
         }
         Ok(response)
     }
+}
+
+/// Refuses a durability that the cluster is too small for. The write would be applied, and then fail after a long wait.
+fn check_replicas(node: &Node, durability: Option<Durability>) -> Result<(), Problem> {
+    let Some(Durability::Replicas(wanted @ 2..)) = durability else { return Ok(()) };
+    let Some(members) = node.member_count().filter(|members| *members < usize::from(wanted)) else { return Ok(()) };
+    let detail = format!(
+        "`replicas:{wanted}` needs {wanted} members, but the cluster has {members}; nothing was written. Choose a lower \
+         number"
+    );
+    Err(Problem::new(Kind::BadParameter, detail).with("parameter", DURABILITY.name))
 }
 
 /// A JSON answer that moves the session's clock to `clock`.

@@ -9,6 +9,7 @@ use crate::document::{AddressError, PlanError};
 use crate::node::{
     Behind, DecideError, LeaveError, ParsePositionError, ParseTokenError, Token, WatchError, WriteError,
 };
+use crate::telemetry::redact;
 
 /// The media type of a problem.
 pub const MEDIA_TYPE: &str = "application/problem+json";
@@ -42,6 +43,9 @@ kinds! {
     BadName 400 "bad-name" "The collection or id is malformed",
     BadClock 400 "bad-clock" "The Folkmoot-Clock header is malformed",
     BadTime 400 "bad-time" "The time is malformed or unknown",
+    NoToken 401 "no-token" "The request needs a token",
+    BadToken 401 "invalid-token" "The token is unknown, expired or revoked",
+    Forbidden 403 "forbidden" "The token does not allow this",
     ForeignHost 403 "foreign-host" "The Host header does not name this API",
     ForeignOrigin 403 "foreign-origin" "The Origin header does not name this API",
     TlsRequired 403 "tls-required" "Connections from other hosts must use TLS",
@@ -77,11 +81,13 @@ kinds! {
     BadAgent 422 "bad-agent" "The data about the agent is not valid",
     BadCapacity 422 "bad-capacity" "The change to the worker's capacity is not valid",
     BadFence 422 "bad-fence" "The request about the replica is not valid",
+    BadGrant 422 "bad-grant" "The request for a token is not valid",
     TooFewDecisions 422 "too-few-decisions" "There are too few decisions to learn from",
     AdvisorOff 404 "advisor-off" "The advisor is off",
     NoSuchConflict 404 "no-such-conflict" "There is no such conflict",
     NotSettled 422 "not-settled" "The conflict cannot be resolved in this way",
     Held 423 "held" "Somebody else holds the lock",
+    RateLimited 429 "rate-limited" "The token has exceeded its rate of requests",
     HeadersTooLarge 431 "headers-too-large" "The headers are too large",
     Internal 500 "internal" "A bug in this node",
     Storage 500 "storage" "The store failed",
@@ -104,6 +110,11 @@ pub(super) const ANY: &[Kind] = &[
     Kind::BadRequest,
     Kind::BadParameter,
     Kind::BadClock,
+    Kind::NoToken,
+    Kind::BadToken,
+    Kind::Forbidden,
+    Kind::RateLimited,
+    Kind::NotReady,
     Kind::ForeignHost,
     Kind::ForeignOrigin,
     Kind::TlsRequired,
@@ -190,13 +201,16 @@ impl Problem {
         body.insert("status".into(), self.kind.status().as_u16().into());
         body.insert("detail".into(), self.detail.as_str().into());
         body.insert("instance".into(), instance.into());
-        let mut response = Response::new(Body::from(Value::Object(body).to_string()));
+        let mut response = Response::new(Body::from(redact(&Value::Object(body).to_string()).into_owned()));
         *response.status_mut() = self.kind.status();
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(MEDIA_TYPE));
-        if self.kind.status() == StatusCode::SERVICE_UNAVAILABLE {
-            headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
-        }
+        let advice = match self.kind.status() {
+            StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS => Some((header::RETRY_AFTER, "1")),
+            StatusCode::UNAUTHORIZED => Some((header::WWW_AUTHENTICATE, "Bearer")),
+            _ => None,
+        };
+        headers.extend(advice.map(|(name, value)| (name, HeaderValue::from_static(value))));
         match &self.seen {
             Some(clock) => with_clock(response, clock),
             None => response,

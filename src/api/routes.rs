@@ -9,7 +9,7 @@ use super::operation::{Operation, Operations};
 use super::problem::{Kind, Problem};
 use super::{
     advisor, agents, audit, batch, ca, capacity, checkpoints, cluster, conflicts, docs, health, history, import,
-    knowledge, locks, openapi, partitions, policies, replicas, schemas, tasks, vms, watch, workers,
+    knowledge, locks, openapi, partitions, policies, replicas, schemas, tasks, tokens, vms, watch, workers,
 };
 use crate::ordered::OrderedSet;
 
@@ -40,7 +40,14 @@ static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
     }
     // These operations do not wait for the session's clock, because an operator needs them while the node is cut off.
     api.session = false;
-    for add in [audit::operations, locks::operations, cluster::operations, health::operations, openapi::operations] {
+    for add in [
+        audit::operations,
+        tokens::operations,
+        locks::operations,
+        cluster::operations,
+        health::operations,
+        openapi::operations,
+    ] {
         add(&mut api);
     }
     ca::operations(&mut api);

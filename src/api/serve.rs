@@ -7,6 +7,7 @@ use std::sync::Arc;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{oneshot, watch};
 
+use super::caller::Rates;
 use super::front;
 use super::host::Hosts;
 use super::room::RequestLimits;
@@ -20,6 +21,8 @@ use crate::telemetry::Metrics;
 pub struct Options {
     /// Let other hosts use the API with plain HTTP and without a token.
     pub insecure: bool,
+    /// Require a token from programs that connect to a loopback address. The Unix socket never needs one.
+    pub loopback_needs_token: bool,
     /// More names under which clients reach the API.
     pub names: Vec<ApiName>,
     /// The certificate for TLS. With `None`, the node issues its own with the CA of its cluster.
@@ -51,6 +54,7 @@ pub(super) struct Api {
     pub tls: Arc<Tls>,
     pub metrics: Metrics,
     pub rooms: RequestLimits,
+    pub rates: Rates,
     /// Becomes true when the API stops. This signal also ends the open streams.
     pub stopping: watch::Receiver<bool>,
 }
@@ -73,7 +77,7 @@ impl Api {
         let tls = Arc::new(Tls::new(&node, names, options.certificate.clone()));
         let measured = (node.clone(), tls.clone());
         let metrics = Metrics::new(move || measured.0.figures().into_iter().chain(measured.1.expiry()).collect());
-        Self { node, options, bound, hosts, tls, metrics, rooms, stopping }
+        Self { node, options, bound, hosts, tls, metrics, rooms, rates: Rates::default(), stopping }
     }
 }
 

@@ -38,19 +38,25 @@ impl Server {
     }
 
     pub async fn within(rooms: RequestLimits) -> Self {
-        Self::of(node(false).await, rooms).await
+        Self::of(node(false).await, Options::default(), rooms).await
+    }
+
+    /// A server that needs a token for every request.
+    pub async fn with_tokens() -> Self {
+        let options = Options { loopback_needs_token: true, ..Options::default() };
+        Self::of(node(false).await, options, RequestLimits::of_this_process()).await
     }
 
     pub async fn with_chaos() -> Self {
-        Self::of(node(true).await, RequestLimits::of_this_process()).await
+        Self::of(node(true).await, Options::default(), RequestLimits::of_this_process()).await
     }
 
-    async fn of(node: Node, rooms: RequestLimits) -> Self {
+    async fn of(node: Node, options: Options, rooms: RequestLimits) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (stop, stopped) = oneshot::channel::<()>();
         let shutdown = async { drop(stopped.await) };
-        let task = tokio::spawn(serve_within(node.clone(), listener.into(), Options::default(), rooms, shutdown));
+        let task = tokio::spawn(serve_within(node.clone(), listener.into(), options, rooms, shutdown));
         Self { node, address, stop: Some(stop), task }
     }
 

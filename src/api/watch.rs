@@ -16,6 +16,7 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::sync::watch::Receiver;
 
+use super::caller::Caller;
 use super::history::{OF_THE_PAST, TIME_BYTES_MAX, moment};
 use super::operation::{Ask, Operations, Outcome, Raw};
 use super::problem::{Kind, Problem, RESYNC};
@@ -58,7 +59,8 @@ pub(super) fn operations(api: &mut Operations) {
         .says(
             "Sends changes as server-sent events: first `ready`, then a `put` or `delete` for each change that \
              becomes visible on this node. A client that is too slow gets `gap` and must resync: open a new watch \
-             without `since`, then list the collections, then apply the changes from the watch.",
+             without `since`, then list the collections, then apply the changes from the watch. A token sees only \
+             its own documents, and the stream ends when the token expires or is revoked.",
         )
         .takes(&[&PREFIX, &SINCE, &FROM, &CONFLICTS])
         .headers(&[(
@@ -72,7 +74,8 @@ pub(super) fn operations(api: &mut Operations) {
 async fn watch(ask: Ask) -> Outcome {
     let since = since(&ask)?;
     let (node, prefix) = (ask.node.clone(), ask.params.text(&PREFIX).unwrap_or("").to_owned());
-    let subject = Subject { node, prefix, conflicts: ask.params.flag(&CONFLICTS) };
+    ask.caller.check_any(&prefix)?;
+    let subject = Subject { node, caller: ask.caller.clone(), prefix, conflicts: ask.params.flag(&CONFLICTS) };
     ask.turn.enter(&ask.api.rooms.watches).await?;
     let (start, told) = subject.follow(since)?;
     let live = events(subject, start, told, ask.api.rooms.events.clone(), ask.api.stopping.clone()).boxed();
@@ -80,7 +83,7 @@ async fn watch(ask: Ask) -> Outcome {
         Some(from) => after_replay(&ask, &from, live).await?,
         None => live,
     };
-    let place = ask.turn.take();
+    let (place, node, caller) = (ask.turn.take(), ask.node.clone(), ask.caller.clone());
     // This task reads the changes. The connection thread only forwards the finished events.
     let (sender, mut receiver) = mpsc::channel(1);
     tokio::spawn(async move {
@@ -90,7 +93,7 @@ async fn watch(ask: Ask) -> Outcome {
                 () = sender.closed() => return,
                 event = events.next() => event,
             };
-            let Some(event) = event else { return };
+            let Some(event) = event.filter(|_| caller.is_current(&node)) else { return };
             if sender.send(event).await.is_err() {
                 return;
             }
@@ -106,11 +109,12 @@ async fn watch(ask: Ask) -> Outcome {
 /// Puts the past changes before the `live` events. The live watch began first, so no change falls between the two.
 async fn after_replay(ask: &Ask, from: &Moment, live: BoxStream<'static, Bytes>) -> Outcome<BoxStream<'static, Bytes>> {
     let (changes, coverage) = ask.node.replay(ask.params.text(&PREFIX).unwrap_or(""), from).await?;
-    let (room, stopping) = (ask.api.rooms.events.clone(), ask.api.stopping.clone());
+    let (room, stopping, caller) = (ask.api.rooms.events.clone(), ask.api.stopping.clone(), ask.caller.clone());
     let events = async_stream::stream! {
         yield Bytes::from(named("replay", None, &coverage));
         for await change in changes {
             let event = match change {
+                Ok(change) if !caller.has_document(change.address.as_str()) => continue,
                 Ok(PastChange { at, address, document }) => event(&address, document, None, Some(at)),
                 Err(error) => {
                     yield Bytes::from(named("gap", None, &json!({ "detail": error.to_string() })));
@@ -137,6 +141,7 @@ fn since(ask: &Ask) -> Result<Option<Position>, Problem> {
 /// Describes which changes a client watches.
 struct Subject {
     node: Node,
+    caller: Caller,
     prefix: String,
     conflicts: bool,
 }
@@ -146,7 +151,14 @@ impl Subject {
     /// position.
     fn follow(&self, since: Option<Position>) -> Result<(Position, BoxStream<'static, WatchEvent>), WatchError> {
         let start = since.unwrap_or_else(|| self.node.newest_position());
-        Ok((start, self.node.watch_all(&self.prefix, Some(start), self.conflicts)?))
+        let caller = self.caller.clone();
+        let is_visible = move |event: &WatchEvent| {
+            std::future::ready(match event {
+                WatchEvent::Change(change) => caller.has_document(change.address.as_str()),
+                WatchEvent::Conflict { note, .. } => caller.has_collection_of(&note.document),
+            })
+        };
+        Ok((start, self.node.watch_all(&self.prefix, Some(start), self.conflicts)?.filter(is_visible).boxed()))
     }
 }
 
@@ -271,7 +283,8 @@ mod tests {
     #[tokio::test]
     async fn a_keep_alive_carries_the_newest_position() {
         let server = Server::start().await;
-        let subject = Subject { node: server.node.clone(), prefix: "vms/".to_owned(), conflicts: false };
+        let subject =
+            Subject { node: server.node.clone(), caller: Caller::Trusted, prefix: "vms/".to_owned(), conflicts: false };
         let (start, changes) = subject.follow(None).unwrap();
         let (_running, stopping) = tokio::sync::watch::channel(false);
         let mut events = std::pin::pin!(events(subject, start, changes, RequestLimits::of(64).events, stopping));
@@ -285,7 +298,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_watch_that_lost_changes_ends_with_a_gap() {
-        let subject = Subject { node: server::node(false).await, prefix: String::new(), conflicts: false };
+        let subject = Subject {
+            node: server::node(false).await,
+            caller: Caller::Trusted,
+            prefix: String::new(),
+            conflicts: false,
+        };
         let (start, _) = subject.follow(None).unwrap();
         let (_running, stopping) = tokio::sync::watch::channel(false);
         let lost = futures::stream::empty().boxed();

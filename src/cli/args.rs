@@ -7,7 +7,7 @@ use clap::{Parser, Subcommand};
 use crate::cli::ask::Ask;
 use crate::cli::{
     about, advisor, agent, audit, ca, capacity, checkpoint, conflicts, history, knowledge, lock, overview, partition,
-    policy, read, replica, run as node, status, task, transfer, vm, watch, worker, write,
+    policy, read, replica, run as node, status, task, token, transfer, vm, watch, worker, write,
 };
 use crate::lab::{bench, chaos, cluster, demo, replay, sim};
 use crate::terminal::api::ApiArg;
@@ -107,6 +107,7 @@ Examples:
     Capacity(Ask<capacity::CapacityCommand>),
     Peers(Ask<status::PeersCommand>),
     Replica(Ask<replica::ReplicaCommand>),
+    Token(Ask<token::TokenCommand>),
     Leave(status::LeaveArgs),
     Ca(ca::CaArgs),
     Checkpoint(Ask<checkpoint::CheckpointCommand>),
@@ -185,6 +186,7 @@ async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
         Command::Capacity(args) => capacity::capacity(args, output).await,
         Command::Replica(args) => replica::replica(args, output).await,
         Command::Peers(args) => status::peers(args, output).await,
+        Command::Token(args) => token::token(args, output).await,
         Command::Leave(args) => status::leave(args, output).await,
         Command::Ca(args) => ca::ca(args, output).await,
         Command::Checkpoint(args) => checkpoint::checkpoint(args, output).await,

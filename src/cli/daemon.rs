@@ -104,6 +104,7 @@ fn api_options(settings: &NodeSettings) -> Result<api::Options, RunError> {
     let names = settings.api_names.iter().map(|name| name.parse().map_err(RunError::Settings));
     Ok(api::Options {
         insecure: settings.insecure,
+        loopback_needs_token: !settings.trust_loopback,
         names: names.collect::<Result<_, _>>()?,
         certificate: certificate.map(Arc::new),
     })

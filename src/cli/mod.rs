@@ -31,6 +31,7 @@ mod settings;
 mod status;
 mod task;
 mod time;
+mod token;
 mod transfer;
 mod vm;
 mod watch;

@@ -90,6 +90,10 @@ pub struct SettingArgs {
     /// Also serve the API on this Unix socket. Commands on this host use it [default: api.sock in the data directory]
     #[arg(long, value_name = "PATH|off")]
     socket: Option<String>,
+    /// Let every user of this host use the API over loopback without a token, as an admin. With `off`, only the Unix
+    /// socket needs no token [default: on]
+    #[arg(long, value_name = "on|off")]
+    trust_loopback: Option<String>,
     /// Use the certificate chain in this PEM file for the API. The node notices when the file changes [default: the
     /// node issues its own certificates]
     #[arg(long, value_name = "FILE")]

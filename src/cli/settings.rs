@@ -19,7 +19,7 @@ use crate::store::StoreKind;
 use crate::terminal::exit::Error;
 
 /// The keys and their defaults. `config show` prints them in this order. The first two defaults depend on the host.
-pub const DEFAULTS: [(&str, Option<&str>); 28] = [
+pub const DEFAULTS: [(&str, Option<&str>); 29] = [
     ("data_dir", None),
     ("name", None),
     ("host_report", Some("on")),
@@ -28,6 +28,7 @@ pub const DEFAULTS: [(&str, Option<&str>); 28] = [
     ("api", Some("127.0.0.1:7117")),
     ("api_names", None),
     ("socket", None),
+    ("trust_loopback", Some("on")),
     ("tls_cert", None),
     ("tls_key", None),
     ("join", None),
@@ -76,6 +77,7 @@ pub fn read(given: &Layer) -> Result<NodeSettings, Error> {
         api: one(given, "api", socket)?,
         api_names: list(given, "api_names", |text| text.parse::<ApiName>().map(|name| name.to_string()))?,
         socket: list(given, "socket", |text| path(text).map(|_| text.to_owned()))?.pop(),
+        trust_loopback: one(given, "trust_loopback", on_off)?,
         tls_cert: list(given, "tls_cert", pem_path)?.pop(),
         tls_key: list(given, "tls_key", pem_path)?.pop(),
         join: list(given, "join", multiaddr)?,

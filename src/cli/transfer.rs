@@ -93,8 +93,8 @@ pub async fn export(args: ExportArgs, output: Output) -> Result<(), Error> {
     }
 }
 
-/// These collections describe one cluster: its nodes, conflicts and partitions. No other cluster can use them.
-const OF_THE_CLUSTER: [&str; 4] = ["conflicts", "members", "partitions", "replicas"];
+/// These collections describe one cluster: its nodes, conflicts, partitions and tokens. No other cluster can use them.
+const OF_THE_CLUSTER: [&str; 5] = ["conflicts", "members", "partitions", "replicas", "tokens"];
 const SCHEMAS: &str = "schemas";
 
 fn portable(collections: impl Iterator<Item = String>) -> Vec<String> {

@@ -53,7 +53,7 @@ impl Error {
 
     /// True if the request certainly wrote nothing, and may succeed later.
     pub fn may_retry(&self) -> bool {
-        matches!(self, Self::Unreachable { .. }) || self.status() == Some(503)
+        matches!(self, Self::Unreachable { .. }) || matches!(self.status(), Some(429 | 503))
     }
 }
 

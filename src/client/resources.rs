@@ -250,6 +250,15 @@ resources! {
         rollback_points(limit: u64) -> RollbackPoints = GET "/v1/audit/rollback-points" json!({ "limit": limit });
     }
 
+    /// The access tokens of a cluster. See `docs/tokens.md`.
+    TokenClient = tokens {
+        create(request: &NewToken) -> CreatedToken = POST "/v1/tokens" request;
+        /// Returns a page of tokens. The page starts after the given id.
+        list(after: Option<String>) -> Page<AccessToken> = GET "/v1/tokens" json!({ "after": after });
+        /// Revokes the token with this id, or all tokens with this name.
+        revoke[token] -> RevokedTokens = DELETE "/v1/tokens/{token}";
+    }
+
     /// The members of a cluster, as one node sees them.
     MemberClient = members {
         peers -> Peers = GET "/v1/peers";

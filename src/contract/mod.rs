@@ -24,6 +24,7 @@ mod replicas;
 mod schemas;
 mod tasks;
 mod time;
+mod tokens;
 mod vms;
 mod watch;
 mod workers;
@@ -31,7 +32,7 @@ mod workers;
 pub use self::{
     advisor::*, agents::*, audit::*, capacity::*, checkpoints::*, client_string::*, cluster::*, conflicts::*,
     documents::*, health::*, history::*, knowledge::*, list::*, locks::*, partitions::*, policies::*, receipt::*,
-    replicas::*, schemas::*, tasks::*, time::*, vms::*, watch::*, workers::*,
+    replicas::*, schemas::*, tasks::*, time::*, tokens::*, vms::*, watch::*, workers::*,
 };
 
 pub use crate::document::view::{Sibling, present};

@@ -92,11 +92,18 @@ impl Node {
     /// voter that was offline may return outdated locks. To ask a quorum, use [`Lock::read`].
     ///
     /// [`Lock::read`]: super::Lock::read
-    pub fn locks_held(&self, after: Option<&str>, limit: usize) -> (Vec<LockStatus>, Option<String>) {
+    pub fn locks_held(
+        &self,
+        wanted: impl Fn(&str) -> bool,
+        after: Option<&str>,
+        limit: usize,
+    ) -> (Vec<LockStatus>, Option<String>) {
         let replica = self.inner.replica.read();
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let held = replica.ballots().locks_held().range::<str, _>((from, Bound::Unbounded));
-        page(held.filter_map(|name| self.lock_accepted(&replica, name)), limit, |lock| &lock.name)
+        page(held.filter(|name| wanted(name)).filter_map(|name| self.lock_accepted(&replica, name)), limit, |lock| {
+            &lock.name
+        })
     }
 
     /// Returns the state of a lock, as this node last accepted it in a vote.

@@ -289,6 +289,13 @@ impl Node {
         token.retain(|key, seq| keys.get(&key).is_none_or(|slot| stable.get(*slot) < seq));
     }
 
+    /// The number of members, including this node. `None` until this node has caught up with its cluster.
+    pub fn member_count(&self) -> Option<usize> {
+        let replica = self.inner.replica.read();
+        let others = replica.members().present().filter(|member| *member != self.inner.id.node);
+        replica.has_met().then(|| 1 + others.count())
+    }
+
     /// The reasons why this node should not get requests yet. Empty if it is ready.
     pub fn readiness(&self) -> Vec<String> {
         let replica = self.inner.replica.read();

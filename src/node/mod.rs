@@ -8,6 +8,7 @@
 //! The replica has one lock. A write holds it for about a microsecond, and reads share it. No thread waits for a disk,
 //! a peer or a client while it holds the lock.
 
+pub mod access;
 pub mod advisor;
 pub mod agents;
 mod archive;
@@ -49,6 +50,7 @@ pub mod workers;
 mod workflows;
 pub mod write;
 
+pub use access::{AccessTokens, TokenRefusal, TokensError};
 pub use advisor::AdvisorError;
 pub use agents::{Agents, AgentsError, Inbox};
 pub use audit::AuditError;

@@ -24,6 +24,8 @@ pub struct NodeSettings {
     pub api_names: Vec<String>,
     /// The path of the API's Unix socket, or `off`. With `None`, the socket is in the data directory.
     pub socket: Option<String>,
+    /// Let programs on this host use the API over loopback without a token.
+    pub trust_loopback: bool,
     /// A PEM file with the certificate chain of the API. With `None`, the node issues its own certificates.
     pub tls_cert: Option<PathBuf>,
     /// A PEM file with the private key for `tls_cert`.

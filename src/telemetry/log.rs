@@ -74,6 +74,7 @@ where
             "message" => message = format!("{value:?}"),
             name => fields += &format!(" {name}={value:?}"),
         });
+        let (message, fields) = (super::redact(&message), super::redact(&fields));
         let (level, target) = (event.metadata().level(), event.metadata().target());
         let (dim, colour, plain) = match (writer.has_ansi_escapes(), *level) {
             (false, _) => ("", "", ""),

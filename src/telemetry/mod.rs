@@ -1,13 +1,16 @@
 //! Layer 7: log lines on stderr, and metrics at `/metrics`.
 //!
 //! [`log`] sets up the log, [`metrics`] keeps the registry and counts requests, and [`escape()`] makes text from other
-//! people safe to print. Nothing here knows what a document is. Higher layers pass in names and numbers.
+//! people safe to print. [`redact()`] hides secrets. Nothing here knows what a document is. Higher layers pass in names
+//! and numbers.
 
 mod escape;
 pub mod log;
 pub mod metrics;
+mod redact;
 mod stderr;
 
 pub use escape::escape;
 pub use log::{LogError, LogFilter};
 pub use metrics::{Figure, FigureKind, Metrics};
+pub use redact::redact;

@@ -12,7 +12,7 @@ use comfy_table::presets;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::telemetry::escape;
+use crate::telemetry::{escape, redact};
 use crate::terminal::exit::Error;
 
 /// Prints to stdout and stderr. With `json`, data is printed as JSON.
@@ -113,9 +113,9 @@ impl Output {
         if self.json { Ok(()) } else { self.line(Block::from(table)) }
     }
 
-    /// Prints a message for a person. Errors are ignored, because a message is not data.
+    /// Prints a message for a person. Hides secrets. Errors are ignored, because a message is not data.
     pub fn say(&self, text: impl Text) {
-        let _ = writeln!(io::stderr().lock(), "{}", text.escaped());
+        let _ = writeln!(io::stderr().lock(), "{}", redact(&text.escaped()));
     }
 
     /// Warns that a list may have stale values. Call this after printing the list.

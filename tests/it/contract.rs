@@ -169,7 +169,9 @@ async fn malformed_oversized_and_foreign_requests_get_specific_errors() {
     }
     raw("/v1/docs/vms/a", &[("content-encoding", "gzip")], b"{}".to_vec()).await.refused(415, "media-type");
     raw("/v1/docs/Vms/a", &[], b"{}".to_vec()).await.refused(400, "bad-name");
-    for query in ["durability=x", "durability=", "durability=replicas:0", "colour=red", "wait_ms=30001"] {
+    for query in
+        ["durability=x", "durability=", "durability=replicas:0", "durability=replicas:9", "colour=red", "wait_ms=30001"]
+    {
         raw(&format!("/v1/docs/vms/a?{query}"), &[], b"{}".to_vec()).await.refused(400, "bad-parameter");
     }
     raw("/v1/docs/vms/a", &[("folkmoot-clock", "nonsense")], b"{}".to_vec()).await.refused(400, "bad-clock");

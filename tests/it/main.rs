@@ -49,4 +49,5 @@ mod surfaces;
 mod tasks;
 mod texts;
 mod tls;
+mod tokens;
 mod vms;

@@ -39,8 +39,8 @@ async fn save_ca(node: &Node) -> String {
 }
 
 /// A token for `node`.
-async fn token(_node: &Node) -> String {
-    format!("fmt1_ci_{}", "s".repeat(43))
+async fn token(node: &Node) -> String {
+    node.cli(&["token", "create", "ci", "--role", "admin", "--bearer"]).await.ok().trim().to_owned()
 }
 
 /// A client string for the CA in the file `ca`.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{Moment, PAGE_BYTES_MAX, PastError};
 use crate::clock::HybridTime;
-use crate::contract::{Coverage, Time};
+use crate::contract::{Coverage, Scope, Time};
 use crate::document::address::check_collection;
 use crate::document::view::exists;
 use crate::document::{Address, AddressError, Document};
@@ -28,12 +28,7 @@ pub fn selection(text: &str) -> Result<Selection, AddressError> {
     if text == "*" {
         return Ok(Selection::prefix(""));
     }
-    let (collection, id) = text.split_once('/').unwrap_or((text, ""));
-    check_collection(collection)?;
-    if id.is_empty() || id.ends_with(['/', '*']) {
-        return Ok(Selection::prefix(&format!("{collection}/{}", id.strip_suffix('*').unwrap_or(id))));
-    }
-    Ok(Selection::document(Address::parse(text)?.as_str()))
+    Ok(text.parse::<Scope>()?.into())
 }
 
 /// A page of a collection at a moment.

@@ -1,0 +1,127 @@
+//! Finds out who sent a request, and limits the rate of each token.
+
+use std::collections::HashMap;
+use std::num::NonZeroU32;
+use std::sync::Arc;
+
+use axum::extract::Request;
+use axum::http::{HeaderMap, header};
+use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
+use parking_lot::Mutex;
+
+use super::problem::{Kind, Problem};
+use super::serve::Api;
+use super::via::Via;
+use crate::contract::{AccessToken, TokenState};
+use crate::node::Node;
+use crate::node::access::{TOKENS_MAX, TokenRefusal};
+
+/// With this prefix, browsers accept the cookie only from this host, and never from a neighbouring domain.
+pub(super) const COOKIE: &str = "__Host-folkmoot";
+/// A proxy on this host adds one of these headers to the requests of other hosts.
+const OF_PROXIES: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "via"];
+const HOW_TO_GET_ONE: &str = "On a host of the cluster, run `folkmoot token create NAME --role read` (or `write`). \
+                              It prints a value for FOLKMOOT_CONNECT, and a secret for the header `Authorization: \
+                              Bearer SECRET`";
+
+/// The sender of a request.
+#[derive(Debug, Clone)]
+pub(super) enum Caller {
+    /// The request has no token, and needs one for all but the public operations.
+    Anonymous,
+    /// The request has no token, but comes through a trusted connection. It may do everything.
+    Trusted,
+    Token(Arc<AccessToken>),
+}
+
+impl Caller {
+    /// A token always counts, even on a trusted connection. So a program can try its token on a laptop.
+    pub fn of(api: &Api, request: &Request) -> Result<Self, Problem> {
+        let headers = request.headers();
+        if let Some(secret) = secret(headers)? {
+            let token = match api.node.access_tokens().check(secret) {
+                // A browser must be able to delete an invalid cookie.
+                Err(_) if !headers.contains_key(header::AUTHORIZATION) && request.uri().path() == "/v1/login" => {
+                    return Ok(Self::Anonymous);
+                }
+                checked => checked?,
+            };
+            api.rates.admit(&token)?;
+            return Ok(Self::Token(Arc::new(token)));
+        }
+        let is_direct = || !OF_PROXIES.iter().any(|name| headers.contains_key(*name));
+        let is_trusted = match request.extensions().get::<Via>() {
+            _ if api.options.insecure => true,
+            Some(Via::Socket) => is_direct(),
+            Some(Via::Loopback) => !api.options.loopback_needs_token && is_direct(),
+            Some(Via::Network) | None => false,
+        };
+        Ok(if is_trusted { Self::Trusted } else { Self::Anonymous })
+    }
+
+    pub fn token(&self) -> Option<&AccessToken> {
+        if let Self::Token(token) = self { Some(token) } else { None }
+    }
+
+    /// False if the token has expired or changed since the request began. A stream checks this before each event.
+    pub fn is_current(&self, node: &Node) -> bool {
+        let is_same = |now: AccessToken, then: &AccessToken| now.state == TokenState::Active && now == *then;
+        self.token().is_none_or(|then| node.access_tokens().get(&then.id).is_some_and(|now| is_same(now, then)))
+    }
+}
+
+pub(super) fn no_token() -> Problem {
+    Problem::new(Kind::NoToken, format!("this request needs a token. {HOW_TO_GET_ONE}"))
+}
+
+/// The secret in the header `Authorization`, or else in the cookie of a login.
+pub(super) fn secret(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
+    let mut values = headers.get_all(header::AUTHORIZATION).iter();
+    let Some(value) = values.next() else { return Ok(cookie(headers)) };
+    match value.to_str().ok().and_then(|text| text.split_once(' ')) {
+        Some((scheme, secret)) if scheme.eq_ignore_ascii_case("bearer") && values.next().is_none() => {
+            Ok(Some(secret.trim()))
+        }
+        _ => Err(Problem::new(Kind::BadToken, "send the token in one header, as `Authorization: Bearer SECRET`")),
+    }
+}
+
+fn cookie(headers: &HeaderMap) -> Option<&str> {
+    let lines = headers.get_all(header::COOKIE).iter().filter_map(|line| line.to_str().ok());
+    lines.flat_map(|line| line.split(';')).find_map(|pair| pair.trim().strip_prefix(COOKIE)?.strip_prefix('='))
+}
+
+impl From<TokenRefusal> for Problem {
+    fn from(refusal: TokenRefusal) -> Self {
+        match refusal {
+            TokenRefusal::NotMet => Self::new(Kind::NotReady, format!("{refusal}: ask another node, or wait")),
+            _ => Self::new(Kind::BadToken, format!("{refusal}. {HOW_TO_GET_ONE}")),
+        }
+    }
+}
+
+/// The rate limiters of the tokens that have a rate. Only valid tokens get here, so strangers cannot fill the map.
+#[derive(Debug, Default)]
+pub(super) struct Rates(Mutex<HashMap<(String, NonZeroU32), DefaultDirectRateLimiter>>);
+
+impl Rates {
+    /// A token may use the requests of a whole second at once.
+    fn admit(&self, token: &AccessToken) -> Result<(), Problem> {
+        let Some(rate) = token.rate else { return Ok(()) };
+        let mut limiters = self.0.lock();
+        // The map also has tokens that were deleted since. Clearing it grants each token one more burst.
+        if limiters.len() > TOKENS_MAX {
+            limiters.clear();
+        }
+        // A quota counts whole nanoseconds, and must not be zero.
+        let quota = Quota::per_second(rate.min(NonZeroU32::new(1_000_000_000).unwrap_or(rate)));
+        let limiter = limiters.entry((token.id.clone(), rate)).or_insert_with(|| RateLimiter::direct(quota));
+        limiter.check().map_err(|_| {
+            let detail = format!(
+                "the token {} allows {rate} requests per second at each node; nothing was changed. Wait, and try again",
+                token.id
+            );
+            Problem::new(Kind::RateLimited, detail)
+        })
+    }
+}

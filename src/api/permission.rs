@@ -1,0 +1,174 @@
+//! Decides who may call each operation, and on which documents.
+//!
+//! [`Permission::of`] has the whole table. An operation that the table does not name is only for admins. So a new
+//! operation is closed until somebody opens it.
+
+use axum::http::Method;
+
+use super::caller::{Caller, no_token};
+use super::problem::{Kind, Problem};
+use crate::contract::{Role, Scope};
+use crate::document::Address;
+use crate::domain::{capacity, tasks, vms, workers};
+use crate::history::archive::Selection;
+use crate::node::access::is_system;
+use crate::node::knowledge;
+
+/// Tokens name a lock as `locks/NAME`, unless the lock has the name of a document.
+const LOCKS: &str = "locks";
+
+/// The condition for calling an operation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Permission {
+    Public,
+    Needs(Role, Subject),
+}
+
+/// The documents that an operation uses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Subject {
+    Nothing,
+    /// The path names a collection and an id.
+    Document,
+    /// The path names an id in this collection.
+    Item(&'static str),
+    /// All documents of this collection.
+    Collection(&'static str),
+    /// The path names a lock.
+    Lock,
+    /// The documents depend on the body or the parameters. The handler must check them, or filter its answer.
+    Handler,
+}
+
+impl Permission {
+    pub fn of(method: &Method, path: &str) -> Self {
+        use Subject::{Collection, Document, Handler, Item, Lock, Nothing};
+        let by_method = if method == Method::GET { Role::Read } else { Role::Write };
+        let segments: Vec<&str> = path.trim_start_matches("/v1").split('/').skip(1).collect();
+        let (role, subject) = match segments[..] {
+            ["healthz" | "readyz" | "ca"] => return Self::Public,
+            ["login"] if method == Method::DELETE => return Self::Public,
+            ["metrics" | "openapi.json" | "login"] => (Role::Read, Nothing),
+            ["docs" | "history", _, _] => (by_method, Document),
+            ["docs", _] | ["batch" | "import" | "diff" | "restore" | "watch"] => (by_method, Handler),
+            ["conflicts" | "ledger" | "locks"] | ["conflicts", _] | ["conflicts", _, "resolve"] => (by_method, Handler),
+            ["locks", _] => (by_method, Lock),
+            ["vms"] => (by_method, Collection(vms::COLLECTION)),
+            ["vms", ..] => (by_method, Item(vms::COLLECTION)),
+            ["tasks"] | ["queues", ..] => (by_method, Collection(tasks::COLLECTION)),
+            ["tasks", ..] => (by_method, Item(tasks::COLLECTION)),
+            ["workers" | "assign"] => (Role::Read, Collection(workers::COLLECTION)),
+            ["workers", ..] => (by_method, Item(workers::COLLECTION)),
+            ["capacity"] => (by_method, Collection(capacity::COLLECTION)),
+            ["capacity", _] | ["capacity", _, "placements" | "give-back", ..] => {
+                (by_method, Item(capacity::COLLECTION))
+            }
+            ["knowledge", "similar"] => (Role::Read, Collection(knowledge::COLLECTION)),
+            ["knowledge", ..] => (by_method, Collection(knowledge::COLLECTION)),
+            _ => (Role::Admin, Nothing),
+        };
+        Self::Needs(role, subject)
+    }
+
+    /// `names` are the decoded names in the path.
+    pub fn check(self, caller: &Caller, names: &[String]) -> Result<(), Problem> {
+        let Self::Needs(role, subject) = self else { return Ok(()) };
+        let token = match caller {
+            Caller::Trusted => return Ok(()),
+            Caller::Anonymous => return Err(no_token()),
+            Caller::Token(token) => token,
+        };
+        if token.role < role {
+            let detail = format!(
+                "this needs the role `{role}`, and the token {} has the role `{}`. Ask an admin to run `folkmoot token \
+                 create {} --role {role}`",
+                token.id, token.role, token.name
+            );
+            return Err(Problem::new(Kind::Forbidden, detail));
+        }
+        let name = |n: usize| names.get(n).map_or("", String::as_str);
+        match subject {
+            Subject::Nothing | Subject::Handler => Ok(()),
+            Subject::Document => caller.check_document(Address::new(name(0), name(1))?.as_str()),
+            Subject::Item(collection) => caller.check_document(&format!("{collection}/{}", name(0))),
+            Subject::Collection(collection) => caller.check_all(&format!("{collection}/")),
+            Subject::Lock => caller.check_document(&document_of_lock(name(0))),
+        }
+    }
+}
+
+/// The lock `things/1` guards the quorum fields of the document `things/1`. So it needs access to that document.
+pub(super) fn document_of_lock(name: &str) -> String {
+    if Address::parse(name).is_ok() { name.to_owned() } else { format!("{LOCKS}/{name}") }
+}
+
+/// These methods check only the documents. [`Permission::check`] has checked the role.
+impl Caller {
+    pub fn has_document(&self, name: &str) -> bool {
+        self.allows(name, |scope| scope.has_document(name))
+    }
+
+    /// True if the caller has the whole collection of a document. A conflict can involve other documents of its
+    /// collection.
+    pub fn has_collection_of(&self, name: &str) -> bool {
+        self.has_all(&format!("{}/", name.split('/').next().unwrap_or_default()))
+    }
+
+    fn has_all(&self, prefix: &str) -> bool {
+        self.allows(prefix, |scope| scope.has_all(prefix))
+    }
+
+    pub fn check_document(&self, name: &str) -> Result<(), Problem> {
+        if self.has_document(name) { Ok(()) } else { Err(self.refuse(name)) }
+    }
+
+    /// Checks all documents whose names start with `prefix`.
+    pub fn check_all(&self, prefix: &str) -> Result<(), Problem> {
+        if self.has_all(prefix) { Ok(()) } else { Err(self.refuse(&format!("{prefix}*"))) }
+    }
+
+    pub fn check_selection(&self, Selection { prefix, exact, .. }: &Selection) -> Result<(), Problem> {
+        if *exact { self.check_document(prefix) } else { self.check_all(prefix) }
+    }
+
+    /// Refuses a `prefix` under which the caller can see no document. An empty answer would hide the mistake.
+    pub fn check_any(&self, prefix: &str) -> Result<(), Problem> {
+        let scopes = self.token().and_then(|token| token.collections.as_ref());
+        let has_any = match prefix.contains('/') {
+            true => self.allows(prefix, |scope| scope.has_any(prefix)),
+            false => scopes.is_none_or(|scopes| scopes.iter().any(|scope| scope.has_any(prefix))),
+        };
+        if has_any { Ok(()) } else { Err(self.refuse(&format!("{prefix}*"))) }
+    }
+
+    /// `start` is a name, or the start of names. Without a slash, it could match a system collection.
+    fn allows(&self, start: &str, is_in: impl Fn(&Scope) -> bool) -> bool {
+        match self {
+            Self::Anonymous => false,
+            Self::Trusted => true,
+            Self::Token(token) if token.role == Role::Admin => true,
+            Self::Token(token) => {
+                start.split_once('/').is_some_and(|(collection, _)| !is_system(collection))
+                    && token.collections.as_ref().is_none_or(|scopes| scopes.iter().any(is_in))
+            }
+        }
+    }
+
+    fn refuse(&self, documents: &str) -> Problem {
+        let Some(token) = self.token() else { return no_token() };
+        let reason = match (documents.split_once('/'), &token.collections) {
+            (Some((collection, _)), _) if is_system(collection) => {
+                format!("`{collection}` is a system collection, and needs the role `admin`")
+            }
+            (_, Some(scopes)) => {
+                format!("it is limited to {}", scopes.iter().map(Scope::to_string).collect::<Vec<_>>().join(", "))
+            }
+            (_, None) => "only admins can use all collections at once, so name one".to_owned(),
+        };
+        let shown = &documents[..documents.floor_char_boundary(120)];
+        Problem::new(Kind::Forbidden, format!("the token {} has no access to `{shown}`: {reason}", token.id))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,301 @@
+//! Calls every operation as every kind of caller. The expected roles are listed here, independently of the table.
+
+use serde_json::{Value, json};
+
+use super::super::operation::Operation;
+use super::super::routes::operations;
+use super::super::server::{Answer, Server};
+use crate::contract::{NewToken, Role};
+use crate::document::{Address, Edit};
+use crate::node::{DocumentWrite, Durability, WriteBody};
+
+const PUBLIC: &str = "health readiness readCa logOut";
+const READ: &str = "metrics describe logIn readDocument listDocuments listVersions diffDocuments watch listConflicts \
+    readConflict readLedger readLock listLocks listVms readVm listTasks readTask listQueues readQueue listAgents \
+    readAgent readInbox listMessages listWorkers readWorker assignWork listCapacity readCapacity listKnowledge \
+    similarKnowledge listFindings";
+const WRITE: &str = "putDocument patchDocument deleteDocument writeBatch importDocuments restoreDocuments \
+    resolveConflict acquireLock renewLock releaseLock createVm runVm renewVm stopVm migrateVm growVmDisk snapshotVm \
+    createTask claimTask extendTask giveTaskBack startTask progressTask completeTask failTask cancelTask retryTask \
+    pushTask claimFromQueue joinAgent changeAgent leaveAgent sendMessage registerWorker updateWorker leaveWorker \
+    heartbeatWorker drainWorker undrainWorker setCapacity place releasePlacement giveBackCapacity addKnowledge";
+
+/// The lowest role that may call an operation. `None` if it is public.
+fn lowest_role(operation: &Operation) -> Option<Role> {
+    let is_in = |ids: &str| ids.split_whitespace().any(|id| id == operation.id);
+    [(PUBLIC, None), (READ, Some(Role::Read)), (WRITE, Some(Role::Write))]
+        .into_iter()
+        .find_map(|(ids, role)| is_in(ids).then_some(role))
+        .unwrap_or(Some(Role::Admin))
+}
+
+/// The path of an operation, with `collection` and `name` in its gaps.
+fn path(operation: &Operation, collection: &str, name: &str) -> String {
+    let fill = |segment| match segment {
+        "{collection}" => collection,
+        _ if segment.starts_with('{') => name,
+        _ => segment,
+    };
+    operation.path.split('/').map(fill).collect::<Vec<_>>().join("/")
+}
+
+/// Sends requests with a token, to a node that does not trust loopback.
+struct Holder<'s> {
+    server: &'s Server,
+    id: String,
+    authorization: String,
+}
+
+impl Server {
+    async fn holder(&self, request: Value) -> Holder<'_> {
+        let request: NewToken = serde_json::from_value(request).unwrap();
+        let issued = self.node.access_tokens().create(request).await.unwrap();
+        Holder { server: self, id: issued.token.id, authorization: format!("Bearer {}", issued.secret) }
+    }
+
+    async fn plant(&self, name: &str) {
+        let body = WriteBody::Put(json!({ "note": format!("planted in {name}") }).as_object().unwrap().clone());
+        let write = DocumentWrite::new(name.parse().unwrap(), body);
+        self.node.write(vec![write], Durability::Memory).await.unwrap();
+    }
+
+    /// Gives the field `note` two concurrent values, and returns the id of the conflict.
+    async fn plant_conflict(&self, name: &str) -> String {
+        self.plant(name).await;
+        let values = vec![json!(format!("planted in {name}")), json!("other")];
+        let write = DocumentWrite::edit(
+            name.parse().unwrap(),
+            vec![Edit::Siblings { field: "note".into(), key: None, values }],
+        );
+        self.node.write(vec![write], Durability::Memory).await.unwrap();
+        let (conflicts, _) = self.node.conflicts(&Default::default(), 100);
+        conflicts.into_iter().find(|conflict| conflict.document == name).unwrap().id
+    }
+}
+
+impl Holder<'_> {
+    async fn ask(&self, method: &str, path: &str, body: Value) -> Answer {
+        let headers = [("authorization", &*self.authorization), ("content-type", "application/json")];
+        self.server.ask(method, path, &headers, body.to_string().as_bytes()).await
+    }
+
+    async fn get(&self, path: &str) -> Answer {
+        self.ask("GET", path, Value::Null).await
+    }
+
+    fn header_line(&self) -> String {
+        format!("authorization: {}\r\nconnection: close\r\n", self.authorization)
+    }
+}
+
+fn text(answer: &Answer) -> String {
+    String::from_utf8_lossy(&answer.body).into_owned()
+}
+
+#[test]
+fn the_expected_operations_exist() {
+    for id in [PUBLIC, READ, WRITE].into_iter().flat_map(str::split_whitespace) {
+        assert!(operations().any(|operation| operation.id == id), "{id}");
+    }
+}
+
+#[tokio::test]
+async fn every_operation_accepts_exactly_its_roles() {
+    let server = Server::with_tokens().await;
+    for role in Role::ALL {
+        let holder = server.holder(json!({ "name": "t", "role": role })).await;
+        for operation in operations() {
+            let query = match operation.id {
+                // A watch does not end, and `leave` ends the node. The parameters are checked after the permission.
+                "watch" | "leave" => "?unknown",
+                _ => "",
+            };
+            let answer =
+                holder.ask(operation.method.as_str(), &(path(operation, "things", "a") + query), json!({})).await;
+            match lowest_role(operation) <= Some(role) {
+                true => assert!(![401, 403].contains(&answer.status), "{role} {operation:?}: {}", text(&answer)),
+                false => assert!(answer.problem("forbidden").contains("needs the role"), "{role} {operation:?}"),
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn every_operation_refuses_missing_and_invalid_tokens_and_foreign_pages() {
+    let server = Server::with_tokens().await;
+    let admin = server.holder(json!({ "name": "admin", "role": "admin" })).await;
+    let expired = server.holder(json!({ "name": "expired", "role": "admin", "ttl_ms": 1 })).await;
+    let revoked = server.holder(json!({ "name": "revoked", "role": "admin" })).await;
+    assert_eq!(admin.ask("DELETE", "/v1/tokens/revoked", Value::Null).await.status, 200);
+    while expired.get("/metrics").await.status == 200 {}
+    let unknown = Holder { server: &server, id: String::new(), authorization: format!("{}x", admin.authorization) };
+    let before = server.node.cluster();
+    for operation in operations() {
+        let (method, path) = (operation.method.as_str(), path(operation, "things", "a"));
+        let anonymous = server.json(method, &path, json!({})).await;
+        assert!(!text(&anonymous).contains(before.cluster_id.as_deref().unwrap()), "{operation:?}");
+        if lowest_role(operation).is_none() {
+            assert_eq!(anonymous.status, 200, "{operation:?}");
+        } else {
+            assert!(anonymous.problem("no-token").contains("`folkmoot token create "), "{operation:?}");
+            assert_eq!((anonymous.status, anonymous.header("www-authenticate")), (401, "Bearer"));
+        }
+        for (holder, reason) in [(&expired, "has expired"), (&revoked, "was revoked"), (&unknown, "does not know")] {
+            let detail = holder.ask(method, &path, json!({})).await.problem("invalid-token");
+            assert!(detail.contains(reason) && detail.contains(&holder.id), "{operation:?}: {detail}");
+        }
+        let token = ("authorization", &*admin.authorization);
+        server.ask(method, &path, &[token, ("host", "evil.example")], b"{}").await.problem("foreign-host");
+        server.ask(method, &path, &[token, ("origin", "https://evil.example")], b"{}").await.problem("foreign-origin");
+    }
+    server.get("/v1/nothing").await.problem("no-token");
+    assert_eq!(server.node.cluster().collections, before.collections);
+}
+
+/// Tries every way to read and write the document `name`.
+async fn assert_out_of_reach(holder: &Holder<'_>, name: &str) {
+    let address: Address = name.parse().unwrap();
+    let (collection, id) = (address.collection(), address.id());
+    let before = holder.server.node.read(&address).document;
+    let of_path = |operation: &&Operation| {
+        operation.path.contains("{collection}") || operation.path.starts_with(&format!("/v1/{collection}"))
+    };
+    let requests = operations().filter(of_path).filter(|operation| !operation.id.contains("Conflict"));
+    let mut requests: Vec<_> = requests.map(|it| (it.method.as_str(), path(it, collection, id), json!({}))).collect();
+    let (put, exported) = (
+        json!({ "op": "put", "collection": collection, "id": id, "fields": {} }),
+        json!({ "collection": collection, "id": id, "fields": {} }),
+    );
+    requests.extend([
+        ("POST", "/v1/batch".to_owned(), json!({ "writes": [put] })),
+        ("POST", "/v1/import".to_owned(), json!({ "documents": [exported] })),
+        ("POST", format!("/v1/locks/{name}"), json!({ "holder": "eve", "lease_ms": 1_000 })),
+        ("GET", format!("/v1/docs/{name}?at=now"), Value::Null),
+        ("GET", format!("/v1/docs/{collection}?at=now"), Value::Null),
+        ("GET", format!("/v1/watch?prefix={name}/"), Value::Null),
+    ]);
+    for documents in [name, collection, "*"] {
+        requests.push(("GET", format!("/v1/diff?from=-1h&documents={documents}"), Value::Null));
+        requests.push((
+            "POST",
+            "/v1/restore".to_owned(),
+            json!({ "documents": documents, "at": "-1h", "force": true }),
+        ));
+    }
+    for (method, path, body) in requests {
+        assert_eq!(holder.ask(method, &path, body).await.status, 403, "{method} {path}");
+    }
+    assert_eq!(holder.server.node.read(&address).document, before);
+}
+
+#[tokio::test]
+async fn a_token_reaches_no_document_outside_its_collections() {
+    let server = Server::with_tokens().await;
+    let holder = server.holder(json!({ "name": "t", "role": "write", "collections": ["open", "vms/eu-*"] })).await;
+    for name in ["open2/a", "vms/us-1", "vms/eu", "tasks/a", "workers/a", "capacity/a", "knowledge/a"] {
+        server.plant(name).await;
+        assert_out_of_reach(&holder, name).await;
+    }
+    for (method, path) in
+        [("GET", "/v1/queues"), ("POST", "/v1/queues/q"), ("POST", "/v1/assign"), ("GET", "/v1/locks/a")]
+    {
+        holder.ask(method, path, json!({})).await.problem("forbidden");
+    }
+    let allowed = [("PUT", "/v1/docs/open/a"), ("POST", "/v1/vms/eu-1"), ("GET", "/v1/docs/vms?prefix=eu-")];
+    for (method, path) in allowed.into_iter().chain([("GET", "/v1/diff?from=-1h&documents=open")]) {
+        assert_eq!(holder.ask(method, path, json!({})).await.status, 200, "{method} {path}");
+    }
+}
+
+#[tokio::test]
+async fn only_admins_reach_system_collections() {
+    let server = Server::with_tokens().await;
+    let holder = server.holder(json!({ "name": "t", "role": "write" })).await;
+    assert_out_of_reach(&holder, &format!("tokens/{}", holder.id)).await;
+    for name in ["members", "schemas", "policies", "advisor", "replicas", "partitions", "conflicts", "idempotency"] {
+        assert_out_of_reach(&holder, &format!("{name}/a")).await;
+    }
+}
+
+#[tokio::test]
+async fn lists_of_conflicts_and_locks_show_only_the_documents_of_the_token() {
+    let server = Server::with_tokens().await;
+    let holder = server.holder(json!({ "name": "t", "role": "write", "collections": ["open", "locks/open"] })).await;
+    let (open, closed) = (server.plant_conflict("open/a").await, server.plant_conflict("closed/a").await);
+    for name in ["open", "closed", "closed/a"] {
+        server.node.lock(name).acquire("ada", std::time::Duration::from_secs(60), Default::default()).await.unwrap();
+    }
+    for path in ["/v1/conflicts", "/v1/ledger", "/v1/locks", "/v1/locks?limit=1", &format!("/v1/conflicts/{open}")] {
+        let text = text(&holder.get(path).await);
+        assert!(text.contains("\"open") && !text.contains("closed"), "{path}: {text}");
+    }
+    let resolve = async |id| {
+        holder.ask("POST", &format!("/v1/conflicts/{id}/resolve"), json!({ "value": 1, "by": "root" })).await
+    };
+    resolve(&closed).await.problem("no-such-conflict");
+    holder.get(&format!("/v1/conflicts/{closed}")).await.problem("no-such-conflict");
+    assert_eq!(resolve(&open).await.status, 200);
+    let note = server.node.read(&Address::new("conflicts", &open).unwrap()).document.unwrap();
+    assert_eq!(note.view.fields["by"], "root (token t)");
+}
+
+#[tokio::test]
+async fn a_watch_shows_only_the_documents_of_its_token_and_ends_with_the_token() {
+    let server = Server::with_tokens().await;
+    for collections in [json!(["open"]), Value::Null] {
+        let holder = server.holder(json!({ "name": "t", "role": "read", "collections": collections })).await;
+        let mut events = server.events("/v1/watch?conflicts=true&from=-1h", &holder.header_line()).await;
+        while let (name, _, data) = events.next().await.unwrap()
+            && name != "ready"
+        {
+            assert!(name == "replay" || data["collection"] == "open", "{data}");
+        }
+        server.holder(json!({ "name": "other", "role": "read" })).await;
+        server.plant(&format!("open/{}", holder.id)).await;
+        assert_eq!(events.next().await.unwrap().2["collection"], "open");
+        server.node.access_tokens().revoke(&holder.id).await.unwrap();
+        server.plant(&format!("open/after-{}", holder.id)).await;
+        assert_eq!(events.next().await, None);
+    }
+}
+
+#[tokio::test]
+async fn a_token_above_its_rate_is_refused_and_other_tokens_go_on() {
+    let server = Server::with_tokens().await;
+    let slow = server.holder(json!({ "name": "slow", "role": "read", "rate": 3 })).await;
+    let other = server.holder(json!({ "name": "other", "role": "read", "rate": 3 })).await;
+    let (start, mut accepted) = (std::time::Instant::now(), 0.0);
+    let refused = loop {
+        match slow.get("/healthz").await {
+            answer if answer.status == 200 => accepted += 1.0,
+            answer => break answer,
+        }
+        assert!(accepted <= 3.0 + 3.0 * start.elapsed().as_secs_f64(), "{accepted} requests were accepted");
+    };
+    assert!(accepted >= 3.0 && refused.problem("rate-limited").contains("3 requests per second"));
+    assert_eq!((refused.status, refused.header("retry-after")), (429, "1"));
+    assert_eq!(other.get("/healthz").await.status, 200);
+}
+
+#[tokio::test]
+async fn loopback_is_trusted_unless_the_request_has_a_token_or_comes_from_a_proxy() {
+    let server = Server::start().await;
+    assert_eq!(server.get("/v1/tokens").await.status, 200);
+    server.ask("GET", "/v1/tokens", &[("x-forwarded-for", "10.0.0.9")], b"").await.problem("no-token");
+    server.holder(json!({ "name": "t", "role": "read" })).await.get("/v1/tokens").await.problem("forbidden");
+}
+
+#[tokio::test]
+async fn a_browser_keeps_its_token_in_a_cookie_that_scripts_cannot_read() {
+    let server = Server::with_tokens().await;
+    let holder = server.holder(json!({ "name": "t", "role": "read" })).await;
+    let login = holder.ask("POST", "/v1/login", Value::Null).await;
+    let (cookie, terms) = login.header("set-cookie").split_once("; ").unwrap();
+    assert!(["HttpOnly", "Secure", "SameSite=Strict"].iter().all(|term| terms.contains(term)), "{terms}");
+    let cookies = format!("theme=dark; {cookie}");
+    assert_eq!(server.ask("GET", "/v1/vms", &[("cookie", &cookies)], b"").await.status, 200);
+    server.node.access_tokens().revoke("t").await.unwrap();
+    server.ask("GET", "/v1/vms", &[("cookie", &cookies)], b"").await.problem("invalid-token");
+    let logout = server.ask("DELETE", "/v1/login", &[("cookie", &cookies)], b"").await;
+    assert!(logout.header("set-cookie").contains("Max-Age=0"), "{logout:?}");
+}

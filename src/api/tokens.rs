@@ -1,0 +1,72 @@
+//! `/v1/tokens` and `/v1/login`: access tokens, and the cookie in which a browser keeps one.
+
+use axum::http::{HeaderValue, header};
+
+use super::caller::{COOKIE, no_token, secret};
+use super::operation::{Ask, Operations, Outcome, Raw, answer};
+use super::problem::{Kind, OF_WRITES, Problem};
+use super::query::{AFTER, LIMIT};
+use crate::contract::{AccessToken, CreatedToken, Login, NewToken, Page, RevokedTokens};
+use crate::node::access::{Issued, TokensError};
+
+/// Scripts cannot read the cookie, and browsers send it neither without TLS nor from pages of other sites.
+const COOKIE_TERMS: &str = "Path=/; HttpOnly; Secure; SameSite=Strict";
+
+pub(super) fn operations(api: &mut Operations) {
+    api.on("POST /v1/tokens", "createToken", create)
+        .says("Creates a token. Only this answer contains the secret. This needs no quorum.")
+        .problems_of(&[OF_WRITES, &[Kind::BadGrant, Kind::WrongState]]);
+    api.on("GET /v1/tokens", "listTokens", list)
+        .says("Lists the tokens in the order of their ids, including expired and revoked ones.")
+        .takes(&[&AFTER, &LIMIT]);
+    api.on("DELETE /v1/tokens/{id}", "revokeToken", revoke)
+        .says("Revokes the token with this id, or all tokens with this name. This needs no quorum.")
+        .problems_of(&[OF_WRITES, &[Kind::NotFound]]);
+    api.on("POST /v1/login", "logIn", log_in)
+        .says("Stores the request's token in a cookie. A browser then sends the token with each request.")
+        .gives::<Login>();
+    api.on("DELETE /v1/login", "logOut", log_out).says("Deletes the cookie. The token stays valid.").gives::<Login>();
+}
+
+async fn create(ask: Ask, request: NewToken) -> Outcome<CreatedToken> {
+    ask.wait_for_others().await?;
+    let Issued { token, secret, missing } = ask.node.access_tokens().create(request).await?;
+    Ok(CreatedToken { token, connect: ask.api.client_string(secret.clone()).encode(), secret, missing })
+}
+
+async fn list(ask: Ask) -> Outcome<Page<AccessToken>> {
+    Ok(ask.node.access_tokens().list(ask.params.after(), ask.params.limit()).into())
+}
+
+async fn revoke(ask: Ask) -> Outcome<RevokedTokens> {
+    ask.wait_for_others().await?;
+    Ok(ask.node.access_tokens().revoke(ask.name()).await?)
+}
+
+async fn log_in(ask: Ask) -> Outcome {
+    let secret = secret(&ask.headers)?.ok_or_else(no_token)?;
+    with_cookie(&ask, ask.caller.token().cloned(), format!("{COOKIE}={secret}; {COOKIE_TERMS}"))
+}
+
+async fn log_out(ask: Ask) -> Outcome {
+    with_cookie(&ask, None, format!("{COOKIE}=; Max-Age=0; {COOKIE_TERMS}"))
+}
+
+fn with_cookie(ask: &Ask, token: Option<AccessToken>, cookie: String) -> Outcome {
+    let cookie = HeaderValue::try_from(cookie).map_err(|_| no_token())?;
+    let Raw(mut response) = answer(&ask.clock, &Login { token });
+    response.headers_mut().insert(header::SET_COOKIE, cookie);
+    Ok(Raw(response))
+}
+
+impl From<TokensError> for Problem {
+    fn from(error: TokensError) -> Self {
+        let kind = match error {
+            TokensError::Write(error) => return error.into(),
+            TokensError::Invalid(_) => Kind::BadGrant,
+            TokensError::TooMany => Kind::WrongState,
+            TokensError::NotFound => Kind::NotFound,
+        };
+        Self::new(kind, error.to_string())
+    }
+}

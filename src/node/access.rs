@@ -1,0 +1,314 @@
+//! Creates, checks and revokes the access tokens of the API.
+//!
+//! Each token is a document `tokens/<name>.<first digits of its hash>`. So tokens replicate like all data, and a node
+//! checks them without asking other nodes. Two tokens never share a document, even if both sides of a partition create
+//! the same name.
+
+use std::num::NonZeroU32;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, json};
+
+use super::{DocumentWrite, Durability, Node, Shown, WriteBody, WriteError};
+use crate::contract::{AccessToken, MemberView, NewToken, RevokedTokens, Role, Scope, TokenState};
+use crate::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
+use crate::document::{Address, Edit};
+use crate::engine::conflicts::{self, SYSTEM, TOKENS};
+use crate::engine::members::fence;
+use crate::engine::partition;
+
+const SECRET_PREFIX: &str = "fmt1_";
+const NAME_BYTES_MAX: usize = 48;
+/// Each request compares its documents with all scopes of its token.
+const SCOPES_MAX: usize = 64;
+/// Each token takes about 500 bytes on every node.
+pub const TOKENS_MAX: usize = 10_000;
+/// With fewer tokens, expired ones are not deleted. So a wrong clock rarely deletes a valid token.
+const PRUNED_FROM: usize = 1_000;
+/// A hundred years. A longer time is a mistake in the unit.
+const TTL_MS_MAX: u64 = 100 * 365 * 86_400_000;
+/// A change of tokens waits this long for the members that are alive. They report every 400 ms.
+const MEMBERS_WAIT: Duration = Duration::from_secs(2);
+
+/// True if only admins may read and write a collection. The nodes themselves act on these documents.
+pub fn is_system(collection: &str) -> bool {
+    SYSTEM.contains(&collection)
+        || [fence::COLLECTION, conflicts::escalation::COLLECTION, partition::COLLECTION].contains(&collection)
+}
+
+/// The reason why a token was not created or revoked.
+#[derive(Debug, thiserror::Error)]
+pub enum TokensError {
+    #[error("{0}; no token was created")]
+    Invalid(String),
+    #[error("the cluster has {TOKENS_MAX} tokens, which is the limit: delete some with `folkmoot del tokens/ID`")]
+    TooMany,
+    #[error("this node knows no token with this name or id: `folkmoot token ls --all` lists the tokens")]
+    NotFound,
+    #[error(transparent)]
+    Write(#[from] WriteError),
+}
+
+/// The reason why a secret gives no access.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TokenRefusal {
+    #[error("this node does not know the token")]
+    Unknown,
+    #[error("the token {0} has expired")]
+    Expired(String),
+    #[error("the token {0} was revoked")]
+    Revoked(String),
+    #[error("this node has not met its cluster yet, so it knows no tokens")]
+    NotMet,
+}
+
+/// A new token and its secret.
+pub struct Issued {
+    pub token: AccessToken,
+    pub secret: String,
+    /// The members that have not confirmed the token yet.
+    pub missing: Vec<String>,
+}
+
+impl std::fmt::Debug for Issued {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Issued").field("token", &self.token).finish_non_exhaustive()
+    }
+}
+
+/// The field `grant` of a token's document. It is one value, so a merge never combines the parts of two grants.
+// A newer version may add restrictions. This version refuses such a token, because it cannot enforce them.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Grant {
+    /// The BLAKE3 hash of the secret, in hex. The secret has 256 random bits, so it needs no salt or slow hash.
+    hash: String,
+    role: Role,
+    collections: Option<Vec<Scope>>,
+    rate: Option<NonZeroU32>,
+    created_ms: u64,
+    expires_ms: Option<u64>,
+}
+
+/// The access tokens of a cluster.
+#[derive(Debug, Clone, Copy)]
+pub struct AccessTokens<'n>(&'n Node);
+
+impl Node {
+    pub fn access_tokens(&self) -> AccessTokens<'_> {
+        AccessTokens(self)
+    }
+}
+
+impl AccessTokens<'_> {
+    /// Creates a token. This needs no quorum.
+    pub async fn create(self, request: NewToken) -> Result<Issued, TokensError> {
+        validate(&request).map_err(TokensError::Invalid)?;
+        self.prune().await?;
+        let NewToken { name, role, collections, ttl_ms, rate } = request;
+        let secret = format!("{SECRET_PREFIX}{name}_{}", URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()));
+        let (hash, created_ms) = (blake3::hash(secret.as_bytes()), self.0.wall_ms());
+        let expires_ms = ttl_ms.map(|ttl_ms| created_ms.saturating_add(ttl_ms));
+        let grant = Grant { hash: hash.to_string(), role, collections, rate, created_ms, expires_ms };
+        let id = id_of(&name, &hash);
+        let fields = Map::from_iter([("grant".to_owned(), json!(grant)), ("revoked".to_owned(), json!(false))]);
+        if self.0.create(address(&id).ok_or(TokensError::NotFound)?, fields).await?.is_none() {
+            return Err(TokensError::Invalid("by chance, another token has the same id: try again".to_owned()));
+        }
+        tracing::info!(id, %role, "created a token");
+        Ok(Issued { token: grant.token(&id, TokenState::Active), secret, missing: self.spread().await })
+    }
+
+    /// Revokes the token with this id, or all tokens with this name. This needs no quorum.
+    pub async fn revoke(self, name_or_id: &str) -> Result<RevokedTokens, TokensError> {
+        let named = self.all(None).filter(|token| token.id == name_or_id || token.name == name_or_id);
+        let revoked: Vec<String> = named.map(|token| token.id).collect();
+        if revoked.is_empty() {
+            return Err(TokensError::NotFound);
+        }
+        let edit = || vec![Edit::Set { field: "revoked".to_owned(), value: true.into() }];
+        let writes = revoked.iter().filter_map(|id| address(id)).map(|address| DocumentWrite::edit(address, edit()));
+        self.0.write(writes.collect(), Durability::Local).await?;
+        tracing::info!(name_or_id, tokens = revoked.len(), "revoked tokens");
+        Ok(RevokedTokens { revoked, missing: self.spread().await })
+    }
+
+    /// Lists up to `limit` tokens after the id `after`. Also returns the cursor of the next page.
+    pub fn list(self, after: Option<&str>, limit: usize) -> (Vec<AccessToken>, Option<String>) {
+        super::read::page(self.all(after), limit, |token| &token.id)
+    }
+
+    /// Returns the token of a secret, if the token is active.
+    pub fn check(self, secret: &str) -> Result<AccessToken, TokenRefusal> {
+        let hash = blake3::hash(secret.as_bytes());
+        let name = secret.strip_prefix(SECRET_PREFIX).and_then(|rest| rest.split_once('_'));
+        let found = name.and_then(|(name, _)| self.read(&id_of(name, &hash)));
+        // The comparison of two `blake3::Hash` takes constant time.
+        match found.filter(|(_, stored)| *stored == hash).map(|(token, _)| token) {
+            None if self.0.inner.awaits_contact.load(Ordering::Relaxed) => Err(TokenRefusal::NotMet),
+            None => Err(TokenRefusal::Unknown),
+            Some(token) => match token.state {
+                TokenState::Active => Ok(token),
+                TokenState::Expired => Err(TokenRefusal::Expired(token.id)),
+                TokenState::Revoked => Err(TokenRefusal::Revoked(token.id)),
+            },
+        }
+    }
+
+    pub fn get(self, id: &str) -> Option<AccessToken> {
+        self.read(id).map(|(token, _)| token)
+    }
+
+    fn read(self, id: &str) -> Option<(AccessToken, blake3::Hash)> {
+        parse(id, self.0.read(&address(id)?).document?, self.0.wall_ms())
+    }
+
+    fn all(self, after: Option<&str>) -> impl Iterator<Item = AccessToken> {
+        let now_ms = self.0.wall_ms();
+        self.0.documents(TOKENS, after).filter_map(move |(id, shown)| Some(parse(&id, shown, now_ms)?.0))
+    }
+
+    /// Makes room for a new token.
+    async fn prune(self) -> Result<(), TokensError> {
+        let (tokens, now_ms) = (self.all(None).collect::<Vec<_>>(), self.0.wall_ms());
+        if tokens.len() < PRUNED_FROM {
+            return Ok(());
+        }
+        let is_over = |token: &&AccessToken| match token.expires_ms {
+            Some(expires_ms) => expires_ms <= now_ms,
+            None => token.state == TokenState::Revoked,
+        };
+        let over = tokens.iter().filter(is_over).filter_map(|token| address(&token.id));
+        let deletions: Vec<_> = over.map(|address| DocumentWrite::new(address, WriteBody::Delete)).collect();
+        if tokens.len() - deletions.len() >= TOKENS_MAX {
+            return Err(TokensError::TooMany);
+        }
+        match self.0.write(deletions, Durability::Memory).await {
+            // Another request has deleted the tokens first.
+            Ok(_) | Err(WriteError::NotFound { .. }) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Waits until the members that are alive have this node's writes. Returns the names of all that lack them.
+    async fn spread(self) -> Vec<String> {
+        let seq = self.0.inner.replica.read().own_seq();
+        let lacking = || {
+            let lacks = move |member: &MemberView| !member.is_self && member.state != "left" && member.has_of_us < seq;
+            self.0.cluster().members.into_iter().filter(lacks)
+        };
+        self.0.inner.wait_until(MEMBERS_WAIT, || lacking().all(|member| member.state != "alive")).await;
+        lacking().map(|member| member.name).collect()
+    }
+}
+
+impl Grant {
+    fn token(self, id: &str, state: TokenState) -> AccessToken {
+        let Self { role, collections, rate, created_ms, expires_ms, .. } = self;
+        let name = id.split('.').next().unwrap_or_default().to_owned();
+        AccessToken { id: id.to_owned(), name, role, collections, rate, created_ms, expires_ms, state }
+    }
+}
+
+/// Returns `None` if the document is not a valid token. Such a document gives no access.
+fn parse(id: &str, shown: Shown, now_ms: u64) -> Option<(AccessToken, blake3::Hash)> {
+    let mut fields = shown.view.fields;
+    let grant: Grant = serde_json::from_value(fields.remove("grant")?).ok()?;
+    let state = match grant.expires_ms {
+        _ if fields.get("revoked") != Some(&json!(false)) => TokenState::Revoked,
+        Some(expires_ms) if expires_ms <= now_ms => TokenState::Expired,
+        _ => TokenState::Active,
+    };
+    let hash = grant.hash.parse().ok()?;
+    Some((grant.token(id, state), hash))
+}
+
+fn id_of(name: &str, hash: &blake3::Hash) -> String {
+    format!("{name}.{}", &hash.to_hex()[..8])
+}
+
+fn address(id: &str) -> Option<Address> {
+    Address::new(TOKENS, id).ok()
+}
+
+fn validate(NewToken { name, role, collections, ttl_ms, .. }: &NewToken) -> Result<(), String> {
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    if !(1..=NAME_BYTES_MAX).contains(&name.len()) || name.starts_with('-') || !name.bytes().all(is_allowed) {
+        return Err(format!(
+            "a name has up to {NAME_BYTES_MAX} characters of a-z, 0-9 and `-`, and no `-` at its start"
+        ));
+    }
+    if ttl_ms.is_some_and(|ttl_ms| !(1..=TTL_MS_MAX).contains(&ttl_ms)) {
+        return Err("the time to live must be between 1 ms and 100 years".to_owned());
+    }
+    let Some(scopes) = collections else { return Ok(()) };
+    if *role == Role::Admin {
+        return Err("an admin cannot be limited to collections: choose the role `write`".to_owned());
+    }
+    if !(1..=SCOPES_MAX).contains(&scopes.len()) {
+        return Err(format!("name 1 to {SCOPES_MAX} collections or prefixes"));
+    }
+    if scopes.iter().any(|scope| scope.to_string().len() > COLLECTION_BYTES_MAX + ID_BYTES_MAX + 2) {
+        return Err(format!("a prefix is longer than the longest id, which has {ID_BYTES_MAX} bytes"));
+    }
+    match scopes.iter().map(Scope::collection).find(|collection| is_system(collection)) {
+        Some(collection) => Err(format!("`{collection}` is a system collection, and only admins can use it")),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(name: &str) -> NewToken {
+        NewToken { name: name.to_owned(), role: Role::Read, collections: None, ttl_ms: None, rate: None }
+    }
+
+    #[tokio::test]
+    async fn only_the_whole_secret_is_accepted() {
+        let node = Node::builder().start().await.unwrap();
+        let tokens = node.access_tokens();
+        let Issued { token, secret, .. } = tokens.create(request("ci")).await.unwrap();
+        assert_eq!(tokens.check(&secret), Ok(token.clone()));
+        for wrong in ["", "fmt1_", "fmt1_ci_", &token.id, &secret[..secret.len() - 1], &format!("{secret}A")] {
+            assert_eq!(tokens.check(wrong), Err(TokenRefusal::Unknown), "{wrong}");
+        }
+        // An attacker can find a secret that leads to the same id. Move the document to the id of another secret.
+        let forged = "fmt1_ci_forged";
+        let fields = node.read(&address(&token.id).unwrap()).document.unwrap().view.fields;
+        node.create(address(&id_of("ci", &blake3::hash(forged.as_bytes()))).unwrap(), fields).await.unwrap();
+        assert_eq!(tokens.check(forged), Err(TokenRefusal::Unknown));
+    }
+
+    #[tokio::test]
+    async fn an_id_revokes_one_token_and_a_name_revokes_all() {
+        let node = Node::builder().start().await.unwrap();
+        let tokens = node.access_tokens();
+        let create = async |name| tokens.create(request(name)).await.unwrap();
+        let all = [create("ci").await, create("ci").await, create("ci-2").await];
+        let accepted = || all.each_ref().map(|issued| tokens.check(&issued.secret).is_ok());
+        tokens.revoke(&all[0].token.id).await.unwrap();
+        assert_eq!(accepted(), [false, true, true]);
+        assert_eq!(tokens.revoke("ci").await.unwrap().revoked.len(), 2);
+        assert_eq!(accepted(), [false, false, true]);
+        assert!(matches!(tokens.revoke("c").await, Err(TokensError::NotFound)));
+    }
+
+    #[tokio::test]
+    async fn expired_tokens_are_deleted_when_there_are_many() {
+        let node = Node::builder().start().await.unwrap();
+        let tokens = node.access_tokens();
+        let kept = tokens.create(request("kept")).await.unwrap().token;
+        let mut fields = node.read(&address(&kept.id).unwrap()).document.unwrap().view.fields;
+        fields["grant"]["expires_ms"] = 1.into();
+        let expired = |n| DocumentWrite::new(address(&format!("old.{n}")).unwrap(), WriteBody::Put(fields.clone()));
+        node.write((0..PRUNED_FROM).map(expired).collect(), Durability::Memory).await.unwrap();
+        let new = tokens.create(request("new")).await.unwrap().token;
+        assert_eq!(tokens.list(None, 10), (vec![kept, new], None));
+    }
+}

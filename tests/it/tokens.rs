@@ -1,0 +1,79 @@
+//! Tokens work on every node, also during a partition, and a revocation reaches all nodes.
+
+use serde_json::{Value, json};
+
+use crate::harness::dispute::{merge, next_millisecond};
+use crate::harness::{Cluster, LIMIT, Node, free_port, run_with_input};
+
+/// Creates a token at a node, and returns the answer.
+async fn create(node: &Node, name: &str) -> Value {
+    node.cli(&["token", "create", name, "--role", "write", "--collections", "builds", "--json"]).await.json()
+}
+
+/// The status of a write with a token.
+async fn status(node: &Node, token: &Value) -> u16 {
+    let authorization = format!("Bearer {}", token["secret"].as_str().unwrap());
+    node.http.ask("PUT", "/v1/docs/builds/a", &[("authorization", &authorization)], json!({})).await.status
+}
+
+async fn statuses(cluster: &Cluster, token: &Value) -> [u16; 3] {
+    [status(&cluster[0], token).await, status(&cluster[1], token).await, status(&cluster[2], token).await]
+}
+
+#[tokio::test]
+async fn tokens_work_on_both_sides_of_a_partition_and_a_revocation_survives_a_concurrent_write() {
+    let mut cluster = Cluster::start(3).await;
+    let (old, kept) = (create(&cluster[0], "old").await, create(&cluster[0], "kept").await);
+    cluster.agree().await;
+    cluster.partition(&[&[0, 1], &[2]]).await;
+    assert_eq!(statuses(&cluster, &old).await, [200; 3]);
+
+    // Both sides create the same name. The side without a quorum revokes a token.
+    let (west, east) = (create(&cluster[0], "new").await, create(&cluster[2], "new").await);
+    assert_eq!((status(&cluster[2], &east).await, status(&cluster[2], &west).await), (200, 401));
+    let revoked = cluster[2].cli(&["token", "revoke", "old"]).await;
+    assert!(revoked.ok().starts_with("revoked old.") && revoked.stderr.contains("node-0"), "{revoked:?}");
+    assert_eq!(statuses(&cluster, &old).await, [200, 200, 401]);
+    // The other side writes the opposite, and later.
+    next_millisecond().await;
+    for value in [true, false] {
+        merge(&cluster[0].http, &format!("tokens/{}", old["id"].as_str().unwrap()), json!({ "revoked": value })).await;
+    }
+
+    cluster.heal().await;
+    cluster.agree().await;
+    cluster[2].kill();
+    cluster.restart(2).await;
+    cluster.agree().await;
+    assert_eq!(statuses(&cluster, &old).await, [401; 3]);
+    for token in [kept, west, east] {
+        assert_eq!(statuses(&cluster, &token).await, [200; 3], "{}", token["id"]);
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_has_not_met_its_cluster_answers_503() {
+    let mut cluster = Cluster::start(1).await;
+    let token = create(&cluster[0], "ci").await;
+    let nobody = format!("/ip4/127.0.0.1/tcp/{}", free_port());
+    let alone = cluster.launch(cluster.next("sled").joining(&nobody)).await;
+    assert_eq!(status(&cluster[alone], &token).await, 503);
+}
+
+#[tokio::test]
+async fn without_trust_in_loopback_only_the_socket_needs_no_token() {
+    let mut cluster = Cluster::empty().await;
+    cluster.launch(cluster.next("sled").with("--trust-loopback=off")).await;
+    assert!(cluster[0].cli(&["status"]).await.failed(6).contains("`folkmoot token create "));
+    let socket = [("FOLKMOOT_DATA_DIR", cluster[0].launch.data_dir.to_str().unwrap())];
+    let created = run_with_input(&["token", "create", "ci", "--role", "write"], &socket, "", LIMIT).await;
+    let connect = [("FOLKMOOT_CONNECT", created.ok().trim())];
+    let client = async |line: &str| run_with_input(&line.split(' ').collect::<Vec<_>>(), &connect, "", LIMIT).await;
+    for line in ["put vms/a {}", "incr vms/a n", "get vms/a", "ls vms", "history vms/a", "export vms", "lock acquire l"]
+    {
+        client(line).await.ok();
+    }
+    for line in ["status", "token ls", "token create more --role admin", "invite", "keys rotate", "checkpoint create"] {
+        assert!(client(line).await.failed(6).contains("needs the role `admin`"), "{line}");
+    }
+}
