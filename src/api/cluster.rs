@@ -8,6 +8,7 @@ use serde::Deserialize;
 use super::conflicts::{BY, by};
 use super::operation::{Ask, Operations, Outcome};
 use super::problem::{Kind, OF_QUORUMS, Problem};
+use super::query::Parameter;
 use super::wire::Indexed;
 use crate::clock::NodeId;
 use crate::contract::{Block, Blocked, ClusterView, Evicted, Left, Peers};
@@ -17,16 +18,19 @@ use crate::node::EvictError;
 /// The maximum number of peers that can be blocked at once.
 const BLOCKED_MAX: usize = 1_000;
 
+static KEEP_KEY: Parameter =
+    Parameter::flag("keep_key", "Do not rotate the cluster key. If the member comes back, it joins like a new one.");
+
 pub(super) fn operations(api: &mut Operations) {
     api.on("GET /v1/cluster", "readCluster", cluster)
         .says("Shows the cluster as this node sees it: members, unreachable members, digests, counts and alerts.");
     api.on("GET /v1/peers", "listPeers", peers).says("Lists the peers of this node, and the state of each connection.");
     api.on("DELETE /v1/peers/{id}", "evictPeer", evict)
         .says(
-            "Removes a lost member from the cluster, so that the others stop waiting for it. A quorum decides. If the \
-             member comes back, it joins like a new one.",
+            "Removes a lost member from the cluster, so that the others stop waiting for it. A quorum decides. Then \
+             rotates the cluster key, unless another member would miss the rotation.",
         )
-        .takes(&[&BY])
+        .takes(&[&BY, &KEEP_KEY])
         .problems_of(&[OF_QUORUMS])
         .problems(&[Kind::NotFound, Kind::NotLost, Kind::Held, Kind::Storage, Kind::ShuttingDown]);
     api.on("POST /v1/leave", "leave", leave)
@@ -59,8 +63,13 @@ async fn evict(ask: Ask) -> Outcome<Evicted> {
         .map_err(|error: crate::clock::id::ParseIdError| Problem::new(Kind::BadParameter, error.to_string()))?;
     let by = by(ask.params.text(&BY))?.to_owned();
     ask.wait_for_others().await?;
+    if ask.node.has_cluster_key() && !ask.params.flag(&KEEP_KEY) {
+        let rotated = ask.node.evict_and_rotate(member, &by).await?;
+        let rotation_error = rotated.as_ref().err().map(ToString::to_string);
+        return Ok(Evicted { evicted: member.to_string(), rotation: rotated.ok(), rotation_error });
+    }
     ask.node.evict(member, &by).await?;
-    Ok(Evicted { evicted: member.to_string() })
+    Ok(Evicted { evicted: member.to_string(), rotation: None, rotation_error: None })
 }
 
 impl From<EvictError> for Problem {

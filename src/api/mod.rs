@@ -33,6 +33,7 @@ mod health;
 mod history;
 mod host;
 mod import;
+mod keys;
 mod knowledge;
 mod locks;
 mod openapi;

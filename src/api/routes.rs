@@ -8,7 +8,7 @@ use axum::response::Response;
 use super::operation::{Operation, Operations};
 use super::problem::{Kind, Problem};
 use super::{
-    advisor, agents, audit, batch, ca, capacity, checkpoints, cluster, conflicts, docs, health, history, import,
+    advisor, agents, audit, batch, ca, capacity, checkpoints, cluster, conflicts, docs, health, history, import, keys,
     knowledge, locks, openapi, partitions, policies, replicas, schemas, tasks, tokens, vms, watch, workers,
 };
 use crate::ordered::OrderedSet;
@@ -45,6 +45,7 @@ static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
         tokens::operations,
         locks::operations,
         cluster::operations,
+        keys::operations,
         health::operations,
         openapi::operations,
     ] {

@@ -6,8 +6,8 @@ use clap::{Parser, Subcommand};
 
 use crate::cli::ask::Ask;
 use crate::cli::{
-    about, advisor, agent, audit, ca, capacity, checkpoint, conflicts, history, knowledge, lock, overview, partition,
-    policy, read, replica, run as node, status, task, token, transfer, vm, watch, worker, write,
+    about, advisor, agent, audit, ca, capacity, checkpoint, conflicts, history, keys, knowledge, lock, overview,
+    partition, policy, read, replica, run as node, secrets, status, task, token, transfer, vm, watch, worker, write,
 };
 use crate::lab::{bench, chaos, cluster, demo, replay, sim};
 use crate::terminal::api::ApiArg;
@@ -59,6 +59,8 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     Run(Box<node::RunArgs>),
+    Invite(keys::InviteArgs),
+    Keys(Ask<keys::KeysCommand>),
     Demo(demo::DemoArgs),
     Cluster(cluster::ClusterArgs),
     Replay(replay::ReplayArgs),
@@ -133,7 +135,8 @@ pub fn main() -> ExitCode {
         // The error quotes the arguments. A script may have taken them from a document, so `say` escapes control
         // characters.
         Err(error) if error.use_stderr() => {
-            output.say(Block(error.render().to_string().trim_end().to_owned()));
+            let arguments = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned());
+            output.say(Block(secrets::hide_in_usage_error(error.render().to_string().trim_end(), arguments)));
             return ExitCode::from(2);
         }
         Err(help) => help.exit(),
@@ -146,6 +149,9 @@ pub fn main() -> ExitCode {
 }
 
 fn run(cli: Cli) -> Result<(), Error> {
+    if let Command::Run(args) = &cli.command {
+        args.settings.hide_from_process_list()?;
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Error::Failed(format!("cannot start the runtime: {error}")))?;
     runtime.block_on(dispatch(cli.command, Output { json: cli.json }))
@@ -154,6 +160,8 @@ fn run(cli: Cli) -> Result<(), Error> {
 async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
     match command {
         Command::Run(args) => node::run(*args, output).await,
+        Command::Invite(args) => keys::invite(args, output).await,
+        Command::Keys(args) => keys::keys(args, output).await,
         Command::Cluster(args) => cluster::cluster(args, output).await,
         Command::Replay(args) => replay::replay(args, output).await,
         Command::Demo(args) => demo::demo(args, output).await,

@@ -8,11 +8,14 @@ use std::path::{Path, PathBuf};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
+use crate::cli::secrets::read_join_file;
 use crate::cli::settings::{self, DEFAULTS, Given, Layer, keys};
-use crate::node::settings::NodeSettings;
+use crate::node::{Join, NodeSettings, has_remote_peers};
 use crate::terminal::exit::Error;
 use crate::terminal::local::{CONFIG_FILE_DEFAULT, data_dir_default};
 
+/// The default of `listen` for a node whose join string names other hosts.
+const LISTEN_FOR_OTHER_HOSTS: &str = "/ip4/0.0.0.0/tcp/7118";
 const VARIABLE_PREFIX: &str = "FOLKMOOT_";
 /// This program uses these environment variables, but they are not settings of a node.
 const OTHER_VARIABLES: [&str; 5] =
@@ -48,7 +51,14 @@ pub fn load(flags: Layer, file: Option<&Path>) -> Result<Config, Error> {
 /// Merges the sources. A later source overrides an earlier one.
 pub fn resolve(defaults: Layer, file: Layer, variables: Layer, flags: Layer) -> Result<Config, Error> {
     let given: Layer = [defaults, file, variables, flags].into_iter().flatten().collect();
-    Ok(Config { settings: settings::read(&given)?, given })
+    let mut settings = settings::read(&given)?;
+    settings.join.extend(settings.join_file.as_deref().map(read_join_file).transpose()?.map(Join::String));
+    let is_remote = |join: &Join| matches!(join, Join::String(string) if string.is_remote());
+    let spans_hosts = settings.join.iter().any(is_remote) || has_remote_peers(&settings.data_dir);
+    if spans_hosts && given["listen"].origin == "default" {
+        settings.listen = vec![LISTEN_FOR_OTHER_HOSTS.to_owned()];
+    }
+    Ok(Config { settings, given })
 }
 
 pub fn defaults(host_name: &str, data_dir: &Path) -> Layer {
@@ -206,7 +216,7 @@ mod tests {
         assert_eq!(config(file, &[], Layer::new()).unwrap().settings.join.len(), 2);
         let variables = [("FOLKMOOT_JOIN", "/ip4/10.0.0.1/tcp/1, /dns4/a/tcp/2,")];
         let settings = config(file, &variables, Layer::new()).unwrap().settings;
-        assert_eq!(settings.join, ["/ip4/10.0.0.1/tcp/1", "/dns4/a/tcp/2"]);
+        assert_eq!(settings.join, ["/ip4/10.0.0.1/tcp/1", "/dns4/a/tcp/2"].map(|text| Join::Address(text.to_owned())));
     }
 
     #[test]

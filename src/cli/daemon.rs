@@ -1,9 +1,5 @@
 //! Runs a node and its API server.
 
-use std::fs::File;
-use std::io::Read;
-use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,13 +9,14 @@ use tokio::sync::watch;
 
 use crate::api;
 use crate::cli::config::Config;
+use crate::cli::secrets::read_swarm_key;
 use crate::cli::settings::{age_ms, keys, size_bytes};
 use crate::clock::NodeId;
 use crate::contract::KeepCheckpoints;
 use crate::history::archive::Retention;
-use crate::net::{is_open, parse_swarm_key};
+use crate::net::is_open;
 use crate::node::checkpoints::Schedule;
-use crate::node::{Builder, Node, NodeSettings, Ready, RunError};
+use crate::node::{Builder, Join, Node, NodeSettings, Ready, RunError};
 use crate::ordered::OrderedSet;
 use crate::terminal::local::socket_path;
 
@@ -39,7 +36,7 @@ pub struct Orders {
 pub async fn run(
     Config { settings, given }: Config,
     restore: Option<Vec<Vec<u8>>>,
-    ready: impl FnOnce(&Ready) + Send,
+    ready: impl FnOnce(&Ready, &Node) + Send,
     mut orders: watch::Receiver<Orders>,
 ) -> Result<(), RunError> {
     let options = api_options(&settings)?;
@@ -65,12 +62,15 @@ pub async fn run(
     let serving = tokio::spawn(api::serve(node.clone(), api::Listeners { tcp: listener, unix }, options, async {
         let _ = api_closed.await;
     }));
-    ready(&Ready {
-        node: node.id().to_string(),
-        replica: node.replica().to_string(),
-        api,
-        listen: node.listen_addresses(),
-    });
+    ready(
+        &Ready {
+            node: node.id().to_string(),
+            replica: node.replica().to_string(),
+            api,
+            listen: node.listen_addresses(),
+        },
+        &node,
+    );
     let outcome = loop {
         tokio::select! {
             told = orders.changed() => {
@@ -132,29 +132,20 @@ fn raise_descriptor_limit() {
     }
 }
 
-/// Applies the new key and the new list of allowed nodes. Logs which settings now apply, and which need a restart.
-/// `started` contains the settings from the start of the node.
+/// Applies the new list of allowed nodes. Logs which settings now apply, and which need a restart. `started` contains
+/// the settings from the start of the node.
 fn reload(node: &Node, started: &NodeSettings, new: &NodeSettings) {
-    let (key, allowed) = match (swarm_key(new), allowed(new)) {
-        (Ok(key), Ok(allowed)) => (key, allowed),
-        (Err(error), _) | (_, Err(error)) => {
-            return tracing::error!(%error, "reload failed: psk and allow were not changed");
-        }
+    let allowed = match allowed(new) {
+        Ok(allowed) => allowed,
+        Err(error) => return tracing::error!(%error, "reload failed: allow was not changed"),
     };
     let (mut taken, mut waiting) = (vec!["log"], changed(started, new));
-    // A new key takes effect only if the node was started with a key. A reload never removes the key, because that
-    // would open the node to everybody.
-    match key.map(|key| node.set_pre_shared_key(key)) {
-        Some(true) => taken.push("psk"),
-        None if started.psk.is_none() => {}
-        _ => waiting.push("psk".to_owned()),
-    }
     match allowed.map(|nodes| node.set_allowed(nodes)) {
         Some(true) => taken.push("allow"),
         None if started.allow.is_empty() => {}
         _ => waiting.push("allow".to_owned()),
     }
-    tracing::info!("reloaded: {}; a new psk applies only to new connections", taken.join(", "));
+    tracing::info!("reloaded: {}", taken.join(", "));
     if !waiting.is_empty() {
         tracing::warn!("reload: restart the node to apply {}", waiting.join(", "));
     }
@@ -164,7 +155,7 @@ fn reload(node: &Node, started: &NodeSettings, new: &NodeSettings) {
 fn changed(started: &NodeSettings, new: &NodeSettings) -> Vec<String> {
     let values = |settings: &NodeSettings| serde_json::to_value(settings).unwrap_or_default();
     let (started, new) = (values(started), values(new));
-    let fixed = keys().filter(|key| !["log", "psk", "allow"].contains(key));
+    let fixed = keys().filter(|key| !["log", "allow"].contains(key));
     fixed.filter(|key| started[key] != new[key]).map(str::to_owned).collect()
 }
 
@@ -191,8 +182,11 @@ fn builder(settings: &NodeSettings) -> Result<Builder, RunError> {
         .max_clock_skew_ms(settings.max_clock_skew_ms)
         .replace_voters_after(Duration::from_secs(settings.replace_voters_after_s));
     builder = settings.listen.iter().fold(builder, Builder::listen);
-    builder = settings.join.iter().fold(builder, Builder::join);
-    if let Some(key) = swarm_key(settings)? {
+    builder = settings.join.iter().fold(builder, |builder, join| match join {
+        Join::Address(address) => builder.join(address),
+        Join::String(string) => builder.join(string.reveal()),
+    });
+    if let Some(key) = settings.psk.as_deref().map(read_swarm_key).transpose()? {
         builder = builder.pre_shared_key(key);
     }
     if let Some(nodes) = allowed(settings)? {
@@ -206,29 +200,6 @@ fn history_retention(settings: &NodeSettings) -> Result<Option<Retention>, Strin
     // Old history is deleted only up to a base. So a short history needs frequent bases.
     let base_ms = (age_ms / 4).clamp(1_000, Retention::default().base_ms);
     Ok(settings.history.then_some(Retention { age_ms, bytes, base_ms }))
-}
-
-fn swarm_key(settings: &NodeSettings) -> Result<Option<[u8; 32]>, RunError> {
-    settings.psk.as_deref().map(read_swarm_key).transpose()
-}
-
-/// The maximum size of a swarm key file.
-const KEY_FILE_BYTES_MAX: u64 = 4 << 10;
-
-fn read_swarm_key(path: &Path) -> Result<[u8; 32], RunError> {
-    let shown = path.display();
-    let unread = |error| RunError::Settings(format!("cannot read the pre-shared key {shown}: {error}"));
-    let file = File::open(path).map_err(unread)?;
-    let mode = file.metadata().map_err(unread)?.permissions().mode() & 0o777;
-    if mode & 0o077 != 0 {
-        return Err(RunError::Denied(format!(
-            "the pre-shared key {shown} can be read by others (mode {mode:03o}): run `chmod 600 {shown}`, and make a \
-             new key if someone may have read it"
-        )));
-    }
-    let mut text = String::new();
-    file.take(KEY_FILE_BYTES_MAX).read_to_string(&mut text).map_err(unread)?;
-    parse_swarm_key(&text).map_err(|error| RunError::Settings(format!("{shown}: {error}")))
 }
 
 /// Returns the nodes that may connect. `None` means that every node with the key may connect.

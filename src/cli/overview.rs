@@ -2,8 +2,9 @@
 
 use clap::{Command, Subcommand};
 
-const GROUPS: [(&str, &[&str]); 8] = [
-    ("Run a node", &["run", "leave", "config", "ca"]),
+const GROUPS: [(&str, &[&str]); 9] = [
+    ("Run a node", &["run", "leave", "config"]),
+    ("Control access", &["invite", "keys", "token", "ca"]),
     (
         "Read and write documents",
         &["get", "ls", "put", "patch", "del", "incr", "add", "rm", "watch", "export", "import"],

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::Args;
 use serde::Serialize;
@@ -9,19 +10,20 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use crate::cli::checkpoint::read_chain;
-use crate::cli::config;
 use crate::cli::daemon::{self, Orders};
 use crate::cli::settings::{Given, Layer, keys};
-use crate::node::{Ready, was_restored};
+use crate::cli::{config, secrets};
+use crate::node::{Node, Ready, hide_join_strings, was_restored};
 use crate::telemetry::{LogError, LogFilter, log};
 use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use crate::terminal::output::{Block, Output};
 use crate::terminal::signals::{SignalAction, Signals};
 
 const EXAMPLES: &str = "\
 Examples:
   folkmoot run                                   create a cluster; the API is on 127.0.0.1:7117
-  folkmoot run --join /ip4/10.0.0.5/tcp/7118 --listen /ip4/0.0.0.0/tcp/7118 --psk swarm.key
+  folkmoot run --listen /ip4/0.0.0.0/tcp/7118    also accept other hosts, and print how they join
+  folkmoot run --join fm1…                       join with the string that `folkmoot invite` prints
   folkmoot run --api 127.0.0.1:7127 --listen /ip4/127.0.0.1/tcp/7128 --data-dir ./second \\
                --join /ip4/127.0.0.1/tcp/7118 --name second
   FOLKMOOT_STORE=redb folkmoot run --config /etc/folkmoot.toml
@@ -35,11 +37,13 @@ When the node is ready, it prints one line. With --json it is
   {\"event\":\"ready\",\"node\":\"…\",\"replica\":\"…\",\"api\":\"http://…\",\"listen\":[\"…/p2p/…\"]}
 
 After SIGTERM or Ctrl-C, the node saves all acknowledged writes and stops within 10 s. A second
-Ctrl-C ends it at once. SIGHUP reloads log, and also psk and allow if the node started with them.
+Ctrl-C ends it at once. SIGHUP reloads log, and also allow if the node started with it.
 For other changed settings, the log says that they need a restart. A node that was started in a
 terminal stops when that terminal is closed, unless it was started with nohup.
 
-To accept peers from other hosts, a node needs --psk, --allow, or --insecure.";
+A node that other hosts can reach creates a cluster key, unless you give --join, --allow or
+--insecure. Only hosts with the join string can then connect. The node prints the string only on a
+terminal, so that it does not get into a log.";
 
 /// Run a node on this host.
 ///
@@ -60,7 +64,7 @@ pub struct RunArgs {
 }
 
 /// The settings of a node, as flags.
-#[derive(Debug, Clone, Default, Args, Serialize)]
+#[derive(Clone, Default, Args, Serialize)]
 #[command(next_help_heading = "Settings")]
 pub struct SettingArgs {
     /// The directory for the node's key and data. It is created if it is missing [default: $XDG_DATA_HOME/folkmoot, or
@@ -77,7 +81,8 @@ pub struct SettingArgs {
     /// addresses [default: auto]
     #[arg(long, value_name = "on|off|auto")]
     mdns: Option<String>,
-    /// Listen for peers on this address. You can repeat this option [default: /ip4/127.0.0.1/tcp/7118]
+    /// Listen for peers on this address. You can repeat this option [default: /ip4/127.0.0.1/tcp/7118, or
+    /// /ip4/0.0.0.0/tcp/7118 if the node has joined other hosts with a join string]
     #[arg(long, value_name = "MULTIADDR")]
     listen: Vec<String>,
     /// Serve the HTTP API on this address. Clients on other hosts need TLS and a token [default: 127.0.0.1:7117]
@@ -101,15 +106,18 @@ pub struct SettingArgs {
     /// The PEM file with the private key for --tls-cert
     #[arg(long, value_name = "FILE")]
     tls_key: Option<String>,
-    /// Join the cluster of the node at this address. You can repeat this option. If all hosts are new and have the same
-    /// list of addresses, they create one cluster together
-    #[arg(long, value_name = "MULTIADDR")]
+    /// Join a cluster with the string that `folkmoot invite` prints. For a cluster without a key, give the address of a
+    /// node. You can repeat this option with more addresses
+    #[arg(long, value_name = "STRING|MULTIADDR")]
     join: Vec<String>,
-    /// A libp2p swarm key; only peers with the same key can connect
+    /// Read the join string from this file. Other users must not be able to read the file
+    #[arg(long, value_name = "FILE")]
+    join_file: Option<String>,
+    /// Import the libp2p swarm key of an existing cluster as its first cluster key. Ignored after a rotation
     #[arg(long, value_name = "FILE")]
     psk: Option<String>,
     /// Accept connections only from the given node. Repeat this option to allow more nodes [default: every node with
-    /// the key of --psk]
+    /// the cluster key]
     #[arg(long, value_name = "NODE")]
     allow: Vec<String>,
     /// The store: sled, redb, or memory (all data is lost when the node stops) [default: sled]
@@ -131,7 +139,7 @@ pub struct SettingArgs {
     /// Let tests cut this node's connections, through /v1/chaos
     #[arg(long)]
     chaos: bool,
-    /// Let other hosts use the API without TLS and tokens, and let peers connect without --psk or --allow. Anyone can
+    /// Let other hosts use the API without TLS and tokens, and let peers connect without a key or --allow. Anyone can
     /// then read and write
     #[arg(long)]
     insecure: bool,
@@ -168,7 +176,25 @@ pub struct SettingArgs {
     config: Option<PathBuf>,
 }
 
+/// Does not print the values, because one may be a secret.
+impl std::fmt::Debug for SettingArgs {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SettingArgs").finish_non_exhaustive()
+    }
+}
+
 impl SettingArgs {
+    /// If an argument is a join string, starts the program again without this argument.
+    pub fn hide_from_process_list(&self) -> Result<(), Error> {
+        if self.join.iter().all(|join| join.starts_with('/')) {
+            return Ok(());
+        }
+        // Check the settings first, so that an error names the flag and not the variable.
+        self.load()?;
+        let error = secrets::move_join_to_variable(&self.join);
+        Err(Error::Failed(format!("cannot remove the join string from the process list: {error}. Use --join-file")))
+    }
+
     /// The settings that were given as flags. Each field has the name of its setting.
     fn layer(&self) -> Layer {
         let given = json!(self);
@@ -213,13 +239,14 @@ pub async fn run(args: RunArgs, output: Output) -> Result<(), Error> {
         });
     }
     tokio::spawn(handle_signals(Signals::listen()?, args.settings, filter, orders));
-    let ended = daemon::run(config, restore, move |ready| announce(ready, output), told).await;
+    let ended =
+        daemon::run(config, restore, move |ready: &Ready, node: &Node| announce(ready, node, output), told).await;
     log::flush();
     Ok(ended?)
 }
 
 /// Prints that the node is ready. If nobody reads the line, the node continues.
-fn announce(ready: &Ready, output: Output) {
+fn announce(ready: &Ready, running: &Node, output: Output) {
     #[derive(Serialize)]
     struct Line<'a> {
         event: &'static str,
@@ -232,6 +259,21 @@ fn announce(ready: &Ready, output: Output) {
     if api.starts_with("https://") && !output.json {
         let _ = output.line("To connect a client from another host, run here: folkmoot token create NAME --role read");
     }
+    if !output.json && running.has_cluster_key() {
+        tokio::spawn(tell_how_to_join(running.clone(), output));
+    }
+}
+
+/// Prints the join string only on a terminal. Under a service manager, stdout is the log.
+async fn tell_how_to_join(node: Node, output: Output) {
+    if !output.stdout_is_terminal() {
+        return output
+            .say("To add a host, run `folkmoot invite` here. It prints the string for `folkmoot run --join`.");
+    }
+    node.wait_for_open_address(Duration::from_secs(1)).await;
+    let Ok(string) = node.invite() else { return };
+    let intro = "To add a host, run this command there. Keep it secret, because it contains the cluster key:";
+    let _ = output.line(Block(format!("{intro}\n  folkmoot run --join {}", string.reveal())));
 }
 
 /// Sets up logging. Returns `None` if the process already has a logger, for example in a test or in a program that
@@ -274,7 +316,10 @@ async fn handle_signals(
                     let _ = filter.as_ref().map(|filter| filter.set(&quieted(&config.settings.log)));
                     orders.send_modify(|orders| orders.settings = Some(config.settings));
                 }
-                Err(error) => tracing::error!(%error, "reload failed: no setting was changed"),
+                Err(error) => {
+                    let error = hide_join_strings(&error.to_string());
+                    tracing::error!(%error, "reload failed: no setting was changed");
+                }
             },
         }
     }

@@ -12,14 +12,14 @@ use crate::api::ApiName;
 use crate::clock::NodeId;
 use crate::contract::has_secret;
 use crate::node::past::duration_ms;
-use crate::node::settings::NodeSettings;
+use crate::node::{Join, NodeSettings, hide_join_strings};
 use crate::ordered::OrderedMap;
 use crate::sim::duration::Millis;
 use crate::store::StoreKind;
 use crate::terminal::exit::Error;
 
 /// The keys and their defaults. `config show` prints them in this order. The first two defaults depend on the host.
-pub const DEFAULTS: [(&str, Option<&str>); 29] = [
+pub const DEFAULTS: [(&str, Option<&str>); 30] = [
     ("data_dir", None),
     ("name", None),
     ("host_report", Some("on")),
@@ -32,6 +32,7 @@ pub const DEFAULTS: [(&str, Option<&str>); 29] = [
     ("tls_cert", None),
     ("tls_key", None),
     ("join", None),
+    ("join_file", None),
     ("psk", None),
     ("allow", None),
     ("store", Some("sled")),
@@ -57,10 +58,17 @@ pub fn keys() -> impl Iterator<Item = &'static str> {
 
 /// The unparsed values of a setting, and their source. The source is `default`, a flag, a variable, or a line of a
 /// file.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Given {
     pub texts: Vec<String>,
     pub origin: String,
+}
+
+/// Does not print the values, because one may be a secret.
+impl std::fmt::Debug for Given {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Given").field("origin", &self.origin).finish_non_exhaustive()
+    }
 }
 
 /// The settings from one source, or the merged settings from all sources.
@@ -80,7 +88,8 @@ pub fn read(given: &Layer) -> Result<NodeSettings, Error> {
         trust_loopback: one(given, "trust_loopback", on_off)?,
         tls_cert: list(given, "tls_cert", pem_path)?.pop(),
         tls_key: list(given, "tls_key", pem_path)?.pop(),
-        join: list(given, "join", multiaddr)?,
+        join: list(given, "join", join)?,
+        join_file: list(given, "join_file", path)?.pop(),
         psk: list(given, "psk", path)?.pop(),
         allow: list(given, "allow", node_id)?,
         store: one(given, "store", store)?,
@@ -108,8 +117,12 @@ fn one<T>(given: &Layer, key: &str, parse: fn(&str) -> Result<T, String>) -> Res
 /// Parses each value of a setting. An error names the source of the value.
 fn list<T>(given: &Layer, key: &str, parse: fn(&str) -> Result<T, String>) -> Result<Vec<T>, Error> {
     let Some(Given { texts, origin }) = given.get(key) else { return Ok(Vec::new()) };
-    let parse = |text: &String| parse(text).map_err(|cause| Error::Usage(format!("{origin}: {key}: {cause}")));
-    texts.iter().map(parse).collect()
+    // A join string in another setting would get into logs and documents.
+    let parse = |text: &String| match key != "join" && hide_join_strings(text) != *text {
+        true => Err("this is a join string: give it to --join".to_owned()),
+        false => parse(text),
+    };
+    texts.iter().map(parse).collect::<Result<_, _>>().map_err(|cause| Error::Usage(format!("{origin}: {key}: {cause}")))
 }
 
 fn path(text: &str) -> Result<PathBuf, String> {
@@ -157,6 +170,13 @@ fn on_off_auto(text: &str) -> Result<Option<bool>, String> {
 fn multiaddr(text: &str) -> Result<String, String> {
     let wrong = |error| format!("`{text}` is not a multiaddr ({error}); write it as /ip4/10.0.0.5/tcp/7118");
     text.parse::<Multiaddr>().map(|_| text.to_owned()).map_err(wrong)
+}
+
+fn join(text: &str) -> Result<Join, String> {
+    match text.parse()? {
+        Join::Address(address) => multiaddr(&address).map(Join::Address),
+        string => Ok(string),
+    }
 }
 
 /// Accepts the same address formats as the client. So `run` and the other commands can share FOLKMOOT_API.

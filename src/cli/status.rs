@@ -6,8 +6,9 @@ use serde_json::json;
 
 use crate::cli::ask::Ask;
 use crate::cli::conflicts::actor_name;
+use crate::cli::keys::rotated;
 use crate::client::view::{ClusterView, short, short_digest};
-use crate::contract::{JoiningView, MemberView};
+use crate::contract::{Evicted, JoiningView, MemberView};
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Block, Output, Table, bytes, word};
@@ -95,13 +96,18 @@ fn ago(at_ms: u64) -> String {
 pub enum PeersCommand {
     /// List the peers: id, state, addresses, traffic
     Ls,
-    /// Remove a lost member from the cluster, so that nobody waits for it. Needs a quorum
+    /// Remove a lost member from the cluster, so that nobody waits for it. Needs a quorum.
+    ///
+    /// If the cluster has a key, this also rotates the key, so that the member cannot come back.
     Evict {
         /// The node id or the name of the member
         member: String,
         /// Really remove the member. Without this option, the command only shows what would happen
         #[arg(long)]
         yes: bool,
+        /// Do not rotate the cluster key. The member can then come back, and join strings keep working
+        #[arg(long)]
+        keep_key: bool,
     },
 }
 
@@ -122,17 +128,30 @@ pub async fn peers(Ask { api, command }: Ask<PeersCommand>, output: Output) -> R
             }
             output.table(table)
         }
-        PeersCommand::Evict { member, yes } => {
+        PeersCommand::Evict { member, yes, keep_key } => {
             let node = named(&ClusterView::read(&client).await?, &member)?;
             if !yes {
                 return Err(Error::Usage(format!(
-                    "This would remove {member} ({node}) from the cluster. If it comes back later, its unreplicated \
-                     writes are copied to the cluster. To do it, add --yes"
+                    "This would remove {member} ({node}) from the cluster, and rotate the cluster key unless you add \
+                     --keep-key. If the member joins again, its unreplicated writes are copied to the cluster. To do \
+                     it, add --yes"
                 )));
             }
-            let evicted = client.members().evict(&node, &actor_name(None)).await?;
-            output.either(&evicted, || format!("{member} is removed from the cluster"))
+            let evicted = client.members().evict(&node, &actor_name(None), keep_key).await?;
+            output.either(&evicted, || Block(eviction(&word(&member), &evicted)))
         }
+    }
+}
+
+fn eviction(member: &str, evicted: &Evicted) -> String {
+    let removed = format!("{member} is removed from the cluster");
+    match (&evicted.rotation, &evicted.rotation_error) {
+        (Some(rotation), _) => format!("{removed}\n{}", rotated(rotation)),
+        (_, Some(error)) => format!(
+            "{removed}, but it can still connect: {}\nRun `folkmoot keys rotate` when the other members are reachable",
+            word(error)
+        ),
+        (None, None) => removed,
     }
 }
 

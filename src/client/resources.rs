@@ -259,6 +259,14 @@ resources! {
         revoke[token] -> RevokedTokens = DELETE "/v1/tokens/{token}";
     }
 
+    /// The join string and the cluster key.
+    KeyClient = keys {
+        invite -> Invitation = GET "/v1/invite";
+        show -> ClusterKey = GET "/v1/keys";
+        /// Replaces the cluster key. If `ca` is true, also replaces the certificate authority of the API.
+        rotate(ca: bool) -> Rotation = POST "/v1/keys/rotate?ca={ca}";
+    }
+
     /// The members of a cluster, as one node sees them.
     MemberClient = members {
         peers -> Peers = GET "/v1/peers";
@@ -266,7 +274,8 @@ resources! {
         /// Declares that a majority of the voters is lost. Read `docs/locks.md` first.
         recover(version: u64) -> Voters = POST "/v1/voters/recover" VotersVersion { version };
         /// Asks a quorum to evict a lost member from the cluster. `by` is recorded as the author of the request.
-        evict[node, by] -> Evicted = DELETE "/v1/peers/{node}?by={by}";
+        /// Then rotates the cluster key, unless `keep_key` is true.
+        evict[node, by](keep_key: bool) -> Evicted = DELETE "/v1/peers/{node}?by={by}&keep_key={keep_key}";
         /// Removes the node from its cluster permanently.
         leave -> Left = POST "/v1/leave";
     }

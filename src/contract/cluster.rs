@@ -134,6 +134,12 @@ pub struct PeerView {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Evicted {
     pub evicted: String,
+    /// The rotation of the cluster key that followed the eviction.
+    #[serde(default)]
+    pub rotation: Option<super::Rotation>,
+    /// Why the rotation failed. The evicted member can then still connect.
+    #[serde(default)]
+    pub rotation_error: Option<String>,
 }
 
 /// The node has left its cluster.

@@ -14,6 +14,7 @@ mod conflicts;
 mod documents;
 mod health;
 mod history;
+mod keys;
 mod knowledge;
 mod list;
 mod locks;
@@ -31,8 +32,8 @@ mod workers;
 
 pub use self::{
     advisor::*, agents::*, audit::*, capacity::*, checkpoints::*, client_string::*, cluster::*, conflicts::*,
-    documents::*, health::*, history::*, knowledge::*, list::*, locks::*, partitions::*, policies::*, receipt::*,
-    replicas::*, schemas::*, tasks::*, time::*, tokens::*, vms::*, watch::*, workers::*,
+    documents::*, health::*, history::*, keys::*, knowledge::*, list::*, locks::*, partitions::*, policies::*,
+    receipt::*, replicas::*, schemas::*, tasks::*, time::*, tokens::*, vms::*, watch::*, workers::*,
 };
 
 pub use crate::document::view::{Sibling, present};

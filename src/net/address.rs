@@ -73,6 +73,13 @@ pub fn is_open(listen: &str) -> bool {
     parse(listen).map_or(true, |(address, _)| !is_loopback(&address))
 }
 
+/// Returns the address without the id of its node. Returns `None` if no node can dial it.
+pub fn dialable(text: &str) -> Option<String> {
+    let address = worth_dialling([parse(text).ok()?.0], None).pop()?;
+    let is_link_local = matches!(ip(&address), Some(IpAddr::V6(ip)) if ip.is_unicast_link_local());
+    (!is_link_local && port(&address).is_some_and(|port| port != 0)).then(|| address.to_string())
+}
+
 /// Filters the addresses that a peer announces, and keeps the ones that this node can dial. `met_at` is the address
 /// that the peer connected from. If the peer is on another host, its loopback addresses are dropped: they would lead
 /// back to this host.

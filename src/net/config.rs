@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use super::network_keys::NetworkKeys;
 use crate::clock::NodeId;
 use crate::ordered::OrderedSet;
 
@@ -18,9 +19,9 @@ pub struct Config {
     /// node is accepted there. An address without an id can lead to any node. The pre-shared key and the allow list
     /// still apply.
     pub seeds: Vec<String>,
-    /// The pre-shared key of a private network. A node without it cannot even start a handshake. The key works only
-    /// with TCP.
-    pub psk: Option<[u8; 32]>,
+    /// The pre-shared keys of a private network. A node without such a key cannot even start a handshake. Keys work
+    /// only with TCP.
+    pub keys: Option<NetworkKeys>,
     /// Only these nodes are dialled and accepted. `None` accepts every node. The pre-shared key still applies.
     pub allow: Option<OrderedSet<NodeId>>,
     /// Find nodes on the local network by multicast. This has no effect if the node listens only on loopback addresses.
@@ -37,7 +38,7 @@ impl Config {
             secret_key,
             listen: vec!["/ip4/127.0.0.1/tcp/0".to_owned()],
             seeds: Vec::new(),
-            psk: None,
+            keys: None,
             allow: None,
             mdns: false,
             kademlia: false,

@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use super::address;
 use super::event::{LinkId, PeerInfo, PeerState};
 use super::link_sender::{Closing, ask_to_close};
+use super::network_keys::{NetworkKeys, SharedKeys};
 use super::shared::Shared;
 use super::statistics::Statistics;
 use crate::clock::NodeId;
@@ -118,10 +119,18 @@ impl Handle {
         has_list
     }
 
-    /// Replaces the pre-shared key for new connections. Existing connections stay open. Returns false and changes
-    /// nothing if the transport was started without a key.
-    pub fn set_pre_shared_key(&self, key: [u8; 32]) -> bool {
-        self.shared.psk.as_ref().map(|current| *current.lock() = key).is_some()
+    /// Replaces the pre-shared keys for new connections. If the current key changes, only the connections with the
+    /// peers in `kept` stay open. Does nothing if the transport was started without keys.
+    pub fn set_keys(&self, keys: NetworkKeys, kept: OrderedSet<NodeId>) {
+        if let Some(shared) = &self.shared.keys {
+            shared.set(keys, kept);
+            self.shared.wake.notify_one();
+        }
+    }
+
+    /// True if a peer has recently answered that the current key is retired.
+    pub fn is_key_retired(&self) -> bool {
+        self.shared.keys.as_ref().is_some_and(SharedKeys::is_retired)
     }
 
     /// Turns urgent mode on or off. In this mode, a failed dial is retried within 1 s. The node uses the mode while it

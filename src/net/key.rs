@@ -20,13 +20,13 @@ pub(super) fn keypair(seed: &[u8; 32]) -> Option<Keypair> {
     Keypair::ed25519_from_bytes(*seed).ok()
 }
 
-/// The reason why a swarm key file cannot be used.
+/// The reason why a swarm key file cannot be used. No message quotes a line, because it may be a secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SwarmKeyError {
-    #[error("line 1 of the swarm key must be `/key/swarm/psk/1.0.0/`, not `{found}`")]
-    Header { found: String },
-    #[error("line 2 of the swarm key must be `/base16/` (other encodings are not read), not `{found}`")]
-    Encoding { found: String },
+    #[error("line 1 of the swarm key must be `/key/swarm/psk/1.0.0/`")]
+    Header,
+    #[error("line 2 of the swarm key must be `/base16/` (other encodings are not read)")]
+    Encoding,
     #[error("line 3 of the swarm key must be 64 hex digits; it has {digits} characters")]
     Length { digits: usize },
     #[error("line 3 of the swarm key: `{found}` at column {column} is not a hex digit")]
@@ -37,15 +37,14 @@ pub enum SwarmKeyError {
 
 /// Reads a libp2p swarm key. Its three lines are `/key/swarm/psk/1.0.0/`, `/base16/`, and 32 bytes in hex.
 pub fn parse_swarm_key(text: &str) -> Result<[u8; 32], SwarmKeyError> {
-    let shown = |line: &str| line.chars().take(40).collect::<String>();
     let mut lines = text.lines().map(str::trim_end);
     let header = lines.next().unwrap_or_default();
     if header != "/key/swarm/psk/1.0.0/" {
-        return Err(SwarmKeyError::Header { found: shown(header) });
+        return Err(SwarmKeyError::Header);
     }
     let encoding = lines.next().unwrap_or_default();
     if encoding != "/base16/" {
-        return Err(SwarmKeyError::Encoding { found: shown(encoding) });
+        return Err(SwarmKeyError::Encoding);
     }
     let key = parse_hex(lines.next().unwrap_or_default())?;
     match lines.position(|line| !line.is_empty()) {

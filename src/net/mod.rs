@@ -11,7 +11,8 @@
 //!
 //! Read in this order: [`event`] and [`handle`] (the interface for the node), [`frame`] (bytes on the wire), [`link`]
 //! (the life of one link), [`pairing`] (the connection that carries a link), [`dial`] (which peers to dial, and when),
-//! [`names`] (host names in addresses), [`swarm`] (the loop that owns everything), [`supervisor`] (restarts that loop).
+//! [`names`] (host names in addresses), [`private`] (the pre-shared key), [`swarm`] (the loop that owns everything),
+//! [`supervisor`] (restarts that loop).
 
 mod address;
 mod backoff;
@@ -27,7 +28,9 @@ mod key;
 mod link;
 mod link_sender;
 mod names;
+mod network_keys;
 mod pairing;
+mod private;
 mod shared;
 mod statistics;
 mod supervisor;
@@ -37,11 +40,12 @@ mod transport;
 #[cfg(test)]
 mod tests;
 
-pub use address::is_open;
+pub use address::{dialable, is_open};
 pub use config::{Config, Error, Limits};
 pub use event::{Event, LinkId, PeerInfo, PeerState};
 pub use handle::{Handle, SendError};
 pub use inbox::Events;
 pub use key::{SwarmKeyError, parse_swarm_key};
+pub use network_keys::{NetworkKeys, Secret};
 pub use statistics::Statistics;
 pub use supervisor::start;

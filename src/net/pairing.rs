@@ -28,6 +28,7 @@ use super::hello::{GREETING_MAX, Greet, Greeting, Hello, Nonce};
 use super::key;
 use super::link::{self, Ended, Run, Start};
 use super::link_sender::{Closing, LinkSender, ask_to_close};
+use super::network_keys::SharedKeys;
 use super::swarm::chain;
 use crate::clock::NodeId;
 use crate::ordered::{OrderedMap, OrderedSet};
@@ -81,41 +82,56 @@ pub(super) struct Pairing {
     links: OrderedMap<NodeId, Link>,
     /// Commands for libp2p. They need no waker, because the same task queues them and then polls the swarm.
     orders: VecDeque<ToSwarm<Infallible, Greet>>,
+    /// The connection whose handshake began last. libp2p numbers its connections in ascending order.
+    newest: Option<ConnectionId>,
+    /// The newest connection at the last change of the key, and the peers that may keep such old connections.
+    key_change: Option<(ConnectionId, OrderedSet<NodeId>)>,
 }
 
 impl NetworkBehaviour for Pairing {
     type ConnectionHandler = Handler;
     type ToSwarm = Infallible;
 
+    fn handle_pending_inbound_connection(
+        &mut self,
+        id: ConnectionId,
+        _: &Multiaddr,
+        _: &Multiaddr,
+    ) -> Result<(), ConnectionDenied> {
+        self.on_pending(id);
+        Ok(())
+    }
+
     fn handle_pending_outbound_connection(
         &mut self,
-        _: ConnectionId,
+        id: ConnectionId,
         peer: Option<PeerId>,
         _: &[Multiaddr],
         _: Endpoint,
     ) -> Result<Vec<Multiaddr>, ConnectionDenied> {
-        peer.map_or(Ok(Vec::new()), |peer| self.admit(&peer).map(|_| Vec::new()))
+        self.on_pending(id);
+        peer.map_or(Ok(Vec::new()), |peer| self.admit(id, &peer).map(|_| Vec::new()))
     }
 
     fn handle_established_inbound_connection(
         &mut self,
-        _: ConnectionId,
+        id: ConnectionId,
         peer: PeerId,
         _: &Multiaddr,
         _: &Multiaddr,
     ) -> Result<Handler, ConnectionDenied> {
-        self.admit(&peer)
+        self.admit(id, &peer)
     }
 
     fn handle_established_outbound_connection(
         &mut self,
-        _: ConnectionId,
+        id: ConnectionId,
         peer: PeerId,
         _: &Multiaddr,
         _: Endpoint,
         _: PortUse,
     ) -> Result<Handler, ConnectionDenied> {
-        self.admit(&peer)
+        self.admit(id, &peer)
     }
 
     fn on_swarm_event(&mut self, event: FromSwarm<'_>) {
@@ -164,6 +180,8 @@ impl Pairing {
             attempts: OrderedMap::new(),
             links: OrderedMap::new(),
             orders: VecDeque::new(),
+            newest: None,
+            key_change: None,
         }
     }
 
@@ -184,24 +202,35 @@ impl Pairing {
         self.run.shared.planner.lock()
     }
 
-    fn admit(&self, peer: &PeerId) -> Result<Handler, ConnectionDenied> {
+    fn on_pending(&mut self, id: ConnectionId) {
+        self.newest = self.newest.max(Some(id));
+    }
+
+    fn admit(&self, id: ConnectionId, peer: &PeerId) -> Result<Handler, ConnectionDenied> {
         let Some(node) = key::node_id(peer) else { return Err(ConnectionDenied::new("its key is not ed25519")) };
-        match self.planner().refusal(&node) {
+        match self.refusal(id, &node) {
             None => Ok(Handler::default()),
             Some(reason) => Err(ConnectionDenied::new(format!("peer {peer} {reason}"))),
         }
     }
 
-    /// Disconnects the peers that this node no longer admits.
+    /// Returns why this node does not admit the connection. The rule for keys also covers a handshake that was still
+    /// running when the key changed.
+    fn refusal(&self, id: ConnectionId, peer: &NodeId) -> Option<&'static str> {
+        let has_old_key = self.key_change.as_ref().is_some_and(|(newest, kept)| id <= *newest && !kept.contains(peer));
+        self.planner().refusal(peer).or(has_old_key.then_some("connected before the cluster key changed"))
+    }
+
+    /// Closes the connections that this node no longer admits.
     pub fn drop_unwanted(&mut self) {
-        let planner = self.run.shared.planner.lock();
-        for (_, link) in self.links.iter().filter(|(peer, _)| !planner.admits(peer)) {
+        if let Some(kept) = self.run.shared.keys.as_ref().and_then(SharedKeys::take_kept) {
+            self.key_change = self.newest.map(|newest| (newest, kept));
+        }
+        for (_, link) in self.links.iter().filter(|(peer, link)| self.refusal(link.connection, peer).is_some()) {
             ask_to_close(&link.sender.closing, Closing::Now("this node does not allow it to connect".to_owned()));
         }
-        for Connection { peer_id, .. } in self.connections.values().filter(|one| !planner.admits(&one.peer)) {
-            let connection = CloseConnection::All;
-            self.orders.push_back(ToSwarm::CloseConnection { peer_id: *peer_id, connection });
-        }
+        let unwanted = self.connections.iter().filter(|(id, one)| self.refusal(**id, &one.peer).is_some());
+        unwanted.map(|(id, _)| *id).collect::<Vec<_>>().into_iter().for_each(|id| self.close(id));
     }
 
     fn close(&mut self, id: ConnectionId) {
@@ -303,7 +332,7 @@ impl Pairing {
             // Only the node with the smaller id opens links.
             return self.on_protocol_error(id);
         }
-        if !self.planner().admits(&peer) {
+        if self.refusal(id, &peer).is_some() {
             return self.close(id);
         }
         let answer = Hello::answer(nonce, current, self.living(&peer).map(|link| link.nonce));

@@ -14,17 +14,15 @@ use super::config::{Config, PEERS_KNOWN_MAX};
 use super::dial::Planner;
 use super::event::LinkId;
 use super::link_sender::{LinkSender, Traffic};
+use super::network_keys::SharedKeys;
 use super::statistics::Counters;
 use crate::clock::NodeId;
 use crate::ordered::OrderedMap;
 
-/// The current pre-shared key. Each handshake reads it.
-pub(super) type SwarmKey = Arc<Mutex<[u8; 32]>>;
-
 pub(super) struct Shared {
     pub config: Config,
     /// `None` if this network has no key. A running transport can replace its key, but cannot add or remove it.
-    pub psk: Option<SwarmKey>,
+    pub keys: Option<SharedKeys>,
     pub local: NodeId,
     pub planner: Mutex<Planner>,
     /// The listen addresses of the configuration. A port 0 is replaced by the port that the system chose, so that a
@@ -58,7 +56,7 @@ struct Peer {
 impl Shared {
     pub fn new(config: Config, listen: Vec<Multiaddr>, local: NodeId, planner: Planner) -> Self {
         Self {
-            psk: config.psk.map(|key| Arc::new(Mutex::new(key))),
+            keys: config.keys.clone().map(SharedKeys::new),
             config,
             local,
             planner: Mutex::new(planner),

@@ -22,6 +22,7 @@ use super::key;
 use super::link::{Ended, Run};
 use super::link_sender::{Closing, ask_to_close};
 use super::pairing::Pairing;
+use super::private::RETIRED;
 use super::shared::Shared;
 use super::transport::{self, Behaviour, BehaviourEvent};
 use crate::ordered::OrderedMap;
@@ -354,11 +355,14 @@ fn explain(error: &DialError) -> String {
 fn deepest(error: &libp2p::TransportError<std::io::Error>) -> String {
     let libp2p::TransportError::Other(error) = error else { return error.to_string() };
     let text = chain(error);
+    if text.contains(RETIRED) {
+        return RETIRED.to_owned();
+    }
     let reached =
         ["refused", "unreachable", "No route", "no answer", "the name "].iter().all(|word| !text.contains(word));
     match reached {
         true => {
-            let advice = "Is this its port for peers, and not the port of its API? Is the pre-shared key the same?";
+            let advice = "Is this its port for peers, and not the port of its API? Is the cluster key the same?";
             format!("{text}. The host answered, but not as a node of this network. {advice}")
         }
         false => text,

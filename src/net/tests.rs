@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use tokio::time::timeout;
 
-use super::{Config, Error, Event, Events, Handle, Limits, LinkId, PeerState, SendError, start};
+use super::{Config, Error, Event, Events, Handle, Limits, LinkId, NetworkKeys, PeerState, SendError, start};
 use crate::clock::NodeId;
 use crate::ordered::{OrderedMap, OrderedSet};
 
@@ -102,6 +102,10 @@ impl Node {
 
 fn config(seed: u8) -> Config {
     Config::loopback([seed; 32])
+}
+
+fn key(byte: u8) -> NetworkKeys {
+    NetworkKeys { current: [byte; 32], ..NetworkKeys::default() }
 }
 
 fn with_seed(seed: u8, of: &Node) -> Config {
@@ -203,18 +207,32 @@ async fn blocking_cuts_both_ways_at_once_and_unblocking_heals_within_a_second() 
 
 #[tokio::test]
 async fn a_wrong_pre_shared_key_never_links() {
-    let mut alice = Node::start(Config { psk: Some([1; 32]), ..config(1) }).await;
-    let keys = [Some([2; 32]), None];
-    for (n, psk) in keys.into_iter().enumerate() {
-        let mut stranger = Node::start(Config { psk, ..with_seed(10 + n as u8, &alice) }).await;
+    let mut alice = Node::start(Config { keys: Some(key(1)), ..config(1) }).await;
+    for (n, keys) in [Some(key(2)), None].into_iter().enumerate() {
+        let mut stranger = Node::start(Config { keys, ..with_seed(10 + n as u8, &alice) }).await;
         let reason = stranger.dial_failed().await;
-        assert!(reason.contains("pre-shared key"), "{reason}");
+        assert!(reason.contains("cluster key"), "{reason}");
         stranger.no_link_changes(300).await;
     }
-    let mut friend = Node::start(Config { psk: Some([1; 32]), ..with_seed(3, &alice) }).await;
+    let mut friend = Node::start(Config { keys: Some(key(1)), ..with_seed(3, &alice) }).await;
     friend.link_up(alice.id).await;
     assert_eq!(alice.link_up(friend.id).await, LinkId(1), "the first link there ever was");
     assert!(alice.handle.statistics().refused >= 2);
+}
+
+#[tokio::test]
+async fn a_new_key_closes_only_the_links_of_peers_that_are_not_kept() {
+    let mut alice = Node::start(Config { keys: Some(key(1)), ..config(1) }).await;
+    let mut kept = Node::start(Config { keys: Some(key(1)), ..with_seed(2, &alice) }).await;
+    let link = alice.link_up(kept.id).await;
+    let mut other = Node::start(Config { keys: Some(key(1)), ..with_seed(3, &alice) }).await;
+    other.link_up(alice.id).await;
+    other.handle.set_blocked(OrderedSet::from([kept.id]));
+    alice.handle.set_keys(NetworkKeys { retired: vec![[1; 32]], ..key(2) }, OrderedSet::from([kept.id]));
+    other.link_down(alice.id).await;
+    wait_until(|| other.handle.is_key_retired()).await;
+    alice.handle.send(kept.id, link, vec![7]).unwrap();
+    assert_eq!(kept.message().await.1, [7]);
 }
 
 #[tokio::test]

@@ -3,25 +3,26 @@
 use std::io;
 use std::time::Duration;
 
-use futures::{AsyncRead, AsyncWrite};
+use futures::{AsyncRead, AsyncWrite, FutureExt};
+use libp2p::core::ConnectedPoint;
 use libp2p::core::muxing::StreamMuxerBox;
 use libp2p::core::transport::timeout::{TransportTimeout, TransportTimeoutError};
 use libp2p::core::transport::{Boxed, Transport};
 use libp2p::core::upgrade::Version;
 use libp2p::identity::Keypair;
 use libp2p::kad::store::MemoryStore;
-use libp2p::pnet::{PnetConfig, PreSharedKey};
 use libp2p::swarm::behaviour::toggle::Toggle;
 use libp2p::swarm::{self, NetworkBehaviour, Swarm};
 use libp2p::{PeerId, StreamProtocol, connection_limits, identify, kad, mdns, noise, ping, tcp, yamux};
 
 use super::address::is_loopback;
 use super::config::{CONNECTIONS_MAX, CONNECTIONS_PER_PEER_MAX, Error, PENDING_MAX};
-use super::key;
 use super::link::Run;
 use super::names::Named;
+use super::network_keys::SharedKeys;
 use super::pairing::Pairing;
-use super::shared::{Shared, SwarmKey};
+use super::shared::Shared;
+use super::{key, private};
 
 /// The time limit for opening a TCP connection. The system resends a lost SYN after 1 s, and then at longer intervals.
 /// This limit ends the attempt before the intervals grow. So during a known partition, a SYN is sent about every
@@ -52,7 +53,7 @@ pub(super) struct Behaviour {
 pub(super) fn build(run: Run) -> Result<Swarm<Behaviour>, Error> {
     let keypair = key::keypair(&run.shared.config.secret_key).ok_or(Error::SecretKey)?;
     let setup = |error: io::Error| Error::Setup { reason: error.to_string() };
-    let transport = Named::new(addressed(&keypair, run.shared.psk.clone()).map_err(setup)?).boxed();
+    let transport = Named::new(addressed(&keypair, run.shared.keys.clone()).map_err(setup)?).boxed();
     let peer = keypair.public().to_peer_id();
     let swarm_config = swarm::Config::with_tokio_executor()
         .with_idle_connection_timeout(HANDSHAKE_MAX)
@@ -61,18 +62,20 @@ pub(super) fn build(run: Run) -> Result<Swarm<Behaviour>, Error> {
 }
 
 /// The transport below [`names`](super::names). It accepts only IP addresses.
-fn addressed(keypair: &Keypair, psk: Option<SwarmKey>) -> io::Result<Boxed<(PeerId, StreamMuxerBox)>> {
+fn addressed(keypair: &Keypair, keys: Option<SharedKeys>) -> io::Result<Boxed<(PeerId, StreamMuxerBox)>> {
     let tcp = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true));
     let tcp = TransportTimeout::with_outgoing_timeout(tcp, CONNECT_MAX)
         .map_err(|error| in_time(error, "no answer to the attempt to connect".to_owned()));
     #[cfg(feature = "quic")]
-    let is_private = psk.is_some();
-    let secured = match psk {
+    let is_private = keys.is_some();
+    let secured = match keys {
         None => secure(tcp, keypair)?,
-        Some(psk) => {
-            // Read the key for each handshake, because it may change while the node runs.
-            let config = move || PnetConfig::new(PreSharedKey::new(*psk.lock()));
-            secure(tcp.and_then(move |socket, _| config().handshake(socket)), keypair)?
+        Some(keys) => {
+            let handshake = move |socket, endpoint: ConnectedPoint| match endpoint.is_dialer() {
+                true => private::dial(socket, keys).boxed(),
+                false => private::accept(socket, keys).boxed(),
+            };
+            secure(tcp.and_then(handshake), keypair)?
         }
     };
     #[cfg(feature = "quic")]

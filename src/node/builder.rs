@@ -12,8 +12,9 @@ use super::checkpoints::{Schedule, Writer};
 use super::disaster;
 use super::driver::{Effects, FREE_BYTES_MIN, run_network};
 use super::handle::{Inner, Node, wall_ms};
+use super::keys::{JoinString, Keeper, Sources, Start};
 use super::open::{self, Opened};
-use super::settings::RunError;
+use super::settings::{Join, RunError};
 use crate::clock::{ClusterId, Incarnation, NodeId};
 use crate::conflict::{Case, CustomResolvers};
 use crate::engine::hooks::Hooks;
@@ -25,9 +26,6 @@ use crate::net;
 use crate::ordered::OrderedSet;
 use crate::store::{DataDir, DataDirError, StoreKind, disk_id};
 
-/// A shell command that creates a swarm key.
-const MAKE_KEY: &str = r#"(umask 077; printf '/key/swarm/psk/1.0.0/\n/base16/\n%s\n' "$(od -An -vtx1 -N32 /dev/urandom | tr -d ' \n')" > swarm.key)"#;
-
 /// The settings of a node. The defaults are safe on a laptop: a store in memory, and no network.
 #[derive(Debug, Clone)]
 pub struct Builder {
@@ -35,8 +33,10 @@ pub struct Builder {
     data_dir: Option<PathBuf>,
     store: StoreKind,
     history: Option<Retention>,
-    /// [`Builder::start`] fills in the secret key.
+    /// [`Builder::start`] fills in the keys and the addresses to join.
     network: net::Config,
+    join: Vec<Result<Join, String>>,
+    swarm_key: Option<SwarmKey>,
     insecure: bool,
     chaos: bool,
     host_report: bool,
@@ -48,6 +48,16 @@ pub struct Builder {
     restore: Option<Vec<Vec<u8>>>,
 }
 
+#[derive(Clone, Copy)]
+struct SwarmKey(net::Secret);
+
+/// Does not print the key, so that it cannot get into a log.
+impl std::fmt::Debug for SwarmKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("SwarmKey")
+    }
+}
+
 impl Node {
     pub fn builder() -> Builder {
         let limits = net::Limits { message_bytes_max: MESSAGE_BYTES_MAX, ..net::Limits::default() };
@@ -57,6 +67,8 @@ impl Node {
             store: StoreKind::Sled,
             history: Some(Retention::default()),
             network: net::Config { listen: Vec::new(), kademlia: true, limits, ..net::Config::loopback([0; 32]) },
+            join: Vec::new(),
+            swarm_key: None,
             insecure: false,
             chaos: false,
             host_report: false,
@@ -98,21 +110,24 @@ impl Builder {
     }
 
     /// Adds a multiaddr to listen on. If you call neither `listen` nor `join`, the node has no network.
+    ///
+    /// If other hosts can reach the address, a node without a cluster key creates one. See [`Node::invite`].
     pub fn listen(mut self, address: impl Into<String>) -> Self {
         self.network.listen.push(address.into());
         self
     }
 
-    /// Joins the cluster of the node at this multiaddr. If all nodes are new and have the same list of addresses, they
-    /// create one cluster.
-    pub fn join(mut self, address: impl Into<String>) -> Self {
-        self.network.seeds.push(address.into());
+    /// Joins a cluster with a join string from [`Node::invite`], or through the node at a multiaddr. If all nodes are
+    /// new and have the same list of multiaddrs, they create one cluster.
+    pub fn join(mut self, string_or_address: impl Into<String>) -> Self {
+        self.join.push(string_or_address.into().parse());
         self
     }
 
-    /// Only nodes with the same key can connect.
+    /// Imports the key of a cluster that was set up with a libp2p swarm key. It becomes the cluster key with the number
+    /// 1. It is ignored if the node has a join string or a newer key.
     pub fn pre_shared_key(mut self, key: [u8; 32]) -> Self {
-        self.network.psk = Some(key);
+        self.swarm_key = Some(SwarmKey(key));
         self
     }
 
@@ -122,8 +137,8 @@ impl Builder {
         self
     }
 
-    /// Lets the node accept peers from other hosts, even if it has neither a pre-shared key nor an allow list. Anybody
-    /// who reaches the node can then read and change everything.
+    /// Lets the node accept peers from other hosts, without creating a cluster key. If the node has neither a key nor
+    /// an allow list, anybody who reaches it can read and change everything.
     pub fn insecure(mut self, on: bool) -> Self {
         self.insecure = on;
         self
@@ -201,7 +216,7 @@ impl Builder {
 
     /// Opens the store, and starts the network and the node. Needs a tokio runtime.
     pub async fn start(mut self) -> Result<Node, RunError> {
-        self.refuse_strangers()?;
+        let sources = self.key_sources()?;
         let checkpoints = Writer::new(&self.checkpoints, self.data_dir.as_deref(), self.store == StoreKind::Memory)?;
         let was_restored = self.data_dir.as_deref().is_some_and(disaster::was_restored);
         let skips_restore = self.restore.take_if(|_| was_restored).is_some();
@@ -210,44 +225,51 @@ impl Builder {
                        settings. Then let the others join it";
             return Err(RunError::Settings(why.to_owned()));
         }
-        let dir = self.data_dir.as_deref().map(DataDir::lock).transpose().map_err(|error| denied(&error))?;
+        let dir =
+            self.data_dir.as_deref().map(DataDir::lock).transpose().map_err(|error| denied(&error))?.map(Arc::new);
         let seed = match &dir {
             Some(dir) => dir.node_key().map_err(|error| denied(&error))?,
             None => random(),
         };
-        let ca_seed = super::keys::load(dir.as_ref()).map_err(|error| denied(&error))?;
+        let mut start = Start::read(dir.as_deref(), sources)?;
         let keys: Arc<dyn Keys> = Arc::new(Ed25519::from_seed(&seed));
-        let joins = !self.network.seeds.is_empty();
-        let Opened { store, loaded, set_aside } = self.open(dir.as_ref(), &keys.node())?;
+        let Opened { store, loaded, set_aside } = self.open(dir.as_deref(), &keys.node())?;
         let history = History::open(store.as_ref().and(self.data_dir.as_deref()), self.history)?;
         store.iter().for_each(|(_, log)| history.0.recover(log.dir()));
         if skips_restore {
-            disaster::skip(&loaded, joins)?;
+            disaster::skip(&loaded, !self.network.seeds.is_empty())?;
         }
         let needs_marker = self.restore.is_some() && store.is_some();
         let checkpoint = self.restore.take().map(|chain| disaster::load(&chain, &loaded)).transpose()?.flatten();
         let restores = checkpoint.is_some();
+        start.choose(loaded.cluster, restores)?;
+        self.network.seeds.extend(start.remembered_addresses());
+        let joins = !self.network.seeds.is_empty();
+        // No node on the LAN has a key that was created just now.
+        let searches = self.network.mdns && !start.is_generated;
         // A node that joins must first hear from the cluster, unless it was a member before.
         let known = loaded.cluster.is_some() || restores;
         let awaits_contact = set_aside.is_some() || !known && joins;
-        let config = net::Config { secret_key: seed, ..self.network.clone() };
+        let config = net::Config { secret_key: seed, keys: start.for_network(), ..self.network.clone() };
         let network = (joins || !config.listen.is_empty()).then(|| net::start(config)).transpose();
         let (network, events) = network.map_err(|error| RunError::Settings(error.to_string()))?.unzip();
         let (effects, engines) = Effects::new(network, history);
         if !joins && loaded.has_left(&keys.node()) {
             return Err(RunError::Denied(
-                "this node left its cluster: start it with --join and the address of a member to come back, or with an \
+                "this node left its cluster: start it with --join to come back, or with an \
                  empty --data-dir as another node"
                     .to_owned(),
             ));
         }
-        let founds = restores || !known && !joins && !self.network.mdns;
-        let config = self.config(dir.as_ref(), founds, set_aside.is_some());
+        dir.iter().try_for_each(|dir| start.save(dir))?;
+        let founds = restores || !known && !joins && !searches;
+        let config = self.config(dir.as_deref(), founds, set_aside.is_some());
         let replica = match checkpoint {
             Some(checkpoint) => disaster::restore(checkpoint, config, keys.clone()).await?,
             None => Replica::new(config, keys.clone(), loaded, Now { wall_ms: wall_ms(), mono_us: 0 }),
         };
-        let inner = Arc::new(Inner::new(replica, effects, ca_seed, self.chaos, awaits_contact));
+        let inner =
+            Arc::new(Inner::new(replica, effects, Keeper::new(start, dir.as_ref()), self.chaos, awaits_contact));
         let data_dir = dir.as_ref().map(|dir| dir.path().to_owned());
         engines.start(&inner, store, dir, keys);
         // Carries out the first outputs of the replica: rows to store, and the first timer.
@@ -267,6 +289,7 @@ impl Builder {
             }
             tokio::spawn(watch_space(node.clone(), dir));
         }
+        tokio::spawn(super::keys::keep(node.clone()));
         tokio::spawn(super::knowledge::follow(node.clone()));
         tokio::spawn(super::membership::come_back(node.clone()));
         tokio::spawn(super::membership::replace_namesakes(node.clone()));
@@ -278,7 +301,7 @@ impl Builder {
         if !known && joins {
             tokio::spawn(super::membership::found_with_others(node.clone()));
         }
-        if !known && !joins && self.network.mdns {
+        if !known && !joins && searches {
             node.found_unless_met().await?;
         }
         if self.host_report {
@@ -312,18 +335,24 @@ impl Builder {
         }
     }
 
-    /// Checks that strangers cannot connect. Every node that connects becomes a member and gets all data. So a node
-    /// that other hosts can reach needs a key or a list of allowed nodes. The handshake proves the ids of the nodes.
-    fn refuse_strangers(&self) -> Result<(), RunError> {
-        let guarded = self.insecure || self.network.psk.is_some() || self.network.allow.is_some();
-        match self.network.listen.iter().find(|address| !guarded && net::is_open(address)) {
-            None => Ok(()),
-            Some(address) => Err(RunError::Settings(format!(
-                "other hosts can reach --listen {address}, and without a key they could read and change everything. \
-                 Make a key, and start every node with --psk swarm.key: {MAKE_KEY} - or name the nodes that may \
-                 connect with --allow, or accept the risk with --insecure"
-            ))),
+    /// Passes the addresses to join to the network. Returns the settings that decide which cluster key the node uses.
+    fn key_sources(&mut self) -> Result<Sources, RunError> {
+        let mut string: Option<JoinString> = None;
+        for join in std::mem::take(&mut self.join) {
+            match join.map_err(RunError::Settings)? {
+                Join::Address(address) => self.network.seeds.push(address),
+                Join::String(_) if string.is_some() => {
+                    let why = "give only one join string: check --join, --join-file and the settings of the same names";
+                    return Err(RunError::Settings(why.to_owned()));
+                }
+                Join::String(given) => self.network.seeds.extend_from_slice(string.insert(given).addresses()),
+            }
         }
+        // Every node that connects becomes a member and gets all data. So an open listener needs a key or a list.
+        let needs_key = !self.insecure && self.network.allow.is_none();
+        let exposed = self.network.listen.iter().find(|address| needs_key && net::is_open(address)).cloned();
+        let swarm_key = self.swarm_key.map(|key| key.0);
+        Ok(Sources { string, swarm_key, exposed, joins: !self.network.seeds.is_empty() })
     }
 
     fn open(&self, dir: Option<&DataDir>, node: &NodeId) -> Result<Opened, RunError> {
@@ -405,7 +434,7 @@ async fn watch_space(node: Node, dir: PathBuf) {
     }
 }
 
-fn denied(error: &DataDirError) -> RunError {
+pub(super) fn denied(error: &DataDirError) -> RunError {
     match error {
         DataDirError::Io { .. } | DataDirError::NoRandomness { .. } => RunError::Failed(error.to_string()),
         DataDirError::KeyIsDamaged { .. } | DataDirError::ClusterKeysAreDamaged { .. } => {

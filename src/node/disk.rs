@@ -95,7 +95,13 @@ impl Disk {
 
 impl DiskThreads {
     /// Without `files`, every write succeeds at once.
-    pub fn start(self, inner: &Arc<Inner>, files: Option<(Store, Log)>, dir: Option<DataDir>, history: HistoryThread) {
+    pub fn start(
+        self,
+        inner: &Arc<Inner>,
+        files: Option<(Store, Log)>,
+        dir: Option<Arc<DataDir>>,
+        history: HistoryThread,
+    ) {
         let node = inner.clone();
         let history_thread = std::thread::spawn(move || history.run(&node));
         let (mut store, mut log) = files.map(|(store, log)| ((store, log.dir().clone()), log)).unzip();

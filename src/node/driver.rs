@@ -67,7 +67,13 @@ impl Effects {
 
 impl Engines {
     /// Starts the disk threads, the signature thread and the timer.
-    pub fn start(self, inner: &Arc<Inner>, store: Option<(Store, Log)>, dir: Option<DataDir>, keys: Arc<dyn Keys>) {
+    pub fn start(
+        self,
+        inner: &Arc<Inner>,
+        store: Option<(Store, Log)>,
+        dir: Option<Arc<DataDir>>,
+        keys: Arc<dyn Keys>,
+    ) {
         let Self { history, disk, claims, wake_us } = self;
         disk.start(inner, store, dir, history);
         let checker = Arc::downgrade(inner);
@@ -112,7 +118,9 @@ pub(super) async fn run_network(inner: Arc<Inner>, mut events: net::Events) {
                 inner.input(Input::LinkDown { peer, link });
             }
             net::Event::Message { peer, link, bytes } => {
-                inner.input(Input::Message { peer, link, bytes });
+                if !inner.intercept(peer, link, &bytes) {
+                    inner.input(Input::Message { peer, link, bytes });
+                }
             }
             net::Event::Listening => {
                 inner.moved();

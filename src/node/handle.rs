@@ -14,6 +14,7 @@ use tokio::time::Interval;
 use super::ballots::Asks;
 use super::drafting::Drafting;
 use super::driver::{Effects, FREE_BYTES_MIN};
+use super::keys::Keeper;
 use super::shared::{Holder, Shared};
 use super::token::{Token, replica_key};
 use super::watch::Ring;
@@ -47,7 +48,7 @@ pub(super) struct Inner {
     pub replica: Shared,
     pub drafting: Drafting,
     pub effects: Effects,
-    pub ca_seed: [u8; 32],
+    pub keeper: Keeper,
     pub ring: Ring,
     /// Requests to the quorum.
     pub asks: Asks,
@@ -105,7 +106,7 @@ pub enum LeaveError {
 }
 
 impl Inner {
-    pub fn new(replica: Replica, effects: Effects, ca_seed: [u8; 32], chaos: bool, awaits_contact: bool) -> Self {
+    pub fn new(replica: Replica, effects: Effects, keeper: Keeper, chaos: bool, awaits_contact: bool) -> Self {
         let id = replica.id();
         let (low, _) = id.incarnation.0.split_first_chunk().unwrap_or((&[0; 4], &[]));
         Self {
@@ -116,7 +117,7 @@ impl Inner {
             replica: Shared::new(replica),
             drafting: Drafting::default(),
             effects,
-            ca_seed,
+            keeper,
             asks: Asks::default(),
             ring: Ring::new(u32::from_le_bytes(*low)),
             progress: watch::channel(()).0,
@@ -268,12 +269,6 @@ impl Node {
         self.inner.effects.net.as_ref().is_some_and(|net| net.set_allowed(nodes.into_iter().collect()))
     }
 
-    /// Replaces the pre-shared key for new connections. Returns false and changes nothing if the node was started
-    /// without a key.
-    pub fn set_pre_shared_key(&self, key: [u8; 32]) -> bool {
-        self.inner.effects.net.as_ref().is_some_and(|net| net.set_pre_shared_key(key))
-    }
-
     /// Replaces the set of peers whose connections are closed and refused.
     pub fn set_blocked(&self, peers: impl IntoIterator<Item = NodeId>) {
         if let Some(net) = &self.inner.effects.net {
@@ -300,7 +295,9 @@ impl Node {
     pub fn readiness(&self) -> Vec<String> {
         let replica = self.inner.replica.read();
         let mut reasons = Vec::new();
-        if replica.cluster().is_none() {
+        if replica.cluster().is_none() && self.is_locked_out(&replica) {
+            reasons.push(super::KeysError::LockedOut.to_string());
+        } else if replica.cluster().is_none() {
             let reason = "no cluster yet: no member has admitted this node. To create a new cluster, start all hosts \
                           of the --join list";
             reasons.push(reason.to_owned());

@@ -73,6 +73,11 @@ pub(super) async fn found_with_others(node: Node) {
     // every second, so they would reach this node in that time.
     const LOOKS: u32 = 10;
     let Some(net) = &node.inner.effects.net else { return };
+    let target = node.inner.keeper.target.as_ref();
+    if target.is_some_and(|target| !target.is_new) {
+        // The join string names a cluster that exists.
+        return;
+    }
     let mut due = tokio::time::interval(EVERY);
     let mut looks = 0;
     while node.tick(&mut due).await && node.inner.replica.read().cluster().is_none() {
@@ -81,7 +86,7 @@ pub(super) async fn found_with_others(node: Node) {
             looks = if replica.founds_for(listed.as_deref()) { looks + 1 } else { 0 };
             if looks == LOOKS {
                 tracing::info!("no host in the --join list has a cluster, so this node creates one");
-                replica.found(ClusterId(rand::random()), now);
+                replica.found(target.map_or_else(|| ClusterId(rand::random()), |target| target.draw_cluster()), now);
             }
         });
     }

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 
+use super::keys::{JoinString, JoinStringError};
+
 /// The settings of a node, already validated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct NodeSettings {
@@ -30,12 +32,14 @@ pub struct NodeSettings {
     pub tls_cert: Option<PathBuf>,
     /// A PEM file with the private key for `tls_cert`.
     pub tls_key: Option<PathBuf>,
-    /// The multiaddrs of nodes in the cluster that this node should join. If the list is empty, the node stays in its
-    /// previous cluster. If it has no previous cluster, it creates one.
-    pub join: Vec<String>,
-    /// A libp2p swarm key file. Peers need the same key to connect.
+    /// A join string, or multiaddrs of nodes in the cluster that this node should join. If the list is empty, the node
+    /// stays in its previous cluster. If it has no previous cluster, it creates one.
+    pub join: Vec<Join>,
+    /// A file with a join string.
+    pub join_file: Option<PathBuf>,
+    /// A libp2p swarm key file. It becomes the first cluster key.
     pub psk: Option<PathBuf>,
-    /// Ids of the nodes that may connect. If empty, any node with the pre-shared key may connect.
+    /// Ids of the nodes that may connect. If empty, any node with the cluster key may connect.
     pub allow: Vec<String>,
     /// `sled`, `redb` or `memory`.
     pub store: String,
@@ -49,7 +53,7 @@ pub struct NodeSettings {
     pub region: String,
     /// Enable `/v1/chaos`, which cuts connections on request.
     pub chaos: bool,
-    /// Let other hosts use the API without TLS and tokens. Also let them connect as peers without `psk` or `allow`.
+    /// Let other hosts use the API without TLS and tokens. Also let them connect as peers without a key or `allow`.
     pub insecure: bool,
     /// Raise an alarm if the time of a write is this far ahead of this host's clock. The node applies the write anyway.
     pub max_clock_skew_ms: u64,
@@ -67,6 +71,33 @@ pub struct NodeSettings {
     pub keep_daily: usize,
     /// The log filter, as in `info,folkmoot=debug`.
     pub log: String,
+}
+
+/// A value of the setting `join`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(untagged)]
+pub enum Join {
+    Address(String),
+    String(JoinString),
+}
+
+impl std::str::FromStr for Join {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if text.starts_with('/') {
+            return Ok(Self::Address(text.to_owned()));
+        }
+        // Never quote the text, because it may be a damaged join string.
+        text.parse().map(Self::String).map_err(|error| match error {
+            JoinStringError::Prefix => {
+                "give the join string that `folkmoot invite` prints (fm1…), or a multiaddr such \
+                                        as /ip4/10.0.0.5/tcp/7118"
+                    .to_owned()
+            }
+            error => error.to_string(),
+        })
+    }
 }
 
 /// The line that `folkmoot run --json` prints when the node is ready.

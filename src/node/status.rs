@@ -71,6 +71,7 @@ impl Node {
                 .chain(lost_voters(&replica, now))
                 .chain(not_voting(&replica, now))
                 .chain(self.checkpoints().alert())
+                .chain(self.key_alert(&replica, now))
                 .collect(),
             uptime_ms: now.mono_ms(),
         }

@@ -60,8 +60,7 @@ async fn only_nodes_with_the_right_pre_shared_key_join() {
     assert_eq!(cluster[wrong].http.fields("vms/secret").await, json!({ "n": 1 }));
 }
 
-/// Waits until the stranger has dialled and failed. Otherwise the test could pass before the first attempt. With
-/// different keys, each end sees only noise. So it may take the full 10 s of a handshake until one of them gives up.
+/// Waits until the stranger has dialled and failed. Otherwise the test could pass before the first attempt.
 async fn tried_and_failed(stranger: &Node) {
     until("the stranger dialled and failed", JOIN_TIMEOUT * 2, async || {
         let failed = stranger.http.metric("folkmoot_net_dials_failed_total").await;

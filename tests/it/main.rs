@@ -29,6 +29,7 @@ mod history_cluster;
 mod hostile;
 mod hosts;
 mod join;
+mod keys;
 mod lab;
 mod layers;
 mod locks;

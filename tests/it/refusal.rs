@@ -107,25 +107,20 @@ async fn a_node_cannot_take_the_name_of_a_live_node() {
 }
 
 #[tokio::test]
-async fn a_public_listener_needs_a_key_an_allow_list_or_the_insecure_flag() {
+async fn a_public_listener_that_joins_needs_a_key_an_allow_list_or_the_insecure_flag() {
     let cluster = Cluster::empty().await;
-    let launch = |listen: &str| Launch { listen: listen.to_owned(), ..cluster.next("memory") };
-    let mut words = String::new();
+    let launch =
+        |listen: &str| Launch { listen: listen.to_owned(), ..cluster.next("memory").joining("/ip4/127.0.0.1/tcp/1") };
     for listen in ["/ip4/0.0.0.0/tcp/0", "/ip6/::/tcp/0"] {
-        words = launch(listen).refused().await.failed(USAGE).to_owned();
-        says(&words, &[listen, "other hosts can reach", "--psk", "--allow", "--insecure"]);
+        let words = launch(listen).refused().await.failed(USAGE).to_owned();
+        says(&words, &[listen, "other hosts can reach", "`folkmoot invite`", "--allow", "--insecure"]);
     }
     // A node is open if one of its listeners is open.
     let also = launch("/ip4/127.0.0.1/tcp/0").with("--listen=/ip4/0.0.0.0/tcp/0");
     says(also.refused().await.failed(USAGE), &["/ip4/0.0.0.0/tcp/0"]);
 
-    // The error contains the command that makes a key. That key must work.
-    let made = words.split("swarm.key: ").nth(1).unwrap().split(" - or").next().unwrap();
-    let shell = std::process::Command::new("sh").args(["-c", made]).current_dir(cluster.dir()).status().unwrap();
-    assert!(shell.success(), "{made}");
-    let key = format!("--psk={}", cluster.dir().join("swarm.key").display());
     let nobody = "--allow=12D3KooWEyoppNCUx8Yx66oV9fJnriXwCcXwDDUA2kj6vnc6iDEp";
-    for guarded in [key.as_str(), nobody, "--insecure"] {
+    for guarded in [nobody, "--insecure"] {
         launch("/ip4/0.0.0.0/tcp/0").with(guarded).start().await.stop().await;
     }
 }

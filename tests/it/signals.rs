@@ -2,8 +2,6 @@
 //! log.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -16,11 +14,6 @@ const LIMIT: Duration = Duration::from_secs(15);
 
 async fn logged(node: &crate::harness::Node, words: &str) {
     until(words, LIMIT, async || if node.stderr().contains(words) { Ok(()) } else { Err(node.stderr()) }).await;
-}
-
-fn write_key(path: &Path, digit: char) {
-    fs::write(path, format!("/key/swarm/psk/1.0.0/\n/base16/\n{}\n", digit.to_string().repeat(64))).unwrap();
-    fs::set_permissions(path, fs::Permissions::from_mode(0o600)).unwrap();
 }
 
 #[tokio::test]
@@ -37,7 +30,7 @@ async fn sighup_reloads_the_settings_and_unused_signals_are_ignored() {
 
     fs::write(&file, "log = \"info,folkmoot=debug\"\nregion = \"eu\"\n").unwrap();
     cluster[index].signal(Signal::HUP);
-    logged(&cluster[index], "reloaded: log;").await;
+    logged(&cluster[index], "reloaded: log\n").await;
     logged(&cluster[index], "restart the node to apply region").await;
     // A client that disconnects before the handshake is logged only at the debug level.
     drop(std::net::TcpStream::connect(("127.0.0.1", cluster[index].peer_port())).unwrap());
@@ -52,28 +45,22 @@ async fn sighup_reloads_the_settings_and_unused_signals_are_ignored() {
 }
 
 #[tokio::test]
-async fn a_reloaded_key_and_allow_list_admit_another_node_without_a_restart() {
+async fn a_reloaded_allow_list_admits_another_node_without_a_restart() {
     let mut cluster = Cluster::empty().await;
-    let (mine, theirs) = (cluster.dir().join("mine.key"), cluster.dir().join("theirs.key"));
-    write_key(&mine, 'a');
-    write_key(&theirs, 'b');
     // The id of the other node must be known before it can be allowed.
     let other = Launch::new(cluster.dir(), "other", "memory").start().await;
     let stranger = "12D3KooWEyoppNCUx8Yx66oV9fJnriXwCcXwDDUA2kj6vnc6iDEp";
     let config = cluster.dir().join("node.toml");
     fs::write(&config, format!("allow = [\"{stranger}\"]\n")).unwrap();
-    let first = cluster.next("memory").with(format!("--psk={}", mine.display()));
-    cluster.launch(first.with(format!("--config={}", config.display()))).await;
-    let mut launch = other.launch.clone().joining(cluster[0].address());
+    cluster.launch(cluster.next("memory").with(format!("--config={}", config.display()))).await;
+    let launch = other.launch.clone().joining(cluster[0].address());
     drop(other);
-    launch.more.push(format!("--psk={}", theirs.display()));
     let joining = cluster.launch(launch).await;
     cluster[joining].http.shows("/v1/cluster", |view| view["joining"][0]["last_error"].is_string()).await;
 
-    write_key(&mine, 'b');
     fs::write(&config, format!("allow = [\"{stranger}\", \"{}\"]\n", cluster[joining].id())).unwrap();
     cluster[0].signal(Signal::HUP);
-    logged(&cluster[0], "reloaded: log, psk, allow;").await;
+    logged(&cluster[0], "reloaded: log, allow\n").await;
     cluster.all_joined().await;
 
     fs::write(&config, format!("allow = [\"{stranger}\"]\n")).unwrap();

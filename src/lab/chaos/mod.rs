@@ -32,4 +32,5 @@ mod wire;
 mod worker;
 
 pub use command::{ChaosArgs, chaos};
+pub use namespace::{Hosts, obstacle};
 pub use worker::{WorkerArgs, worker};

@@ -1,21 +1,22 @@
-//! The secrets that the members of a cluster share.
+//! The cluster key. Only nodes with this key can connect. It is kept in the data directory, and never in documents.
+//!
+//! [`start`] chooses the key of a starting node, from its [`keyring`] or from a [`join`] string. [`invite`] makes such
+//! strings. [`rotate`] replaces the key. [`gossip`] decides what to send to the peers, and [`keeper`] does it.
 
-use super::handle::Node;
-use crate::store::{DataDir, DataDirError};
+mod error;
+mod gossip;
+mod invite;
+mod join;
+mod keeper;
+mod key;
+mod keyring;
+mod rotate;
+mod start;
 
-impl Node {
-    /// The secret from which the API derives its certificate authority. This call is cheap.
-    pub fn ca_seed(&self) -> [u8; 32] {
-        self.inner.ca_seed
-    }
-}
-
-/// Reads the CA seed. The first start creates it.
-pub(super) fn load(dir: Option<&DataDir>) -> Result<[u8; 32], DataDirError> {
-    let Some(dir) = dir else { return Ok(rand::random()) };
-    if let Some(seed) = dir.cluster_keys(|body| body.try_into().ok())? {
-        return Ok(seed);
-    }
-    let seed: [u8; 32] = rand::random();
-    dir.save_cluster_keys(&seed).map(|()| seed)
-}
+pub use error::KeysError;
+use error::ROTATED;
+pub use join::{JoinString, JoinStringError, hide_join_strings};
+pub(super) use keeper::{Keeper, keep};
+pub use rotate::Rotate;
+pub(crate) use start::has_remote_peers;
+pub(super) use start::{Sources, Start};

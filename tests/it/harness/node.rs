@@ -240,7 +240,7 @@ impl Node {
         kill_process(pid, signal).unwrap();
     }
 
-    fn pid(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         self.process.as_ref().expect("it runs").0.id()
     }
 

@@ -1,0 +1,56 @@
+//! `/v1/invite` and `/v1/keys`: the join string, and the rotation of the cluster key.
+
+use super::operation::{Ask, Operations, Outcome};
+use super::problem::{Kind, OF_QUORUMS, Problem};
+use super::query::Parameter;
+use crate::contract::{ClusterKey, Invitation, Rotation};
+use crate::node::{KeysError, Rotate};
+
+static CA: Parameter =
+    Parameter::flag("ca", "Also replace the certificate authority of the API. All clients then need the new one.");
+
+pub(super) fn operations(api: &mut Operations) {
+    api.on("GET /v1/invite", "invite", invite)
+        .says("Returns the string with which another host joins the cluster. The string contains the cluster key.")
+        .problems(&[Kind::WrongState, Kind::NotReady]);
+    api.on("GET /v1/keys", "readClusterKey", show)
+        .says("Shows the number and the fingerprint of the cluster key, and which key each member has.")
+        .problems(&[Kind::WrongState]);
+    api.on("POST /v1/keys/rotate", "rotateClusterKey", rotate)
+        .says(
+            "Replaces the cluster key on all reachable members. Needs a quorum. Earlier join strings stop working. The \
+             answer names the members that missed the rotation.",
+        )
+        .takes(&[&CA])
+        .problems_of(&[OF_QUORUMS])
+        .problems(&[Kind::WrongState, Kind::Behind, Kind::Storage, Kind::ShuttingDown]);
+}
+
+async fn invite(ask: Ask) -> Outcome<Invitation> {
+    Ok(Invitation::from(&ask.node.invite()?))
+}
+
+async fn show(ask: Ask) -> Outcome<ClusterKey> {
+    Ok(ask.node.cluster_key()?)
+}
+
+async fn rotate(ask: Ask) -> Outcome<Rotation> {
+    let kind = if ask.params.flag(&CA) { Rotate::KeyAndCa } else { Rotate::Key };
+    ask.wait_for_others().await?;
+    Ok(ask.node.rotate_key(kind).await?)
+}
+
+impl From<KeysError> for Problem {
+    fn from(error: KeysError) -> Self {
+        let kind = match error {
+            KeysError::Lock(error) => return error.into(),
+            KeysError::NoKey | KeysError::NoAddress | KeysError::LockedOut => Kind::WrongState,
+            KeysError::NoCluster => Kind::NotReady,
+            KeysError::Busy => Kind::Busy,
+            KeysError::WouldMiss(_) => Kind::NoQuorum,
+            KeysError::Storage(_) => Kind::Storage,
+            KeysError::ShuttingDown => Kind::ShuttingDown,
+        };
+        Self::new(kind, error.to_string())
+    }
+}

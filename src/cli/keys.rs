@@ -1,0 +1,94 @@
+//! `invite` and `keys`: the join string and the cluster key.
+
+use clap::{Args, Subcommand};
+
+use crate::cli::ask::Ask;
+use crate::client::view::short;
+use crate::contract::{ClusterKey, Invitation, Rotation};
+use crate::node::JoinString;
+use crate::terminal::api::ApiArg;
+use crate::terminal::exit::Error;
+use crate::terminal::output::{Block, Output, Table, word};
+
+/// Print the string with which another host joins.
+///
+/// The string contains addresses of members, the id of the cluster, and the cluster key. Keep it secret: its holder can
+/// become a member, and can then read and change everything. It works until the next `folkmoot keys rotate`.
+#[derive(Debug, Args)]
+#[command(after_long_help = "\
+Examples:
+  folkmoot invite                        then on the new host: folkmoot run --join fm1…
+  (umask 077; folkmoot invite > join)    then on the new host: folkmoot run --join-file join
+  folkmoot invite --new /ip4/10.0.0.5/tcp/7118 /ip4/10.0.0.6/tcp/7118 /ip4/10.0.0.7/tcp/7118")]
+pub struct InviteArgs {
+    /// Make a string for a new cluster, without asking a node. Give the address of each host. The hosts create the
+    /// cluster as soon as all of them run with the string
+    #[arg(long, value_name = "MULTIADDR", num_args = 1..)]
+    new: Vec<String>,
+    #[command(flatten)]
+    api: ApiArg,
+}
+
+pub async fn invite(args: InviteArgs, output: Output) -> Result<(), Error> {
+    let invitation = if args.new.is_empty() {
+        args.api.client()?.keys().invite().await?
+    } else {
+        let string = JoinString::for_new_cluster(&args.new).map_err(|error| Error::Usage(format!("--new: {error}")))?;
+        Invitation::from(&string)
+    };
+    output.either(&invitation, || &invitation.join)?;
+    if !output.json && output.stdout_is_terminal() {
+        output.say("Keep this string secret. Give it to `folkmoot run --join` on each host that should join.");
+    }
+    Ok(())
+}
+
+/// Show or replace the key of the cluster.
+#[derive(Debug, Subcommand)]
+pub enum KeysCommand {
+    /// Show the number and the fingerprint of the key, and which key each member has. Prints no secret
+    Show,
+    /// Replace the key on all members, while they run. Needs a quorum.
+    ///
+    /// Earlier join strings stop working. A member that is unreachable now needs a new string from `folkmoot invite`.
+    Rotate {
+        /// Also replace the certificate authority of the API. Do this if the old key has leaked. All clients on other
+        /// hosts then need a new client string
+        #[arg(long)]
+        ca: bool,
+    },
+}
+
+pub async fn keys(Ask { api, command }: Ask<KeysCommand>, output: Output) -> Result<(), Error> {
+    let client = api.client()?;
+    match command {
+        KeysCommand::Show => output.answer(client.keys().show().await?, shown),
+        KeysCommand::Rotate { ca } => output.answer(client.keys().rotate(ca).await?, |done| Block(rotated(done))),
+    }
+}
+
+fn shown(key: &ClusterKey) -> Block {
+    let mut members: Vec<_> = key.members.iter().collect();
+    members.sort_by_key(|member| &member.name);
+    let mut table = Table::new(["NAME", "NODE", "KEY"]);
+    for member in members {
+        let mut has = member.number.map_or("unknown".to_owned(), |number| number.to_string());
+        if let Some(next) = member.next {
+            has += &format!(" (also has key {next} of an unfinished rotation)");
+        }
+        table.add_row([member.name.as_str(), short(&member.node), &has]);
+    }
+    Block(format!("cluster key {}, fingerprint {}\n{table}", key.number, word(&key.fingerprint)))
+}
+
+pub fn rotated(rotation: &Rotation) -> String {
+    let mut text = format!("the cluster now uses key {}. Earlier join strings no longer work", rotation.number);
+    if rotation.ca_replaced {
+        text += "\nthe API has a new certificate authority. Clients on other hosts need a new client string";
+    }
+    for name in &rotation.missed {
+        let advice = "run `folkmoot invite`, and restart it with --join and the printed string";
+        text += &format!("\n{} missed the rotation: {advice}", word(name));
+    }
+    text
+}

@@ -1,0 +1,76 @@
+//! Reads files with secrets, and keeps join strings out of the process list and out of error messages.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::Read;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+
+use crate::net::parse_swarm_key;
+use crate::node::{JoinString, RunError, hide_join_strings};
+
+/// Enough for the longest join string.
+const FILE_BYTES_MAX: u64 = 16 << 10;
+
+pub fn read_join_file(path: &Path) -> Result<JoinString, RunError> {
+    let text = read_private(path, "join file")?;
+    text.parse().map_err(|error| RunError::Settings(format!("{}: {error}", path.display())))
+}
+
+pub fn read_swarm_key(path: &Path) -> Result<[u8; 32], RunError> {
+    let text = read_private(path, "pre-shared key")?;
+    parse_swarm_key(&text).map_err(|error| RunError::Settings(format!("{}: {error}", path.display())))
+}
+
+/// Refuses a file that other users can read.
+fn read_private(path: &Path, what: &str) -> Result<String, RunError> {
+    let shown = path.display();
+    let unread = |error| RunError::Settings(format!("cannot read the {what} {shown}: {error}"));
+    let file = File::open(path).map_err(unread)?;
+    let mode = file.metadata().map_err(unread)?.permissions().mode() & 0o777;
+    if mode & 0o077 != 0 {
+        return Err(RunError::Denied(format!(
+            "the {what} {shown} can be read by others (mode {mode:03o}): run `chmod 600 {shown}`. If someone may have \
+             read it, also run `folkmoot keys rotate --ca`"
+        )));
+    }
+    let mut text = String::new();
+    file.take(FILE_BYTES_MAX).read_to_string(&mut text).map_err(unread)?;
+    Ok(text)
+}
+
+/// Starts this program again in the same process, with the values of `--join` in `FOLKMOOT_JOIN`. All users can read
+/// the arguments of a process, but only its owner can read its variables. Returns only after an error.
+pub fn move_join_to_variable(join: &[String]) -> std::io::Error {
+    let mut arguments = std::env::args_os();
+    let name = arguments.next().unwrap_or_default();
+    match std::env::current_exe() {
+        Ok(path) => {
+            Command::new(path).arg0(name).args(without_join(arguments)).env("FOLKMOOT_JOIN", join.join(",")).exec()
+        }
+        Err(error) => error,
+    }
+}
+
+fn without_join(mut arguments: impl Iterator<Item = OsString>) -> Vec<OsString> {
+    let mut kept = Vec::new();
+    while let Some(argument) = arguments.next() {
+        if argument == "--join" {
+            arguments.next();
+        } else if !argument.as_encoded_bytes().starts_with(b"--join=") {
+            kept.push(argument);
+        }
+    }
+    kept
+}
+
+/// Hides the join strings in an error of the argument parser. A line break can split a pasted string into several
+/// arguments. So this also hides the words that follow a string.
+pub fn hide_in_usage_error(error: &str, arguments: impl Iterator<Item = String>) -> String {
+    let is_string = |argument: &String| argument.trim_start_matches("--join=").starts_with("fm1");
+    let following = arguments.skip_while(|argument| !is_string(argument)).skip(1);
+    let pieces = following.take_while(|argument| !argument.starts_with("--"));
+    pieces.fold(hide_join_strings(error), |text, piece| text.replace(&format!("'{piece}'"), "'…'"))
+}

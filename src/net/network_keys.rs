@@ -1,0 +1,85 @@
+//! The pre-shared keys that the handshakes use. The node replaces them while the transport runs.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::clock::NodeId;
+use crate::ordered::OrderedSet;
+
+/// A notice that the key is retired counts for this long. That is twice the longest wait between two dials.
+const NOTICE_LIFETIME: Duration = Duration::from_secs(60);
+
+pub type Secret = [u8; 32];
+
+/// The pre-shared keys of a private network.
+#[derive(Clone, Default)]
+pub struct NetworkKeys {
+    /// The node dials with this key, and accepts it.
+    pub current: Secret,
+    /// The node also accepts these keys, because its peers may start to use one of them first.
+    pub next: Vec<Secret>,
+    /// A peer with one of these keys gets only a notice that its key is retired.
+    pub retired: Vec<Secret>,
+}
+
+/// Does not print the keys, so that they cannot get into a log.
+impl std::fmt::Debug for NetworkKeys {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("NetworkKeys").finish_non_exhaustive()
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct SharedKeys(Arc<Mutex<State>>);
+
+struct State {
+    keys: NetworkKeys,
+    /// The last time that a peer said that the current key is retired.
+    noticed: Option<Instant>,
+    /// Set when the current key changes: the peers whose connections may stay open.
+    kept: Option<OrderedSet<NodeId>>,
+}
+
+impl SharedKeys {
+    pub fn new(keys: NetworkKeys) -> Self {
+        Self(Arc::new(Mutex::new(State { keys, noticed: None, kept: None })))
+    }
+
+    pub fn get(&self) -> NetworkKeys {
+        self.0.lock().keys.clone()
+    }
+
+    pub fn set(&self, keys: NetworkKeys, kept: OrderedSet<NodeId>) {
+        let mut state = self.0.lock();
+        if state.keys.current != keys.current {
+            (state.noticed, state.kept) = (None, Some(kept));
+        }
+        state.keys = keys;
+    }
+
+    /// Returns the peers whose connections may stay open, once after each change of the current key.
+    pub fn take_kept(&self) -> Option<OrderedSet<NodeId>> {
+        self.0.lock().kept.take()
+    }
+
+    /// The key for the next dial. After a notice, the next keys are tried too: the peers may already use one of them.
+    pub fn for_dial(&self) -> Secret {
+        let NetworkKeys { current, next, .. } = self.get();
+        let chosen = self.is_retired().then(|| next.get(rand::random_range(0..=next.len()))).flatten();
+        chosen.copied().unwrap_or(current)
+    }
+
+    /// A peer said that `key` is retired.
+    pub fn on_notice(&self, key: &Secret) {
+        let mut state = self.0.lock();
+        if state.keys.current == *key {
+            state.noticed = Some(Instant::now());
+        }
+    }
+
+    pub fn is_retired(&self) -> bool {
+        self.0.lock().noticed.is_some_and(|at| at.elapsed() < NOTICE_LIFETIME)
+    }
+}

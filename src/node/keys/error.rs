@@ -1,0 +1,33 @@
+//! The errors of operations on the cluster key.
+
+use crate::node::lock::LockError;
+
+/// The message for a node that missed a rotation, and for a new host with an old join string.
+pub(super) const ROTATED: &str = "the cluster key was rotated, and this node has an old key. Run `folkmoot invite` on \
+                                  another member, and restart this node with --join and the printed string";
+
+/// After any of these errors, the cluster still uses the same key.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum KeysError {
+    #[error(
+        "this node has no cluster key, so other nodes join with its address. To create a key, restart it with --listen \
+         /ip4/0.0.0.0/tcp/7118, and without --join, --allow and --insecure"
+    )]
+    NoKey,
+    #[error("this node has not joined its cluster yet. Run the command on a member")]
+    NoCluster,
+    #[error("no live member accepts connections. Start one with --listen")]
+    NoAddress,
+    #[error("{ROTATED}")]
+    LockedOut,
+    #[error("another rotation is running. Wait for its end, and then check `folkmoot keys show`")]
+    Busy,
+    #[error("the key was not rotated, because these members did not answer: {}", .0.join(", "))]
+    WouldMiss(Vec<String>),
+    #[error(transparent)]
+    Lock(LockError),
+    #[error("the cluster key was not stored: {0}")]
+    Storage(String),
+    #[error("this node is shutting down")]
+    ShuttingDown,
+}

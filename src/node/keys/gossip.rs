@@ -1,0 +1,224 @@
+//! Spreads keys, and the knowledge of who has them, over links. Nothing here touches the network or the disk.
+//!
+//! Each node keeps a table with the [`Holding`] of every member, and sends the changed rows to its neighbours. It sends
+//! a key to each neighbour that is a recipient and lacks the key. So both also reach members without a direct link.
+
+use serde::{Deserialize, Serialize};
+
+use super::key::{Key, KeyId};
+use super::keyring::{Keyring, NEXT_MAX};
+use crate::clock::NodeId;
+use crate::document::codec::{decode_serde, encode_serde};
+use crate::net::LinkId;
+use crate::ordered::OrderedMap;
+
+/// The first byte of a message about keys. A message of the engine begins with its format version.
+const MARK: u8 = 0xff;
+/// The engine knows at most this many peers.
+const ROWS_MAX: usize = 4_096;
+
+/// The keys that a node has on its disk.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Holding {
+    pub current: KeyId,
+    /// The newest of its next keys, or the current key.
+    pub newest: KeyId,
+}
+
+impl Holding {
+    pub fn of(ring: &Keyring) -> Option<Self> {
+        Some(Self { current: ring.current.as_ref()?.id(), newest: ring.keys().last()?.id() })
+    }
+
+    /// True if the node has this key, or already uses a newer one.
+    pub fn has(&self, key: KeyId) -> bool {
+        self.newest == key || self.current >= key
+    }
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Message {
+    Holdings(Vec<(NodeId, Holding)>),
+    Key(Key),
+}
+
+impl Message {
+    pub fn is_about_keys(bytes: &[u8]) -> bool {
+        bytes.first() == Some(&MARK)
+    }
+
+    pub fn encode(&self) -> Vec<u8> {
+        [vec![MARK], encode_serde(self)].concat()
+    }
+
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let is_bounded = |message: &Self| !matches!(message, Self::Key(key) if key.recipients.len() > ROWS_MAX);
+        decode_serde(bytes.strip_prefix(&[MARK])?).ok().filter(is_bounded)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Gossip {
+    /// Each holding, with the value of `changes` after its last change.
+    table: OrderedMap<NodeId, (Holding, u64)>,
+    changes: u64,
+    sent: OrderedMap<LinkId, Sent>,
+    /// Keys that have arrived, but may not be on the disk yet. In ascending order.
+    received: Vec<Key>,
+}
+
+#[derive(Debug, Default)]
+struct Sent {
+    changes: u64,
+    keys: Vec<KeyId>,
+}
+
+impl Gossip {
+    pub fn holding(&self, node: &NodeId) -> Option<Holding> {
+        self.table.get(node).map(|(holding, _)| *holding)
+    }
+
+    /// The highest key number that any node is known to have.
+    pub fn number_max(&self) -> u64 {
+        self.table.values().map(|(holding, _)| holding.newest.number).max().unwrap_or(0)
+    }
+
+    /// Merges a row into the table. A node only ever gets newer keys, so the higher ids win.
+    pub fn note(&mut self, node: NodeId, holding: Holding) {
+        let known = self.holding(&node);
+        let old = known.unwrap_or_default();
+        let merged = Holding { current: old.current.max(holding.current), newest: old.newest.max(holding.newest) };
+        if known != Some(merged) && (known.is_some() || self.table.len() < ROWS_MAX) {
+            self.changes += 1;
+            self.table.insert(node, (merged, self.changes));
+        }
+    }
+
+    /// Drops the rows of former members, but only from a full table. A former member can come back, and its row would
+    /// not be sent again.
+    pub fn make_room(&mut self, has_left: impl Fn(&NodeId) -> bool) {
+        if self.table.len() >= ROWS_MAX {
+            self.table.retain(|node, _| !has_left(node));
+        }
+    }
+
+    pub fn on_message(&mut self, message: Message) {
+        match message {
+            Message::Holdings(rows) => rows.into_iter().for_each(|(node, holding)| self.note(node, holding)),
+            Message::Key(key) => {
+                if let Err(at) = self.received.binary_search_by_key(&key.id(), Key::id) {
+                    self.received.insert(at, key);
+                }
+                if self.received.len() > NEXT_MAX {
+                    self.received.remove(0);
+                }
+            }
+        }
+    }
+
+    /// Adds the received keys to `ring`. Switches to a next key if any node already uses it.
+    pub fn apply(&self, ring: &mut Keyring) {
+        self.received.iter().for_each(|key| ring.add_next(key.clone()));
+        let is_used = |id: &KeyId| self.table.values().any(|(holding, _)| holding.current == *id);
+        if let Some(id) = ring.next.iter().rev().map(Key::id).find(is_used) {
+            ring.switch_to(id);
+        }
+    }
+
+    /// The messages that are due on `links`. `ring` must be on the disk.
+    pub fn due(&mut self, ring: &Keyring, links: &[(NodeId, LinkId)]) -> Vec<(NodeId, LinkId, Message)> {
+        let keys: Vec<(KeyId, &Key)> = ring.keys().map(|key| (key.id(), key)).collect();
+        let (mut before, mut due) = (std::mem::take(&mut self.sent), Vec::new());
+        for &(peer, link) in links {
+            let mut sent = before.remove(&link).unwrap_or_default();
+            let since = std::mem::replace(&mut sent.changes, self.changes);
+            if since < self.changes {
+                let changed = self.table.iter().filter(|(_, (_, changed))| *changed > since);
+                due.push((peer, link, Message::Holdings(changed.map(|(node, row)| (*node, row.0)).collect())));
+            }
+            sent.keys.retain(|id| keys.iter().any(|(held, _)| held == id));
+            for (id, key) in &keys {
+                let lacks = self.holding(&peer).is_some_and(|holding| !holding.has(*id));
+                if lacks && key.is_for(&peer) && !sent.keys.contains(id) {
+                    sent.keys.push(*id);
+                    due.push((peer, link, Message::Key((*key).clone())));
+                }
+            }
+            self.sent.insert(link, sent);
+        }
+        due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Nodes in a row. Each has links only with its two neighbours.
+    struct Row(Vec<(Keyring, Gossip)>);
+
+    fn id(index: usize) -> NodeId {
+        NodeId([index as u8; 32])
+    }
+
+    impl Row {
+        fn new(nodes: usize) -> Self {
+            let mut ring = Keyring::new();
+            ring.take(Key::generate([0; 32]));
+            Self((0..nodes).map(|_| (ring.clone(), Gossip::default())).collect())
+        }
+
+        fn settle(&mut self) {
+            while (0..self.0.len()).filter(|index| self.step(*index)).count() > 0 {}
+        }
+
+        /// Returns true if the node has sent a message.
+        fn step(&mut self, index: usize) -> bool {
+            let near = (0..self.0.len()).filter(|other| other.abs_diff(index) == 1);
+            let links: Vec<_> = near.map(|other| (id(other), LinkId(other as u64))).collect();
+            let (ring, gossip) = &mut self.0[index];
+            gossip.apply(ring);
+            gossip.note(id(index), Holding::of(ring).unwrap());
+            let due = gossip.due(ring, &links);
+            for (_, link, message) in &due {
+                self.0[link.0 as usize].1.on_message(Message::decode(&message.encode()).unwrap());
+            }
+            !due.is_empty()
+        }
+
+        fn offer(&mut self, recipients: usize) -> KeyId {
+            let key = Key { number: 2, recipients: (0..recipients).map(id).collect(), ..Key::generate([0; 32]) };
+            self.0[0].0.add_next(key.clone());
+            self.settle();
+            key.id()
+        }
+
+        fn numbers(&self) -> Vec<(u64, u64)> {
+            let holdings = self.0.iter().filter_map(|(ring, _)| Holding::of(ring));
+            holdings.map(|holding| (holding.current.number, holding.newest.number)).collect()
+        }
+    }
+
+    #[test]
+    fn a_key_reaches_distant_recipients_and_nobody_else() {
+        let mut row = Row::new(41);
+        let key = row.offer(40);
+        assert_eq!(row.numbers(), [vec![(1, 2); 40], vec![(1, 1)]].concat());
+        assert!(row.0[0].1.holding(&id(39)).unwrap().has(key), "the first node learns who has the key");
+        row.0[0].0.switch_to(key);
+        row.settle();
+        assert_eq!(row.numbers(), [vec![(2, 2); 40], vec![(1, 1)]].concat());
+    }
+
+    #[test]
+    fn a_rotation_ends_even_if_all_nodes_restart_after_the_first_switch() {
+        let mut row = Row::new(3);
+        let key = row.offer(3);
+        row.0[0].0.switch_to(key);
+        for (ring, gossip) in &mut row.0 {
+            (*ring, *gossip) = (decode_serde(&encode_serde(ring)).unwrap(), Gossip::default());
+        }
+        row.settle();
+        assert_eq!(row.numbers(), [(2, 2); 3]);
+    }
+}

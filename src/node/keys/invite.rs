@@ -1,0 +1,105 @@
+//! Makes the join string of a running cluster, and shows which members have which key.
+
+use std::time::Duration;
+
+use super::join::{ADDRESSES_MAX, JoinString, Target};
+use super::key::Key;
+use super::{KeysError, ROTATED};
+use crate::contract::{AlertView, ClusterKey, Invitation, MemberKey};
+use crate::engine::members::detector::Liveness;
+use crate::engine::{Now, Replica};
+use crate::net;
+use crate::node::handle::Node;
+
+/// A string names at most this many members. With more, it would only get longer.
+const MEMBERS_MAX: usize = 5;
+
+impl Node {
+    /// The string with which another host joins this cluster. It has the addresses of this node and of other live
+    /// members.
+    pub fn invite(&self) -> Result<JoinString, KeysError> {
+        let key = self.inner.keeper.ring.read().current.clone().ok_or(KeysError::NoKey)?;
+        let replica = self.inner.replica.read();
+        if self.is_locked_out(&replica) {
+            return Err(KeysError::LockedOut);
+        }
+        let cluster = replica.cluster().ok_or(KeysError::NoCluster)?;
+        let live = replica
+            .members()
+            .iter()
+            .filter(|(id, member)| **id != self.id() && !member.left && replica.liveness(id) == Liveness::Alive);
+        let hosts = [self.listen_addresses()].into_iter().chain(live.map(|(_, member)| member.addresses.clone()));
+        let addresses = choose_addresses(hosts.collect());
+        if addresses.is_empty() {
+            return Err(KeysError::NoAddress);
+        }
+        let target = Target { cluster, is_new: false, addresses };
+        Ok(JoinString { target, key: Key { recipients: Vec::new(), ..key } })
+    }
+
+    /// Waits for an address that other hosts can reach. A listener on 0.0.0.0 learns its addresses one by one.
+    pub async fn wait_for_open_address(&self, wait: Duration) {
+        self.inner.wait_until(wait, || self.listen_addresses().iter().any(|address| net::is_open(address))).await;
+    }
+
+    /// Describes the cluster key, and the keys that the members have reported. Contains no secret.
+    pub fn cluster_key(&self) -> Result<ClusterKey, KeysError> {
+        let own = self.inner.keeper.ring.read().current.as_ref().map(Key::id).ok_or(KeysError::NoKey)?;
+        let replica = self.inner.replica.read();
+        let gossip = self.inner.keeper.gossip.lock();
+        let members = replica.members().iter().filter(|(_, member)| !member.left).map(|(id, member)| {
+            let holding = gossip.holding(id);
+            let next = holding.filter(|holding| holding.newest != holding.current).map(|holding| holding.newest.number);
+            let number = if *id == self.id() { Some(own.number) } else { holding.map(|held| held.current.number) };
+            MemberKey { node: id.to_string(), name: member.name.clone(), number, next }
+        });
+        Ok(ClusterKey { number: own.number, fingerprint: own.fingerprint(), members: members.collect() })
+    }
+
+    pub(in crate::node) fn key_alert(&self, replica: &Replica, now: Now) -> Option<AlertView> {
+        self.is_locked_out(replica).then(|| AlertView {
+            at: now.wall_ms,
+            text: ROTATED.to_owned(),
+            details: [("kind".to_owned(), "key_rotated".into())].into_iter().collect(),
+        })
+    }
+}
+
+impl From<&JoinString> for Invitation {
+    fn from(string: &JoinString) -> Self {
+        Self { join: string.reveal(), key_number: string.key_number(), addresses: string.addresses().to_vec() }
+    }
+}
+
+/// Takes the first address of each host, then the second, and so on. Loopback addresses are used only if there are no
+/// others. The addresses name no node, because a host that loses its disk gets a new id.
+fn choose_addresses(hosts: Vec<Vec<String>>) -> Vec<String> {
+    let usable = |host: &Vec<String>| host.iter().filter_map(|address| net::dialable(address)).collect::<Vec<_>>();
+    let mut hosts: Vec<Vec<String>> = hosts.iter().map(usable).collect();
+    if hosts.iter().flatten().any(|address| net::is_open(address)) {
+        hosts.iter_mut().for_each(|host| host.retain(|address| net::is_open(address)));
+    }
+    hosts.retain(|host| !host.is_empty());
+    let mut chosen = Vec::new();
+    for rank in 0..ADDRESSES_MAX {
+        for address in hosts.iter().take(MEMBERS_MAX).filter_map(|host| host.get(rank)) {
+            if chosen.len() < ADDRESSES_MAX && !chosen.contains(address) {
+                chosen.push(address.clone());
+            }
+        }
+    }
+    chosen
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_string_names_each_host_and_has_loopback_addresses_only_if_there_are_no_others() {
+        let host = |ips: &[&str]| ips.iter().map(|ip| format!("/ip4/{ip}/tcp/1")).collect::<Vec<_>>();
+        let hosts = vec![host(&["127.0.0.1", "10.0.0.1", "172.17.0.1"]), host(&["10.0.0.2", "172.17.0.1"])];
+        assert_eq!(choose_addresses(hosts), host(&["10.0.0.1", "10.0.0.2", "172.17.0.1"]));
+        assert_eq!(choose_addresses(vec![host(&["127.0.0.1"])]), host(&["127.0.0.1"]));
+    }
+}

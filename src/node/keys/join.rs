@@ -1,0 +1,204 @@
+//! The join string: all that a new host needs to become a member.
+//!
+//! It is `fm1` and then these bytes in URL-safe base64: a flag (1 for a cluster that does not exist yet), the cluster
+//! id (16), the key number (varint), the key (32), the CA seed (32), the addresses (each a length and a binary
+//! multiaddr), and the first 4 bytes of the BLAKE3 hash of all that.
+
+use std::str::FromStr;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use libp2p::Multiaddr;
+use serde::{Deserialize, Serialize};
+
+use super::key::Key;
+use crate::clock::ClusterId;
+use crate::document::codec::{Reader, Writer};
+use crate::net;
+
+const PREFIX: &str = "fm1";
+pub(super) const ADDRESSES_MAX: usize = 16;
+/// Enough for [`ADDRESSES_MAX`] addresses with the longest host names.
+const TEXT_BYTES_MAX: usize = 8 << 10;
+/// The key begins after this many characters. So a shorter word contains no secret.
+const PUBLIC_CHARACTERS: usize = 27;
+
+/// Addresses of members, the id of their cluster, and its key. **Its holder can become a member.** Only
+/// [`JoinString::reveal`] returns the text. `Debug` and `Serialize` hide the secrets.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct JoinString {
+    pub(super) target: Target,
+    pub(super) key: Key,
+}
+
+/// The public part of a join string.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::node) struct Target {
+    pub cluster: ClusterId,
+    /// True if the string was made before its cluster existed. The hosts at `addresses` may then create the cluster.
+    pub is_new: bool,
+    pub addresses: Vec<String>,
+}
+
+/// No message contains any part of the string.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum JoinStringError {
+    #[error("this is not a join string. A join string begins with `fm1`, and `folkmoot invite` prints it")]
+    Prefix,
+    #[error("the join string is incomplete or has a typing error. Copy the whole line that `folkmoot invite` prints")]
+    Damaged,
+    #[error("give 2 to {ADDRESSES_MAX} different addresses. A single host needs no join string to create a cluster")]
+    AddressCount,
+    #[error("address {0} is not valid: write it as /ip4/10.0.0.5/tcp/7118 or /dns/host/tcp/7118")]
+    Address(usize),
+}
+
+impl JoinString {
+    /// Makes a string for a cluster that does not exist yet. The hosts at `addresses` create the cluster as soon as all
+    /// of them run with this string.
+    pub fn for_new_cluster(addresses: &[String]) -> Result<Self, JoinStringError> {
+        let mut checked: Vec<String> = Vec::new();
+        for (index, text) in addresses.iter().enumerate() {
+            let address = net::dialable(text).ok_or(JoinStringError::Address(index + 1))?;
+            if !checked.contains(&address) {
+                checked.push(address);
+            }
+        }
+        if !(2..=ADDRESSES_MAX).contains(&checked.len()) {
+            return Err(JoinStringError::AddressCount);
+        }
+        let target = Target { cluster: ClusterId(rand::random()), is_new: true, addresses: checked };
+        Ok(Self { target, key: Key::generate(rand::random()) })
+    }
+
+    pub fn addresses(&self) -> &[String] {
+        &self.target.addresses
+    }
+
+    pub fn key_number(&self) -> u64 {
+        self.key.number
+    }
+
+    /// True if one of the addresses is on another host.
+    pub fn is_remote(&self) -> bool {
+        self.addresses().iter().any(|address| net::is_open(address))
+    }
+
+    /// The text for `folkmoot run --join`. Keep it out of logs.
+    pub fn reveal(&self) -> String {
+        let mut writer = Writer::new();
+        writer.u8(u8::from(self.target.is_new));
+        writer.raw(&self.target.cluster.0);
+        writer.varint(self.key.number);
+        writer.raw(&self.key.secret);
+        writer.raw(&self.key.ca_seed);
+        for address in self.addresses().iter().filter_map(|text| text.parse::<Multiaddr>().ok()) {
+            writer.slice(address.as_ref());
+        }
+        let mut bytes = writer.bytes;
+        bytes.extend(checksum(&bytes));
+        format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
+    }
+
+    fn decode(text: &str) -> Option<Self> {
+        let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
+        let (body, _) = bytes.split_last_chunk().filter(|(body, sum)| checksum(body) == **sum)?;
+        let mut reader = Reader::new(body);
+        let (is_new, cluster) = (reader.u8().ok()? == 1, ClusterId(reader.array().ok()?));
+        let (number, secret, ca_seed) = (reader.varint().ok()?, reader.array().ok()?, reader.array().ok()?);
+        let mut addresses = Vec::new();
+        while !reader.is_empty() {
+            addresses.push(Multiaddr::try_from(reader.slice().ok()?.to_vec()).ok()?.to_string());
+        }
+        let key = Key { number, secret, ca_seed, recipients: Vec::new() };
+        let has_addresses = (1..=ADDRESSES_MAX).contains(&addresses.len());
+        has_addresses.then_some(Self { target: Target { cluster, is_new, addresses }, key })
+    }
+}
+
+fn checksum(body: &[u8]) -> [u8; 4] {
+    let hash = blake3::hash(body);
+    std::array::from_fn(|index| hash.as_bytes()[index])
+}
+
+impl FromStr for JoinString {
+    type Err = JoinStringError;
+
+    fn from_str(text: &str) -> Result<Self, JoinStringError> {
+        let body = text.trim().strip_prefix(PREFIX).ok_or(JoinStringError::Prefix)?;
+        (body.len() <= TEXT_BYTES_MAX).then(|| Self::decode(body)).flatten().ok_or(JoinStringError::Damaged)
+    }
+}
+
+impl Serialize for JoinString {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&format_args!("{PREFIX}… (key {}, {})", self.key.number, self.addresses().join(" ")))
+    }
+}
+
+/// Replaces every join string in `text` by `fm1…`. This also works for strings that are incomplete.
+pub fn hide_join_strings(text: &str) -> String {
+    let is_foreign = |c: char| !c.is_ascii_alphanumeric() && c != '-' && c != '_';
+    let hide = |piece: &str| {
+        let word = piece.trim_end_matches(is_foreign);
+        match word.trim_start_matches('-').starts_with(PREFIX) && word.len() > PUBLIC_CHARACTERS {
+            true => format!("{PREFIX}…{}", &piece[word.len()..]),
+            false => piece.to_owned(),
+        }
+    };
+    text.split_inclusive(is_foreign).map(hide).collect()
+}
+
+/// The hosts of a new cluster keep the bytes from this index of the id in their string.
+const KEPT_FROM: usize = 8;
+
+impl Target {
+    pub fn admits(&self, cluster: ClusterId) -> bool {
+        cluster == self.cluster || self.is_new && cluster.0[KEPT_FROM..] == self.cluster.0[KEPT_FROM..]
+    }
+
+    /// Draws the id of the new cluster. Half of it is random. So if hosts that lost their disks use the string again,
+    /// their cluster does not merge with the remaining members of the first one.
+    pub fn draw_cluster(&self) -> ClusterId {
+        ClusterId(std::array::from_fn(|index| if index < KEPT_FROM { rand::random() } else { self.cluster.0[index] }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn string() -> JoinString {
+        JoinString::for_new_cluster(&["/ip4/10.0.0.5/tcp/7118".into(), "/dns/h2/tcp/7118".into()]).unwrap()
+    }
+
+    #[test]
+    fn a_string_round_trips_and_every_truncation_or_typing_error_is_detected() {
+        let (string, parse) = (string(), |text: &str| text.parse::<JoinString>());
+        let text = string.reveal();
+        assert_eq!(parse(&format!(" {text}\n")), Ok(string));
+        for at in PREFIX.len()..text.len() {
+            assert_eq!(parse(&text[..at]), Err(JoinStringError::Damaged), "cut at {at}");
+            let other = if &text[at..=at] == "A" { "B" } else { "A" };
+            assert_eq!(parse(&[&text[..at], other, &text[at + 1..]].concat()), Err(JoinStringError::Damaged));
+        }
+        assert_eq!(parse(&text[1..]), Err(JoinStringError::Prefix));
+    }
+
+    #[test]
+    fn a_string_is_hidden_in_any_text() {
+        let text = string().reveal();
+        let hidden = hide_join_strings(&format!("`{text}` é --join={} /tmp/fm1x", &text[..40]));
+        assert_eq!(hidden, "`fm1…` é --join=fm1… /tmp/fm1x");
+        assert!(!format!("{:?}", string()).contains("secret"));
+    }
+
+    #[test]
+    fn only_a_string_for_a_new_cluster_admits_the_ids_that_its_hosts_draw() {
+        let target = string().target;
+        let (first, second) = (target.draw_cluster(), target.draw_cluster());
+        assert!(first != second && target.admits(first) && !target.admits(ClusterId([7; 16])));
+        let exact = Target { cluster: first, is_new: false, ..target };
+        assert!(exact.admits(first) && !exact.admits(second));
+    }
+}

@@ -1,0 +1,185 @@
+//! Keeps the keys of a running node. Every change goes to the disk first, then to the transport, then to the peers.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::Notify;
+
+use super::gossip::{Gossip, Holding, Message};
+use super::join::Target;
+use super::keyring::Keyring;
+use super::start::Start;
+use super::{KeysError, ROTATED};
+use crate::clock::NodeId;
+use crate::engine::Replica;
+use crate::engine::message::Message as EngineMessage;
+use crate::net::LinkId;
+use crate::node::handle::{Inner, Node};
+use crate::store::DataDir;
+
+/// The interval for finding new links, and for retrying a failed write.
+const EVERY: Duration = Duration::from_millis(250);
+
+pub(in crate::node) struct Keeper {
+    /// The keys as they are on the disk.
+    pub(super) ring: RwLock<Keyring>,
+    /// Locked during a change of `ring`, so that readers of `ring` never wait for the disk.
+    changing: Mutex<()>,
+    /// Weak, because a node that has stopped must release its directory.
+    dir: Option<Weak<DataDir>>,
+    pub(super) gossip: Mutex<Gossip>,
+    wake: Notify,
+    /// The cluster that this node may join. `None` allows any cluster.
+    pub target: Option<Target>,
+}
+
+impl Keeper {
+    pub fn new(start: Start, dir: Option<&Arc<DataDir>>) -> Self {
+        Self {
+            ring: RwLock::new(start.ring),
+            changing: Mutex::default(),
+            dir: dir.map(Arc::downgrade),
+            gossip: Mutex::default(),
+            wake: Notify::new(),
+            target: start.target,
+        }
+    }
+}
+
+/// Exchanges keys with the neighbours until the node stops.
+pub(in crate::node) async fn keep(node: Node) {
+    let (mut was_failing, mut was_locked_out) = (false, false);
+    while node.has_cluster_key() {
+        let stored = node.store_received_keys().await;
+        if let (Err(error), false) = (&stored, was_failing) {
+            tracing::error!(%error, "this node tries again. Until then, it can miss a rotation of the cluster key");
+        }
+        node.send_keys();
+        let is_locked_out = node.is_locked_out(&node.inner.replica.read());
+        if is_locked_out && !was_locked_out {
+            tracing::error!("{ROTATED}");
+        }
+        (was_failing, was_locked_out) = (stored.is_err(), is_locked_out);
+        tokio::select! {
+            () = node.inner.keeper.wake.notified() => {}
+            () = tokio::time::sleep(EVERY) => {}
+            () = node.stopping() => return,
+        }
+    }
+}
+
+impl Node {
+    /// The secret from which the API derives its certificate authority. All members of a cluster with a key have the
+    /// same seed. A node without a key has its own. This call is cheap.
+    pub fn ca_seed(&self) -> [u8; 32] {
+        self.inner.keeper.ring.read().ca_seed()
+    }
+
+    pub fn has_cluster_key(&self) -> bool {
+        self.inner.keeper.ring.read().current.is_some()
+    }
+
+    /// Changes the keys. After an error, nothing has changed.
+    pub(super) async fn change_keys(&self, edit: impl FnOnce(&mut Keyring) + Send + 'static) -> Result<(), KeysError> {
+        let inner = self.inner.clone();
+        let changed = tokio::task::spawn_blocking(move || inner.change_keys(edit)).await;
+        changed.unwrap_or(Err(KeysError::ShuttingDown))
+    }
+
+    async fn store_received_keys(&self) -> Result<(), KeysError> {
+        let (inner, cluster) = (self.inner.clone(), self.inner.replica.read().cluster());
+        let edit = move |ring: &mut Keyring| {
+            ring.cluster = cluster.or(ring.cluster);
+            inner.keeper.gossip.lock().apply(ring);
+        };
+        let mut ring = self.inner.keeper.ring.read().clone();
+        edit(&mut ring);
+        let is_stored = ring == *self.inner.keeper.ring.read();
+        if is_stored { Ok(()) } else { self.change_keys(edit).await }
+    }
+
+    fn send_keys(&self) {
+        let ring = self.inner.keeper.ring.read().clone();
+        let replica = self.inner.replica.read();
+        let peers = replica.peers().filter(|(id, _)| !has_left(&replica, id));
+        let links: Vec<_> = peers.filter_map(|(id, peer)| Some((*id, peer.established()?.id))).collect();
+        let mut gossip = self.inner.keeper.gossip.lock();
+        gossip.make_room(|id| has_left(&replica, id));
+        drop(replica);
+        Holding::of(&ring).into_iter().for_each(|own| gossip.note(self.id(), own));
+        let due = gossip.due(&ring, &links);
+        drop(gossip);
+        let Some(net) = &self.inner.effects.net else { return };
+        for (peer, link, message) in due {
+            // A send fails only if the link ends. The next link starts from the beginning.
+            let _ = net.send(peer, link, message.encode());
+        }
+    }
+
+    /// True if this node missed a rotation. Anybody with an old key can forge the notice. So the notice counts only
+    /// while this node misses members.
+    pub(in crate::node) fn is_locked_out(&self, replica: &Replica) -> bool {
+        let misses_members = replica.cluster().is_none() || !replica.unreachable().is_empty();
+        misses_members && self.inner.effects.net.as_ref().is_some_and(|net| net.is_key_retired())
+    }
+}
+
+fn has_left(replica: &Replica, node: &NodeId) -> bool {
+    replica.members().get(node).is_some_and(|member| member.left)
+}
+
+impl Inner {
+    fn change_keys(&self, edit: impl FnOnce(&mut Keyring)) -> Result<(), KeysError> {
+        let _changing = self.keeper.changing.lock();
+        let mut ring = self.keeper.ring.read().clone();
+        edit(&mut ring);
+        if let Some(dir) = &self.keeper.dir {
+            let dir = dir.upgrade().ok_or(KeysError::ShuttingDown)?;
+            ring.save(&dir).map_err(|error| KeysError::Storage(error.to_string()))?;
+        }
+        if let (Some(net), Some(keys), Some(key)) = (&self.effects.net, ring.for_network(), &ring.current) {
+            net.set_keys(keys, key.recipients.iter().copied().collect());
+        }
+        let (current, old) = (ring.current.clone(), std::mem::replace(&mut *self.keeper.ring.write(), ring));
+        if let Some(key) = current.filter(|key| old.current.as_ref() != Some(key)) {
+            tracing::info!(number = key.number, "this node uses a new cluster key");
+        }
+        self.keeper.wake.notify_one();
+        Ok(())
+    }
+
+    /// Handles a message that the engine must not get. Returns false for all other messages.
+    pub(in crate::node) fn intercept(&self, peer: NodeId, link: LinkId, bytes: &[u8]) -> bool {
+        let is_about_keys = Message::is_about_keys(bytes);
+        let refusal = if is_about_keys { self.on_key_message(peer, bytes).err() } else { self.check_hello(bytes) };
+        if let (Some(reason), Some(net)) = (refusal, &self.effects.net) {
+            tracing::warn!(peer = %peer.short(), reason, "closing the link");
+            net.close(peer, link, reason);
+        }
+        is_about_keys || refusal.is_some()
+    }
+
+    fn on_key_message(&self, peer: NodeId, bytes: &[u8]) -> Result<(), &'static str> {
+        let message = Message::decode(bytes).ok_or("the peer sent a malformed message about keys")?;
+        let is_in_cluster = {
+            let replica = self.replica.read();
+            !has_left(&replica, &peer) && replica.peer(&peer).is_some_and(|peer| peer.established().is_some())
+        };
+        // The holdings can arrive before this node has joined, and they are sent only once.
+        if is_in_cluster || matches!(message, Message::Holdings(_)) {
+            self.keeper.gossip.lock().on_message(message);
+            self.keeper.wake.notify_one();
+            self.moved();
+        }
+        Ok(())
+    }
+
+    /// Refuses the hello of another cluster, as long as this node has not joined the cluster of its join string.
+    fn check_hello(&self, bytes: &[u8]) -> Option<&'static str> {
+        let target = self.keeper.target.as_ref().filter(|_| EngineMessage::kind(bytes) == "hello")?;
+        let Ok(EngineMessage::Hello(hello)) = EngineMessage::decode(bytes, &[]) else { return None };
+        let is_foreign = !target.admits(hello.cluster?) && self.replica.read().cluster().is_none();
+        is_foreign.then_some("the node belongs to another cluster than the join string. Run `folkmoot invite` again")
+    }
+}

@@ -1,0 +1,161 @@
+//! Replaces the cluster key while the cluster runs.
+//!
+//! 1. This node takes a lock. That needs a quorum, so only one side of a partition can rotate.
+//! 2. It offers a next key. Each member stores the key and accepts it, but still dials with the current key.
+//! 3. When the reachable members have the key, this node switches to it. Each member that hears of this switches too,
+//!    and retires the old key.
+//!
+//! If this node crashes before step 3, the old key stays in use. If it crashes later, the others follow as soon as they
+//! hear from any node that has switched.
+
+use std::time::Duration;
+
+use super::KeysError;
+use super::gossip::Holding;
+use super::key::{Key, KeyId};
+use crate::clock::NodeId;
+use crate::contract::Rotation;
+use crate::domain::Host;
+use crate::engine::consensus::Voter;
+use crate::node::handle::Node;
+use crate::node::lock::LockError;
+use crate::node::membership::EvictError;
+
+const LOCK: &str = "members/cluster-key";
+/// If a node crashes during its rotation, the next rotation waits this long.
+const LEASE: Duration = Duration::from_secs(3);
+/// The time to wait for the lock. It covers the three waits of another rotation: 1 + 5 + 5 s.
+const LOCK_WAIT: Duration = Duration::from_secs(15);
+/// The time to wait for a member that this node cannot reach. Another member may reach it.
+const DETOUR_WAIT: Duration = Duration::from_secs(1);
+/// The time for a reachable member to store a change and to answer.
+const ANSWER_WAIT: Duration = Duration::from_secs(5);
+
+/// The kind of a rotation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Rotate {
+    /// Replace only the key.
+    Key,
+    /// Also replace the CA seed. Clients then no longer trust the API, until they get the new CA.
+    KeyAndCa,
+    /// Keep the new key from this node. Keep the old key if any other member would miss the new one.
+    Without(NodeId),
+}
+
+impl Node {
+    /// Evicts a member, and then rotates the key so that the member cannot come back. The inner result is that of the
+    /// rotation.
+    pub async fn evict_and_rotate(&self, member: NodeId, by: &str) -> Result<Result<Rotation, KeysError>, EvictError> {
+        let (node, by) = (self.clone(), by.to_owned());
+        self.to_end(async move {
+            node.evict(member, &by).await?;
+            let rotated = node.rotate_key(Rotate::Without(member)).await;
+            if rotated.is_ok() {
+                // A member that still runs may have announced itself again before it lost its links. Usually it has
+                // not, and this call fails because the member is gone already.
+                let _ = node.evict(member, &by).await;
+            }
+            Ok(rotated)
+        })
+        .await
+    }
+
+    /// Replaces the cluster key on all members. Links between members stay open, and all other connections are closed.
+    /// Earlier join strings stop working. A member that misses the rotation needs a new join string.
+    pub async fn rotate_key(&self, kind: Rotate) -> Result<Rotation, KeysError> {
+        if !self.has_cluster_key() {
+            return Err(KeysError::NoKey);
+        }
+        let node = self.clone();
+        self.to_end(async move {
+            let lock = node.lock(LOCK);
+            let grant = lock.acquire(&node.id().to_string(), LEASE, LOCK_WAIT).await.map_err(|error| match error {
+                LockError::Held { .. } | LockError::Full => KeysError::Busy,
+                error => KeysError::Lock(error),
+            })?;
+            // If the lock is lost and two rotations overlap, the order of keys still gives all nodes the same key.
+            let renewing = lock.keep(&grant, LEASE);
+            let rotated = node.rotate_under_lock(kind).await;
+            drop(renewing);
+            // If this fails, the lease frees the lock.
+            let _ = lock.release(grant.token).await;
+            rotated
+        })
+        .await
+    }
+
+    async fn rotate_under_lock(&self, kind: Rotate) -> Result<Rotation, KeysError> {
+        let (members, unreachable) = self.members_and_unreachable(kind);
+        let needs_all = matches!(kind, Rotate::Without(_));
+        if needs_all && !unreachable.is_empty() {
+            return Err(KeysError::WouldMiss(self.names(&unreachable)));
+        }
+        let key = self.next_key(kind, members.clone());
+        let id = key.id();
+        self.change_keys(move |ring| ring.add_next(key)).await?;
+        let has_key = |holding: Holding| holding.has(id);
+        let reachable: Vec<NodeId> = members.iter().filter(|node| !unreachable.contains(node)).copied().collect();
+        self.wait_for_members(&members, DETOUR_WAIT, has_key).await;
+        self.wait_for_members(&reachable, ANSWER_WAIT, has_key).await;
+        let lacking = self.lacking(&members, has_key);
+        if needs_all && !lacking.is_empty() || self.includes_half_of_the_voters(&lacking) {
+            return Err(KeysError::WouldMiss(self.names(&lacking)));
+        }
+        self.change_keys(move |ring| ring.switch_to(id)).await?;
+        let holders: Vec<NodeId> = members.into_iter().filter(|node| !lacking.contains(node)).collect();
+        self.wait_for_members(&holders, ANSWER_WAIT, |holding| holding.current >= id).await;
+        Ok(self.report(id, kind))
+    }
+
+    fn next_key(&self, kind: Rotate, recipients: Vec<NodeId>) -> Key {
+        let own = self.inner.keeper.ring.read().keys().last().map_or(0, |key| key.number);
+        let number = own.max(self.inner.keeper.gossip.lock().number_max()).saturating_add(1);
+        let ca_seed = if kind == Rotate::KeyAndCa { rand::random() } else { self.ca_seed() };
+        Key { number, recipients, ..Key::generate(ca_seed) }
+    }
+
+    fn report(&self, id: KeyId, kind: Rotate) -> Rotation {
+        // Read the members again, because a node that joined during the rotation has missed it too.
+        let (members, _) = self.members_and_unreachable(kind);
+        let missed = self.names(&self.lacking(&members, |holding| holding.current >= id));
+        tracing::info!(number = id.number, ?missed, "rotated the cluster key");
+        Rotation { number: id.number, fingerprint: id.fingerprint(), ca_replaced: kind == Rotate::KeyAndCa, missed }
+    }
+
+    fn members_and_unreachable(&self, kind: Rotate) -> (Vec<NodeId>, Vec<NodeId>) {
+        let replica = self.inner.replica.read();
+        let members: Vec<NodeId> = replica.members().present().filter(|node| kind != Rotate::Without(*node)).collect();
+        let unreachable = replica.unreachable().iter().filter(|node| members.contains(node)).copied().collect();
+        (members, unreachable)
+    }
+
+    async fn wait_for_members(&self, members: &[NodeId], wait: Duration, is_done: impl Fn(Holding) -> bool) {
+        self.inner.wait_until(wait, || self.lacking(members, &is_done).is_empty()).await;
+    }
+
+    /// The other members for which `is_done` is not known to be true.
+    fn lacking(&self, members: &[NodeId], is_done: impl Fn(Holding) -> bool) -> Vec<NodeId> {
+        let gossip = self.inner.keeper.gossip.lock();
+        let lacks = |node: &&NodeId| **node != self.id() && !gossip.holding(node).is_some_and(&is_done);
+        members.iter().filter(lacks).copied().collect()
+    }
+
+    /// True if the cluster would lose its quorum without these nodes.
+    fn includes_half_of_the_voters(&self, nodes: &[NodeId]) -> bool {
+        let replica = self.inner.replica.read();
+        let is_lost = |voter: &&Voter| {
+            nodes.contains(&voter.node) || replica.members().get(&voter.node).is_some_and(|member| member.left)
+        };
+        let mut sets =
+            replica.ballots().voters().into_iter().flat_map(|voters| voters.next.iter().chain([&voters.set]));
+        sets.any(|set| 2 * set.iter().filter(is_lost).count() >= set.len())
+    }
+
+    fn names(&self, nodes: &[NodeId]) -> Vec<String> {
+        let replica = self.inner.replica.read();
+        let name = |id| replica.members().get(id).map_or_else(|| NodeId::to_string(id), |member| member.name.clone());
+        let mut names: Vec<String> = nodes.iter().map(name).collect();
+        names.sort();
+        names
+    }
+}

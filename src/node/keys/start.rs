@@ -1,0 +1,132 @@
+//! Chooses the keys with which a node starts.
+
+use std::path::Path;
+
+use super::join::{JoinString, Target};
+use super::key::Key;
+use super::keyring::Keyring;
+use crate::clock::ClusterId;
+use crate::net::{NetworkKeys, Secret};
+use crate::node::builder::denied;
+use crate::node::settings::RunError;
+use crate::store::{DataDir, durable};
+
+/// An empty file in the data directory. It exists if the node has joined with the addresses of other hosts.
+const REMOTE_MARKER: &str = "remote";
+
+/// True if the node in this directory was started with a join string that names other hosts.
+pub(crate) fn has_remote_peers(data_dir: &Path) -> bool {
+    data_dir.join(REMOTE_MARKER).exists()
+}
+
+/// The settings that decide which key a node uses.
+pub(in crate::node) struct Sources {
+    pub string: Option<JoinString>,
+    pub swarm_key: Option<Secret>,
+    /// A listen address that other hosts can reach, if only a key can keep them out.
+    pub exposed: Option<String>,
+    /// True if the node has addresses to join.
+    pub joins: bool,
+}
+
+/// The keys of a node that is starting. Nothing is stored before [`Start::save`].
+pub(in crate::node) struct Start {
+    sources: Sources,
+    stored: Option<Keyring>,
+    pub(super) ring: Keyring,
+    /// The cluster that this node may join. `None` allows any cluster.
+    pub target: Option<Target>,
+    /// True if this start has created the cluster key.
+    pub is_generated: bool,
+}
+
+impl Start {
+    /// Reads the stored keys, and checks the settings. Call this before the store is opened, because opening can set a
+    /// store aside.
+    pub fn read(dir: Option<&DataDir>, sources: Sources) -> Result<Self, RunError> {
+        let stored = dir.map(Keyring::load).transpose().map_err(|error| denied(&error))?.flatten();
+        let ring = stored.clone().unwrap_or_else(Keyring::new);
+        let has_key = ring.current.is_some() || sources.string.is_some() || sources.swarm_key.is_some();
+        if let Some(address) = sources.exposed.as_ref().filter(|_| sources.joins && !has_key) {
+            return Err(RunError::Settings(format!(
+                "other hosts can reach --listen {address}, so this node needs the key of its cluster. Run `folkmoot \
+                 invite` on a member, and give the printed string to --join. If the cluster has no key, name the nodes \
+                 that may connect with --allow, or accept the risk with --insecure"
+            )));
+        }
+        let start = Self { sources, stored, ring, target: None, is_generated: false };
+        start.check_cluster(start.ring.cluster).map(|()| start)
+    }
+
+    fn check_cluster(&self, own: Option<ClusterId>) -> Result<(), RunError> {
+        match (&self.sources.string, own) {
+            (Some(string), Some(own)) if !string.target.admits(own) => Err(RunError::Denied(format!(
+                "the join string is for another cluster: this node's data belongs to cluster {own}. Nothing was \
+                 changed. Use a string from `folkmoot invite` in that cluster, or start with an empty --data-dir"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Chooses the key. `cluster` is the id in the store. `restores` is true if a checkpoint becomes a new cluster.
+    pub fn choose(&mut self, cluster: Option<ClusterId>, restores: bool) -> Result<(), RunError> {
+        self.check_cluster(cluster)?;
+        let string = self.sources.string.clone();
+        let is_other = |string: &JoinString| self.ring.target.as_ref() != Some(&string.target);
+        // The stored keys belong to a lost cluster, or to a cluster that this node has never reached.
+        if restores || cluster.or(self.ring.cluster).is_none() && string.as_ref().is_some_and(is_other) {
+            self.ring = Keyring::new();
+        }
+        if let Some(JoinString { target, key }) = string {
+            self.ring.take(key);
+            self.ring.target = Some(target.clone());
+            self.target = Some(target);
+            return Ok(());
+        }
+        if let Some(secret) = self.sources.swarm_key {
+            self.ring.take(Key::import(secret));
+        }
+        if cluster.is_none() && !self.sources.joins {
+            self.target = self.remembered_target();
+        }
+        self.is_generated = self.ring.current.is_none() && self.sources.exposed.is_some();
+        if self.is_generated {
+            self.ring.take(Key::generate(self.ring.ca_seed()));
+        }
+        Ok(())
+    }
+
+    /// A node that had a join string continues to join. With an empty store, it must not create a second cluster.
+    fn remembered_target(&self) -> Option<Target> {
+        let target = self.ring.target.clone()?;
+        Some(match self.ring.cluster {
+            Some(cluster) => Target { cluster, is_new: false, ..target },
+            None => target,
+        })
+    }
+
+    /// The addresses of an earlier join string, if the node needs them.
+    pub fn remembered_addresses(&self) -> Vec<String> {
+        let target = self.target.as_ref().filter(|_| self.sources.string.is_none());
+        target.map(|target| target.addresses.clone()).unwrap_or_default()
+    }
+
+    pub fn for_network(&self) -> Option<NetworkKeys> {
+        self.ring.for_network()
+    }
+
+    pub fn save(&self, dir: &DataDir) -> Result<(), RunError> {
+        if self.sources.string.as_ref().is_some_and(JoinString::is_remote) && !has_remote_peers(dir.path()) {
+            let path = dir.path().join(REMOTE_MARKER);
+            let unwritten = |error| RunError::Failed(format!("cannot write {}: {error}", path.display()));
+            durable::write_file(&path, b"", 0o600).map_err(unwritten)?;
+        }
+        if self.stored.as_ref() != Some(&self.ring) {
+            self.ring.save(dir).map_err(|error| denied(&error))?;
+        }
+        if self.is_generated {
+            tracing::info!("created a cluster key. Other nodes need the string of `folkmoot invite` to connect");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,65 @@
+//! Two hosts in network namespaces. This needs root.
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use folkmoot::lab::chaos::{Hosts, obstacle};
+use folkmoot::sim::scenario::Network;
+
+use super::secret_part;
+use crate::harness::{Cluster, LIMIT, Reaped, eventually, until};
+
+const PROGRAM: &str = env!("CARGO_BIN_EXE_folkmoot");
+
+/// A command on a host. The variables stand for the host's own name and disk.
+fn on(host: &str, dir: &Path, words: &[&str]) -> Command {
+    let mut command = Command::new("ip");
+    command.args(["netns", "exec", host]).args(words).current_dir(dir).env_remove("FOLKMOOT_API");
+    command.env("FOLKMOOT_NAME", host).env("FOLKMOOT_DATA_DIR", dir.join(host));
+    command
+}
+
+/// Starts a command. Its stdout and its stderr go to the file `log`.
+fn start(mut command: Command, log: &Path) -> Reaped {
+    let file = File::create(log).unwrap();
+    Reaped(command.stdin(Stdio::piped()).stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap())
+}
+
+#[tokio::test]
+async fn a_second_host_joins_with_the_printed_command_and_nothing_else() {
+    let no_terminal = Command::new("script").arg("-V").output().is_err().then(|| "`script` cannot be run".to_owned());
+    if let Some(why) = obstacle().or(no_terminal) {
+        return eprintln!("skipped: {why}");
+    }
+    // The names of the namespaces contain the id of this process. So no other test may use them now.
+    let room = Cluster::start_alone(0).await;
+    let hosts = Hosts::new(2, Network::default(), 1).unwrap();
+    let (dir, seats) = (room.dir(), hosts.seats());
+    let (first, second) = (seats[0].namespace.as_str(), seats[1].namespace.as_str());
+    let (terminal, log) = (dir.join("terminal"), dir.join("log"));
+
+    // `script` gives the node a terminal. The node stops when this terminal closes.
+    let line = format!("exec {PROGRAM} run --listen /ip4/0.0.0.0/tcp/7118");
+    let _first = start(on(first, dir, &["script", "-qfc", &line, "/dev/null"]), &terminal);
+    let string = until("the printed command", LIMIT, async || {
+        let text = fs::read_to_string(&terminal).unwrap();
+        let printed = text.split_once("  folkmoot run --join ").and_then(|(_, rest)| rest.split_once('\r'));
+        printed.map(|(string, _)| string.to_owned()).ok_or(text.clone())
+    })
+    .await;
+
+    let ask = |host, words: &[&str]| {
+        String::from_utf8(on(host, dir, &[&[PROGRAM], words].concat()).output().unwrap().stdout).unwrap()
+    };
+    for (round, join) in [&["--join", &string][..], &[]].into_iter().enumerate() {
+        let _second = start(on(second, dir, &[&[PROGRAM, "run"], join].concat()), &log);
+        let (document, read_log) = (format!("vms/{round}"), async || fs::read_to_string(&log).unwrap());
+        ask(first, &["put", &document, r#"{"state":"running"}"#]);
+        eventually("the document", async || ask(second, &["get", &document]), |got| got.contains("running")).await;
+        eventually("the advice", read_log, |log| log.contains("run `folkmoot invite` here")).await;
+        let listens = format!("/ip4/{}/tcp/7118", seats[1].address);
+        eventually("the open listener", async || ask(second, &["status"]), |status| status.contains(&listens)).await;
+        assert!(!read_log().await.contains(secret_part(&string)), "only a terminal gets the string");
+    }
+}

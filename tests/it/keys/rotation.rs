@@ -1,0 +1,168 @@
+//! The cluster key is replaced while the cluster runs.
+
+use std::cell::Cell;
+use std::fs;
+
+use serde_json::{Value, json};
+
+use super::{invite, is_told_to_join_again, key_number, keyed, open, restart};
+use crate::harness::{Cluster, Node, eventually};
+
+async fn links_lost(node: &Node) -> f64 {
+    node.http.metric("folkmoot_net_links_down_total").await
+}
+
+async fn sees_down(node: &Node, members: usize) {
+    let count = |view: &Value| view["unreachable"].as_array().unwrap().len();
+    node.http.shows("/v1/cluster", |view| count(view) == members).await;
+}
+
+#[tokio::test]
+async fn a_rotation_under_load_refuses_no_write_and_an_away_node_is_told_how_to_come_back() {
+    let (mut cluster, old) = keyed(3).await;
+    cluster[2].stop().await;
+    sees_down(&cluster[0], 1).await;
+    sees_down(&cluster[1], 1).await;
+    let lost = (links_lost(&cluster[0]).await, links_lost(&cluster[1]).await);
+    let (is_done, written) = (Cell::new(false), Cell::new(0));
+    let write = async |node: &Node| {
+        while !is_done.get() {
+            // This write fails unless the other node confirms it.
+            let path = format!("/v1/docs/load/{}?durability=replicas:2", written.replace(written.get() + 1));
+            node.http.ask("PUT", &path, &[], json!({ "n": 1 })).await.ok();
+        }
+    };
+    let rotate = async {
+        let both = tokio::join!(cluster[0].cli(&["keys", "rotate"]), cluster[1].cli(&["keys", "rotate"]));
+        is_done.set(true);
+        both.0.ok().to_owned() + both.1.ok()
+    };
+    let (told, (), ()) = tokio::join!(rotate, write(&cluster[0]), write(&cluster[1]));
+    assert!(told.contains("uses key 2") && told.contains("uses key 3"), "{told}");
+    assert!(told.contains("node-2 missed the rotation") && !told.contains("node-1 missed"), "{told}");
+    assert_eq!((links_lost(&cluster[0]).await, links_lost(&cluster[1]).await), lost);
+    assert!(written.get() > 10);
+
+    restart(&mut cluster[2], &[&old]).await;
+    is_told_to_join_again(&cluster[2]).await;
+    cluster[2].http.put("vms/away", json!({ "n": 2 })).await.ok();
+    cluster[2].http.get("/v1/docs/load/0").await.refused(404, "not-found");
+    cluster[2].stop().await;
+    let new = invite(&cluster[1]).await;
+    restart(&mut cluster[2], &[&new]).await;
+    cluster.all_joined().await;
+    cluster.agree().await;
+    assert_eq!(cluster[0].http.fields("vms/away").await, json!({ "n": 2 }));
+    assert_eq!(cluster[2].http.list("load").await.len(), written.get());
+    let all_have_3 = |keys: &Value| keys["members"].as_array().unwrap().iter().all(|member| member["number"] == 3);
+    cluster[0].http.shows("/v1/keys", all_have_3).await;
+}
+
+#[tokio::test]
+async fn a_stranger_without_the_key_or_with_a_retired_key_learns_nothing() {
+    let (mut cluster, old) = keyed(1).await;
+    cluster[0].http.post("/v1/keys/rotate", Value::Null).await.ok();
+    let id = cluster[0].http.cluster().await["cluster_id"].as_str().unwrap().to_owned();
+    let keyless = cluster.next("memory").joining(&format!("/ip4/127.0.0.1/tcp/{}", cluster[0].peer_port()));
+    let keyless = cluster.launch(keyless.with("--log=debug")).await;
+    let outdated = cluster.launch(open(cluster.next("memory")).joining(&old)).await;
+    is_told_to_join_again(&cluster[outdated]).await;
+    cluster[keyless].http.shows("/v1/cluster", |view| view["joining"][0]["last_error"].is_string()).await;
+    for stranger in [keyless, outdated] {
+        let (view, peers) =
+            (cluster[stranger].http.cluster().await, cluster[stranger].http.get("/v1/peers").await.ok());
+        let known = format!("{view} {peers} {}", cluster[stranger].stderr());
+        assert!(!known.contains(&id) && !known.contains(cluster[0].id()), "{known}");
+    }
+    assert!(!cluster[keyless].stderr().contains("was rotated"));
+    assert_eq!(cluster[0].http.metric("folkmoot_net_links_up_total").await, 0.0);
+}
+
+/// Cuts the connection between two nodes, and leaves all other connections alone.
+async fn cut(cluster: &Cluster, one: usize, other: usize) {
+    cluster[one].http.post("/v1/chaos/block", json!({ "peers": [cluster[other].id()] })).await.ok();
+    sees_down(&cluster[one], 1).await;
+}
+
+#[tokio::test]
+async fn a_key_takes_a_detour_to_a_member_but_never_to_an_evicted_node() {
+    let (cluster, _) = keyed(3).await;
+    cut(&cluster, 0, 2).await;
+    let rotation = cluster[0].http.post("/v1/keys/rotate", Value::Null).await.ok();
+    assert_eq!((&rotation["missed"], key_number(&cluster[2]).await), (&json!([]), json!(2)));
+
+    // The evicted node still runs, and has a link with node 1. It announces itself as soon as it hears of its eviction.
+    let evicted = cluster[0].cli(&["peers", "evict", "node-2", "--yes"]).await;
+    assert!(evicted.ok().contains("the cluster now uses key 3"), "{evicted:?}");
+    is_told_to_join_again(&cluster[2]).await;
+    assert_eq!((key_number(&cluster[1]).await, key_number(&cluster[2]).await), (json!(3), json!(2)));
+    sees_down(&cluster[2], 2).await;
+    assert_eq!(cluster[0].http.get("/v1/keys").await.ok()["members"].as_array().unwrap().len(), 2);
+}
+
+#[tokio::test]
+async fn a_minority_cannot_rotate_and_an_eviction_locks_no_other_member_out() {
+    let (mut cluster, _) = keyed(5).await;
+    cluster.partition(&[&[0, 1, 2], &[3, 4]]).await;
+    cluster[3].without_quorum().await;
+    cluster[3].cli(&["keys", "rotate"]).await.failed(7);
+    cluster[4].kill();
+    sees_down(&cluster[0], 2).await;
+    let evicted = cluster[0].cli(&["peers", "evict", "node-4", "--yes"]).await;
+    assert!(evicted.ok().contains("did not answer: node-3\nRun `folkmoot keys rotate`"), "{evicted:?}");
+    let kept = cluster[0].cli(&["peers", "evict", "node-3", "--yes", "--keep-key"]).await;
+    assert_eq!(kept.ok(), "node-3 is removed from the cluster\n");
+    assert_eq!(key_number(&cluster[0]).await, 1);
+
+    // A member that has come back takes part in the next rotation.
+    cluster.heal().await;
+    cluster.all_joined().await;
+    cluster[0].cli(&["keys", "rotate"]).await.ok();
+    assert_eq!(key_number(&cluster[3]).await, 2);
+}
+
+#[tokio::test]
+async fn a_member_confirms_a_key_only_from_its_disk_and_an_interrupted_rotation_does_no_harm() {
+    let (mut cluster, _) = keyed(3).await;
+    // A directory with the name of the temporary file makes every write of the keys fail.
+    let obstacle = cluster[2].launch.data_dir.join("cluster.keys.tmp");
+    fs::create_dir(&obstacle).unwrap();
+    let (http, has_next) = (cluster[0].http.clone(), |keys: &Value| keys.to_string().contains(r#""next":2"#));
+    let rotating = tokio::spawn(async move { http.send("POST", "/v1/keys/rotate", &[], "").await });
+    eventually("the failed write", async || cluster[2].stderr(), |log| log.contains("was not stored")).await;
+    cluster[1].http.shows("/v1/keys", has_next).await;
+    cluster[0].kill();
+    assert!(rotating.await.unwrap().is_err(), "the rotation waited for node 2");
+    restart(&mut cluster[0], &[]).await;
+    cluster.all_joined().await;
+    assert_eq!(key_number(&cluster[0]).await, 1);
+
+    // The crashed rotation still has the lock. The next one waits for the end of that lease.
+    fs::remove_dir(&obstacle).unwrap();
+    let rotation = cluster[1].cli(&["keys", "rotate", "--json"]).await.json();
+    assert_eq!((&rotation["number"], &rotation["missed"]), (&json!(3), &json!([])));
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    for node in &mut cluster.nodes {
+        restart(node, &[]).await;
+        assert_eq!(key_number(node).await, 3);
+    }
+    cluster.all_joined().await;
+}
+
+#[tokio::test]
+async fn a_member_that_crashes_between_the_offer_and_the_switch_needs_no_new_string() {
+    let (mut cluster, _) = keyed(3).await;
+    // Node 1 cannot store the key at first, so the rotation waits.
+    let obstacle = cluster[1].launch.data_dir.join("cluster.keys.tmp");
+    fs::create_dir(&obstacle).unwrap();
+    let (http, id) = (cluster[0].http.clone(), cluster[2].id().to_owned());
+    let rotating = tokio::spawn(async move { http.post("/v1/keys/rotate", Value::Null).await.ok() });
+    let has_next = |member: &Value| member["node"] == id.as_str() && member["next"] == 2;
+    cluster[0].http.shows("/v1/keys", |keys| keys["members"].as_array().unwrap().iter().any(has_next)).await;
+    cluster[2].kill();
+    fs::remove_dir(&obstacle).unwrap();
+    assert_eq!(rotating.await.unwrap()["missed"], json!(["node-2"]));
+    restart(&mut cluster[2], &[]).await;
+    cluster[2].http.shows("/v1/keys", |keys| keys["number"] == 2).await;
+    cluster.all_joined().await;
+}
