@@ -26,6 +26,7 @@ pub(super) fn operations(api: &mut Operations) {
         .gives::<AdvisorTrained>()
         .problems(&[Kind::TooFewDecisions]);
     api.on("POST /v1/advisor/explain", "explainAdvice", explain)
+        .needs_no_key()
         .says(
             "Shows the advice on a current conflict, the features that the advisor considered, and the reasons for \
              its choice.",

@@ -1,6 +1,6 @@
 //! `/v1/tasks/{id}/agents` and `/v1/tasks/{id}/messages`: the agents of a task, and their messages.
 
-use super::operation::{Ask, Operations, Outcome};
+use super::operation::{Ask, Operations, Outcome, Raw};
 use super::problem::{Kind, OF_WRITES, Problem};
 use super::query::{LIMIT, Parameter};
 use crate::contract::{self, AgentRole, Letter, Message, Messages, Sent};
@@ -24,22 +24,26 @@ pub(super) fn operations(api: &mut Operations) {
         .says("Shows an agent of a task, and whether it is alive by this node's clock.")
         .problems(&[Kind::NotFound, Kind::BadAgent]);
     api.on("PUT /v1/tasks/{id}/agents/{agent}", "joinAgent", join)
+        .honours_key()
         .says(
             "Adds an agent to a task, or brings it back. Every write of an agent is also a heartbeat. An agent that \
              writes nothing for 15 s counts as gone. To send only a heartbeat, use an empty PATCH.",
         )
         .problems_of(WRITES);
     api.on("PATCH /v1/tasks/{id}/agents/{agent}", "changeAgent", change)
+        .honours_key()
         .says(
             "Changes the role, the state or the data of an agent. Missing fields do not change. An empty body is only \
              a heartbeat.",
         )
         .problems_of(WRITES);
     api.on("DELETE /v1/tasks/{id}/agents/{agent}", "leaveAgent", leave)
+        .honours_key()
         .says("Removes an agent from the task. Its messages stay, unless you set `forget`.")
         .takes(&[&FORGET])
         .problems_of(WRITES);
     api.on("POST /v1/tasks/{id}/agents/{agent}/messages", "sendMessage", send)
+        .honours_key_with(|ask, first| Box::pin(async move { Ok(sent(&ask, first.created_id, first.receipt)) }))
         .says(
             "Sends a message to another agent, or to all agents of the task. If you choose an `id`, you can safely \
              send the message again when no answer came. The last 256 messages of each agent are kept.",
@@ -90,7 +94,11 @@ async fn leave(ask: Ask) -> Outcome<Receipt> {
 async fn send(ask: Ask, Letter { to, body, id }: Letter) -> Outcome {
     let letter = agents::Letter { to, body };
     let (id, written) = agents(&ask).send(ask.second_name(), &letter, id.as_deref()).await?;
-    Ok(ask.written_with(written, |receipt| Sent { id, receipt }))
+    Ok(sent(&ask, id, written))
+}
+
+fn sent(ask: &Ask, id: String, written: Receipt) -> Raw {
+    ask.written_with(written, |receipt| Sent { id, receipt })
 }
 
 async fn inbox(ask: Ask) -> Outcome<Messages> {

@@ -9,6 +9,7 @@ use crate::node::{Receipt, WriteError};
 
 pub(super) fn operations(api: &mut Operations) {
     api.on("POST /v1/batch", "writeBatch", write)
+        .honours_key()
         .says(
             "Writes up to 1,000 documents, all or none. No reader sees a part of the batch. If a write fails, the \
              error gives its `index`.",

@@ -44,6 +44,10 @@ pub(super) struct Received {
 }
 
 impl Received {
+    pub fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Problem> {
         check_numbers(&self.bytes).map_err(|error| {
             let problem = Problem::new(Kind::BadJson, format!("{error}; nothing was written"));

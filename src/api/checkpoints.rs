@@ -41,6 +41,7 @@ pub(super) fn operations(api: &mut Operations) {
         .says("Describes a checkpoint.")
         .problems_of(&[OF_DESTINATIONS, &[Kind::NotFound]]);
     api.on("POST /v1/checkpoints/{id}/verify", "verifyCheckpoint", verify)
+        .needs_no_key()
         .says("Reads a checkpoint again, and restores it into memory.")
         .problems_of(&[OF_DESTINATIONS, OF_CHAINS]);
     api.on("GET /v1/checkpoints/{id}/export", "exportCheckpoint", export)

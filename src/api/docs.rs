@@ -72,6 +72,7 @@ pub(super) fn operations(api: &mut Operations) {
         .problems_of(&[OF_QUORUMS, OF_THE_PAST])
         .problems(&[Kind::NotFound, Kind::PreconditionFailed]);
     api.on("PUT /v1/docs/{collection}/{*id}", "putDocument", put)
+        .honours_key()
         .says(
             "Creates or replaces a document. Fields that are not in the body are removed. For a counter, the node \
              writes an increment: the new value minus the current one. Unchanged values are not written.",
@@ -80,6 +81,7 @@ pub(super) fn operations(api: &mut Operations) {
         .headers(&[IF_MATCH, IF_NONE_MATCH])
         .problems(&[Kind::Frozen, Kind::DoesNotFit, Kind::BadSchema, Kind::BadPolicy, Kind::BadModel]);
     api.on("PATCH /v1/docs/{collection}/{*id}", "patchDocument", patch)
+        .honours_key()
         .says("Changes fields of a document. A body of the type `application/json` is a merge patch.")
         .takes(&[&DURABILITY, &UPSERT, &TOKEN])
         .headers(&[IF_MATCH, IF_NONE_MATCH])
@@ -92,6 +94,7 @@ pub(super) fn operations(api: &mut Operations) {
         .problems_of(&[OF_QUORUMS])
         .problems(&[Kind::NotFound, Kind::PatchConflict, Kind::Frozen, Kind::DoesNotFit, Kind::NotHolder]);
     api.on("DELETE /v1/docs/{collection}/{*id}", "deleteDocument", delete)
+        .honours_key()
         .says("Deletes a document. A concurrent patch on another node does not bring it back.")
         .takes(&[&DURABILITY])
         .headers(&[IF_MATCH])

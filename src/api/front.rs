@@ -202,8 +202,8 @@ impl Dispatch {
         let answer = match task.join_next().await {
             Some(Ok(answer)) => answer,
             _ => {
-                let detail = "the request ended without an answer. A write may have been applied: read the document \
-                              before you repeat it";
+                let detail = "the request ended without an answer. A write may have been applied. If it had an \
+                              idempotency key, repeat it with the same key. Otherwise read before you repeat it";
                 Problem::new(Kind::Internal, detail).render(uri.path())
             }
         };

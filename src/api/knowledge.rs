@@ -4,7 +4,7 @@
 use serde_json::{Map, Value, json};
 
 use super::docs::DURABILITY;
-use super::operation::{Ask, Operations, Outcome};
+use super::operation::{Ask, Operations, Outcome, Raw};
 use super::problem::{Kind, Problem};
 use super::query::{AFTER, BEFORE, LIMIT, Parameter};
 use crate::contract::{
@@ -13,6 +13,7 @@ use crate::contract::{
 };
 use crate::domain::knowledge::item::NAME_BYTES_MAX;
 use crate::domain::knowledge::{Item, Options};
+use crate::node::idempotency::Replay;
 use crate::node::{Added, KnowledgeError};
 
 static TYPE: Parameter = Parameter::text("type", NAME_BYTES_MAX, "Only items of this type.");
@@ -23,6 +24,7 @@ static CLASS: Parameter =
 
 pub(super) fn operations(api: &mut Operations) {
     api.on("POST /v1/knowledge", "addKnowledge", add)
+        .honours_key_with(|ask, first| Box::pin(add_again(ask, first)))
         .says("Adds an item, and reports the items that it repeats or contradicts. The item is added anyway.")
         .takes(&[&DURABILITY])
         .body::<KnowledgeItem>()
@@ -33,6 +35,7 @@ pub(super) fn operations(api: &mut Operations) {
         .takes(&[&TYPE, &SOURCE, &TEXT, &AFTER, &LIMIT])
         .gives::<KnowledgeListing>();
     api.on("POST /v1/knowledge/similar", "similarKnowledge", similar)
+        .needs_no_key()
         .says(
             "Compares a stored item or a new text with the items of the same type. Reports duplicates, contradictions \
              and overlaps.",
@@ -62,8 +65,16 @@ async fn add(ask: Ask) -> Outcome {
         return Err(Problem::new(Kind::BadItem, detail).with("field", shown));
     }
     let added = ask.node.add_knowledge(id, &Value::Object(fields), ask.durability()).await?;
-    let Added { id, receipt: written, findings } = added;
-    Ok(ask.written_with(written, |receipt| KnowledgeAdded { id, findings, receipt }))
+    Ok(shown(&ask, added))
+}
+
+/// Answers a repeat. The record has no findings, so the answer shows the current ones.
+async fn add_again(ask: Ask, first: Replay) -> Outcome {
+    Ok(shown(&ask, ask.node.added_knowledge(first.created_id, first.receipt).await?))
+}
+
+fn shown(ask: &Ask, Added { id, receipt: written, findings }: Added) -> Raw {
+    ask.written_with(written, |receipt| KnowledgeAdded { id, findings, receipt })
 }
 
 const FIELDS: [&str; 7] = ["type", "content", "source", "confidence", "urgency", "priority", "embedding"];

@@ -26,6 +26,7 @@ pub(super) fn operations(api: &mut Operations) {
         .problems_of(&[OF_QUORUMS])
         .problems(&[Kind::NotHolder]);
     api.on("DELETE /v1/locks/{*id}", "releaseLock", release)
+        .needs_no_key()
         .says("Releases the lock. The next holder in the queue gets it. Repeating the request is safe.")
         .problems_of(&[OF_QUORUMS])
         .problems(&[Kind::NotHolder]);

@@ -32,6 +32,7 @@ mod gate;
 mod health;
 mod history;
 mod host;
+mod idempotency;
 mod import;
 mod keys;
 mod knowledge;

@@ -96,6 +96,7 @@ fn described(operation: &Operation, generator: &mut SchemaGenerator) -> Value {
             .collect();
         described["requestBody"] = json!({ "required": true, "content": content });
     }
+    operation.key_use.describe(&mut described);
     described
 }
 

@@ -18,6 +18,7 @@ use super::body::{self, Accepted, JSON, Received};
 use super::caller::Caller;
 use super::docs::DURABILITY;
 use super::health;
+use super::idempotency::{self, KeyUse};
 use super::openapi::{self, OBJECT, SCHEMA_TEXT, Shape};
 use super::permission::Permission;
 use super::problem::{ANY, Kind, OF_BODIES, OF_DURABLE_WRITES, OF_WRITES, Problem};
@@ -74,7 +75,8 @@ pub(super) struct Operation {
     pub session: bool,
     time_max: Duration,
     problems: Vec<Kind>,
-    handler: HandlerFn,
+    pub key_use: KeyUse,
+    pub handler: HandlerFn,
 }
 
 type HandlerFn = Box<dyn Fn(Ask) -> BoxFuture<'static, Result<Response, Problem>> + Send + Sync>;
@@ -120,6 +122,7 @@ impl Operations {
             session: self.session,
             time_max: REQUEST_TIME_MAX,
             problems: Vec::new(),
+            key_use: KeyUse::default_of(method),
             handler,
         });
         let last = self.all.len() - 1;
@@ -385,14 +388,15 @@ impl Operation {
             (self.session, &[Kind::Behind]),
         ];
         let implied = implied.into_iter().filter_map(|(applies, kinds)| applies.then_some(kinds));
-        implied.flatten().chain(&self.problems).copied().collect()
+        implied.flatten().chain(&self.problems).chain(self.key_use.problems()).copied().collect()
     }
 
     pub async fn serve(&'static self, api: Arc<Api>, caller: Caller, request: Request) -> Result<Response, Problem> {
         let outcome = tokio::time::timeout(self.time_max, self.run(api.clone(), caller, request)).await;
         let outcome = outcome.unwrap_or_else(|_| {
             let detail = format!(
-                "no answer within {} s. A write may have been applied: read before you repeat it",
+                "no answer within {} s. A write may have been applied. If it had an idempotency key, repeat it with the \
+                 same key. Otherwise read before you repeat it",
                 self.time_max.as_secs()
             );
             Err(Problem::new(Kind::TimedOut, detail))
@@ -430,8 +434,11 @@ impl Operation {
             _ => turn.enter(&api.rooms.work).await?,
         }
         let (node, headers) = (api.node.clone(), parts.headers);
-        (self.handler)(Arc::new(Asked { operation: self, node, api, caller, params, headers, clock, body, turn, path }))
-            .await
+        let asked = Asked { operation: self, node, api, caller, params, headers, clock, body, turn, path };
+        match asked.headers.contains_key(idempotency::KEY) {
+            true => Box::pin(self.handle_with_key(asked)).await,
+            false => (self.handler)(Arc::new(asked)).await,
+        }
     }
 
     /// Reserves memory for a large answer until the client has read it. Health checks and answers to writes are sent

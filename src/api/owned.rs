@@ -8,9 +8,13 @@ use super::problem::{Kind, Problem};
 use super::{advisor, condition, policies, schemas};
 use crate::document::{Address, SchemaError};
 use crate::domain::{capacity, tasks, vms};
+use crate::engine::conflicts::IDEMPOTENCY;
 use crate::engine::members::fence;
 use crate::engine::schemas::DEFINITION;
 use crate::node::{DocumentWrite, Missing, Node, Receipt, WriteBody};
+
+const RECORDS_ARE_OWNED: &str =
+    "the nodes keep idempotency keys in the collection `idempotency`: use another collection; nothing was changed";
 
 /// Refuses a write that would break a document which the nodes themselves read.
 pub(super) fn guard(node: &Node, write: &DocumentWrite) -> Result<(), Problem> {
@@ -19,6 +23,7 @@ pub(super) fn guard(node: &Node, write: &DocumentWrite) -> Result<(), Problem> {
     advisor::guard(write)?;
     match write.address.collection() {
         fence::COLLECTION => Err(refused(&write.address, "replica")),
+        IDEMPOTENCY => Err(Problem::new(Kind::DoesNotFit, RECORDS_ARE_OWNED)),
         capacity::COLLECTION if !matches!(write.body, WriteBody::Delete) => Err(refused(&write.address, "capacity")),
         _ => Ok(()),
     }

@@ -26,16 +26,19 @@ pub(super) fn operations(api: &mut Operations) {
         .says("Shows a policy and its version. The version changes with every change of the policy.")
         .problems(&[Kind::NotFound]);
     api.on("PUT /v1/policies/{name}", "putPolicy", put)
+        .honours_key()
         .says("Creates or replaces a policy, and activates it on all nodes.")
         .takes(&[&DURABILITY])
         .body_or_toml::<Policy>()
         .problems(&[Kind::BadPolicy]);
     api.on("POST /v1/policies/test", "testPolicy", test)
+        .needs_no_key()
         .says("Tests a policy on sample conflicts. Nothing is changed.")
         .gives::<PolicyTested>()
         .without_session()
         .problems(&[Kind::BadPolicy]);
     api.on("POST /v1/policies/preview", "previewPolicy", preview)
+        .needs_no_key()
         .says(
             "Shows what would happen if this policy came before all others. Lists each current conflict that would \
              get a different rule, resolver, value or status. The list is sorted by id. Nothing is changed.",

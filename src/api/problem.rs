@@ -42,6 +42,8 @@ kinds! {
     BadJson 400 "bad-json" "The body does not parse or has the wrong shape",
     BadName 400 "bad-name" "The collection or id is malformed",
     BadClock 400 "bad-clock" "The Folkmoot-Clock header is malformed",
+    BadIdempotencyKey 400 "bad-idempotency-key" "The Idempotency-Key header is malformed",
+    IdempotencyKeyUnsupported 400 "idempotency-key-unsupported" "This request cannot have an Idempotency-Key",
     BadTime 400 "bad-time" "The time is malformed or unknown",
     NoToken 401 "no-token" "The request needs a token",
     BadToken 401 "invalid-token" "The token is unknown, expired or revoked",
@@ -66,6 +68,7 @@ kinds! {
     UrlTooLong 414 "url-too-long" "The URL is too long",
     MediaType 415 "media-type" "This operation does not accept this Content-Type",
     DoesNotFit 422 "does-not-fit" "The write does not fit the document's types",
+    IdempotencyKeyReused 422 "idempotency-key-reused" "The Idempotency-Key was used for a different request",
     BadSchema 422 "bad-schema" "The schema is not valid",
     BadPolicy 422 "bad-policy" "The policy is not valid",
     BadAudit 422 "bad-audit" "The audit export is not valid",
@@ -262,6 +265,9 @@ impl From<WatchError> for Problem {
     }
 }
 
+/// The advice for a write that is applied, but not as durable as requested.
+const REPEAT: &str = "Do not repeat an increment, unless it had an idempotency key and you send it to this node again";
+
 impl From<WriteError> for Problem {
     fn from(error: WriteError) -> Self {
         let said = error.to_string();
@@ -295,15 +301,16 @@ impl From<WriteError> for Problem {
                 false => advised(Kind::Storage, "see this node's log"),
             },
             WriteError::NotDurable(trouble) => match trouble.is_full {
-                true => advised(Kind::StorageFull, "free some space, and do not repeat an increment"),
-                false => advised(Kind::Storage, "see this node's log, and do not repeat an increment"),
+                true => advised(Kind::StorageFull, &format!("free some space. {REPEAT}")),
+                false => advised(Kind::Storage, &format!("see this node's log. {REPEAT}")),
             },
             WriteError::Busy { .. } => advised(Kind::Busy, "try again"),
             WriteError::Decide(error) => error.into(),
             WriteError::NotReplicated { wanted, reached } => {
-                let advice = "do not repeat an increment. Other members get the write once they can be reached: \
-                              `folkmoot status` lists them";
-                advised(Kind::NotReplicated, advice).with("wanted", wanted).with("reached", reached)
+                let advice = "other members get the write once they can be reached: `folkmoot status` lists them";
+                advised(Kind::NotReplicated, &format!("{advice}. {REPEAT}"))
+                    .with("wanted", wanted)
+                    .with("reached", reached)
             }
             WriteError::Fenced(_) => advised(Kind::Fenced, "send writes to another node"),
             WriteError::ShuttingDown => advised(Kind::ShuttingDown, "ask another node"),

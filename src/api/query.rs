@@ -67,6 +67,11 @@ impl Params {
         Ok(Self { values })
     }
 
+    /// The names and values of all given parameters, sorted by name.
+    pub fn all(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.values.iter().map(|(name, value)| (*name, value.as_str()))
+    }
+
     pub fn text(&self, parameter: &Parameter) -> Option<&str> {
         self.values.get(parameter.name).map(String::as_str)
     }

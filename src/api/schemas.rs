@@ -33,6 +33,7 @@ pub(super) fn operations(api: &mut Operations) {
         .says("Shows the schema that this node uses for a collection, and its origin.")
         .gives::<CollectionSchema>();
     api.on("PUT /v1/schemas/{collection}", "putSchema", put)
+        .honours_key()
         .says("Declares the schema of a collection, and activates it on all nodes.")
         .takes(&[&DURABILITY])
         .headers(&[

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::locks::left_ms;
-use super::operation::{Ask, Operations, Outcome};
+use super::operation::{Ask, Operations, Outcome, Raw};
 use super::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
 use super::query::{AFTER, LIMIT, Parameter};
 use crate::contract::{
@@ -36,6 +36,7 @@ pub(super) fn operations(api: &mut Operations) {
         .says("Shows a task: its state, as a quorum decided it, and its data.")
         .problems(&[Kind::NotFound]);
     api.on("POST /v1/tasks/{id}", "createTask", create)
+        .honours_key()
         .says(
             "Creates a task. This needs no quorum. During a network partition, the side without a quorum can create \
              tasks, but nobody can claim them until that side has a quorum again.",
@@ -61,9 +62,11 @@ pub(super) fn operations(api: &mut Operations) {
         .says("Reports that the worker has started.")
         .problems_of(DECIDES);
     api.on("POST /v1/tasks/{id}/progress", "progressTask", progress)
+        .honours_key()
         .says("Reports the worker's progress, as any JSON value. This needs no quorum.")
         .problems_of(WRITES);
     api.on("POST /v1/tasks/{id}/complete", "completeTask", complete)
+        .needs_no_key()
         .says("Reports that the task is done. Repeating the request with the same token is safe.")
         .problems_of(DECIDES);
     api.on("POST /v1/tasks/{id}/fail", "failTask", fail)
@@ -86,6 +89,7 @@ pub(super) fn operations(api: &mut Operations) {
     api.on("GET /v1/queues/{queue}", "readQueue", queue)
         .says("Counts the tasks of a queue in each state, as this node knows them.");
     api.on("POST /v1/queues/{queue}", "pushTask", push)
+        .honours_key_with(|ask, first| Box::pin(async move { Ok(pushed(&ask, first.created_id, first.receipt)) }))
         .says("Creates a task in this queue, with a generated id.")
         .gives::<TaskPushed>()
         .problems_of(WRITES);
@@ -191,7 +195,11 @@ async fn push(ask: Ask, spec: TaskSpec) -> Outcome {
         return Err(Problem::new(Kind::BadTask, detail));
     }
     let (id, receipt) = ask.node.queue(ask.name()).push(&spec).await?;
-    Ok(ask.written_with(receipt, |receipt| TaskPushed { id, clock: receipt.clock }))
+    Ok(pushed(&ask, id, receipt))
+}
+
+fn pushed(ask: &Ask, id: String, receipt: Receipt) -> Raw {
+    ask.written_with(receipt, |receipt| TaskPushed { id, clock: receipt.clock })
 }
 
 async fn claim_next(

@@ -23,6 +23,7 @@ pub(super) fn operations(api: &mut Operations) {
         )
         .problems(&[Kind::NotFound]);
     api.on("POST /v1/vms/{id}", "createVm", create)
+        .honours_key()
         .says("Creates a stopped VM.")
         .problems_of(&[OF_WRITES, &[Kind::BadVm, Kind::PreconditionFailed, Kind::DoesNotFit]]);
     api.on("POST /v1/vms/{id}/run", "runVm", run)
@@ -49,9 +50,11 @@ pub(super) fn operations(api: &mut Operations) {
         )
         .problems_of(DECIDES);
     api.on("POST /v1/vms/{id}/disks", "growVmDisk", grow)
+        .honours_key()
         .says("Adds a disk, or makes one larger. A disk never shrinks.")
         .problems_of(WRITES);
     api.on("POST /v1/vms/{id}/snapshots", "snapshotVm", snapshot)
+        .honours_key()
         .says("Adds a snapshot, or hides one. A hidden snapshot is not listed, and its name cannot be used again.")
         .problems_of(WRITES);
 }

@@ -30,8 +30,8 @@ pub(super) fn document(id: &str, shown: Shown) -> Document {
 }
 
 pub(super) fn receipt(receipt: Receipt, clock: &Token) -> contract::Receipt {
-    let Receipt { dot, durability, version, .. } = receipt;
-    contract::Receipt { dot, clock: clock.to_string(), durability, version }
+    let Receipt { dot, durability, version, replayed, .. } = receipt;
+    contract::Receipt { dot, clock: clock.to_string(), durability, version, replayed }
 }
 
 /// A validated operation of a patch. It contains exactly one edit.

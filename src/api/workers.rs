@@ -31,30 +31,37 @@ pub(super) fn operations(api: &mut Operations) {
         )
         .problems(&[Kind::NotFound]);
     api.on("PUT /v1/workers/{id}", "registerWorker", register)
+        .honours_key()
         .says(
             "Registers a worker with its capacity and labels, or brings it back. It gets work unless it is drained. \
              It must send a heartbeat within 15 s.",
         )
         .problems_of(WRITES);
     api.on("PATCH /v1/workers/{id}", "updateWorker", update)
+        .honours_key()
         .says("Changes the capacity and labels of a worker. This is not a heartbeat.")
         .problems_of(WRITES);
     api.on("DELETE /v1/workers/{id}", "leaveWorker", leave)
+        .honours_key()
         .says("Marks a worker as gone, until it registers again. Its document stays.")
         .problems_of(WRITES);
     api.on("POST /v1/workers/{id}/heartbeat", "heartbeatWorker", heartbeat)
+        .honours_key()
         .says(
             "Sends a heartbeat. `running_tasks` lists all tasks that the worker runs: new ones count as started, \
              missing ones as finished. The answer does not wait for a disk.",
         )
         .problems_of(WRITES);
     api.on("POST /v1/workers/{id}/drain", "drainWorker", drain)
+        .honours_key()
         .says("Drains a worker: it gets no new work until it is undrained, even if it registers again.")
         .problems_of(WRITES);
     api.on("DELETE /v1/workers/{id}/drain", "undrainWorker", undrain)
+        .honours_key()
         .says("Lets a drained worker get work again.")
         .problems_of(WRITES);
     api.on("POST /v1/assign", "assignWork", assign)
+        .needs_no_key()
         .says(
             "Lists the active workers that can take a piece of work, the best first. Workers are ranked by how many \
              times the work fits into their free capacity. In a tie, the worker with fewer tasks comes first, then the \

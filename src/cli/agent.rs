@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 
-use crate::cli::ask::Ask;
+use crate::cli::ask::{Ask, KeyArg};
 use crate::cli::input;
 use crate::client::AgentClient;
 use crate::contract::{Letter, Message, Messages};
@@ -63,6 +63,8 @@ pub enum AgentCommand {
         /// A message id that you choose. If you get no answer, you can safely send the message again with the same id
         #[arg(long)]
         id: Option<String>,
+        #[command(flatten)]
+        key: KeyArg,
     },
     /// List the messages for an agent, including broadcasts from other agents
     Inbox {
@@ -128,9 +130,9 @@ pub async fn agent(Ask { api, command }: Ask<AgentCommand>, output: Output) -> R
             let receipt = agents.change(&task, &agent, &AgentChange::default()).await?;
             output.either(&receipt, || format!("{agent} is alive"))
         }
-        AgentCommand::Send { task, from, body, to, id } => {
+        AgentCommand::Send { task, from, body, to, id, key } => {
             let letter = Letter { to, body: input::value(&body)?, id };
-            let sent = agents.send(&task, &from, &letter).await?;
+            let sent = client.with_idempotency_key(key.idempotency_key).agents().send(&task, &from, &letter).await?;
             if let Some(to) = &letter.to {
                 say_if_unknown(agents, &task, Some(to), output).await;
             }

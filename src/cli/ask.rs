@@ -6,6 +6,7 @@ use serde::Serialize;
 use crate::client;
 use crate::contract::Page;
 use crate::engine::consensus::LeaseState;
+use crate::node::IdempotencyKey;
 use crate::sim::duration::Millis;
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
@@ -25,6 +26,15 @@ pub struct Ask<C: Subcommand> {
 pub struct Id {
     /// The id or the name
     pub id: String,
+}
+
+// The option of commands that are safe to repeat with a key. This is not a doc comment, for the same reason as above.
+#[derive(Debug, Args)]
+pub struct KeyArg {
+    /// A unique name for this write, such as a UUID. If you repeat the command with the same key, it changes nothing
+    /// and prints the first result. Keys expire, by default after 24 hours
+    #[arg(long, value_name = "KEY")]
+    pub idempotency_key: Option<IdempotencyKey>,
 }
 
 /// Identifies a lock, a VM or a task that the caller holds.

@@ -11,6 +11,7 @@ use crate::cli::history::print_diffs;
 use crate::contract::{CheckpointView, DocumentDiff, ForgetCheckpoints, KeepCheckpoints, NewCheckpoint};
 use crate::engine::checkpoint::{Checkpoint, Contents};
 use crate::node::checkpoints::{CheckpointsError, Source, is_id};
+use crate::node::idempotency::is_record;
 use crate::sim::duration::Millis;
 use crate::store::durable;
 use crate::terminal::api::ApiArg;
@@ -190,7 +191,8 @@ fn diff(from: &Contents, to: &Contents, prefix: &str, output: Output) -> Result<
     let (mut from, mut to) = (from.documents(prefix).peekable(), to.documents(prefix).peekable());
     while let Some(name) = from.peek().into_iter().chain(to.peek()).map(|(name, _)| name).min().cloned() {
         let [before, after] = [&mut from, &mut to].map(|side| Some(side.next_if(|(next, _)| *next == name)?.1));
-        print_diffs(DocumentDiff::between(&name, before.as_ref(), after.as_ref()).as_slice(), output)?;
+        let diff = DocumentDiff::between(&name, before.as_ref(), after.as_ref()).filter(|_| !is_record(&name));
+        print_diffs(diff.as_slice(), output)?;
     }
     Ok(())
 }

@@ -16,7 +16,7 @@ use crate::contract::KeepCheckpoints;
 use crate::history::archive::Retention;
 use crate::net::is_open;
 use crate::node::checkpoints::Schedule;
-use crate::node::{Builder, Join, Node, NodeSettings, Ready, RunError};
+use crate::node::{Builder, Join, KeyRetention, Node, NodeSettings, Ready, RunError};
 use crate::ordered::OrderedSet;
 use crate::terminal::local::socket_path;
 
@@ -165,6 +165,10 @@ fn builder(settings: &NodeSettings) -> Result<Builder, RunError> {
         .data_dir(&settings.data_dir)
         .store(settings.store.parse().map_err(|error: String| wrong(&error))?)
         .history(history_retention(settings).map_err(RunError::Settings)?)
+        .idempotency(KeyRetention {
+            age: Duration::from_millis(settings.idempotency_age.0),
+            keys_max: settings.idempotency_keys,
+        })
         .chaos(settings.chaos)
         .host_report(settings.host_report)
         .insecure(settings.insecure)

@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use serde_json::{Map, Value};
 
-use crate::cli::ask::Ask;
+use crate::cli::ask::{Ask, KeyArg};
 use crate::contract::{KnowledgeFilter, KnowledgeFound, KnowledgeItem, KnowledgeQuestion, Page};
 use crate::domain::knowledge::Finding;
 use crate::terminal::exit::Error;
@@ -44,6 +44,8 @@ pub enum KnowledgeCommand {
         /// The new item's id [default: a generated id that sorts by time]
         #[arg(long)]
         id: Option<String>,
+        #[command(flatten)]
+        key: KeyArg,
     },
     /// List items
     Ls {
@@ -84,9 +86,9 @@ pub async fn knowledge(Ask { api, command }: Ask<KnowledgeCommand>, output: Outp
     let client = api.client()?;
     let knowledge = client.knowledge();
     match command {
-        KnowledgeCommand::Add { content, kind, source, confidence, urgency, priority, id } => {
+        KnowledgeCommand::Add { content, kind, source, confidence, urgency, priority, id, key } => {
             let item = KnowledgeItem { id, kind, content, source, confidence, urgency, priority, embedding: None };
-            let added = knowledge.add(&item).await?;
+            let added = client.with_idempotency_key(key.idempotency_key).knowledge().add(&item).await?;
             output.either(&added, || added.id.as_str())?;
             // Only the id goes to stdout. The findings go to stderr.
             added.findings.iter().for_each(|finding| output.say(line(finding)));

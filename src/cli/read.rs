@@ -54,7 +54,7 @@ pub fn line(name: &str, document: &Document) -> String {
 }
 
 pub async fn get(args: GetArgs, output: Output) -> Result<(), Error> {
-    let terms = Terms { clock: args.clock, if_match: None };
+    let terms = Terms { clock: args.clock, ..Terms::default() };
     let client = args.api.client()?;
     let document = match &args.at {
         Some(at) => client.history().get(&args.address, at).await?,

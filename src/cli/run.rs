@@ -132,6 +132,14 @@ pub struct SettingArgs {
     /// Delete the oldest history if it needs more space than this [default: 2GiB]
     #[arg(long, value_name = "SIZE")]
     history_size: Option<String>,
+    /// Remember idempotency keys for this long. Choose more than the time for which your clients repeat a write. Use
+    /// the same value on all nodes [default: 24h]
+    #[arg(long, value_name = "TIME")]
+    idempotency_age: Option<String>,
+    /// Refuse writes with new idempotency keys while the node remembers this many. Each key takes about 600 bytes of
+    /// memory on every node [default: 500000]
+    #[arg(long, value_name = "N")]
+    idempotency_keys: Option<String>,
     /// The name of this host's region. It matters in a cluster of more than 32 members. A member that gets a change
     /// from another region forwards it within its own region [default: none]
     #[arg(long, value_name = "NAME")]

@@ -19,7 +19,7 @@ use crate::store::StoreKind;
 use crate::terminal::exit::Error;
 
 /// The keys and their defaults. `config show` prints them in this order. The first two defaults depend on the host.
-pub const DEFAULTS: [(&str, Option<&str>); 30] = [
+pub const DEFAULTS: [(&str, Option<&str>); 32] = [
     ("data_dir", None),
     ("name", None),
     ("host_report", Some("on")),
@@ -39,6 +39,8 @@ pub const DEFAULTS: [(&str, Option<&str>); 30] = [
     ("history", Some("on")),
     ("history_age", Some("7d")),
     ("history_size", Some("2GiB")),
+    ("idempotency_age", Some("24h")),
+    ("idempotency_keys", Some("500000")),
     ("region", Some("")),
     ("chaos", Some("off")),
     ("insecure", Some("off")),
@@ -96,6 +98,8 @@ pub fn read(given: &Layer) -> Result<NodeSettings, Error> {
         history: one(given, "history", on_off)?,
         history_age: one(given, "history_age", |text| age_ms(text).map(|_| text.to_owned()))?,
         history_size: one(given, "history_size", |text| size_bytes(text).map(|_| text.to_owned()))?,
+        idempotency_age: one(given, "idempotency_age", key_age)?,
+        idempotency_keys: one(given, "idempotency_keys", key_count)?,
         region: one(given, "region", region)?,
         chaos: one(given, "chaos", on_off)?,
         insecure: one(given, "insecure", on_off)?,
@@ -150,6 +154,15 @@ fn region(text: &str) -> Result<String, String> {
         return Err(format!("`{text}` is not a valid region: use at most {NAME_BYTES_MAX} bytes"));
     }
     Ok(text.to_owned())
+}
+
+fn key_age(text: &str) -> Result<Millis, String> {
+    let age = text.parse::<Millis>().ok().filter(|age| age.0 >= 1_000);
+    age.ok_or_else(|| format!("`{text}` is not a time of at least 1s: write it like 30m or 24h"))
+}
+
+fn key_count(text: &str) -> Result<usize, String> {
+    text.parse().ok().filter(|count| *count > 0).ok_or_else(|| format!("`{text}` is not a whole number above 0"))
 }
 
 fn on_off(text: &str) -> Result<bool, String> {

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 
-use crate::cli::ask::{self, Ask, ClaimArgs, HoldArgs, Id};
+use crate::cli::ask::{self, Ask, ClaimArgs, HoldArgs, Id, KeyArg};
 use crate::cli::input;
 use crate::contract::{
     Queue, QueueClaim, QueueClaimRequest, TaskClaimRequest, TaskFailure, TaskGivenBack, TaskProgress, TaskResult,
@@ -68,6 +68,8 @@ pub enum TaskCommand {
         queue: String,
         #[command(flatten)]
         spec: SpecArgs,
+        #[command(flatten)]
+        key: KeyArg,
     },
     /// Claim a task for a worker, and print the token
     Claim {
@@ -137,8 +139,9 @@ pub async fn task(Ask { api, command }: Ask<TaskCommand>, output: Output) -> Res
     let tasks = client.tasks();
     let tell = |task: Task| output.either(&task, || format!("task {} is {}", task.id, task.state));
     match command {
-        TaskCommand::Create { id, queue, spec } => {
-            output.either(&tasks.create(&id, &spec.of(queue)?).await?, || format!("created task {id}"))
+        TaskCommand::Create { id, queue, spec, key } => {
+            let client = client.with_idempotency_key(key.idempotency_key);
+            output.either(&client.tasks().create(&id, &spec.of(queue)?).await?, || format!("created task {id}"))
         }
         TaskCommand::Claim { id, claim: ClaimArgs { worker, lease } } => {
             let request = TaskClaimRequest { worker, lease_ms: lease.0 };
@@ -205,6 +208,8 @@ pub enum QueueCommand {
         queue: String,
         #[command(flatten)]
         spec: SpecArgs,
+        #[command(flatten)]
+        key: KeyArg,
     },
     /// Get the next task for a worker
     Claim {
@@ -226,8 +231,9 @@ pub async fn queue(Ask { api, command }: Ask<QueueCommand>, output: Output) -> R
     let client = api.client()?;
     let queues = client.queues();
     match command {
-        QueueCommand::Push { queue, spec } => {
-            output.answer(queues.push(&queue, &spec.of(queue.clone())?).await?, |pushed| pushed.id.clone())
+        QueueCommand::Push { queue, spec, key } => {
+            let client = client.with_idempotency_key(key.idempotency_key);
+            output.answer(client.queues().push(&queue, &spec.of(queue.clone())?).await?, |pushed| pushed.id.clone())
         }
         QueueCommand::Claim { queue, claim: ClaimArgs { worker, lease }, wait } => {
             let request = QueueClaimRequest { worker, lease_ms: lease.0, wait_ms: wait.0 };

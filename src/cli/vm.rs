@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use serde_json::json;
 
-use crate::cli::ask::{Ask, ClaimArgs, HoldArgs, Id, amount};
+use crate::cli::ask::{Ask, ClaimArgs, HoldArgs, Id, KeyArg, amount};
 use crate::cli::input;
 use crate::contract::{Vm, VmDisk, VmMigration, VmRunRequest, VmSnapshot, VmStopRequest, VmStopped};
 use crate::domain::vms::VmSpec;
@@ -43,6 +43,8 @@ pub enum VmCommand {
         /// The network interfaces, as a JSON object
         #[arg(long, value_name = "JSON", default_value = "{}")]
         network: String,
+        #[command(flatten)]
+        key: KeyArg,
     },
     /// Let a worker run the VM, and print the token. Needs a quorum
     Run {
@@ -90,6 +92,8 @@ pub enum VmCommand {
         /// Hide the snapshot
         #[arg(long)]
         hide: bool,
+        #[command(flatten)]
+        key: KeyArg,
     },
     /// Show a VM
     Show(Id),
@@ -101,10 +105,11 @@ pub async fn vm(Ask { api, command }: Ask<VmCommand>, output: Output) -> Result<
     let client = api.client()?;
     let vms = client.vms();
     match command {
-        VmCommand::Create { id, cpus, memory_mb, disks, network } => {
+        VmCommand::Create { id, cpus, memory_mb, disks, network, key } => {
             let (disks, network) = (disks.into_iter().collect(), input::fields(&network)?.into_iter().collect());
             let spec = VmSpec { cpus, memory_mb, disks, network };
-            output.either(&vms.create(&id, &spec).await?, || format!("created VM {id}"))
+            let client = client.with_idempotency_key(key.idempotency_key);
+            output.either(&client.vms().create(&id, &spec).await?, || format!("created VM {id}"))
         }
         VmCommand::Run { id, claim: ClaimArgs { worker, lease }, wait } => {
             let request = VmRunRequest { worker, lease_ms: lease.0, wait_ms: wait.0 };
@@ -130,9 +135,9 @@ pub async fn vm(Ask { api, command }: Ask<VmCommand>, output: Output) -> Result<
             let receipt = vms.grow_disk(&id, &request).await?;
             output.either(&receipt, || format!("disk {} of VM {id} has {size_mb} MiB", request.disk))
         }
-        VmCommand::Snapshot { id, name, hide } => {
+        VmCommand::Snapshot { id, name, hide, key } => {
             let request = VmSnapshot { name, hidden: hide };
-            let receipt = vms.snapshot(&id, &request).await?;
+            let receipt = client.with_idempotency_key(key.idempotency_key).vms().snapshot(&id, &request).await?;
             let state = if hide { "hidden" } else { "recorded" };
             output.either(&receipt, || format!("snapshot {} of VM {id} is {state}", request.name))
         }

@@ -3,6 +3,7 @@
 use clap::Args;
 use serde_json::Value;
 
+use crate::cli::ask::KeyArg;
 use crate::cli::input;
 use crate::client::{Body, Client, Terms, WriteOptions};
 use crate::contract::{Op, Receipt};
@@ -28,6 +29,8 @@ pub struct WriteArgs {
     /// The Folkmoot-Clock of an earlier answer. The node waits until it has all writes up to this clock
     #[arg(long, value_name = "CLOCK")]
     clock: Option<String>,
+    #[command(flatten)]
+    key: KeyArg,
     #[command(flatten)]
     api: ApiArg,
 }
@@ -79,6 +82,7 @@ pub struct PatchArgs {
 Examples:
   folkmoot incr workers/w1 restarts
   folkmoot incr workers/w1 slots_free -- -4
+  folkmoot incr stats/today orders --idempotency-key order-1041      counts once, even if you repeat it
 A counter inside an object:
   folkmoot patch jobs/7 --ops '[{\"field\":\"env\",\"key\":\"count\",\"incr\":1}]'")]
 pub struct IncrArgs {
@@ -150,15 +154,15 @@ async fn edit(write: WriteArgs, ops: &[Op], upsert: bool, output: Output) -> Res
 
 impl WriteArgs {
     fn open(self) -> Result<(Client, Address, WriteOptions), Error> {
-        let terms = Terms { clock: self.clock, if_match: self.if_match };
+        let terms = Terms { clock: self.clock, if_match: self.if_match, idempotency_key: self.key.idempotency_key };
         let options = WriteOptions { durability: self.durability, terms, ..WriteOptions::default() };
         Ok((self.api.client()?, self.address, options))
     }
 }
 
 /// Formats the receipt as text. The text omits the write id, which only --json shows.
-fn describe(Receipt { dot, durability, version, .. }: &Receipt) -> String {
-    match (version, dot) {
+fn describe(Receipt { dot, durability, version, replayed, .. }: &Receipt) -> String {
+    let outcome = match (version, dot) {
         (Some(version), _) => format!("decided by a quorum, version {version}"),
         (None, None) => String::from("nothing to write: the document already has these values"),
         (None, Some(_)) => match durability.strip_prefix("replicas:") {
@@ -166,6 +170,11 @@ fn describe(Receipt { dot, durability, version, .. }: &Receipt) -> String {
             None if durability == "memory" => String::from("written on this node, but not saved yet"),
             None => String::from("saved on this node"),
         },
+    };
+    if *replayed {
+        format!("{outcome} (by an earlier command with this key; nothing was written again)")
+    } else {
+        outcome
     }
 }
 
@@ -184,7 +193,8 @@ mod tests {
 
     #[test]
     fn a_receipt_without_a_dot_wrote_nothing() {
-        let receipt = Receipt { dot: None, clock: String::new(), durability: "local".to_owned(), version: None };
+        let receipt =
+            Receipt { dot: None, clock: String::new(), durability: "local".to_owned(), version: None, replayed: false };
         assert!(describe(&receipt).starts_with("nothing to write"));
         let written = Receipt { dot: Some("a:1".to_owned()), ..receipt.clone() };
         assert_eq!(describe(&written), "saved on this node");

@@ -72,7 +72,8 @@ impl DocumentClient<'_> {
         let WriteOptions { durability, upsert, token, terms } = options;
         let query =
             query(&json!({ "upsert": upsert, "token": token, "durability": durability.map(|it| it.to_string()) }));
-        self.0.parse(&self.0.send(method, &format!("{}{query}", path(address)), body, terms).await?)
+        let answer = self.0.send(method, &format!("{}{query}", path(address)), body, terms).await?;
+        Ok(Receipt { replayed: answer.replayed, ..self.0.parse(&answer)? })
     }
 }
 

@@ -6,7 +6,8 @@ use serde::Deserialize;
 
 /// The type of a problem that only has an HTTP status.
 const UNTYPED: &str = "about:blank";
-const UNKNOWN: &str = ". The write may have been applied: read before you repeat it";
+const UNKNOWN: &str = ". The write may have been applied. If it had an idempotency key, repeat it with the same key. \
+                       Otherwise read before you repeat it";
 
 /// The reason why a request failed.
 #[derive(Debug, thiserror::Error)]

@@ -15,6 +15,7 @@ use super::target::Target;
 use crate::api::WAIT_MS_MAX;
 use crate::contract::ClientString;
 use crate::document::address::has_dot_segment;
+use crate::node::IdempotencyKey;
 
 /// The default address of a node's API.
 pub const API_DEFAULT: &str = "http://127.0.0.1:7117";
@@ -32,6 +33,7 @@ const ANSWER_BYTES_MAX: usize = 256 << 20;
 #[derive(Debug, Clone)]
 pub struct Client {
     connection: Connection,
+    idempotency_key: Option<IdempotencyKey>,
 }
 
 #[derive(Debug, Clone)]
@@ -78,6 +80,8 @@ pub struct Terms {
     /// The node waits until it has all writes up to this clock.
     pub clock: Option<String>,
     pub if_match: Option<String>,
+    /// With a key, you can safely repeat a write: the node applies it once.
+    pub idempotency_key: Option<IdempotencyKey>,
 }
 
 /// A successful answer.
@@ -85,6 +89,8 @@ pub struct Terms {
 pub struct Answer {
     pub clock: Option<String>,
     pub etag: Option<String>,
+    /// True if an earlier request with the same idempotency key made the write.
+    pub replayed: bool,
     pub body: Vec<u8>,
 }
 
@@ -97,8 +103,14 @@ impl Client {
         })
     }
 
+    /// Returns a client for one write and its repeats. It sends `key` with each request whose [`Terms`] have no key.
+    /// Use it for methods that take no [`Terms`], as in `client.with_idempotency_key(key).queues().push(…)`.
+    pub fn with_idempotency_key(&self, key: impl Into<Option<IdempotencyKey>>) -> Self {
+        Self { idempotency_key: key.into(), ..self.clone() }
+    }
+
     pub fn of(target: &Target) -> Result<Self, Error> {
-        Ok(Self { connection: Connection::new(target)? })
+        Ok(Self { connection: Connection::new(target)?, idempotency_key: None })
     }
 
     /// Sends `token` with every request. Fails if the token would leave this host without TLS.
@@ -167,13 +179,17 @@ impl Client {
         if let Some(tag) = &terms.if_match {
             request = request.header("if-match", tag);
         }
+        if let Some(key) = terms.idempotency_key.as_ref().or(self.idempotency_key.as_ref()) {
+            request = request.header("idempotency-key", key.as_str());
+        }
         if let Some(Body { media, text, wait }) = body {
             request = request.header("content-type", media).body(text).timeout(ANSWER_TIMEOUT + wait);
         }
         let response = self.accepted(self.connection.send(request).await?).await?;
         let header = |name: &str| response.headers().get(name)?.to_str().ok().map(str::to_owned);
         let (clock, etag) = (header("folkmoot-clock"), header("etag"));
-        Ok(Answer { clock, etag, body: self.body(response).await? })
+        let replayed = header("idempotent-replayed").is_some();
+        Ok(Answer { clock, etag, replayed, body: self.body(response).await? })
     }
 
     /// Opens an event stream. The stream has no total timeout, but it fails if the node is silent for too long.

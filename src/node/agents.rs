@@ -76,6 +76,7 @@ impl Agents {
     /// Sends a message, and returns its id. If you do not know whether a call succeeded, repeat it with the same id.
     pub async fn send(&self, from: &str, letter: &Letter, id: Option<&str>) -> Result<(String, Receipt), AgentsError> {
         let id = id.map_or_else(|| format!("{:016x}", rand::random::<u64>()), str::to_owned);
+        self.node.remember_id(&id);
         let now_ms = self.node.wall_ms();
         let receipt = self.edit(from, |now| {
             let own = self.messages_of(&address(&self.task, from)?, from);

@@ -12,6 +12,7 @@ use super::checkpoints::{Schedule, Writer};
 use super::disaster;
 use super::driver::{Effects, FREE_BYTES_MIN, run_network};
 use super::handle::{Inner, Node, wall_ms};
+use super::idempotency::KeyRetention;
 use super::keys::{JoinString, Keeper, Sources, Start};
 use super::open::{self, Opened};
 use super::settings::{Join, RunError};
@@ -44,6 +45,7 @@ pub struct Builder {
     max_clock_skew_ms: u64,
     replace_voters_after: Duration,
     checkpoints: Schedule,
+    key_retention: KeyRetention,
     custom_resolvers: CustomResolvers,
     restore: Option<Vec<Vec<u8>>>,
 }
@@ -76,6 +78,7 @@ impl Node {
             max_clock_skew_ms: 500,
             replace_voters_after: Duration::from_secs(120),
             checkpoints: Schedule::default(),
+            key_retention: KeyRetention::default(),
             custom_resolvers: CustomResolvers::default(),
             restore: None,
         }
@@ -191,6 +194,12 @@ impl Builder {
         self
     }
 
+    /// Sets how long the node remembers idempotency keys, and how many. The default is 24 hours and 500,000 keys.
+    pub fn idempotency(mut self, retention: KeyRetention) -> Self {
+        self.key_retention = retention;
+        self
+    }
+
     /// Registers a resolver for fields with `resolver = "custom"` and `custom = "<name>"`. The resolver runs at the
     /// first read after a change of the document. Its result must depend only on the [`Case`] that it receives.
     /// Register the resolver on every node. A node without the resolver reports the conflict as unresolved.
@@ -268,8 +277,8 @@ impl Builder {
             Some(checkpoint) => disaster::restore(checkpoint, config, keys.clone()).await?,
             None => Replica::new(config, keys.clone(), loaded, Now { wall_ms: wall_ms(), mono_us: 0 }),
         };
-        let inner =
-            Arc::new(Inner::new(replica, effects, Keeper::new(start, dir.as_ref()), self.chaos, awaits_contact));
+        let keeper = Keeper::new(start, dir.as_ref());
+        let inner = Arc::new(Inner::new(replica, effects, keeper, self.chaos, awaits_contact, self.key_retention));
         let data_dir = dir.as_ref().map(|dir| dir.path().to_owned());
         engines.start(&inner, store, dir, keys);
         // Carries out the first outputs of the replica: rows to store, and the first timer.
@@ -279,7 +288,7 @@ impl Builder {
         if let Some(events) = events {
             tokio::spawn(run_network(inner.clone(), events));
         }
-        let node = Node { inner };
+        let node = Node { inner, keyed: None };
         if restores {
             node.wait_restored().await?;
         }
@@ -295,6 +304,7 @@ impl Builder {
         tokio::spawn(super::membership::replace_namesakes(node.clone()));
         tokio::spawn(super::ballots::tidy(node.clone()));
         tokio::spawn(super::capacity::tend(node.clone()));
+        tokio::spawn(super::idempotency::delete_expired(node.clone()));
         if let Some(writer) = checkpoints {
             writer.start(node.clone());
         }

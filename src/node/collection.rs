@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value as Json};
 
 use super::handle::Node;
+use super::idempotency::{IdempotencyError, IdempotencyKey};
 use super::read::Shown;
 use super::watch::WatchError;
 use super::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody, WriteError};
@@ -41,6 +42,8 @@ pub enum CollectionError {
     NotFinite { id: String, field: String },
     #[error(transparent)]
     Write(#[from] WriteError),
+    #[error(transparent)]
+    Idempotency(#[from] IdempotencyError),
     #[error("{id} does not exist")]
     NotFound { id: String },
 }
@@ -103,6 +106,17 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
     /// Edits single fields: increments, elements of sets, keys of maps. Creates the document if it does not exist.
     pub async fn edit(&self, id: &str, edits: Vec<Edit>) -> Result<Receipt, CollectionError> {
         self.write(id, WriteBody::Edits(edits)).await
+    }
+
+    /// Like [`Collection::edit`], but a repeat with the same key changes nothing. See [`Node::write_once`].
+    pub async fn edit_once(
+        &self,
+        key: &IdempotencyKey,
+        id: &str,
+        edits: Vec<Edit>,
+    ) -> Result<Receipt, CollectionError> {
+        let write = DocumentWrite { missing: Missing::Create, ..DocumentWrite::edit(self.address(id)?, edits) };
+        Ok(self.node.write_once(key, vec![write], self.durability).await?)
     }
 
     pub async fn delete(&self, id: &str) -> Result<Receipt, CollectionError> {

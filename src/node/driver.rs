@@ -124,7 +124,7 @@ pub(super) async fn run_network(inner: Arc<Inner>, mut events: net::Events) {
             }
             net::Event::Listening => {
                 inner.moved();
-                Node { inner: inner.clone() }.announce_again();
+                Node { inner: inner.clone(), keyed: None }.announce_again();
             }
         }
     }

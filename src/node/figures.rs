@@ -49,6 +49,7 @@ impl Node {
     fn engine_figures(&self) -> Vec<Figure> {
         let replica = self.inner.replica.read();
         let (counts, state) = (replica.state().counts(), replica.state());
+        let keys = super::idempotency::count(&replica);
         let lock_waits = *self.inner.asks.lock_waits.lock();
         let storage_failed = replica.storage_failed() || self.inner.storage_trouble().is_some();
         let members = |state: &str, liveness: Liveness| {
@@ -57,7 +58,8 @@ impl Node {
             labelled(gauge("folkmoot_members", help, count as f64), [("state", state)])
         };
         vec![
-            gauge("folkmoot_documents", "Visible documents", counts.documents as f64),
+            gauge("folkmoot_documents", "Visible documents", (counts.documents - keys) as f64),
+            gauge("folkmoot_idempotency_keys", "Idempotency keys that this node remembers", keys as f64),
             gauge("folkmoot_cells", "Cells in the state", counts.cells as f64),
             gauge("folkmoot_entries", "Live entries and removal records in the state", counts.entries as f64),
             gauge("folkmoot_removal_records", "Removal records that a member may lack", counts.removal_records as f64),

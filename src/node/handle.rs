@@ -14,6 +14,7 @@ use tokio::time::Interval;
 use super::ballots::Asks;
 use super::drafting::Drafting;
 use super::driver::{Effects, FREE_BYTES_MIN};
+use super::idempotency::{KeyRetention, KeyedRequest};
 use super::keys::Keeper;
 use super::shared::{Holder, Shared};
 use super::token::{Token, replica_key};
@@ -31,6 +32,8 @@ use crate::engine::{Now, Replica};
 #[derive(Clone)]
 pub struct Node {
     pub(super) inner: Arc<Inner>,
+    /// Set in the handle of one request that has an idempotency key. See [`Node::with_key`].
+    pub(super) keyed: Option<Arc<KeyedRequest>>,
 }
 
 impl fmt::Debug for Node {
@@ -47,6 +50,7 @@ pub(super) struct Inner {
     pub chaos: bool,
     pub replica: Shared,
     pub drafting: Drafting,
+    pub key_retention: KeyRetention,
     pub effects: Effects,
     pub keeper: Keeper,
     pub ring: Ring,
@@ -106,7 +110,14 @@ pub enum LeaveError {
 }
 
 impl Inner {
-    pub fn new(replica: Replica, effects: Effects, keeper: Keeper, chaos: bool, awaits_contact: bool) -> Self {
+    pub fn new(
+        replica: Replica,
+        effects: Effects,
+        keeper: Keeper,
+        chaos: bool,
+        awaits_contact: bool,
+        key_retention: KeyRetention,
+    ) -> Self {
         let id = replica.id();
         let (low, _) = id.incarnation.0.split_first_chunk().unwrap_or((&[0; 4], &[]));
         Self {
@@ -116,6 +127,7 @@ impl Inner {
             chaos,
             replica: Shared::new(replica),
             drafting: Drafting::default(),
+            key_retention,
             effects,
             keeper,
             asks: Asks::default(),

@@ -103,7 +103,13 @@ impl Node {
         let Json::Object(fields) = item.to_json() else { return Err(Invalid::NotAnObject.into()) };
         let write = DocumentWrite::new(Address::new(COLLECTION, &id)?, WriteBody::Put(fields));
         let write = DocumentWrite { create_only: true, ..write };
+        self.remember_id(&id);
         let receipt = self.write(vec![write], durability).await?;
+        self.added_knowledge(id, receipt).await
+    }
+
+    /// Completes the answer for an item that was written.
+    pub(crate) async fn added_knowledge(&self, id: String, receipt: Receipt) -> Result<Added, KnowledgeError> {
         let (node, taken) = (self.clone(), id.clone());
         let findings = blocking(move || node.take_in(&taken)).await?;
         Ok(Added { id, receipt, findings })

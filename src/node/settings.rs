@@ -49,6 +49,10 @@ pub struct NodeSettings {
     pub history_age: String,
     /// The maximum size of the history, as in `2GiB`.
     pub history_size: String,
+    /// Remember idempotency keys for this long.
+    pub idempotency_age: crate::sim::duration::Millis,
+    /// The maximum number of idempotency keys to remember.
+    pub idempotency_keys: usize,
     /// The location of the host, as free text. Optional.
     pub region: String,
     /// Enable `/v1/chaos`, which cuts connections on request.

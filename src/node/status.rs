@@ -3,10 +3,12 @@
 use serde_json::json;
 
 use super::handle::Node;
+use super::idempotency;
 use super::read::page;
 use crate::clock::NodeId;
 use crate::contract::{AlertView, ClusterView, JoiningView, MemberView, PeerView};
 use crate::domain::partitions::{Partition, partitions};
+use crate::engine::conflicts::IDEMPOTENCY;
 use crate::engine::consensus::AskError;
 use crate::engine::members::detector::Liveness;
 use crate::engine::{Alarm, Now, Replica};
@@ -53,8 +55,12 @@ impl Node {
             clock_digest: format!("{:032x}", digests.clock),
             state_digest: format!("{:032x}", digests.state),
             members: members.collect(),
-            collections: state.collections().map(|(name, count)| (name.to_owned(), count as u64)).collect(),
-            documents: counts.documents as u64,
+            collections: state
+                .collections()
+                .filter(|(name, _)| *name != IDEMPOTENCY)
+                .map(|(name, count)| (name.to_owned(), count as u64))
+                .collect(),
+            documents: (counts.documents - idempotency::count(&replica)) as u64,
             cells: counts.cells as u64,
             entries: counts.entries as u64,
             removal_records: counts.removal_records as u64,

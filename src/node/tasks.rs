@@ -53,6 +53,7 @@ impl Queue {
     /// Adds a new task to this queue, and returns its id.
     pub async fn push(&self, spec: &TaskSpec) -> Result<(String, Receipt), TasksError> {
         let id = format!("{:032x}", rand::random::<u128>());
+        self.host.remember_id(&id);
         let spec = TaskSpec { queue: self.name.clone(), ..spec.clone() };
         let receipt = self.host.tasks().create(&id, &spec).await?;
         Ok((id, receipt))

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch as signal};
 
 use super::handle::Node;
+use super::idempotency::is_record;
 use super::read::Shown;
 use crate::conflict::Conflict;
 pub use crate::contract::ConflictNote;
@@ -125,7 +126,7 @@ impl Ring {
     }
 
     pub fn push(&self, changed: &[Arc<str>]) {
-        self.extend(changed.iter().cloned().map(Entry::Document));
+        self.extend(changed.iter().filter(|name| !is_record(name)).cloned().map(Entry::Document));
     }
 
     pub fn push_conflict(&self, conflict: &Conflict, ended: bool) {

@@ -151,11 +151,13 @@ pub struct Receipt {
     pub durability: String,
     /// The number of decisions about the document so far. `None` if the write was not a decision.
     pub version: Option<u64>,
+    /// True if an earlier request with the same idempotency key made the write.
+    pub replayed: bool,
 }
 
 impl Node {
     /// Writes all documents or none. Returns when `durability` is reached.
-    pub async fn write(&self, writes: Vec<DocumentWrite>, durability: Durability) -> Result<Receipt, WriteError> {
+    pub async fn write(&self, mut writes: Vec<DocumentWrite>, durability: Durability) -> Result<Receipt, WriteError> {
         if durability == Durability::Quorum {
             let [write] = &writes[..] else {
                 return Err(DecideError::Invalid("a quorum decides about one document at a time".to_owned()).into());
@@ -164,23 +166,26 @@ impl Node {
             return Ok(self.decided_receipt(&decided));
         }
         let (replica, mut token) = (self.inner.id, Token::default());
-        let (written, clock) = self.apply(&writes, durability).await?;
+        writes.extend(self.keyed.as_ref().map(|keyed| keyed.record(self.wall_ms())));
+        let outcome = self.apply(&writes, durability).await;
+        let (written, clock) = match &self.keyed {
+            Some(keyed) => keyed.on_outcome(outcome)?,
+            None => outcome?,
+        };
         match written {
             Some(seq) => {
                 token.see(&replica, seq);
                 self.reach(durability, || self.inner.is_durable(seq), |engine| engine.replicated(seq)).await?;
             }
             // The documents already have these values. Wait until that state is as durable as requested.
-            None => {
-                let here = || self.inner.replica.read().durable().covers_all(&clock);
-                self.reach(durability, here, |engine| engine.replicated_clock(&clock)).await?;
-            }
+            None => self.reach_clock(&clock, durability).await?,
         }
         Ok(Receipt {
             dot: written.map(|seq| format!("{}:{seq}", self.inner.id_text)),
             token,
             durability: durability.to_string(),
             version: None,
+            replayed: false,
         })
     }
 
@@ -201,7 +206,8 @@ impl Node {
         let mut token = Token::default();
         let seq = self.inner.replica.read().own_seq();
         token.see(&self.inner.id, seq);
-        Receipt { dot: None, token, durability: Durability::Quorum.to_string(), version: Some(decided.version) }
+        let durability = Durability::Quorum.to_string();
+        Receipt { dot: None, token, durability, version: Some(decided.version), replayed: false }
     }
 
     /// Checks, plans and applies the writes as one transaction. They are visible when this returns. Writes that take
@@ -297,7 +303,7 @@ impl Node {
         })
     }
 
-    fn check_writable(&self) -> Result<(), WriteError> {
+    pub(super) fn check_writable(&self) -> Result<(), WriteError> {
         if self.inner.is_stopping() {
             return Err(WriteError::ShuttingDown);
         }
@@ -348,6 +354,12 @@ impl Node {
             let written = replica.write_drafted(&plain, drafts, durability.is_prompt(), now);
             place_of(replica, written.map_err(|error| WriteError::of(&plain, error))?)
         })
+    }
+
+    /// Waits until all ops that `clock` covers have reached `durability`.
+    pub(super) async fn reach_clock(&self, clock: &Clock, durability: Durability) -> Result<(), WriteError> {
+        let here = || self.inner.replica.read().durable().covers_all(clock);
+        self.reach(durability, here, |engine| engine.replicated_clock(clock)).await
     }
 
     /// Waits for `durability`. `here` checks the local disk. `nodes` counts the nodes that have the write on disk.

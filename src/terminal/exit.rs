@@ -67,7 +67,7 @@ fn code_of(problem: &Problem) -> u8 {
         (409 | 412, _) => 5,
         (503, "no-quorum") => 7,
         // An argument, or a file that it names, is malformed. That is a usage error, even if only the node detected it.
-        (_, kind) if kind.starts_with("bad-") => 2,
+        (_, kind) if kind.starts_with("bad-") || kind.starts_with("idempotency-key-") => 2,
         _ => 1,
     }
 }

@@ -28,6 +28,7 @@ mod history;
 mod history_cluster;
 mod hostile;
 mod hosts;
+mod idempotency;
 mod join;
 mod keys;
 mod lab;

@@ -70,7 +70,7 @@ async fn visible(cluster: &LocalCluster, samples: u32) -> Result<[Figure; 2], Er
         let fields = json!({ "n": n, "text": "x".repeat(80) });
         let answer = put(&clients[0], "/v1/docs/bench/visible?durability=memory", fields).await?;
         let committed = Instant::now();
-        let terms = Terms { clock: answer.clock, if_match: None };
+        let terms = Terms { clock: answer.clock, ..Terms::default() };
         try_join_all(clients[1..].iter().map(|other| read_visible(other, &terms, n))).await?;
         if n >= 20 {
             commit.push(committed.elapsed());

@@ -197,7 +197,7 @@ impl Clients {
     /// Reads the marker at a random node, and sends the clock of the write. The node must return the marker or refuse
     /// the read.
     async fn read_elsewhere(&self, Job { id, node, elsewhere, .. }: &Job, clock: String) {
-        let (path, terms) = (format!("/v1/docs/{MARKERS}/{id}"), Terms { clock: Some(clock), if_match: None });
+        let (path, terms) = (format!("/v1/docs/{MARKERS}/{id}"), Terms { clock: Some(clock), ..Terms::default() });
         let answer = self.nodes[*elsewhere].send(reqwest::Method::GET, &path, None, &terms).await;
         let (what, saw) = match answer {
             Ok(_) => (What::Read, "is there"),

@@ -9,12 +9,14 @@ use crate::contract::{Diff, DocumentDiff};
 use crate::document::Document;
 use crate::history::archive::{ArchiveError, Selection};
 use crate::node::Node;
+use crate::node::idempotency::is_record;
 use crate::node::shared::beside_others;
 
 /// The name of a document, and the document in two states. It is empty in a state that does not have it.
 type Pair = (String, [Document; 2]);
 
-/// Pairs the documents of two states by name. Skips documents that have the same writes in both.
+/// Pairs the documents of two states by name. Skips documents that have the same writes in both. Also skips the
+/// records of idempotency keys: a restore must not let a repeat count again.
 pub(super) fn differing(a: Documents<'_>, b: Documents<'_>) -> impl Iterator<Item = Result<Pair, ArchiveError>> {
     let (mut a, mut b) = (a.peekable(), b.peekable());
     let pairs = std::iter::from_fn(move || {
@@ -31,7 +33,7 @@ pub(super) fn differing(a: Documents<'_>, b: Documents<'_>) -> impl Iterator<Ite
         };
         Some(pair())
     });
-    pairs.filter(|pair| !pair.as_ref().is_ok_and(|(_, [a, b])| dots(a).eq(dots(b))))
+    pairs.filter(|pair| !pair.as_ref().is_ok_and(|(name, [a, b])| is_record(name) || dots(a).eq(dots(b))))
 }
 
 fn dots(document: &Document) -> impl Iterator<Item = Dot> {

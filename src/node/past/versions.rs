@@ -8,6 +8,7 @@ use crate::clock::{HybridTime, ReplicaId};
 use crate::contract::{Coverage, DocumentDiff, DocumentVersion, History, Time};
 use crate::document::Address;
 use crate::history::archive::{Changed, Selection, View};
+use crate::node::idempotency::is_record;
 use crate::node::patch::text_bytes;
 use crate::node::shared::beside_others;
 use crate::node::{Node, Shown};
@@ -89,7 +90,7 @@ impl Node {
             while let Some(from) = next {
                 let changes = beside_others(|| view.changes(&selection, from..=LAST, REPLAYED_AT_ONCE, false))?;
                 next = changes.last().and_then(|last| last.at.0.checked_add(1)).map(HybridTime);
-                for Changed { at, document: name, .. } in changes {
+                for Changed { at, document: name, .. } in changes.into_iter().filter(|it| !is_record(&it.document)) {
                     let Ok(address) = Address::parse(&name) else { continue };
                     let document = beside_others(|| node.version(&view, &name, at))?;
                     yield PastChange { at: Time(at), address, document };

@@ -1,0 +1,157 @@
+//! The header `Idempotency-Key` (draft-ietf-httpapi-idempotency-key-header): a client can safely repeat a write.
+//!
+//! Each operation declares what it does with a key. An operation that declares nothing refuses the header, so a client
+//! never relies on a key that has no effect. [`crate::node::idempotency`] stores the keys.
+
+use std::sync::Arc;
+
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
+use axum::response::Response;
+use futures::future::BoxFuture;
+use serde_json::{Value, json};
+
+use super::docs::DURABILITY;
+use super::operation::{Answer, Ask, Asked, CONSISTENCY, Operation, Outcome, Raw, WAIT_MS};
+use super::problem::{Kind, Problem};
+use crate::node::idempotency::{KEY_BYTES_MAX, Once, Replay};
+use crate::node::{IdempotencyError, IdempotencyKey};
+
+pub(super) const KEY: HeaderName = HeaderName::from_static("idempotency-key");
+/// Marks the answer to a repeat. The draft names no such header, so this is the name that Stripe uses.
+const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
+
+/// Builds the answer to a repeat from the record of the first request.
+pub(super) type ReplayFn = fn(Ask, Replay) -> BoxFuture<'static, Outcome>;
+
+/// Says what an operation does with a key.
+#[derive(Clone, Copy)]
+pub(super) enum KeyUse {
+    /// The operation cannot store a key together with its changes.
+    Refused,
+    /// A repeat does no harm, even without a key.
+    Ignored,
+    Honoured(ReplayFn),
+}
+
+/// Each caller has its own keys. So a caller cannot get the answer of another caller, or use up its keys.
+/// Tokens with the same name share their keys, so a client can repeat a request after it has replaced its token.
+fn scope(ask: &Asked) -> &str {
+    ask.caller.token().map_or("", |token| &token.name)
+}
+
+impl KeyUse {
+    pub fn default_of(method: &str) -> Self {
+        if method == Method::GET.as_str() { Self::Ignored } else { Self::Refused }
+    }
+
+    pub fn problems(self) -> &'static [Kind] {
+        match self {
+            Self::Refused => &[Kind::IdempotencyKeyUnsupported],
+            Self::Ignored => &[],
+            Self::Honoured(_) => {
+                &[Kind::BadIdempotencyKey, Kind::IdempotencyKeyUnsupported, Kind::IdempotencyKeyReused]
+            }
+        }
+    }
+
+    /// Adds the headers to the description of an operation that honours keys.
+    pub fn describe(self, described: &mut Value) {
+        let (Self::Honoured(_), Some(parameters)) = (self, described["parameters"].as_array_mut()) else { return };
+        let key = format!(r"[!#-\[\]-~]{{1,{KEY_BYTES_MAX}}}");
+        parameters.push(json!({
+            "name": "Idempotency-Key",
+            "in": "header",
+            "description": "A unique name for this write, such as a UUID. A repeat of the request with the same key \
+                            changes nothing, and gets the first answer. Another node recognises the repeat only if it \
+                            has received the first write. Keys expire, by default after 24 hours.",
+            "schema": { "type": "string", "pattern": format!("^({key}|\"{key}\")$") },
+        }));
+        described["responses"]["200"]["headers"]["Idempotent-Replayed"] = json!({
+            "description": "Present if an earlier request with this Idempotency-Key made the write.",
+            "schema": { "type": "string", "enum": ["true"] },
+        });
+    }
+}
+
+impl Operation {
+    /// Honours `Idempotency-Key`. The handler must make all its changes in one `Node::write` on `ask.node`, and must
+    /// answer with the receipt.
+    pub fn honours_key(&mut self) -> &mut Self {
+        self.honours_key_with(|ask, replay| Box::pin(async move { Ok(Raw(replay.receipt.respond(&ask))) }))
+    }
+
+    /// Like [`Operation::honours_key`], for an operation whose answer is more than a receipt.
+    pub fn honours_key_with(&mut self, replay: ReplayFn) -> &mut Self {
+        self.key_use = KeyUse::Honoured(replay);
+        self
+    }
+
+    /// Ignores `Idempotency-Key`, because the operation changes nothing, or because a repeat never changes anything.
+    pub fn needs_no_key(&mut self) -> &mut Self {
+        self.key_use = KeyUse::Ignored;
+        self
+    }
+
+    /// Handles a request that has the header.
+    pub async fn handle_with_key(&'static self, mut asked: Asked) -> Outcome<Response> {
+        let replay = match self.key_use {
+            KeyUse::Honoured(replay) => replay,
+            KeyUse::Ignored => return (self.handler)(Arc::new(asked)).await,
+            KeyUse::Refused => return Err(self.refusal()),
+        };
+        let (key, head) = (key_of(&asked.headers)?, self.head_of(&asked));
+        let body = asked.received().map_or(&[][..], |received| received.bytes());
+        asked.node = asked.node.with_key(scope(&asked), &key, &[head.as_bytes(), body])?;
+        let ask = Arc::new(asked);
+        match ask.node.once(ask.durability(), (self.handler)(ask.clone())).await? {
+            Once::First(response) => Ok(response),
+            Once::Repeat(first) => {
+                let Raw(mut response) = replay(ask.clone(), first).await?;
+                response.headers_mut().insert(REPLAYED, HeaderValue::from_static("true"));
+                Ok(response)
+            }
+        }
+    }
+
+    fn refusal(&self) -> Problem {
+        let detail = format!(
+            "{self:?} does not support Idempotency-Key; nothing was changed. Send the request without this header. If \
+             you get no answer, read the state before you repeat the request"
+        );
+        Problem::new(Kind::IdempotencyKeyUnsupported, detail)
+    }
+
+    /// Describes the request without its body. A repeat may change the parameters that only say how long to wait.
+    /// Records outlive an upgrade, so do not change this format.
+    fn head_of(&self, asked: &Asked) -> String {
+        let waits = [DURABILITY.name, CONSISTENCY.name, WAIT_MS.name];
+        let parameters: Vec<_> = asked.params.all().filter(|(name, _)| !waits.contains(name)).collect();
+        let conditions = [header::IF_MATCH, header::IF_NONE_MATCH]
+            .map(|name| asked.headers.get_all(name).iter().map(|value| value.as_bytes().to_vec()).collect::<Vec<_>>());
+        let media = asked.received().map_or("", |received| received.media);
+        json!([self.id, asked.name(), asked.second_name(), parameters, conditions, media]).to_string()
+    }
+}
+
+fn key_of(headers: &HeaderMap) -> Outcome<IdempotencyKey> {
+    let refuse = |what: &str| Problem::new(Kind::BadIdempotencyKey, format!("{what}; nothing was written"));
+    let values: Vec<_> = headers.get_all(KEY).iter().collect();
+    let [value] = values[..] else { return Err(refuse("Idempotency-Key is given twice: give it once")) };
+    String::from_utf8_lossy(value.as_bytes()).parse::<IdempotencyKey>().map_err(|error| refuse(&error.to_string()))
+}
+
+impl From<IdempotencyError> for Problem {
+    fn from(error: IdempotencyError) -> Self {
+        let kind = match error {
+            IdempotencyError::Write(error) => return error.into(),
+            IdempotencyError::Address(error) => return error.into(),
+            IdempotencyError::Reused => Kind::IdempotencyKeyReused,
+            IdempotencyError::Full(_) => Kind::Busy,
+            IdempotencyError::Quorum => Kind::IdempotencyKeyUnsupported,
+        };
+        Self::new(kind, error.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,27 @@
+//! Idempotency keys: a request with a key changes the documents once, even if the caller repeats the request.
+//!
+//! The node adds a *record* to the write, in the same transaction. The record is a document in the system collection
+//! `idempotency`. So every disk and every node has both the write and its record, or neither. A node that has the record
+//! answers a repeat from it. A node that does not have the write yet applies the repeat again.
+//!
+//! | file | purpose |
+//! |---|---|
+//! | `key` | checks keys, and computes the fingerprint of a write |
+//! | `record` | writes and reads the record of one request |
+//! | `once` | runs a request, or replays its first answer. Start reading here |
+//! | `expiry` | deletes old records |
+
+mod expiry;
+mod key;
+mod once;
+mod record;
+#[cfg(test)]
+mod tests;
+
+pub use expiry::KeyRetention;
+pub(super) use expiry::delete_expired;
+pub use key::{IdempotencyKey, KEY_BYTES_MAX, ParseKeyError};
+pub use once::IdempotencyError;
+pub(crate) use once::Once;
+pub(super) use record::{KeyedRequest, count};
+pub(crate) use record::{Replay, is_record};

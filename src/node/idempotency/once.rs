@@ -1,0 +1,134 @@
+//! Runs a request with a key, or replays the answer of an earlier request with that key.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::key::{IdempotencyKey, describe};
+use super::record::{KeyedRequest, Replay, count};
+use crate::clock::Clock;
+use crate::document::AddressError;
+use crate::node::Node;
+use crate::node::write::{DocumentWrite, Durability, Receipt, WriteError};
+
+/// For this long after its start, a node waits for a member before it treats a key as new. The members may have a write
+/// that this node sent to them, and then lost in a crash. A node that is cut off must accept writes, so the wait ends.
+const CATCH_UP_WAIT: Duration = Duration::from_secs(5);
+/// The scope of the keys of an embedding program. No name of a token contains a space.
+const EMBEDDED: &str = "embedded node";
+
+/// The reason why a write with a key failed. Nothing was written, unless the [`WriteError`] says otherwise.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum IdempotencyError {
+    #[error(
+        "this idempotency key was already used for a different request; nothing was written. Use a new key for a new \
+         write, or repeat the first request unchanged"
+    )]
+    Reused,
+    #[error(
+        "this node has reached its limit of {0} idempotency keys; nothing was written. Try again when old keys have \
+         expired, raise the setting `idempotency_keys`, or lower `idempotency_age`"
+    )]
+    Full(usize),
+    #[error(
+        "a write with the durability `quorum` cannot have an idempotency key; nothing was written. To make it safe to \
+         repeat, send a JSON Patch that checks the old value with `test`"
+    )]
+    Quorum,
+    #[error(transparent)]
+    Address(#[from] AddressError),
+    #[error(transparent)]
+    Write(#[from] WriteError),
+}
+
+/// The outcome of a request with a key.
+pub(crate) enum Once<T> {
+    First(T),
+    Repeat(Replay),
+}
+
+impl Node {
+    /// Like [`Node::write`], but you can safely repeat the call with the same key and the same writes. A repeat changes
+    /// nothing. It waits until the first write has reached `durability`, and returns its receipt.
+    ///
+    /// Another node recognises the repeat only if it has received the first write. Keys expire: see
+    /// [`KeyRetention`](super::KeyRetention).
+    pub async fn write_once(
+        &self,
+        key: &IdempotencyKey,
+        writes: Vec<DocumentWrite>,
+        durability: Durability,
+    ) -> Result<Receipt, IdempotencyError> {
+        let node = self.with_key(EMBEDDED, key, &[describe(&writes).as_bytes()])?;
+        let write = async { Ok::<_, IdempotencyError>(node.write(writes, durability).await?) };
+        Ok(match node.once(durability, write).await? {
+            Once::First(receipt) | Once::Repeat(Replay { receipt, .. }) => receipt,
+        })
+    }
+
+    /// Returns a handle for one request. [`Node::write`] on this handle adds the request's record to the transaction.
+    /// Each `scope` has its own keys. `request` has all parts of the request that a repeat must not change.
+    pub(crate) fn with_key(&self, scope: &str, key: &IdempotencyKey, request: &[&[u8]]) -> Result<Node, AddressError> {
+        Ok(Node { inner: self.inner.clone(), keyed: Some(Arc::new(KeyedRequest::new(scope, key, request)?)) })
+    }
+
+    /// Runs `request`, unless the key of this handle was used before. `request` must make all its changes in one call
+    /// of [`Node::write`] on this handle.
+    pub(crate) async fn once<T, E: From<IdempotencyError>>(
+        &self,
+        durability: Durability,
+        request: impl Future<Output = Result<T, E>>,
+    ) -> Result<Once<T>, E> {
+        let Some(keyed) = &self.keyed else { return request.await.map(Once::First) };
+        if durability == Durability::Quorum {
+            return Err(IdempotencyError::Quorum.into());
+        }
+        self.catch_up_after_start().await;
+        // Count first. If the count includes the record of a concurrent repeat, the next step finds that record.
+        let keys_max = self.inner.key_retention.keys_max;
+        let is_full = count(&self.inner.replica.read()) >= keys_max;
+        if let Some(replay) = self.replay_answer(keyed, durability).await? {
+            return Ok(Once::Repeat(replay));
+        }
+        if is_full {
+            return Err(IdempotencyError::Full(keys_max).into());
+        }
+        match request.await {
+            Ok(answer) => Ok(Once::First(answer)),
+            Err(error) if keyed.is_applied() => Err(error),
+            // A concurrent repeat may have come first. Then any error is possible: a deletion finds no document, for
+            // example. The error counts only if the key is still unused.
+            Err(error) => self.replay_answer(keyed, durability).await?.map(Once::Repeat).ok_or(error),
+        }
+    }
+
+    /// Stores the id of the item that this request creates, so that a repeat gets the same id. Call this before the
+    /// write. Does nothing if the request has no key.
+    pub(in crate::node) fn remember_id(&self, id: &str) {
+        self.keyed.iter().for_each(|keyed| keyed.set_created_id(id));
+    }
+
+    async fn catch_up_after_start(&self) {
+        let Some(wait) = CATCH_UP_WAIT.checked_sub(self.inner.started.elapsed()) else { return };
+        // A node with an empty store knows no other member yet, so `has_met` alone is true too early.
+        let has_caught_up =
+            || !self.inner.awaits_contact.load(Ordering::Relaxed) && self.inner.replica.read().has_met();
+        self.inner.wait_until(wait, has_caught_up).await;
+    }
+
+    /// Returns the first answer when the first write has reached `durability`. Returns `None` if the key is unused.
+    async fn replay_answer(
+        &self,
+        keyed: &KeyedRequest,
+        durability: Durability,
+    ) -> Result<Option<Replay>, IdempotencyError> {
+        let found = keyed.find(&self.inner.replica.read(), durability);
+        let Some(found) = found else { return Ok(None) };
+        if !found.is_same_request {
+            return Err(IdempotencyError::Reused);
+        }
+        let first_write: Clock = [(found.dot.slot(), found.dot.seq())].into_iter().collect();
+        self.reach_clock(&first_write, durability).await?;
+        Ok(Some(found.replay))
+    }
+}

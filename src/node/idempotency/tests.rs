@@ -1,0 +1,152 @@
+use std::time::Duration;
+
+use futures::StreamExt;
+use serde_json::{Value as Json, json};
+
+use super::expiry::next_expired;
+use super::*;
+use crate::document::{Address, Edit};
+use crate::engine::Now;
+use crate::node::{DocumentWrite, Durability, Missing, Node, Receipt, WriteBody};
+
+const DAY: Duration = Duration::from_secs(24 * 3_600);
+const DAY_MS: u64 = DAY.as_millis() as u64;
+
+fn address() -> Address {
+    Address::new("stats", "today").unwrap()
+}
+
+fn increment(by: i64) -> DocumentWrite {
+    let edits = vec![Edit::Incr { field: "n".into(), by }];
+    DocumentWrite { missing: Missing::Create, ..DocumentWrite::edit(address(), edits) }
+}
+
+async fn incr(node: &Node, key: &str, by: i64) -> Result<Receipt, IdempotencyError> {
+    node.write_once(&key.parse().unwrap(), vec![increment(by)], Durability::Local).await
+}
+
+fn counter(node: &Node) -> Json {
+    node.read(&address()).document.unwrap().view.fields["n"].clone()
+}
+
+/// The number of records that the node would delete at this time.
+fn expired(node: &Node, wall_later_ms: u64, mono_later_ms: u64) -> usize {
+    let now = node.now();
+    let now = Now { wall_ms: now.wall_ms + wall_later_ms, mono_us: now.mono_us + mono_later_ms * 1_000 };
+    next_expired(&node.inner.replica.read(), None, DAY, now).0.len()
+}
+
+#[tokio::test]
+async fn a_repeat_changes_nothing_and_gets_the_first_receipt() {
+    let node = Node::builder().start().await.unwrap();
+    let first = incr(&node, "a", 5).await.unwrap();
+    incr(&node, "b", 1).await.unwrap();
+    let repeat = incr(&node, "a", 5).await.unwrap();
+    assert_eq!((first.replayed, repeat.replayed), (false, true));
+    assert_eq!((repeat.dot, repeat.token), (first.dot, first.token));
+    assert_eq!(incr(&node, "a", 6).await.unwrap_err(), IdempotencyError::Reused);
+    let edits = vec![Edit::Incr { field: "n".into(), by: 5 }];
+    let stats = node.collection::<Json>("stats").unwrap();
+    assert!(stats.edit_once(&"a".parse().unwrap(), "today", edits).await.unwrap().replayed);
+    assert_eq!(counter(&node), json!(6));
+}
+
+#[tokio::test]
+async fn each_scope_has_its_own_keys() {
+    let node = Node::builder().start().await.unwrap();
+    for (scope, key) in [("ci", "x1"), ("cix", "1"), ("", "x1"), ("ci", "x1")] {
+        let keyed = node.with_key(scope, &key.parse().unwrap(), &[]).unwrap();
+        let write = async { Ok::<_, IdempotencyError>(keyed.write(vec![increment(1)], Durability::Local).await?) };
+        keyed.once(Durability::Local, write).await.unwrap();
+    }
+    assert_eq!(counter(&node), json!(3));
+}
+
+/// The repeat overtakes a request that has already found the key unused.
+#[tokio::test]
+async fn a_request_that_loses_the_race_gets_the_answer_of_the_winner() {
+    let node = Node::builder().start().await.unwrap();
+    for (key, write) in [("incr", increment(1)), ("delete", DocumentWrite::new(address(), WriteBody::Delete))] {
+        let [slow, fast] = [(); 2].map(|()| node.with_key("", &key.parse().unwrap(), &[]).unwrap());
+        let overtaken = async {
+            fast.write(vec![write.clone()], Durability::Local).await?;
+            Ok::<_, IdempotencyError>(slow.write(vec![write.clone()], Durability::Local).await?)
+        };
+        assert!(matches!(slow.once(Durability::Local, overtaken).await, Ok(Once::Repeat(_))), "{key}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_repeats_of_a_large_write_are_applied_once() {
+    let node = Node::builder().start().await.unwrap();
+    let large = json!({ "a": vec![0; 50_000] }).as_object().unwrap().clone();
+    let writes = vec![DocumentWrite::new(Address::new("docs", "1").unwrap(), WriteBody::Put(large)), increment(1)];
+    let repeats = (0..8).map(|_| {
+        let (node, writes) = (node.clone(), writes.clone());
+        tokio::spawn(async move { node.write_once(&"k".parse().unwrap(), writes, Durability::Local).await.unwrap() })
+    });
+    let receipts = futures::future::try_join_all(repeats).await.unwrap();
+    assert_eq!((receipts.iter().filter(|receipt| !receipt.replayed).count(), counter(&node)), (1, json!(1)));
+}
+
+#[tokio::test]
+async fn at_the_limit_new_keys_are_refused_and_old_keys_still_work() {
+    let node = Node::builder().idempotency(KeyRetention { age: DAY, keys_max: 2 }).start().await.unwrap();
+    incr(&node, "a", 1).await.unwrap();
+    incr(&node, "b", 1).await.unwrap();
+    assert_eq!(incr(&node, "c", 1).await.unwrap_err(), IdempotencyError::Full(2));
+    assert!(incr(&node, "a", 1).await.unwrap().replayed);
+    node.write(vec![increment(10)], Durability::Local).await.unwrap();
+    assert_eq!(counter(&node), json!(12));
+}
+
+#[tokio::test]
+async fn a_watch_and_the_counts_leave_out_records() {
+    let node = Node::builder().start().await.unwrap();
+    let (before, mut changes) = (node.cluster().documents, node.watch("", None).unwrap());
+    incr(&node, "a", 1).await.unwrap();
+    let last = DocumentWrite { address: Address::new("stats", "last").unwrap(), ..increment(1) };
+    node.write(vec![last], Durability::Local).await.unwrap();
+    while let Some(change) = changes.next().await.filter(|change| change.address.id() != "last") {
+        assert_ne!(change.address.collection(), "idempotency");
+    }
+    assert_eq!(node.cluster().documents, before + 2);
+    assert!(!node.cluster().collections.contains_key("idempotency"));
+}
+
+#[tokio::test]
+async fn a_jump_of_the_wall_clock_expires_no_record() {
+    let node = Node::builder().start().await.unwrap();
+    incr(&node, "a", 1).await.unwrap();
+    assert_eq!(expired(&node, 9 * DAY_MS, 0), 0);
+    assert_eq!(expired(&node, DAY_MS - 60_000, DAY_MS - 60_000), 0);
+    assert_eq!(expired(&node, 0, DAY_MS), 1, "the monotonic clock is enough");
+}
+
+#[tokio::test]
+async fn after_a_restart_a_single_node_uses_its_wall_clock() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::builder().data_dir(dir.path()).start().await.unwrap();
+    incr(&node, "a", 1).await.unwrap();
+    node.shutdown().await;
+    let node = Node::builder().data_dir(dir.path()).start().await.unwrap();
+    assert_eq!((expired(&node, DAY_MS - 60_000, 0), expired(&node, DAY_MS, 0)), (0, 1));
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn after_a_catch_up_one_wrong_clock_expires_no_record() {
+    let listening = |name: &str| Node::builder().name(name).listen("/ip4/127.0.0.1/tcp/0");
+    let writer = listening("oak").start().await.unwrap();
+    incr(&writer, "a", 1).await.unwrap();
+    let late = listening("elm").join(&writer.listen_addresses()[0]).start().await.unwrap();
+    let has_record = || count(&late.inner.replica.read()) == 1 && late.inner.replica.read().has_met();
+    assert!(late.inner.wait_until(Duration::from_secs(20), has_record).await);
+    assert_eq!(expired(&late, 9 * DAY_MS, 0), 0, "the writer's clock disagrees");
+    writer.shutdown().await;
+    assert!(
+        late.inner.wait_until(Duration::from_secs(20), || !late.inner.replica.read().unreachable().is_empty()).await
+    );
+    assert_eq!(expired(&late, 9 * DAY_MS, 0), 0, "no other clock agrees");
+    late.shutdown().await;
+}
