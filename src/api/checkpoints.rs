@@ -96,7 +96,9 @@ impl From<CheckpointsError> for Problem {
         let kind = match error {
             CheckpointsError::NotFound(_) => Kind::NotFound,
             CheckpointsError::NotReady(_) => Kind::NotReady,
-            CheckpointsError::Refused(_) | CheckpointsError::Location(_) => Kind::WrongState,
+            CheckpointsError::Refused(_) | CheckpointsError::Location(_) | CheckpointsError::NeedsKey(_) => {
+                Kind::WrongState
+            }
             CheckpointsError::Unusable(_) => Kind::CheckpointUnusable,
             CheckpointsError::Full(_) => Kind::StorageFull,
             CheckpointsError::Io { .. } => Kind::Storage,

@@ -1,19 +1,22 @@
-//! `config show`, `completions` and `version`.
+//! `config`, `completions` and `version`.
 
 use clap::{Args, CommandFactory, Subcommand};
 use clap_complete::Shell;
 use serde_json::{Map, Value, json};
 
 use crate::cli::args::Cli;
+use crate::cli::encryption::{self, ChangeKeyArgs, NewKeyArgs};
 use crate::cli::run::SettingArgs;
 use crate::cli::settings::keys;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Block, Output, Table};
 
-/// Show the settings that `run` would use.
+/// Show the settings that `run` would use; make or change an encryption key.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
     Show(Box<ShowArgs>),
+    NewKey(NewKeyArgs),
+    ChangeKey(Box<ChangeKeyArgs>),
 }
 
 /// Print each setting that `run` would use with the same flags.
@@ -30,7 +33,15 @@ pub struct ShowArgs {
     settings: SettingArgs,
 }
 
-pub fn config(ConfigCommand::Show(args): ConfigCommand, output: Output) -> Result<(), Error> {
+pub fn config(command: ConfigCommand, output: Output) -> Result<(), Error> {
+    match command {
+        ConfigCommand::Show(args) => show(&args, output),
+        ConfigCommand::NewKey(args) => encryption::new_key(&args, output),
+        ConfigCommand::ChangeKey(args) => encryption::change_key(&args, output),
+    }
+}
+
+fn show(args: &ShowArgs, output: Output) -> Result<(), Error> {
     let config = args.settings.load()?;
     let values = serde_json::to_value(&config.settings).map_err(|error| Error::Failed(error.to_string()))?;
     let origin = |key: &str| config.given.get(key).map(|given| given.origin.as_str()).unwrap_or_default();

@@ -7,13 +7,14 @@ use clap::{ArgGroup, Args, Subcommand};
 use jiff::Timestamp;
 
 use crate::cli::ask::{Ask, each};
+use crate::cli::encryption::KeyArg;
 use crate::cli::history::print_diffs;
 use crate::contract::{CheckpointView, DocumentDiff, ForgetCheckpoints, KeepCheckpoints, NewCheckpoint};
 use crate::engine::checkpoint::{Checkpoint, Contents};
 use crate::node::checkpoints::{CheckpointsError, Source, is_id};
 use crate::node::idempotency::is_record;
 use crate::sim::duration::Millis;
-use crate::store::durable;
+use crate::store::{Cipher, Keyring, durable};
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Block, Output, Table, bytes, many};
@@ -23,7 +24,7 @@ use crate::terminal::output::{Block, Output, Table, bytes, many};
 /// A checkpoint is a copy of the whole state. After a disaster, `folkmoot run --restore` starts a new cluster from it.
 ///
 /// Name a checkpoint by its id to ask a node. Name a file, a directory or an s3:// URL to work without a node. A
-/// directory stands for its newest checkpoint.
+/// directory stands for its newest checkpoint. Without a node, an encrypted checkpoint needs --encryption-key-file.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
@@ -46,6 +47,8 @@ pub enum CheckpointCommand {
     Ls {
         /// A file, a directory or an s3:// URL [default: the destination of the node]
         location: Option<String>,
+        #[command(flatten)]
+        key: KeyArg,
     },
     /// Describe a checkpoint
     Show(Named),
@@ -59,9 +62,11 @@ pub enum CheckpointCommand {
         to: String,
         /// Compare only documents whose names begin with this text, as in vms/
         prefix: Option<String>,
+        #[command(flatten)]
+        key: KeyArg,
     },
     Forget(ForgetArgs),
-    /// Save a checkpoint as one file that needs no other files
+    /// Save a checkpoint as one file that needs no other files. The file is encrypted only if you give a key
     Export {
         #[command(flatten)]
         named: Named,
@@ -74,6 +79,8 @@ pub enum CheckpointCommand {
 pub struct Named {
     /// An id, a file, a directory or an s3:// URL
     checkpoint: String,
+    #[command(flatten)]
+    key: KeyArg,
 }
 
 /// Delete checkpoints from the destination of the node.
@@ -109,51 +116,57 @@ pub async fn checkpoint(Ask { api, command }: Ask<CheckpointCommand>, output: Ou
             output.say(format!("wrote and verified {}", summary(&view)));
             output.answer(view, |view| view.id.clone())
         }
-        CheckpointCommand::Ls { location } => list(&api, location, output).await,
-        CheckpointCommand::Show(Named { checkpoint }) => {
+        CheckpointCommand::Ls { location, key } => list(&api, location, &key, output).await,
+        CheckpointCommand::Show(Named { checkpoint, key }) => {
             let view = match is_id(&checkpoint) {
                 true => api.client()?.checkpoints().get(&checkpoint).await?,
-                false => Source::open(&checkpoint)?.describe().await?,
+                false => source(&checkpoint, key.read()?)?.describe().await?,
             };
             show(&view, output)
         }
-        CheckpointCommand::Verify(Named { checkpoint }) => {
+        CheckpointCommand::Verify(Named { checkpoint, key }) => {
             let view = match is_id(&checkpoint) {
                 true => api.client()?.checkpoints().verify(&checkpoint).await?,
-                false => Source::open(&checkpoint)?.load().await?.0,
+                false => source(&checkpoint, key.read()?)?.load().await?.0,
             };
             output.answer(view, |view| format!("intact: {}", summary(view)))
         }
-        CheckpointCommand::Diff { from, to, prefix } => {
-            let (from, to) = (load(&api, &from).await?.into_contents(), load(&api, &to).await?.into_contents());
+        CheckpointCommand::Diff { from, to, prefix, key } => {
+            let key = key.read()?;
+            let (from, to) =
+                (load(&api, &from, key).await?.into_contents(), load(&api, &to, key).await?.into_contents());
             diff(&from, &to, &prefix.unwrap_or_default(), output)
         }
         CheckpointCommand::Forget(args) => forget(&api, args, output).await,
-        CheckpointCommand::Export { named, file } => export(load(&api, &named.checkpoint).await?, &file, output),
+        CheckpointCommand::Export { named, file } => export(&api, &named, &file, output).await,
     }
 }
 
 /// Reads and verifies the files for `folkmoot run --restore`.
-pub async fn read_chain(location: &str, output: Output) -> Result<Vec<Vec<u8>>, Error> {
-    let (view, chain) = Source::open(location)?.chain().await?;
+pub async fn read_chain(location: &str, key: Option<[u8; 32]>, output: Output) -> Result<Vec<Vec<u8>>, Error> {
+    let (view, chain) = source(location, key)?.chain().await?;
     output.say(format!("--restore uses {}", summary(&view)));
     Ok(chain)
 }
 
-async fn load(api: &ApiArg, checkpoint: &str) -> Result<Checkpoint, Error> {
+fn source(location: &str, key: Option<[u8; 32]>) -> Result<Source, Error> {
+    Ok(key.into_iter().fold(Source::open(location)?, Source::encryption_key))
+}
+
+async fn load(api: &ApiArg, checkpoint: &str, key: Option<[u8; 32]>) -> Result<Checkpoint, Error> {
     if !is_id(checkpoint) {
-        return Ok(Source::open(checkpoint)?.load().await?.1);
+        return Ok(source(checkpoint, key)?.load().await?.1);
     }
     let file = api.client()?.checkpoints().export(checkpoint).await?;
     Ok(Checkpoint::load(&[file]).map_err(CheckpointsError::from)?)
 }
 
-async fn list(api: &ApiArg, location: Option<String>, output: Output) -> Result<(), Error> {
+async fn list(api: &ApiArg, location: Option<String>, key: &KeyArg, output: Output) -> Result<(), Error> {
     let mut table = Table::new(["ID", "TIME", "CLUSTER", "NODE", "KIND", "DOCUMENTS", "SIZE", "NOTE"]);
     let add = |view: CheckpointView| {
         let kind = if view.parent.is_some() { "incremental" } else { "full" };
         let (at, cluster, documents) = (time(&view), format!("{:.6}", view.cluster), view.documents.to_string());
-        let (size, note) = (bytes(view.bytes), warnings(&view).join("; "));
+        let (size, note) = (bytes(view.bytes), notes(&view).join("; "));
         let cells: [&str; 8] = match &view.unreadable {
             Some(reason) => [&view.id, "", "", "", "unreadable", "", &size, reason],
             None => [&view.id, &at, &cluster, &view.node, kind, &documents, &size, &note],
@@ -161,7 +174,7 @@ async fn list(api: &ApiArg, location: Option<String>, output: Output) -> Result<
         output.row(&mut table, &view, cells)
     };
     if let Some(location) = location {
-        Source::open(&location)?.list().await?.into_iter().try_for_each(add)?;
+        source(&location, key.read()?)?.list().await?.into_iter().try_for_each(add)?;
     } else {
         let client = api.client()?;
         each(async |after| client.checkpoints().list(after).await, add).await?;
@@ -171,7 +184,8 @@ async fn list(api: &ApiArg, location: Option<String>, output: Output) -> Result<
 
 fn show(view: &CheckpointView, output: Output) -> Result<(), Error> {
     if let Some(reason) = &view.unreadable {
-        return Err(CheckpointsError::Unusable(format!("{}: {reason}", view.file)).into());
+        let error = if view.needs_key { CheckpointsError::NeedsKey } else { CheckpointsError::Unusable };
+        return Err(error(format!("{}: {reason}", view.file)).into());
     }
     let mut table = Table::new([""; 0]);
     table.add_row(["id", &view.id]);
@@ -183,7 +197,7 @@ fn show(view: &CheckpointView, output: Output) -> Result<(), Error> {
     if let Some(parent) = &view.parent {
         table.add_row(["builds on", &format!("{parent}, with {}", many(view.changed, "changed document"))]);
     }
-    warnings(view).iter().for_each(|warning| table.add_row(["note", warning]));
+    notes(view).iter().for_each(|note| table.add_row(["note", note]));
     output.either(view, || Block::from(table))
 }
 
@@ -207,28 +221,35 @@ async fn forget(api: &ApiArg, args: ForgetArgs, output: Output) -> Result<(), Er
     if output.json { output.compact(&gone) } else { gone.ids.iter().try_for_each(|id| output.line(id)) }
 }
 
-fn export(checkpoint: Checkpoint, path: &Path, output: Output) -> Result<(), Error> {
-    let (snapshot, file) = (checkpoint.fold(), path.display().to_string());
+async fn export(api: &ApiArg, named: &Named, path: &Path, output: Output) -> Result<(), Error> {
+    let (checkpoint, key) = (&named.checkpoint, named.key.read()?);
+    let (snapshot, file) = (load(api, checkpoint, key).await?.fold(), path.display().to_string());
+    if key.is_none() && is_id(checkpoint) && api.client()?.checkpoints().get(checkpoint).await?.encrypted {
+        output.say("the checkpoint is encrypted, but this copy is not. To encrypt it, add --encryption-key-file");
+    }
+    let content = Keyring::new(key.as_ref().map(Cipher::new), None).encrypt(snapshot.to_bytes());
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let save = || -> io::Result<u64> {
+    let save = || -> io::Result<()> {
         let mut partial = tempfile::NamedTempFile::new_in(dir)?;
-        let size = snapshot.encode(|bytes| partial.write_all(bytes))?;
+        partial.write_all(&content)?;
         partial.as_file().sync_all()?;
         partial.persist_noclobber(path)?;
-        durable::sync_dir(dir).map(|()| size)
+        durable::sync_dir(dir)
     };
-    let size = save().map_err(|error| Error::Failed(format!("cannot create {file}: {error}; name another file")))?;
-    output.answer(CheckpointView::new(snapshot.header.clone(), file, size), |view| format!("wrote {}", summary(view)))
+    save().map_err(|error| Error::Failed(format!("cannot create {file}: {error}; name another file")))?;
+    let view = CheckpointView::new(snapshot.header.clone(), file, content.len() as u64);
+    output.answer(CheckpointView { encrypted: key.is_some(), ..view }, |view| format!("wrote {}", summary(view)))
 }
 
 fn summary(view: &CheckpointView) -> String {
     let facts = format!("{}: {} at {}", view.file, many(view.documents, "document"), time(view));
-    [vec![facts], warnings(view)].concat().join("; ")
+    [vec![facts], notes(view)].concat().join("; ")
 }
 
-fn warnings(view: &CheckpointView) -> Vec<String> {
+fn notes(view: &CheckpointView) -> Vec<String> {
     let missing = (!view.missing.is_empty()).then(|| format!("may lack writes of {}", view.missing.join(", ")));
-    missing.into_iter().chain((!view.quorum).then(|| "no quorum".to_owned())).collect()
+    let flags = [(!view.quorum, "no quorum"), (view.encrypted, "encrypted")];
+    missing.into_iter().chain(flags.into_iter().filter(|(holds, _)| *holds).map(|(_, text)| text.to_owned())).collect()
 }
 
 fn time(view: &CheckpointView) -> String {

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
+use crate::cli::encryption::KEY_VARIABLE;
 use crate::cli::secrets::read_join_file;
 use crate::cli::settings::{self, DEFAULTS, Given, Layer, keys};
 use crate::node::{Join, NodeSettings, has_remote_peers};
@@ -18,8 +19,8 @@ use crate::terminal::local::{CONFIG_FILE_DEFAULT, data_dir_default};
 const LISTEN_FOR_OTHER_HOSTS: &str = "/ip4/0.0.0.0/tcp/7118";
 const VARIABLE_PREFIX: &str = "FOLKMOOT_";
 /// This program uses these environment variables, but they are not settings of a node.
-const OTHER_VARIABLES: [&str; 5] =
-    ["FOLKMOOT_CONFIG", "FOLKMOOT_TRACES", "FOLKMOOT_CONNECT", "FOLKMOOT_TOKEN", "FOLKMOOT_CA_FILE"];
+const OTHER_VARIABLES: [&str; 6] =
+    ["FOLKMOOT_CONFIG", "FOLKMOOT_TRACES", "FOLKMOOT_CONNECT", "FOLKMOOT_TOKEN", "FOLKMOOT_CA_FILE", KEY_VARIABLE];
 /// Kubernetes sets these variables in every pod if a service is called `folkmoot`.
 const FOREIGN_PREFIXES: [&str; 2] = ["FOLKMOOT_SERVICE_", "FOLKMOOT_PORT"];
 

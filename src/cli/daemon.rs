@@ -35,6 +35,7 @@ pub struct Orders {
 /// accepts requests. `restore` has the files of a checkpoint, if the node starts from one.
 pub async fn run(
     Config { settings, given }: Config,
+    encryption_key: Option<[u8; 32]>,
     restore: Option<Vec<Vec<u8>>>,
     ready: impl FnOnce(&Ready, &Node) + Send,
     mut orders: watch::Receiver<Orders>,
@@ -50,7 +51,11 @@ pub async fn run(
         ))
     })?;
     let address = listener.local_addr().map_err(|error| RunError::Failed(error.to_string()))?;
-    let node = restore.into_iter().fold(builder(&settings)?, Builder::restore).start().await?;
+    let builder = encryption_key.into_iter().fold(builder(&settings)?, Builder::encryption_key);
+    let node = restore.into_iter().fold(builder, Builder::restore).start().await?;
+    if encryption_key.is_some() {
+        tracing::info!("the data directory and the checkpoints are encrypted");
+    }
     let api = options.url(address);
     node.announce(&api);
     if let Some(error) = node.admission(REFUSAL_WAIT).await {

@@ -17,6 +17,7 @@ mod checkpoint;
 mod config;
 mod conflicts;
 mod daemon;
+mod encryption;
 mod history;
 mod input;
 mod keys;

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 
 use crate::cli::checkpoint::read_chain;
 use crate::cli::daemon::{self, Orders};
+use crate::cli::encryption;
 use crate::cli::settings::{Given, Layer, keys};
 use crate::cli::{config, secrets};
 use crate::node::{Node, Ready, hide_join_strings, was_restored};
@@ -123,6 +124,11 @@ pub struct SettingArgs {
     /// The store: sled, redb, or memory (all data is lost when the node stops) [default: sled]
     #[arg(long, value_name = "sled|redb|memory")]
     store: Option<String>,
+    /// Encrypt the data directory and the checkpoints with the key in this file. `folkmoot config new-key` makes one.
+    /// Give it from the first start on [default: the key in $FOLKMOOT_ENCRYPTION_KEY, or the systemd credential
+    /// folkmoot.key, or no encryption]
+    #[arg(long, value_name = "FILE")]
+    encryption_key_file: Option<String>,
     /// Keep the history of documents on this node. With `off`, the node asks a member that keeps it [default: on]
     #[arg(long, value_name = "on|off")]
     history: Option<String>,
@@ -228,10 +234,11 @@ impl SettingArgs {
 pub async fn run(args: RunArgs, output: Output) -> Result<(), Error> {
     let config = args.settings.load()?;
     let filter = start_log(&config.settings.log)?;
+    let key = encryption::node_key(&config.settings)?;
     let restore = match &args.restore {
         // The node ignores the files, and they may be gone.
         Some(_) if was_restored(&config.settings.data_dir) => Some(Vec::new()),
-        Some(location) => Some(read_chain(location, output).await?),
+        Some(location) => Some(read_chain(location, key, output).await?),
         None => None,
     };
     // Create the receiver before a thread reads stdin, because stdin may close at once. A receiver that is created
@@ -248,7 +255,7 @@ pub async fn run(args: RunArgs, output: Output) -> Result<(), Error> {
     }
     tokio::spawn(handle_signals(Signals::listen()?, args.settings, filter, orders));
     let ended =
-        daemon::run(config, restore, move |ready: &Ready, node: &Node| announce(ready, node, output), told).await;
+        daemon::run(config, key, restore, move |ready: &Ready, node: &Node| announce(ready, node, output), told).await;
     log::flush();
     Ok(ended?)
 }

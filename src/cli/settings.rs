@@ -9,6 +9,7 @@ use libp2p::Multiaddr;
 use tracing_subscriber::filter::Targets;
 
 use crate::api::ApiName;
+use crate::cli::encryption::key_path;
 use crate::clock::NodeId;
 use crate::contract::has_secret;
 use crate::node::past::duration_ms;
@@ -19,7 +20,7 @@ use crate::store::StoreKind;
 use crate::terminal::exit::Error;
 
 /// The keys and their defaults. `config show` prints them in this order. The first two defaults depend on the host.
-pub const DEFAULTS: [(&str, Option<&str>); 32] = [
+pub const DEFAULTS: [(&str, Option<&str>); 33] = [
     ("data_dir", None),
     ("name", None),
     ("host_report", Some("on")),
@@ -36,6 +37,7 @@ pub const DEFAULTS: [(&str, Option<&str>); 32] = [
     ("psk", None),
     ("allow", None),
     ("store", Some("sled")),
+    ("encryption_key_file", None),
     ("history", Some("on")),
     ("history_age", Some("7d")),
     ("history_size", Some("2GiB")),
@@ -95,6 +97,7 @@ pub fn read(given: &Layer) -> Result<NodeSettings, Error> {
         psk: list(given, "psk", path)?.pop(),
         allow: list(given, "allow", node_id)?,
         store: one(given, "store", store)?,
+        encryption_key_file: list(given, "encryption_key_file", key_path)?.pop(),
         history: one(given, "history", on_off)?,
         history_age: one(given, "history_age", |text| age_ms(text).map(|_| text.to_owned()))?,
         history_size: one(given, "history_size", |text| size_bytes(text).map(|_| text.to_owned()))?,

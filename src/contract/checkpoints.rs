@@ -15,6 +15,11 @@ pub struct CheckpointView {
     pub file: String,
     /// The size of the file.
     pub bytes: u64,
+    #[serde(default)]
+    pub encrypted: bool,
+    /// True if the file is encrypted, and the reader does not have its key. `unreadable` is then set too.
+    #[serde(default)]
+    pub needs_key: bool,
     /// The reason why the header cannot be read. If it is set, the following fields are empty.
     pub unreadable: Option<String>,
     /// An incremental checkpoint has only the changes since this checkpoint. Null for a full checkpoint.
@@ -38,7 +43,7 @@ impl CheckpointView {
     pub fn new(header: Header, file: String, bytes: u64) -> Self {
         let Header { id, parent, node, at_ms: at, documents, changed, missing, .. } = header;
         let (cluster, quorum) = (header.cluster.to_string(), header.registers.is_some());
-        Self { id, file, bytes, unreadable: None, parent, cluster, node, at, documents, changed, quorum, missing }
+        Self { id, file, bytes, parent, cluster, node, at, documents, changed, quorum, missing, ..Self::default() }
     }
 }
 

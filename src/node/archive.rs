@@ -1,7 +1,6 @@
 //! Runs the [`archive`](crate::history::archive) of a node. A separate thread does the upkeep and talks to peers.
 
 use std::collections::VecDeque;
-use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
@@ -18,7 +17,7 @@ use crate::engine::past::archive_record;
 use crate::history::archive::{
     Archive, ArchiveError, Exchange, MemoryFiles, Output, Retention, Selection, Upkeep, View,
 };
-use crate::store::{HistoryDir, LogDir};
+use crate::store::{DataDir, HistoryDir, LogDir};
 
 const TICK: Duration = Duration::from_secs(1);
 /// The time limit for a reply of a peer, and for missing ops to arrive.
@@ -55,10 +54,13 @@ pub(super) struct HistoryThread {
 
 impl History {
     /// Without a directory, the history is in memory. Without a retention, the node keeps no history.
-    pub fn open(data_dir: Option<&Path>, mut retention: Option<Retention>) -> Result<(Self, HistoryThread), RunError> {
+    pub fn open(
+        data_dir: Option<&DataDir>,
+        mut retention: Option<Retention>,
+    ) -> Result<(Self, HistoryThread), RunError> {
         let archive = match (&mut retention, data_dir) {
             (None, _) => Ok(Archive::default()),
-            (Some(_), Some(dir)) => Archive::open(Arc::new(HistoryDir::of(dir))),
+            (Some(_), Some(dir)) => Archive::open(Arc::new(HistoryDir::of(dir.path(), dir.cipher()))),
             (Some(retention), None) => {
                 retention.bytes = retention.bytes.min(MEMORY_BYTES_MAX);
                 Archive::open(Arc::new(MemoryFiles::default()))
@@ -74,7 +76,8 @@ impl History {
     pub fn recover(&self, log: &LogDir) {
         for first in log.files().unwrap_or_default() {
             let file = log.read(first).unwrap_or_default();
-            Contents::read(first, &file).records.iter().for_each(|record| archive_record(&self.archive, record));
+            let records = Contents::read_with(first, &file, log.cipher()).records;
+            records.iter().for_each(|record| archive_record(&self.archive, record));
         }
     }
 }

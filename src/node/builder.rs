@@ -25,7 +25,7 @@ use crate::engine::{Config, Limits, Loaded, Now, Replica};
 use crate::history::archive::Retention;
 use crate::net;
 use crate::ordered::OrderedSet;
-use crate::store::{DataDir, DataDirError, StoreKind, disk_id};
+use crate::store::{Cipher, DataDir, Keyring, StoreKind, disk_id};
 
 /// The settings of a node. The defaults are safe on a laptop: a store in memory, and no network.
 #[derive(Debug, Clone)]
@@ -33,6 +33,7 @@ pub struct Builder {
     name: String,
     data_dir: Option<PathBuf>,
     store: StoreKind,
+    encryption_key: Option<Cipher>,
     history: Option<Retention>,
     /// [`Builder::start`] fills in the keys and the addresses to join.
     network: net::Config,
@@ -67,6 +68,7 @@ impl Node {
             name: "node".to_owned(),
             data_dir: None,
             store: StoreKind::Sled,
+            encryption_key: None,
             history: Some(Retention::default()),
             network: net::Config { listen: Vec::new(), kademlia: true, limits, ..net::Config::loopback([0; 32]) },
             join: Vec::new(),
@@ -103,6 +105,13 @@ impl Builder {
     /// of the node is on the disk.
     pub fn store(mut self, kind: StoreKind) -> Self {
         self.store = kind;
+        self
+    }
+
+    /// Encrypts the data directory and the checkpoints. Use 32 random bytes, not a passphrase. The directory must be
+    /// new, or encrypted with this key. Otherwise [`Builder::start`] fails, and changes nothing.
+    pub fn encryption_key(mut self, key: [u8; 32]) -> Self {
+        self.encryption_key = Some(Cipher::new(&key));
         self
     }
 
@@ -234,22 +243,24 @@ impl Builder {
                        settings. Then let the others join it";
             return Err(RunError::Settings(why.to_owned()));
         }
-        let dir =
-            self.data_dir.as_deref().map(DataDir::lock).transpose().map_err(|error| denied(&error))?.map(Arc::new);
+        let dir = self.data_dir.as_deref().map(|dir| DataDir::lock(dir, self.encryption_key.as_ref())).transpose()?;
+        let dir = dir.map(Arc::new);
+        let keyring = Keyring::new(self.encryption_key.clone(), dir.as_deref().and_then(DataDir::cipher));
         let seed = match &dir {
-            Some(dir) => dir.node_key().map_err(|error| denied(&error))?,
+            Some(dir) => dir.node_key()?,
             None => random(),
         };
         let mut start = Start::read(dir.as_deref(), sources)?;
         let keys: Arc<dyn Keys> = Arc::new(Ed25519::from_seed(&seed));
         let Opened { store, loaded, set_aside } = self.open(dir.as_deref(), &keys.node())?;
-        let history = History::open(store.as_ref().and(self.data_dir.as_deref()), self.history)?;
+        let history = History::open(store.as_ref().and(dir.as_deref()), self.history)?;
         store.iter().for_each(|(_, log)| history.0.recover(log.dir()));
         if skips_restore {
             disaster::skip(&loaded, !self.network.seeds.is_empty())?;
         }
         let needs_marker = self.restore.is_some() && store.is_some();
-        let checkpoint = self.restore.take().map(|chain| disaster::load(&chain, &loaded)).transpose()?.flatten();
+        let checkpoint =
+            self.restore.take().map(|chain| disaster::load(chain, &keyring, &loaded)).transpose()?.flatten();
         let restores = checkpoint.is_some();
         start.choose(loaded.cluster, restores)?;
         self.network.seeds.extend(start.remembered_addresses());
@@ -306,7 +317,7 @@ impl Builder {
         tokio::spawn(super::capacity::tend(node.clone()));
         tokio::spawn(super::idempotency::delete_expired(node.clone()));
         if let Some(writer) = checkpoints {
-            writer.start(node.clone());
+            writer.start(node.clone(), keyring);
         }
         if !known && joins {
             tokio::spawn(super::membership::found_with_others(node.clone()));
@@ -367,7 +378,7 @@ impl Builder {
 
     fn open(&self, dir: Option<&DataDir>, node: &NodeId) -> Result<Opened, RunError> {
         if let Some(dir) = dir.filter(|_| self.store != StoreKind::Memory) {
-            return open::open(dir.path(), self.store, node, !self.network.seeds.is_empty());
+            return open::open(dir, self.store, node, !self.network.seeds.is_empty());
         }
         Ok(Opened { store: None, loaded: Loaded::default(), set_aside: None })
     }
@@ -441,15 +452,5 @@ async fn watch_space(node: Node, dir: PathBuf) {
                 );
             }
         }
-    }
-}
-
-pub(super) fn denied(error: &DataDirError) -> RunError {
-    match error {
-        DataDirError::Io { .. } | DataDirError::NoRandomness { .. } => RunError::Failed(error.to_string()),
-        DataDirError::KeyIsDamaged { .. } | DataDirError::ClusterKeysAreDamaged { .. } => {
-            RunError::Integrity(error.to_string())
-        }
-        _ => RunError::Denied(error.to_string()),
     }
 }

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::checkpoints::CheckpointsError;
 use super::handle::{Node, wall_ms};
 use super::settings::RunError;
 use super::shared::beside_others;
@@ -13,7 +14,7 @@ use crate::domain::disaster;
 use crate::engine::checkpoint::{Checkpoint, CheckpointError, Header};
 use crate::engine::keys::Keys;
 use crate::engine::{Config, Loaded, Now, Replica};
-use crate::store::durable;
+use crate::store::{Keyring, durable};
 
 /// The time limit for writing the restored state to the store.
 const STORE_WAIT: Duration = Duration::from_secs(600);
@@ -42,9 +43,11 @@ pub(super) fn skip(store: &Loaded, joins: bool) -> Result<(), RunError> {
 }
 
 /// Verifies the chain if the store is empty. Returns `None` if an earlier start has done the restore.
-pub(super) fn load(chain: &[Vec<u8>], store: &Loaded) -> Result<Option<Checkpoint>, RunError> {
+pub(super) fn load(chain: Vec<Vec<u8>>, keyring: &Keyring, store: &Loaded) -> Result<Option<Checkpoint>, RunError> {
+    let chain = beside_others(|| chain.into_iter().map(|file| keyring.decrypt(file)).collect::<Result<Vec<_>, _>>());
+    let chain = chain.map_err(|error| CheckpointsError::undecrypted("the checkpoint", error))?;
     if store.cluster.is_none() && store.state.replica_table.is_empty() {
-        return beside_others(|| Checkpoint::load(chain)).map(Some).map_err(|error| unusable(&error));
+        return beside_others(|| Checkpoint::load(&chain)).map(Some).map_err(|error| unusable(&error));
     }
     let last = Header::read(chain.last().map_or(&[], Vec::as_slice)).map_err(|error| unusable(&error))?;
     match store.log.restored_from {

@@ -10,7 +10,7 @@ use crate::engine::disk::persist::{Tree, WriteBatch};
 use crate::engine::disk::salvage::Salvage;
 use crate::engine::hooks::Hooks;
 use crate::engine::{LoadError, Loaded, Loader};
-use crate::store::{self, Durability, Log, LogDir, OpenError, Salvaged, Store, StoreError, StoreKind};
+use crate::store::{self, Cipher, DataDir, Durability, Log, LogDir, OpenError, Salvaged, Store, StoreError, StoreKind};
 
 /// The maximum number of bytes to recover from one tree of a damaged store.
 const SALVAGED_BYTES_MAX: usize = 256 << 20;
@@ -37,8 +37,9 @@ enum LoadFailure {
 
 /// `can_rebuild` is true if peers can provide the state. Without peers, a damaged store stays in place and the node
 /// does not start. An empty store would make the data look deleted.
-pub(super) fn open(dir: &Path, kind: StoreKind, node: &NodeId, can_rebuild: bool) -> Result<Opened, RunError> {
-    let (reason, discarded) = match open_and_load(dir, kind, &WriteBatch::default()) {
+pub(super) fn open(data_dir: &DataDir, kind: StoreKind, node: &NodeId, can_rebuild: bool) -> Result<Opened, RunError> {
+    let (dir, cipher) = (data_dir.path(), data_dir.cipher());
+    let (reason, discarded) = match open_and_load(data_dir, kind, &WriteBatch::default()) {
         Ok((store, loaded)) => match loaded.discarded(node) {
             None => return Ok(Opened { store: Some(store), loaded, set_aside: None }),
             Some(reason) => (reason, true),
@@ -60,14 +61,17 @@ pub(super) fn open(dir: &Path, kind: StoreKind, node: &NodeId, can_rebuild: bool
             dir.display()
         ))
     };
-    let set_aside = store::quarantine(dir, &reason).map_err(|error| failed(&error))?;
+    // The reason can name a document, and its file is not encrypted.
+    let note =
+        if cipher.is_some() { "the store is encrypted, so only the log of the node has the reason" } else { &reason };
+    let set_aside = store::quarantine(dir, note).map_err(|error| failed(&error))?;
     tracing::error!(reason, set_aside = %set_aside.display(), "the store {state}: set aside, rebuilding from peers");
     let mut salvage = Salvage::new(*node);
-    let mut trees = Salvage::TREES.map(|tree| salvage_tree(&set_aside, kind, tree, &mut salvage)).to_vec();
-    trees.push(salvage_log(&LogDir::of(&set_aside), &mut salvage));
+    let mut trees = Salvage::TREES.map(|tree| salvage_tree(&set_aside, kind, cipher, tree, &mut salvage)).to_vec();
+    trees.push(salvage_log(&LogDir::of(&set_aside, cipher), &mut salvage));
     let name = set_aside.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let loss = Loss { reason: reason.clone(), set_aside: name, trees };
-    match open_and_load(dir, kind, &salvage.take_rows()) {
+    match open_and_load(data_dir, kind, &salvage.take_rows()) {
         Ok((store, mut loaded)) => {
             // Discarded writes must not be sent again.
             loaded.salvaged = if discarded { Vec::new() } else { salvage.batches };
@@ -81,12 +85,12 @@ pub(super) fn open(dir: &Path, kind: StoreKind, node: &NodeId, can_rebuild: bool
 }
 
 /// Opens the store, writes the `salvaged` rows into it, and reads everything.
-fn open_and_load(dir: &Path, kind: StoreKind, salvaged: &WriteBatch) -> Result<((Store, Log), Loaded), LoadFailure> {
-    let mut store = store::open(dir, kind)?;
+fn open_and_load(dir: &DataDir, kind: StoreKind, salvaged: &WriteBatch) -> Result<((Store, Log), Loaded), LoadFailure> {
+    let mut store = store::open(dir.path(), kind, dir.cipher())?;
     if !salvaged.is_empty() {
         store.apply(salvaged, Durability::Durable).map_err(OpenError::from)?;
     }
-    let log = Log::open(dir).map_err(OpenError::from)?;
+    let log = Log::open(dir.path(), dir.cipher()).map_err(OpenError::from)?;
     let loaded = load(&store, &log).map_err(OpenError::from)?;
     loaded.log.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     if loaded.log.replayed > 0 {
@@ -99,7 +103,7 @@ impl From<OpenError> for LoadFailure {
     fn from(error: OpenError) -> Self {
         match error {
             OpenError::Damaged { reason } => Self::Damaged(reason),
-            OpenError::NewerFormat { .. } | OpenError::WrongKind { .. } => {
+            OpenError::NewerFormat { .. } | OpenError::WrongKind { .. } | OpenError::WrongKey { .. } => {
                 Self::Fatal(RunError::Denied(error.to_string()))
             }
             error => Self::Fatal(RunError::Failed(error.to_string())),
@@ -119,14 +123,20 @@ fn load(store: &Store, log: &Log) -> Result<Loaded, StoreError> {
         taken.map_err(damaged).and(read)?;
     }
     let mut replay = loader.replay(Hooks::default()).map_err(damaged)?;
-    let durable = log.recover(|first, bytes| replay.file(first, bytes).map_err(damaged))?;
+    let durable = log.recover(|first, bytes| replay.file_with(first, bytes, log.dir().cipher()).map_err(damaged))?;
     replay.finish(durable).map_err(damaged)
 }
 
 /// Reads the intact rows of a tree, at most [`SALVAGED_BYTES_MAX`] bytes.
-fn salvage_tree(set_aside: &Path, kind: StoreKind, tree: Tree, salvage: &mut Salvage) -> ReadBack {
+fn salvage_tree(
+    set_aside: &Path,
+    kind: StoreKind,
+    cipher: Option<&Cipher>,
+    tree: Tree,
+    salvage: &mut Salvage,
+) -> ReadBack {
     let (mut rows, mut bytes) = (0, 0);
-    let read = store::salvage(set_aside, kind, tree, &mut |key, value| {
+    let read = store::salvage(set_aside, kind, cipher, tree, &mut |key, value| {
         bytes += key.len() + value.len();
         if bytes <= SALVAGED_BYTES_MAX {
             salvage.row(tree, key, value);
@@ -145,7 +155,7 @@ fn salvage_log(log: &LogDir, salvage: &mut Salvage) -> ReadBack {
     salvage.log.whole = files.is_ok();
     for first in files.unwrap_or_default() {
         match log.read(first) {
-            Ok(bytes) => salvage.file(first, &bytes),
+            Ok(bytes) => salvage.file_with(first, &bytes, log.cipher()),
             Err(_) => salvage.log.whole = false,
         }
     }

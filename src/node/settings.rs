@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use serde::Serialize;
 
 use super::keys::{JoinString, JoinStringError};
+use crate::store::{DataDirError, KeyError};
 
 /// The settings of a node, already validated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -43,6 +44,8 @@ pub struct NodeSettings {
     pub allow: Vec<String>,
     /// `sled`, `redb` or `memory`.
     pub store: String,
+    /// A file with the key that encrypts the data directory and the checkpoints.
+    pub encryption_key_file: Option<PathBuf>,
     /// Keep the history of documents on this node.
     pub history: bool,
     /// The maximum age of the history, as in `7d`.
@@ -122,7 +125,7 @@ pub enum RunError {
     #[error("{0}")]
     Settings(String),
     /// The name is taken, or the data directory cannot be used. For example, the directory is in use, has a newer
-    /// format, belongs to another cluster, or has an unprotected key.
+    /// format, belongs to another cluster, has an unprotected key, or needs another encryption key.
     #[error("{0}")]
     Denied(String),
     /// The data is damaged and peers cannot rebuild it.
@@ -130,4 +133,17 @@ pub enum RunError {
     Integrity(String),
     #[error("{0}")]
     Failed(String),
+}
+
+impl From<DataDirError> for RunError {
+    fn from(error: DataDirError) -> Self {
+        match error {
+            DataDirError::Io { .. } | DataDirError::NoRandomness { .. } => Self::Failed(error.to_string()),
+            DataDirError::KeyIsDamaged { .. }
+            | DataDirError::ClusterKeysAreDamaged { .. }
+            | DataDirError::Undecryptable { .. }
+            | DataDirError::Encryption(KeyError::Lost(_)) => Self::Integrity(error.to_string()),
+            _ => Self::Denied(error.to_string()),
+        }
+    }
 }

@@ -13,6 +13,7 @@ use std::sync::OnceLock;
 
 use super::contract::{Changed, Durability, KEY_BYTES_MAX, StoreError, Visit};
 use super::durable;
+use super::encryption::{Cipher, rows};
 use super::record::{NUMBER_KEY, checksum_of, end_of, flat_key, seal, tally_key, tree_of, unseal};
 use super::tally::Tally;
 use super::watermark::Watermark;
@@ -63,6 +64,8 @@ const GROWTH_MAX: u64 = 4;
 pub struct Store {
     backend: Option<Box<dyn Backend>>,
     opener: Opener,
+    /// Rows are encrypted before they get their checksums. So a checksum says nothing about the content.
+    cipher: Option<Cipher>,
     /// The store checks the free space in this directory. It is `None` in some tests.
     dir: Option<PathBuf>,
     /// The tally of each tree; `None` if the tally is damaged.
@@ -87,14 +90,14 @@ impl fmt::Debug for Store {
 type Tallies = OrderedMap<Tree, Option<Tally>>;
 
 impl Store {
-    pub(super) fn open(opener: Opener, dir: Option<PathBuf>) -> Result<Self, StoreError> {
+    pub(super) fn open(opener: Opener, dir: Option<PathBuf>, cipher: Option<&Cipher>) -> Result<Self, StoreError> {
         if let Some(dir) = &dir {
             check_free(dir, RESERVE_BYTES)?;
         }
         let (backend, tallies, number) = open_backend(&opener)?;
         let backend = Some(backend);
-        let damaged = OnceLock::new();
-        Ok(Self { backend, opener, dir, tallies, number, watermark: None, stopped: false, damaged })
+        let (damaged, cipher) = (OnceLock::new(), cipher.cloned());
+        Ok(Self { backend, opener, cipher, dir, tallies, number, watermark: None, stopped: false, damaged })
     }
 
     /// Refuses a store that has lost its last durable batch. `watermark` contains the number of that batch. The check
@@ -127,6 +130,8 @@ impl Store {
             if write.key.len() > KEY_BYTES_MAX {
                 return Err(StoreError::KeyTooLong { len: write.key.len() });
             }
+            let encrypted = self.cipher.as_ref().map(|cipher| rows::encrypt(cipher, write));
+            let write = encrypted.as_ref().unwrap_or(write);
             let sealed = write.value.as_ref().map(|value| seal(write.tree, &write.key, value));
             batch_bytes += (write.key.len() + sealed.as_ref().map_or(0, Vec::len)) as u64;
             writes.insert(flat_key(write.tree, &write.key), sealed);
@@ -155,8 +160,26 @@ impl Store {
 
     /// Visits the records of a tree in key order, until `visit` returns `Break`. Returns `Damaged` at the first damaged
     /// record; the records before it were good. At the end of the tree, it also returns `Damaged` if records are
-    /// missing.
+    /// missing. An encrypted store reads and checks the whole tree before it visits the first record.
     pub fn scan(&self, tree: Tree, visit: Visit<'_>) -> Result<(), StoreError> {
+        let Some(cipher) = &self.cipher else { return self.scan_stored(tree, visit) };
+        let (mut records, mut is_authentic) = (Vec::new(), true);
+        self.scan_stored(tree, &mut |key, value| {
+            let record = rows::decrypt(cipher, tree, key, value);
+            is_authentic &= record.is_some();
+            records.extend(record);
+            ControlFlow::Continue(())
+        })?;
+        if !is_authentic {
+            return Err(StoreError::Damaged { what: format!("a record of {} cannot be decrypted", tree.name()) });
+        }
+        records.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
+        let _ = records.into_iter().try_for_each(|(key, value)| visit(&key, &value));
+        Ok(())
+    }
+
+    /// Like [`Store::scan`], but does not decrypt the records.
+    fn scan_stored(&self, tree: Tree, visit: Visit<'_>) -> Result<(), StoreError> {
         let (mut bad, mut seen, mut to_the_end) = (None, Tally::default(), true);
         self.scan_sealed(tree, Order::Up, &mut |key, sealed| {
             let Some(value) = unseal(tree, key, sealed) else {
@@ -177,7 +200,8 @@ impl Store {
         Ok(())
     }
 
-    /// Reads all records of a tree, including damaged ones. A value is `None` if its checksum is wrong.
+    /// Reads all records of a tree, including damaged ones. A value is `None` if its checksum is wrong. Does not
+    /// decrypt the records.
     pub(super) fn scan_verdicts(&self, tree: Tree, order: Order, visit: VerdictVisit<'_>) -> Result<(), StoreError> {
         self.scan_sealed(tree, order, &mut |key, sealed| visit(key, unseal(tree, key, sealed)))
     }

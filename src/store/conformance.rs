@@ -6,25 +6,27 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use super::checked::{Backend, FlatWrites, Order};
 use super::contract::Visit;
+use super::encryption::rows;
 use super::open::{backend, store_dir};
 use super::record::flat_key;
-use super::{Changed, Durability, KEY_BYTES_MAX, Store, StoreError, StoreKind, open};
-use crate::engine::disk::persist::{Tree, WriteBatch};
+use super::{Changed, Cipher, Durability, KEY_BYTES_MAX, Store, StoreError, StoreKind, open};
+use crate::engine::disk::persist::{StoreWrite, Tree, WriteBatch};
 use crate::ordered::OrderedMap;
 
 /// A disk that outlives the stores opened on it.
 struct Disk {
     kind: StoreKind,
+    cipher: Option<Cipher>,
     dir: tempfile::TempDir,
 }
 
 impl Disk {
-    fn new(kind: StoreKind) -> Self {
-        Self { kind, dir: tempfile::tempdir().unwrap() }
+    fn new(kind: StoreKind, is_encrypted: bool) -> Self {
+        Self { kind, cipher: cipher(is_encrypted), dir: tempfile::tempdir().unwrap() }
     }
 
     fn open(&self) -> Store {
-        open(self.dir.path(), self.kind).unwrap()
+        open(self.dir.path(), self.kind, self.cipher.as_ref()).unwrap()
     }
 
     /// The backend, without the checks of [`Store`].
@@ -32,14 +34,24 @@ impl Disk {
         backend(&store_dir(self.dir.path()), self.kind).unwrap()
     }
 
+    /// The key of a record in the backend.
+    fn flat_key(&self, tree: Tree, key: &[u8]) -> Vec<u8> {
+        let write = StoreWrite { tree, key: key.to_vec(), value: None };
+        flat_key(tree, &self.cipher.as_ref().map_or(key.to_vec(), |cipher| rows::encrypt(cipher, &write).key))
+    }
+
     /// Flips a bit of a stored value, directly in the backend.
     fn flip(&self, tree: Tree, key: &[u8]) {
         let mut backend = self.raw();
-        let key = flat_key(tree, key);
+        let key = self.flat_key(tree, key);
         let mut sealed = backend.read(&key).unwrap().unwrap();
         sealed[8] ^= 1;
         backend.write(&[(key, Some(sealed))].into(), Durability::Durable).unwrap();
     }
+}
+
+pub(super) fn cipher(is_encrypted: bool) -> Option<Cipher> {
+    is_encrypted.then(|| Cipher::new(&[7; 32]))
 }
 
 type Records = Vec<(Vec<u8>, Vec<u8>)>;
@@ -199,6 +211,10 @@ fn a_flipped_bit_in_a_record_is_damage(disk: &Disk) {
     drop(store);
     disk.flip(Tree::Cells, b"b");
     let store = disk.open();
+    if disk.cipher.is_some() {
+        let error = get(&store, Tree::Cells, b"a").unwrap_err();
+        return assert!(matches!(&error, StoreError::Damaged { what } if what.contains("wrong checksum")), "{error}");
+    }
     assert!(get(&store, Tree::Cells, b"a").is_ok_and(|value| value.is_some()));
     let error = get(&store, Tree::Cells, b"b").unwrap_err();
     assert!(matches!(&error, StoreError::Damaged { what } if what.contains("`b` of cells")), "{error}");
@@ -215,11 +231,24 @@ fn a_record_that_is_missing_is_damage(disk: &Disk) {
     let mut store = disk.open();
     [Tree::Cells, Tree::Meta].into_iter().for_each(|tree| put(&mut store, tree, &["a", "b", "c"]));
     drop(store);
-    disk.raw().write(&[(flat_key(Tree::Cells, b"b"), None)].into(), Durability::Durable).unwrap();
+    disk.raw().write(&[(disk.flat_key(Tree::Cells, b"b"), None)].into(), Durability::Durable).unwrap();
     let store = disk.open();
     assert_eq!(all(&store, Tree::Meta).len(), 3);
     let result = store.scan(Tree::Cells, &mut |_, _| ControlFlow::Continue(()));
     assert!(matches!(&result, Err(StoreError::Damaged { what }) if what.contains("2 records")), "{result:?}");
+}
+
+#[test]
+fn an_encrypted_record_under_another_key_is_damage_even_with_a_correct_checksum() {
+    let disk = Disk::new(StoreKind::Redb, true);
+    put(&mut disk.open(), Tree::Cells, &["a"]);
+    let stored = disk.raw().read(&disk.flat_key(Tree::Cells, b"a")).unwrap().unwrap();
+    // A store without a key keeps the tally correct, as an attacker would.
+    let mut forger = super::open::open_files(&store_dir(disk.dir.path()), disk.kind, None).unwrap();
+    write(&mut forger, |batch| batch.put(Tree::Cells, "b", &stored[8..]));
+    drop(forger);
+    let error = get(&disk.open(), Tree::Cells, b"a").unwrap_err();
+    assert!(matches!(&error, StoreError::Damaged { what } if what.contains("cannot be decrypted")), "{error}");
 }
 
 /// A backend whose next write can fail.
@@ -256,7 +285,7 @@ fn reads_and_writes_work_after_a_failed_write(disk: &Disk) {
     let opener = move || -> Result<Box<dyn Backend>, StoreError> {
         Ok(Box::new(Faulty { backend: backend(&dir, kind)?, fails: fault.clone() }))
     };
-    let mut store = Store::open(Box::new(opener), None).unwrap();
+    let mut store = Store::open(Box::new(opener), None, disk.cipher.as_ref()).unwrap();
     put(&mut store, Tree::Cells, &["a"]);
     fails.store(true, Relaxed);
     let mut batch = WriteBatch::default();
@@ -283,8 +312,15 @@ impl Random {
 
 macro_rules! conformance {
     ($($claim:ident)*) => {
-        mod sled { $(#[test] fn $claim() { super::$claim(&super::Disk::new(super::StoreKind::Sled)); })* }
-        mod redb { $(#[test] fn $claim() { super::$claim(&super::Disk::new(super::StoreKind::Redb)); })* }
+        conformance!(@ sled Sled false $($claim)*);
+        conformance!(@ redb Redb false $($claim)*);
+        conformance!(@ encrypted_sled Sled true $($claim)*);
+        conformance!(@ encrypted_redb Redb true $($claim)*);
+    };
+    (@ $name:ident $kind:ident $is_encrypted:literal $($claim:ident)*) => {
+        mod $name {
+            $(#[test] fn $claim() { super::$claim(&super::Disk::new(super::StoreKind::$kind, $is_encrypted)); })*
+        }
     };
 }
 

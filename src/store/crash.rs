@@ -29,7 +29,7 @@ fn kill_often(kind: StoreKind) {
     for round in 0..rounds {
         let acknowledged = run_and_kill(dir.path(), kind, random.below(60), random.below(5000) as u64);
         durable = acknowledged.unwrap_or(durable);
-        let found = generation(&open(dir.path(), kind).unwrap());
+        let found = generation(&open(dir.path(), kind, None).unwrap());
         assert!(found >= durable, "{kind}, round {round}: {found} on disk, {durable} acknowledged");
         beyond += u64::from(found > durable);
     }
@@ -68,7 +68,7 @@ const CHILD_KIND: &str = "FOLKMOOT_CRASH_CHILD_KIND";
 #[ignore = "run by the tests above in a process of its own"]
 fn writes_until_killed() {
     let (Ok(dir), Ok(kind)) = (std::env::var(CHILD), std::env::var(CHILD_KIND)) else { return };
-    let mut store = open(Path::new(&dir), kind.parse().unwrap()).unwrap();
+    let mut store = open(Path::new(&dir), kind.parse().unwrap(), None).unwrap();
     let mut out = std::io::stdout();
     for n in generation(&store) + 1.. {
         let durability = if n.is_multiple_of(3) { Durability::Buffered } else { Durability::Durable };

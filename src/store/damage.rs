@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use super::conformance::{Random, write};
+use super::conformance::{Random, cipher, write};
 use super::quarantine::copy_files;
-use super::{Durability, OpenError, StoreError, StoreKind, open, quarantine, salvage};
+use super::{Cipher, Durability, OpenError, StoreError, StoreKind, open, quarantine, salvage};
 use crate::engine::disk::persist::{Tree, WriteBatch};
 
 const RECORDS: u32 = 3000;
@@ -17,19 +17,24 @@ const BATCH: u32 = 100;
 
 #[test]
 fn flipped_bits_never_make_a_wrong_value_in_sled() {
-    hurt(StoreKind::Sled);
+    hurt(StoreKind::Sled, None);
 }
 
 #[test]
 fn flipped_bits_never_make_a_wrong_value_in_redb() {
-    hurt(StoreKind::Redb);
+    hurt(StoreKind::Redb, None);
+}
+
+#[test]
+fn flipped_bits_never_make_a_wrong_value_in_an_encrypted_store() {
+    hurt(StoreKind::Sled, cipher(true).as_ref());
 }
 
 /// To run more seeds, set `FOLKMOOT_DAMAGE_SEEDS=300`.
-fn hurt(kind: StoreKind) {
+fn hurt(kind: StoreKind, cipher: Option<&Cipher>) {
     let seeds = std::env::var("FOLKMOOT_DAMAGE_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(30);
     let template = tempfile::tempdir().unwrap();
-    fill(template.path(), kind);
+    fill(template.path(), kind, cipher);
     let mut noticed = 0;
     for seed in 0..seeds {
         let dir = tempfile::tempdir().unwrap();
@@ -37,8 +42,8 @@ fn hurt(kind: StoreKind) {
         flip(&dir.path().join("store"), seed);
         // A backend may loop forever on a damaged store. Then the test must fail, and not hang.
         let (sender, receiver) = mpsc::channel();
-        let path = dir.path().to_owned();
-        let reader = std::thread::spawn(move || sender.send(read(&path, kind)));
+        let (path, cipher) = (dir.path().to_owned(), cipher.cloned());
+        let reader = std::thread::spawn(move || sender.send(read(&path, kind, cipher.as_ref())));
         match receiver.recv_timeout(Duration::from_secs(120)) {
             Ok(is_noticed) => noticed += u64::from(is_noticed),
             Err(mpsc::RecvTimeoutError::Timeout) => panic!("seed {seed} on {kind}: no end"),
@@ -60,8 +65,8 @@ fn tree(key: u32) -> Tree {
     Tree::ALL[key as usize % Tree::ALL.len()]
 }
 
-fn fill(data_dir: &Path, kind: StoreKind) {
-    let mut store = open(data_dir, kind).unwrap();
+fn fill(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) {
+    let mut store = open(data_dir, kind, cipher).unwrap();
     for first in (0..RECORDS).step_by(BATCH as usize) {
         write(&mut store, |batch| {
             (first..first + BATCH).for_each(|key| batch.put(tree(key), key.to_be_bytes(), value(key)));
@@ -71,13 +76,15 @@ fn fill(data_dir: &Path, kind: StoreKind) {
 
 /// Opens the store, reads all records, and then writes a batch. Asserts that each record that it reads is correct.
 /// Returns true if the store noticed damage.
-fn read(data_dir: &Path, kind: StoreKind) -> bool {
-    let mut store = match open(data_dir, kind) {
+fn read(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> bool {
+    let mut store = match open(data_dir, kind, cipher) {
         Ok(store) => store,
         Err(OpenError::Damaged { .. } | OpenError::NewerFormat { .. }) => {
-            check_salvage(data_dir, kind);
+            check_salvage(data_dir, kind, cipher);
             return true;
         }
+        // The flip has changed the fingerprint in `FORMAT`.
+        Err(OpenError::WrongKey { .. }) if cipher.is_some() => return true,
         Err(error) => panic!("{error}"),
     };
     let (mut is_noticed, mut found) = (false, 0);
@@ -98,7 +105,7 @@ fn read(data_dir: &Path, kind: StoreKind) -> bool {
     store.apply(&batch, Durability::Durable).unwrap_or_else(&mut damaged);
     drop(store);
     match is_noticed {
-        true => check_salvage(data_dir, kind),
+        true => check_salvage(data_dir, kind, cipher),
         false => assert_eq!(found, RECORDS, "records are missing, but the store reported no damage"),
     }
     is_noticed
@@ -110,11 +117,11 @@ fn check(found_in: Tree, key: &[u8], found: &[u8]) {
 }
 
 /// Asserts that a salvage returns only correct records, or reports that the store is damaged.
-fn check_salvage(data_dir: &Path, kind: StoreKind) {
+fn check_salvage(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) {
     let aside = quarantine(data_dir, "bits flipped").unwrap();
     for tree in Tree::ALL {
         let mut good = 0;
-        let salvaged = salvage(&aside, kind, tree, &mut |key, value| {
+        let salvaged = salvage(&aside, kind, cipher, tree, &mut |key, value| {
             good += 1;
             check(tree, key, value);
         });

@@ -10,8 +10,12 @@ use rand::TryRng;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::durable;
+use super::encryption::{Cipher, KeyError, Place, data_key};
 use crate::clock::id::parse_hex;
 
+pub(super) const NODE_KEY: &str = "node.key";
+/// An encrypted secret file begins with these bytes. One message follows.
+pub(super) const ENCRYPTED_MAGIC: &[u8] = b"folkmoot-encrypted 1\n";
 const CLUSTER_KEYS: &str = "cluster.keys";
 const CLUSTER_KEYS_MAGIC: &[u8] = b"folkmoot-cluster-keys 1\n";
 /// The largest secret file is `cluster.keys`. It has up to 5 keys, each with up to 4,096 ids of 32 bytes.
@@ -21,12 +25,14 @@ const SECRET_BYTES_MAX: u64 = 2 << 20;
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
+    cipher: Option<Cipher>,
     _lock: File,
 }
 
 impl DataDir {
-    /// Creates the directory (mode 0700) if it is missing, and locks it.
-    pub fn lock(path: &Path) -> Result<Self, DataDirError> {
+    /// Creates the directory (mode 0700) if it is missing, and locks it. With the user's `key`, a new directory is
+    /// encrypted. Fails if the key does not fit an existing directory.
+    pub fn lock(path: &Path, key: Option<&Cipher>) -> Result<Self, DataDirError> {
         let io = |what: &'static str| move |cause| DataDirError::Io { what, path: path.to_owned(), cause };
         durable::create_dir(path, 0o700).map_err(io("create"))?;
         let mut lock = File::options()
@@ -46,7 +52,22 @@ impl DataDir {
         // The process id is only for the error message of a second process. The lock itself keeps that process out.
         lock.set_len(0).and_then(|()| lock.rewind()).map_err(io("write to"))?;
         writeln!(lock, "{}", std::process::id()).map_err(io("write to"))?;
-        Ok(Self { path: path.to_owned(), _lock: lock })
+        Ok(Self { path: path.to_owned(), cipher: data_key::unlock(path, key)?, _lock: lock })
+    }
+
+    /// Replaces the user's key of an encrypted directory that is not in use.
+    pub fn change_key(path: &Path, old: &Cipher, new: &Cipher) -> Result<(), DataDirError> {
+        // Without this check, a wrong path would become a new encrypted directory.
+        if !data_key::exists(path)? {
+            return Err(KeyError::NotEncrypted(path.to_owned()).into());
+        }
+        let _locked = Self::lock(path, Some(old))?;
+        data_key::change(path, old, new)
+    }
+
+    /// The data key, if the directory is encrypted.
+    pub fn cipher(&self) -> Option<&Cipher> {
+        self.cipher.as_ref()
     }
 
     pub fn path(&self) -> &Path {
@@ -59,9 +80,13 @@ impl DataDir {
     /// `folkmoot-node-key 1 <64 hex digits: seed> <16 hex digits: xxh3-64 of the seed>`. A damaged key is an error. It
     /// is never replaced, because a node with a new key is a new node.
     pub fn node_key(&self) -> Result<[u8; 32], DataDirError> {
-        let path = self.path.join("node.key");
-        let Some(text) = self.read_secret(&path)? else { return self.draw_key(&path) };
-        parse_key(&text).ok_or(DataDirError::KeyIsDamaged { path })
+        if let Some(text) = self.read_secret(NODE_KEY)? {
+            return parse_key(&text).ok_or_else(|| DataDirError::KeyIsDamaged { path: self.path.join(NODE_KEY) });
+        }
+        let mut seed = [0; 32];
+        rand::rngs::SysRng.try_fill_bytes(&mut seed).map_err(|error| DataDirError::NoRandomness(error.to_string()))?;
+        self.write_secret(NODE_KEY, print_key(&seed).as_bytes())?;
+        Ok(seed)
     }
 
     /// Reads `cluster.keys`, and passes its body to `parse`. Returns `None` if the file does not exist.
@@ -69,7 +94,11 @@ impl DataDir {
     /// The file has mode 0600. It contains the line `folkmoot-cluster-keys 1`, the body, and the xxh3-64 of the body.
     pub fn cluster_keys<T>(&self, parse: impl FnOnce(&[u8]) -> Option<T>) -> Result<Option<T>, DataDirError> {
         let path = self.path.join(CLUSTER_KEYS);
-        let Some(bytes) = self.read_secret(&path)? else { return Ok(None) };
+        let read = self.read_secret(CLUSTER_KEYS).map_err(|error| match error {
+            DataDirError::Undecryptable { path } => DataDirError::ClusterKeysAreDamaged { path },
+            error => error,
+        });
+        let Some(bytes) = read? else { return Ok(None) };
         let parts = bytes.strip_prefix(CLUSTER_KEYS_MAGIC).and_then(<[u8]>::split_last_chunk);
         let intact = parts.filter(|(body, checksum)| xxh3_64(body).to_le_bytes() == **checksum);
         intact.and_then(|(body, _)| parse(body)).map(Some).ok_or(DataDirError::ClusterKeysAreDamaged { path })
@@ -78,35 +107,37 @@ impl DataDir {
     /// Replaces `cluster.keys`. After a power cut, the file has its old body or its new body.
     pub fn save_cluster_keys(&self, body: &[u8]) -> Result<(), DataDirError> {
         let bytes = [CLUSTER_KEYS_MAGIC, body, &xxh3_64(body).to_le_bytes()].concat();
-        self.write_secret(&self.path.join(CLUSTER_KEYS), &bytes)
+        self.write_secret(CLUSTER_KEYS, &bytes)
     }
 
     /// Returns `None` if the file does not exist. Refuses a file that other users can read.
-    fn read_secret(&self, path: &Path) -> Result<Option<Vec<u8>>, DataDirError> {
-        let unread = |cause| DataDirError::Io { what: "read", path: path.to_owned(), cause };
-        let file = match File::open(path) {
+    fn read_secret(&self, name: &str) -> Result<Option<Vec<u8>>, DataDirError> {
+        let path = self.path.join(name);
+        let unread = |cause| DataDirError::Io { what: "read", path: self.path.join(name), cause };
+        let file = match File::open(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            opened => opened.map_err(unread)?,
+            file => file.map_err(unread)?,
         };
         let mode = file.metadata().map_err(unread)?.permissions().mode() & 0o777;
         if mode & 0o077 != 0 {
-            return Err(DataDirError::KeyIsOpen { path: path.to_owned(), mode });
+            return Err(DataDirError::KeyIsOpen { path, mode });
         }
         let mut bytes = Vec::new();
         file.take(SECRET_BYTES_MAX).read_to_end(&mut bytes).map_err(unread)?;
-        Ok(Some(bytes))
+        let Some(cipher) = &self.cipher else { return Ok(Some(bytes)) };
+        let content =
+            bytes.strip_prefix(ENCRYPTED_MAGIC).and_then(|rest| cipher.decrypt(Place::SecretFile(name), rest));
+        content.map(Some).ok_or(DataDirError::Undecryptable { path })
     }
 
-    fn write_secret(&self, path: &Path, bytes: &[u8]) -> Result<(), DataDirError> {
-        let unwritten = |cause| DataDirError::Io { what: "write", path: path.to_owned(), cause };
-        durable::write_file(path, bytes, 0o600).map_err(unwritten)
-    }
-
-    fn draw_key(&self, path: &Path) -> Result<[u8; 32], DataDirError> {
-        let mut seed = [0; 32];
-        rand::rngs::SysRng.try_fill_bytes(&mut seed).map_err(|error| DataDirError::NoRandomness(error.to_string()))?;
-        self.write_secret(path, print_key(&seed).as_bytes())?;
-        Ok(seed)
+    /// Replaces a small file that contains a secret. It has mode 0600, and is encrypted if the directory is.
+    fn write_secret(&self, name: &str, content: &[u8]) -> Result<(), DataDirError> {
+        let bytes = match &self.cipher {
+            Some(cipher) => [ENCRYPTED_MAGIC, &cipher.encrypt(Place::SecretFile(name), content)].concat(),
+            None => content.to_vec(),
+        };
+        let path = self.path.join(name);
+        durable::write_file(&path, &bytes, 0o600).map_err(|cause| DataDirError::Io { what: "write", path, cause })
     }
 }
 
@@ -121,6 +152,10 @@ pub enum DataDirError {
     KeyIsDamaged { path: PathBuf },
     #[error("{path} is damaged. Move it away, run `folkmoot invite` on another member, and start this node with --join", path = path.display())]
     ClusterKeysAreDamaged { path: PathBuf },
+    #[error("{path} is damaged, or does not belong to the file data.key beside it; restore both from one backup, or start with an empty --data-dir and --join", path = path.display())]
+    Undecryptable { path: PathBuf },
+    #[error(transparent)]
+    Encryption(#[from] KeyError),
     #[error("the system gave no random bytes for a key: {0}; try again")]
     NoRandomness(String),
     #[error("cannot {what} {path}: {cause}; check its owner, its permissions and the disk", path = path.display())]
@@ -163,18 +198,18 @@ mod tests {
     fn a_second_lock_names_the_directory_and_the_holder() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a/b");
-        let first = DataDir::lock(&path).unwrap();
+        let first = DataDir::lock(&path, None).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700);
-        let error = DataDir::lock(&path).unwrap_err().to_string();
+        let error = DataDir::lock(&path, None).unwrap_err().to_string();
         assert!(error.contains(path.to_str().unwrap()), "{error}");
         assert!(error.contains(&format!("process {}", std::process::id())), "{error}");
         drop(first);
-        DataDir::lock(&path).unwrap();
+        DataDir::lock(&path, None).unwrap();
     }
 
     fn with_key() -> (tempfile::TempDir, DataDir, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::lock(dir.path()).unwrap();
+        let data_dir = DataDir::lock(dir.path(), None).unwrap();
         data_dir.node_key().unwrap();
         let path = dir.path().join("node.key");
         (dir, data_dir, path)
@@ -183,12 +218,12 @@ mod tests {
     #[test]
     fn a_key_is_generated_only_once() {
         let dir = tempfile::tempdir().unwrap();
-        let seed = DataDir::lock(dir.path()).unwrap().node_key().unwrap();
-        assert_eq!(DataDir::lock(dir.path()).unwrap().node_key().unwrap(), seed);
+        let seed = DataDir::lock(dir.path(), None).unwrap().node_key().unwrap();
+        assert_eq!(DataDir::lock(dir.path(), None).unwrap().node_key().unwrap(), seed);
         let mode = fs::metadata(dir.path().join("node.key")).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         let other = tempfile::tempdir().unwrap();
-        assert_ne!(DataDir::lock(other.path()).unwrap().node_key().unwrap(), seed);
+        assert_ne!(DataDir::lock(other.path(), None).unwrap().node_key().unwrap(), seed);
     }
 
     #[test]
@@ -218,6 +253,20 @@ mod tests {
             flipped[bit / 8] ^= 1 << (bit % 8);
             fs::write(&path, &flipped).unwrap();
             assert!(matches!(read(), Err(DataDirError::ClusterKeysAreDamaged { .. })), "bit {bit}");
+        }
+    }
+
+    #[test]
+    fn an_encrypted_directory_shows_no_key() {
+        let (dir, user) = (tempfile::tempdir().unwrap(), Cipher::new(&[1; 32]));
+        let lock = || DataDir::lock(dir.path(), Some(&user)).unwrap();
+        let seed = lock().node_key().unwrap();
+        lock().save_cluster_keys(b"the cluster keys").unwrap();
+        assert_eq!(lock().node_key().unwrap(), seed);
+        assert_eq!(lock().cluster_keys(|body| Some(body.to_vec())).unwrap().unwrap(), b"the cluster keys");
+        let files = [NODE_KEY, CLUSTER_KEYS].map(|name| fs::read(dir.path().join(name)).unwrap()).concat();
+        for secret in [&seed[..16], &print_key(&seed).as_bytes()[24..40], b"the cluster keys"] {
+            assert!(!files.windows(16).any(|bytes| bytes == secret));
         }
     }
 

@@ -24,7 +24,7 @@ fn a_full_disk_takes_writes_again_when_there_is_room() {
         fs::create_dir(&store_dir).unwrap();
         let open = || {
             let store_dir = store_dir.clone();
-            Store::open(Box::new(move || backend(&store_dir, kind)), None).unwrap()
+            Store::open(Box::new(move || backend(&store_dir, kind)), None, None).unwrap()
         };
         let mut store = open();
         let (full_at, error) = (0..1000)

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use super::checked::{RESERVE_BYTES, check_free};
 use super::durable;
+use super::encryption::{Cipher, chunks};
 use crate::history::archive::{ArchiveError, Files};
 
 /// The history leaves this much space free, so that it does not stop writes.
@@ -16,11 +17,11 @@ const FREE_BYTES_MIN: u64 = 4 * RESERVE_BYTES;
 const SMALL_FILE_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]
-pub struct HistoryDir(PathBuf);
+pub struct HistoryDir(PathBuf, Option<Cipher>);
 
 impl HistoryDir {
-    pub fn of(data_dir: &Path) -> Self {
-        Self(data_dir.join("history"))
+    pub fn of(data_dir: &Path, cipher: Option<&Cipher>) -> Self {
+        Self(data_dir.join("history"), cipher.cloned())
     }
 
     fn path(&self, name: u64) -> PathBuf {
@@ -42,8 +43,27 @@ impl HistoryDir {
                 _ => {}
             }
         }
+        if self.1.is_some() {
+            files.iter_mut().for_each(|(_, bytes)| *bytes = chunks::content_bytes(*bytes));
+        }
         files.sort_unstable();
         Ok(files)
+    }
+
+    fn read_part(&self, name: u64, offset: usize, len: usize) -> io::Result<Vec<u8>> {
+        let file = File::open(self.path(name))?;
+        let read = |offset: usize, len: usize| {
+            let mut bytes = vec![0; len];
+            file.read_exact_at(&mut bytes, offset as u64).map(|()| bytes)
+        };
+        let Some(cipher) = &self.1 else { return read(offset, len) };
+        let file_bytes = file.metadata()?.len() as usize;
+        let range = chunks::stored_range(offset, len, file_bytes);
+        let content = chunks::decrypt(cipher, name, file_bytes, offset, &read(range.start, range.len())?);
+        let mut content =
+            content.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "it cannot be decrypted"))?;
+        content.truncate(len);
+        if content.len() == len { Ok(content) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
     }
 }
 
@@ -53,15 +73,18 @@ impl Files for HistoryDir {
     }
 
     fn read(&self, name: u64, offset: usize, len: usize) -> Result<Vec<u8>, ArchiveError> {
-        let mut bytes = vec![0; len];
-        let read = File::open(self.path(name)).and_then(|file| file.read_exact_at(&mut bytes, offset as u64));
-        read.map(|()| bytes).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof => ArchiveError::Damaged(error.to_string()),
+        self.read_part(name, offset, len).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => {
+                ArchiveError::Damaged(error.to_string())
+            }
             _ => self.failed(error),
         })
     }
 
     fn write(&self, name: u64, bytes: &[u8]) -> Result<(), ArchiveError> {
+        let mut encrypted = Vec::new();
+        self.1.iter().for_each(|cipher| chunks::encrypt(cipher, name, bytes, &mut encrypted));
+        let bytes = if self.1.is_some() { &encrypted } else { bytes };
         durable::create_dir(&self.0, 0o700).map_err(|error| self.failed(error))?;
         let reserve = if bytes.len() < SMALL_FILE_BYTES { RESERVE_BYTES } else { FREE_BYTES_MIN };
         check_free(&self.0, reserve + bytes.len() as u64).map_err(|error| ArchiveError::Disk(error.cause()))?;
@@ -74,6 +97,49 @@ impl Files for HistoryDir {
     fn delete(&self, name: u64) {
         if let Err(error) = durable::remove_if_present(&self.path(name)) {
             tracing::warn!(%error, file = name, "cannot delete a file of the history");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CHUNK: usize = 16 << 10;
+
+    fn encrypted(dir: &Path, len: usize) -> (HistoryDir, Vec<u8>) {
+        let files = HistoryDir::of(dir, Some(&Cipher::new(&[1; 32])));
+        let content: Vec<u8> = (0..len).map(|n| (n % 251) as u8).collect();
+        files.write(1, &content).unwrap();
+        (files, content)
+    }
+
+    #[test]
+    fn any_part_of_an_encrypted_file_can_be_read() {
+        for len in [1, CHUNK - 1, CHUNK, CHUNK + 1, 3 * CHUNK] {
+            let dir = tempfile::tempdir().unwrap();
+            let (files, content) = encrypted(dir.path(), len);
+            assert_eq!(files.list().unwrap(), [(1, len)]);
+            let edges = [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 2 * CHUNK, len - 1, len, len + 1];
+            for (from, to) in edges.into_iter().flat_map(|from| edges.map(|to| (from, to))).filter(|(a, b)| a < b) {
+                assert!(
+                    files.read(1, from, to - from).ok().as_deref() == content.get(from..to),
+                    "{from}..{to} of {len}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_changed_moved_or_shortened_encrypted_file_is_damaged() {
+        let dir = tempfile::tempdir().unwrap();
+        let (files, _) = encrypted(dir.path(), 2 * CHUNK);
+        let good = fs::read(files.path(1)).unwrap();
+        let ((first, second), mut flipped) = (good.split_at(good.len() / 2), good.clone());
+        flipped[100] ^= 1;
+        for (name, bad) in [(1, flipped), (1, [second, first].concat()), (1, first.to_vec()), (2, good.clone())] {
+            fs::write(files.path(name), bad).unwrap();
+            assert!(matches!(files.read(name, 0, 10), Err(ArchiveError::Damaged(_))));
         }
     }
 }

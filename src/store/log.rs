@@ -15,9 +15,10 @@ use std::path::{Path, PathBuf};
 use super::checked::{RESERVE_BYTES, check_free};
 use super::contract::{Changed, StoreError};
 use super::durable;
+use super::encryption::Cipher;
 use super::open::store_dir;
 use super::watermark::{self, Watermark};
-use crate::engine::disk::log::Append;
+use crate::engine::disk::log::{Append, RecordCipher};
 
 pub(super) const DIR: &str = "log";
 /// A file grows by this many zeros at a time. Most appends then overwrite zeros. Their sync is faster, because the file
@@ -29,12 +30,17 @@ const PAGE_BYTES: usize = 4 << 10;
 
 /// The directory of a log.
 #[derive(Clone, Debug)]
-pub struct LogDir(PathBuf);
+pub struct LogDir(PathBuf, Option<Cipher>);
 
 impl LogDir {
     /// `store` is the directory of a store. It may be quarantined.
-    pub fn of(store: &Path) -> Self {
-        Self(store.join(DIR))
+    pub fn of(store: &Path, cipher: Option<&Cipher>) -> Self {
+        Self(store.join(DIR), cipher.cloned())
+    }
+
+    /// Readers of an encrypted log need this cipher.
+    pub fn cipher(&self) -> Option<&dyn RecordCipher> {
+        self.1.as_ref().map(|cipher| cipher as _)
     }
 
     pub(super) fn create(&self) -> io::Result<()> {
@@ -88,8 +94,8 @@ struct OpenFile {
 
 impl Log {
     /// Opens the log of a store that is already open.
-    pub fn open(data_dir: &Path) -> Result<Self, StoreError> {
-        let dir = LogDir::of(&store_dir(data_dir));
+    pub fn open(data_dir: &Path, cipher: Option<&Cipher>) -> Result<Self, StoreError> {
+        let dir = LogDir::of(&store_dir(data_dir), cipher);
         let watermark = Watermark::open(&dir.0).map_err(|cause| match cause.kind() {
             io::ErrorKind::NotFound => StoreError::Damaged { what: "its log/WATERMARK is missing".to_owned() },
             _ => unchanged(cause),
@@ -131,7 +137,7 @@ impl Log {
             self.start_file(append.number).map_err(unchanged)?;
         }
         let current = self.current.as_mut().ok_or_else(|| unchanged(io::Error::other("no log file is open")))?;
-        let bytes = append.sectors();
+        let bytes = append.sectors_with(self.dir.cipher());
         let (end, mut len) = (current.end + bytes.len() as u64, current.len);
         let unknown = |cause| StoreError::from_io(cause, Changed::Unknown);
         if end > len {

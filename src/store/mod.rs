@@ -12,6 +12,7 @@
 //! history     the files of the archive
 //! open        the directory's layout and format
 //! datadir     the lock and the key
+//! encryption  encrypts all of these files, if the user gives a key
 //! tally       finds missing records
 //! watermark   detects that the last batches are missing
 //! quarantine  sets a damaged store aside, and reads back what is intact
@@ -25,6 +26,7 @@ mod checked;
 mod contract;
 mod datadir;
 pub(crate) mod durable;
+mod encryption;
 mod history;
 mod log;
 mod open;
@@ -47,7 +49,11 @@ mod full;
 pub use checked::Store;
 pub use contract::{Changed, Durability, KEY_BYTES_MAX, StoreError, Visit};
 pub use datadir::{DataDir, DataDirError};
+pub use encryption::{Cipher, EnvelopeError, KeyError, Keyring};
 pub use history::HistoryDir;
 pub use log::{Log, LogDir};
 pub use open::{OpenError, StoreKind, disk_id, open};
 pub use quarantine::{Salvaged, quarantine, salvage};
+pub(crate) fn bug(n: &str) -> bool {
+    std::env::var("REST_BUG").is_ok_and(|v| v == n)
+}

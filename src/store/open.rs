@@ -1,7 +1,7 @@
 //! Opens a store. It has these files in the data directory:
 //!
 //! ```text
-//! <data dir>/store/FORMAT    one line: folkmoot-store <version> <kind>
+//! <data dir>/store/FORMAT    one line: folkmoot-store <version> <kind>; if encrypted, also key-<fingerprint>
 //! <data dir>/store/WATERMARK the last durable batch (see `watermark`)
 //! <data dir>/store/log/      the write-ahead log (see `log`)
 //! <data dir>/store/…         the backend's files
@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use super::checked::{Backend, Store};
 use super::contract::StoreError;
 use super::durable;
+use super::encryption::Cipher;
 use super::log::{self, LogDir};
 use super::redb::Redb;
 use super::sled::Sled;
@@ -29,6 +30,8 @@ use super::watermark::{self, Watermark};
 /// The version of the store format. The format covers the file layout, the tree tags and the record checksums. The
 /// content of the values has its own version. Version 1 had no write-ahead log.
 const VERSION: u32 = 2;
+/// An encrypted store has its own version, so that a program without encryption refuses it.
+const ENCRYPTED_VERSION: u32 = 3;
 const MAGIC: &str = "folkmoot-store";
 const FORMAT: &str = "FORMAT";
 /// A longer `FORMAT` file counts as damaged.
@@ -36,35 +39,48 @@ const FORMAT_BYTES_MAX: u64 = 256;
 
 /// Opens the store in a data directory, or creates it there. Fails for [`StoreKind::Memory`], which has no files.
 ///
-/// The caller holds the directory's lock ([`super::DataDir`]).
-pub fn open(data_dir: &Path, kind: StoreKind) -> Result<Store, OpenError> {
+/// The caller holds the directory's lock, and passes its data key ([`super::DataDir`]).
+pub fn open(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result<Store, OpenError> {
     let dir = store_dir(data_dir);
     let found = read_format(&dir)?;
-    if let Some((_, found)) = found.filter(|(_, found)| *found != kind) {
-        return Err(OpenError::WrongKind { dir, found, asked: kind });
+    if let Some(found) = found.as_ref().filter(|found| found.kind != kind) {
+        return Err(OpenError::WrongKind { dir, found: found.kind, asked: kind });
+    }
+    // With another key, every record would look damaged.
+    if found.as_ref().is_some_and(|found| found.key != cipher.map(Cipher::fingerprint)) {
+        return Err(OpenError::WrongKey { dir });
     }
     let io = |cause| OpenError::from(StoreError::from_io(cause, super::Changed::Nothing));
     if found.is_none() && kind != StoreKind::Memory {
         durable::create_dir(&dir, 0o700).map_err(io)?;
         watermark::create(&dir).map_err(io)?;
-        add_log(&dir, kind).map_err(io)?;
+        add_log(&dir, kind, cipher).map_err(io)?;
     }
-    let mut store = open_files(&dir, kind)?;
+    let mut store = open_files(&dir, kind, cipher)?;
     let watermark = Watermark::open(&dir).map_err(|cause| match cause.kind() {
         io::ErrorKind::NotFound => OpenError::Damaged { reason: "its WATERMARK is missing".to_owned() },
         _ => OpenError::Io { cause },
     })?;
     store.keep(watermark)?;
-    if found.is_some_and(|(version, _)| version < VERSION) {
-        add_log(&dir, kind).map_err(io)?;
+    if found.is_some_and(|found| found.version < VERSION) {
+        add_log(&dir, kind, cipher).map_err(io)?;
     }
     Ok(store)
 }
 
 /// Creates an empty log and writes `FORMAT`. From then on, programs that would ignore the log refuse the store.
-fn add_log(dir: &Path, kind: StoreKind) -> io::Result<()> {
-    LogDir::of(dir).create()?;
-    durable::write_file(&dir.join(FORMAT), format!("{MAGIC} {VERSION} {kind}\n").as_bytes(), 0o600)
+fn add_log(dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> io::Result<()> {
+    LogDir::of(dir, cipher).create()?;
+    let line = match cipher {
+        Some(cipher) => format!("{MAGIC} {ENCRYPTED_VERSION} {kind} key-{}\n", cipher.fingerprint()),
+        None => format!("{MAGIC} {VERSION} {kind}\n"),
+    };
+    durable::write_file(&dir.join(FORMAT), line.as_bytes(), 0o600)
+}
+
+/// True if the data directory has a store that says that it is encrypted.
+pub(super) fn is_encrypted(data_dir: &Path) -> bool {
+    matches!(read_format(&store_dir(data_dir)), Ok(Some(Format { key: Some(_), .. })))
 }
 
 pub(super) fn store_dir(data_dir: &Path) -> PathBuf {
@@ -78,9 +94,9 @@ pub fn disk_id(data_dir: &Path) -> u64 {
 }
 
 /// Opens the files of a backend. Ignores the file `FORMAT`.
-pub(super) fn open_files(dir: &Path, kind: StoreKind) -> Result<Store, OpenError> {
+pub(super) fn open_files(dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result<Store, OpenError> {
     let opener_dir = dir.to_owned();
-    Ok(Store::open(Box::new(move || backend(&opener_dir, kind)), Some(dir.to_owned()))?)
+    Ok(Store::open(Box::new(move || backend(&opener_dir, kind)), Some(dir.to_owned()), cipher)?)
 }
 
 /// Opens the files of a backend, without the checks of [`Store`].
@@ -141,6 +157,9 @@ pub enum OpenError {
     NewerFormat { dir: PathBuf, found: u32 },
     #[error("{dir} is a {found} store, not a {asked} store; use `--store {found}`, or choose another data directory", dir = dir.display())]
     WrongKind { dir: PathBuf, found: StoreKind, asked: StoreKind },
+    #[error("{dir} does not belong to the file data.key beside it; nothing was changed. Restore the whole data \
+             directory from one backup, or start with an empty --data-dir and --join", dir = dir.display())]
+    WrongKey { dir: PathBuf },
     /// The backend may have changed its files while it tried to recover.
     #[error("the store is damaged: {reason}; start this node with --join to rebuild the store from peers")]
     Damaged { reason: String },
@@ -161,8 +180,17 @@ impl From<StoreError> for OpenError {
     }
 }
 
-/// The version and the kind of the store in a directory. `None` if there is no store yet.
-fn read_format(dir: &Path) -> Result<Option<(u32, StoreKind)>, OpenError> {
+/// The contents of the file `FORMAT`.
+#[derive(Debug)]
+struct Format {
+    version: u32,
+    kind: StoreKind,
+    /// The fingerprint of the data key, if the store is encrypted.
+    key: Option<String>,
+}
+
+/// `None` if the directory has no store yet.
+fn read_format(dir: &Path) -> Result<Option<Format>, OpenError> {
     let path = dir.join(FORMAT);
     let damaged = |reason: &str| OpenError::Damaged { reason: format!("{} {reason}", path.display()) };
     let text = match fs::metadata(&path) {
@@ -179,12 +207,17 @@ fn read_format(dir: &Path) -> Result<Option<(u32, StoreKind)>, OpenError> {
         return Err(damaged("does not name a store"));
     };
     let version: u32 = version.parse().map_err(|_| damaged("has an invalid version"))?;
+    let key = match words.clone().next().and_then(|word| word.strip_prefix("key-")) {
+        Some(key) if version == ENCRYPTED_VERSION => words.next().map(|_| key.to_owned()),
+        _ => None,
+    };
     match version {
         // Check the version first, because a newer format may have a kind that is unknown here.
-        found if found > VERSION => Err(OpenError::NewerFormat { dir: dir.to_owned(), found }),
-        1.. if words.next().is_none() => {
-            kind.parse().map(|kind| Some((version, kind))).map_err(|_| damaged("names an unknown backend"))
-        }
+        found if found > VERSION && key.is_none() => Err(OpenError::NewerFormat { dir: dir.to_owned(), found }),
+        1.. if words.next().is_none() => kind
+            .parse()
+            .map(|kind| Some(Format { version, kind, key }))
+            .map_err(|_| damaged("names an unknown backend")),
         _ => Err(damaged("does not name a store")),
     }
 }
@@ -204,7 +237,7 @@ fn holds_files(dir: &Path) -> Result<bool, OpenError> {
 mod tests {
     use super::*;
 
-    fn format_of(text: &str) -> Result<Option<(u32, StoreKind)>, OpenError> {
+    fn format_of(text: &str) -> Result<Option<Format>, OpenError> {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(FORMAT), text).unwrap();
         read_format(dir.path())
@@ -220,12 +253,27 @@ mod tests {
     #[test]
     fn another_kind_is_refused_and_both_are_named() {
         let dir = tempfile::tempdir().unwrap();
-        drop(open(dir.path(), StoreKind::Redb).unwrap());
+        drop(open(dir.path(), StoreKind::Redb, None).unwrap());
         for asked in [StoreKind::Sled, StoreKind::Memory] {
-            let error = open(dir.path(), asked).err().unwrap().to_string();
+            let error = open(dir.path(), asked, None).err().unwrap().to_string();
             assert!(error.contains("is a redb store") && error.contains(&format!("a {asked} store")), "{error}");
         }
-        open(dir.path(), StoreKind::Redb).unwrap();
+        open(dir.path(), StoreKind::Redb, None).unwrap();
+    }
+
+    #[test]
+    fn a_store_with_another_data_key_is_refused_and_not_damaged() {
+        let keys = [None, Some(Cipher::new(&[1; 32])), Some(Cipher::new(&[2; 32]))];
+        for written in 0..2 {
+            let dir = tempfile::tempdir().unwrap();
+            drop(open(dir.path(), StoreKind::Redb, keys[written].as_ref()).unwrap());
+            for (read, key) in keys.iter().enumerate() {
+                match open(dir.path(), StoreKind::Redb, key.as_ref()) {
+                    Err(OpenError::WrongKey { .. }) => assert_ne!(read, written),
+                    opened => assert!(opened.is_ok() && read == written, "{opened:?}"),
+                }
+            }
+        }
     }
 
     #[test]
@@ -236,7 +284,10 @@ mod tests {
         {
             assert!(matches!(format_of(text), Err(OpenError::Damaged { .. })), "{text:?}");
         }
-        assert!(matches!(format_of("folkmoot-store 1 sled\n"), Ok(Some((1, StoreKind::Sled)))));
+        assert!(matches!(
+            format_of("folkmoot-store 1 sled\n"),
+            Ok(Some(Format { version: 1, kind: StoreKind::Sled, key: None }))
+        ));
     }
 
     #[test]
@@ -245,9 +296,9 @@ mod tests {
         let store = store_dir(dir.path());
         fs::create_dir(&store).unwrap();
         fs::write(store.join("FORMAT.tmp"), "folk").unwrap();
-        drop(open(dir.path(), StoreKind::Sled).unwrap());
+        drop(open(dir.path(), StoreKind::Sled, None).unwrap());
         fs::remove_file(store.join(FORMAT)).unwrap();
-        assert!(matches!(open(dir.path(), StoreKind::Sled), Err(OpenError::Damaged { .. })));
+        assert!(matches!(open(dir.path(), StoreKind::Sled, None), Err(OpenError::Damaged { .. })));
     }
 
     #[test]

@@ -11,6 +11,7 @@ use jiff::Timestamp;
 use super::checked::Order;
 use super::contract::{Changed, StoreError};
 use super::durable;
+use super::encryption::{Cipher, rows};
 use super::open::{OpenError, StoreKind, open_files, store_dir};
 use crate::engine::disk::persist::Tree;
 
@@ -42,10 +43,11 @@ pub struct Salvaged {
 
 /// Visits the intact records of one tree of a quarantined store. Works on a temporary copy of the store. The records
 /// come in the order of their keys. If a part in the middle cannot be read, the records after it follow in reverse
-/// order.
+/// order. The records of an encrypted store come in no useful order.
 pub fn salvage(
     quarantined: &Path,
     kind: StoreKind,
+    cipher: Option<&Cipher>,
     tree: Tree,
     visit: &mut dyn FnMut(&[u8], &[u8]),
 ) -> Result<Salvaged, OpenError> {
@@ -56,17 +58,21 @@ pub fn salvage(
     let mut highest: Option<Vec<u8>> = None;
     for order in [Order::Up, Order::Down] {
         // Open the store again for the second pass, because a store that has panicked refuses to read.
-        let store = open_files(copy.path(), kind)?;
+        let store = open_files(copy.path(), kind, cipher)?;
         let read = store.scan_verdicts(tree, order, &mut |key, value| {
             match order {
                 Order::Up => highest = Some(key.to_vec()),
                 Order::Down if highest.as_deref() >= Some(key) => return ControlFlow::Break(()),
                 Order::Down => {}
             }
-            match value {
-                Some(value) => {
+            let record = value.and_then(|value| match cipher {
+                Some(cipher) => rows::decrypt(cipher, tree, key, value),
+                None => Some((key.to_vec(), value.to_vec())),
+            });
+            match record {
+                Some((key, value)) => {
                     salvaged.good += 1;
-                    visit(key, value);
+                    visit(&key, &value);
                 }
                 None => salvaged.bad += 1,
             }
@@ -133,7 +139,7 @@ mod tests {
         for kind in [StoreKind::Sled, StoreKind::Redb] {
             let dir = tempfile::tempdir().unwrap();
             let fill = |round: u8| {
-                let mut store = open(dir.path(), kind).unwrap();
+                let mut store = open(dir.path(), kind, None).unwrap();
                 assert_eq!(get(&store, Tree::Ballots, b"k").unwrap(), None);
                 write(&mut store, |batch| {
                     batch.put(Tree::Ballots, "k", vec![round; 100_000]);
@@ -151,7 +157,7 @@ mod tests {
             let before = bytes();
             let mut seen = Vec::new();
             let salvaged =
-                salvage(&first, kind, Tree::Ballots, &mut |key, value| seen.push((key.to_vec(), value.to_vec())))
+                salvage(&first, kind, None, Tree::Ballots, &mut |key, value| seen.push((key.to_vec(), value.to_vec())))
                     .unwrap();
             assert_eq!(salvaged, Salvaged { good: 2, bad: 0, whole: true });
             assert_eq!(seen, [(b"k".to_vec(), vec![1; 100_000]), (b"l".to_vec(), b"2".to_vec())]);

@@ -194,7 +194,7 @@ mod tests {
     #[test]
     fn no_page_becomes_a_blob() {
         let dir = tempfile::tempdir().unwrap();
-        let mut store = open(dir.path(), StoreKind::Sled).unwrap();
+        let mut store = open(dir.path(), StoreKind::Sled, None).unwrap();
         for round in 0..3u8 {
             write(&mut store, |batch| {
                 for key in 0..40u32 {

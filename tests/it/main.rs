@@ -23,6 +23,7 @@ mod decided;
 mod demo;
 mod disaster;
 mod durability;
+mod encryption;
 mod fleet;
 mod history;
 mod history_cluster;

@@ -12,6 +12,7 @@ use crate::clock::{ClusterId, NodeId};
 use crate::contract::CheckpointView;
 use crate::engine::checkpoint::{Checkpoint, HEADER_BYTES_MAX, Header};
 use crate::node::shared::beside_others;
+use crate::store::{EnvelopeError, Keyring};
 
 /// The end of the name of a verified file.
 pub(super) const VERIFIED: &str = ".checkpoint";
@@ -66,7 +67,7 @@ pub(super) fn ids_in(names: &[String], suffix: &str) -> Vec<String> {
 /// A checkpoint that was restored into memory.
 pub(super) struct Verified {
     pub view: CheckpointView,
-    /// The contents of the files, the full checkpoint first.
+    /// The decrypted contents of the files, the full checkpoint first.
     pub chain: Vec<Vec<u8>>,
     pub checkpoint: Checkpoint,
 }
@@ -77,16 +78,21 @@ impl Destination {
         Ok(ids_in(&self.names().await?, VERIFIED))
     }
 
-    /// Reads the header of a file. A damaged header is not an error: the result describes the damage.
+    /// Reads the header of a file. A damaged header or a missing key is not an error: the result describes it.
     pub async fn describe(&self, name: &str) -> Result<CheckpointView> {
-        let (start, bytes) = self.read(name, Some(HEADER_BYTES_MAX as u64)).await?;
+        let (start, bytes) = self.read(name, Some(Keyring::start_bytes(HEADER_BYTES_MAX) as u64)).await?;
         let (id, file) = (name.trim_end_matches(VERIFIED).to_owned(), self.place(name));
-        let reason = match Header::read(&start) {
-            Ok(header) if is_id(&id) && header.id != id => format!("the file contains {}", header.id),
-            Ok(header) => return Ok(CheckpointView::new(header, file, bytes)),
+        let encrypted = Keyring::is_encrypted(&start);
+        let header = self.keyring.decrypt_start(start, bytes as usize).map(|start| Header::read(&start));
+        let needs_key = matches!(header, Err(EnvelopeError::NoKey | EnvelopeError::WrongKey));
+        let reason = match header {
+            Ok(Ok(header)) if is_id(&id) && header.id != id => format!("the file contains {}", header.id),
+            Ok(Ok(header)) => return Ok(CheckpointView { encrypted, ..CheckpointView::new(header, file, bytes) }),
+            Ok(Err(error)) => error.to_string(),
             Err(error) => error.to_string(),
         };
-        Ok(CheckpointView { id, file, bytes, unreadable: Some(reason), ..CheckpointView::default() })
+        let unreadable = Some(reason);
+        Ok(CheckpointView { id, file, bytes, encrypted, needs_key, unreadable, ..CheckpointView::default() })
     }
 
     /// Reads several headers. Skips the files that their node has deleted in the meantime.
@@ -111,13 +117,14 @@ impl Destination {
     pub async fn verify(&self, name: &str) -> Result<Verified> {
         let view = self.describe(name).await?;
         let unusable = |reason| CheckpointsError::Unusable(format!("{} cannot be restored: {reason}", view.file));
-        if let Some(reason) = view.unreadable.clone() {
+        // If only the key is missing, the next step reports that.
+        if let Some(reason) = view.unreadable.clone().filter(|_| !view.needs_key) {
             return Err(unusable(reason));
         }
-        let (mut chain, mut parent) = (vec![self.read(name, None).await?.0], view.parent.clone());
+        let (mut chain, mut parent) = (vec![self.content(name).await?], view.parent.clone());
         // With more files, the chain has no full checkpoint, and `load` refuses it.
         while let Some(id) = parent.filter(|_| chain.len() < CHAIN_FILES_MAX) {
-            let (bytes, _) = self.read(&file_name(&id)?, None).await.map_err(|error| match error {
+            let bytes = self.content(&file_name(&id)?).await.map_err(|error| match error {
                 CheckpointsError::NotFound(_) => unusable(format!("it builds on {id}, which is not in {self}")),
                 error => error,
             })?;
@@ -126,6 +133,12 @@ impl Destination {
         }
         let checkpoint = beside_others(|| Checkpoint::load(&chain)).map_err(|error| unusable(error.to_string()))?;
         Ok(Verified { view, chain, checkpoint })
+    }
+
+    async fn content(&self, name: &str) -> Result<Vec<u8>> {
+        let (file, _) = self.read(name, None).await?;
+        let content = beside_others(|| self.keyring.decrypt(file));
+        content.map_err(|error| CheckpointsError::undecrypted(&self.place(name), error))
     }
 
     /// Like [`Destination::verify`], and frees the restored state.

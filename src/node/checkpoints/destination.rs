@@ -9,32 +9,44 @@ use std::path::{Path, PathBuf};
 use super::error::{CheckpointsError, Result};
 use crate::node::driver::FREE_BYTES_MIN;
 use crate::node::shared::beside_others;
-use crate::store::durable;
+use crate::store::{Keyring, durable};
 
 /// A checkpoint leaves this much of its disk free, because the store may be on the same disk.
 const RESERVE_BYTES: u64 = 4 * FREE_BYTES_MIN;
 
 #[derive(Debug)]
-pub(super) enum Destination {
+pub(super) struct Destination {
+    storage: Storage,
+    /// The keys of the files. [`Destination::read`] and [`Destination::write`] do not use them.
+    pub keyring: Keyring,
+}
+
+#[derive(Debug)]
+enum Storage {
     Directory(PathBuf),
     #[cfg(feature = "s3")]
     S3(super::s3::Bucket),
 }
 
 impl Destination {
+    pub fn directory(path: PathBuf) -> Self {
+        Self { storage: Storage::Directory(path), keyring: Keyring::default() }
+    }
+
     /// Takes a path or `s3://BUCKET/PREFIX`. Does no I/O.
     pub fn parse(location: &str) -> Result<Self> {
         let wrong = |cause: &str| CheckpointsError::Location(format!("{location}: {cause}"));
-        match location.split_once("://") {
-            None => Ok(Self::Directory(location.into())),
+        let storage = match location.split_once("://") {
+            None => Ok(Storage::Directory(location.into())),
             #[cfg(feature = "s3")]
-            Some(("s3", rest)) => super::s3::Bucket::new(rest).map(Self::S3).map_err(|cause| wrong(&cause)),
+            Some(("s3", rest)) => super::s3::Bucket::new(rest).map(Storage::S3).map_err(|cause| wrong(&cause)),
             #[cfg(not(feature = "s3"))]
             Some(("s3", _)) => {
                 Err(wrong("this program was built without S3; build it with `cargo build --release --features s3`"))
             }
             Some(_) => Err(wrong("give a path, or a URL of the form s3://BUCKET/PREFIX")),
-        }
+        };
+        Ok(Self { storage: storage?, keyring: Keyring::default() })
     }
 
     /// The path or URL of a file.
@@ -44,20 +56,20 @@ impl Destination {
 
     /// The names of all files. A directory that does not exist has none.
     pub async fn names(&self) -> Result<Vec<String>> {
-        let names = match self {
-            Self::Directory(dir) => beside_others(|| names_in(dir)),
+        let names = match &self.storage {
+            Storage::Directory(dir) => beside_others(|| names_in(dir)),
             #[cfg(feature = "s3")]
-            Self::S3(bucket) => bucket.names().await,
+            Storage::S3(bucket) => bucket.names().await,
         };
         names.map_err(self.failed("list", ""))
     }
 
     /// Reads a file, or only its first `limit` bytes. Also returns the size of the whole file.
     pub async fn read(&self, name: &str, limit: Option<u64>) -> Result<(Vec<u8>, u64)> {
-        let read = match self {
-            Self::Directory(dir) => beside_others(|| read_file(&dir.join(name), limit)),
+        let read = match &self.storage {
+            Storage::Directory(dir) => beside_others(|| read_file(&dir.join(name), limit)),
             #[cfg(feature = "s3")]
-            Self::S3(bucket) => bucket.read(name, limit).await,
+            Storage::S3(bucket) => bucket.read(name, limit).await,
         };
         read.map_err(|error| match error.kind() {
             ErrorKind::NotFound => CheckpointsError::NotFound(format!(
@@ -70,31 +82,31 @@ impl Destination {
 
     /// Creates a file, and makes its content durable.
     pub async fn write(&self, name: &str, bytes: Vec<u8>) -> Result<()> {
-        let written = match self {
-            Self::Directory(dir) => beside_others(|| write_file(dir, name, &bytes, RESERVE_BYTES)),
+        let written = match &self.storage {
+            Storage::Directory(dir) => beside_others(|| write_file(dir, name, &bytes, RESERVE_BYTES)),
             #[cfg(feature = "s3")]
-            Self::S3(bucket) => bucket.write(name, bytes).await,
+            Storage::S3(bucket) => bucket.write(name, bytes).await,
         };
         written.map_err(self.failed("write to", ""))
     }
 
     pub async fn rename(&self, from: &str, to: &str) -> Result<()> {
-        let renamed = match self {
-            Self::Directory(dir) => {
+        let renamed = match &self.storage {
+            Storage::Directory(dir) => {
                 beside_others(|| fs::rename(dir.join(from), dir.join(to)).and_then(|()| durable::sync_dir(dir)))
             }
             #[cfg(feature = "s3")]
-            Self::S3(bucket) => bucket.rename(from, to).await,
+            Storage::S3(bucket) => bucket.rename(from, to).await,
         };
         renamed.map_err(self.failed("rename", from))
     }
 
     /// Deletes a file if it exists.
     pub async fn delete(&self, name: &str) -> Result<()> {
-        let deleted = match self {
-            Self::Directory(dir) => beside_others(|| durable::remove_if_present(&dir.join(name))),
+        let deleted = match &self.storage {
+            Storage::Directory(dir) => beside_others(|| durable::remove_if_present(&dir.join(name))),
             #[cfg(feature = "s3")]
-            Self::S3(bucket) => bucket.delete(name).await,
+            Storage::S3(bucket) => bucket.delete(name).await,
         };
         deleted.map_err(self.failed("delete", name))
     }
@@ -109,10 +121,10 @@ impl Destination {
 
 impl fmt::Display for Destination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Directory(dir) => dir.display().fmt(f),
+        match &self.storage {
+            Storage::Directory(dir) => dir.display().fmt(f),
             #[cfg(feature = "s3")]
-            Self::S3(bucket) => f.write_str(&bucket.url),
+            Storage::S3(bucket) => f.write_str(&bucket.url),
         }
     }
 }

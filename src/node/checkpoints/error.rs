@@ -2,6 +2,7 @@
 
 use crate::engine::checkpoint::CheckpointError;
 use crate::node::RunError;
+use crate::store::EnvelopeError;
 
 /// The reason why an operation on checkpoints failed. No error leaves a broken chain behind.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -19,6 +20,9 @@ pub enum CheckpointsError {
     /// A file is damaged, has a newer format, or lacks its parent.
     #[error("{0}")]
     Unusable(String),
+    /// A file is encrypted, and the key is missing or wrong.
+    #[error("{0}")]
+    NeedsKey(String),
     #[error("{0}; free some space, for example with `folkmoot checkpoint forget`, or change --checkpoint-to")]
     Full(String),
     #[error("cannot {action} {place}: {cause}; check that it exists and that this user has access to it")]
@@ -26,6 +30,15 @@ pub enum CheckpointsError {
 }
 
 pub(super) type Result<T> = std::result::Result<T, CheckpointsError>;
+
+impl CheckpointsError {
+    pub(in crate::node) fn undecrypted(file: &str, error: EnvelopeError) -> Self {
+        match error {
+            EnvelopeError::Damaged => Self::Unusable(format!("{file} cannot be restored: {error}")),
+            EnvelopeError::NoKey | EnvelopeError::WrongKey => Self::NeedsKey(format!("{file}: {error}")),
+        }
+    }
+}
 
 impl From<CheckpointError> for CheckpointsError {
     fn from(error: CheckpointError) -> Self {
@@ -38,6 +51,7 @@ impl From<CheckpointsError> for RunError {
         match error {
             CheckpointsError::Location(text) | CheckpointsError::NotFound(text) => Self::Settings(text),
             CheckpointsError::Unusable(text) => Self::Integrity(text),
+            CheckpointsError::NeedsKey(text) => Self::Denied(text),
             error => Self::Failed(error.to_string()),
         }
     }

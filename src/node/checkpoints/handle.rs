@@ -68,7 +68,7 @@ impl Checkpoints {
         writer.destination.check(&file_name(id)?).await
     }
 
-    /// Returns a checkpoint as one full file.
+    /// Returns a checkpoint as one full file. The file is never encrypted.
     pub async fn export(&self, id: &str) -> Result<Vec<u8>> {
         let writer = self.writer()?;
         let _series = writer.series.lock().await;

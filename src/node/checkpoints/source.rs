@@ -8,6 +8,7 @@ use super::error::{CheckpointsError, Result};
 use crate::contract::CheckpointView;
 use crate::engine::checkpoint::Checkpoint;
 use crate::ordered::OrderedSet;
+use crate::store::{Cipher, Keyring};
 
 /// A checkpoint file, or a directory or S3 prefix that stands for its newest checkpoint.
 #[derive(Debug)]
@@ -26,6 +27,12 @@ impl Source {
         }
         let (dir, file) = location.rsplit_once('/').unwrap_or((".", location));
         Ok(Self { destination: Destination::parse(&format!("{dir}/"))?, file: Some(file.to_owned()) })
+    }
+
+    /// Sets the key for encrypted checkpoints. Unencrypted ones can still be read.
+    pub fn encryption_key(mut self, key: [u8; 32]) -> Self {
+        self.destination.keyring = Keyring::new(Some(Cipher::new(&key)), None);
+        self
     }
 
     /// All checkpoints of the source, the newest first.
@@ -70,6 +77,11 @@ impl Source {
         let name = self.file.clone().map_or_else(|| file_name(&view.id), Ok)?;
         let reason = match self.destination.verify(&name).await {
             Err(CheckpointsError::Unusable(reason)) => reason,
+            Err(CheckpointsError::NeedsKey(reason)) => {
+                let older = self.intact_before(&view).await;
+                let hint = older.map(|older| format!(". To use an older checkpoint, name {}", choice(&older)));
+                return Err(CheckpointsError::NeedsKey(reason + &hint.unwrap_or_default()));
+            }
             verified => return verified,
         };
         Err(CheckpointsError::Unusable(match self.intact_before(&view).await {
@@ -101,10 +113,11 @@ fn candidates(all: &[CheckpointView]) -> Vec<&CheckpointView> {
     if let Some(newest) = all.first().filter(|newest| newest.unreadable.is_some()) {
         return vec![newest];
     }
-    for view in all.iter().filter(|view| view.unreadable.is_none()) {
+    // Without its key, the cluster of a file is unknown. So it counts as another cluster.
+    for view in all.iter().filter(|view| view.unreadable.is_none() || view.needs_key) {
         let is_outdated = chosen.iter().any(|newer| {
             let was_cut_off = !newer.quorum && (view.quorum || newer.missing.contains(&view.node));
-            newer.cluster == view.cluster && !was_cut_off
+            !view.needs_key && newer.cluster == view.cluster && !was_cut_off
         });
         if series.insert(series_of(&view.id)) && !is_outdated {
             chosen.push(view);
@@ -113,7 +126,10 @@ fn candidates(all: &[CheckpointView]) -> Vec<&CheckpointView> {
     chosen
 }
 
-fn choice(CheckpointView { file, cluster, at, documents, quorum, .. }: &CheckpointView) -> String {
+fn choice(CheckpointView { file, cluster, at, documents, quorum, needs_key, .. }: &CheckpointView) -> String {
+    if *needs_key {
+        return format!("{file} (encrypted; needs its key)");
+    }
     let time = jiff::Timestamp::from_millisecond(*at as i64).unwrap_or_default();
     let quorum = if *quorum { "" } else { ", no quorum" };
     format!("{file} ({time:.0}, cluster {cluster:.6}, {documents} documents{quorum})")
@@ -128,6 +144,15 @@ mod tests {
         let older = CheckpointView { id: "cp-1-b".into(), node: "oak".into(), ..CheckpointView::default() };
         let newer = CheckpointView { id: "cp-2-a".into(), missing: vec!["oak".into()], ..CheckpointView::default() };
         assert_eq!(candidates(&[newer, older]).len(), 2);
+    }
+
+    #[test]
+    fn a_checkpoint_that_needs_a_key_is_not_skipped_silently() {
+        let newer = CheckpointView { id: "cp-2-a".into(), ..CheckpointView::default() };
+        let older =
+            |id: &str| CheckpointView { id: id.into(), unreadable: Some("".into()), needs_key: true, ..newer.clone() };
+        assert_eq!(candidates(&[newer.clone(), older("cp-1-b")]).len(), 2);
+        assert_eq!(candidates(&[newer.clone(), older("cp-1-a")]).len(), 1, "the node has only changed its key");
     }
 
     #[test]

@@ -15,6 +15,7 @@ use crate::contract::{CheckpointView, KeepCheckpoints};
 use crate::engine::checkpoint::Mark;
 use crate::node::Node;
 use crate::node::shared::beside_others;
+use crate::store::Keyring;
 
 /// A chain ends when its incremental files are larger than its full file, and larger than this.
 const CHAIN_BYTES_MIN: u64 = 1 << 20;
@@ -89,7 +90,7 @@ impl Writer {
         let (destination, every) = match (&schedule.destination, data_dir) {
             (Some(location), _) => (Destination::parse(location)?, schedule.every),
             (None, Some(dir)) => {
-                (Destination::Directory(dir.join("checkpoints")), schedule.every.filter(|_| !in_memory))
+                (Destination::directory(dir.join("checkpoints")), schedule.every.filter(|_| !in_memory))
             }
             (None, None) => return Ok(None),
         };
@@ -97,7 +98,8 @@ impl Writer {
     }
 
     /// Gives the writer to the node, and follows the schedule until the node stops.
-    pub fn start(self, node: Node) {
+    pub fn start(mut self, node: Node, keyring: Keyring) {
+        self.destination.keyring = keyring;
         let writer = node.inner.checkpoints.get_or_init(|| Arc::new(self)).clone();
         tokio::spawn(async move {
             tokio::select! {
@@ -154,7 +156,8 @@ impl Writer {
         // Restore and retention take the highest id as the newest, even if an earlier writer's clock was ahead.
         let id = new_id(snapshot.header.at_ms.max(series.next_ms), &node.checkpoint_series()?);
         snapshot.header.id.clone_from(&id);
-        let (mark, bytes) = beside_others(move || (snapshot.mark(), snapshot.to_bytes()));
+        let (mark, bytes) =
+            beside_others(move || (snapshot.mark(), self.destination.keyring.encrypt(snapshot.to_bytes())));
         let view = self.store(&id, bytes).await?;
         let (files, bytes_left) = match chain.filter(|_| view.parent.is_some()) {
             Some(chain) => (chain.files + 1, chain.bytes_left.saturating_sub(view.bytes)),

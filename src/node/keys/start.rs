@@ -7,7 +7,6 @@ use super::key::Key;
 use super::keyring::Keyring;
 use crate::clock::ClusterId;
 use crate::net::{NetworkKeys, Secret};
-use crate::node::builder::denied;
 use crate::node::settings::RunError;
 use crate::store::{DataDir, durable};
 
@@ -44,7 +43,7 @@ impl Start {
     /// Reads the stored keys, and checks the settings. Call this before the store is opened, because opening can set a
     /// store aside.
     pub fn read(dir: Option<&DataDir>, sources: Sources) -> Result<Self, RunError> {
-        let stored = dir.map(Keyring::load).transpose().map_err(|error| denied(&error))?.flatten();
+        let stored = dir.map(Keyring::load).transpose()?.flatten();
         let ring = stored.clone().unwrap_or_else(Keyring::new);
         let has_key = ring.current.is_some() || sources.string.is_some() || sources.swarm_key.is_some();
         if let Some(address) = sources.exposed.as_ref().filter(|_| sources.joins && !has_key) {
@@ -122,7 +121,7 @@ impl Start {
             durable::write_file(&path, b"", 0o600).map_err(unwritten)?;
         }
         if self.stored.as_ref() != Some(&self.ring) {
-            self.ring.save(dir).map_err(|error| denied(&error))?;
+            self.ring.save(dir)?;
         }
         if self.is_generated {
             tracing::info!("created a cluster key. Other nodes need the string of `folkmoot invite` to connect");

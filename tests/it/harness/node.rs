@@ -10,7 +10,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 
-use super::command::{Ended, Reaped, program, run, run_with_input};
+use super::command::{Ended, Reaped, program, run_with_input};
 use super::http::Http;
 use super::wait::until;
 
@@ -137,7 +137,8 @@ impl Launch {
     pub async fn refused(&self) -> Ended {
         let args = self.args();
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
-        run(&args, READY_TIMEOUT).await
+        let variables: Vec<_> = self.variables.iter().map(|(name, value)| (*name, value.as_str())).collect();
+        run_with_input(&args, &variables, "", READY_TIMEOUT).await
     }
 }
 

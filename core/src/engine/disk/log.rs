@@ -10,6 +10,9 @@
 //!
 //! A power cut can leave the last record incomplete. Nobody got an acknowledgement for such a *torn* record, so a
 //! reader ignores it. A broken record is *damage* if a later record follows, or if it has a flipped bit.
+//!
+//! A [`RecordCipher`] encrypts the header and each record before they are cut into sectors. So these rules do not
+//! depend on encryption.
 
 use std::borrow::Cow;
 
@@ -56,6 +59,13 @@ impl Header {
     }
 }
 
+/// Encrypts the records of a log. `file` is the number in the name of the file, and `number` is that of the record.
+pub trait RecordCipher {
+    fn encrypt_record(&self, file: u64, number: u64, record: &[u8]) -> Vec<u8>;
+    /// Returns `None` unless the bytes were encrypted with this key, and for this place.
+    fn decrypt_record(&self, file: u64, number: u64, stored: &[u8]) -> Option<Vec<u8>>;
+}
+
 /// A record to append to the log.
 #[derive(Debug)]
 pub struct Append {
@@ -70,18 +80,29 @@ impl Append {
         self.number == self.file.first
     }
 
-    /// The length of [`Append::sectors`].
+    /// The length of [`Append::sectors`]. Encryption can add a sector.
     pub fn bytes(&self) -> usize {
         (self.record.len().div_ceil(DATA_BYTES) + usize::from(self.starts_file())) * SECTOR_BYTES
     }
 
     /// The bytes to write after the previous record.
     pub fn sectors(&self) -> Vec<u8> {
+        self.sectors_with(None)
+    }
+
+    /// Like [`Append::sectors`], for a log that may be encrypted.
+    pub fn sectors_with(&self, cipher: Option<&dyn RecordCipher>) -> Vec<u8> {
         let mut sectors = Vec::with_capacity(self.bytes());
+        let mut write = |number, record: &[u8]| match cipher {
+            Some(cipher) => {
+                write_sectors(number, &cipher.encrypt_record(self.file.first, number, record), &mut sectors)
+            }
+            None => write_sectors(number, record, &mut sectors),
+        };
         if self.starts_file() {
-            write_sectors(HEADER_NUMBER, &self.file.encode(), &mut sectors);
+            write(HEADER_NUMBER, &self.file.encode());
         }
-        write_sectors(self.number, &self.record, &mut sectors);
+        write(self.number, &self.record);
         sectors
     }
 }
@@ -179,6 +200,11 @@ pub struct Contents<'a> {
 impl<'a> Contents<'a> {
     /// Reads a file. `first` is the number in its name.
     pub fn read(first: u64, file: &'a [u8]) -> Self {
+        Self::read_with(first, file, None)
+    }
+
+    /// Like [`Contents::read`], for a log that may be encrypted.
+    pub fn read_with(first: u64, file: &'a [u8], cipher: Option<&dyn RecordCipher>) -> Self {
         let mut contents = Self::default();
         let (mut at, mut expected, mut searched) = (0, first, 0);
         while at < file.len() {
@@ -203,12 +229,14 @@ impl<'a> Contents<'a> {
             }
             match (sector.index == 0).then(|| sector.record(&file[at..])) {
                 Some(header) if start == 0 && sector.number == HEADER_NUMBER => {
-                    contents.header = Header::decode(&header).ok();
+                    let header = contents.decrypt(cipher, first, HEADER_NUMBER, header);
+                    contents.header = header.and_then(|header| Header::decode(&header).ok());
                 }
                 Some(record) if record.len() == sector.len && sector.number >= expected => {
                     at = at.max(start + sector.len.div_ceil(DATA_BYTES) * SECTOR_BYTES);
                     expected = sector.number.saturating_add(1);
-                    contents.records.push(record);
+                    let record = contents.decrypt(cipher, first, sector.number, record);
+                    contents.records.extend(record);
                 }
                 part => {
                     contents.stray_sectors += 1;
@@ -221,6 +249,22 @@ impl<'a> Contents<'a> {
             contents.records.clear();
         }
         contents
+    }
+
+    /// All sectors of `stored` have correct checksums. So a failure is damage, and not a torn write.
+    fn decrypt(
+        &mut self,
+        cipher: Option<&dyn RecordCipher>,
+        file: u64,
+        number: u64,
+        stored: Cow<'a, [u8]>,
+    ) -> Option<Cow<'a, [u8]>> {
+        let Some(cipher) = cipher else { return Some(stored) };
+        let record = cipher.decrypt_record(file, number, &stored);
+        if record.is_none() {
+            self.damage.get_or_insert_with(|| format!("record {number} cannot be decrypted"));
+        }
+        record.map(Cow::Owned)
     }
 }
 

@@ -5,7 +5,7 @@
 //! checksum of the last record.
 
 use super::journal::Change;
-use super::log::{Contents, Header};
+use super::log::{Contents, Header, RecordCipher};
 use super::persist::{StoreWrite, Tree};
 use super::rows::{LoadError, Loaded, PortableBatch, RESTORED};
 use crate::clock::{Dot, ReplicaId};
@@ -65,8 +65,13 @@ impl Replay {
 
     /// Checks a file, and applies its records unless the store has them. `first` is the number in the file's name.
     pub fn file(&mut self, first: u64, bytes: &[u8]) -> Result<(), LoadError> {
+        self.file_with(first, bytes, None)
+    }
+
+    /// Like [`Replay::file`], for a log that may be encrypted.
+    pub fn file_with(&mut self, first: u64, bytes: &[u8], cipher: Option<&dyn RecordCipher>) -> Result<(), LoadError> {
         let damaged = |reason: &str| LoadError::Log { file: first, reason: reason.to_owned() };
-        let contents = Contents::read(first, bytes);
+        let contents = Contents::read_with(first, bytes, cipher);
         if self.position.is_none() && self.hooks.planted(Mutant::LogOutlivesStore) {
             (self.position, self.loaded.log.next) = (contents.header, contents.header);
         }

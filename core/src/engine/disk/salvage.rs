@@ -3,7 +3,7 @@
 //! The promises of the voter are never recovered. A voter that remembers only some of them must not vote.
 
 use super::journal::Change;
-use super::log::{Contents, Header, corrected};
+use super::log::{Contents, Header, RecordCipher, corrected};
 use super::persist::{StoreWrite, Tree, WriteBatch};
 use super::replay::SideRows;
 use super::rows::{CLUSTER, POSITION};
@@ -40,8 +40,13 @@ impl Salvage {
     }
 
     pub fn file(&mut self, first: u64, bytes: &[u8]) {
+        self.file_with(first, bytes, None);
+    }
+
+    /// Like [`Salvage::file`], for a log that may be encrypted.
+    pub fn file_with(&mut self, first: u64, bytes: &[u8], cipher: Option<&dyn RecordCipher>) {
         let bytes = corrected(bytes);
-        let contents = Contents::read(first, &bytes);
+        let contents = Contents::read_with(first, &bytes, cipher);
         if let Some(cluster) = contents.header.and_then(|header| header.cluster)
             && *self.rows.entry((Tree::Meta, CLUSTER.to_vec())).or_insert(cluster.0.to_vec()) != cluster.0
         {

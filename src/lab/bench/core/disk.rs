@@ -69,7 +69,7 @@ async fn write_durably(node: Node, writer: usize, until: Instant) -> std::result
 
 /// Stores a million cells. With `with_log`, also leaves the log as a crash just before a flush would.
 fn fill(dir: &Path, kind: StoreKind, with_log: bool) -> Result<()> {
-    let (mut store, mut log) = (store::open(dir, kind)?, Log::open(dir)?);
+    let (mut store, mut log) = (store::open(dir, kind, None)?, Log::open(dir, None)?);
     let mut replica = fixture::replica(1, fixture::state(50_000, 20));
     replica.flush_store(fixture::now());
     commit(&mut replica, &mut store, &mut log)?;

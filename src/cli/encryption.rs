@@ -1,0 +1,176 @@
+//! The user's key for encryption at rest: where it comes from, and the commands that make and change it.
+//!
+//! No message here contains the key, or any part of a text that was meant as a key.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+
+use crate::cli::run::SettingArgs;
+use crate::node::{NodeSettings, RunError};
+use crate::store::{Cipher, DataDir, durable};
+use crate::terminal::exit::Error;
+use crate::terminal::output::Output;
+
+/// This variable is not a setting, so that `config show` cannot print it.
+pub const KEY_VARIABLE: &str = "FOLKMOOT_ENCRYPTION_KEY";
+const FILE_VARIABLE: &str = "FOLKMOOT_ENCRYPTION_KEY_FILE";
+const CREDENTIAL: &str = "folkmoot.key";
+/// A key file has 65 bytes.
+const FILE_BYTES_MAX: u64 = 1 << 10;
+
+/// The key of a command that reads or writes checkpoint files without a node.
+#[derive(Debug, Args)]
+pub struct KeyArg {
+    /// The key of encrypted checkpoint files [default: $FOLKMOOT_ENCRYPTION_KEY_FILE, or the key in
+    /// $FOLKMOOT_ENCRYPTION_KEY]
+    #[arg(long, value_name = "FILE")]
+    encryption_key_file: Option<String>,
+}
+
+impl KeyArg {
+    pub fn read(&self) -> Result<Option<[u8; 32]>, Error> {
+        let variable = || std::env::var(FILE_VARIABLE).ok().filter(|path| !path.is_empty());
+        let file = self.encryption_key_file.clone().or_else(variable);
+        find(file.as_deref().map(key_path).transpose().map_err(Error::Usage)?.as_deref())
+    }
+}
+
+/// The key of a node. `None` if the node has none.
+pub fn node_key(settings: &NodeSettings) -> Result<Option<[u8; 32]>, Error> {
+    settings.encryption_key_file.iter().try_for_each(|file| refuse_inside(&settings.data_dir, file))?;
+    find(settings.encryption_key_file.as_deref())
+}
+
+/// Parses the path of a key file. Refuses a key in its place, because paths appear in messages.
+pub fn key_path(text: &str) -> Result<PathBuf, String> {
+    let looks_like_key = text.trim().len() >= 32 && text.bytes().filter(|byte| !byte.is_ascii_hexdigit()).count() <= 2;
+    match text {
+        "" => Err("the path of the key file is empty".to_owned()),
+        _ if looks_like_key => Err(format!("give the path of a key file, not the key. Put a key into ${KEY_VARIABLE}")),
+        _ => Ok(text.into()),
+    }
+}
+
+/// Reads the key from the file or from the variable. Without both, it uses the systemd credential if there is one.
+fn find(file: Option<&Path>) -> Result<Option<[u8; 32]>, Error> {
+    match (file, std::env::var_os(KEY_VARIABLE)) {
+        (Some(_), Some(_)) => {
+            Err(Error::Usage(format!("give either encryption_key_file or ${KEY_VARIABLE}, not both")))
+        }
+        (Some(file), None) => read_file(file).map(Some),
+        // An empty variable is an error too. Otherwise a broken script would create an unencrypted directory.
+        (None, Some(text)) => parse(text.as_encoded_bytes(), &format!("${KEY_VARIABLE}")).map(Some),
+        (None, None) => {
+            let credential = credentials_dir().map(|dir| dir.join(CREDENTIAL));
+            credential.filter(|file| !matches!(file.try_exists(), Ok(false))).as_deref().map(read_file).transpose()
+        }
+    }
+}
+
+fn credentials_dir() -> Option<PathBuf> {
+    std::env::var_os("CREDENTIALS_DIRECTORY").filter(|dir| !dir.is_empty()).map(PathBuf::from)
+}
+
+fn read_file(path: &Path) -> Result<[u8; 32], Error> {
+    let shown = path.display().to_string();
+    let unread = |error| {
+        Error::Usage(format!(
+            "cannot read the encryption key {shown}: {error}. Check the path and the owner of the file"
+        ))
+    };
+    let (file, mut text) = (File::open(path).map_err(unread)?, Vec::new());
+    (&file).take(FILE_BYTES_MAX).read_to_end(&mut text).map_err(unread)?;
+    let mode = file.metadata().map_err(unread)?.permissions().mode() & 0o777;
+    // systemd gives a credential to its service with an ACL. The mode then shows this ACL as a right of the group.
+    let is_credential = credentials_dir().is_some_and(|dir| path.parent() == Some(&dir));
+    if mode & if is_credential { 0o037 } else { 0o077 } != 0 {
+        return Err(Error::Node(RunError::Denied(format!(
+            "the encryption key {shown} can be read by others (mode {mode:03o}): run `chmod 600 {shown}`"
+        ))));
+    }
+    parse(&text, &shown)
+}
+
+fn parse(text: &[u8], source: &str) -> Result<[u8; 32], Error> {
+    // The parser of hashes reads exactly 64 hex digits. Its error would show a character of the key.
+    blake3::Hash::from_hex(text.trim_ascii()).map(Into::into).map_err(|_| {
+        Error::Usage(format!(
+            "{source} does not contain an encryption key. A key is 64 hex digits, not a passphrase. Make one with \
+             `folkmoot config new-key FILE`"
+        ))
+    })
+}
+
+fn refuse_inside(data_dir: &Path, file: &Path) -> Result<(), Error> {
+    match (fs::canonicalize(data_dir), fs::canonicalize(file)) {
+        (Ok(dir), Ok(file)) if file.starts_with(&dir) => Err(Error::Usage(format!(
+            "the encryption key {} is inside the data directory, where it protects nothing: move it to another place",
+            file.display()
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Make a random key that encrypts a data directory.
+#[derive(Debug, Args)]
+#[command(after_long_help = "\
+Examples:
+  folkmoot config new-key /etc/folkmoot/encryption.key
+  folkmoot run --encryption-key-file /etc/folkmoot/encryption.key")]
+pub struct NewKeyArgs {
+    /// The new file. Only you can read it
+    file: PathBuf,
+}
+
+pub fn new_key(NewKeyArgs { file }: &NewKeyArgs, output: Output) -> Result<(), Error> {
+    let shown = file.display();
+    write_new(file).map_err(|error| Error::Usage(format!("cannot create {shown}: {error}; name another file")))?;
+    output.say(format!(
+        "wrote a new key to {shown}. Keep a copy away from this host: without the key, nobody can read the data or its \
+         checkpoints"
+    ));
+    if output.json { output.compact(&serde_json::json!({ "file": shown.to_string() })) } else { Ok(()) }
+}
+
+/// Never replaces a file, because it may contain the only copy of a key.
+fn write_new(path: &Path) -> io::Result<()> {
+    let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+    let text = format!("{}\n", blake3::Hash::from(Cipher::random_key()).to_hex());
+    file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).inspect_err(|_| drop(fs::remove_file(path)))?;
+    durable::sync_dir(path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new(".")))
+}
+
+/// Replace the encryption key of a stopped node.
+///
+/// Give the data directory and the current key as for `folkmoot run`. The data is not rewritten, so this is fast. To
+/// restore a checkpoint from before the change, you still need the old key.
+#[derive(Debug, Args)]
+#[command(after_long_help = "\
+Examples:
+  folkmoot config change-key new.key --data-dir ./data --encryption-key-file old.key
+  folkmoot config change-key /etc/folkmoot/new.key --config /etc/folkmoot/folkmoot.toml")]
+pub struct ChangeKeyArgs {
+    /// The file with the new key, from `folkmoot config new-key`
+    new_file: String,
+    #[command(flatten)]
+    settings: SettingArgs,
+}
+
+pub fn change_key(args: &ChangeKeyArgs, output: Output) -> Result<(), Error> {
+    let (settings, file) = (args.settings.load()?.settings, key_path(&args.new_file).map_err(Error::Usage)?);
+    let dir = &settings.data_dir;
+    refuse_inside(dir, &file)?;
+    let missing = || Error::Usage(format!("give the current key with --encryption-key-file or ${KEY_VARIABLE}"));
+    let (old, new) = (node_key(&settings)?.ok_or_else(missing)?, read_file(&file)?);
+    DataDir::change_key(dir, &Cipher::new(&old), &Cipher::new(&new)).map_err(RunError::from)?;
+    output.say(format!(
+        "{} now needs the key in {}. Keep the old key for the checkpoints that exist",
+        dir.display(),
+        file.display()
+    ));
+    if output.json { output.compact(&serde_json::json!({ "file": args.new_file })) } else { Ok(()) }
+}

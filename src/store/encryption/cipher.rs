@@ -1,0 +1,242 @@
+//! Encrypts one message with ChaCha20-Poly1305 (RFC 8439).
+//!
+//! ```text
+//! message   salt 24 | ciphertext | tag 16
+//! ```
+//!
+//! Each message has its own key: the keyed BLAKE3 hash of a random salt. So the nonce can be constant, and there is no
+//! counter that a crash, a retry or a copy of the directory could repeat.
+
+use std::fmt;
+
+use rand::TryRng;
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
+
+use crate::engine::disk::log::RecordCipher;
+use crate::engine::disk::persist::Tree;
+
+const SALT_BYTES: usize = 24;
+const TAG_BYTES: usize = 16;
+/// A message is this much longer than its content.
+pub(super) const OVERHEAD_BYTES: usize = SALT_BYTES + TAG_BYTES;
+
+/// A key of 256 bits, ready for use.
+#[derive(Clone)]
+pub struct Cipher {
+    messages: [u8; 32],
+    names: [u8; 32],
+}
+
+/// The place where a message is stored. A message cannot be decrypted in another place.
+#[derive(Clone, Copy)]
+pub(in crate::store) enum Place<'a> {
+    DataKey,
+    /// The key of one checkpoint file.
+    FileKey,
+    SecretFile(&'a str),
+    Row(Tree, &'a [u8]),
+    LogRecord {
+        file: u64,
+        number: u64,
+    },
+    Chunk {
+        file: u64,
+        index: u64,
+        file_bytes: u64,
+    },
+}
+
+impl Cipher {
+    pub fn new(key: &[u8; 32]) -> Self {
+        Self {
+            messages: blake3::derive_key("folkmoot 2026-12-25 encryption at rest: messages", key),
+            names: blake3::derive_key("folkmoot 2026-12-25 encryption at rest: names", key),
+        }
+    }
+
+    pub fn random_key() -> [u8; 32] {
+        random()
+    }
+
+    pub(in crate::store) fn encrypt(&self, place: Place<'_>, content: &[u8]) -> Vec<u8> {
+        let salt: [u8; SALT_BYTES] = random();
+        let mut message = Vec::with_capacity(content.len() + OVERHEAD_BYTES);
+        message.extend_from_slice(&salt);
+        message.extend_from_slice(content);
+        let (key, nonce) = self.message_key(&salt);
+        let tag = key.seal_in_place_separate_tag(nonce, place.aad(), &mut message[SALT_BYTES..]);
+        message.extend_from_slice(tag.expect("a message is far below the limit of 256 GiB").as_ref());
+        message
+    }
+
+    /// Returns `None` if the message was changed, or was encrypted with another key or for another place.
+    pub(in crate::store) fn decrypt(&self, place: Place<'_>, message: &[u8]) -> Option<Vec<u8>> {
+        let (salt, rest) = message.split_first_chunk()?;
+        let ((key, nonce), mut content) = (self.message_key(salt), rest.to_vec());
+        let len = key.open_in_place(nonce, place.aad(), &mut content).ok()?.len();
+        content.truncate(len);
+        Some(content)
+    }
+
+    /// A substitute for a name. It is always the same, and says nothing about the name without the key.
+    pub(super) fn hide(&self, name: &[u8]) -> [u8; 32] {
+        blake3::keyed_hash(&self.names, name).into()
+    }
+
+    /// Identifies the key. It is not secret.
+    pub(in crate::store) fn fingerprint(&self) -> String {
+        blake3::Hash::from(self.hide(b"")).to_hex()[..16].to_owned()
+    }
+
+    fn message_key(&self, salt: &[u8; SALT_BYTES]) -> (LessSafeKey, Nonce) {
+        let key = UnboundKey::new(&CHACHA20_POLY1305, blake3::keyed_hash(&self.messages, salt).as_bytes());
+        (LessSafeKey::new(key.expect("the key has 32 bytes")), Nonce::assume_unique_for_key([0; 12]))
+    }
+}
+
+impl RecordCipher for Cipher {
+    fn encrypt_record(&self, file: u64, number: u64, record: &[u8]) -> Vec<u8> {
+        self.encrypt(Place::LogRecord { file, number }, record)
+    }
+
+    fn decrypt_record(&self, file: u64, number: u64, stored: &[u8]) -> Option<Vec<u8>> {
+        self.decrypt(Place::LogRecord { file, number }, stored)
+    }
+}
+
+impl fmt::Debug for Cipher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Cipher").finish_non_exhaustive()
+    }
+}
+
+impl Place<'_> {
+    /// These bytes are part of the format on disk. Never change them.
+    fn aad(self) -> Aad<Vec<u8>> {
+        Aad::from(match self {
+            Self::DataKey => vec![1],
+            Self::FileKey => vec![2],
+            Self::SecretFile(name) => [&[3], name.as_bytes()].concat(),
+            Self::Row(tree, key) => [&[4, tree as u8], key].concat(),
+            Self::LogRecord { file, number } => [&[5], [file, number].map(u64::to_le_bytes).as_flattened()].concat(),
+            Self::Chunk { file, index, file_bytes } => {
+                [&[6], [file, index, file_bytes].map(u64::to_le_bytes).as_flattened()].concat()
+            }
+        })
+    }
+}
+
+/// Asks the kernel each time. A generator inside the process would repeat itself in a clone of a virtual machine.
+fn random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    rand::rngs::SysRng.try_fill_bytes(&mut bytes).expect("the kernel provides random bytes");
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::disk::log::{Append, Contents, Header, SECTOR_BYTES};
+
+    fn cipher() -> Cipher {
+        Cipher::new(&[7; 32])
+    }
+
+    #[test]
+    fn a_message_opens_only_with_its_key_in_its_place() {
+        let places = [
+            Place::DataKey,
+            Place::FileKey,
+            Place::SecretFile("a"),
+            Place::SecretFile("b"),
+            Place::Row(Tree::Cells, b"a"),
+            Place::Row(Tree::Cells, b"b"),
+            Place::Row(Tree::Meta, b"a"),
+            Place::LogRecord { file: 1, number: 1 },
+            Place::LogRecord { file: 1, number: 2 },
+            Place::LogRecord { file: 2, number: 2 },
+            Place::Chunk { file: 1, index: 1, file_bytes: 1 },
+            Place::Chunk { file: 1, index: 1, file_bytes: 2 },
+            Place::Chunk { file: 1, index: 2, file_bytes: 2 },
+            Place::Chunk { file: 2, index: 2, file_bytes: 2 },
+        ];
+        for (written, place) in places.into_iter().enumerate() {
+            let message = cipher().encrypt(place, b"text");
+            assert_eq!(Cipher::new(&[8; 32]).decrypt(place, &message), None);
+            for (read, place) in places.into_iter().enumerate() {
+                assert_eq!(cipher().decrypt(place, &message), (read == written).then(|| b"text".to_vec()));
+            }
+        }
+    }
+
+    #[test]
+    fn every_flipped_bit_and_every_cut_is_found() {
+        let mut message = cipher().encrypt(Place::DataKey, b"text");
+        for bit in 0..message.len() * 8 {
+            assert_eq!(cipher().decrypt(Place::DataKey, &message[..bit / 8]), None);
+            message[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(cipher().decrypt(Place::DataKey, &message), None, "bit {bit}");
+            message[bit / 8] ^= 1 << (bit % 8);
+        }
+    }
+
+    #[test]
+    fn the_same_content_in_the_same_place_gets_another_ciphertext() {
+        let [one, other] = [(); 2].map(|()| cipher().encrypt(Place::DataKey, &[0; 32]));
+        assert_ne!(one[SALT_BYTES..][..32], other[SALT_BYTES..][..32]);
+    }
+
+    /// Other libraries computed these bytes from the description in ARCHITECTURE.md.
+    #[test]
+    fn the_format_does_not_change() {
+        let hex = "000102030405060708090a0b0c0d0e0f101112131415161769301fee4239f1d4093a814d2159140ca16423af";
+        let message: Vec<u8> =
+            (0..hex.len() / 2).map(|at| u8::from_str_radix(&hex[2 * at..][..2], 16).unwrap()).collect();
+        assert_eq!(cipher().decrypt_record(1, 2, &message).unwrap(), b"text");
+        assert_eq!(cipher().fingerprint(), "6fe1f651e79fbd66");
+    }
+
+    const HEADER: Header = Header { store: [1; 16], acceptor: [2; 16], first: 7, cluster: None };
+
+    fn sectors(number: u64, len: usize) -> Vec<u8> {
+        Append { file: HEADER, number, record: vec![9; len] }.sectors_with(Some(&cipher()))
+    }
+
+    /// The lengths of the records, and the damage.
+    fn read(file: &[u8]) -> (Vec<usize>, Option<String>) {
+        let contents = Contents::read_with(7, file, Some(&cipher()));
+        assert!(contents.records.iter().all(|record| record.iter().all(|byte| *byte == 9)));
+        (contents.records.iter().map(|record| record.len()).collect(), contents.damage)
+    }
+
+    #[test]
+    fn a_log_record_is_torn_in_any_mix_of_two_attempts_and_zeros() {
+        let attempts = [sectors(8, 1_000), sectors(8, 1_000), vec![0; 3 * SECTOR_BYTES]];
+        for mix in 0..27 {
+            let from = [mix % 3, mix / 3 % 3, mix / 9];
+            let mut file = sectors(7, 10);
+            (0..3).for_each(|n| file.extend(&attempts[from[n]][n * SECTOR_BYTES..][..SECTOR_BYTES]));
+            let is_whole = from == [0; 3] || from == [1; 3];
+            assert_eq!(read(&file), (if is_whole { vec![10, 1_000] } else { vec![10] }, None), "{from:?}");
+        }
+    }
+
+    #[test]
+    fn a_flipped_bit_in_any_sector_of_the_log_is_damage() {
+        let mut file = [sectors(7, 10), sectors(8, 600)].concat();
+        for at in (0..file.len()).step_by(37) {
+            file[at] ^= 4;
+            assert!(read(&file).1.is_some(), "byte {at}");
+            file[at] ^= 4;
+        }
+    }
+
+    #[test]
+    fn a_forged_log_record_with_correct_checksums_is_damage() {
+        let forged = Append { file: HEADER, number: 8, record: vec![9; 100] }.sectors();
+        let (records, damage) = read(&[sectors(7, 10), forged.clone()].concat());
+        assert_eq!((records, damage.unwrap().as_str()), (vec![10], "record 8 cannot be decrypted"));
+        assert_eq!(read(&[sectors(7, 10), forged, sectors(9, 20)].concat()).0, [10, 20]);
+        assert!(read(&Append { file: HEADER, number: 7, record: vec![9] }.sectors()).1.is_some());
+    }
+}

@@ -1,0 +1,179 @@
+//! The file `data.key`. It contains the data key, encrypted with the user's key. Only an encrypted directory has it.
+//!
+//! ```text
+//! "folkmoot-data-key 1\n" | message with the data key | xxh3-64 of all before
+//! ```
+//!
+//! The checksum tells damage from a wrong key. The first start writes this file before any other data, in one atomic
+//! step. So a crash never leaves a directory that is encrypted only in part.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::cipher::{Cipher, Place};
+use crate::store::datadir::{DataDirError, ENCRYPTED_MAGIC, NODE_KEY};
+use crate::store::{durable, open};
+
+const NAME: &str = "data.key";
+const MAGIC: &[u8] = b"folkmoot-data-key 1\n";
+/// The file has 100 bytes.
+const FILE_BYTES_MAX: u64 = 256;
+
+/// The user's key does not fit the data directory. Nothing was changed.
+#[derive(Debug, thiserror::Error)]
+pub enum KeyError {
+    #[error(
+        "{0} is encrypted, but no key was given; nothing was changed. Give the key with --encryption-key-file, \
+         $FOLKMOOT_ENCRYPTION_KEY, or the systemd credential folkmoot.key"
+    )]
+    Missing(PathBuf),
+    #[error(
+        "{0} is encrypted with another key; nothing was changed. Give the right key. If it is lost, start with an \
+         empty --data-dir and --join"
+    )]
+    Wrong(PathBuf),
+    #[error(
+        "an encryption key was given, but {0} is not encrypted; nothing was changed. Start without the key. To encrypt \
+         this node, start it with an empty --data-dir, and with --join or --restore"
+    )]
+    NotEncrypted(PathBuf),
+    #[error(
+        "{0} is missing or damaged, so the data directory cannot be decrypted; nothing was changed. Restore this file \
+         from a backup, or start with an empty --data-dir and --join"
+    )]
+    Lost(PathBuf),
+}
+
+/// Returns the data key of a directory, or `None` if the directory is not encrypted. A new directory gets a data key
+/// if the user gives a key.
+pub(in crate::store) fn unlock(dir: &Path, user: Option<&Cipher>) -> Result<Option<Cipher>, DataDirError> {
+    let key = match (read(dir)?, user) {
+        (None, None) => return Ok(None),
+        (Some(_), None) => return Err(KeyError::Missing(dir.into()).into()),
+        (Some(message), Some(user)) => decrypt(dir, &message, user)?,
+        (None, Some(_)) if has_data(dir)? => return Err(KeyError::NotEncrypted(dir.into()).into()),
+        (None, Some(user)) => {
+            let key = Cipher::random_key();
+            write(dir, &key, user).map_err(failed("write", dir))?;
+            key
+        }
+    };
+    Ok(Some(Cipher::new(&key)))
+}
+
+pub(in crate::store) fn exists(dir: &Path) -> Result<bool, DataDirError> {
+    Ok(read(dir)?.is_some())
+}
+
+/// Encrypts the data key with a new key of the user. After a crash, either the old or the new key works.
+pub(in crate::store) fn change(dir: &Path, old: &Cipher, new: &Cipher) -> Result<(), DataDirError> {
+    let message = read(dir)?.ok_or_else(|| KeyError::NotEncrypted(dir.into()))?;
+    let (key, path) = (decrypt(dir, &message, old)?, dir.join(NAME));
+    let replace = || {
+        let owner = fs::metadata(&path)?;
+        write(dir, &key, new)?;
+        // The user root may change the key of a node that runs as another user.
+        std::os::unix::fs::chown(&path, Some(owner.uid()), None)
+    };
+    replace().map_err(failed("write", dir))
+}
+
+/// The message in the file. `None` if the directory is not encrypted.
+fn read(dir: &Path) -> Result<Option<Vec<u8>>, DataDirError> {
+    let lost = || KeyError::Lost(dir.join(NAME)).into();
+    let file = match read_start(&dir.join(NAME)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let has_secret = read_start(&dir.join(NODE_KEY)).is_ok_and(|start| start.starts_with(ENCRYPTED_MAGIC));
+            return if has_secret || open::is_encrypted(dir) { Err(lost()) } else { Ok(None) };
+        }
+        file => file.map_err(failed("read", dir))?,
+    };
+    let intact = file.split_last_chunk().filter(|(body, checksum)| **checksum == xxh3_64(body).to_le_bytes());
+    intact.and_then(|(body, _)| body.strip_prefix(MAGIC)).map(|message| Some(message.to_vec())).ok_or_else(lost)
+}
+
+fn read_start(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+fn decrypt(dir: &Path, message: &[u8], user: &Cipher) -> Result<[u8; 32], KeyError> {
+    user.decrypt(Place::DataKey, message).and_then(|key| key.try_into().ok()).ok_or_else(|| KeyError::Wrong(dir.into()))
+}
+
+fn write(dir: &Path, key: &[u8; 32], user: &Cipher) -> io::Result<()> {
+    let mut file = [MAGIC, &user.encrypt(Place::DataKey, key)].concat();
+    file.extend(xxh3_64(&file).to_le_bytes());
+    durable::write_file(&dir.join(NAME), &file, 0o600)
+}
+
+/// True if a node has written to the directory. Other files do not count, for example `lost+found`.
+fn has_data(dir: &Path) -> Result<bool, DataDirError> {
+    let names = fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect());
+    let names: Vec<_> = names.map_err(|cause| DataDirError::Io { what: "read", path: dir.into(), cause })?;
+    let is_data = |name: &str| [NODE_KEY, "store", "history"].contains(&name) || name.starts_with("store.damaged-");
+    Ok(names.iter().filter_map(|name| name.to_str()).any(is_data))
+}
+
+fn failed(what: &'static str, dir: &Path) -> impl FnOnce(io::Error) -> DataDirError {
+    move |cause| DataDirError::Io { what, path: dir.join(NAME), cause }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::{DataDir, StoreKind};
+
+    fn refusal(dir: &Path, user: Option<&Cipher>) -> KeyError {
+        match unlock(dir, user) {
+            Err(DataDirError::Encryption(error)) => error,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn a_crash_during_the_first_start_leaves_a_directory_that_starts() {
+        let (dir, user) = (tempfile::tempdir().unwrap(), Cipher::new(&[1; 32]));
+        fs::write(dir.path().join("data.key.tmp"), "folk").unwrap();
+        let first = unlock(dir.path(), Some(&user)).unwrap().unwrap();
+        fs::write(dir.path().join("node.key.tmp"), "folk").unwrap();
+        let again = DataDir::lock(dir.path(), Some(&user)).unwrap();
+        again.node_key().unwrap();
+        assert_eq!(again.cipher().unwrap().fingerprint(), first.fingerprint());
+    }
+
+    #[test]
+    fn a_damaged_data_key_is_not_taken_for_a_wrong_key() {
+        let (dir, user) = (tempfile::tempdir().unwrap(), Cipher::new(&[1; 32]));
+        unlock(dir.path(), Some(&user)).unwrap();
+        let good = fs::read(dir.path().join(NAME)).unwrap();
+        for at in 0..good.len() {
+            let mut flipped = good.clone();
+            flipped[at] ^= 1;
+            for bad in [&flipped, &good[..at]] {
+                fs::write(dir.path().join(NAME), bad).unwrap();
+                assert!(matches!(refusal(dir.path(), Some(&user)), KeyError::Lost(_)), "byte {at}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_missing_data_key_is_never_replaced() {
+        let user = Cipher::new(&[1; 32]);
+        let fillers: [fn(&DataDir); 2] = [
+            |dir| _ = dir.node_key().unwrap(),
+            |dir| drop(open::open(dir.path(), StoreKind::Redb, dir.cipher()).unwrap()),
+        ];
+        for fill in fillers {
+            let dir = tempfile::tempdir().unwrap();
+            fill(&DataDir::lock(dir.path(), Some(&user)).unwrap());
+            fs::remove_file(dir.path().join(NAME)).unwrap();
+            assert!([Some(&user), None].into_iter().all(|user| matches!(refusal(dir.path(), user), KeyError::Lost(_))));
+        }
+    }
+}

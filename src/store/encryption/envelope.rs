@@ -1,0 +1,120 @@
+//! Encrypts a checkpoint, so that the user's key alone opens it after the data directory is lost.
+//!
+//! ```text
+//! file   "fkcp" | 128 | message for the user's key | message for the data key | xxh3-64 of all before | chunk…
+//! ```
+//!
+//! Both messages contain the random key of this file. With the second one, a node can still read and expire its own
+//! checkpoints after the user's key has changed. The checksum tells damage from a wrong key.
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::chunks;
+use super::cipher::{Cipher, OVERHEAD_BYTES, Place};
+
+/// A program without encryption takes this for a checkpoint with a newer format.
+const MAGIC: &[u8] = b"fkcp\x80";
+const SLOT_BYTES: usize = 32 + OVERHEAD_BYTES;
+const HEAD_BYTES: usize = MAGIC.len() + 2 * SLOT_BYTES + 8;
+
+/// The keys for checkpoints. The default has none, and leaves files unencrypted.
+#[derive(Clone, Debug, Default)]
+pub struct Keyring {
+    user: Option<Cipher>,
+    data: Option<Cipher>,
+}
+
+/// The reason why an encrypted checkpoint cannot be read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum EnvelopeError {
+    #[error("the file is encrypted: give its key with --encryption-key-file or $FOLKMOOT_ENCRYPTION_KEY")]
+    NoKey,
+    #[error("the file is encrypted with another key: give the key that its node had when it wrote the file")]
+    WrongKey,
+    #[error("the encrypted file is damaged or was changed: use an earlier checkpoint, or another copy of this one")]
+    Damaged,
+}
+
+impl Keyring {
+    /// `data` is the data key of the node, if the caller is a node with a data directory.
+    pub fn new(user: Option<Cipher>, data: Option<&Cipher>) -> Self {
+        Self { user, data: data.cloned() }
+    }
+
+    pub fn is_encrypted(start: &[u8]) -> bool {
+        start.starts_with(MAGIC)
+    }
+
+    /// To get the first `len` bytes of the content, read this many bytes of the file.
+    pub fn start_bytes(len: usize) -> usize {
+        HEAD_BYTES + chunks::stored_range(0, len, usize::MAX).end
+    }
+
+    pub fn encrypt(&self, content: Vec<u8>) -> Vec<u8> {
+        let Some(user) = &self.user else { return content };
+        let (key, mut file) = (Cipher::random_key(), MAGIC.to_vec());
+        for cipher in [user, self.data.as_ref().unwrap_or(user)] {
+            file.extend(cipher.encrypt(Place::FileKey, &key));
+        }
+        file.extend(xxh3_64(&file).to_le_bytes());
+        chunks::encrypt(&Cipher::new(&key), 0, &content, &mut file);
+        file
+    }
+
+    /// Returns the content of a file. An unencrypted file stays as it is.
+    pub fn decrypt(&self, file: Vec<u8>) -> Result<Vec<u8>, EnvelopeError> {
+        let file_bytes = file.len();
+        self.decrypt_start(file, file_bytes)
+    }
+
+    /// Like [`Keyring::decrypt`], for the first [`Keyring::start_bytes`] of a file.
+    pub fn decrypt_start(&self, start: Vec<u8>, file_bytes: usize) -> Result<Vec<u8>, EnvelopeError> {
+        if !Self::is_encrypted(&start) {
+            return Ok(start);
+        }
+        let (head, stored) = start.split_at_checked(HEAD_BYTES).ok_or(EnvelopeError::Damaged)?;
+        let (head, checksum) = head.split_at(HEAD_BYTES - 8);
+        if checksum != xxh3_64(head).to_le_bytes() || stored.is_empty() {
+            return Err(EnvelopeError::Damaged);
+        }
+        let mut slots = head[MAGIC.len()..].chunks(SLOT_BYTES).zip([&self.user, &self.data]);
+        let key = slots.find_map(|(slot, cipher)| cipher.as_ref()?.decrypt(Place::FileKey, slot)?.try_into().ok());
+        let key = key.ok_or(if self.user.is_some() { EnvelopeError::WrongKey } else { EnvelopeError::NoKey })?;
+        let stored_bytes = file_bytes.saturating_sub(HEAD_BYTES);
+        chunks::decrypt(&Cipher::new(&key), 0, stored_bytes, 0, stored).ok_or(EnvelopeError::Damaged)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn keyring(user: u8, data: Option<u8>) -> Keyring {
+        Keyring::new(Some(Cipher::new(&[user; 32])), data.map(|data| Cipher::new(&[data; 32])).as_ref())
+    }
+
+    #[test]
+    fn a_file_opens_with_the_users_key_or_with_the_data_key() {
+        let content: Vec<u8> = (0..40_000u32).map(|n| (n % 251) as u8).collect();
+        let file = keyring(1, Some(2)).encrypt(content.clone());
+        for keys in [keyring(1, None), keyring(1, Some(3)), keyring(3, Some(2))] {
+            assert!(keys.decrypt(file.clone()).unwrap() == content);
+            let start = keys.decrypt_start(file[..Keyring::start_bytes(100)].to_vec(), file.len()).unwrap();
+            assert_eq!(start[..100], content[..100]);
+        }
+        assert_eq!(keyring(3, Some(4)).decrypt(file.clone()), Err(EnvelopeError::WrongKey));
+        assert_eq!(Keyring::default().decrypt(file), Err(EnvelopeError::NoKey));
+    }
+
+    #[test]
+    fn damage_never_looks_like_a_wrong_key() {
+        let (keys, whole_chunks) = (keyring(1, None), Keyring::start_bytes(1));
+        let mut file = keys.encrypt(vec![5; 20_000]);
+        for at in (MAGIC.len()..HEAD_BYTES + 50).chain([whole_chunks, file.len() - 1]) {
+            assert_eq!(keys.decrypt(file[..at].to_vec()), Err(EnvelopeError::Damaged), "cut at {at}");
+            file[at] ^= 1;
+            assert_eq!(keys.decrypt(file.clone()), Err(EnvelopeError::Damaged), "byte {at}");
+            file[at] ^= 1;
+        }
+    }
+}
