@@ -117,6 +117,12 @@ impl Checkpoints {
         Some(CheckpointStatus { destination: writer.destination.to_string(), last: writer.health.lock().last.clone() })
     }
 
+    /// The time that this node needed for its last checkpoint, until the file was durable. It does not include the
+    /// verification. `None` if the node has written no checkpoint since it started.
+    pub fn last_write_time(&self) -> Option<Duration> {
+        self.writer().ok()?.health.lock().write_time
+    }
+
     pub(in crate::node) fn alert(&self) -> Option<AlertView> {
         let (at, error) = self.writer().ok()?.health.lock().failure.clone()?;
         let details = [("kind".to_owned(), "checkpoint_failed".into())].into_iter().collect();

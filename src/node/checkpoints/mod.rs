@@ -3,6 +3,7 @@
 //! ```text
 //! writer       the schedule; writes a checkpoint and verifies it. Start reading here
 //! capture      takes the snapshot
+//! encode       compresses the snapshot on several threads
 //! handle       the operations for programs and the API; status and metrics
 //! retention    chooses the checkpoints to delete
 //! catalog      names, lists and reads the checkpoints of a destination. Needs no node
@@ -16,6 +17,7 @@
 mod capture;
 mod catalog;
 mod destination;
+mod encode;
 mod error;
 mod handle;
 mod retention;

@@ -3,12 +3,13 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
 use super::catalog::{CHAIN_FILES_MAX, PARTIAL, VERIFIED, file_name, ids_in, new_id, new_series, parse_id, series_of};
 use super::destination::Destination;
+use super::encode::encode;
 use super::error::{CheckpointsError, Result};
 use super::retention::{DAY_MS, expired};
 use crate::contract::{CheckpointView, KeepCheckpoints};
@@ -81,6 +82,8 @@ pub(super) struct Health {
     /// The time and the error of the last attempt, if it failed.
     pub failure: Option<(u64, String)>,
     pub failures: u64,
+    /// The time from the start of the last attempt until its file was durable. The verification comes afterwards.
+    pub write_time: Option<Duration>,
 }
 
 impl Writer {
@@ -147,6 +150,7 @@ impl Writer {
     }
 
     async fn write(&self, node: &Node, series: &mut Series, wait: Duration) -> Result<CheckpointView> {
+        let started = Instant::now();
         node.may_checkpoint()?;
         self.survey(node, series).await?;
         // If this attempt fails, the next checkpoint is full.
@@ -157,8 +161,8 @@ impl Writer {
         let id = new_id(snapshot.header.at_ms.max(series.next_ms), &node.checkpoint_series()?);
         snapshot.header.id.clone_from(&id);
         let (mark, bytes) =
-            beside_others(move || (snapshot.mark(), self.destination.keyring.encrypt(snapshot.to_bytes())));
-        let view = self.store(&id, bytes).await?;
+            beside_others(move || (snapshot.mark(), self.destination.keyring.encrypt(encode(snapshot))));
+        let view = self.store(&id, bytes, started).await?;
         let (files, bytes_left) = match chain.filter(|_| view.parent.is_some()) {
             Some(chain) => (chain.files + 1, chain.bytes_left.saturating_sub(view.bytes)),
             None => (1, view.bytes.max(CHAIN_BYTES_MIN)),
@@ -167,10 +171,11 @@ impl Writer {
         Ok(view)
     }
 
-    async fn store(&self, id: &str, bytes: Vec<u8>) -> Result<CheckpointView> {
+    async fn store(&self, id: &str, bytes: Vec<u8>, started: Instant) -> Result<CheckpointView> {
         let (partial, name) = (format!("{id}{PARTIAL}"), file_name(id)?);
         let steps = async {
             self.destination.write(&partial, bytes).await?;
+            self.health.lock().write_time = Some(started.elapsed());
             let view = self.destination.check(&partial).await?;
             self.destination.rename(&partial, &name).await?;
             Ok(CheckpointView { file: self.destination.place(&name), ..view })

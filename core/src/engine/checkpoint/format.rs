@@ -2,7 +2,7 @@
 //!
 //! Each checksum is the seed of the next one. So a reader notices a block that is missing, moved, or from another file.
 
-use lz4_flex::block::{compress_into, decompress_into, get_maximum_output_size};
+use lz4_flex::block::{compress, decompress_into};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -16,7 +16,7 @@ pub const HEADER_BYTES_MAX: usize = 16 << 10;
 const MAGIC: [u8; 4] = *b"fkcp";
 const VERSION: u8 = 1;
 /// A block ends with the record that reaches this size. LZ4 uses a smaller, faster table for blocks below 64 KiB.
-const BLOCK_BYTES: usize = 56 << 10;
+pub(super) const BLOCK_BYTES: usize = 56 << 10;
 /// LZ4 cannot compress better than this. The limit prevents a huge allocation if a length is wrong.
 const RATIO_MAX: u64 = 255;
 
@@ -105,56 +105,73 @@ impl<'a> Record<'a> {
     }
 }
 
-/// Encodes a file, and passes it to `write` one block at a time.
-pub(super) struct FileWriter<W> {
-    write: W,
+/// Compressed blocks. They have no checksums yet, so they do not depend on the blocks before them.
+#[derive(Debug, Default)]
+pub struct Blocks(Vec<(u64, Vec<u8>)>);
+
+/// Collects records, and compresses them into blocks.
+#[derive(Default)]
+pub(super) struct BlockWriter {
     records: Writer,
-    compressed: Vec<u8>,
-    output: Writer,
-    checksum: u64,
-    bytes: u64,
+    blocks: Blocks,
 }
 
-impl<E, W: FnMut(&[u8]) -> Result<(), E>> FileWriter<W> {
-    pub fn new(header: &Header, write: W) -> Self {
-        let mut output = Writer::new();
-        output.raw(&MAGIC);
-        output.u8(VERSION);
-        let checksum = write_checked(&mut output, &header.encode(), 0);
-        Self { write, records: Writer::new(), compressed: Vec::new(), output, checksum, bytes: 0 }
-    }
-
-    pub fn push(&mut self, record: Record<'_>) -> Result<(), E> {
+impl BlockWriter {
+    pub fn push(&mut self, record: Record<'_>) {
+        record.write(&mut self.records);
         if self.records.bytes.len() >= BLOCK_BYTES {
             self.end_block();
-            self.flush()?;
         }
-        record.write(&mut self.records);
-        Ok(())
     }
 
-    /// Returns the size of the file. Push at least one record first.
-    pub fn finish(mut self) -> Result<u64, E> {
-        self.end_block();
-        // A block without records marks the end.
-        self.end_block();
-        self.flush().map(|()| self.bytes)
+    pub fn finish(mut self) -> Blocks {
+        // An empty block would end the file.
+        if !self.records.bytes.is_empty() {
+            self.end_block();
+        }
+        self.blocks
     }
 
     fn end_block(&mut self) {
         let raw = &mut self.records.bytes;
-        self.compressed.resize(get_maximum_output_size(raw.len()), 0);
-        let len = compress_into(raw, &mut self.compressed).expect("the buffer has the size for the worst case");
-        self.output.varint(raw.len() as u64);
-        self.checksum = write_checked(&mut self.output, &self.compressed[..len], self.checksum ^ raw.len() as u64);
+        self.blocks.0.push((raw.len() as u64, compress(raw)));
         raw.clear();
     }
+}
 
-    fn flush(&mut self) -> Result<(), E> {
-        (self.write)(&self.output.bytes)?;
-        self.bytes += self.output.bytes.len() as u64;
-        self.output.bytes.clear();
-        Ok(())
+/// Joins a header and blocks into the bytes of a file.
+#[derive(Debug)]
+pub struct FileWriter {
+    output: Writer,
+    checksum: u64,
+}
+
+impl FileWriter {
+    pub(super) fn new(header: &Header) -> Self {
+        let mut output = Writer::new();
+        output.raw(&MAGIC);
+        output.u8(VERSION);
+        let checksum = write_checked(&mut output, &header.encode(), 0);
+        Self { output, checksum }
+    }
+
+    pub fn append(&mut self, blocks: &Blocks) {
+        for (raw_len, compressed) in &blocks.0 {
+            self.output.varint(*raw_len);
+            self.checksum = write_checked(&mut self.output, compressed, self.checksum ^ raw_len);
+        }
+    }
+
+    /// Removes and returns the bytes that are ready.
+    pub fn take(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.output.bytes)
+    }
+
+    /// Ends the file. Returns the bytes that were not taken yet.
+    pub fn finish(mut self) -> Vec<u8> {
+        // A block without records marks the end.
+        self.append(&Blocks(vec![(0, compress(&[]))]));
+        self.output.bytes
     }
 }
 

@@ -24,9 +24,9 @@ mod tests;
 
 pub use chain::Checkpoint;
 pub(super) use change_log::ChangeLog;
-pub use format::{HEADER_BYTES_MAX, Header};
+pub use format::{Blocks, FileWriter, HEADER_BYTES_MAX, Header};
 pub use restore::{Contents, Restoring};
-pub use snapshot::{Mark, Snapshot};
+pub use snapshot::{Mark, Part, Snapshot};
 
 /// The reason why a checkpoint cannot be taken or read. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::format::{FileWriter, Record};
+use super::format::{BLOCK_BYTES, BlockWriter, Blocks, FileWriter, Record};
 use super::{CheckpointError, Header};
 use crate::clock::{HybridTime, ReplicaId};
 use crate::document::Document;
@@ -13,6 +13,9 @@ use crate::document::codec::encode_serde;
 use crate::engine::consensus::Registers;
 use crate::engine::state::State;
 use crate::engine::{Mutant, Now, Replica};
+
+/// A part ends with the document that reaches this size. A thread compresses it in about a millisecond.
+const PART_BYTES: usize = 8 * BLOCK_BYTES;
 
 /// The data that the next incremental checkpoint needs from its parent. A mark is valid until its process ends.
 #[derive(Clone, Debug)]
@@ -23,7 +26,7 @@ pub struct Mark {
 }
 
 /// A checkpoint that is not encoded yet.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Snapshot {
     /// You can set `id` and `missing` before you call a method.
     pub header: Header,
@@ -34,6 +37,10 @@ pub struct Snapshot {
     /// The position in the change log of a replica.
     position: Option<(ReplicaId, u64)>,
 }
+
+/// A range of the documents of a snapshot.
+#[derive(Debug)]
+pub struct Part(Vec<(Arc<str>, Document)>);
 
 impl Replica {
     /// A checkpoint needs the writes of all members up to this time. The wall clock is not enough: if a member's clock
@@ -104,31 +111,68 @@ impl Snapshot {
         self.documents.iter().map(|(_, document)| document.bytes()).sum()
     }
 
-    /// Passes the file to `write` in small parts, and returns its size. Do not hold the replica's lock meanwhile.
-    pub fn encode<E>(&self, write: impl FnMut(&[u8]) -> Result<(), E>) -> Result<u64, E> {
-        let mut file = FileWriter::new(&self.header, write);
-        for (key, value) in &self.meta {
-            file.push(Record::Meta { key, value })?;
+    /// Returns the start of the file, and the documents in parts. Any thread can compress a part. Append the results to
+    /// the file in the order of the parts. Do not hold the replica's lock meanwhile.
+    pub fn into_parts(self) -> (FileWriter, impl Iterator<Item = Part> + Send) {
+        let mut file = FileWriter::new(&self.header);
+        file.append(&self.meta_and_registers());
+        let mut documents = self.documents.into_iter();
+        let next_part = move || {
+            let mut bytes = 0;
+            let last = documents.as_slice().iter().position(|(name, document)| {
+                bytes += name.len() + document.bytes();
+                bytes >= PART_BYTES
+            });
+            let len = last.map_or(documents.len(), |last| last + 1);
+            (len > 0).then(|| Part(documents.by_ref().take(len).collect()))
+        };
+        (file, std::iter::from_fn(next_part))
+    }
+
+    /// Compresses all parts on this thread. Passes the file to `write` in small pieces, and returns its size.
+    pub fn encode<E>(&self, mut write: impl FnMut(&[u8]) -> Result<(), E>) -> Result<u64, E> {
+        let (mut file, parts) = self.clone().into_parts();
+        let mut write = |bytes: Vec<u8>| write(&bytes).map(|()| bytes.len() as u64);
+        let mut size = 0;
+        for part in parts {
+            file.append(&part.compress());
+            size += write(file.take())?;
         }
-        for (name, value) in self.registers.iter().filter(|(name, now)| self.parent_registers.get(*name) != Some(now)) {
-            file.push(Record::Register { name, value: Some(&encode_serde(value)) })?;
-        }
-        for name in self.parent_registers.keys().filter(|name| !self.registers.contains_key(*name)) {
-            file.push(Record::Register { name, value: None })?;
-        }
-        for (name, document) in &self.documents {
-            file.push(Record::Document(name))?;
-            document.pages().iter().try_for_each(|page| file.push(Record::Page(page.bytes())))?;
-        }
-        file.finish()
+        Ok(size + write(file.finish())?)
     }
 
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(self.raw_bytes() / 2);
-        let Ok(_) = self.encode(|part| {
-            bytes.extend_from_slice(part);
+        let mut bytes = Vec::new();
+        let Ok(_) = self.encode(|piece| {
+            bytes.extend_from_slice(piece);
             Ok::<(), Infallible>(())
         });
         bytes
+    }
+
+    fn meta_and_registers(&self) -> Blocks {
+        let mut blocks = BlockWriter::default();
+        for (key, value) in &self.meta {
+            blocks.push(Record::Meta { key, value });
+        }
+        for (name, value) in self.registers.iter().filter(|(name, now)| self.parent_registers.get(*name) != Some(now)) {
+            blocks.push(Record::Register { name, value: Some(&encode_serde(value)) });
+        }
+        for name in self.parent_registers.keys().filter(|name| !self.registers.contains_key(*name)) {
+            blocks.push(Record::Register { name, value: None });
+        }
+        blocks.finish()
+    }
+}
+
+impl Part {
+    /// Also releases the pages. That is cheapest now, while they are in the cache of this CPU.
+    pub fn compress(self) -> Blocks {
+        let mut blocks = BlockWriter::default();
+        for (name, document) in &self.0 {
+            blocks.push(Record::Document(name));
+            document.pages().iter().for_each(|page| blocks.push(Record::Page(page.bytes())));
+        }
+        blocks.finish()
     }
 }

@@ -9,8 +9,8 @@ use serde_json::{Map, json};
 
 use super::Measured;
 use super::writes::archive_size;
+use crate::contract::CheckpointView;
 use crate::document::Address;
-use crate::engine::checkpoint::Mark;
 use crate::lab::bench::figure::{Figure, Target};
 use crate::lab::documents::address;
 use crate::node::checkpoints::Schedule;
@@ -95,17 +95,15 @@ async fn reads(node: &Node, rounds: u64, documents: u64, state: (&str, &Moment, 
 
 async fn checkpoints(node: &Node, dir: &Path, rounds: u64, changed: u64) -> Measured<Vec<Figure>> {
     let (mut samples, mut bytes) = (Vec::new(), 0);
-    let verified = async |full: bool| {
-        let start = Instant::now();
-        node.checkpoints().create(full, Duration::ZERO).await.map(|view| (start.elapsed(), view.bytes))
-    };
+    let raw_bytes = node.capture(None, Duration::ZERO).await?.raw_bytes();
     for round in 0..rounds {
-        let (mark, full, raw) = checkpoint(node, dir, None).await?;
-        let (full_verified, size) = verified(true).await?;
+        let (view, full, full_verified) = checkpoint(node, true).await?;
+        let raw: Vec<u8> = std::fs::read(&view.file)?.into_iter().cycle().take(raw_bytes).collect();
+        let raw = write_and_sync(&dir.join("raw"), &raw)?;
         write(node, changed, VERSIONS + round).await?;
-        let (_, incremental, _) = checkpoint(node, dir, Some(&mark)).await?;
-        samples.push([raw, full, full_verified, incremental, verified(false).await?.0]);
-        bytes = size;
+        let (_, incremental, incremental_verified) = checkpoint(node, false).await?;
+        samples.push([raw, full, full_verified, incremental, incremental_verified]);
+        bytes = view.bytes;
     }
     let times = |n: usize, name: &str| Figure::times(name, &samples.iter().map(|it| it[n]).collect::<Vec<_>>());
     let (raw, full) = (times(0, "raw write and sync of the uncompressed state"), times(1, "full checkpoint"));
@@ -121,17 +119,15 @@ async fn checkpoints(node: &Node, dir: &Path, rounds: u64, changed: u64) -> Meas
     ])
 }
 
-/// Writes a checkpoint without verifying it. Returns its mark, its time, and the time of a raw write.
-async fn checkpoint(node: &Node, dir: &Path, since: Option<&Mark>) -> Measured<(Mark, Duration, Duration)> {
-    let (path, start) = (dir.join("checkpoint"), Instant::now());
-    let snapshot = node.capture(since, Duration::ZERO).await?;
-    if snapshot.header.parent.is_some() != since.is_some() {
+/// Lets the node write a checkpoint. Returns it, and its time without and with the verification.
+async fn checkpoint(node: &Node, full: bool) -> Measured<(CheckpointView, Duration, Duration)> {
+    let start = Instant::now();
+    let view = node.checkpoints().create(full, Duration::ZERO).await?;
+    let verified = start.elapsed();
+    if view.parent.is_none() != full {
         return Err("the node took a full checkpoint instead of an incremental one: run the command again".into());
     }
-    let (mark, bytes) = (snapshot.mark(), snapshot.to_bytes());
-    let took = start.elapsed() + write_and_sync(&path, &bytes)?;
-    let raw: Vec<u8> = bytes.iter().copied().cycle().take(snapshot.raw_bytes()).collect();
-    Ok((mark, took, write_and_sync(&path, &raw)?))
+    Ok((view, node.checkpoints().last_write_time().ok_or("the node did not time its checkpoint")?, verified))
 }
 
 fn write_and_sync(path: &Path, bytes: &[u8]) -> Measured<Duration> {
