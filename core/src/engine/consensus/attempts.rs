@@ -6,7 +6,7 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::ask::{Asked, GUARD};
-use super::lock::LockChange;
+use super::lock::{LockChange, LockVerdict};
 use super::state::Action;
 use super::{
     Answer, Ask, AskError, AskId, AskReply, Ballot, BallotMessage, Consensus, Context, Fields, FieldsOutcome, Lock,
@@ -53,16 +53,21 @@ pub(super) struct Running {
     pub due_us: u64,
     /// True once an attempt asked voters to accept a value. From then on the value may be decided at any time.
     pub accepting: bool,
+    /// True once an attempt to release a lock has found its token valid.
+    releasing: bool,
     pub attempts: u32,
     pub queue: VecDeque<Queued>,
 }
 
 impl Running {
-    /// Records a question before it is sent to the voters.
+    /// Records a question of `proposal` before it is sent to the voters.
     pub fn note_asked(&mut self, question: &Question) {
         if let Question::Accept { value, .. } = question {
             self.accepting = true;
             self.at.ask.note_proposed(value);
+            let verdict = self.proposal.as_ref().and_then(Proposal::verdict);
+            self.releasing |= matches!(self.at.ask, Ask::Lock(LockChange::Release { .. }))
+                && matches!(verdict, Some(AskReply::Lock(LockVerdict::Is(_))));
         }
     }
 }
@@ -120,7 +125,7 @@ impl Consensus {
 
     fn run(&mut self, register: &Arc<str>, at: Queued, queue: VecDeque<Queued>, cx: &Context<'_>) {
         let due_us = cx.now.mono_us;
-        let running = Running { at, proposal: None, due_us, accepting: false, attempts: 0, queue };
+        let running = Running { at, proposal: None, due_us, accepting: false, releasing: false, attempts: 0, queue };
         self.running.insert(register.clone(), running);
         self.attempt(register, cx);
     }
@@ -155,8 +160,8 @@ impl Consensus {
             self.round += ahead;
             Proposal::new(counted, Ballot { round: self.round, by: self.id }, ask)
         });
-        running.note_asked(&question);
         running.proposal = Some(proposal);
+        running.note_asked(&question);
         self.put(register, &question, cx);
     }
 
@@ -299,6 +304,10 @@ impl Consensus {
             Ok(AskReply::Unreadable) => Err(AskError::Unreadable),
             Ok(AskReply::Behind) => Err(AskError::Behind),
             Ok(AskReply::Fields(verdict)) if verdict.outcome == FieldsOutcome::Unknown => Err(AskError::Unknown),
+            // Another proposer has finished an earlier attempt of this release, and the lock has its next holder.
+            Ok(AskReply::Lock(LockVerdict::NotHolder(lock))) if running.releasing => {
+                Ok(AskReply::Lock(LockVerdict::Is(lock)))
+            }
             outcome => outcome,
         };
         match &outcome {

@@ -98,6 +98,14 @@ impl<C: Change> Proposal<C> {
         &self.voters
     }
 
+    /// The result of this attempt, if the voters accept its value. `None` before the attempt has a value.
+    pub fn verdict(&self) -> Option<&C::Verdict> {
+        match &self.phase {
+            Phase::Preparing { .. } => None,
+            Phase::Accepting { verdict, .. } => verdict.as_ref(),
+        }
+    }
+
     /// The open question. A decided attempt has none.
     pub fn question(&self) -> Option<Question> {
         let ballot = self.ballot;

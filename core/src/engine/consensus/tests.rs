@@ -196,6 +196,26 @@ fn the_minority_is_refused_at_once_and_the_majority_continues() {
 }
 
 #[test]
+fn a_release_succeeds_if_the_ballot_of_a_waiter_completes_it() {
+    let mut world = settled(3);
+    world.granted(0, acquire(1));
+    world.lock(0, queue(2));
+    // Requests for other locks raise the ballots of node 1.
+    (10..30).for_each(|n| drop(world.until_told(1, &n.to_string(), Ask::Lock(acquire(n)), &[])));
+    world.drain_wires();
+    // Only node 0 accepts the release. The waiter's later ballot finds it there, and claims the lock.
+    let release = world.ask_lock(0, LockChange::Release { token: 1 });
+    world.ask_lock(1, queue(2));
+    world.deliver(1, 2);
+    world.drain_but(&[2]);
+    world.live(20);
+    let told = world.told(0, release);
+    let Some(Ok(AskReply::Lock(LockVerdict::Is(lock)))) = &told else { panic!("{told:?}") };
+    assert!(lock.token == 2 && lock.held.as_ref().is_some_and(|held| !held.unclaimed), "{lock:?}");
+    assert!(matches!(world.lock(0, LockChange::Release { token: 1 }), LockVerdict::NotHolder(_)), "a new request");
+}
+
+#[test]
 fn only_the_first_waiter_is_woken_when_the_lock_is_released() {
     let mut world = TestCluster::new(3);
     world.granted(0, acquire(1));
