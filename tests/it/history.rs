@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
+use crate::harness::dispute::next_millisecond;
 use crate::harness::{Cluster, Ended, Events, Http, eventually};
 
 fn text(value: &Value) -> &str {
@@ -38,6 +39,22 @@ async fn each_listed_time_selects_exactly_its_version() {
         node.cli(&["get", "notes/a", "--at", at]).await.failed(code);
     }
     node.cli(&["history", "notes/none"]).await.failed(4);
+}
+
+#[tokio::test]
+async fn a_checkpoint_and_a_clock_token_name_a_time() {
+    let cluster = Cluster::start(2).await;
+    let (node, http) = (&cluster[0], &cluster[0].http);
+    http.put("notes/a", json!({ "n": 1 })).await.ok();
+    let checkpoint = node.cli(&["checkpoint", "create"]).await;
+    next_millisecond().await;
+    // A token names a write only while a member lacks it.
+    cluster.partition(&[&[0], &[1]]).await;
+    let second = http.put("notes/a", json!({ "n": 2 })).await;
+    http.put("notes/a", json!({ "n": 3 })).await.ok();
+    for (at, n) in [(checkpoint.ok().trim(), 1), (second.header("folkmoot-clock"), 2)] {
+        assert_eq!(node.cli(&["get", "notes/a", "--at", at]).await.json(), json!({ "n": n }), "at {at}");
+    }
 }
 
 #[tokio::test]
