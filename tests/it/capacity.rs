@@ -54,6 +54,7 @@ async fn capacity_is_reserved_resized_and_released_over_http() {
     assert_eq!((&refused.json()["free"], &refused.json()["others"]), (&json!(400), &json!(0)));
     place(&a, "vms/7", 100).await.ok();
     a.ask("POST", "/v1/capacity/ash/give-back", &[], json!({})).await.ok();
+    cluster.agree().await;
     place(&b, "vms/8", 900).await.ok();
     cluster.agree().await;
     let shown = read(&cluster[2].http).await;

@@ -125,6 +125,8 @@ async fn voters_resolve_a_conflict_by_vote() {
     cluster[0].http.ask("PATCH", "/v1/docs/things/1", &[], json!({ "f": 9 })).await.ok();
     cluster[1].http.ask("PATCH", "/v1/docs/things/1", &[], json!({ "f": 4 })).await.ok();
     cluster.heal().await;
+    // A node that has only the 9 would look as if the vote were over.
+    cluster.agree().await;
     let settled = async |node: &Node| {
         let fields = node.http.fields("things/1").await;
         let listed = listed(&node.http, "").await;

@@ -41,7 +41,7 @@ async fn reopen_restores_all_siblings_and_undo_restores_the_overruled_value() {
     let new = world.conflict("things/1").await;
     assert_eq!((&again["conflict"], values(&new["siblings"])), (&new["id"], values(&conflict["siblings"])));
     let undone = world.post(2, &format!("/v1/conflicts/{}/undo", id(&new)), json!({})).await;
-    assert_eq!(undone["value"], a);
+    assert_eq!((undone["value"].clone(), world.reads("things/1", "f").await), (a.clone(), a));
     // A value can also be restored by its dot, from the ledger of a node that saw it.
     world.cli(&["conflicts", "undo", &dot(&conflict, 0)]).await.ok();
     assert_eq!(world.reads("things/1", "f").await, b);

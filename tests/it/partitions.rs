@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use crate::harness::dispute::next_millisecond;
 use crate::harness::{Cluster, LIMIT, until};
 
 async fn set(cluster: &Cluster, node: usize, document: &str, value: &str) {
@@ -48,6 +49,7 @@ async fn after_a_split_all_five_nodes_print_the_same_report() {
     .await;
     set(&cluster, 0, "tasks/1", "west").await;
     set(&cluster, 1, "tasks/2", "west").await;
+    next_millisecond().await;
     set(&cluster, 3, "tasks/1", "east").await;
     set(&cluster, 4, "tasks/3", "east").await;
     let run = json!({ "worker": "oak", "lease_ms": 30_000, "wait_ms": 10_000 });

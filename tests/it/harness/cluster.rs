@@ -28,7 +28,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts `nodes` nodes on sled, and waits until they all see each other.
+    /// Starts `nodes` nodes on sled, and waits until they all see each other and agree.
     pub async fn start(nodes: usize) -> Self {
         Self::start_on(&vec!["sled"; nodes]).await
     }
@@ -66,6 +66,7 @@ impl Cluster {
             self.add(store).await;
         }
         self.all_joined().await;
+        self.agree().await;
     }
 
     pub fn dir(&self) -> &Path {

@@ -67,9 +67,10 @@ impl Http {
         self.ask("GET", path, &[], Value::Null).await
     }
 
-    /// Repeats the request until the answer is good.
+    /// Repeats the request until the answer is good. A document that has not arrived yet is no error.
     pub async fn shows(&self, path: &str, good: impl Fn(&Value) -> bool) {
-        eventually(path, async || self.get(path).await.ok(), good).await;
+        let found = async || Some(self.get(path).await).filter(|reply| reply.status != 404).map(|reply| reply.ok());
+        eventually(path, found, |body| body.as_ref().is_some_and(&good)).await;
     }
 
     pub async fn post(&self, path: &str, body: Value) -> Reply {
