@@ -19,7 +19,7 @@ pub(super) static AT: Parameter = Parameter::text(
     "at",
     TIME_BYTES_MAX,
     "Read the state at this time: an ISO time with a zone, an age such as `-2h`, `now`, a checkpoint id, the `dot` of \
-     a receipt, or a clock token. The answer has `coverage`, and no ETag.",
+     a write, or a clock token. The answer has `coverage`, and no ETag.",
 );
 static FROM: Parameter = Parameter::text("from", TIME_BYTES_MAX, "The first time, written like `at`. Required.");
 static TO: Parameter = Parameter::text("to", TIME_BYTES_MAX, "The second time, written like `at` (default `now`).");
@@ -52,7 +52,7 @@ pub(super) fn operations(api: &mut Operations) {
              documents that still differ. A restore to `undo_at` undoes it.",
         )
         .may_take(RestoreRequest::TIME_MAX)
-        .problems_of(&[OF_THE_PAST, OF_WRITES, &[Kind::UnreliableTime]]);
+        .problems_of(&[OF_THE_PAST, OF_WRITES, &[Kind::UnreliableTime, Kind::NotFound]]);
 }
 
 pub(super) fn moment(ask: &Ask, parameter: &Parameter) -> Outcome<Option<Moment>> {
@@ -117,7 +117,11 @@ impl From<PastError> for Problem {
         match error {
             PastError::Name(error) => error.into(),
             PastError::Write(error) => error.into(),
-            PastError::Moment(_) | PastError::NoCheckpoint(_) | PastError::NoWrite => Self::new(Kind::BadTime, said),
+            PastError::Moment(_) | PastError::NoCheckpoint(_) | PastError::OtherCluster { .. } | PastError::NoWrite => {
+                Self::new(Kind::BadTime, said)
+            }
+            PastError::NoDocument { .. } => Self::new(Kind::NotFound, said),
+            PastError::Ambiguous(_) => Self::new(Kind::BadName, said),
             PastError::Archive(_) => Self::new(Kind::NoHistory, said),
             PastError::Unreliable(coverage) => Self::new(Kind::UnreliableTime, said).with("coverage", json!(coverage)),
             PastError::Interrupted { cause, undo_at } => {

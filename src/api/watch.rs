@@ -23,7 +23,7 @@ use super::problem::{Kind, Problem, RESYNC};
 use super::query::Parameter;
 use super::room::{AnswerRoom, Share};
 use super::{openapi, wire};
-use crate::contract::{DocumentDeleted, DocumentPut, Event, Time};
+use crate::contract::{DocumentDeleted, DocumentPut, Event, Replay, Time};
 use crate::document::Address;
 use crate::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
 use crate::node::past::PastChange;
@@ -45,6 +45,12 @@ static FROM: Parameter = Parameter::text(
     "Before `ready`, send `replay` and then the past changes from this time on. Write it like `at` of a read. `since` \
      has priority.",
 );
+static LIVE_SINCE: Parameter = Parameter::text(
+    "live_since",
+    512,
+    "To resume a replay, send the time of its last change as `from`, and the `position` of its `replay` event here. \
+     Otherwise you miss changes with earlier times that arrived meanwhile.",
+);
 static CONFLICTS: Parameter =
     Parameter::flag("conflicts", "Also report when conflicts begin and end, as `conflict` and `conflict-ended`.");
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
@@ -62,7 +68,7 @@ pub(super) fn operations(api: &mut Operations) {
              without `since`, then list the collections, then apply the changes from the watch. A token sees only \
              its own documents, and the stream ends when the token expires or is revoked.",
         )
-        .takes(&[&PREFIX, &SINCE, &FROM, &CONFLICTS])
+        .takes(&[&PREFIX, &SINCE, &FROM, &LIVE_SINCE, &CONFLICTS])
         .headers(&[(
             "Last-Event-ID",
             "The id of the last event that was processed. Browsers send it when they reconnect.",
@@ -73,14 +79,15 @@ pub(super) fn operations(api: &mut Operations) {
 
 async fn watch(ask: Ask) -> Outcome {
     let since = since(&ask)?;
+    let live_since = ask.params.text(&LIVE_SINCE).map(str::parse::<Position>).transpose()?;
     let (node, prefix) = (ask.node.clone(), ask.params.text(&PREFIX).unwrap_or("").to_owned());
     ask.caller.check_any(&prefix)?;
     let subject = Subject { node, caller: ask.caller.clone(), prefix, conflicts: ask.params.flag(&CONFLICTS) };
     ask.turn.enter(&ask.api.rooms.watches).await?;
-    let (start, told) = subject.follow(since)?;
+    let (start, told) = subject.follow(since.or(live_since))?;
     let live = events(subject, start, told, ask.api.rooms.events.clone(), ask.api.stopping.clone()).boxed();
     let mut events = match moment(&ask, &FROM)?.filter(|_| since.is_none()) {
-        Some(from) => after_replay(&ask, &from, live).await?,
+        Some(from) => after_replay(&ask, &from, start, live).await?,
         None => live,
     };
     let (place, node, caller) = (ask.turn.take(), ask.node.clone(), ask.caller.clone());
@@ -107,11 +114,17 @@ async fn watch(ask: Ask) -> Outcome {
 }
 
 /// Puts the past changes before the `live` events. The live watch began first, so no change falls between the two.
-async fn after_replay(ask: &Ask, from: &Moment, live: BoxStream<'static, Bytes>) -> Outcome<BoxStream<'static, Bytes>> {
+async fn after_replay(
+    ask: &Ask,
+    from: &Moment,
+    start: Position,
+    live: BoxStream<'static, Bytes>,
+) -> Outcome<BoxStream<'static, Bytes>> {
     let (changes, coverage) = ask.node.replay(ask.params.text(&PREFIX).unwrap_or(""), from).await?;
     let (room, stopping, caller) = (ask.api.rooms.events.clone(), ask.api.stopping.clone(), ask.caller.clone());
     let events = async_stream::stream! {
-        yield Bytes::from(named("replay", None, &coverage));
+        // With an `id`, a browser would skip the rest of the replay when it reconnects.
+        yield Bytes::from(named("replay", None, &Replay { coverage, position: start.to_string() }));
         for await change in changes {
             let event = match change {
                 Ok(change) if !caller.has_document(change.address.as_str()) => continue,
@@ -269,6 +282,22 @@ mod tests {
         assert_eq!(from_start.next().await.unwrap().0, "ready");
         let (name, _, data) = from_start.next().await.unwrap();
         assert_eq!((&*name, &data["id"]), ("delete", &json!("a")), "a change shows the document as it is now");
+    }
+
+    #[tokio::test]
+    async fn a_resumed_replay_has_the_changes_that_arrived_meanwhile() {
+        let server = Server::start().await;
+        let (name, _, first) = server.events("/v1/watch?prefix=vms/&from=-1h", "").await.next().await.unwrap();
+        assert_eq!(name, "replay");
+        server.json("PUT", "/v1/docs/vms/a", json!({})).await;
+        let position = first["position"].as_str().unwrap();
+        let path = format!("/v1/watch?prefix=vms/&from=2999-01-01T00:00:00Z&live_since={position}");
+        let mut resumed = server.events(&path, "").await;
+        for name in ["replay", "ready"] {
+            let event = resumed.next().await.unwrap();
+            assert_eq!((&*event.0, &event.2["position"]), (name, &first["position"]));
+        }
+        assert_eq!(resumed.next().await.unwrap().2["id"], "a");
     }
 
     #[tokio::test]

@@ -1,4 +1,4 @@
-//! `history`, `diff` and `restore`: shows past states, and takes documents back to them.
+//! `history`, `diff` and `restore`: shows past states, and restores documents to them.
 
 use clap::Args;
 use serde_json::Value;
@@ -6,9 +6,10 @@ use serde_json::Value;
 use crate::cli::time;
 use crate::client;
 use crate::contract::{
-    Coverage, DiffKind, DocumentDiff, DocumentVersion, FieldDiff, LeftAlone, NOW, RestoreRequest, Time,
+    Coverage, DiffKind, DocumentDiff, DocumentVersion, FieldDiff, LeftAlone, NOW, RestoreReport, RestoreRequest, Time,
 };
 use crate::document::Address;
+use crate::document::address::check_collection;
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Block, Output, many, word};
@@ -28,7 +29,7 @@ Examples:
   folkmoot history vms/vm-1 --json | jq -c '[.at, .fields]'")]
 pub struct HistoryArgs {
     /// The document's name, as collection/id
-    #[arg(value_name = "DOCUMENT")]
+    #[arg(value_name = "DOCUMENT", value_parser = one_document)]
     address: Address,
     /// Only versions before this time
     #[arg(long, value_name = "TIME", value_parser = time::parse, allow_hyphen_values = true)]
@@ -38,6 +39,14 @@ pub struct HistoryArgs {
     limit: Option<u64>,
     #[command(flatten)]
     api: ApiArg,
+}
+
+fn one_document(text: &str) -> Result<Address, String> {
+    let collection = text.strip_suffix('/').unwrap_or(text);
+    Address::parse(text).map_err(|error| match check_collection(collection) {
+        Ok(()) => format!("name one document. For a collection, use `folkmoot watch {collection}/ --from TIME`"),
+        Err(_) => error.to_string(),
+    })
 }
 
 pub async fn history(args: HistoryArgs, output: Output) -> Result<(), Error> {
@@ -126,7 +135,7 @@ fn with_fields(mut text: String, fields: &[FieldDiff]) -> Block {
     Block(text)
 }
 
-/// Take documents back to a past time.
+/// Restore documents to a past time.
 ///
 /// Writes the past values again, creates documents that were deleted since, and deletes documents that were created
 /// since. These are ordinary writes, and the command prints how to undo them. Fields that a quorum decides, locks,
@@ -141,7 +150,8 @@ Examples:
 To bring back a deleted document, run `folkmoot history DOCUMENT`, and use the time of the last
 version before the deletion. To bring back a lost cluster, use `folkmoot run --restore`.")]
 pub struct RestoreArgs {
-    /// A document (vms/vm-1), a collection (vms/), the start of names ('vms/eu-*'), or everything ('*')
+    /// A document (vms/vm-1), a collection (vms/), the start of names ('vms/eu-*'), or everything ('*'). '=NAME' is
+    /// always one document
     documents: String,
     /// The time to go back to: 14:03, yesterday, -2h, an ISO time, a checkpoint id, a dot or a clock token
     #[arg(long, value_name = "TIME", value_parser = time::parse, allow_hyphen_values = true)]
@@ -150,7 +160,8 @@ pub struct RestoreArgs {
     #[arg(long)]
     dry_run: bool,
     /// Accept a time in the future, or a time at which the history is incomplete. Documents that the history lacks are
-    /// then deleted. Also overwrite values that have a time in the future, although the undo cannot bring them back
+    /// then deleted. Also restore documents that a clock that was ahead wrote (the undo cannot bring their values
+    /// back), and counters and texts while the node reaches no majority
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -168,7 +179,7 @@ pub async fn restore(args: RestoreArgs, output: Output) -> Result<(), Error> {
             output.say("the restore may still run: the node's log says when it ends, and its undo_at time");
         }
     })?;
-    Warnings::new(output).say(&report.coverage);
+    Warnings::new(output).say_of_restore(&report);
     say_left_alone(&report.left_alone, report.left_alone_count, output);
     report.coverage.pin(&mut request.at);
     let (created, changed, deleted) = (report.created, report.changed, report.deleted);
@@ -180,7 +191,7 @@ pub async fn restore(args: RestoreArgs, output: Output) -> Result<(), Error> {
     if created + changed + deleted == 0 {
         text = format!("nothing to restore at {}", request.at);
         if report.left_alone_count == 0 {
-            text += ": check the name and the time. For a deleted document, use a time before the deletion";
+            text += ": the documents have not changed since. For a deleted document, use a time before the deletion";
         }
     }
     output.either(&report, || Block(text))
@@ -191,7 +202,7 @@ async fn preview(mut request: RestoreRequest, api: &ApiArg, output: Output) -> R
     let (mut created, mut changed, mut deleted) = (0u64, 0u64, 0u64);
     loop {
         let page = client.history().restore(&request).await?;
-        warnings.say(&page.coverage);
+        warnings.say_of_restore(&page);
         page.coverage.pin(&mut request.at);
         print_diffs(&page.changes, output)?;
         say_left_alone(&page.left_alone, page.left_alone_count, output);
@@ -211,8 +222,8 @@ async fn preview(mut request: RestoreRequest, api: &ApiArg, output: Output) -> R
 
 fn say_left_alone(listed: &[LeftAlone], count: u64, output: Output) {
     for LeftAlone { document, fields, reason } in listed {
-        let place = format!("{document} {}", fields.join(", "));
-        output.say(format!("left alone: {}: {reason}", place.trim_end()));
+        let kept = if fields.is_empty() { String::new() } else { format!(" keeps its present {}", fields.join(", ")) };
+        output.say(format!("left alone: {document}{kept}: {reason}"));
     }
     if let more @ 1.. = count.saturating_sub(listed.len() as u64) {
         output.say(format!("left alone: {more} more; repeat the command with --dry-run to list all"));
@@ -240,11 +251,24 @@ impl Warnings {
     }
 
     pub fn say(&mut self, coverage: &Coverage) {
-        for warning in coverage.warnings() {
-            if !self.said.contains(&warning) {
-                self.output.say(format!("warning: {warning}"));
-                self.said.push(warning);
-            }
+        coverage.warnings().into_iter().for_each(|warning| self.say_once(warning));
+    }
+
+    fn say_of_restore(&mut self, report: &RestoreReport) {
+        self.say(&report.coverage);
+        if !report.unreached_members.is_empty() {
+            self.say_once(format!(
+                "this node does not reach {}. Restore on one side of a partition only: a second restore would change \
+                 counters and texts twice",
+                report.unreached_members.join(", ")
+            ));
+        }
+    }
+
+    fn say_once(&mut self, warning: String) {
+        if !self.said.contains(&warning) {
+            self.output.say(format!("warning: {warning}"));
+            self.said.push(warning);
         }
     }
 }

@@ -12,6 +12,9 @@ use crate::domain::partitions::{Dispute, Partition};
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Block, Output, many, word};
 
+const NO_REPORT: &str =
+    "there is no report of a finished partition: reports appear a few seconds after the end of a partition";
+
 /// Show a past network partition, and resolve its conflicts.
 ///
 /// Each node writes a report a few seconds after it reaches the others again. Every node combines the same reports, so
@@ -33,9 +36,14 @@ pub enum PartitionCommand {
         id: Option<String>,
     },
     /// Resolve all conflicts between the sides of a partition by one rule
+    #[command(after_long_help = "\
+Examples:
+  folkmoot partition resolve --keep majority --dry-run     the newest partition
+  folkmoot partition resolve ID --keep newest
+  folkmoot partition resolve ID --keep node-3")]
     Resolve {
-        /// The id of the partition, from `folkmoot partition ls`
-        id: String,
+        /// The id of the partition, from `folkmoot partition ls` [default: the newest]
+        id: Option<String>,
         /// The values to keep. SIDE is the number of a side in the report, or the name of one of its nodes
         #[arg(long, value_name = "majority|newest|SIDE")]
         keep: String,
@@ -51,23 +59,28 @@ pub enum PartitionCommand {
 pub async fn partition(Ask { api, command }: Ask<PartitionCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
     let partitions = client.partitions();
+    let newest = async || partitions.list(None, Some(1)).await.map(|mut page| page.items.pop().map(|it| it.id));
     let id = match command {
         PartitionCommand::Ls => {
             return output.list(async |before| partitions.list(before, None).await, |_| false, line).await;
         }
         PartitionCommand::Resolve { id, keep, dry_run, by } => {
             let request = PartitionResolution { keep, dry_run, after: None, by: Some(actor_name(by)) };
+            let id = match id {
+                Some(id) => id,
+                None => {
+                    let id = newest().await?.ok_or_else(|| Error::Nothing(NO_REPORT.to_owned()))?;
+                    output.say(format!("the newest partition is {}", word(&id)));
+                    id
+                }
+            };
             return resolve(&client, &id, &request, output).await;
         }
         PartitionCommand::Report { id: Some(id) } => Some(id),
-        PartitionCommand::Report { id: None } => {
-            partitions.list(None, Some(1)).await?.items.pop().map(|partition| partition.id)
-        }
+        PartitionCommand::Report { id: None } => newest().await?,
     };
     let Some(id) = id else {
-        output.say(
-            "there is no report of a finished partition: reports appear a few seconds after the end of a partition",
-        );
+        output.say(NO_REPORT);
         return if output.json { output.compact(&()) } else { Ok(()) };
     };
     output.answer(partitions.get(&id).await?, told)
@@ -93,10 +106,12 @@ async fn resolve(client: &Client, id: &str, request: &PartitionResolution, outpu
 fn clash_line(clash: &ResolvedClash) -> String {
     let text = |value: &Option<Value>| value.as_ref().map_or_else(|| "(deleted)".to_owned(), Value::to_string);
     let (before, after) = (text(&clash.before), text(&clash.after));
+    let side = clash.side.unwrap_or_default();
     let result = match clash.outcome {
-        ClashOutcome::Resolved => format!("{before} -> {after} (side {})", clash.side.unwrap_or_default()),
+        ClashOutcome::Resolved if before == after => format!("keeps {after} (side {side})"),
+        ClashOutcome::Resolved => format!("{before} -> {after} (side {side})"),
         ClashOutcome::Unchanged => format!("is already {before}"),
-        ClashOutcome::WrittenSince => format!("stays {before}: written again after the partition"),
+        ClashOutcome::WrittenSince => format!("stays {before}: written again after the partition, or already resolved"),
         ClashOutcome::Refused => format!("refused: {}", clash.cause.as_deref().unwrap_or_default()),
     };
     [&clash.document, clash.field.as_deref().unwrap_or("(document)"), &result].map(word).join("\t")
@@ -162,6 +177,13 @@ fn told(partition: &Partition) -> Block {
         .extend(locks.map(|lock| format!("  lock {} has a new holder; its token is {}", word(&lock.name), lock.token)));
     lines.push(format!("\nconflicts between the sides: {}", partition.conflict_count));
     lines.extend(partition.conflicts.iter().map(|conflict| format!("  {}", dispute(conflict))));
+    if partition.sides.len() > 1 {
+        lines.push(format!(
+            "\nThis list lacks documents and fields that one side deleted and another side changed. To see them, run:\n  \
+             folkmoot partition resolve {} --keep newest --dry-run",
+            word(&partition.id)
+        ));
+    }
     Block(lines.join("\n"))
 }
 

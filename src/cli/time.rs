@@ -17,16 +17,23 @@ pub fn parse(text: &str) -> Result<String, String> {
 }
 
 fn local(text: &str, now: Timestamp, zone: &TimeZone) -> Option<String> {
+    // The parsers of local times would ignore a zone such as `[Asia/Tokyo]`.
+    if text.contains('[') {
+        return None;
+    }
     let now = zone.to_datetime(now);
     // Without the colon, a year such as 2026 would be read as 20:26.
     let time = |text: &str| {
-        let (hour, rest) = text.trim().split_once(':').filter(|_| !text.contains(['+', '-', '[']))?;
+        let (hour, rest) = text.trim().split_once(':').filter(|_| !text.contains(['+', '-']))?;
         format!("{hour:0>2}:{rest}").parse::<Time>().ok()
     };
     let civil = match text.strip_prefix("yesterday") {
         Some("") => now.yesterday().ok()?,
         Some(rest) => now.date().yesterday().ok()?.to_datetime(time(rest)?),
-        None => text.parse::<DateTime>().ok().or_else(|| Some(now.date().to_datetime(time(text)?)))?,
+        None => {
+            let today = || Some(now.date().to_datetime(time(text.strip_prefix("today ").unwrap_or(text))?));
+            text.parse::<DateTime>().ok().or_else(today)?
+        }
     };
     Some(format!("{:.3}", zone.to_timestamp(civil).ok()?))
 }
@@ -43,6 +50,7 @@ mod tests {
         let zone = TimeZone::fixed(offset(2));
         for (text, utc) in [
             ("1:03", "2026-03-01T23:03"),
+            ("today 1:03", "2026-03-01T23:03"),
             ("yesterday", "2026-02-28T23:30"),
             ("yesterday 14:03", "2026-03-01T12:03"),
             ("2026-01-05 14:03", "2026-01-05T12:03"),
@@ -50,7 +58,7 @@ mod tests {
         ] {
             assert_eq!(local(text, now, &zone), Some(format!("{utc}:00.000Z")), "{text}");
         }
-        for text in ["2026", "25:00", "14:03+05:00", "yesterdays"] {
+        for text in ["2026", "25:00", "14:03+05:00", "yesterdays", "2026-01-05T10:00[Asia/Tokyo]"] {
             assert_eq!(local(text, now, &zone), None, "{text}");
         }
     }

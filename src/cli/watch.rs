@@ -45,14 +45,14 @@ pub struct WatchArgs {
 
 pub async fn watch(args: WatchArgs, output: Output) -> Result<(), Error> {
     let WatchArgs { prefix, since, from, conflicts, limit, api } = args;
-    let mut watch = api.client()?.watch(WatchOptions { prefix, since, from, conflicts });
+    let mut watch = api.client()?.watch(WatchOptions { prefix, since, from, live_since: None, conflicts });
     let tell =
         |error: &_, pause: Duration| output.say(format!("{error}; trying again in {:.1} s", pause.as_secs_f64()));
     let (mut left, mut warnings) = (limit.unwrap_or(u64::MAX), Warnings::new(output));
     while left > 0 {
         let event = watch.next_or_retry(tell).await.map_err(ended)?;
-        if let Event::Replay(coverage) = &event {
-            warnings.say(coverage);
+        if let Event::Replay(replay) = &event {
+            warnings.say(&replay.coverage);
             continue;
         }
         left -= 1;
@@ -74,7 +74,7 @@ fn ended(error: WatchError) -> Error {
 fn describe(event: &Event) -> String {
     let time = |at: &Option<Time>| at.map(|at| format!("\t{at}")).unwrap_or_default();
     match event {
-        Event::Replay(coverage) => format!("replay from {}", coverage.at),
+        Event::Replay(replay) => format!("replay from {}", replay.coverage.at),
         Event::Put(DocumentPut { collection, document, at, .. }) => {
             read::line(&format!("{}/{}", word(collection), word(&document.id)), document) + &time(at)
         }

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 use super::address::query;
 use super::{Client, Error};
-use crate::contract::{Coverage, DocumentDeleted, DocumentPut, Event};
+use crate::contract::{Coverage, DocumentDeleted, DocumentPut, Event, Replay};
 
 /// A watch gives up after this many failures in a row, which takes about a minute.
 const RECONNECTS_MAX: u32 = 12;
@@ -23,6 +23,8 @@ pub struct WatchOptions {
     pub since: Option<String>,
     /// First replay the changes from this time on. `since` has priority.
     pub from: Option<String>,
+    /// After the replay, continue after this position. A watch sets it itself, to resume a replay.
+    pub live_since: Option<String>,
     /// Also report when conflicts begin and end.
     pub conflicts: bool,
 }
@@ -89,10 +91,13 @@ impl Watch {
         }
     }
 
-    /// Parses an event. During a replay, notes the time from which a new connection continues.
+    /// Parses an event. During a replay, notes the time and the position from which a new connection continues.
     fn receive(&mut self, message: &Message) -> Result<Event, Error> {
         let event = message.event().map_err(|error| self.client.malformed(error))?;
-        if let Event::Replay(Coverage { at, .. })
+        if let Event::Replay(replay) = &event {
+            self.options.live_since = Some(replay.position.clone());
+        }
+        if let Event::Replay(Replay { coverage: Coverage { at, .. }, .. })
         | Event::Put(DocumentPut { at: Some(at), .. })
         | Event::Delete(DocumentDeleted { at: Some(at), .. }) = &event
         {
@@ -219,6 +224,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use axum::Router;
+    use axum::extract::RawQuery;
     use axum::http::{HeaderMap, StatusCode};
     use axum::response::IntoResponse;
     use axum::routing::get;
@@ -260,6 +266,20 @@ mod tests {
         let error = watch.next().await.unwrap_err();
         assert!(matches!(&error, WatchError::Gap(why) if why.contains("expired")), "{error}");
         assert_eq!(connections.load(Ordering::SeqCst), 3);
+    }
+
+    #[tokio::test]
+    async fn a_broken_replay_resumes_at_its_live_position() {
+        let replay = |RawQuery(query): RawQuery| async move {
+            let replay = Replay { coverage: Coverage::default(), position: "7".to_owned() };
+            match query {
+                Some(query) if query.contains("live_since=7") => "event: gap\ndata: resumed\n\n".to_owned(),
+                _ => format!("event: replay\ndata: {}\n\n", json!(replay)),
+            }
+        };
+        let mut watch = serve(Router::new().route("/v1/watch", get(replay))).await.watch(WatchOptions::default());
+        assert!(matches!(watch.next().await, Ok(Event::Replay(_))));
+        assert!(matches!(watch.next().await, Err(WatchError::Gap(why)) if why == "resumed"));
     }
 
     #[tokio::test]

@@ -20,28 +20,34 @@ pub struct Coverage {
     /// False if the history lacks writes that may matter at this time.
     pub complete: bool,
     /// The history is complete from this time on. A time in 1970 means since the cluster began. Null while the node
-    /// still fetches recent history.
+    /// still catches up, or fetches recent history.
     pub complete_from: Option<Time>,
     /// The members that have not confirmed their writes up to this time. The answer may change when they do.
     pub missing_members: Vec<String>,
     /// True if the time has not come yet.
     pub future: bool,
+    /// True if a selected document has writes with a time in the future. The answer lacks them, although they may be
+    /// older. `complete` is then false.
+    #[serde(default)]
+    pub clock_ahead: bool,
 }
 
 impl Coverage {
     /// The reasons to doubt the answer, for a person.
     pub fn warnings(&self) -> Vec<String> {
-        let Self { at, complete, complete_from, missing_members, future } = self;
+        let Self { at, complete, complete_from, missing_members, future, clock_ahead } = self;
         if *future {
             return vec![format!("{at} is in the future")];
         }
-        let incomplete = (!complete).then(|| match complete_from {
+        let ahead = "a clock that was ahead wrote some of these documents, so their past values may be wrong";
+        let is_only_ahead = *clock_ahead && complete_from.is_some_and(|from| from <= *at);
+        let incomplete = (!complete && !is_only_ahead).then(|| match complete_from {
             Some(from) => format!("the history is incomplete at {at}: it is complete from {from}"),
-            None => format!("the history is incomplete at {at}: this node lacks the history of recent writes"),
+            None => format!("the history is incomplete at {at}: this node has not caught up with its cluster"),
         });
         let members = missing_members.join(", ");
         let unheard = (!members.is_empty()).then(|| format!("writes of {members} up to {at} may still arrive"));
-        incomplete.into_iter().chain(unheard).collect()
+        incomplete.into_iter().chain(clock_ahead.then(|| ahead.to_owned())).chain(unheard).collect()
     }
 
     /// Replaces a time such as `-2h` by the exact time, so that the next page shows the same state.
@@ -145,14 +151,15 @@ impl DocumentDiff {
 #[serde(deny_unknown_fields)]
 pub struct RestoreRequest {
     /// A document (`vms/vm-1`), a collection (`vms/`), the start of names (`vms/eu-*`), or everything (`*`).
+    /// `=NAME` is always one document.
     pub documents: String,
-    /// An ISO time with a zone, an age such as `-2h`, a checkpoint id, the `dot` of a receipt, or a clock token.
+    /// An ISO time with a zone, an age such as `-2h`, a checkpoint id, the `dot` of a write, or a clock token.
     pub at: String,
     /// Write nothing, and list a page of the changes.
     #[serde(default)]
     pub dry_run: bool,
-    /// Accept a time in the future, or a time at which the history is incomplete. Also overwrite values that have a
-    /// time in the future, although the undo cannot bring them back.
+    /// Accept a time in the future, or a time at which the history is incomplete. Also restore documents that a clock
+    /// that was ahead wrote, and counters and texts while the node reaches no majority.
     #[serde(default)]
     pub force: bool,
     /// Continue after this document: the `next` of the previous page of a dry run.
@@ -181,10 +188,13 @@ pub struct RestoreReport {
     pub next: Option<String>,
     /// Restore the same documents to this time to undo the restore. Null for a dry run.
     pub undo_at: Option<Time>,
+    /// The members that did not answer. Do not run the same restore on them: counters and texts would change twice.
+    #[serde(default)]
+    pub unreached_members: Vec<String>,
     pub coverage: Coverage,
 }
 
-/// A document that a restore did not take back completely.
+/// A document that a restore did not restore completely.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LeftAlone {
     pub document: String,

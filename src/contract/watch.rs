@@ -17,7 +17,16 @@ pub enum Event {
     Conflict(ConflictNote),
     ConflictEnded(ConflictNote),
     /// The first event of a watch with `from`.
-    Replay(Coverage),
+    Replay(Replay),
+}
+
+/// The start of a replay.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Replay {
+    #[serde(flatten)]
+    pub coverage: Coverage,
+    /// The live changes after the replay begin at this position. To resume the replay, send it as `live_since`.
+    pub position: String,
 }
 
 /// A document as it is now, or as it was after a replayed change.

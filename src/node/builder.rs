@@ -253,8 +253,6 @@ impl Builder {
         let mut start = Start::read(dir.as_deref(), sources)?;
         let keys: Arc<dyn Keys> = Arc::new(Ed25519::from_seed(&seed));
         let Opened { store, loaded, set_aside } = self.open(dir.as_deref(), &keys.node())?;
-        let history = History::open(store.as_ref().and(dir.as_deref()), self.history)?;
-        store.iter().for_each(|(_, log)| history.0.recover(log.dir()));
         if skips_restore {
             disaster::skip(&loaded, !self.network.seeds.is_empty())?;
         }
@@ -267,6 +265,11 @@ impl Builder {
         let joins = !self.network.seeds.is_empty();
         // No node on the LAN has a key that was created just now.
         let searches = self.network.mdns && !start.is_generated;
+        if let Some(dir) = self.data_dir.as_deref().filter(|_| restores && store.is_some()) {
+            disaster::set_old_history_aside(dir)?;
+        }
+        let history = History::open(store.as_ref().and(dir.as_deref()), self.history)?;
+        store.iter().for_each(|(_, log)| history.0.recover(log.dir()));
         // A node that joins must first hear from the cluster, unless it was a member before.
         let known = loaded.cluster.is_some() || restores;
         let awaits_contact = set_aside.is_some() || !known && joins;

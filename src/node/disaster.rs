@@ -61,6 +61,16 @@ pub(super) fn load(chain: Vec<Vec<u8>>, keyring: &Keyring, store: &Loaded) -> Re
     }
 }
 
+/// The old history lacks the loss of the writes after the checkpoint. So its answers would be wrong, and look complete.
+pub(super) fn set_old_history_aside(data_dir: &Path) -> Result<(), RunError> {
+    let failed =
+        |error| format!("cannot move the old history in {} ({error}): use an empty --data-dir", data_dir.display());
+    if let Some(path) = crate::store::set_history_aside(data_dir).map_err(|error| RunError::Failed(failed(error)))? {
+        tracing::warn!(path = %path.display(), "moved the history of the old cluster aside; you can delete it");
+    }
+    Ok(())
+}
+
 pub(super) async fn restore(checkpoint: Checkpoint, config: Config, keys: Arc<dyn Keys>) -> Result<Replica, RunError> {
     let now = Now { wall_ms: wall_ms(), mono_us: 0 };
     // Tokens start at a number that depends on this second. No later restore may begin in the same second.

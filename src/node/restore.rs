@@ -30,7 +30,7 @@ pub enum RestoreError {
     Decide(#[from] DecideError),
     #[error(transparent)]
     Capacity(#[from] EscrowError),
-    #[error("other writers changed {0} {TRIES_MAX} times in a row: import it again")]
+    #[error("other writers keep changing {0}: import it again")]
     Contended(Address),
 }
 
@@ -61,7 +61,7 @@ impl Node {
         // Decide first and write the document later. Otherwise a worker could see a completed task as pending.
         decide().await?;
         let wanted = self.with_grown(address, wanted);
-        self.write_whole(address, &wanted, &OrderedSet::new()).await?;
+        self.write_whole(address, &wanted, &OrderedSet::new(), None).await?;
         // Repeat the decision now that the document exists. This writes the decided fields into the document, even if
         // the voters have already deleted the first decision.
         decide().await?;
@@ -90,24 +90,29 @@ impl Node {
         address: &Address,
         wanted: &Map<String, Json>,
         untouched: &OrderedSet<String>,
+        expected: Option<&Map<String, Json>>,
     ) -> Result<(), RestoreError> {
-        match self.write_back(address, wanted, untouched).await {
+        match self.write_back(address, wanted, untouched, expected).await {
             Err(RestoreError::Write(WriteError::TooLarge { .. })) => {
+                let mut expected = expected.cloned();
                 for part in self.parts(address, wanted) {
-                    self.write_back(address, &part, untouched).await?;
+                    self.write_back(address, &part, untouched, expected.as_ref()).await?;
+                    expected = expected.map(|_| self.fields_here(address));
                 }
-                self.write_back(address, wanted, untouched).await
+                self.write_back(address, wanted, untouched, expected.as_ref()).await
             }
             written => written,
         }
     }
 
     /// Restores the fields that merge. If a field does not accept an older value, the field keeps its current value.
+    /// If the write would replace a value that differs from `expected`, it fails with [`RestoreError::Contended`].
     async fn write_back(
         &self,
         address: &Address,
         wanted: &Map<String, Json>,
         untouched: &OrderedSet<String>,
+        expected: Option<&Map<String, Json>>,
     ) -> Result<(), RestoreError> {
         let (mut stays, mut tries) = (self.decided_fields(address), 0);
         while tries < TRIES_MAX {
@@ -121,6 +126,12 @@ impl Node {
                 _ => false,
             };
             let stay = |field: &str| stays.contains(field) || untouched.contains(field) || is_own(field);
+            let has_changed = |old: &Map<String, Json>| {
+                old.keys().chain(here.keys()).any(|field| !stay(field) && old.get(field) != here.get(field))
+            };
+            if expected.is_some_and(has_changed) {
+                break;
+            }
             let given = wanted.iter().filter(|(field, _)| !stay(field));
             let kept = here.iter().filter(|(field, _)| stay(field));
             let fields = given.chain(kept).map(|(field, value)| (field.clone(), value.clone())).collect();

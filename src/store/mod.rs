@@ -53,7 +53,4 @@ pub use encryption::{Cipher, EnvelopeError, KeyError, Keyring};
 pub use history::HistoryDir;
 pub use log::{Log, LogDir};
 pub use open::{OpenError, StoreKind, disk_id, open};
-pub use quarantine::{Salvaged, quarantine, salvage};
-pub(crate) fn bug(n: &str) -> bool {
-    std::env::var("REST_BUG").is_ok_and(|v| v == n)
-}
+pub use quarantine::{Salvaged, quarantine, salvage, set_history_aside};

@@ -18,7 +18,7 @@ use crate::engine::disk::persist::Tree;
 /// Renames `<data dir>/store` to `<data dir>/store.damaged-<time>` and writes the reason to `REASON.txt` in that
 /// directory. The store must be closed. Returns the new path.
 pub fn quarantine(data_dir: &Path, reason: &str) -> io::Result<PathBuf> {
-    let aside = free_name(data_dir, &utc(SystemTime::now()));
+    let aside = free_name(data_dir, "store.damaged");
     fs::rename(store_dir(data_dir), &aside)?;
     durable::sync_dir(data_dir)?;
     // The node must start on a full disk, too. The caller logs the reason anyway.
@@ -26,6 +26,15 @@ pub fn quarantine(data_dir: &Path, reason: &str) -> io::Result<PathBuf> {
     match written {
         Err(error) if error.kind() != io::ErrorKind::StorageFull => Err(error),
         _ => Ok(aside),
+    }
+}
+
+/// Renames `<data dir>/history` to `<data dir>/history.old-<time>`, if it exists. Returns the new path.
+pub fn set_history_aside(data_dir: &Path) -> io::Result<Option<PathBuf>> {
+    let aside = free_name(data_dir, "history.old");
+    match fs::rename(data_dir.join("history"), &aside) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        renamed => renamed.and_then(|()| durable::sync_dir(data_dir)).map(|()| Some(aside)),
     }
 }
 
@@ -109,9 +118,10 @@ pub(super) fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn free_name(data_dir: &Path, stamp: &str) -> PathBuf {
-    let plain = data_dir.join(format!("store.damaged-{stamp}"));
-    let numbered = (2u32..).map(|n| data_dir.join(format!("store.damaged-{stamp}-{n}")));
+fn free_name(data_dir: &Path, prefix: &str) -> PathBuf {
+    let stamp = utc(SystemTime::now());
+    let plain = data_dir.join(format!("{prefix}-{stamp}"));
+    let numbered = (2u32..).map(|n| data_dir.join(format!("{prefix}-{stamp}-{n}")));
     std::iter::once(plain.clone()).chain(numbered).find(|path| fs::symlink_metadata(path).is_err()).unwrap_or(plain)
 }
 

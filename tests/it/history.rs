@@ -128,7 +128,13 @@ async fn a_restore_reports_the_data_that_it_must_leave_alone() {
     let vms = http.list("vms").await;
     let restored = node.cli(&["restore", "*", "--at", &at]).await;
     restored.ok();
-    for left in ["things/a best:", "vms/old host", "vms/new:", "tasks/done:", "schemas/later:"] {
+    for left in [
+        "things/a keeps its present best:",
+        "vms/old keeps its present host",
+        "vms/new:",
+        "tasks/done:",
+        "schemas/later:",
+    ] {
         assert!(restored.stderr.contains(&format!("left alone: {left}")), "{left}: {restored:?}");
     }
     assert_eq!(http.fields("things/a").await, json!({ "best": 2, "beat": 2, "plain": 1 }));
@@ -198,6 +204,50 @@ async fn an_answer_names_the_members_that_are_cut_off_until_their_writes_arrive(
     cluster.heal().await;
     let is_final = |read: &Value| read["fields"]["n"] == 1 && read["coverage"]["missing_members"] == json!([]);
     eventually("the final answer", read, is_final).await;
+}
+
+#[tokio::test]
+async fn only_the_larger_side_of_a_partition_restores_a_counter() {
+    let cluster = Cluster::start(3).await;
+    let http = &cluster[0].http;
+    http.incr("notes/count", "n", 100).await.ok();
+    http.put("notes/plain", json!({ "n": 1 })).await.ok();
+    let at = now(http).await;
+    http.incr("notes/count", "n", 900).await.ok();
+    http.put("notes/plain", json!({ "n": 2 })).await.ok();
+    cluster.agree().await;
+    for node in cluster.running() {
+        node.http.shows(&format!("/v1/docs/notes?at={at}"), |page| page["coverage"]["complete"] == true).await;
+    }
+    cluster.partition(&[&[0, 1], &[2]]).await;
+    for (node, other, changed) in [(2, 0, "1 changed"), (0, 2, "2 changed")] {
+        let restored = cluster[node].cli(&["restore", "notes/", "--at", &at]).await;
+        let warning = format!("does not reach {}", cluster[other].launch.name);
+        assert!(restored.ok().contains(changed) && restored.stderr.contains(&warning), "{restored:?}");
+    }
+    cluster.heal().await;
+    cluster.agree().await;
+    assert_eq!(cluster[2].http.fields("notes/count").await, json!({ "n": 100 }));
+}
+
+#[tokio::test]
+async fn the_history_begins_again_when_a_checkpoint_is_restored_into_the_old_directory() {
+    let mut cluster = Cluster::start_on(&["redb"]).await;
+    let node = &mut cluster.nodes[0];
+    node.http.put("notes/a", json!({ "n": 1 })).await.ok();
+    let checkpoint = node.http.post("/v1/checkpoints", json!({})).await.ok();
+    node.http.put("notes/a", json!({ "n": 2 })).await.ok();
+    let lost = now(&node.http).await;
+    node.stop().await;
+    std::fs::remove_dir_all(node.launch.data_dir.join("store")).unwrap();
+    let node = node.launch.clone().with(format!("--restore={}", text(&checkpoint["file"]))).start().await;
+    let coverage = node.http.get(&format!("/v1/docs/notes?at={lost}")).await.ok()["coverage"].clone();
+    assert_eq!(coverage["complete"], false);
+    for (at, code) in [(lost.as_str(), 5), (text(&checkpoint["id"]), 2)] {
+        let refused = node.cli(&["restore", "notes/a", "--at", at]).await;
+        assert!(refused.failed(code).contains(text(&coverage["complete_from"])), "{refused:?}");
+    }
+    assert_eq!(lines(&node.cli(&["history", "notes/a", "--json"]).await)[0]["fields"], json!({ "n": 1 }));
 }
 
 #[tokio::test]

@@ -95,13 +95,22 @@ impl Destination {
         Ok(CheckpointView { id, file, bytes, encrypted, needs_key, unreadable, ..CheckpointView::default() })
     }
 
-    /// Reads several headers. Skips the files that their node has deleted in the meantime.
+    /// Reads several headers. Skips the files that their node has deleted in the meantime. A file that cannot
+    /// be read does not hide the others.
     pub async fn describe_all(&self, ids: &[String]) -> Result<Vec<CheckpointView>> {
         let mut views = Vec::new();
         for ids in ids.chunks(READS_AT_ONCE) {
-            for view in join_all(ids.iter().map(|id| self.describe_id(id))).await {
+            for (id, view) in ids.iter().zip(join_all(ids.iter().map(|id| self.describe_id(id))).await) {
                 match view {
                     Err(CheckpointsError::NotFound(_)) => {}
+                    Err(CheckpointsError::Io { place: file, cause, .. }) => {
+                        views.push(CheckpointView {
+                            id: id.clone(),
+                            file,
+                            unreadable: Some(cause),
+                            ..Default::default()
+                        });
+                    }
                     view => views.push(view?),
                 }
             }

@@ -27,11 +27,6 @@ impl Node {
     pub fn checkpoints(&self) -> Checkpoints {
         Checkpoints { node: self.clone() }
     }
-
-    /// The time of a checkpoint in this node's destination, in milliseconds since 1970.
-    pub async fn checkpoint_time(&self, id: &str) -> Option<u64> {
-        self.checkpoints().get(id).await.ok().filter(|view| view.unreadable.is_none()).map(|view| view.at)
-    }
 }
 
 impl Checkpoints {
@@ -153,7 +148,7 @@ fn choose(all: &[CheckpointView], cluster: &str, request: &ForgetCheckpoints) ->
     }
     let Some(keep) = request.keep else { return Ok(chosen) };
     let mut by_series: OrderedMap<&str, Vec<CheckpointView>> = OrderedMap::new();
-    for view in all.iter().filter(|view| view.cluster == cluster) {
+    for view in all.iter().filter(|view| view.cluster == cluster || view.unreadable.is_some()) {
         by_series.entry(series_of(&view.id)).or_default().push(view.clone());
     }
     chosen.extend(by_series.values().flat_map(|series| expired(series, &series[0].id, keep)));

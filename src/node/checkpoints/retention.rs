@@ -9,12 +9,16 @@ pub(super) const DAY_MS: u64 = 24 * HOUR_MS;
 /// The ids that `keep` does not keep. `series` and the result have the newest first, so a parent follows its child.
 ///
 /// The rule counts back from `latest`, and always keeps it. Later ids stay, and so do unreadable files, which a newer
-/// version of this program may have written.
+/// version of this program may have written. The newest checkpoint with a quorum stays too: a node without a quorum
+/// may have lost its data.
 pub(super) fn expired(series: &[CheckpointView], latest: &str, keep: KeepCheckpoints) -> Vec<String> {
     let (counted, exempt): (Vec<_>, Vec<_>) =
         series.iter().partition(|view| view.unreadable.is_none() && view.id.as_str() <= latest);
     let mut kept: OrderedSet<&str> =
         counted.iter().take(keep.last.max(1)).chain(&exempt).map(|view| view.id.as_str()).collect();
+    kept.extend(counted.iter().find(|view| view.quorum).map(|view| view.id.as_str()));
+    // An unreadable file may be intact, and may build on the file before it.
+    kept.extend(series.windows(2).filter(|pair| pair[0].unreadable.is_some()).map(|pair| pair[1].id.as_str()));
     for (count, period_ms) in [(keep.hourly, HOUR_MS), (keep.daily, DAY_MS)] {
         let periods = counted.chunk_by(|a, b| a.at / period_ms == b.at / period_ms);
         kept.extend(periods.take(count).map(|period| period[0].id.as_str()));
@@ -56,6 +60,33 @@ mod tests {
     #[test]
     fn a_kept_checkpoint_keeps_its_chain() {
         assert_eq!(kept(3, 99, [1, 0, 3]), [45, 46, 47, 93, 94, 95, 99]);
+    }
+
+    /// Applies `keep_last = 1` to the checkpoints 0 to 5, in chains of two. Returns the numbers of the expired ones.
+    fn expired_with(change: impl Fn(&mut CheckpointView, u64)) -> Vec<u64> {
+        let id = |n| new_id(n, "a");
+        let view = |n: u64| {
+            let mut view = CheckpointView { id: id(n), parent: (n % 2 == 1).then(|| id(n - 1)), ..Default::default() };
+            change(&mut view, n);
+            view
+        };
+        let expired = expired(&Vec::from_iter((0..6).rev().map(view)), &id(5), KeepCheckpoints::default());
+        (0..6).filter(|n| expired.contains(&id(*n))).collect()
+    }
+
+    #[test]
+    fn checkpoints_without_a_quorum_do_not_replace_the_last_one_with_a_quorum() {
+        assert_eq!(expired_with(|view, n| view.quorum = n <= 3), [0, 1]);
+    }
+
+    #[test]
+    fn an_unreadable_file_keeps_the_file_before_it() {
+        let unreadable = |view: &mut CheckpointView, n| {
+            if n == 1 {
+                (view.unreadable, view.parent) = (Some(String::new()), None);
+            }
+        };
+        assert_eq!(expired_with(unreadable), [2, 3]);
     }
 
     #[test]

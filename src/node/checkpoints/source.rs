@@ -53,8 +53,8 @@ impl Source {
             ))),
             [newest] => Ok(newest.clone()),
             ref several => Err(CheckpointsError::Location(format!(
-                "{} has checkpoints of several clusters, or of both sides of a partition. Name one of these files, \
-                 which are listed newest first:\n{}",
+                "{} has checkpoints of several clusters, or the newest one has no quorum and may lack data. Name one of \
+                 these files, which are listed newest first:\n{}",
                 self.destination,
                 several.iter().map(|view| choice(view)).collect::<Vec<_>>().join("\n")
             ))),
@@ -106,7 +106,7 @@ impl Source {
 }
 
 /// The newest checkpoint, followed by the checkpoints that may be a better choice. The newest may belong to an empty
-/// cluster that somebody started by mistake, or to a node that was cut off from the majority.
+/// cluster that somebody started by mistake, or to a node that was cut off from the majority or lost its data.
 fn candidates(all: &[CheckpointView]) -> Vec<&CheckpointView> {
     let mut series = OrderedSet::new();
     let mut chosen: Vec<&CheckpointView> = Vec::new();
@@ -119,7 +119,7 @@ fn candidates(all: &[CheckpointView]) -> Vec<&CheckpointView> {
             let was_cut_off = !newer.quorum && (view.quorum || newer.missing.contains(&view.node));
             !view.needs_key && newer.cluster == view.cluster && !was_cut_off
         });
-        if series.insert(series_of(&view.id)) && !is_outdated {
+        if (series.insert(series_of(&view.id)) || view.quorum) && !is_outdated {
             chosen.push(view);
         }
     }
@@ -166,7 +166,8 @@ mod tests {
             };
             candidates(&[view("cp-2-a", "x", newest_has_quorum), view(older_id, older_cluster, true)]).len()
         };
-        assert_eq!([count("cp-1-b", "x", true), count("cp-1-a", "x", false)], [1, 1]);
+        assert_eq!([count("cp-1-b", "x", true), count("cp-1-a", "x", true)], [1, 1]);
+        assert_eq!(count("cp-1-a", "x", false), 2, "the node may have lost its data since");
         assert_eq!([count("cp-1-b", "y", true), count("cp-1-b", "x", false)], [2, 2]);
     }
 }

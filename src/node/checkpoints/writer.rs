@@ -202,7 +202,8 @@ impl Writer {
         let earlier = ids.iter().filter_map(|id| parse_id(id)).filter(|(ms, of)| *of == own || *ms < FOREIGN_MS_MAX);
         series.next_ms = earlier.map(|(ms, _)| ms.saturating_add(1)).max().unwrap_or_default();
         ids.retain(|id| series_of(id) == own);
-        series.files.retain(|view| ids.binary_search_by(|id| view.id.cmp(id)).is_ok());
+        // An unreadable file is read again, because the error may have passed.
+        series.files.retain(|view| view.unreadable.is_none() && ids.binary_search_by(|id| view.id.cmp(id)).is_ok());
         ids.retain(|id| !series.has(id));
         series.files.extend(self.destination.describe_all(&ids).await?);
         series.files.sort_by(|a, b| b.id.cmp(&a.id));
@@ -277,6 +278,18 @@ mod tests {
         let ahead = new_id(node.wall_ms() + DAY_MS, "a");
         std::fs::write(dir.path().join(file_name(&ahead).unwrap()), "").unwrap();
         assert!(node.checkpoints().create(true, Duration::ZERO).await.unwrap().id > ahead);
+    }
+
+    #[tokio::test]
+    async fn an_old_file_that_cannot_be_read_does_not_stop_checkpoints() {
+        let dir = tempfile::tempdir().unwrap();
+        let schedule = Schedule { destination: Some(dir.path().display().to_string()), ..Schedule::default() };
+        let node = Node::builder().checkpoints(schedule).start().await.unwrap();
+        let old = new_id(1, &node.checkpoint_series().unwrap());
+        std::fs::create_dir(dir.path().join(file_name(&old).unwrap())).unwrap();
+        node.checkpoints().create(true, Duration::ZERO).await.unwrap();
+        let listed = node.checkpoints().list(None, 9).await.unwrap().items;
+        assert_eq!(Vec::from_iter(listed.iter().map(|view| view.unreadable.is_some())), [false, true]);
     }
 
     #[tokio::test]

@@ -13,8 +13,8 @@ use crate::crdt::FieldKind;
 use crate::document::view::print_dot;
 use crate::document::{Address, Document, Edit};
 use crate::domain::capacity;
-use crate::domain::partitions::Partition;
 use crate::domain::partitions::clash::{Clash, Register, Split};
+use crate::domain::partitions::{Dispute, Partition};
 use crate::engine::members::{fence, member};
 use crate::history::archive::{ArchiveError, Past, Selection, View};
 
@@ -70,7 +70,9 @@ impl Node {
         let side = kept_side(&partition, &request.keep)?;
         let selection = Selection { after: request.after.clone(), ..Selection::prefix("") };
         let view = self.history_view(&selection, HybridTime::from_ms(partition.from_ms)).await?;
-        let Page { items: found, next } = beside_others(|| self.find_clashes(&partition, &view, &selection))?;
+        let Page { items: mut found, next } = beside_others(|| self.find_clashes(&partition, &view, &selection))?;
+        let late = self.late_conflicts(&partition);
+        found.retain(|found| !late.iter().any(|late| found.is_about(late)));
         let mut items = Vec::new();
         for found in found {
             let (mut item, action) = beside_others(|| self.plan_clash(&found, side));
@@ -81,6 +83,7 @@ impl Node {
             }
             items.push(item);
         }
+        items.extend(late.into_iter().filter(|_| next.is_none()));
         if !request.dry_run {
             // An empty write waits until all earlier writes are durable.
             self.write(Vec::new(), Durability::Local).await?;
@@ -116,6 +119,31 @@ impl Node {
             }
         }
         Ok(Page { items, next: None })
+    }
+
+    /// Refuses the report's conflicts that have a value with a stamp after the partition. The state at the end of the
+    /// partition lacks such a value, so it does not show the clash.
+    fn late_conflicts(&self, of: &Partition) -> Vec<ResolvedClash> {
+        let (replica, end) = (self.inner.replica.read(), HybridTime::end_of_ms(of.until_ms));
+        let refusal = |dispute: &Dispute| {
+            // The id depends on the values. So if the conflict is still listed, nobody has written the field since.
+            let conflict = replica.conflicts().get(&dispute.id).filter(|conflict| conflict.field.is_some())?;
+            let cells = replica.state().document(&dispute.document)?.cells();
+            let cells = cells.filter(|cell| Register::of(cell).map(|(of, _)| of.name()) == dispute.field);
+            cells.flat_map(|cell| cell.valued()).any(|entry| entry.at > end).then(|| ResolvedClash {
+                document: dispute.document.clone(),
+                field: dispute.field.clone(),
+                outcome: ClashOutcome::Refused,
+                side: None,
+                before: conflict.value.clone(),
+                after: None,
+                cause: Some(format!(
+                    "a clock that was ahead wrote here: use `folkmoot conflicts resolve {}`",
+                    dispute.id
+                )),
+            })
+        };
+        of.conflicts.iter().filter_map(refusal).collect()
     }
 
     /// Compares a clash with the present document. The action fails if the document changes before it runs.
@@ -183,6 +211,10 @@ impl Node {
 }
 
 impl Found {
+    fn is_about(&self, other: &ResolvedClash) -> bool {
+        self.address.as_str() == other.document && self.clash.register.as_ref().map(Register::name) == other.field
+    }
+
     /// Decides what to do, and gives the cause of a refusal. `kept` is `None` if the rule selects no write.
     fn outcome(
         &self,
@@ -241,5 +273,54 @@ fn kept_side(partition: &Partition, keep: &str) -> Result<Option<usize>, Partiti
             .or_else(|| only(&|n| sides[*n].members.iter().any(is_named)))
             .map(Some)
             .ok_or_else(|| PartitionError::NoSuchSide(keep.chars().take(80).collect())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use serde_json::json;
+
+    use super::*;
+    use crate::node::past::tests::{jump, put};
+
+    async fn until(what: &str, holds: impl Fn() -> bool) {
+        let poll = async {
+            while !holds() {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), poll).await.expect(what);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_conflict_with_a_stamp_after_the_partition_is_refused_and_not_skipped() {
+        let start = |name: &str| Node::builder().name(name).listen("/ip4/127.0.0.1/tcp/0");
+        let a = start("a").start().await.unwrap();
+        let b = start("b").join(&a.listen_addresses()[0]).start().await.unwrap();
+        let both =
+            |holds: fn(&crate::engine::Replica) -> bool| [&a, &b].iter().all(|it| holds(&it.inner.replica.read()));
+        until("the join", || both(|replica| replica.has_met() && replica.members().present().count() == 2)).await;
+        a.set_blocked([b.id()]);
+        b.set_blocked([a.id()]);
+        until("the partition", || both(|replica| !replica.unreachable().is_empty())).await;
+        put(&a, "c/plain", json!({ "v": "a" })).await;
+        put(&b, "c/plain", json!({ "v": "b" })).await;
+        jump(&b);
+        put(&a, "c/ahead", json!({ "v": "a" })).await;
+        put(&b, "c/ahead", json!({ "v": "b" })).await;
+        a.set_blocked([]);
+        b.set_blocked([]);
+        let report = || {
+            crate::domain::partitions::partitions(&a.inner.replica.read())
+                .into_iter()
+                .find(|it| it.complete && it.conflict_count == 2)
+        };
+        until("the report", || report().is_some()).await;
+        let request = PartitionResolution { keep: "a".to_owned(), dry_run: false, after: None, by: None };
+        let items = a.resolve_partition(&report().unwrap().id, &request).await.unwrap().items;
+        let outcomes = Vec::from_iter(items.iter().map(|item| (item.document.as_str(), item.outcome)));
+        assert_eq!(outcomes, [("c/plain", ClashOutcome::Resolved), ("c/ahead", ClashOutcome::Refused)]);
     }
 }

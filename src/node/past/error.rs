@@ -15,17 +15,42 @@ pub enum PastError {
     Moment(#[from] ParseMomentError),
     #[error("this node knows no checkpoint `{0}`: `folkmoot checkpoint ls` lists them")]
     NoCheckpoint(String),
+    #[error(
+        "the checkpoint {id} is from another cluster, such as the one before `run --restore`, so this history does not \
+         have its time. Compare it with `folkmoot checkpoint diff`{}",
+        .start.map(|start| format!(", or use the start of this history: {start}")).unwrap_or_default()
+    )]
+    OtherCluster { id: String, start: Option<Time> },
+    #[error(
+        "`{documents}` selects no document, neither now nor at {at}: check the name and the time. For a deleted \
+         document, use a time before the deletion"
+    )]
+    NoDocument { documents: String, at: Time },
+    #[error(
+        "`{0}` is the name of a document, and also stands for the start of names; nothing was written. Give '={0}' to \
+         restore only this document, or add --force to restore all documents whose names start like this"
+    )]
+    Ambiguous(String),
     #[error("the history of this node does not have this write: ask the node that took the write, or give a time")]
     NoWrite,
     #[error(transparent)]
     Archive(#[from] ArchiveError),
     #[error(
-        "{}; nothing was written. Choose another time, or check the changes with --force --dry-run",
-        .0.warnings().join("; ")
+        "{}; nothing was written. {}, or check the changes with --force --dry-run",
+        .0.warnings().join("; "),
+        other_time(.0)
     )]
     Unreliable(Coverage),
     #[error(transparent)]
     Write(#[from] WriteError),
     #[error("the restore stopped halfway. Repeat it to finish it, or undo it with --at {undo_at}. Last step: {cause}")]
     Interrupted { cause: Box<PastError>, undo_at: Time },
+}
+
+fn other_time(coverage: &Coverage) -> String {
+    match coverage.complete_from {
+        _ if coverage.future => "Choose another time".to_owned(),
+        Some(start) => format!("Try `--at {start}`"),
+        None => "Try again later or on another node".to_owned(),
+    }
 }

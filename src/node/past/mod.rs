@@ -1,15 +1,20 @@
 //! Reads past states of documents from the archive, and writes them back.
 //!
 //! `moment` turns the user's words for a time into a stamp. `state` reads the documents at a moment, and `diff`
-//! compares two states. `versions` follows the changes through time. `target` decides how far a document can go
-//! back, and `restore` writes the result. All reads use today's schemas and policies.
+//! compares two states. `ahead` finds writes whose stamps are wrong. `versions` follows the changes through time.
+//! `request` checks a restore, `target` decides how far a document can go back, and `restore` writes the result. All
+//! reads use today's schemas and policies.
 
+mod ahead;
 mod diff;
 mod error;
 mod moment;
+mod request;
 mod restore;
 mod state;
 mod target;
+#[cfg(test)]
+pub(super) mod tests;
 mod versions;
 
 pub use error::PastError;

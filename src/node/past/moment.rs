@@ -29,10 +29,10 @@ pub enum Moment {
 pub enum ParseMomentError {
     #[error(
         "`{0}` is not a time: give an ISO time such as 2026-03-01T14:03:00Z, an age such as -2h, now, a checkpoint \
-         id, the dot of a receipt, or a clock token"
+         id, a write id (the `dot` from `put --json`), or a clock token"
     )]
     Unknown(String),
-    #[error("this clock token names no write, because all members had its writes: use the `dot` of the receipt")]
+    #[error("this clock token does not identify a write: use the write id (the `dot` from `put --json`)")]
     EmptyToken,
 }
 
@@ -82,16 +82,25 @@ impl Node {
             Moment::Now => Ok(self.present()),
             Moment::At(at) => Ok(*at),
             Moment::Ago(ms) => Ok(HybridTime::end_of_ms(self.wall_ms().saturating_sub(*ms))),
-            Moment::Checkpoint(id) => {
-                let ms = self.checkpoint_time(id).await;
-                ms.map(HybridTime::end_of_ms).ok_or_else(|| PastError::NoCheckpoint(id.clone()))
-            }
+            Moment::Checkpoint(id) => self.checkpoint_time(id).await,
             Moment::Writes(token) => {
                 let dots = self.dots_of(token).ok_or(PastError::NoWrite)?;
                 let view = self.history_view(&Selection::prefix(""), self.present()).await?;
                 beside_others(|| view.stamp_of(&dots))?.ok_or(PastError::NoWrite)
             }
         }
+    }
+
+    async fn checkpoint_time(&self, id: &str) -> Result<HybridTime, PastError> {
+        let checkpoint = self.checkpoints().get(id).await.ok().filter(|view| view.unreadable.is_none());
+        let checkpoint = checkpoint.ok_or_else(|| PastError::NoCheckpoint(id.to_owned()))?;
+        let cluster = self.inner.replica.read().cluster();
+        if cluster.is_some_and(|cluster| cluster.to_string() != checkpoint.cluster) {
+            let view = self.history_view(&Selection::document(""), HybridTime(0)).await?;
+            let start = view.complete_from().filter(|start| *start > HybridTime(0)).map(Time);
+            return Err(PastError::OtherCluster { id: id.to_owned(), start });
+        }
+        Ok(HybridTime::end_of_ms(checkpoint.at))
     }
 
     pub(super) fn present(&self) -> HybridTime {

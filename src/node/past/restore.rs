@@ -1,4 +1,4 @@
-//! Takes documents back to a past state, with ordinary writes.
+//! Restores documents to a past state, with ordinary writes.
 //!
 //! Most documents are written in batches. If a batch fails, each of its documents is written alone, like a document of
 //! a backup. So a large, frozen or busy document does not hold up the others.
@@ -7,11 +7,14 @@ use serde_json::{Map, Value as Json};
 use tokio::runtime::Handle;
 
 use super::diff::differing;
-use super::state::{Reader, selection};
+use super::request::Unreached;
+use super::state::{Reader, State};
 use super::target::{Comparison, Target};
 use super::{PAGE_BYTES_MAX, PastError};
-use crate::contract::{Coverage, DiffKind, DocumentDiff, LeftAlone, RestoreReport, RestoreRequest, Time};
+use crate::contract::{DiffKind, DocumentDiff, LeftAlone, RestoreReport, Time};
+use crate::crdt::FieldKind;
 use crate::document::{Address, CellKey, CellRef, Document, Edit};
+use crate::domain::partitions::clash::Register;
 use crate::history::archive::Selection;
 use crate::node::read::register_of;
 use crate::node::{DocumentWrite, Durability, IfMatch, Missing, Node, RestoreError, WriteBody, WriteError, restore};
@@ -24,35 +27,18 @@ const BATCHES_UNSAVED_MAX: usize = 16;
 /// The maximum length of a list in a report.
 const LISTED_MAX: usize = 1_000;
 
-impl Node {
-    /// Writes the past values of documents again, and deletes documents that were created since. The writes are on this
-    /// node's disk when the call returns. Once it writes, the restore continues even if the caller drops the future.
-    pub async fn restore_at(&self, request: &RestoreRequest) -> Result<RestoreReport, PastError> {
-        let selection = Selection { after: request.after.clone(), ..selection(&request.documents)? };
-        let past = self.state_at(&selection, &request.at.parse()?).await?;
-        if !request.force && (past.coverage.future || !past.coverage.complete) {
-            return Err(PastError::Unreliable(past.coverage));
-        }
-        let (node, dry_run, force) = (self.clone(), request.dry_run, request.force);
-        let work = move || {
-            let restore = Restore { node, selection, past: past.reader(), coverage: &past.coverage, force };
-            if dry_run { restore.preview() } else { restore.run() }
-        };
-        match tokio::task::spawn_blocking(work).await {
-            Ok(report) => report,
-            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            Err(_) => Err(WriteError::ShuttingDown.into()),
-        }
-    }
-}
+const AHEAD: &str = "a clock that was ahead wrote it, so its past values are uncertain; check with --force --dry-run";
+const TWICE: &str = "this node reaches no majority, and a second restore on the other side would change its counters or \
+                     texts twice; restore it on the larger side, or use --force on one side only";
 
 /// A restore. It runs on its own thread, because it reads files between its writes.
-struct Restore<'a> {
-    node: Node,
-    selection: Selection,
-    past: Reader<'a>,
-    coverage: &'a Coverage,
-    force: bool,
+pub(super) struct Restore<'a> {
+    pub node: Node,
+    pub selection: Selection,
+    pub state: &'a State,
+    pub past: Reader<'a>,
+    pub unreached: Unreached,
+    pub force: bool,
 }
 
 /// The plan for a document that differs from its past state.
@@ -60,18 +46,21 @@ struct Step {
     address: Address,
     /// The tag of the live document, if it exists.
     etag: Option<String>,
+    /// The fields of the live document.
+    live: Map<String, Json>,
     target: Option<Map<String, Json>>,
     /// `None` if nothing is written.
     diff: Option<DocumentDiff>,
     left_alone: Option<LeftAlone>,
     omitted: OrderedSet<String>,
-    has_siblings: bool,
+    /// True if the document must not be written in a batch.
+    is_alone: bool,
     bytes: usize,
 }
 
 impl Restore<'_> {
-    fn preview(&self) -> Result<RestoreReport, PastError> {
-        let mut report = RestoreReport { coverage: self.coverage.clone(), ..RestoreReport::default() };
+    pub fn preview(&self) -> Result<RestoreReport, PastError> {
+        let mut report = self.empty_report();
         let mut steps = self.steps(self.node.live_documents(&self.selection));
         let page = take(&mut steps, LISTED_MAX)?;
         report.next = page.last().filter(|_| steps.next().is_some()).map(|last| last.address.to_string());
@@ -82,12 +71,12 @@ impl Restore<'_> {
         Ok(report)
     }
 
-    fn run(&self) -> Result<RestoreReport, PastError> {
+    pub fn run(&self) -> Result<RestoreReport, PastError> {
         // Copy the live state first. Otherwise the restore could delete a document that is newer than `undo_at`.
         let live: Vec<_> = self.node.live_documents(&self.selection).collect();
-        let (coverage, undo_at) = (self.coverage.clone(), Time(self.node.present()));
-        tracing::info!(documents = ?self.selection.prefix, at = %coverage.at, %undo_at, "restore started");
-        let mut report = RestoreReport { coverage, undo_at: Some(undo_at), ..RestoreReport::default() };
+        let (at, undo_at) = (self.state.coverage.at, Time(self.node.present()));
+        tracing::info!(documents = ?self.selection.prefix, %at, %undo_at, "restore started");
+        let mut report = RestoreReport { undo_at: Some(undo_at), ..self.empty_report() };
         if let Err(cause) = self.write_all(self.steps(live.into_iter()), &mut report) {
             tracing::warn!(%cause, %undo_at, "restore stopped");
             return Err(PastError::Interrupted { cause: Box::new(cause), undo_at });
@@ -96,16 +85,23 @@ impl Restore<'_> {
         Ok(report)
     }
 
+    fn empty_report(&self) -> RestoreReport {
+        let (coverage, unreached_members) = (self.state.coverage.clone(), self.unreached.names.clone());
+        RestoreReport { coverage, unreached_members, ..RestoreReport::default() }
+    }
+
     fn steps<'a>(
         &'a self,
         live: impl Iterator<Item = (String, Document)> + 'a,
     ) -> impl Iterator<Item = Result<Step, PastError>> {
         let pairs = differing(self.past.documents(&self.selection), Box::new(live.map(Ok)));
-        pairs.filter_map(|pair| pair.map(|(name, both)| self.step(&name, &both)).map_err(PastError::from).transpose())
+        pairs.filter_map(|pair| {
+            pair.map_err(PastError::from).and_then(|(name, both)| self.step(&name, &both)).transpose()
+        })
     }
 
-    fn step(&self, name: &str, both: &[Document; 2]) -> Option<Step> {
-        let address = Address::parse(name).ok()?;
+    fn step(&self, name: &str, both: &[Document; 2]) -> Result<Option<Step>, PastError> {
+        let Ok(address) = Address::parse(name) else { return Ok(None) };
         let shown = both.each_ref().map(|document| self.node.show_copy(name, document));
         let [past, live] = shown.each_ref().map(|shown| shown.as_ref().map(|shown| &shown.view));
         let schema = self.node.inner.replica.read().schema(address.collection()).0.clone();
@@ -116,26 +112,32 @@ impl Restore<'_> {
         let (Target { fields: target, kept }, refusal) = (comparison.target(), comparison.refusal());
         let diff = DocumentDiff::between(name, live.map(|live| &live.fields), target.as_ref());
         if diff.is_none() && kept.is_empty() {
-            return None;
+            return Ok(None);
         }
-        let is_ahead = !self.force && diff.is_some() && self.has_future_values(&both[1], &omitted);
-        let refusal = refusal.or(is_ahead.then_some("it has values from the future; --force restores it without undo"));
+        let is_ahead = diff.is_some() && self.is_ahead(name, &both[1], &omitted)?;
+        let may_double = self.unreached.are_many && diff.as_ref().is_some_and(|diff| adds_up(diff, both));
+        let doubt = is_ahead.then_some(AHEAD).or(may_double.then_some(TWICE));
+        let refusal = refusal.or(doubt.filter(|_| !self.force));
         let etag = shown[1].as_ref().map(|live| live.etag.clone());
-        let has_siblings = live.is_some_and(|live| !live.siblings.is_empty());
-        let bytes = both.iter().map(Document::bytes).sum();
-        let mut step = Step { address, etag, target, diff, left_alone: None, omitted, has_siblings, bytes };
+        // A batch has one stamp. So a document that is ahead would move the others into the future.
+        let is_alone = is_ahead || live.is_some_and(|live| !live.siblings.is_empty());
+        let (live, bytes) = (live.map(|live| live.fields.clone()), both.iter().map(Document::bytes).sum());
+        let live = live.unwrap_or_default();
+        let mut step = Step { address, etag, live, target, diff, left_alone: None, omitted, is_alone, bytes };
         match refusal {
             Some(reason) => step.refuse(reason.to_owned()),
             None => kept.into_iter().for_each(|(field, reason)| step.keep(field, reason)),
         }
-        Some(step)
+        Ok(Some(step))
     }
 
-    /// A host whose clock is ahead writes such values. The state at `undo_at` lacks them.
-    fn has_future_values(&self, live: &Document, omitted: &OrderedSet<String>) -> bool {
+    /// True if the document has writes with stamps in the future. Only the history has an old deletion, and only the
+    /// live state has a write that fell into a gap of the history.
+    fn is_ahead(&self, name: &str, live: &Document, omitted: &OrderedSet<String>) -> Result<bool, PastError> {
         let has_history = |cell: &CellRef<'_>| CellKey::decode(cell.key).is_none_or(|key| !omitted.contains(key.field));
-        let stamps = live.cells().filter(has_history).flat_map(|cell| cell.valued()).map(|entry| entry.at);
-        stamps.max().is_some_and(|latest| self.node.is_future(latest))
+        let stamps = live.cells().filter(has_history).flat_map(|cell| cell.entries()).map(|entry| entry.at);
+        let trusted = self.node.last_trusted_stamp(self.state.coverage.at.0);
+        Ok(stamps.max().is_some_and(|latest| latest > trusted) || self.state.has_writes_ahead(name)?)
     }
 
     fn write_all(
@@ -160,10 +162,10 @@ impl Restore<'_> {
     }
 
     async fn write_batch(&self, batch: &mut [Step]) -> Result<(), WriteError> {
-        let plain = batch.iter().filter(|step| step.diff.is_some() && !step.has_siblings);
+        let plain = batch.iter().filter(|step| step.diff.is_some() && !step.is_alone);
         let writes: Vec<_> = plain.map(Step::write).collect();
         let failed = self.node.apply(&writes, Durability::Memory).await.is_err();
-        for step in batch.iter_mut().filter(|step| step.diff.is_some() && (failed || step.has_siblings)) {
+        for step in batch.iter_mut().filter(|step| step.diff.is_some() && (failed || step.is_alone)) {
             match self.write_alone(step).await {
                 Ok(kept) => kept.into_iter().for_each(|field| step.keep(field, "it is frozen or was written again")),
                 Err(RestoreError::Write(
@@ -184,7 +186,7 @@ impl Restore<'_> {
             self.node.apply(&[step.write()], Durability::Memory).await?;
             return Ok(Vec::new());
         };
-        self.node.write_whole(&step.address, target, &step.omitted).await?;
+        self.node.write_whole(&step.address, target, &step.omitted, Some(&step.live)).await?;
         self.overwrite_siblings(&step.address, target).await?;
         let mut kept = restore::differing(target, &self.node.fields_here(&step.address));
         kept.retain(|field| !step.omitted.contains(field));
@@ -194,10 +196,16 @@ impl Restore<'_> {
     /// A write of a whole document skips a value that equals the newest sibling, even if the resolver shows another
     /// sibling. Such a value needs an explicit edit.
     async fn overwrite_siblings(&self, address: &Address, target: &Map<String, Json>) -> Result<(), WriteError> {
-        let live = self.node.read(address).document.unwrap_or_default().view;
+        let read = || self.node.read(address).document.unwrap_or_default();
+        let live = read().view;
         let differs = |name: &&String| register_of(target, name) != register_of(&live.fields, name);
-        for edit in live.siblings.keys().filter(differs).filter_map(|name| edit_of(target, name)) {
-            match self.node.apply(&[DocumentWrite::edit(address.clone(), vec![edit])], Durability::Memory).await {
+        for name in live.siblings.keys().filter(differs) {
+            // If the siblings are gone, somebody has just written the field.
+            let now = read();
+            let Some(edit) = edit_of(target, name).filter(|_| now.view.siblings.contains_key(name)) else { continue };
+            let edit = DocumentWrite::edit(address.clone(), vec![edit]);
+            let write = DocumentWrite { if_match: Some(IfMatch::Tags(vec![now.etag])), ..edit };
+            match self.node.apply(&[write], Durability::Memory).await {
                 Ok(_) | Err(WriteError::Frozen { .. }) => {}
                 Err(error) => return Err(error),
             }
@@ -258,6 +266,14 @@ fn take(steps: &mut impl Iterator<Item = Result<Step, PastError>>, limit: usize)
     Ok(taken)
 }
 
+/// True if a changed field has a type in which two equal changes add up when they merge.
+fn adds_up(diff: &DocumentDiff, both: &[Document; 2]) -> bool {
+    let registers = both.iter().flat_map(Document::cells).filter_map(|cell| Register::of(&cell));
+    let mut adding =
+        registers.filter(|(_, kind)| kind.is_counter() || matches!(kind, FieldKind::Text | FieldKind::Json));
+    diff.change != DiffKind::Deleted && adding.any(|(of, _)| diff.fields.iter().any(|it| it.field == of.field))
+}
+
 /// The edit that gives a register its value in `fields`. The register is a field, or `field.key` of a map.
 fn edit_of(fields: &Map<String, Json>, register: &str) -> Option<Edit> {
     if let Some(value) = fields.get(register) {
@@ -267,4 +283,36 @@ fn edit_of(fields: &Map<String, Json>, register: &str) -> Option<Edit> {
         let (field, key) = (register[..at].to_owned(), register[at + 1..].to_owned());
         Some(Edit::SetKey { value: fields.get(&field)?.get(&key)?.clone(), field, key })
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::super::tests::{fields, now, put};
+    use super::*;
+
+    #[tokio::test]
+    async fn a_write_during_a_restore_stays_and_is_reported() {
+        let node = Node::builder().start().await.unwrap();
+        let names = ["c/busy", "c/quiet"];
+        for name in names {
+            put(&node, name, json!({ "v": "good" })).await;
+        }
+        let (selection, at) = (Selection::prefix("c/"), now(&node));
+        for name in names {
+            put(&node, name, json!({ "v": "bad" })).await;
+        }
+        let state = node.state_at(&selection, &at.parse().unwrap()).await.unwrap();
+        let (past, unreached) = (state.reader(), Unreached::default());
+        let restore = Restore { node: node.clone(), selection, state: &state, past, unreached, force: false };
+        let mut batch = take(&mut restore.steps(node.live_documents(&restore.selection)), 2).unwrap();
+        put(&node, "c/busy", json!({ "v": "bad", "paid": true })).await;
+        restore.write_batch(&mut batch).await.unwrap();
+        assert_eq!(
+            names.map(|name| fields(&node, name)),
+            [json!({ "v": "bad", "paid": true }), json!({ "v": "good" })]
+        );
+        assert!(batch[0].left_alone.as_ref().unwrap().reason.contains("changed during the restore"));
+    }
 }

@@ -1,6 +1,7 @@
 //! Reads documents as they were at a moment.
 
 use std::ops::Bound;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::{Moment, PAGE_BYTES_MAX, PastError};
@@ -15,7 +16,7 @@ use crate::node::shared::beside_others;
 use crate::node::{Node, Shown};
 
 /// The maximum time to wait until the reachable members have confirmed their writes.
-const MEMBERS_WAIT: Duration = Duration::from_secs(1);
+pub(super) const MEMBERS_WAIT: Duration = Duration::from_secs(1);
 /// A reader of the live state releases the replica's lock after this many documents.
 const COPIED_AT_ONCE: usize = 256;
 
@@ -24,7 +25,11 @@ pub(super) type Documents<'a> = Box<dyn Iterator<Item = Result<(String, Document
 
 /// Parses the name of a document (`vms/vm-1`), of a collection (`vms` or `vms/`), or a prefix (`tasks/run-7/`,
 /// `vms/eu-*`, `*`). A plain name is never a prefix, so a restore of `vms/1` does not change `vms/10`.
+/// After `=`, the text is always the name of one document, even if it ends in `*` or `/`.
 pub fn selection(text: &str) -> Result<Selection, AddressError> {
+    if let Some(name) = text.strip_prefix('=') {
+        return Ok(Selection::document(Address::parse(name)?.as_str()));
+    }
     if text == "*" {
         return Ok(Selection::prefix(""));
     }
@@ -47,9 +52,17 @@ pub(super) struct State {
     /// `None` for the live state.
     view: Option<View>,
     pub coverage: Coverage,
+    /// True if the history lacks writes. If a state is incomplete without a gap, a clock was ahead.
+    pub has_gap: bool,
 }
 
 impl State {
+    /// True if this state lacks a write of the document, because the write has a stamp in the future.
+    pub fn has_writes_ahead(&self, name: &str) -> Result<bool, PastError> {
+        let Some(view) = self.view.as_ref().filter(|_| self.coverage.clock_ahead) else { return Ok(false) };
+        self.node.has_writes_ahead(view, &Selection::document(name), self.coverage.at.0)
+    }
+
     pub fn reader(&self) -> Reader<'_> {
         Reader { node: &self.node, past: self.view.as_ref().map(|view| view.at(self.coverage.at.0)) }
     }
@@ -124,19 +137,32 @@ impl Node {
         let at = Time(self.time_of(moment).await?);
         if *moment == Moment::Now {
             let coverage = Coverage { at, complete: true, complete_from: Some(at), ..Coverage::default() };
-            return Ok(State { node: self.clone(), view: None, coverage });
+            return Ok(State { node: self.clone(), view: None, coverage, has_gap: false });
         }
-        let (view, coverage) = self.view_at(selection, at.0).await?;
-        Ok(State { node: self.clone(), view: Some(view), coverage })
+        let (view, mut coverage) = self.view_at(selection, at.0, at.0).await?;
+        let has_gap = !coverage.complete;
+        coverage.clock_ahead = beside_others(|| self.has_writes_ahead(&view, selection, at.0))?;
+        coverage.complete &= !coverage.clock_ahead;
+        Ok(State { node: self.clone(), view: Some(view), coverage, has_gap })
     }
 
-    pub(super) async fn view_at(&self, selection: &Selection, at: HybridTime) -> Result<(View, Coverage), PastError> {
+    /// The coverage describes the time `at`. A node without history looks for a peer whose history reaches `from`.
+    pub(super) async fn view_at(
+        &self,
+        selection: &Selection,
+        from: HybridTime,
+        at: HybridTime,
+    ) -> Result<(View, Coverage), PastError> {
         let future = self.is_future(at);
         // Hear the members first, so that the view has all writes that they confirmed.
         let missing_members = self.hear_members(at, if future { Duration::ZERO } else { MEMBERS_WAIT }).await;
-        let view = self.history_view(selection, at).await?;
-        let (complete, complete_from) = (view.at(at).is_complete(), view.complete_from().map(Time));
-        Ok((view, Coverage { at: Time(at), complete, complete_from, missing_members, future }))
+        // Before its first catch-up, a node knows neither the missing writes nor the missing members.
+        let has_cluster = self.inner.replica.read().cluster().is_some();
+        let has_caught_up = has_cluster && !self.inner.awaits_contact.load(Ordering::Relaxed);
+        let view = self.history_view(selection, from).await?;
+        let complete = has_caught_up && view.at(at).is_complete();
+        let complete_from = view.complete_from().filter(|_| has_caught_up).map(Time);
+        Ok((view, Coverage { at: Time(at), complete, complete_from, missing_members, future, clock_ahead: false }))
     }
 
     /// Copies documents of the live state. A copy shares its pages with the original.

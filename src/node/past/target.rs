@@ -1,4 +1,4 @@
-//! Decides how far a restore takes a document back.
+//! Decides how far a restore can change a document.
 
 use serde_json::{Map, Value as Json};
 
@@ -44,7 +44,7 @@ impl Comparison<'_> {
             _ if !self.is_named && (SYSTEM.contains(&collection) || RECORDS.contains(&collection)) => {
                 Some("a system collection is restored only if you name it")
             }
-            (None, Some(_)) if self.runs() => Some("not deleted, because the VM runs"),
+            (None, Some(_)) if self.runs() => Some("not deleted, because the VM is running"),
             (None, Some(live)) if !live.decided.is_empty() => Some("not deleted, because a quorum decided its fields"),
             (None, Some(live)) if live.fields.keys().any(|field| self.omitted.contains(field)) => {
                 Some("not deleted, because it has fields without history")
@@ -82,9 +82,12 @@ impl Comparison<'_> {
         let is_declared = self.schema.field(name).is_some_and(|field| field.kind == FieldKind::Quorum);
         let reasons = [
             (self.omitted.contains(name), "the field has no history"),
-            (is_declared || self.views().any(|view| view.decided.contains(name)), "a quorum decides it"),
-            (vms::OF_ITS_HOST.contains(&name.as_str()) && self.runs(), "the VM runs"),
-            (self.address.collection() == workers::COLLECTION && workers::is_own(name), "the worker reports it"),
+            (is_declared || self.views().any(|view| view.decided.contains(name)), "only a quorum can change the field"),
+            (vms::OF_ITS_HOST.contains(&name.as_str()) && self.runs(), "the VM is running"),
+            (
+                self.address.collection() == workers::COLLECTION && workers::is_own(name),
+                "only the worker can change the field",
+            ),
         ];
         reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
     }

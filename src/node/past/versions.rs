@@ -29,7 +29,8 @@ pub struct PastChange {
 impl Node {
     /// Lists up to `limit` versions of a document that are older than `before`, the newest first.
     pub async fn history(&self, address: &Address, before: Option<Time>, limit: usize) -> Result<History, PastError> {
-        let (view, coverage) = self.view_at(&Selection::document(address.as_str()), self.present()).await?;
+        let selection = Selection::document(address.as_str());
+        let (view, coverage) = self.view_at(&selection, HybridTime(0), self.present()).await?;
         let mut page = History { items: Vec::new(), next: None, coverage };
         let until = before.map_or(LAST, |before| previous(before.0));
         beside_others(|| self.add_versions(&mut page, &view, address.as_str(), until, limit))?;
@@ -46,7 +47,9 @@ impl Node {
     ) -> Result<(), PastError> {
         let fields_at = |at| self.version(view, name, at).map(|shown| shown.map(|shown| shown.view.fields));
         let changes = view.changes(&Selection::document(name), HybridTime(0)..=until, limit, true)?;
-        let (mut fields, mut bytes) = (fields_at(changes.first().map_or(until, |newest| newest.at))?, 0);
+        // If only a later base has the newest write, the state at the time of this write lacks it.
+        let newest = changes.first().map(|newest| newest.at).filter(|at| view.at(*at).is_complete());
+        let (mut fields, mut bytes) = (fields_at(newest.unwrap_or(until))?, 0);
         for writes in changes.chunk_by(|a, b| a.at == b.at) {
             let at = writes[0].at;
             until = previous(at);
@@ -82,9 +85,9 @@ impl Node {
         from: &Moment,
     ) -> Result<(BoxStream<'static, Result<PastChange, PastError>>, Coverage), PastError> {
         let (node, selection, from) = (self.clone(), Selection::prefix(prefix), self.time_of(from).await?);
-        let (view, mut coverage) = self.view_at(&selection, from).await?;
+        let (view, mut coverage) = self.view_at(&selection, from, from).await?;
         // A replay needs every later time too.
-        coverage.complete = view.complete_from().is_some_and(|start| start <= from);
+        coverage.complete = coverage.complete_from.is_some_and(|start| start.0 <= from);
         let changes = async_stream::try_stream! {
             let mut next = Some(from);
             while let Some(from) = next {

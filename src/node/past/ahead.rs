@@ -1,0 +1,34 @@
+//! Finds writes that were stamped by a clock that was ahead.
+//!
+//! Such a stamp does not tell when the write was made. The state at a past time lacks the write, although the write may
+//! be older. Once the host's clock has passed the stamp, nothing can detect this.
+
+use super::PastError;
+use crate::clock::HybridTime;
+use crate::history::archive::{Selection, View};
+use crate::node::Node;
+
+impl Node {
+    /// A write with a later stamp than the result may have been made before `at`. Call this function after the writes
+    /// were read, so that new writes do not count.
+    pub(super) fn last_trusted_stamp(&self, at: HybridTime) -> HybridTime {
+        let (present, wall_ms) = (self.present(), self.wall_ms());
+        let skew_ms = self.inner.replica.read().config().max_clock_skew_ms;
+        let [wall, plausible] = [wall_ms, wall_ms.saturating_add(skew_ms)].map(HybridTime::end_of_ms);
+        // After the host's clock was set back, this node's stamps stay ahead. They are still in the right order. So if
+        // `at` is one of them, the later ones are really later.
+        if at > plausible { present.max(wall) } else { present.clamp(wall, plausible) }
+    }
+
+    /// True if the state at `at` lacks a write of the selected documents, and this write may be older than `at`.
+    pub(super) fn has_writes_ahead(
+        &self,
+        view: &View,
+        selection: &Selection,
+        at: HybridTime,
+    ) -> Result<bool, PastError> {
+        let first = HybridTime(self.last_trusted_stamp(at).0.saturating_add(1));
+        // Usually no segment has such a stamp, so this call reads no file.
+        Ok(!view.changes(selection, first..=HybridTime::MAX, 1, false)?.is_empty())
+    }
+}

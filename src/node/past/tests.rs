@@ -1,0 +1,136 @@
+//! Reads and restores with wrong clocks, without a cluster, and with doubtful names.
+
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use super::{Moment, PastError};
+use crate::clock::HybridTime;
+use crate::contract::{Coverage, RestoreReport, RestoreRequest, Time};
+use crate::document::Address;
+use crate::engine::Now;
+use crate::node::{DocumentWrite, Durability, Node, WriteBody};
+use crate::store::StoreKind;
+
+async fn write(node: &Node, name: &str, body: WriteBody) {
+    node.write(vec![DocumentWrite::new(name.parse().unwrap(), body)], Durability::Local).await.unwrap();
+}
+
+pub async fn put(node: &Node, name: &str, fields: Value) {
+    write(node, name, WriteBody::Put(fields.as_object().unwrap().clone())).await;
+}
+
+/// Null for a missing document.
+pub fn fields(node: &Node, name: &str) -> Value {
+    node.read(&name.parse().unwrap()).document.map(|shown| shown.view.fields).into()
+}
+
+pub fn now(node: &Node) -> String {
+    Time(node.present()).to_string()
+}
+
+async fn read_at(node: &Node, name: &str, at: &str) -> (Value, Coverage) {
+    let (shown, coverage) = node.read_at(&name.parse().unwrap(), &at.parse().unwrap()).await.unwrap();
+    (shown.map(|shown| shown.view.fields).into(), coverage)
+}
+
+async fn restore(node: &Node, documents: &str, at: &str, force: bool) -> Result<RestoreReport, PastError> {
+    let (documents, at) = (documents.to_owned(), at.to_owned());
+    node.restore_at(&RestoreRequest { documents, at, force, ..RestoreRequest::default() }).await
+}
+
+fn left_alone(report: &RestoreReport) -> Vec<&str> {
+    report.left_alone.iter().map(|left| left.document.as_str()).collect()
+}
+
+/// The host's clock is a day ahead for a moment. The node's stamps stay ahead until it restarts.
+pub fn jump(node: &Node) {
+    node.inner.with_replica(|replica, now| replica.next_stamp(Now { wall_ms: now.wall_ms + 86_400_000, ..now }));
+}
+
+async fn start(dir: &Path) -> Node {
+    Node::builder().data_dir(dir).store(StoreKind::Redb).start().await.unwrap()
+}
+
+#[tokio::test]
+async fn a_deletion_in_the_future_is_not_undone_and_does_not_spread() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path()).await;
+    put(&node, "c/gone", json!({ "v": 1 })).await;
+    jump(&node);
+    write(&node, "c/gone", WriteBody::Delete).await;
+    node.shutdown().await;
+    drop(node);
+
+    let node = start(dir.path()).await;
+    // The node collects the removal records, so that only the history knows the deletion.
+    let is_collected = || node.inner.replica.read().state().document("c/gone").is_none();
+    assert!(node.inner.wait_until(std::time::Duration::from_secs(30), is_collected).await);
+    put(&node, "c/other", json!({ "v": "good" })).await;
+    let at = now(&node);
+    let (_, coverage) = read_at(&node, "c/gone", &at).await;
+    assert!(coverage.clock_ahead && !coverage.complete && coverage.warnings().len() == 1, "{coverage:?}");
+    for (force, gone) in [(false, Value::Null), (true, json!({ "v": 1 }))] {
+        put(&node, "c/other", json!({ "v": "mistake" })).await;
+        let report = restore(&node, "c/", &at, force).await.unwrap();
+        assert_eq!((fields(&node, "c/gone"), left_alone(&report).is_empty()), (gone, force));
+        let (other, coverage) = read_at(&node, "c/other", &now(&node)).await;
+        assert_eq!((other, coverage.complete), (json!({ "v": "good" }), true));
+    }
+}
+
+#[tokio::test]
+async fn a_forced_restore_does_not_move_other_documents_into_the_future() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path()).await;
+    put(&node, "c/other", json!({ "v": "good" })).await;
+    let at = now(&node);
+    put(&node, "c/other", json!({ "v": "mistake" })).await;
+    jump(&node);
+    put(&node, "c/ahead", json!({ "v": 1 })).await;
+    node.shutdown().await;
+    drop(node);
+
+    let node = start(dir.path()).await;
+    assert_eq!(restore(&node, "c/", &at, true).await.unwrap().deleted, 1);
+    assert_eq!(read_at(&node, "c/other", &now(&node)).await.0, json!({ "v": "good" }));
+}
+
+#[tokio::test]
+async fn after_a_jump_of_the_clock_a_restore_deletes_no_older_document() {
+    let node = Node::builder().start().await.unwrap();
+    jump(&node);
+    put(&node, "c/older", json!({ "v": 1 })).await;
+    let (by_wall, by_stamp) = (Time(HybridTime::end_of_ms(node.wall_ms())).to_string(), now(&node));
+    put(&node, "c/newer", json!({ "v": 1 })).await;
+    assert!(!read_at(&node, "c/older", &by_wall).await.1.complete);
+    assert_eq!(left_alone(&restore(&node, "c/", &by_wall, false).await.unwrap()), ["c/newer", "c/older"]);
+    // A time that `history` printed is still exact.
+    restore(&node, "c/", &by_stamp, false).await.unwrap();
+    assert_eq!([fields(&node, "c/older"), fields(&node, "c/newer")], [json!({ "v": 1 }), Value::Null]);
+}
+
+#[tokio::test]
+async fn a_node_that_has_not_met_its_cluster_gives_no_complete_answer() {
+    let node = Node::builder().join("/ip4/127.0.0.1/tcp/1").start().await.unwrap();
+    let (_, read) = read_at(&node, "c/x", "-1s").await;
+    let (_, replayed) = node.replay("c/", &Moment::Ago(1_000)).await.unwrap();
+    let listed = node.history(&Address::parse("c/x").unwrap(), None, 1).await.unwrap().coverage;
+    for coverage in [read, replayed, listed] {
+        assert_eq!((coverage.complete, coverage.complete_from), (false, None));
+    }
+    assert!(matches!(restore(&node, "c/", "-1s", false).await, Err(PastError::Unreliable(_))));
+}
+
+#[tokio::test]
+async fn a_restore_refuses_a_name_that_selects_nothing_or_has_two_meanings() {
+    let node = Node::builder().start().await.unwrap();
+    let at = now(&node);
+    for name in ["s/*", "s/a", "s/b"] {
+        put(&node, name, json!({})).await;
+    }
+    assert!(matches!(restore(&node, "typo/", &at, false).await, Err(PastError::NoDocument { .. })));
+    assert!(matches!(restore(&node, "s/*", &at, false).await, Err(PastError::Ambiguous(_))));
+    assert_eq!(restore(&node, "=s/*", &at, false).await.unwrap().deleted, 1);
+    assert_eq!(restore(&node, "s/*", &at, false).await.unwrap().deleted, 2);
+}
