@@ -5,17 +5,19 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::handle::{Inner, Node};
 use super::settings::RunError;
 use super::shared::beside_others;
 use crate::clock::{HybridTime, NodeId};
+use crate::contract::AlertView;
 use crate::engine::disk::log::Contents;
 use crate::engine::members::detector::Liveness;
 use crate::engine::past::archive_record;
 use crate::history::archive::{
-    Archive, ArchiveError, Exchange, MemoryFiles, Output, Retention, Selection, Upkeep, View,
+    Archive, ArchiveError, Damage, Exchange, MemoryFiles, Output, Retention, Selection, Upkeep, View,
 };
 use crate::store::{DataDir, HistoryDir, LogDir};
 
@@ -45,6 +47,16 @@ pub(super) struct History {
     pub archive: Archive,
     pub requests: mpsc::SyncSender<Request>,
     pub bytes: AtomicUsize,
+    health: Mutex<Health>,
+}
+
+/// The troubles of the history. The times of the alerts are wall-clock milliseconds.
+#[derive(Default)]
+struct Health {
+    /// The error of the last save, and the time for the next attempt.
+    unsaved: Option<(Instant, ArchiveError)>,
+    failure: Option<(u64, ArchiveError)>,
+    damage: Option<(u64, Damage)>,
 }
 
 pub(super) struct HistoryThread {
@@ -69,7 +81,58 @@ impl History {
         let archive = archive.map_err(|error| RunError::Failed(format!("{error}, or start with `--history off`")))?;
         let (sender, requests) = mpsc::sync_channel(REQUESTS_MAX);
         let upkeep = retention.map(|retention| Upkeep::new(retention, PATIENCE_MS));
-        Ok((Self { archive, requests: sender, bytes: AtomicUsize::new(0) }, HistoryThread { requests, upkeep }))
+        let history = Self { archive, requests: sender, bytes: AtomicUsize::new(0), health: Mutex::default() };
+        Ok((history, HistoryThread { requests, upkeep }))
+    }
+
+    /// Saves the ops that are only in memory. After a failure, the history thread tries again.
+    pub fn save(&self, node: &Inner) {
+        let omitted = node.replica.read().omitted_fields();
+        let error = self.archive.save(&omitted).err();
+        error.iter().for_each(|error| tracing::warn!(%error, "cannot save the history; trying again later"));
+        self.health.lock().unsaved = error.map(|error| (Instant::now() + Duration::from_millis(PATIENCE_MS), error));
+    }
+
+    /// Repeats a failed save, and updates the alerts.
+    fn check_health(&self, node: &Inner, upkeep: &Upkeep, wall_ms: u64) {
+        // An idle node does not flush, and the log no longer has these ops.
+        if self.health.lock().unsaved.as_ref().is_some_and(|(due, _)| *due <= Instant::now()) {
+            self.save(node);
+        }
+        let (space, damage) = (self.archive.check_space(), self.archive.damage());
+        let mut health = self.health.lock();
+        let unsaved = health.unsaved.as_ref().map(|(_, error)| error);
+        let error = unsaved.or(upkeep.failure.as_ref()).cloned().or(space.err());
+        let since = health.failure.as_ref().map(|(since, _)| *since);
+        match (&error, since) {
+            (Some(error), None) => tracing::error!(%error, "the history cannot be saved"),
+            (None, Some(_)) => tracing::info!("the history can be saved again"),
+            _ => {}
+        }
+        health.failure = error.map(|error| (since.unwrap_or(wall_ms), error));
+        if health.damage.as_ref().map(|(_, known)| known) != damage.as_ref() {
+            health.damage = damage.map(|damage| (wall_ms, damage));
+        }
+    }
+
+    pub fn alerts(&self) -> Vec<AlertView> {
+        let alert = |kind: &str, at: u64, text: String| AlertView {
+            at,
+            text,
+            details: [("kind".to_owned(), kind.into())].into_iter().collect(),
+        };
+        let health = self.health.lock();
+        let failure = health.failure.iter().map(|(at, error)| {
+            alert("history_failed", *at, format!("a restart can lose recent history, because {error}"))
+        });
+        let damage = health.damage.iter().map(|(at, Damage { files, last_cause })| {
+            let text = format!(
+                "{files} file(s) of the history are damaged ({last_cause}). If no peer has their contents, answers \
+                 about the past are incomplete. Check the disk"
+            );
+            alert("history_damaged", *at, text)
+        });
+        failure.chain(damage).collect()
     }
 
     /// Adds the batches of the write-ahead log, because the node may have crashed before it saved them.
@@ -118,6 +181,7 @@ impl HistoryThread {
                     tracing::warn!(%error, "the upkeep of the history failed; trying again later");
                 }
                 bytes.store(upkeep.bytes, Ordering::Relaxed);
+                node.effects.history.check_health(node, upkeep, now.wall_ms);
             }
             due = Instant::now() + TICK;
         }
@@ -133,8 +197,8 @@ impl Node {
         let is_committed = || inner.replica.read().durable().covers_all(&snapshot.live.clock);
         let _ = inner.wait_durable(is_committed, READ_WAIT).await;
         if archive.keeps_history() && is_committed() {
-            // After an error, the upkeep makes the base later.
-            let _ = beside_others(|| archive.add_base(snapshot, at));
+            let _ = beside_others(|| archive.add_origin(snapshot, at))
+                .inspect_err(|error| tracing::warn!(%error, "cannot begin the history; trying again later"));
         }
     }
 

@@ -143,11 +143,8 @@ fn run_flush(store: &mut Store, log: &LogDir, flush: &Flush) -> Result<(), Store
 impl Inner {
     /// Saves the ops that the flush takes out of the log. A failure does not stop the flush.
     fn save_history(&self, flush: &Flush) {
-        let (archive, omitted) = (&self.effects.history.archive, self.replica.read().omitted_fields());
-        archive_record(archive, &flush.record);
-        if let Err(error) = archive.save(&omitted) {
-            tracing::warn!(%error, "cannot save the history; the next flush tries again");
-        }
+        archive_record(&self.effects.history.archive, &flush.record);
+        self.effects.history.save(self);
     }
 
     fn on_written(&self, ticket: Ticket, result: &Result<(), StoreError>) {

@@ -124,7 +124,9 @@ fn load(store: &Store, log: &Log) -> Result<Loaded, StoreError> {
         taken.map_err(damaged).and(read)?;
     }
     let mut replay = loader.replay(Hooks::default()).map_err(damaged)?;
-    let durable = log.recover(|first, bytes| replay.file_with(first, bytes, log.dir().cipher()).map_err(damaged))?;
+    let cipher = log.dir().cipher();
+    let durable =
+        log.recover(replay.needed_from(), |first, bytes| replay.file_with(first, bytes, cipher).map_err(damaged))?;
     replay.finish(durable).map_err(damaged)
 }
 

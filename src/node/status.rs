@@ -78,6 +78,7 @@ impl Node {
                 .chain(not_voting(&replica, now))
                 .chain(self.checkpoints().alert())
                 .chain(self.key_alert(&replica, now))
+                .chain(self.inner.effects.history.alerts())
                 .collect(),
             uptime_ms: now.mono_ms(),
         }

@@ -15,6 +15,8 @@ use crate::history::archive::{ArchiveError, Files};
 const FREE_BYTES_MIN: u64 = 4 * RESERVE_BYTES;
 /// A smaller file needs only the store's reserve. The retention writes such a file before it frees space.
 const SMALL_FILE_BYTES: usize = 64 << 10;
+/// The number of damaged files that stay for an inspection. The retention does not delete them.
+const DAMAGED_FILES_MAX: usize = 8;
 
 #[derive(Debug)]
 pub struct HistoryDir(PathBuf, Option<Cipher>);
@@ -30,6 +32,14 @@ impl HistoryDir {
 
     fn failed(&self, error: io::Error) -> ArchiveError {
         ArchiveError::Disk(format!("{}: {error}", self.0.display()))
+    }
+
+    fn keep_damaged(&self, name: u64) -> io::Result<()> {
+        fs::rename(self.path(name), self.path(name).with_added_extension("damaged"))?;
+        let mut kept = fs::read_dir(&self.0)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+        kept.retain(|path| path.extension().is_some_and(|extension| extension == "damaged"));
+        kept.sort_unstable();
+        kept.iter().rev().skip(DAMAGED_FILES_MAX).try_for_each(fs::remove_file)
     }
 
     /// Also deletes the temporary files that a crash left.
@@ -92,6 +102,18 @@ impl Files for HistoryDir {
             let _ = fs::remove_file(self.path(name).with_added_extension("tmp"));
             self.failed(error)
         })
+    }
+
+    fn check_space(&self) -> Result<(), ArchiveError> {
+        // The directory does not exist before the first file.
+        let dir = self.0.parent().filter(|_| !self.0.exists()).unwrap_or(&self.0);
+        check_free(dir, FREE_BYTES_MIN).map_err(|error| ArchiveError::Disk(error.cause()))
+    }
+
+    fn set_aside(&self, name: u64) {
+        if let Err(error) = self.keep_damaged(name) {
+            tracing::warn!(%error, file = name, "cannot set a damaged file of the history aside");
+        }
     }
 
     fn delete(&self, name: u64) {

@@ -108,11 +108,22 @@ impl Log {
     }
 
     /// Passes the name and the bytes of each file to `visit`, oldest first. Returns the number of a record that is
-    /// known to have been synced. Afterwards, everything that `visit` saw is durable.
-    pub fn recover(&self, mut visit: impl FnMut(u64, &[u8]) -> Result<(), StoreError>) -> Result<u64, StoreError> {
+    /// known to have been synced. Afterwards, everything that `visit` saw is durable. A file with a name below
+    /// `needed_from` is skipped if it cannot be read.
+    pub fn recover(
+        &self,
+        needed_from: u64,
+        mut visit: impl FnMut(u64, &[u8]) -> Result<(), StoreError>,
+    ) -> Result<u64, StoreError> {
         let files = self.dir.files().map_err(unchanged)?;
         for first in &files {
-            let bytes = self.dir.read(*first).map_err(unchanged)?;
+            let bytes = match self.dir.read(*first) {
+                Err(error) if *first < needed_from => {
+                    tracing::warn!(%error, "cannot read an old file of the write-ahead log. The store has its records");
+                    continue;
+                }
+                read => read.map_err(unchanged)?,
+            };
             visit(*first, &bytes)?;
             if Some(first) == files.last() {
                 self.rewrite(*first, &bytes).map_err(unchanged)?;

@@ -5,7 +5,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 use crate::harness::dispute::next_millisecond;
-use crate::harness::{Cluster, Ended, Events, Http, eventually};
+use crate::harness::{Cluster, Ended, Events, Http, eventually, files};
 
 fn text(value: &Value) -> &str {
     value.as_str().unwrap()
@@ -262,4 +262,59 @@ async fn a_rollback_point_is_a_time_that_restore_accepts() {
     let points = lines(&node.cli(&["audit", "rollback-points", "--json"]).await);
     node.cli(&["restore", "policies/p", "--at", text(&points[0]["restore_at"])]).await.ok();
     assert_eq!(http.fields("policies/p").await, policy("max"));
+}
+
+#[tokio::test]
+async fn damaged_files_raise_an_alert_and_the_newest_ones_are_kept() {
+    let mut cluster = Cluster::start(1).await;
+    let node = &mut cluster.nodes[0];
+    node.http.put("notes/a", json!({ "n": 1 })).await.ok();
+    let at = now(&node.http).await;
+    node.stop().await;
+    let dir = node.launch.data_dir.join("history");
+    let file = files::below(&dir).into_iter().max().unwrap();
+    let mut bytes = std::fs::read(&file).unwrap();
+    bytes[0] ^= 1;
+    std::fs::write(&file, &bytes).unwrap();
+    node.restart().await;
+    assert_eq!(node.http.get(&format!("/v1/docs/notes/a?at={at}")).await.status, 503);
+    node.http.shows("/v1/cluster", |view| view["alerts"][0]["kind"] == "history_damaged").await;
+    assert!(node.stderr().contains("a file of the history is damaged"));
+    eventually("the kept file", async || file.with_added_extension("damaged").exists(), |exists| *exists).await;
+    assert_eq!(std::fs::read(file.with_added_extension("damaged")).unwrap(), bytes);
+
+    node.stop().await;
+    (100..110).for_each(|name| std::fs::write(dir.join(format!("{name:010}.seg")), "garbage").unwrap());
+    node.restart().await;
+    node.http.shows("/v1/cluster", |view| view["alerts"][0]["kind"] == "history_damaged").await;
+    assert!(node.cli(&["status"]).await.ok().contains("10 file(s) of the history are damaged"));
+    let is_kept = |file: &&std::path::PathBuf| file.extension().is_some_and(|extension| extension == "damaged");
+    assert_eq!(files::below(&dir).iter().filter(is_kept).count(), 8);
+}
+
+#[tokio::test]
+async fn a_history_that_cannot_be_saved_raises_an_alert_until_it_is_saved() {
+    let mut cluster = Cluster::start(1).await;
+    let node = &mut cluster.nodes[0];
+    let dir = node.launch.data_dir.join("history");
+    let away = dir.with_extension("away");
+    node.stop().await;
+    node.restart().await;
+    std::fs::rename(&dir, &away).unwrap();
+    std::fs::write(&dir, "not a directory").unwrap();
+    node.http.put("notes/a", json!({ "n": 1 })).await.ok();
+    let at = now(&node.http).await;
+    for _ in 0..=files::FLUSH_BYTES / 500_000 {
+        node.http.put("notes/a", json!({ "text": "x".repeat(500_000) })).await.ok();
+        node.http.delete("notes/a").await.ok();
+    }
+    node.http.shows("/v1/cluster", |view| view["alerts"][0]["kind"] == "history_failed").await;
+    assert!(node.stderr().contains("the history cannot be saved"));
+    std::fs::remove_file(&dir).unwrap();
+    std::fs::rename(&away, &dir).unwrap();
+    node.http.shows("/v1/cluster", |view| view["alerts"] == json!([])).await;
+    node.kill();
+    node.restart().await;
+    let read = node.http.document(&format!("notes/a?at={at}")).await;
+    assert_eq!((&read["fields"]["n"], &read["coverage"]["complete"]), (&json!(1), &json!(true)));
 }

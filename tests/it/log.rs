@@ -180,6 +180,22 @@ async fn garbage_behind_the_last_record_is_ignored_with_a_warning() {
 }
 
 #[tokio::test]
+async fn an_unreadable_file_stops_the_start_only_if_the_store_needs_it() {
+    let mut cluster = Cluster::start(1).await;
+    write(&cluster[0], &NOTES).await;
+    cluster[0].kill();
+    let dir = files::log_dir(&cluster[0].launch.data_dir);
+    // A link to a directory cannot be read, even by root.
+    let [flushed, needed] = [0, 1_000_000].map(|first| dir.join(format!("{first:016}.log")));
+    std::os::unix::fs::symlink(&dir, &needed).unwrap();
+    assert!(cluster[0].launch.refused().await.failed(1).contains("1000000.log"));
+    fs::rename(needed, flushed).unwrap();
+    cluster.restart(0).await;
+    assert!(cluster[0].stderr().contains("cannot read an old file of the write-ahead log"));
+    has_all_notes(&cluster[0]).await;
+}
+
+#[tokio::test]
 async fn a_store_of_format_1_gets_a_log() {
     for store in STORES {
         let mut cluster = Cluster::start_on(&[store]).await;

@@ -119,6 +119,11 @@ impl Replay {
         Ok(())
     }
 
+    /// The store has all records of the files whose names are below this number.
+    pub fn needed_from(&self) -> u64 {
+        self.position.map_or(0, |position| position.first)
+    }
+
     /// `durable` is the number of a record that is known to have been synced, or 0.
     pub fn finish(mut self, durable: u64) -> Result<Loaded, LoadError> {
         let last = self.loaded.log.next.map_or(0, |next| next.first.saturating_sub(1));

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::files::Result;
 use super::merge::{Selection, sort};
+use super::ranges::Ranges;
 use super::segment::{Kind, Omitted, PastOp, Segment, SegmentWriter, Summary};
 use super::store::Archive;
 use super::view::{Live, View, exact_from, replaced_by};
@@ -31,17 +32,33 @@ impl View {
         let whole = starts.clone().filter(|base| self.gaps(*base).is_empty());
         whole.min_by_key(|base| exact_from(*base).max(now)).or(starts.next()).flatten()
     }
+
+    fn base_summary(&self, at: HybridTime, exact_from: HybridTime, origin: Ranges) -> Summary {
+        Summary { kind: Kind::Base, covered: self.wanted.clone(), at, exact_from, omitted: Omitted::default(), origin }
+    }
 }
 
 impl Archive {
     /// Saves a base for the times from `at` on. All ops of the snapshot must be committed.
-    pub fn add_base(&self, Snapshot { live, documents, latest }: Snapshot, at: HybridTime) -> Result<()> {
-        let view = self.view(live)?;
+    pub fn add_base(&self, snapshot: Snapshot, at: HybridTime) -> Result<()> {
+        let (view, latest) = (self.view(snapshot.live.clone())?, snapshot.latest);
         let start = view.current_start(at);
-        // Missing ops can have any stamp up to the latest one.
+        // Missing ops can have any stamp up to the latest one. The live state cannot tell which documents they changed,
+        // because it drops removal records.
         let exact_from = if view.gaps(start).is_empty() { exact_from(start).min(latest) } else { latest }.max(at);
-        let mut summary =
-            Summary { kind: Kind::Base, covered: view.wanted.clone(), at, exact_from, omitted: Omitted::default() };
+        let origin = start.filter(|_| latest > at).map(|base| base.summary.origin.clone()).unwrap_or_default();
+        self.save_base(&view, snapshot, view.base_summary(at, exact_from, origin))
+    }
+
+    /// Saves the first base of a restored cluster. This cluster began with the snapshot, and has no earlier ops. So
+    /// the snapshot is its exact state at `at`, even if some values have later stamps.
+    pub fn add_origin(&self, snapshot: Snapshot, at: HybridTime) -> Result<()> {
+        let view = self.view(snapshot.live.clone())?;
+        self.save_base(&view, Snapshot { latest: at, ..snapshot }, view.base_summary(at, at, view.wanted.clone()))
+    }
+
+    fn save_base(&self, view: &View, Snapshot { documents, latest, .. }: Snapshot, mut summary: Summary) -> Result<()> {
+        let (at, start) = (summary.at, view.current_start(summary.at));
         let mut writer = SegmentWriter::new(view.replica_table());
         let mut push = |name: &str, archived: Vec<PastOp<'_>>, live: Option<&Document>| {
             let mut ops: Vec<PastOp<'_>> = archived;

@@ -14,6 +14,14 @@ pub trait Files: fmt::Debug + Send + Sync {
     /// After a crash, the file is complete or absent.
     fn write(&self, name: u64, bytes: &[u8]) -> Result<()>;
     fn delete(&self, name: u64);
+    /// Takes a damaged file out of the list. A disk keeps its bytes under another name.
+    fn set_aside(&self, name: u64) {
+        self.delete(name);
+    }
+    /// Fails if the disk has too little space for a large file.
+    fn check_space(&self) -> Result<()> {
+        Ok(())
+    }
 }
 
 pub(super) type Result<T> = std::result::Result<T, ArchiveError>;
@@ -21,8 +29,10 @@ pub(super) type Result<T> = std::result::Result<T, ArchiveError>;
 /// The live state is never affected by these errors.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ArchiveError {
-    #[error("a file of the history is damaged ({0}). The node drops it and asks its peers for the contents: try again")]
+    #[error("a file of the history is damaged ({0}). The node asks its peers for the contents: try again")]
     Damaged(String),
+    #[error("a file of the history has the format of a newer version")]
+    NewerFormat,
     #[error("the files of the history cannot be used: {0}. Check the disk")]
     Disk(String),
     #[error(

@@ -34,6 +34,6 @@ pub use exchange::{Exchange, Output};
 pub use files::{ArchiveError, Files, MemoryFiles};
 pub use merge::Selection;
 pub use segment::Omitted;
-pub use store::Archive;
+pub use store::{Archive, Damage};
 pub use upkeep::{Retention, Surroundings, Upkeep};
 pub use view::{Changed, Flaw, Live, Past, View};

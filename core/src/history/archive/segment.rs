@@ -1,14 +1,14 @@
 //! An immutable file of ops, sorted by document.
 //!
 //! ```text
-//! segment  block… | bincode of the summary and the index | its length u64 | its xxh3-64 | "fkmhist1"
+//! segment  block… | bincode of the summary, the index and the origin | its length u64 | its xxh3-64 | "fkmhist1"
 //! block    LZ4 of (document slice | slice of its ops)…
 //! op       cell key slice | dot | stamp u64 | value length + 1 varint (0 = removal), value | count, replaced dots
 //! dot      position in the index's list of replicas varint | seq varint
 //! ```
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -114,11 +114,16 @@ pub struct Summary {
     pub exact_from: HybridTime,
     /// The fields whose ops were left out.
     pub omitted: Omitted,
+    /// The ops with which a restored cluster began. A read from this base includes them, whatever their stamps are.
+    /// A segment stores them after its index, because older segments lack them.
+    #[serde(skip)]
+    pub origin: Ranges,
 }
 
 impl Summary {
     pub fn of_ops(covered: Ranges) -> Self {
-        Self { kind: Kind::Ops, covered, at: HybridTime(0), exact_from: HybridTime(0), omitted: Omitted::default() }
+        let (at, exact_from, omitted, origin) = Default::default();
+        Self { kind: Kind::Ops, covered, at, exact_from, omitted, origin }
     }
 }
 
@@ -174,6 +179,8 @@ pub struct Segment {
     pub index: Index,
     pub source: Source,
     is_retired: AtomicBool,
+    /// The cause, if a read found the segment damaged.
+    damage: OnceLock<String>,
 }
 
 impl Segment {
@@ -182,11 +189,16 @@ impl Segment {
         let footer = source.read(end, FOOTER_BYTES)?;
         let mut footer = Reader::new(&footer);
         let (len, checksum) = (footer.u64()? as usize, footer.u64()?);
-        if footer.array()? != MAGIC {
-            return Err(ArchiveError::Damaged("its format is unknown".to_owned()));
+        match footer.array()? {
+            MAGIC => {}
+            [name @ .., version] if name == MAGIC[..7] && version > MAGIC[7] => return Err(ArchiveError::NewerFormat),
+            _ => return Err(ArchiveError::Damaged("its format is unknown".to_owned())),
         }
-        let (summary, index) = decode(&source.read_checked(end.saturating_sub(len), len, checksum)?)?;
-        Ok(Arc::new(Self { summary, index, source, is_retired: AtomicBool::new(false) }))
+        let description = source.read_checked(end.saturating_sub(len), len, checksum)?;
+        let (summary, index, origin) = decode::<(Summary, Index, Ranges)>(&description)
+            .or_else(|_| decode(&description).map(|(summary, index)| (summary, index, Ranges::default())))?;
+        let summary = Summary { origin, ..summary };
+        Ok(Arc::new(Self { summary, index, source, is_retired: AtomicBool::new(false), damage: OnceLock::new() }))
     }
 
     /// The decompressed bytes of a block. Retires the segment if it is damaged.
@@ -195,17 +207,24 @@ impl Segment {
             let len = block.raw_len.min(bytes.len() * COMPRESSION_MAX).min(RAW_BYTES_MAX);
             lz4_flex::block::decompress(&bytes, len).map_err(|error| ArchiveError::Damaged(error.to_string()))
         });
-        if let Err(ArchiveError::Damaged(_)) = bytes {
+        if let Err(ArchiveError::Damaged(cause)) = &bytes {
+            self.damage.get_or_init(|| cause.clone());
             self.retire();
         }
         bytes
+    }
+
+    /// The name of the file and the cause, if a read found the file damaged.
+    pub fn damage(&self) -> Option<(u64, &str)> {
+        let Source::File { name, .. } = &self.source else { return None };
+        Some((*name, self.damage.get()?.as_str()))
     }
 
     pub fn is_saved(&self) -> bool {
         matches!(self.source, Source::File { .. })
     }
 
-    /// Takes the segment out of the archive. Its file is deleted when the last reader is done.
+    /// Takes the segment out of the archive. When the last reader is done, its file is deleted or set aside.
     pub fn retire(&self) {
         self.is_retired.store(true, Ordering::Relaxed);
     }
@@ -218,7 +237,7 @@ impl Segment {
 impl Drop for Segment {
     fn drop(&mut self) {
         if let (true, Source::File { files, name, .. }) = (self.is_retired(), &self.source) {
-            files.delete(*name);
+            if self.damage().is_some() { files.set_aside(*name) } else { files.delete(*name) }
         }
     }
 }
@@ -303,7 +322,7 @@ impl<'a> SegmentWriter<'a> {
         if !self.block.bytes.is_empty() {
             self.end_block();
         }
-        let description = encode_serde(&(summary, &self.index));
+        let description = encode_serde(&(summary, &self.index, &summary.origin));
         self.file.raw(&description);
         self.file.u64(description.len() as u64);
         self.file.u64(xxh3_64(&description));

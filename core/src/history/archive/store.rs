@@ -34,6 +34,14 @@ pub struct Archive {
     next_name: AtomicU64,
     segments: Mutex<Vec<Arc<Segment>>>,
     waiting: Mutex<Waiting>,
+    damage: Mutex<Option<Damage>>,
+}
+
+/// The files that the archive could not use since it was opened.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Damage {
+    pub files: usize,
+    pub last_cause: String,
 }
 
 #[derive(Debug, Default)]
@@ -43,20 +51,44 @@ struct Waiting {
 }
 
 impl Archive {
-    /// Deletes damaged files. Their ops count as missing.
+    /// Sets damaged files aside, and ignores files of a newer format. The ops of both count as missing.
     pub fn open(files: Arc<dyn Files>) -> Result<Self> {
-        let (mut segments, mut next_name) = (Vec::new(), 0);
+        let archive = Self { files: Some(files.clone()), ..Self::default() };
         for (name, len) in files.list()? {
-            next_name = name.saturating_add(1).max(next_name);
+            archive.next_name.fetch_max(name.saturating_add(1), Ordering::Relaxed);
             match Segment::open(Source::File { files: files.clone(), name, len }) {
-                Err(ArchiveError::Damaged(reason)) => {
-                    tracing::warn!(file = name, reason, "dropped a damaged file of the history");
-                    files.delete(name);
+                Err(ArchiveError::Damaged(cause)) => {
+                    archive.report_damage(name, &cause);
+                    files.set_aside(name);
                 }
-                opened => segments.push(opened?),
+                Err(ArchiveError::NewerFormat) => archive.report_damage(name, "it has the format of a newer version"),
+                opened => locked(&archive.segments).push(opened?),
             }
         }
-        Ok(Self { files: Some(files), next_name: next_name.into(), segments: segments.into(), ..Self::default() })
+        Ok(archive)
+    }
+
+    pub fn damage(&self) -> Option<Damage> {
+        self.drop_retired(&mut locked(&self.segments));
+        locked(&self.damage).clone()
+    }
+
+    fn report_damage(&self, file: u64, cause: &str) {
+        tracing::error!(file, cause, "a file of the history is damaged; its writes count as missing");
+        let mut damage = locked(&self.damage);
+        let files = damage.as_ref().map_or(0, |damage| damage.files) + 1;
+        *damage = Some(Damage { files, last_cause: cause.to_owned() });
+    }
+
+    fn drop_retired(&self, segments: &mut Vec<Arc<Segment>>) {
+        for segment in segments.extract_if(.., |segment| segment.is_retired()) {
+            segment.damage().into_iter().for_each(|(file, cause)| self.report_damage(file, cause));
+        }
+    }
+
+    /// Fails if the disk has too little space for the history.
+    pub fn check_space(&self) -> Result<()> {
+        self.files.as_ref().map_or(Ok(()), |files| files.check_space())
     }
 
     pub fn keeps_history(&self) -> bool {
@@ -90,7 +122,7 @@ impl Archive {
     /// A cheaper view, which only tells which ops the archive has. Do not read documents from it.
     pub(super) fn outline(&self, live: Live) -> View {
         let mut segments = locked(&self.segments);
-        segments.retain(|segment| !segment.is_retired());
+        self.drop_retired(&mut segments);
         let waiting: Vec<Span> = locked(&self.waiting).batches.iter().map(|(span, _)| *span).collect();
         View::new(live, &segments, &waiting.into())
     }
@@ -116,14 +148,14 @@ impl Archive {
         let new = Segment::open(Source::File { files, name, len: new.len() })?;
         let mut segments = locked(&self.segments);
         old.iter().for_each(|old| old.retire());
-        segments.retain(|segment| !segment.is_retired());
+        self.drop_retired(&mut segments);
         segments.push(new);
         Ok(())
     }
 
     /// Turns the waiting batches into a segment in memory. Returns all unsaved segments.
     fn index_waiting(&self, segments: &mut Vec<Arc<Segment>>, omitted: &Omitted) -> Result<Vec<Arc<Segment>>> {
-        segments.retain(|segment| !segment.is_retired());
+        self.drop_retired(segments);
         let mut batches = std::mem::take(&mut *locked(&self.waiting)).batches;
         if !batches.is_empty() {
             let summaries =

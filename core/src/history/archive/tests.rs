@@ -1,5 +1,6 @@
 use std::sync::Arc;
 
+use super::segment::{Segment, Source};
 use super::*;
 use crate::clock::{Clock, Dot, HybridTime, NodeId, ReplicaId, ReplicaTable, Slot};
 use crate::crdt::FieldKind;
@@ -18,6 +19,31 @@ struct Host {
     live: Live,
     document: Document,
     latest: HybridTime,
+    /// The error of the wall clock.
+    ahead_ms: u64,
+}
+
+/// A disk that takes no file with ops. A horizon still fits.
+#[derive(Debug)]
+struct FullDisk(Arc<MemoryFiles>);
+
+impl Files for FullDisk {
+    fn list(&self) -> Result<Vec<(u64, usize)>, ArchiveError> {
+        self.0.list()
+    }
+
+    fn read(&self, name: u64, offset: usize, len: usize) -> Result<Vec<u8>, ArchiveError> {
+        self.0.read(name, offset, len)
+    }
+
+    fn write(&self, name: u64, bytes: &[u8]) -> Result<(), ArchiveError> {
+        let fits = Segment::open(Source::Memory(bytes.to_vec()))?.index.blocks.is_empty();
+        if fits { self.0.write(name, bytes) } else { Err(ArchiveError::Disk("full".to_owned())) }
+    }
+
+    fn delete(&self, name: u64) {
+        self.0.delete(name);
+    }
 }
 
 impl Host {
@@ -27,7 +53,8 @@ impl Host {
         replica_table.intern(ReplicaId::from_bytes(&[1; 48])).unwrap();
         let live = Live { replica_table, clock: Clock::new(), omitted: Omitted::default(), flaw: None };
         let (archive, upkeep) = (Archive::open(files.clone()).unwrap(), Upkeep::new(retention, 100));
-        let mut host = Self { files, archive, upkeep, live, document: Document::default(), latest: HybridTime(0) };
+        let (document, latest, ahead_ms) = Default::default();
+        let mut host = Self { files, archive, upkeep, live, document, latest, ahead_ms };
         for seq in 1..=ops {
             host.write(10 * seq);
             host.tick(10 * seq);
@@ -50,13 +77,31 @@ impl Host {
     }
 
     fn now(&self, ms: u64) -> Surroundings {
-        Surroundings { live: self.live.clone(), peers: Vec::new(), wall_ms: ms, mono_ms: ms, repaired: 0 }
+        Surroundings {
+            live: self.live.clone(),
+            peers: Vec::new(),
+            wall_ms: ms + self.ahead_ms,
+            mono_ms: ms,
+            repaired: 0,
+        }
+    }
+
+    fn snapshot(&self) -> Snapshot {
+        Snapshot { live: self.live.clone(), documents: vec![(NAME.into(), self.document.clone())], latest: self.latest }
+    }
+
+    fn try_tick(&mut self, ms: u64) -> Result<(), ArchiveError> {
+        let (now, snapshot) = (self.now(ms), self.snapshot());
+        self.upkeep.tick(&self.archive, &now, || snapshot)
     }
 
     fn tick(&mut self, ms: u64) {
-        let (now, documents) = (self.now(ms), vec![(NAME.into(), self.document.clone())]);
-        let snapshot = Snapshot { live: self.live.clone(), documents, latest: self.latest };
-        self.upkeep.tick(&self.archive, &now, || snapshot).unwrap();
+        self.try_tick(ms).unwrap();
+    }
+
+    fn lose_files(&mut self) {
+        self.files = Arc::default();
+        self.archive = Archive::open(self.files.clone()).unwrap();
     }
 
     fn view(&self) -> View {
@@ -100,7 +145,8 @@ fn old_history_expires_but_a_clock_jump_does_not_delete_the_rest() {
     let mut host = Host::new(Retention { age_ms: 200, ..FOREVER }, 60);
     assert_eq!(read(&host.view(), 200), None);
     (40..=60).for_each(|seq| assert_eq!(read(&host.view(), 10 * seq), Some(seq)));
-    (0..10).for_each(|ms| host.tick(1_000_000 + ms));
+    host.ahead_ms = 1_000_000;
+    (600..610).for_each(|ms| host.tick(ms));
     assert_eq!(read(&host.view(), 520), Some(52));
 }
 
@@ -124,6 +170,7 @@ fn damage_to_any_byte_leaves_a_gap_that_a_peer_fills() {
         // Only a read finds damage in a block.
         host.view().at(HybridTime::MAX).documents(&Selection::default()).for_each(drop);
         assert_eq!(read(&host.view(), 20), None, "byte {offset}");
+        assert_eq!(host.archive.damage().map(|damage| damage.files), Some(1), "byte {offset}");
         host.talk(Exchange::new(100, 0), &peers);
         assert_eq!(read(&host.view(), 20), Some(2), "byte {offset}");
     }
@@ -163,4 +210,78 @@ fn the_time_of_a_write_ignores_earlier_writes_with_raised_stamps() {
     host.write(80);
     host.tick(80);
     assert_eq!(host.view().stamp_of(&host.live.clock), Ok(Some(HybridTime::from_ms(80))));
+}
+
+#[test]
+fn writes_have_no_time_if_the_op_of_one_replica_is_missing() {
+    let mut host = Host::new(FOREVER, 3);
+    let other = host.live.replica_table.intern(ReplicaId::from_bytes(&[2; 48])).unwrap();
+    host.live.clock.set(other, 1);
+    assert_eq!(host.view().stamp_of(&host.live.clock), Ok(None));
+}
+
+#[test]
+fn a_restored_cluster_has_a_complete_history_although_its_checkpoint_has_future_stamps() {
+    let restored = || {
+        let mut host = Host::new(Retention { base_ms: 50, ..FOREVER }, 1);
+        host.write(1_000_000);
+        host.lose_files();
+        host
+    };
+    let (mut first, mut joiner) = (restored(), restored());
+    first.archive.add_origin(first.snapshot(), HybridTime::end_of_ms(100)).unwrap();
+    joiner.talk(Exchange::new(100, 0), std::slice::from_ref(&first));
+    // The next write of the field gets a raised stamp.
+    first.write(1_000_001);
+    for host in [&mut first, &mut joiner] {
+        (10..30).for_each(|n| host.tick(10 * n));
+        assert_eq!([99, 100, 300].map(|ms| read(&host.view(), ms)), [None, Some(2), Some(2)]);
+    }
+    assert_eq!(read(&first.view(), 1_000_001), Some(3));
+}
+
+#[test]
+fn a_gap_that_may_hide_future_stamps_keeps_the_history_incomplete() {
+    let mut host = Host::new(FOREVER, 1);
+    host.write(1_000_000);
+    host.lose_files();
+    [100, 200].into_iter().for_each(|ms| host.tick(ms));
+    assert_eq!([300, 1_000_000].map(|ms| read(&host.view(), ms)), [None, Some(2)]);
+}
+
+#[test]
+fn the_size_limit_holds_after_a_clock_that_was_ahead() {
+    let mut host = Host::new(Retention { bytes: 2_000, ..FOREVER }, 0);
+    for seq in 1..=300 {
+        host.ahead_ms = if seq <= 100 { 1_000_000 } else { 0 };
+        host.write(10 * seq);
+        host.tick(10 * seq);
+        assert!(seq != 100 || host.view().retained_from().ms() > 1_000_000);
+    }
+    assert!(host.view().bytes() < 3_000, "{}", host.view().bytes());
+    assert!(host.view().all.iter().all(|segment| segment.summary.at.ms() <= 3_000));
+    assert_eq!(read(&host.view(), 3_000), Some(300));
+}
+
+#[test]
+fn a_full_disk_is_reported_and_deletes_only_the_history_that_is_too_old() {
+    let mut host = Host::new(Retention { age_ms: 1_000, ..FOREVER }, 100);
+    host.archive = Archive::open(Arc::new(FullDisk(host.files.clone()))).unwrap();
+    (101..=170).for_each(|n| _ = host.try_tick(10 * n));
+    assert_eq!([400, 700].map(|ms| read(&host.view(), ms)), [None, Some(70)]);
+    assert_eq!(host.upkeep.failure, Some(ArchiveError::Disk("full".to_owned())));
+    host.archive = Archive::open(host.files.clone()).unwrap();
+    (171..=190).for_each(|n| host.tick(10 * n));
+    assert_eq!(host.upkeep.failure, None);
+}
+
+#[test]
+fn a_file_of_a_newer_format_is_reported_and_stays() {
+    let host = Host::new(FOREVER, 1);
+    let (name, len) = host.files.list().unwrap()[0];
+    let mut bytes = host.files.read(name, 0, len).unwrap();
+    bytes[len - 1] += 1;
+    host.files.write(name, &bytes).unwrap();
+    assert!(Archive::open(host.files.clone()).unwrap().damage().unwrap().last_cause.contains("newer version"));
+    assert_eq!(host.files.list().unwrap(), [(name, len)]);
 }

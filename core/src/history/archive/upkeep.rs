@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use super::base::Snapshot;
-use super::files::Result;
+use super::files::{ArchiveError, Result};
 use super::merge::combine;
 use super::ranges::Ranges;
 use super::segment::{Kind, Segment, SegmentWriter, Summary};
 use super::store::Archive;
-use super::view::{Live, View};
+use super::view::{Live, View, exact_from};
 use crate::clock::{HybridTime, NodeId};
 use crate::ordered::OrderedMap;
 
@@ -59,15 +59,20 @@ pub struct Upkeep {
     repaired: u64,
     /// After an error, the upkeep pauses until this time.
     paused_until_ms: u64,
+    /// For the time of each base, the monotonic time at which this process first saw it.
+    first_seen_ms: OrderedMap<HybridTime, u64>,
     /// The size of the archive at the last tick.
     pub bytes: usize,
+    /// The last error. It stays until all due work is done.
+    pub failure: Option<ArchiveError>,
 }
 
 impl Upkeep {
     pub fn new(retention: Retention, gap_ms: u64) -> Self {
         // History can be deleted only up to a base, so a short retention needs frequent bases.
         let retention = Retention { base_ms: retention.base_ms.min(retention.age_ms / 4).max(1), ..retention };
-        Self { retention, gap_ms, gap: None, snapshot: None, repaired: 0, paused_until_ms: 0, bytes: 0 }
+        let (gap, snapshot, repaired, paused_until_ms, first_seen_ms, bytes, failure) = Default::default();
+        Self { retention, gap_ms, gap, snapshot, repaired, paused_until_ms, first_seen_ms, bytes, failure }
     }
 
     /// Does the work that is due. Call this about once a second.
@@ -77,18 +82,40 @@ impl Upkeep {
         }
         let view = archive.outline(now.live.clone());
         self.bytes = view.bytes();
+        let first_seen_ms = |at| (at, self.first_seen_ms.get(&at).copied().unwrap_or(now.mono_ms));
+        self.first_seen_ms = view.bases.iter().map(|base| first_seen_ms(base.summary.at)).collect();
         if self.snapshot.is_none() && self.is_base_due(&view, now) {
             self.snapshot = Some(snapshot());
         }
-        let done = if let Some(base) = self.new_horizon(&view, now.wall_ms) {
-            expire(archive, &view, &base.summary)
-        } else if let Some(snapshot) = self.snapshot.take_if(|snapshot| now.live.clock.covers_all(&snapshot.live.clock))
-        {
-            archive.add_base(snapshot, HybridTime::end_of_ms(now.wall_ms))
-        } else {
-            to_merge(&view).try_for_each(|segments| archive.replace(&segments, &combine(&segments)?))
-        };
-        done.inspect_err(|_| self.paused_until_ms = now.mono_ms + self.gap_ms)
+        self.work(archive, &view, now).inspect_err(|error| {
+            (self.paused_until_ms, self.failure) = (now.mono_ms + self.gap_ms, Some(error.clone()));
+        })
+    }
+
+    fn work(&mut self, archive: &Archive, view: &View, now: &Surroundings) -> Result<()> {
+        if let Some(segment) = self.spare_future(view, HybridTime::end_of_ms(now.wall_ms)) {
+            segment.retire();
+            return Ok(());
+        }
+        if let Some(base) = self.new_horizon(view, now) {
+            return expire(archive, view, &base.summary);
+        }
+        match self.snapshot.take_if(|snapshot| now.live.clock.covers_all(&snapshot.live.clock)) {
+            Some(snapshot) => archive.add_base(snapshot, HybridTime::end_of_ms(now.wall_ms))?,
+            None => to_merge(view).try_for_each(|segments| archive.replace(&segments, &combine(&segments)?))?,
+        }
+        self.failure.take_if(|_| self.snapshot.is_none());
+        Ok(())
+    }
+
+    /// Returns a segment to delete that was made while the clock was ahead. Such a horizon would stop the retention
+    /// until its time.
+    fn spare_future<'a>(&self, view: &'a View, now: HybridTime) -> Option<&'a Arc<Segment>> {
+        let start = view.current_start(now);
+        // The present clock may be the wrong one. So a base goes only if space is short, and no read needs it.
+        let may_go = view.bytes() as u64 > self.retention.bytes && view.gaps(start).is_empty();
+        let bases = view.bases.iter().filter(|base| may_go && exact_from(start) <= base.summary.exact_from);
+        view.horizon.iter().chain(bases).find(|segment| segment.summary.at > now)
     }
 
     fn is_base_due(&mut self, view: &View, now: &Surroundings) -> bool {
@@ -111,15 +138,17 @@ impl Upkeep {
     }
 
     /// Returns a base if the history before it must be deleted.
-    fn new_horizon<'a>(&self, view: &'a View, wall_ms: u64) -> Option<&'a Arc<Segment>> {
-        let Retention { age_ms, bytes, base_ms } = self.retention;
+    fn new_horizon<'a>(&self, view: &'a View, now: &Surroundings) -> Option<&'a Arc<Segment>> {
+        let (Retention { age_ms, bytes, base_ms }, wall_ms) = (self.retention, now.wall_ms);
         let is_candidate =
             |base: &&Arc<Segment>| base.summary.at > view.retained_from() && base.summary.at.ms() <= wall_ms;
         let mut bases = view.bases.iter().filter(is_candidate);
         let oldest = bases.next()?;
-        // Also count the bases. Otherwise a clock that jumps ahead would delete the whole history.
-        let is_old =
-            oldest.summary.at.ms().saturating_add(age_ms) <= wall_ms && bases.count() as u64 >= age_ms / base_ms;
+        // A clock that jumps ahead must not delete the whole history, so the age needs a second proof: the number of
+        // newer bases, or the monotonic clock. A full disk takes no new bases.
+        let known_ms = self.first_seen_ms.get(&oldest.summary.at).map_or(0, |ms| now.mono_ms.saturating_sub(*ms));
+        let is_proven = bases.count() as u64 >= age_ms / base_ms || known_ms >= age_ms;
+        let is_old = oldest.summary.at.ms().saturating_add(age_ms) <= wall_ms && is_proven;
         (is_old || view.bytes() as u64 > bytes).then_some(oldest)
     }
 }

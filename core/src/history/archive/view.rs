@@ -135,9 +135,10 @@ impl View {
         let mut segments: Vec<_> = base.into_iter().chain(later).cloned().collect();
         let mut omitted = self.live.omitted.clone();
         segments.iter().for_each(|segment| omitted.extend(&segment.summary.omitted));
-        segments.retain(|segment| segment.index.earliest <= at);
+        segments.retain(|segment| segment.index.earliest <= at || !segment.summary.origin.is_empty());
+        let origin = base.map(|base| base.summary.origin.clock(self.replica_table())).unwrap_or_default();
         let base = base.map(|base| base.summary.covered.clock(self.replica_table())).unwrap_or_default();
-        Past { view: self, at, segments, base, omitted, is_complete, removals_since: None }
+        Past { view: self, at, segments, base, origin, omitted, is_complete, removals_since: None }
     }
 
     /// The oldest or newest changes within `range`. The result exceeds `limit` only by changes with the same stamp as
@@ -174,12 +175,15 @@ impl View {
         Ok(changes)
     }
 
-    /// The latest stamp of the newest ops that `dots` covers. `None` if the archive has none of them. Older ops do not
+    /// The latest stamp of the newest ops that `dots` covers. `None` if the archive lacks one of them. Older ops do not
     /// count, because their stamps may be raised.
     pub fn stamp_of(&self, dots: &Clock) -> Result<Option<HybridTime>> {
         let table = self.replica_table();
         let earlier: Clock = dots.iter().map(|(slot, seq)| (slot, seq.saturating_sub(1))).collect();
         let newest = Ranges::of_clock(dots, table).without(&Ranges::of_clock(&earlier, table));
+        if !self.kept.covers(&newest) {
+            return Ok(None);
+        }
         let segments: Vec<_> = self.ops.iter().filter(|ops| ops.summary.covered.overlaps(&newest)).cloned().collect();
         let mut merge = Merge::new(&segments, table, &Selection::default(), Clock::new());
         let mut last = vec![None; table.len()];
@@ -214,6 +218,8 @@ pub struct Past<'a> {
     pub(super) segments: Vec<Arc<Segment>>,
     /// The clock of the base.
     base: Clock,
+    /// The ops that count whatever their stamps are.
+    origin: Clock,
     omitted: Omitted,
     is_complete: bool,
     removals_since: Option<HybridTime>,
@@ -250,7 +256,8 @@ impl Past<'_> {
 
     fn document(&self, name: &str, mut ops: Vec<PastOp<'_>>) -> Document {
         let Live { clock, flaw, .. } = &self.view.live;
-        ops.retain(|op| op.entry.at <= self.at && (clock.covers(op.entry.dot) || *flaw == Some(Flaw::DiscardedReturn)));
+        let has_happened = |op: &PastOp<'_>| op.entry.at <= self.at || self.origin.covers(op.entry.dot);
+        ops.retain(|op| has_happened(op) && (clock.covers(op.entry.dot) || *flaw == Some(Flaw::DiscardedReturn)));
         self.omitted.filter(name, &mut ops, |_, _| ());
         let is_kept =
             |op: &PastOp<'_>| op.entry.value.is_some() || self.removals_since.is_some_and(|since| op.entry.at >= since);
