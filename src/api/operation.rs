@@ -110,6 +110,7 @@ impl Operations {
         let (method, path) = route.split_once(' ').unwrap_or_default();
         let method = Method::from_bytes(method.as_bytes()).unwrap_or_default();
         self.all.push(Operation {
+            key_use: KeyUse::default_of(method.as_str()),
             permission: Permission::of(&method, path),
             method,
             path,
@@ -122,7 +123,6 @@ impl Operations {
             session: self.session,
             time_max: REQUEST_TIME_MAX,
             problems: Vec::new(),
-            key_use: KeyUse::default_of(method),
             handler,
         });
         let last = self.all.len() - 1;

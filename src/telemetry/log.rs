@@ -74,7 +74,6 @@ where
             "message" => message = format!("{value:?}"),
             name => fields += &format!(" {name}={value:?}"),
         });
-        let (message, fields) = (super::redact(&message), super::redact(&fields));
         let (level, target) = (event.metadata().level(), event.metadata().target());
         let (dim, colour, plain) = match (writer.has_ansi_escapes(), *level) {
             (false, _) => ("", "", ""),
@@ -87,7 +86,7 @@ where
         writeln!(
             writer,
             "{plain} {colour}{level:>5}{plain} {dim}{target}:{plain} {}",
-            escape(&(message + &fields), &[])
+            escape(&super::redact(&(message + &fields)), &[])
         )
     }
 }

@@ -46,6 +46,7 @@ mod refusal;
 mod replay;
 mod replicas;
 mod restored;
+mod secrets;
 mod session;
 mod signals;
 mod surfaces;

@@ -7,7 +7,6 @@ use std::time::Duration;
 use super::{Moment, PAGE_BYTES_MAX, PastError};
 use crate::clock::HybridTime;
 use crate::contract::{Coverage, Scope, Time};
-use crate::document::address::check_collection;
 use crate::document::view::exists;
 use crate::document::{Address, AddressError, Document};
 use crate::history::archive::{ArchiveError, Past, Selection, View};
