@@ -395,8 +395,8 @@ impl Operation {
         let outcome = tokio::time::timeout(self.time_max, self.run(api.clone(), caller, request)).await;
         let outcome = outcome.unwrap_or_else(|_| {
             let detail = format!(
-                "no answer within {} s. A write may have been applied. If it had an idempotency key, repeat it with the \
-                 same key. Otherwise read before you repeat it",
+                "no answer within {} s. A write may have been applied. If it had an idempotency key, repeat it with \
+                 the same key. Otherwise read before you repeat it",
                 self.time_max.as_secs()
             );
             Err(Problem::new(Kind::TimedOut, detail))

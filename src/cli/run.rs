@@ -142,7 +142,7 @@ pub struct SettingArgs {
     /// the same value on all nodes [default: 24h]
     #[arg(long, value_name = "TIME")]
     idempotency_age: Option<String>,
-    /// Refuse writes with new idempotency keys while the node remembers this many. Each key takes about 600 bytes of
+    /// Refuse writes with new idempotency keys while the node remembers this many. Each key takes about 500 bytes of
     /// memory on every node [default: 500000]
     #[arg(long, value_name = "N")]
     idempotency_keys: Option<String>,

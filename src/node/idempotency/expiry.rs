@@ -1,7 +1,7 @@
 //! Deletes old records. Every node reads all records in small steps, so no record depends on the node that wrote it.
 //!
-//! A record that is deleted too early lets a repeat count twice. A record that is deleted too late only takes memory. So
-//! a node deletes a record only in these cases:
+//! A record that is deleted too early lets a repeat count twice. A record that is deleted too late only takes memory.
+//! So a node deletes a record only in these cases:
 //!
 //! - The node itself has had the record for the whole time, by its monotonic clock. No wall clock can change that.
 //! - The node has had the record for a shorter time, because it restarted or caught up. Then the wall clocks of this

@@ -1,8 +1,8 @@
 //! Idempotency keys: a request with a key changes the documents once, even if the caller repeats the request.
 //!
 //! The node adds a *record* to the write, in the same transaction. The record is a document in the system collection
-//! `idempotency`. So every disk and every node has both the write and its record, or neither. A node that has the record
-//! answers a repeat from it. A node that does not have the write yet applies the repeat again.
+//! `idempotency`. So every disk and every node has both the write and its record, or neither. A node that has the
+//! record answers a repeat from it. A node that does not have the write yet applies the repeat again.
 //!
 //! | file | purpose |
 //! |---|---|

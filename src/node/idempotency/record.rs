@@ -1,8 +1,8 @@
 //! The record of a request that had a key.
 //!
 //! Its id is a hash of the scope and the key. The field `request` is a hash of the scope, the key and the request. So a
-//! reader of the record learns neither the key nor the request. `answer` is the id of the item that the request created,
-//! if the node may generate this id. `at_ms` is the time on the writer's host.
+//! reader of the record learns neither the key nor the request. `answer` is the id of the item that the request
+//! created, if the node may generate this id. `at_ms` is the time on the writer's host.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -79,8 +79,8 @@ impl KeyedRequest {
         self.is_applied.load(Ordering::Relaxed)
     }
 
-    /// The write that creates the record. It must be the last write of its transaction. Then the other writes keep their
-    /// indexes in errors, and the last op of the record is the dot of the receipt.
+    /// The write that creates the record. It must be the last write of its transaction. Then the other writes keep
+    /// their indexes in errors, and the last op of the record is the dot of the receipt.
     ///
     /// The write is refused if the record exists. So only one of several concurrent repeats is applied.
     pub fn record(&self, now_ms: u64) -> DocumentWrite {
