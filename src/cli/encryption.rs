@@ -123,12 +123,13 @@ Examples:
   folkmoot run --encryption-key-file /etc/folkmoot/encryption.key")]
 pub struct NewKeyArgs {
     /// The new file. Only you can read it
-    file: PathBuf,
+    file: String,
 }
 
-pub fn new_key(NewKeyArgs { file }: &NewKeyArgs, output: Output) -> Result<(), Error> {
+pub fn new_key(args: &NewKeyArgs, output: Output) -> Result<(), Error> {
+    let file = key_path(&args.file).map_err(Error::Usage)?;
     let shown = file.display();
-    write_new(file).map_err(|error| Error::Usage(format!("cannot create {shown}: {error}; name another file")))?;
+    write_new(&file).map_err(|error| Error::Usage(format!("cannot create {shown}: {error}; name another file")))?;
     output.say(format!(
         "wrote a new key to {shown}. Keep a copy away from this host: without the key, nobody can read the data or its \
          checkpoints"

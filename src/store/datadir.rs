@@ -59,7 +59,7 @@ impl DataDir {
     pub fn change_key(path: &Path, old: &Cipher, new: &Cipher) -> Result<(), DataDirError> {
         // Without this check, a wrong path would become a new encrypted directory.
         if !data_key::exists(path)? {
-            return Err(KeyError::NotEncrypted(path.to_owned()).into());
+            return Err(KeyError::NothingToChange(path.to_owned()).into());
         }
         let _locked = Self::lock(path, Some(old))?;
         data_key::change(path, old, new)

@@ -80,7 +80,8 @@ async fn no_file_shows_the_data_and_a_killed_node_loses_nothing() {
         fill_and_kill(&mut plain).await;
         let found = readable(&plain.launch.data_dir);
         for dir in ["store", "store/log", "history", "checkpoints"] {
-            for marker in [ID, FIELD, VALUE, LOCK] {
+            // Locks have no history.
+            for marker in [ID, FIELD, VALUE].into_iter().chain((dir != "history").then_some(LOCK)) {
                 assert!(found.contains(&(dir.to_owned(), marker)), "the search misses {marker} in {dir}: {found:?}");
             }
         }
@@ -198,6 +199,10 @@ async fn a_node_keeps_its_data_and_its_checkpoints_after_a_change_of_the_key() {
     let dir = format!("--data-dir={}", keyless.data_dir.display());
     let change = async || run(&["config", "change-key", &new, &dir, &flag(&old)], LIMIT).await;
     assert!(change().await.failed(DENIED).contains("in use"));
+    let elsewhere = format!("{dir}-typo");
+    assert!(
+        run(&["config", "change-key", &new, &elsewhere, &flag(&old)], LIMIT).await.failed(DENIED).contains("no key")
+    );
     node.stop().await;
     change().await.ok();
     assert!(node.launch.refused().await.failed(DENIED).contains("another key"));

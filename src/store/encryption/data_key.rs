@@ -41,6 +41,8 @@ pub enum KeyError {
          this node, start it with an empty --data-dir, and with --join or --restore"
     )]
     NotEncrypted(PathBuf),
+    #[error("{0} is not an encrypted data directory, so it has no key to change: check --data-dir")]
+    NothingToChange(PathBuf),
     #[error(
         "{0} is missing or damaged, so the data directory cannot be decrypted; nothing was changed. Restore this file \
          from a backup, or start with an empty --data-dir and --join"
@@ -71,7 +73,7 @@ pub(in crate::store) fn exists(dir: &Path) -> Result<bool, DataDirError> {
 
 /// Encrypts the data key with a new key of the user. After a crash, either the old or the new key works.
 pub(in crate::store) fn change(dir: &Path, old: &Cipher, new: &Cipher) -> Result<(), DataDirError> {
-    let message = read(dir)?.ok_or_else(|| KeyError::NotEncrypted(dir.into()))?;
+    let message = read(dir)?.ok_or_else(|| KeyError::NothingToChange(dir.into()))?;
     let (key, path) = (decrypt(dir, &message, old)?, dir.join(NAME));
     let replace = || {
         let owner = fs::metadata(&path)?;
