@@ -179,8 +179,8 @@ fn told(partition: &Partition) -> Block {
     lines.extend(partition.conflicts.iter().map(|conflict| format!("  {}", dispute(conflict))));
     if partition.sides.len() > 1 {
         lines.push(format!(
-            "\nThis list lacks documents and fields that one side deleted and another side changed. To see them, run:\n  \
-             folkmoot partition resolve {} --keep newest --dry-run",
+            "\nThis list lacks documents and fields that one side deleted and another side changed. To see them, \
+             run:\n  folkmoot partition resolve {} --keep newest --dry-run",
             word(&partition.id)
         ));
     }

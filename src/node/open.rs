@@ -50,9 +50,10 @@ pub(super) fn open(data_dir: &DataDir, kind: StoreKind, node: &NodeId, can_rebui
     let state = if discarded { "holds writes that were discarded" } else { "is damaged" };
     if !can_rebuild {
         return Err(RunError::Integrity(format!(
-            "the store in {0} {state} ({reason}); nothing was changed. Start this node with --join and the address of a \
-             member to set the store aside and rebuild it from the cluster. If no other member has the data, start from \
-             a checkpoint: `folkmoot run --data-dir NEW_DIR --restore {0}/checkpoints`, or give your `checkpoint_to`",
+            "the store in {0} {state} ({reason}); nothing was changed. Start this node with --join and the address of \
+             a member to set the store aside and rebuild it from the cluster. If no other member has the data, start \
+             from a checkpoint: `folkmoot run --data-dir NEW_DIR --restore {0}/checkpoints`, or give your \
+             `checkpoint_to`",
             dir.display()
         )));
     }

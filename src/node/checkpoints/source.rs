@@ -53,8 +53,8 @@ impl Source {
             ))),
             [newest] => Ok(newest.clone()),
             ref several => Err(CheckpointsError::Location(format!(
-                "{} has checkpoints of several clusters, or the newest one has no quorum and may lack data. Name one of \
-                 these files, which are listed newest first:\n{}",
+                "{} has checkpoints of several clusters, or the newest one has no quorum and may lack data. Name one \
+                 of these files, which are listed newest first:\n{}",
                 self.destination,
                 several.iter().map(|view| choice(view)).collect::<Vec<_>>().join("\n")
             ))),
