@@ -14,7 +14,7 @@ use crate::cli::daemon::{self, Orders};
 use crate::cli::encryption;
 use crate::cli::settings::{Given, Layer, keys};
 use crate::cli::{config, secrets};
-use crate::node::{Node, Ready, hide_join_strings, was_restored};
+use crate::node::{Node, Ready, was_restored};
 use crate::telemetry::{LogError, LogFilter, log};
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Block, Output};
@@ -282,8 +282,7 @@ fn announce(ready: &Ready, running: &Node, output: Output) {
 /// Prints the join string only on a terminal. Under a service manager, stdout is the log.
 async fn tell_how_to_join(node: Node, output: Output) {
     if !output.stdout_is_terminal() {
-        return output
-            .say("To add a host, run `folkmoot invite` here. It prints the string for `folkmoot run --join`.");
+        return output.say("To add a host, run `folkmoot invite` on a member. It prints the string for --join.");
     }
     node.wait_for_open_address(Duration::from_secs(1)).await;
     let Ok(string) = node.invite() else { return };
@@ -331,10 +330,7 @@ async fn handle_signals(
                     let _ = filter.as_ref().map(|filter| filter.set(&quieted(&config.settings.log)));
                     orders.send_modify(|orders| orders.settings = Some(config.settings));
                 }
-                Err(error) => {
-                    let error = hide_join_strings(&error.to_string());
-                    tracing::error!(%error, "reload failed: no setting was changed");
-                }
+                Err(error) => tracing::error!(%error, "reload failed: no setting was changed"),
             },
         }
     }

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::net::parse_swarm_key;
-use crate::node::{JoinString, RunError, hide_join_strings};
+use crate::node::{JoinString, RunError};
 
 /// Enough for the longest join string.
 const FILE_BYTES_MAX: u64 = 16 << 10;
@@ -66,11 +66,11 @@ fn without_join(mut arguments: impl Iterator<Item = OsString>) -> Vec<OsString> 
     kept
 }
 
-/// Hides the join strings in an error of the argument parser. A line break can split a pasted string into several
-/// arguments. So this also hides the words that follow a string.
+/// Hides the arguments that follow a join string, in an error of the argument parser. A line break can split a pasted
+/// string into several arguments, and [`redact`](crate::telemetry::redact) recognizes only the first one.
 pub fn hide_in_usage_error(error: &str, arguments: impl Iterator<Item = String>) -> String {
     let is_string = |argument: &String| argument.trim_start_matches("--join=").starts_with("fm1");
     let following = arguments.skip_while(|argument| !is_string(argument)).skip(1);
     let pieces = following.take_while(|argument| !argument.starts_with("--"));
-    pieces.fold(hide_join_strings(error), |text, piece| text.replace(&format!("'{piece}'"), "'…'"))
+    pieces.fold(error.to_owned(), |text, piece| text.replace(&format!("'{piece}'"), "'…'"))
 }

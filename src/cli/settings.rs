@@ -11,12 +11,12 @@ use tracing_subscriber::filter::Targets;
 use crate::api::ApiName;
 use crate::cli::encryption::key_path;
 use crate::clock::NodeId;
-use crate::contract::has_secret;
 use crate::node::past::duration_ms;
-use crate::node::{Join, NodeSettings, hide_join_strings};
+use crate::node::{Join, NodeSettings};
 use crate::ordered::OrderedMap;
 use crate::sim::duration::Millis;
 use crate::store::StoreKind;
+use crate::telemetry::has_secret;
 use crate::terminal::exit::Error;
 
 /// The keys and their defaults. `config show` prints them in this order. The first two defaults depend on the host.
@@ -124,9 +124,9 @@ fn one<T>(given: &Layer, key: &str, parse: fn(&str) -> Result<T, String>) -> Res
 /// Parses each value of a setting. An error names the source of the value.
 fn list<T>(given: &Layer, key: &str, parse: fn(&str) -> Result<T, String>) -> Result<Vec<T>, Error> {
     let Some(Given { texts, origin }) = given.get(key) else { return Ok(Vec::new()) };
-    // A join string in another setting would get into logs and documents.
-    let parse = |text: &String| match key != "join" && hide_join_strings(text) != *text {
-        true => Err("this is a join string: give it to --join".to_owned()),
+    // A secret in another setting would get into documents or file names. The parser of `api` has its own message.
+    let parse = |text: &String| match !matches!(key, "join" | "api") && has_secret(text) {
+        true => Err("this setting takes no secret. If the value is a join string, give it to --join".to_owned()),
         false => parse(text),
     };
     texts.iter().map(parse).collect::<Result<_, _>>().map_err(|cause| Error::Usage(format!("{origin}: {key}: {cause}")))

@@ -3,7 +3,6 @@
 use std::io;
 
 use crate::client::{self, Problem};
-use crate::node::hide_join_strings;
 use crate::node::settings::RunError;
 use crate::terminal::output::{Block, Text, many};
 
@@ -97,7 +96,7 @@ impl Error {
     /// The error as printed. An error may have several lines only if this program wrote its text. Lines after the first
     /// are indented, so that none looks like another message.
     pub fn told(&self) -> Block {
-        let text = hide_join_strings(&format!("folkmoot: {self}"));
+        let text = format!("folkmoot: {self}");
         Block(match self {
             Self::Failed(_) | Self::Usage(_) => text.trim_end().replace("\n  ", "\n").replace('\n', "\n  "),
             _ => text.escaped().into_owned(),

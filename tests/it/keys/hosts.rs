@@ -57,7 +57,7 @@ async fn a_second_host_joins_with_the_printed_command_and_nothing_else() {
         let (document, read_log) = (format!("vms/{round}"), async || fs::read_to_string(&log).unwrap());
         ask(first, &["put", &document, r#"{"state":"running"}"#]);
         eventually("the document", async || ask(second, &["get", &document]), |got| got.contains("running")).await;
-        eventually("the advice", read_log, |log| log.contains("run `folkmoot invite` here")).await;
+        eventually("the advice", read_log, |log| log.contains("run `folkmoot invite` on a member")).await;
         let listens = format!("/ip4/{}/tcp/7118", seats[1].address);
         eventually("the open listener", async || ask(second, &["status"]), |status| status.contains(&listens)).await;
         assert!(!read_log().await.contains(secret_part(&string)), "only a terminal gets the string");
