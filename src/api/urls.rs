@@ -86,7 +86,9 @@ impl Api {
     /// Everything that a client needs to use `token`: where the nodes are, and how to verify them.
     pub fn client_string(&self, token: String) -> ClientString {
         let ca = self.tls.authority().and_then(Result::ok).map(|authority| authority.key_hash);
-        let mut addresses = cluster_urls(self.options.public(self.bound), &self.node.cluster().members);
+        // Without a cluster key, each member has its own CA, and the client could not verify the others.
+        let members = if ca.is_none() || self.node.has_cluster_key() { self.node.cluster().members } else { vec![] };
+        let mut addresses = cluster_urls(self.options.public(self.bound), &members);
         if addresses.is_empty() {
             // The certificate of an operator rarely names the loopback address.
             addresses.push(format!("{}://{}", if ca.is_some() { "https" } else { "http" }, local(self.bound)));

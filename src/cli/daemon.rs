@@ -120,8 +120,8 @@ fn bind_socket(settings: &NodeSettings) -> Option<(api::SocketFile, UnixListener
     let path = socket_path(settings.socket.as_deref(), &settings.data_dir)?;
     let warn = |error: &std::io::Error| {
         tracing::warn!(
-            "cannot serve the API on the socket {}: {error}. Commands on this host use TCP instead. Choose another path \
-             with --socket, or use --socket off",
+            "cannot serve the API on the socket {}: {error}. Commands on this host use TCP instead. Choose another \
+             path with --socket, or use --socket off",
             path.display()
         );
     };

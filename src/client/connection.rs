@@ -121,7 +121,7 @@ pub(super) fn failure(api: &str, error: &reqwest::Error) -> Error {
     match trust::tls_error(error) {
         Some(rustls::Error::InvalidCertificate(error)) => Error::Untrusted { api, cause: trust::explain(error) },
         Some(rustls::Error::InvalidMessage(_)) => {
-            Error::Unreachable { api, cause: "the server on this port does not speak TLS".to_owned() }
+            Error::Unreachable { api, cause: "this port does not speak TLS; it may be the port for peers".to_owned() }
         }
         // Show only the innermost cause, from the operating system. The message already says that the connection
         // failed.

@@ -8,7 +8,8 @@ use reqwest::Url;
 
 use super::error::Error;
 use super::trust::Trust;
-use crate::contract::{ClientString, has_secret};
+use crate::contract::ClientString;
+use crate::telemetry::has_secret;
 
 /// The nodes that a client may ask, its token, and the certificates that it accepts.
 #[derive(Clone, Default)]

@@ -155,6 +155,10 @@ pub(super) fn explain(error: &CertificateError) -> String {
              setting `api_names` (or to the certificate in `tls_cert`)",
             expected.to_str()
         ),
+        // `openssl req -x509` makes such a certificate by default. `rustls` has no variant for this error.
+        CertificateError::Other(other) if format!("{other:?}").contains("CaUsedAsEndEntity") => "its certificate is \
+            marked as a CA. Give the node a certificate with the extension `basicConstraints=CA:FALSE`"
+            .to_owned(),
         other => format!("its certificate is not valid ({other})"),
     }
 }
@@ -199,6 +203,7 @@ mod tests {
         assert_eq!(refusal(&good, &both, 2030), "");
         assert!(refusal(&forged, &both, 2030).contains("is not valid"), "the CA is only in the chain");
         assert!(refusal(&forged, &both[..1], 2030).contains("keys rotate --ca"));
+        assert!(refusal(ours.der(), &both, 2030).contains("marked as a CA"));
         assert!(refusal(&good, &[], 2030).contains("not the CA in the client string"));
         assert!(refusal(&good, &both, 2031).contains("expired at 2031-01-01T00:00:00Z"));
         assert!(refusal(&good, &both, 2029).contains("valid from 2030-01-01T00:00:00Z"));

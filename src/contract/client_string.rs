@@ -105,15 +105,6 @@ fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
     sum
 }
 
-/// True if `text` contains a client string, a token or a join string. A message must not quote such a text.
-pub fn has_secret(text: &str) -> bool {
-    /// The shortest secret is a token of 50 characters. Host names rarely have a part of this length.
-    const SECRET_CHARS_MIN: usize = 40;
-    let mut words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"-_".contains(c));
-    let is_secret = |word: &str| [PREFIX, "fmt1_", "fm1"].iter().any(|prefix| word.starts_with(prefix));
-    words.any(|word| word.len() >= SECRET_CHARS_MIN && is_secret(word))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -163,11 +154,12 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_recognized_and_not_shown() {
+    fn debug_output_has_no_token() {
         assert!(!format!("{:?}", sample(None)).contains("fmt1_"));
-        for text in [sample(None).encode(), TOKEN.to_owned(), format!("https://ci:{TOKEN}@db:7117")] {
-            assert!(has_secret(&text), "{text}");
-        }
-        assert!(!has_secret("https://fmc1.example.com:7117") && !ClientString::resembles("fmc1.example.com"));
+    }
+
+    #[test]
+    fn a_host_name_does_not_resemble_a_client_string() {
+        assert!(ClientString::resembles(&sample(None).encode()) && !ClientString::resembles("fmc1.example.com"));
     }
 }

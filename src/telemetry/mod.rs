@@ -13,4 +13,4 @@ mod stderr;
 pub use escape::escape;
 pub use log::{LogError, LogFilter};
 pub use metrics::{Figure, FigureKind, Metrics};
-pub use redact::redact;
+pub use redact::{has_secret, redact};

@@ -29,6 +29,11 @@ pub fn redact(text: &str) -> Cow<'_, str> {
     if done == 0 { Cow::Borrowed(text) } else { Cow::Owned(shown + &text[done..]) }
 }
 
+/// True if `text` contains a token, a client string or a join string.
+pub fn has_secret(text: &str) -> bool {
+    redact(text) != text
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

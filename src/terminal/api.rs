@@ -7,13 +7,14 @@ use clap::Args;
 
 use crate::api::SocketFile;
 use crate::client::{API_DEFAULT, Client, Target, Trust};
-use crate::contract::{CLIENT_STRING_BYTES_MAX, ClientString, has_secret};
+use crate::contract::{CLIENT_STRING_BYTES_MAX, ClientString};
+use crate::telemetry::has_secret;
 use crate::terminal::exit::Error;
 use crate::terminal::local::{self, variable};
 
 /// Says where secrets belong. The message that includes it must not quote the secret.
-pub const SECRET_ADVICE: &str = "Put a client string in FOLKMOOT_CONNECT or in a file for --connect-file, and a token \
-                                 in FOLKMOOT_TOKEN. Other users of this host can see the arguments of a command";
+const SECRET_ADVICE: &str = "Put a client string in FOLKMOOT_CONNECT or in a file for --connect-file, and a token \
+                             in FOLKMOOT_TOKEN. Other users of this host can see the arguments of a command";
 
 /// The node to ask.
 #[derive(Debug, Clone, Default, Args)]

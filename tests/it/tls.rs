@@ -31,6 +31,24 @@ async fn open_node(launch: Launch) -> Option<Node> {
     Some(node)
 }
 
+/// Starts two such nodes that share a cluster key, and waits until each knows the URL of the other.
+async fn keyed_pair() -> Option<Cluster> {
+    let mut cluster = Cluster::empty().await;
+    // A node creates a cluster key if other hosts can connect to it as peers.
+    let first = Launch { listen: "/ip4/0.0.0.0/tcp/0".to_owned(), ..cluster.next("sled") };
+    cluster.nodes.push(open_node(first).await?);
+    let second = cluster.next("sled").joining(cluster[0].cli(&["invite"]).await.ok().trim());
+    cluster.nodes.push(open_node(second).await?);
+    cluster.all_joined().await;
+    cluster.agree().await;
+    Some(cluster)
+}
+
+/// The client string of a new token.
+async fn printed_string(node: &Node) -> String {
+    node.cli(&["token", "create", "ci", "--role", "admin"]).await.ok().trim().to_owned()
+}
+
 /// Saves the CA of `node` beside its data directory. Returns the path.
 async fn save_ca(node: &Node) -> String {
     let path = node.launch.data_dir.with_extension("pem");
@@ -54,12 +72,10 @@ fn client_string(addresses: &[&str], token: &str, ca: &str) -> String {
 
 #[tokio::test]
 async fn other_hosts_need_tls_and_verify_the_node_with_the_ca_of_any_member() {
-    let cluster = Cluster::start(1).await;
-    let Some(node) = open_node(cluster.next("memory").joining(cluster[0].address())).await else { return };
-    let (url, ca, token) = (&node.ready.api, save_ca(&cluster[0]).await, token(&node).await);
+    let Some(cluster) = keyed_pair().await else { return };
+    let node = &cluster[1];
+    let (url, ca, token) = (&node.ready.api, save_ca(&cluster[0]).await, token(node).await);
     assert!(url.starts_with("https://") && !url.contains("0.0.0.0"), "{url}");
-    let announces = |view: &serde_json::Value| view["members"].as_array().unwrap().iter().any(|m| m["api"] == **url);
-    cluster[0].http.shows("/v1/cluster", announces).await;
 
     let plain = Http::new(&url.replace("https:", "http:"));
     assert!(plain.put("vms/a", json!({})).await.refused(403, "tls-required").contains("https://"));
@@ -72,6 +88,34 @@ async fn other_hosts_need_tls_and_verify_the_node_with_the_ca_of_any_member() {
     let curl =
         Command::new("curl").args(["-sS", "--noproxy", "*", "--cacert", &ca, &format!("{url}/healthz")]).output();
     assert_eq!(curl.as_ref().unwrap().stdout, br#"{"status":"ok"}"#, "{curl:?}");
+}
+
+#[tokio::test]
+async fn a_printed_client_string_survives_the_loss_of_a_node_but_not_a_new_ca() {
+    let Some(mut cluster) = keyed_pair().await else { return };
+    let old = printed_string(&cluster[0]).await;
+    cli(&["put", "vms/a", "{}"], &[("FOLKMOOT_CONNECT", &old)]).await.ok();
+    cluster[0].cli(&["keys", "rotate", "--ca"]).await.ok();
+    assert!(cli(&["status"], &[("FOLKMOOT_CONNECT", &old)]).await.failed(DENIED).contains("keys rotate --ca"));
+
+    let new = printed_string(&cluster[0]).await;
+    let addresses = new.parse::<ClientString>().unwrap().addresses;
+    assert_eq!([addresses.first(), addresses.last()], [Some(&cluster[0].ready.api), Some(&cluster[1].ready.api)]);
+    cluster.agree().await;
+    cluster[0].kill();
+    cli(&["get", "vms/a"], &[("FOLKMOOT_CONNECT", &new)]).await.ok();
+}
+
+#[tokio::test]
+async fn without_a_cluster_key_a_client_string_names_only_its_own_node() {
+    let mut cluster = Cluster::start(1).await;
+    let Some(other) = open_node(cluster.next("memory")).await else { return };
+    cluster.nodes.push(other);
+    cluster.all_joined().await;
+    cluster.agree().await;
+    let string = printed_string(&cluster[0]).await;
+    assert_eq!(string.parse::<ClientString>().unwrap().addresses, [cluster[0].ready.api.replace("http:", "https:")]);
+    cli(&["status"], &[("FOLKMOOT_CONNECT", &string)]).await.ok();
 }
 
 #[tokio::test]
