@@ -1,7 +1,8 @@
 //! Connects the replica to the [`archive`](crate::history::archive), and finds out when a past time is final.
 //!
 //! The past can still change while a member has old ops that this node lacks. So each member regularly sends its
-//! *word*: its whole clock at one time. A time is *final* when this node covers a later word of every member.
+//! *word*: its whole clock at one time. A time is *final* when every member has sent a word after that time, and this
+//! node has all ops of these words.
 
 use super::disk::journal::Change;
 use super::message::Message;
@@ -29,7 +30,7 @@ pub struct Words {
     waiting: OrderedMap<NodeId, Word>,
     /// The time of each member's last covered word.
     heard: OrderedMap<NodeId, HybridTime>,
-    /// The latest final time of a covered word.
+    /// The latest final time that a member has reported in a covered word.
     final_until: HybridTime,
     due_ms: u64,
 }

@@ -112,7 +112,7 @@ impl World {
         self.probes.reached_if(Probe::PastIncomplete, !past.is_complete());
         self.tally.past_answers += u64::from(past.is_complete());
         let mut verdict = if past.is_complete() { past::check(&past, at, replica, &self.ledger) } else { Ok(()) };
-        // A word does not bind a later process of the member, or a copy of it.
+        // A word says nothing about the ops of a restarted member, or of a copy of the member.
         if replica.unheard(at).next().is_none() && self.hosts.iter().all(|host| host.copy_of.is_none()) {
             let first = self.hosts.iter().take(self.plan.scenario.cluster.nodes);
             let writers = first.filter(|other| !other.disturbed).filter_map(|other| Some(other.replica()?.id()));

@@ -1,8 +1,8 @@
-//! Finds the *clashes* of a partition: the places where its sides wrote against each other.
+//! Finds the *clashes* of a partition: the places where its sides made conflicting writes.
 //!
 //! The input is a document from the history, as it was at the end of the partition. The present state is not enough:
 //! it forgets removal records, and the fields of a deleted document. Entries of one cell are always concurrent. So the
-//! times only tell this partition from earlier ones.
+//! times are needed only to distinguish this partition from earlier ones.
 
 use serde_json::Value as Json;
 

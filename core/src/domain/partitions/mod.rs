@@ -5,7 +5,7 @@
 //! |---|---|
 //! | [`account`] | combines the observations of many nodes |
 //! | `sides` | finds out which nodes were on which side |
-//! | [`clash`] | finds the places where the sides wrote against each other |
+//! | [`clash`] | finds the places where the sides made conflicting writes |
 //! | [`dispute`] | describes how a conflict between the sides was resolved |
 //!
 //! Each node writes an observation when it reaches the others again ([`engine::partition`](crate::engine::partition)).

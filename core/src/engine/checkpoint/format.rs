@@ -15,7 +15,7 @@ pub const HEADER_BYTES_MAX: usize = 16 << 10;
 
 const MAGIC: [u8; 4] = *b"fkcp";
 const VERSION: u8 = 1;
-/// A block ends with the record that reaches this size. LZ4 uses a smaller, faster table for blocks below 64 KiB.
+/// A block ends after the record that brings it to this size. LZ4 uses a smaller, faster table for blocks below 64 KiB.
 pub(super) const BLOCK_BYTES: usize = 56 << 10;
 /// LZ4 cannot compress better than this. The limit prevents a huge allocation if a length is wrong.
 const RATIO_MAX: u64 = 255;
@@ -70,7 +70,7 @@ pub(super) enum Record<'a> {
         key: &'a [u8],
         value: &'a [u8],
     },
-    /// A register. Without a value, the register of the parent no longer counts.
+    /// A register. If it has no value, the register was removed after the parent checkpoint.
     Register {
         name: &'a str,
         value: Option<&'a [u8]>,

@@ -14,7 +14,7 @@ use crate::engine::consensus::Registers;
 use crate::engine::state::State;
 use crate::engine::{Mutant, Now, Replica};
 
-/// A part ends with the document that reaches this size. A thread compresses it in about a millisecond.
+/// A part ends after the document that brings it to this size. A thread compresses a part in about a millisecond.
 const PART_BYTES: usize = 8 * BLOCK_BYTES;
 
 /// The data that the next incremental checkpoint needs from its parent. A mark is valid until its process ends.

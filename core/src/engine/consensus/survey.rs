@@ -16,7 +16,7 @@ use crate::ordered::{OrderedMap, OrderedSet};
 const SURVEYS_MAX: usize = 4;
 /// A survey fails if no voter answers for this long, in µs.
 const SILENCE_US: u64 = 2_000_000;
-/// An answer ends with the register that reaches this size.
+/// An answer ends after the register that brings it to this size.
 const PAGE_BYTES: usize = 128 << 10;
 
 /// The accepted values of registers, by name.
@@ -32,7 +32,8 @@ pub(super) struct Survey {
 }
 
 impl Consensus {
-    /// An upper bound of the tokens and field versions that this node knows of. Each of them took at least one round.
+    /// An upper bound of the tokens and field versions that this node knows of. Each token or version used at least one
+    /// ballot round.
     pub(in crate::engine) fn token_max(&self) -> u64 {
         self.acceptor.version().max(self.round).max(self.sweep.round)
     }

@@ -76,10 +76,11 @@ impl Voters {
     }
 
     /// Like [`Voters::recovered_by`], for a checkpoint from the time `taken_ms` with tokens up to `token_max`. After a
-    /// recovery, tokens can be ahead of the time. They keep this lead, so a later restore still starts higher.
+    /// recovery, tokens can be above the floor that the wall clock gives. The restore keeps this distance, so a later
+    /// restore still starts higher.
     pub fn restored_by(voter: Voter, token_max: u64, taken_ms: u64, wall_ms: u64) -> Self {
-        // A checkpoint from the future means that a clock is wrong. Trust this clock if it is ahead of the tokens,
-        // because a fixed step gives the same tokens in every restore.
+        // A checkpoint from the future means that a clock is wrong. Use this host's clock if it gives a floor above
+        // `token_max`. The fixed step is only a fallback, because it gives the same tokens in every restore.
         let step = if floor_at(wall_ms) > token_max { 0 } else { RECOVERY };
         let since = floor_at(wall_ms).checked_sub(floor_at(taken_ms)).unwrap_or(step);
         Self::alone(voter, (token_max / EPOCH * EPOCH).saturating_add(EPOCH + since), wall_ms)

@@ -44,7 +44,7 @@ pub struct Persistence {
     flushed: u64,
     /// The time of the next flush, in ms. `None` if there was no commit since the last flush.
     flush_due_ms: Option<u64>,
-    /// The changes of rows that only the log has.
+    /// The row changes that are in the log, but not yet in the store.
     rows: Vec<StoreWrite>,
     /// The log files, oldest first.
     files: VecDeque<LogFile>,
@@ -216,8 +216,9 @@ impl Replica {
         flush
     }
 
-    /// Returns the name of the oldest log file to keep after a flush. A file is kept until every member has this
-    /// node's batches in it. So the node can still send them if its store gets damaged.
+    /// Returns the name of the oldest log file to keep after a flush. The node keeps a file until every member has
+    /// received the node's own batches in that file. So the node can still send these batches if its store gets
+    /// damaged.
     fn forget_log_files(&mut self) -> u64 {
         let (stable, mut bytes) = (self.stable(), self.log_bytes());
         let disk = &mut self.persistence;

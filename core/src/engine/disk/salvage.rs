@@ -1,4 +1,4 @@
-//! Recovers the data that peers cannot provide from a damaged store and its log.
+//! Reads a damaged store and its log, and recovers the data that peers cannot provide.
 //!
 //! The promises of the voter are never recovered. A voter that remembers only some of them must not vote.
 

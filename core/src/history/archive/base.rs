@@ -26,7 +26,7 @@ pub struct Snapshot {
 }
 
 impl View {
-    /// The best start for all times from `now` on.
+    /// Returns the best base for reads at `now` or later.
     pub(super) fn current_start(&self, now: HybridTime) -> Option<&Arc<Segment>> {
         let mut starts = self.starts().rev().filter(|base| base.is_none_or(|base| base.summary.at <= now));
         let whole = starts.clone().filter(|base| self.gaps(*base).is_empty());

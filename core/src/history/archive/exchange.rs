@@ -83,7 +83,7 @@ struct Reply {
 
 #[derive(Debug, Default)]
 pub struct Exchange {
-    /// The time limit for each message. Rounds without success repeat after a pause that grows to this time.
+    /// The time limit for each message. It is also the longest pause before a failed round is repeated.
     patience_ms: u64,
     /// The id of the current request.
     id: u64,
@@ -95,7 +95,7 @@ pub struct Exchange {
     pause_ms: u64,
     next_round_ms: u64,
     queries: VecDeque<(Selection, HybridTime)>,
-    /// The reply to the current query that reaches furthest back.
+    /// The best reply to the current query so far: its history reaches furthest back.
     best: Option<Box<View>>,
     replies: OrderedMap<NodeId, Reply>,
     outputs: Vec<Output>,

@@ -97,7 +97,7 @@ impl Ranges {
         self.without(&self.without(other))
     }
 
-    /// All ops of `gap` have later stamps than the result.
+    /// Returns a time that is earlier than the stamps of all ops in `gap`.
     pub fn stamp_before(&self, gap: &Span) -> HybridTime {
         let earlier = self.overlapping(Span::new(gap.replica, 0, gap.first)).filter(|span| span.last < gap.first);
         earlier.map(|span| span.next_after).max().unwrap_or_default()

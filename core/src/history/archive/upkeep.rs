@@ -108,11 +108,11 @@ impl Upkeep {
         Ok(())
     }
 
-    /// Returns a segment to delete that was made while the clock was ahead. Such a horizon would stop the retention
-    /// until its time.
+    /// Returns a horizon or a base that was made while the clock was ahead, and can be deleted. A horizon with a future
+    /// time would stop the retention until that time.
     fn spare_future<'a>(&self, view: &'a View, now: HybridTime) -> Option<&'a Arc<Segment>> {
         let start = view.current_start(now);
-        // The present clock may be the wrong one. So a base goes only if space is short, and no read needs it.
+        // The clock may be wrong now instead. So delete a base only if space is short and no read needs the base.
         let may_go = view.bytes() as u64 > self.retention.bytes && view.gaps(start).is_empty();
         let bases = view.bases.iter().filter(|base| may_go && exact_from(start) <= base.summary.exact_from);
         view.horizon.iter().chain(bases).find(|segment| segment.summary.at > now)
@@ -145,7 +145,8 @@ impl Upkeep {
         let mut bases = view.bases.iter().filter(is_candidate);
         let oldest = bases.next()?;
         // A clock that jumps ahead must not delete the whole history, so the age needs a second proof: the number of
-        // newer bases, or the monotonic clock. A full disk takes no new bases.
+        // newer bases, or the monotonic clock. The monotonic clock is needed because a node with a full disk saves no
+        // new bases.
         let known_ms = self.first_seen_ms.get(&oldest.summary.at).map_or(0, |ms| now.mono_ms.saturating_sub(*ms));
         let is_proven = bases.count() as u64 >= age_ms / base_ms || known_ms >= age_ms;
         let is_old = oldest.summary.at.ms().saturating_add(age_ms) <= wall_ms && is_proven;

@@ -46,7 +46,7 @@ pub struct View {
     pub(super) missing: Ranges,
 }
 
-/// A transaction changed a document.
+/// A change of one document by one transaction.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Changed {
     pub at: HybridTime,
@@ -98,7 +98,8 @@ impl View {
         self.starts().filter(|base| self.gaps(*base).is_empty()).map(exact_from).min()
     }
 
-    /// True if this node could answer completely for `at`, after fetching the segments that it may keep from `peers`.
+    /// True if this node could answer completely for `at`, after it has fetched all segments of `peers` that its
+    /// retention allows.
     pub fn could_complete<'a>(&self, at: HybridTime, peers: impl Iterator<Item = &'a Self>) -> bool {
         let is_retained = |base: &&Arc<Segment>| base.summary.at >= self.retained_from();
         let theirs = peers.flat_map(|peer| peer.ops.iter().chain(peer.bases.iter().filter(is_retained)));
@@ -218,7 +219,7 @@ pub struct Past<'a> {
     pub(super) segments: Vec<Arc<Segment>>,
     /// The clock of the base.
     base: Clock,
-    /// The ops that count whatever their stamps are.
+    /// The ops that a read includes regardless of their stamps.
     origin: Clock,
     omitted: Omitted,
     is_complete: bool,
