@@ -10,14 +10,15 @@ use std::sync::Arc;
 use super::cuts::{Away, Back, Changed};
 use super::{COLLECTION, Cuts};
 use crate::clock::{Clock, Dot, NodeId};
+use crate::engine::conflicts::IDEMPOTENCY;
 use crate::engine::limits::HEARTBEAT_MS;
 use crate::engine::members::detector::Liveness;
 use crate::engine::members::member;
 use crate::engine::{Mutant, Now, Replica};
 use crate::ordered::OrderedMap;
 
-/// Every node writes to these collections about itself, even during a partition.
-const OWN: [&str; 2] = [member::COLLECTION, COLLECTION];
+/// Every node keeps its own records in these collections, even during a partition.
+const OWN: [&str; 3] = [member::COLLECTION, COLLECTION, IDEMPOTENCY];
 /// The maximum number of locks to remember when a partition begins. It is enough for a large fleet. Each lock takes 100
 /// bytes.
 const TOKENS_MAX: usize = 4_096;
