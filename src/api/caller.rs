@@ -21,13 +21,13 @@ pub(super) const COOKIE: &str = "__Host-folkmoot";
 /// A proxy on this host adds one of these headers to the requests of other hosts.
 const OF_PROXIES: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "via"];
 const HOW_TO_GET_ONE: &str = "On a host of the cluster, run `folkmoot token create NAME --role read` (or `write`). \
-                              It prints a value for FOLKMOOT_CONNECT, and a secret for the header `Authorization: \
-                              Bearer SECRET`";
+                              It prints a value for FOLKMOOT_CONNECT. With --bearer, it prints a secret for the \
+                              header `Authorization: Bearer SECRET`";
 
 /// The sender of a request.
 #[derive(Debug, Clone)]
 pub(super) enum Caller {
-    /// The request has no token, and needs one for all but the public operations.
+    /// The request has no token. It may call only the public operations.
     Anonymous,
     /// The request has no token, but comes through a trusted connection. It may do everything.
     Trusted,
@@ -35,7 +35,7 @@ pub(super) enum Caller {
 }
 
 impl Caller {
-    /// A token always counts, even on a trusted connection. So a program can try its token on a laptop.
+    /// The limits of a token apply even on a trusted connection. So a program can try its token on a laptop.
     pub fn of(api: &Api, request: &Request) -> Result<Self, Problem> {
         let headers = request.headers();
         if let Some(secret) = secret(headers)? {
@@ -105,7 +105,7 @@ impl From<TokenRefusal> for Problem {
 pub(super) struct Rates(Mutex<HashMap<(String, NonZeroU32), DefaultDirectRateLimiter>>);
 
 impl Rates {
-    /// A token may use the requests of a whole second at once.
+    /// A token may send all requests of one second in one burst.
     fn admit(&self, token: &AccessToken) -> Result<(), Problem> {
         let Some(rate) = token.rate else { return Ok(()) };
         let mut limiters = self.0.lock();

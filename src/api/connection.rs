@@ -281,7 +281,8 @@ impl Guard {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<&'static str> {
         loop {
             let due = self.due();
-            // The time changes with every request. A timer that fires too early costs less than moving it each time.
+            // The deadline changes with every request. It is cheaper to let the timer fire early than to reset it each
+            // time.
             if due < self.timer.deadline() {
                 self.timer.as_mut().reset(due);
             }
@@ -351,8 +352,8 @@ struct Socket {
 }
 
 impl Socket {
-    /// Tells an idle TLS client that the connection ends, if this needs no waiting. An incomplete answer must not get
-    /// this message, because the client could take the answer as complete.
+    /// Tells an idle TLS client that the connection ends, if that is possible without waiting. An incomplete answer
+    /// must not get this message, because the client could take the answer as complete.
     fn close_if_idle(&self) {
         if !self.activity.has_request() {
             self.stream.queue_close();

@@ -23,7 +23,8 @@ pub(super) struct Hosts {
     pub insecure: bool,
     /// The hosts in the setting `api_names`.
     pub configured: Vec<String>,
-    /// The name of this host. It counts only with TLS: others on the LAN can make a browser resolve it as they like.
+    /// The name of this host. The API accepts it only with TLS, because an attacker on the LAN can make a browser
+    /// resolve it to any address.
     pub own: Option<String>,
 }
 

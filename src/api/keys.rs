@@ -11,7 +11,7 @@ static CA: Parameter =
 
 pub(super) fn operations(api: &mut Operations) {
     api.on("GET /v1/invite", "invite", invite)
-        .says("Returns the string with which another host joins the cluster. The string contains the cluster key.")
+        .says("Returns the join string for a new host. The string contains the cluster key.")
         .problems(&[Kind::WrongState, Kind::NotReady]);
     api.on("GET /v1/keys", "readClusterKey", show)
         .says("Shows the number and the fingerprint of the cluster key, and which key each member has.")

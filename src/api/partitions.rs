@@ -26,7 +26,7 @@ pub(super) fn operations(api: &mut Operations) {
         .problems(&[Kind::NotFound]);
     api.on("POST /v1/partitions/{id}/resolve", "resolvePartition", resolve)
         .says(
-            "Resolves the values that the sides of a partition wrote against each other, by one rule. Writes made \
+            "Resolves the conflicting writes of the sides of a partition by one rule. Writes made \
              after the partition stay. Each request handles one page: repeat it with `after` until `next` is null.",
         )
         .problems_of(&[OF_WRITES, &[Kind::NotFound, Kind::NotSettled, Kind::NoHistory]]);

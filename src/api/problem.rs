@@ -61,7 +61,7 @@ kinds! {
     NotHolder 409 "not-holder" "The lock is not held under this token",
     NotLost 409 "not-lost" "The member or the majority is not lost",
     NoRoom 409 "no-room" "The worker has too little free capacity",
-    UnreliableTime 409 "unreliable-time" "The time is in the future, or the history is incomplete then",
+    UnreliableTime 409 "unreliable-time" "The time is in the future, or its history is incomplete",
     PositionExpired 410 "position-expired" "The watch cannot resume from this position",
     PreconditionFailed 412 "precondition-failed" "The document is not in the expected state",
     BodyTooLarge 413 "body-too-large" "The body or the document is too large",

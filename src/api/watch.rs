@@ -42,7 +42,7 @@ static SINCE: Parameter = Parameter::text(
 static FROM: Parameter = Parameter::text(
     "from",
     TIME_BYTES_MAX,
-    "Before `ready`, send `replay` and then the past changes from this time on. Write it like `at` of a read. `since` \
+    "Before `ready`, send `replay` and then the past changes from this time on. The format is that of `at`. `since` \
      has priority.",
 );
 static LIVE_SINCE: Parameter = Parameter::text(

@@ -169,7 +169,7 @@ pub fn change_key(args: &ChangeKeyArgs, output: Output) -> Result<(), Error> {
     let (old, new) = (node_key(&settings)?.ok_or_else(missing)?, read_file(&file)?);
     DataDir::change_key(dir, &Cipher::new(&old), &Cipher::new(&new)).map_err(RunError::from)?;
     output.say(format!(
-        "{} now needs the key in {}. Keep the old key for the checkpoints that exist",
+        "{} now needs the key in {}. Keep the old key to restore earlier checkpoints",
         dir.display(),
         file.display()
     ));

@@ -160,8 +160,8 @@ pub struct RestoreArgs {
     #[arg(long)]
     dry_run: bool,
     /// Accept a time in the future, or a time at which the history is incomplete. Documents that the history lacks are
-    /// then deleted. Also restore documents that a clock that was ahead wrote (the undo cannot bring their values
-    /// back), and counters and texts while the node reaches no majority
+    /// then deleted. Also restore documents that have writes with a time in the future. The undo cannot bring their
+    /// values back. Also restore counters and texts if the node cannot reach a majority
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -238,7 +238,7 @@ fn quoted(text: &str) -> String {
     }
 }
 
-/// Prints the doubts about an answer. Each is printed once, even if the answer has many pages.
+/// Prints the warnings about an answer. Each is printed once, even if the answer has many pages.
 #[derive(Debug)]
 pub struct Warnings {
     output: Output,

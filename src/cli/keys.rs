@@ -10,7 +10,7 @@ use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Block, Output, Table, word};
 
-/// Print the string with which another host joins.
+/// Print the join string for a new host.
 ///
 /// The string contains addresses of members, the id of the cluster, and the cluster key. Keep it secret: its holder can
 /// become a member, and can then read and change everything. It works until the next `folkmoot keys rotate`.

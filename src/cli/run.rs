@@ -125,8 +125,8 @@ pub struct SettingArgs {
     #[arg(long, value_name = "sled|redb|memory")]
     store: Option<String>,
     /// Encrypt the data directory and the checkpoints with the key in this file. `folkmoot config new-key` makes one.
-    /// Give it from the first start on [default: the key in $FOLKMOOT_ENCRYPTION_KEY, or the systemd credential
-    /// folkmoot.key, or no encryption]
+    /// Give the key at every start, including the first [default: the key in $FOLKMOOT_ENCRYPTION_KEY, or the systemd
+    /// credential folkmoot.key, or no encryption]
     #[arg(long, value_name = "FILE")]
     encryption_key_file: Option<String>,
     /// Keep the history of documents on this node. With `off`, the node asks a member that keeps it [default: on]

@@ -205,7 +205,7 @@ resources! {
         list(before: Option<String>, limit: Option<usize>) -> Partitions
             = GET "/v1/partitions" json!({ "before": before, "limit": limit });
         get[id] -> Partition = GET "/v1/partitions/{id}";
-        /// Resolves one page of the values that the sides wrote against each other.
+        /// Resolves one page of the conflicting writes of the sides.
         resolve[id](request: &PartitionResolution) -> Page<ResolvedClash> = POST "/v1/partitions/{id}/resolve" request;
     }
 

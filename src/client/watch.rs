@@ -23,7 +23,7 @@ pub struct WatchOptions {
     pub since: Option<String>,
     /// First replay the changes from this time on. `since` has priority.
     pub from: Option<String>,
-    /// After the replay, continue after this position. A watch sets it itself, to resume a replay.
+    /// After the replay, continue after this position. The client sets this field when it resumes a replay.
     pub live_since: Option<String>,
     /// Also report when conflicts begin and end.
     pub conflicts: bool,

@@ -19,15 +19,15 @@ pub struct Coverage {
     pub at: Time,
     /// False if the history lacks writes that may matter at this time.
     pub complete: bool,
-    /// The history is complete from this time on. A time in 1970 means since the cluster began. Null while the node
-    /// still catches up, or fetches recent history.
+    /// The history is complete from this time on. A time in 1970 stands for the start of the cluster. Null while the
+    /// node still catches up, or fetches recent history.
     pub complete_from: Option<Time>,
     /// The members that have not confirmed their writes up to this time. The answer may change when they do.
     pub missing_members: Vec<String>,
     /// True if the time has not come yet.
     pub future: bool,
-    /// True if a selected document has writes with a time in the future. The answer lacks them, although they may be
-    /// older. `complete` is then false.
+    /// True if a selected document has writes with a time in the future. The answer lacks these writes, even if they
+    /// were really made before `at`. `complete` is then false.
     #[serde(default)]
     pub clock_ahead: bool,
 }
@@ -39,7 +39,7 @@ impl Coverage {
         if *future {
             return vec![format!("{at} is in the future")];
         }
-        let ahead = "a clock that was ahead wrote some of these documents, so their past values may be wrong";
+        let ahead = "some documents were written while a clock was ahead, so their past values may be wrong";
         let is_only_ahead = *clock_ahead && complete_from.is_some_and(|from| from <= *at);
         let incomplete = (!complete && !is_only_ahead).then(|| match complete_from {
             Some(from) => format!("the history is incomplete at {at}: it is complete from {from}"),
@@ -158,8 +158,8 @@ pub struct RestoreRequest {
     /// Write nothing, and list a page of the changes.
     #[serde(default)]
     pub dry_run: bool,
-    /// Accept a time in the future, or a time at which the history is incomplete. Also restore documents that a clock
-    /// that was ahead wrote, and counters and texts while the node reaches no majority.
+    /// Accept a time in the future, or a time at which the history is incomplete. Also restore documents that have
+    /// writes with a time in the future. Also restore counters and texts if the node cannot reach a majority.
     #[serde(default)]
     pub force: bool,
     /// Continue after this document: the `next` of the previous page of a dry run.

@@ -25,7 +25,7 @@ pub struct PartitionSummary {
 /// A page of partitions, the newest first.
 pub type Partitions = Page<PartitionSummary>;
 
-/// A request to resolve everything that the sides of a partition wrote against each other.
+/// A request to resolve all conflicts between the sides of a partition.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PartitionResolution {
@@ -40,7 +40,7 @@ pub struct PartitionResolution {
     pub by: Option<String>,
 }
 
-/// A field or a document that the sides of a partition wrote against each other.
+/// A field or a document with conflicting writes from the sides of a partition.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct ResolvedClash {
     pub document: String,

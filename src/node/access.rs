@@ -27,7 +27,8 @@ const NAME_BYTES_MAX: usize = 48;
 const SCOPES_MAX: usize = 64;
 /// Each token takes about 500 bytes on every node.
 pub const TOKENS_MAX: usize = 10_000;
-/// With fewer tokens, expired ones are not deleted. So a wrong clock rarely deletes a valid token.
+/// The node deletes expired tokens only if it has at least this many tokens. So a wrong clock rarely deletes a valid
+/// token.
 const PRUNED_FROM: usize = 1_000;
 /// A hundred years. A longer time is a mistake in the unit.
 const TTL_MS_MAX: u64 = 100 * 365 * 86_400_000;

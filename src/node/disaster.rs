@@ -61,7 +61,8 @@ pub(super) fn load(chain: Vec<Vec<u8>>, keyring: &Keyring, store: &Loaded) -> Re
     }
 }
 
-/// The old history lacks the loss of the writes after the checkpoint. So its answers would be wrong, and look complete.
+/// The old history does not record that the writes after the checkpoint were lost. So its answers would be wrong, and
+/// look complete.
 pub(super) fn set_old_history_aside(data_dir: &Path) -> Result<(), RunError> {
     let failed =
         |error| format!("cannot move the old history in {} ({error}): use an empty --data-dir", data_dir.display());

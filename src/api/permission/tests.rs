@@ -29,7 +29,7 @@ fn lowest_role(operation: &Operation) -> Option<Role> {
         .unwrap_or(Some(Role::Admin))
 }
 
-/// The path of an operation, with `collection` and `name` in its gaps.
+/// The path of an operation, with `collection` and `name` in its placeholders.
 fn path(operation: &Operation, collection: &str, name: &str) -> String {
     let fill = |segment| match segment {
         "{collection}" => collection,

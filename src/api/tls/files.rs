@@ -110,7 +110,8 @@ fn read(path: &Path) -> Result<Vec<u8>, CertificateError> {
     }
 }
 
-/// `rustls` tells the expiry of a certificate only in an error. So this verifies the certificate at the end of time.
+/// `rustls` reports the expiry of a certificate only in an error. So this function verifies the certificate for a time
+/// in the far future.
 fn expiry_s(certificate: &CertificateDer<'_>) -> Option<u64> {
     let (parsed, roots) = (ParsedCertificate::try_from(certificate).ok()?, rustls::RootCertStore::empty());
     let never = UnixTime::since_unix_epoch(Duration::MAX);

@@ -21,7 +21,7 @@ use crate::api::stream::Transport;
 use crate::node::Node;
 use crate::telemetry::{Figure, FigureKind};
 
-/// Handshakes use at most one of this many processors, and at least one processor.
+/// The node computes one handshake at a time for every this many processors, and always at least one.
 const PROCESSORS_PER_HANDSHAKE: usize = 4;
 
 /// A request has this extension if its connection uses TLS.

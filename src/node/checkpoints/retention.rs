@@ -6,7 +6,7 @@ use crate::ordered::OrderedSet;
 const HOUR_MS: u64 = 3_600_000;
 pub(super) const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// The ids that `keep` does not keep. `series` and the result have the newest first, so a parent follows its child.
+/// Returns the ids to delete. `series` and the result are sorted newest first, so a parent follows its child.
 ///
 /// The rule counts back from `latest`, and always keeps it. Later ids stay, and so do unreadable files, which a newer
 /// version of this program may have written. The newest checkpoint with a quorum stays too: a node without a quorum

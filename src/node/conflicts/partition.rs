@@ -59,7 +59,7 @@ enum Action {
 }
 
 impl Node {
-    /// Resolves one page of the values that the sides of a partition wrote against each other. Call it again with
+    /// Resolves one page of the conflicting writes of the sides of a partition. Call it again with
     /// `after` set to the page's `next`, until that is `None`. The writes are on this node's disk when it returns.
     pub async fn resolve_partition(
         &self,
@@ -121,8 +121,8 @@ impl Node {
         Ok(Page { items, next: None })
     }
 
-    /// Refuses the report's conflicts that have a value with a stamp after the partition. The state at the end of the
-    /// partition lacks such a value, so it does not show the clash.
+    /// Refuses a conflict of the report if one of its values is stamped after the partition. The state at the end of
+    /// the partition lacks this value, so that state does not show the clash.
     fn late_conflicts(&self, of: &Partition) -> Vec<ResolvedClash> {
         let (replica, end) = (self.inner.replica.read(), HybridTime::end_of_ms(of.until_ms));
         let refusal = |dispute: &Dispute| {
@@ -138,7 +138,7 @@ impl Node {
                 before: conflict.value.clone(),
                 after: None,
                 cause: Some(format!(
-                    "a clock that was ahead wrote here: use `folkmoot conflicts resolve {}`",
+                    "written while a clock was ahead: use `folkmoot conflicts resolve {}`",
                     dispute.id
                 )),
             })

@@ -24,8 +24,8 @@ const RECORDS_AT_ONCE: usize = 128;
 const STEP_EVERY: Duration = Duration::from_millis(20);
 /// The longest pause after the node has read all records.
 const PAUSE_MAX: Duration = Duration::from_secs(300);
-/// Each member waits this fraction of the age longer than the member before it. So usually only the first member
-/// deletes a record, and the others take over if it cannot. With 24 hours, the difference is 14 minutes.
+/// Each member waits longer than the previous member, by the maximum age divided by this number. So usually only the
+/// first member deletes a record, and the others take over if it cannot. With 24 hours, the difference is 14 minutes.
 const TURNS_PER_AGE: u64 = 100;
 
 /// Says how long nodes remember idempotency keys, and how many. Use the same values on all nodes: a key is forgotten

@@ -149,7 +149,7 @@ pub fn hide_join_strings(text: &str) -> String {
     text.split_inclusive(is_foreign).map(hide).collect()
 }
 
-/// The hosts of a new cluster keep the bytes from this index of the id in their string.
+/// From this index on, the id of a new cluster has the same bytes as the id in its join string.
 const KEPT_FROM: usize = 8;
 
 impl Target {

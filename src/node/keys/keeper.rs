@@ -117,8 +117,8 @@ impl Node {
         }
     }
 
-    /// True if this node missed a rotation. Anybody with an old key can forge the notice. So the notice counts only
-    /// while this node misses members.
+    /// True if this node missed a rotation. Anybody with an old key can forge the notice. So this node believes the
+    /// notice only while it cannot reach some members.
     pub(in crate::node) fn is_locked_out(&self, replica: &Replica) -> bool {
         let misses_members = replica.cluster().is_none() || !replica.unreachable().is_empty();
         misses_members && self.inner.effects.net.as_ref().is_some_and(|net| net.is_key_retired())

@@ -38,7 +38,7 @@ pub enum Rotate {
     Key,
     /// Also replace the CA seed. Clients then no longer trust the API, until they get the new CA.
     KeyAndCa,
-    /// Keep the new key from this node. Keep the old key if any other member would miss the new one.
+    /// Do not give the new key to the named node. Keep the old key if any other member would miss the new one.
     Without(NodeId),
 }
 

@@ -22,7 +22,7 @@ pub(crate) fn has_remote_peers(data_dir: &Path) -> bool {
 pub(in crate::node) struct Sources {
     pub string: Option<JoinString>,
     pub swarm_key: Option<Secret>,
-    /// A listen address that other hosts can reach, if only a key can keep them out.
+    /// A listen address that other hosts can reach. It is set only if the node needs a key to keep strangers out.
     pub exposed: Option<String>,
     /// True if the node has addresses to join.
     pub joins: bool,

@@ -15,7 +15,7 @@ use crate::node::{Node, WriteError};
 #[derive(Default)]
 pub(super) struct Unreached {
     pub names: Vec<String>,
-    /// True if they are at least half of the members. In a partition, this is false on at most one side.
+    /// True if at least half of all members are unreached. So at most one side of a partition gets `false`.
     pub are_many: bool,
 }
 

@@ -27,7 +27,7 @@ const BATCHES_UNSAVED_MAX: usize = 16;
 /// The maximum length of a list in a report.
 const LISTED_MAX: usize = 1_000;
 
-const AHEAD: &str = "a clock that was ahead wrote it, so its past values are uncertain; check with --force --dry-run";
+const AHEAD: &str = "written while a clock was ahead, so its past is uncertain; check with --force --dry-run";
 const TWICE: &str = "this node reaches no majority, and a second restore on the other side would change its counters \
                      or texts twice; restore it on the larger side, or use --force on one side only";
 
@@ -119,7 +119,7 @@ impl Restore<'_> {
         let doubt = is_ahead.then_some(AHEAD).or(may_double.then_some(TWICE));
         let refusal = refusal.or(doubt.filter(|_| !self.force));
         let etag = shown[1].as_ref().map(|live| live.etag.clone());
-        // A batch has one stamp. So a document that is ahead would move the others into the future.
+        // A batch has one stamp. So a document with a future stamp would give the others such a stamp too.
         let is_alone = is_ahead || live.is_some_and(|live| !live.siblings.is_empty());
         let (live, bytes) = (live.map(|live| live.fields.clone()), both.iter().map(Document::bytes).sum());
         let live = live.unwrap_or_default();
@@ -131,8 +131,8 @@ impl Restore<'_> {
         Ok(Some(step))
     }
 
-    /// True if the document has writes with stamps in the future. Only the history has an old deletion, and only the
-    /// live state has a write that fell into a gap of the history.
+    /// True if the document has writes with stamps in the future. This checks both the history and the live state. An
+    /// old deletion is only in the history. A write in a gap of the history is only in the live state.
     fn is_ahead(&self, name: &str, live: &Document, omitted: &OrderedSet<String>) -> Result<bool, PastError> {
         let has_history = |cell: &CellRef<'_>| CellKey::decode(cell.key).is_none_or(|key| !omitted.contains(key.field));
         let stamps = live.cells().filter(has_history).flat_map(|cell| cell.entries()).map(|entry| entry.at);

@@ -51,7 +51,7 @@ pub(super) struct State {
     /// `None` for the live state.
     view: Option<View>,
     pub coverage: Coverage,
-    /// True if the history lacks writes. If a state is incomplete without a gap, a clock was ahead.
+    /// True if the history lacks writes. A state can also be incomplete without such a gap, if a clock was ahead.
     pub has_gap: bool,
 }
 
@@ -153,7 +153,7 @@ impl Node {
         at: HybridTime,
     ) -> Result<(View, Coverage), PastError> {
         let future = self.is_future(at);
-        // Hear the members first, so that the view has all writes that they confirmed.
+        // Wait for the members first, so that the view has all writes that they confirmed.
         let missing_members = self.hear_members(at, if future { Duration::ZERO } else { MEMBERS_WAIT }).await;
         // Before its first catch-up, a node knows neither the missing writes nor the missing members.
         let has_cluster = self.inner.replica.read().cluster().is_some();

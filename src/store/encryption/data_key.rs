@@ -4,8 +4,8 @@
 //! "folkmoot-data-key 1\n" | message with the data key | xxh3-64 of all before
 //! ```
 //!
-//! The checksum tells damage from a wrong key. The first start writes this file before any other data, in one atomic
-//! step. So a crash never leaves a directory that is encrypted only in part.
+//! The checksum distinguishes damage from a wrong key. The first start writes this file before any other data, in one
+//! atomic step. So a crash never leaves a directory that is encrypted only in part.
 
 use std::fs::{self, File};
 use std::io::{self, Read};

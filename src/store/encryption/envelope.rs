@@ -5,14 +5,14 @@
 //! ```
 //!
 //! Both messages contain the random key of this file. With the second one, a node can still read and expire its own
-//! checkpoints after the user's key has changed. The checksum tells damage from a wrong key.
+//! checkpoints after the user's key has changed. The checksum distinguishes damage from a wrong key.
 
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::chunks;
 use super::cipher::{Cipher, OVERHEAD_BYTES, Place};
 
-/// A program without encryption takes this for a checkpoint with a newer format.
+/// A version without encryption treats such a file as a checkpoint with a newer format.
 const MAGIC: &[u8] = b"fkcp\x80";
 const SLOT_BYTES: usize = 32 + OVERHEAD_BYTES;
 const HEAD_BYTES: usize = MAGIC.len() + 2 * SLOT_BYTES + 8;
