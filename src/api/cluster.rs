@@ -20,6 +20,10 @@ const BLOCKED_MAX: usize = 1_000;
 
 static KEEP_KEY: Parameter =
     Parameter::flag("keep_key", "Do not rotate the cluster key. If the member comes back, it joins like a new one.");
+static FORCE: Parameter = Parameter::flag(
+    "force",
+    "Also remove a member that still runs. The key is rotated first, so this needs a cluster key.",
+);
 
 pub(super) fn operations(api: &mut Operations) {
     api.on("GET /v1/cluster", "readCluster", cluster)
@@ -30,9 +34,10 @@ pub(super) fn operations(api: &mut Operations) {
             "Removes a lost member from the cluster, so that the others stop waiting for it. A quorum decides. Then \
              rotates the cluster key, unless another member would miss the rotation.",
         )
-        .takes(&[&BY, &KEEP_KEY])
+        .takes(&[&BY, &KEEP_KEY, &FORCE])
         .problems_of(&[OF_QUORUMS])
-        .problems(&[Kind::NotFound, Kind::NotLost, Kind::Held, Kind::Storage, Kind::ShuttingDown]);
+        .problems(&[Kind::NotFound, Kind::NotLost, Kind::Held, Kind::Storage, Kind::ShuttingDown])
+        .problems(&[Kind::WrongState]);
     api.on("POST /v1/leave", "leave", leave)
         .says(
             "Removes this node from the cluster permanently. The others stop waiting for it. Its data stays on its \
@@ -63,6 +68,13 @@ async fn evict(ask: Ask) -> Outcome<Evicted> {
         .map_err(|error: crate::clock::id::ParseIdError| Problem::new(Kind::BadParameter, error.to_string()))?;
     let by = by(ask.params.text(&BY))?.to_owned();
     ask.wait_for_others().await?;
+    if ask.params.flag(&FORCE) {
+        if ask.params.flag(&KEEP_KEY) {
+            return Err(Problem::new(Kind::BadParameter, "`force` rotates the key, so leave out `keep_key`"));
+        }
+        let rotation = Some(ask.node.expel(member, &by).await??);
+        return Ok(Evicted { evicted: member.to_string(), rotation, rotation_error: None });
+    }
     if ask.node.has_cluster_key() && !ask.params.flag(&KEEP_KEY) {
         let rotated = ask.node.evict_and_rotate(member, &by).await?;
         let rotation_error = rotated.as_ref().err().map(ToString::to_string);
@@ -80,9 +92,10 @@ impl From<EvictError> for Problem {
                 Self::new(Kind::NotFound, format!("{said}: `folkmoot status` lists the members"))
             }
             EvictError::NotLost(NotLost::Address(error)) => error.into(),
-            EvictError::NotLost(NotLost::Itself | NotLost::Gone(_) | NotLost::Alive(_)) => {
-                Self::new(Kind::NotLost, said)
+            EvictError::NotLost(NotLost::Alive(_)) => {
+                Self::new(Kind::NotLost, format!("{said}. If you cannot stop it, use --force"))
             }
+            EvictError::NotLost(NotLost::Itself | NotLost::Gone(_)) => Self::new(Kind::NotLost, said),
             EvictError::Decide(error) => error.into(),
             EvictError::Write(error) => error.into(),
         }

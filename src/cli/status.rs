@@ -108,6 +108,9 @@ pub enum PeersCommand {
         /// Do not rotate the cluster key. The member can then come back, and join strings keep working
         #[arg(long)]
         keep_key: bool,
+        /// Also remove a member that still runs, for example on a host that an attacker controls
+        #[arg(long, conflicts_with = "keep_key")]
+        force: bool,
     },
 }
 
@@ -128,7 +131,7 @@ pub async fn peers(Ask { api, command }: Ask<PeersCommand>, output: Output) -> R
             }
             output.table(table)
         }
-        PeersCommand::Evict { member, yes, keep_key } => {
+        PeersCommand::Evict { member, yes, keep_key, force } => {
             let node = named(&ClusterView::read(&client).await?, &member)?;
             if !yes {
                 return Err(Error::Usage(format!(
@@ -137,7 +140,7 @@ pub async fn peers(Ask { api, command }: Ask<PeersCommand>, output: Output) -> R
                      it, add --yes"
                 )));
             }
-            let evicted = client.members().evict(&node, &actor_name(None), keep_key).await?;
+            let evicted = client.members().evict(&node, &actor_name(None), keep_key, force).await?;
             output.either(&evicted, || Block(eviction(&word(&member), &evicted)))
         }
     }

@@ -275,7 +275,8 @@ resources! {
         recover(version: u64) -> Voters = POST "/v1/voters/recover" VotersVersion { version };
         /// Asks a quorum to evict a lost member from the cluster. `by` is recorded as the author of the request.
         /// Then rotates the cluster key, unless `keep_key` is true.
-        evict[node, by](keep_key: bool) -> Evicted = DELETE "/v1/peers/{node}?by={by}&keep_key={keep_key}";
+        evict[node, by](keep_key: bool, force: bool) -> Evicted
+            = DELETE "/v1/peers/{node}?by={by}&keep_key={keep_key}&force={force}";
         /// Removes the node from its cluster permanently.
         leave -> Left = POST "/v1/leave";
     }

@@ -66,7 +66,7 @@ pub use figures::{Figure, FigureKind};
 pub use handle::{LeaveError, Node, StorageTrouble};
 pub use idempotency::{IdempotencyError, IdempotencyKey, KeyRetention};
 pub(crate) use keys::has_remote_peers;
-pub use keys::{JoinString, JoinStringError, KeysError, Rotate, hide_join_strings};
+pub use keys::{JoinString, JoinStringError, KeysError, Rotate};
 pub use knowledge::{Added, KnowledgeError};
 pub use lock::{Grant, Lock, LockError, LockGuard, LockStatus, Lost};
 pub use membership::{EvictError, RecoverError};

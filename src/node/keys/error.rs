@@ -24,6 +24,8 @@ pub enum KeysError {
     Busy,
     #[error("the key was not rotated, because these members did not answer: {}", .0.join(", "))]
     WouldMiss(Vec<String>),
+    #[error("the key was not rotated, because the cluster has no quorum without this member. Add members first")]
+    NeedsVoter,
     #[error(transparent)]
     Lock(LockError),
     #[error("the cluster key was not stored: {0}")]

@@ -16,6 +16,9 @@ use crate::ordered::OrderedMap;
 const MARK: u8 = 0xff;
 /// The engine knows at most this many peers.
 const ROWS_MAX: usize = 4_096;
+/// A peer that can connect lacks only a few rotations, so its key numbers are close to this node's. A much higher number
+/// is forged. If nodes followed it, they could run out of numbers, and never rotate again.
+const NUMBERS_AHEAD_MAX: u64 = 1_000;
 
 /// The keys that a node has on its disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -102,9 +105,15 @@ impl Gossip {
         }
     }
 
-    pub fn on_message(&mut self, message: Message) {
+    /// `own` is the number of this node's current key.
+    pub fn on_message(&mut self, message: Message, own: u64) {
+        let is_forged = |number: u64| number.saturating_sub(own) > NUMBERS_AHEAD_MAX;
         match message {
-            Message::Holdings(rows) => rows.into_iter().for_each(|(node, holding)| self.note(node, holding)),
+            Message::Holdings(mut rows) => {
+                rows.retain(|(_, holding)| !is_forged(holding.current.number.max(holding.newest.number)));
+                rows.into_iter().for_each(|(node, holding)| self.note(node, holding));
+            }
+            Message::Key(key) if is_forged(key.number) => {}
             Message::Key(key) => {
                 if let Err(at) = self.received.binary_search_by_key(&key.id(), Key::id) {
                     self.received.insert(at, key);
@@ -181,7 +190,7 @@ mod tests {
             gossip.note(id(index), Holding::of(ring).unwrap());
             let due = gossip.due(ring, &links);
             for (_, link, message) in &due {
-                self.0[link.0 as usize].1.on_message(Message::decode(&message.encode()).unwrap());
+                self.0[link.0 as usize].1.on_message(Message::decode(&message.encode()).unwrap(), 1);
             }
             !due.is_empty()
         }
@@ -208,6 +217,14 @@ mod tests {
         row.0[0].0.switch_to(key);
         row.settle();
         assert_eq!(row.numbers(), [vec![(2, 2); 40], vec![(1, 1)]].concat());
+    }
+
+    #[test]
+    fn a_forged_key_number_does_not_use_up_the_numbers() {
+        let mut row = Row::new(2);
+        row.0[1].0.take(Key { number: u64::MAX, recipients: vec![id(0)], ..Key::generate([0; 32]) });
+        row.settle();
+        assert_eq!((row.0[0].1.number_max(), row.numbers()[0]), (1, (1, 1)));
     }
 
     #[test]

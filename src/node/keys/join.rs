@@ -20,8 +20,6 @@ const PREFIX: &str = "fm1";
 pub(super) const ADDRESSES_MAX: usize = 16;
 /// Enough for [`ADDRESSES_MAX`] addresses with the longest host names.
 const TEXT_BYTES_MAX: usize = 8 << 10;
-/// The key begins after this many characters. So a shorter word contains no secret.
-const PUBLIC_CHARACTERS: usize = 27;
 
 /// Addresses of members, the id of their cluster, and its key. **Its holder can become a member.** Only
 /// [`JoinString::reveal`] returns the text. `Debug` and `Serialize` hide the secrets.
@@ -136,19 +134,6 @@ impl Serialize for JoinString {
     }
 }
 
-/// Replaces every join string in `text` by `fm1…`. This also works for strings that are incomplete.
-pub fn hide_join_strings(text: &str) -> String {
-    let is_foreign = |c: char| !c.is_ascii_alphanumeric() && c != '-' && c != '_';
-    let hide = |piece: &str| {
-        let word = piece.trim_end_matches(is_foreign);
-        match word.trim_start_matches('-').starts_with(PREFIX) && word.len() > PUBLIC_CHARACTERS {
-            true => format!("{PREFIX}…{}", &piece[word.len()..]),
-            false => piece.to_owned(),
-        }
-    };
-    text.split_inclusive(is_foreign).map(hide).collect()
-}
-
 /// From this index on, the id of a new cluster has the same bytes as the id in its join string.
 const KEPT_FROM: usize = 8;
 
@@ -186,10 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_string_is_hidden_in_any_text() {
-        let text = string().reveal();
-        let hidden = hide_join_strings(&format!("`{text}` é --join={} /tmp/fm1x", &text[..40]));
-        assert_eq!(hidden, "`fm1…` é --join=fm1… /tmp/fm1x");
+    fn debug_output_has_no_secret() {
         assert!(!format!("{:?}", string()).contains("secret"));
     }
 

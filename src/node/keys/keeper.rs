@@ -168,7 +168,8 @@ impl Inner {
         };
         // The holdings can arrive before this node has joined, and they are sent only once.
         if is_in_cluster || matches!(message, Message::Holdings(_)) {
-            self.keeper.gossip.lock().on_message(message);
+            let own = self.keeper.ring.read().current.as_ref().map_or(0, |key| key.number);
+            self.keeper.gossip.lock().on_message(message, own);
             self.keeper.wake.notify_one();
             self.moved();
         }

@@ -15,7 +15,7 @@ mod start;
 
 pub use error::KeysError;
 use error::ROTATED;
-pub use join::{JoinString, JoinStringError, hide_join_strings};
+pub use join::{JoinString, JoinStringError};
 pub(super) use keeper::{Keeper, keep};
 pub use rotate::Rotate;
 pub(crate) use start::has_remote_peers;

@@ -17,6 +17,8 @@ use crate::clock::NodeId;
 use crate::contract::Rotation;
 use crate::domain::Host;
 use crate::engine::consensus::Voter;
+use crate::engine::members::detector::Liveness;
+use crate::engine::members::eviction::NotLost;
 use crate::node::handle::Node;
 use crate::node::lock::LockError;
 use crate::node::membership::EvictError;
@@ -56,6 +58,21 @@ impl Node {
                 let _ = node.evict(member, &by).await;
             }
             Ok(rotated)
+        })
+        .await
+    }
+
+    /// Evicts a member that may still run. The key is rotated first, so that the member loses its links.
+    pub async fn expel(&self, member: NodeId, by: &str) -> Result<Result<Rotation, EvictError>, KeysError> {
+        let (node, by) = (self.clone(), by.to_owned());
+        self.to_end(async move {
+            let planned = node.inner.replica.read().plan_eviction(&member, &by, node.draw(), node.now());
+            if let Some(refusal) = planned.err().filter(|refusal| !matches!(refusal, NotLost::Alive(_))) {
+                return Ok(Err(refusal.into()));
+            }
+            let rotation = node.rotate_key(Rotate::Without(member)).await?;
+            node.inner.wait_until(ANSWER_WAIT, || node.inner.replica.read().liveness(&member) != Liveness::Alive).await;
+            Ok(node.evict(member, &by).await.map(|()| rotation))
         })
         .await
     }
@@ -101,7 +118,14 @@ impl Node {
         if needs_all && !lacking.is_empty() || self.includes_half_of_the_voters(&lacking) {
             return Err(KeysError::WouldMiss(self.names(&lacking)));
         }
+        if matches!(kind, Rotate::Without(member) if self.includes_half_of_the_voters(&[member])) {
+            return Err(KeysError::NeedsVoter);
+        }
         self.change_keys(move |ring| ring.switch_to(id)).await?;
+        // Never report a rotation that did not happen. An overlapping rotation may have won, with the old CA seed.
+        if self.inner.keeper.ring.read().current.as_ref().map(Key::id) != Some(id) {
+            return Err(KeysError::Busy);
+        }
         let holders: Vec<NodeId> = members.into_iter().filter(|node| !lacking.contains(node)).collect();
         self.wait_for_members(&holders, ANSWER_WAIT, |holding| holding.current >= id).await;
         Ok(self.report(id, kind))

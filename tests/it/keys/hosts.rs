@@ -1,4 +1,4 @@
-//! Two hosts in network namespaces. This needs root.
+//! Hosts in network namespaces. This needs root.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -27,20 +27,20 @@ fn start(mut command: Command, log: &Path) -> Reaped {
 }
 
 #[tokio::test]
-async fn a_second_host_joins_with_the_printed_command_and_nothing_else() {
+async fn a_second_host_joins_with_the_printed_command_and_a_third_reads_with_a_token() {
     let no_terminal = Command::new("script").arg("-V").output().is_err().then(|| "`script` cannot be run".to_owned());
     if let Some(why) = obstacle().or(no_terminal) {
         return eprintln!("skipped: {why}");
     }
     // The names of the namespaces contain the id of this process. So no other test may use them now.
     let room = Cluster::start_alone(0).await;
-    let hosts = Hosts::new(2, Network::default(), 1).unwrap();
+    let hosts = Hosts::new(3, Network::default(), 1).unwrap();
     let (dir, seats) = (room.dir(), hosts.seats());
     let (first, second) = (seats[0].namespace.as_str(), seats[1].namespace.as_str());
     let (terminal, log) = (dir.join("terminal"), dir.join("log"));
 
     // `script` gives the node a terminal. The node stops when this terminal closes.
-    let line = format!("exec {PROGRAM} run --listen /ip4/0.0.0.0/tcp/7118");
+    let line = format!("exec {PROGRAM} run --listen /ip4/0.0.0.0/tcp/7118 --api 0.0.0.0:7117");
     let _first = start(on(first, dir, &["script", "-qfc", &line, "/dev/null"]), &terminal);
     let string = until("the printed command", LIMIT, async || {
         let text = fs::read_to_string(&terminal).unwrap();
@@ -62,4 +62,13 @@ async fn a_second_host_joins_with_the_printed_command_and_nothing_else() {
         eventually("the open listener", async || ask(second, &["status"]), |status| status.contains(&listens)).await;
         assert!(!read_log().await.contains(secret_part(&string)), "only a terminal gets the string");
     }
+
+    let (third, url) = (seats[2].namespace.as_str(), format!("https://{}:7117", seats[0].address));
+    fs::write(dir.join("connect"), ask(first, &["token", "create", "reader", "--role", "read"])).unwrap();
+    assert!(ask(third, &["get", "vms/0", "--connect-file", "connect"]).contains("running"));
+    fs::write(dir.join("ca.pem"), ask(first, &["ca"])).unwrap();
+    let words = [PROGRAM, "get", "vms/0", "--api", &url, "--ca-file", "ca.pem"];
+    let refused = on(third, dir, &words).output().unwrap();
+    let says = String::from_utf8(refused.stderr).unwrap();
+    assert!(refused.status.code() == Some(6) && says.contains("`folkmoot token create "), "{says}");
 }

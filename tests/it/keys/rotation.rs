@@ -101,6 +101,18 @@ async fn a_key_takes_a_detour_to_a_member_but_never_to_an_evicted_node() {
 }
 
 #[tokio::test]
+async fn a_forced_eviction_locks_out_a_member_that_still_runs() {
+    let (cluster, _) = keyed(3).await;
+    assert!(cluster[0].cli(&["peers", "evict", "node-2", "--yes"]).await.failed(5).contains("--force"));
+    cluster[0].cli(&["peers", "evict", "node-2", "--yes", "--force"]).await.ok();
+    is_told_to_join_again(&cluster[2]).await;
+    let numbers = [key_number(&cluster[0]).await, key_number(&cluster[1]).await, key_number(&cluster[2]).await];
+    assert_eq!(numbers, [2, 2, 1]);
+    let has_left = |member: &Value| member["name"] == "node-2" && member["state"] == "left";
+    cluster[1].http.shows("/v1/cluster", |view| view["members"].as_array().unwrap().iter().any(has_left)).await;
+}
+
+#[tokio::test]
 async fn a_minority_cannot_rotate_and_an_eviction_locks_no_other_member_out() {
     let (mut cluster, _) = keyed(5).await;
     cluster.partition(&[&[0, 1, 2], &[3, 4]]).await;
