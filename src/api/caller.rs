@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::problem::{Kind, Problem};
 use super::serve::Api;
 use super::via::Via;
-use crate::contract::{AccessToken, TokenState};
+use crate::contract::AccessToken;
 use crate::node::Node;
 use crate::node::access::{TOKENS_MAX, TokenRefusal};
 
@@ -63,10 +63,15 @@ impl Caller {
         if let Self::Token(token) = self { Some(token) } else { None }
     }
 
-    /// False if the token has expired or changed since the request began. A stream checks this before each event.
-    pub fn is_current(&self, node: &Node) -> bool {
-        let is_same = |now: AccessToken, then: &AccessToken| now.state == TokenState::Active && now == *then;
-        self.token().is_none_or(|then| node.access_tokens().get(&then.id).is_some_and(|now| is_same(now, then)))
+    /// Fails if the token has expired or changed since the request began. Check this after each long wait, and before
+    /// each event of a stream.
+    pub fn check_current(&self, node: &Node) -> Result<(), Problem> {
+        let Some(token) = self.token() else { return Ok(()) };
+        if node.access_tokens().get(&token.id).as_ref() == Some(token) {
+            return Ok(());
+        }
+        let detail = format!("the token {} expired or was revoked during this request. {HOW_TO_GET_ONE}", token.id);
+        Err(Problem::new(Kind::BadToken, detail))
     }
 }
 

@@ -158,6 +158,7 @@ async fn undo(ask: Ask, body: contract::Undo) -> Outcome {
 }
 
 async fn ledger(ask: Ask) -> Outcome {
+    ask.params.text(&DOCUMENT).map_or(Ok(()), |document| ask.caller.check_document(document))?;
     let limit = ask.params.limit();
     let mut items = ask.node.ledger(ask.params.text(&DOCUMENT), ask.params.integer(&BEFORE), limit + 1);
     let next = (items.len() > limit).then(|| items[limit - 1].number);

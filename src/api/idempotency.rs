@@ -33,7 +33,7 @@ pub(super) enum KeyUse {
     Honoured(ReplayFn),
 }
 
-/// Each caller has its own keys. So a caller cannot get the answer of another caller, or use up its keys.
+/// Each caller has its own keys. So a caller cannot get the answer of another caller.
 /// Tokens with the same name share their keys, so a client can repeat a request after it has replaced its token.
 fn scope(ask: &Asked) -> &str {
     ask.caller.token().map_or("", |token| &token.name)

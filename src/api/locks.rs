@@ -59,16 +59,15 @@ fn lock(ask: &Ask) -> Result<Lock, Problem> {
 async fn acquire(ask: Ask, LockRequest { holder, lease_ms, wait_ms, request }: LockRequest) -> Outcome<LockGrant> {
     let (lease, wait) = (Duration::from_millis(lease_ms), ask.wait(wait_ms).await?);
     let lock = lock(&ask)?;
-    let grant = match request {
-        None => {
-            let grant = lock.acquire(&holder, lease, wait).await?;
-            let token = grant.token;
-            ask.turn.undo_if_left(async move { _ = lock.release(token).await }).await;
-            grant
-        }
-        // Keep the grant if the client disconnects: it can repeat the request at any node and get the same grant.
-        Some(text) => lock.acquire_as(request_id(&text)?, &holder, lease, wait).await?,
+    let grant = match &request {
+        None => lock.acquire(&holder, lease, wait).await?,
+        Some(text) => lock.acquire_as(request_id(text)?, &holder, lease, wait).await?,
     };
+    // With a request id, keep the grant if the client disconnects: it can repeat the request at any node.
+    if request.is_none() || ask.caller.check_current(&ask.node).is_err() {
+        let token = grant.token;
+        ask.undo_if_left(async move { _ = lock.release(token).await }).await?;
+    }
     Ok(granted(grant))
 }
 

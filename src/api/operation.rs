@@ -353,6 +353,18 @@ impl Asked {
         Ok(Duration::from_millis(wait_ms))
     }
 
+    /// Call this after the request has got a lease. Runs `undo` if the client will not get the answer: it has
+    /// disconnected, or its token has become invalid during the wait.
+    pub async fn undo_if_left(&self, undo: impl Future<Output = ()> + Send + 'static) -> Result<(), Problem> {
+        if let Err(problem) = self.caller.check_current(&self.node) {
+            // Spawn a Tokio task, because this request is cancelled when the connection closes.
+            let _ = tokio::spawn(undo).await;
+            return Err(problem);
+        }
+        self.turn.undo_if_left(undo).await;
+        Ok(())
+    }
+
     /// Returns the session's clock, advanced to cover all writes that this node has. Covering only the returned
     /// documents is not enough, because an answer also shows which documents do not exist.
     pub fn clock_now(&self) -> Token {
@@ -410,7 +422,7 @@ impl Operation {
         self.permission.check(&caller, &path)?;
         let clock = clock_of(&parts.headers)?;
         let params = Params::parse(parts.uri.query(), &self.all_parameters())?;
-        let turn = RequestPermit::new(parts.extensions.get().cloned());
+        let turn = RequestPermit::new(parts.extensions.get().cloned(), &caller);
         if self.session && parts.headers.contains_key(CLOCK) && params.text(&CONSISTENCY) != Some("local") {
             let wait = Duration::from_millis(params.integer(&WAIT_MS).unwrap_or(WAIT_MS_DEFAULT));
             if let Err(behind) = api.node.wait_for(&clock, Duration::ZERO).await {
@@ -433,6 +445,8 @@ impl Operation {
             Some(Durability::Replicas(2..)) => turn.enter(&api.rooms.others).await?,
             _ => turn.enter(&api.rooms.work).await?,
         }
+        // A client can delay its body or wait for a clock, to act after its token was revoked.
+        caller.check_current(&api.node)?;
         let (node, headers) = (api.node.clone(), parts.headers);
         let asked = Asked { operation: self, node, api, caller, params, headers, clock, body, turn, path };
         match asked.headers.contains_key(idempotency::KEY) {

@@ -5,13 +5,15 @@
 //! To accept a new connection, [`super::front`] may close a connection that holds no permit. There are fewer permits
 //! than connections, so a health check can always connect.
 
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::body::{BODIES_BYTES_MAX, BodyRoom};
+use super::caller::Caller;
 use super::connection::Activity;
 use super::problem::{Kind, Problem};
 
@@ -81,11 +83,37 @@ pub(super) struct RequestLimit {
     max: usize,
     /// Describes these requests in the error message that a client gets when no permit is free.
     full: &'static str,
+    /// For each token, a marker that all its requests in this pool share. So the marker counts these requests.
+    of_tokens: Arc<Mutex<HashMap<String, Weak<()>>>>,
+}
+
+/// A place in a pool. It becomes free when this value is dropped.
+#[derive(Debug)]
+pub(super) struct Place {
+    _permit: OwnedSemaphorePermit,
+    _of_token: Option<Arc<()>>,
 }
 
 impl RequestLimit {
     fn new(max: usize, full: &'static str) -> Self {
-        Self { free: Arc::new(Semaphore::new(max)), max, full }
+        Self { free: Arc::new(Semaphore::new(max)), max, full, of_tokens: Arc::default() }
+    }
+
+    /// Counts a request of a token. One token gets at most half of the permits, so that it cannot lock the others out.
+    fn count(&self, token: &str) -> Result<Arc<()>, Problem> {
+        let mut markers = self.of_tokens.lock();
+        if markers.len() > self.max {
+            markers.retain(|_, marker| marker.strong_count() > 0);
+        }
+        let marker = markers.entry(token.to_owned()).or_default();
+        let most = self.max.div_ceil(2);
+        if marker.strong_count() >= most {
+            let detail = format!("{most} {} with the token {token} already: try again, or use more tokens", self.full);
+            return Err(Problem::new(Kind::RateLimited, detail));
+        }
+        let counted = marker.upgrade().unwrap_or_default();
+        *marker = Arc::downgrade(&counted);
+        Ok(counted)
     }
 
     /// Waits up to a second for a permit. Returns a `busy` problem if no permit becomes free.
@@ -102,19 +130,22 @@ impl RequestLimit {
 #[derive(Debug)]
 pub(super) struct RequestPermit {
     activity: Option<Arc<Activity>>,
-    room: Mutex<Option<OwnedSemaphorePermit>>,
+    /// The id of the request's token.
+    token: Option<String>,
+    room: Mutex<Option<Place>>,
 }
 
 impl RequestPermit {
-    pub fn new(activity: Option<Arc<Activity>>) -> Self {
-        Self { activity, room: Mutex::default() }
+    pub fn new(activity: Option<Arc<Activity>>, caller: &Caller) -> Self {
+        Self { activity, token: caller.token().map(|token| token.id.clone()), room: Mutex::default() }
     }
 
     /// Releases the current permit, and waits for a permit from `room`.
     pub async fn enter(&self, room: &RequestLimit) -> Result<(), Problem> {
         self.leave();
-        let permit = room.enter().await?;
-        *self.room.lock() = Some(permit);
+        let of_token = self.token.as_deref().map(|token| room.count(token)).transpose()?;
+        let place = Place { _permit: room.enter().await?, _of_token: of_token };
+        *self.room.lock() = Some(place);
         if let Some(activity) = &self.activity {
             activity.set_has_permit(true);
         }
@@ -143,7 +174,7 @@ impl RequestPermit {
     }
 
     /// Hands the permit to the caller. A stream needs this, because it continues after the request handler returns.
-    pub fn take(&self) -> Option<OwnedSemaphorePermit> {
+    pub fn take(&self) -> Option<Place> {
         self.room.lock().take()
     }
 }

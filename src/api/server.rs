@@ -41,10 +41,10 @@ impl Server {
         Self::of(node(false).await, Options::default(), rooms).await
     }
 
-    /// A server that needs a token for every request.
+    /// A server that needs a token for every request. It allows six watches.
     pub async fn with_tokens() -> Self {
         let options = Options { loopback_needs_token: true, ..Options::default() };
-        Self::of(node(false).await, options, RequestLimits::of_this_process()).await
+        Self::of(node(false).await, options, RequestLimits::of(32)).await
     }
 
     pub async fn with_chaos() -> Self {

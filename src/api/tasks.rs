@@ -118,13 +118,13 @@ async fn create(ask: Ask, spec: TaskSpec) -> Outcome<Receipt> {
 async fn claim(ask: Ask, TaskClaimRequest { worker, lease_ms }: TaskClaimRequest) -> Outcome<TaskClaim> {
     ask.wait_for_others().await?;
     let claim = ask.node.tasks().claim(ask.name(), &worker, Duration::from_millis(lease_ms)).await?;
-    undo_if_left(&ask, &claim).await;
+    undo_if_left(&ask, &claim).await?;
     Ok(claimed(claim))
 }
 
-async fn undo_if_left(ask: &Ask, claim: &Claim) {
+async fn undo_if_left(ask: &Ask, claim: &Claim) -> Outcome<()> {
     let (tasks, id, token) = (ask.node.tasks(), claim.task.id.clone(), claim.grant.token);
-    ask.turn.undo_if_left(async move { _ = tasks.end(&id, token, &Ended::GivenBack).await }).await;
+    ask.undo_if_left(async move { _ = tasks.end(&id, token, &Ended::GivenBack).await }).await
 }
 
 fn claimed(claim: Claim) -> TaskClaim {
@@ -210,7 +210,7 @@ async fn claim_next(
     let Some(claim) = ask.node.queue(ask.name()).claim(&worker, lease, wait).await? else {
         return Ok(QueueClaim::Nothing { task: () });
     };
-    undo_if_left(&ask, &claim).await;
+    undo_if_left(&ask, &claim).await?;
     Ok(QueueClaim::Claimed(Box::new(claimed(claim))))
 }
 

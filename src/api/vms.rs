@@ -76,7 +76,7 @@ async fn run(ask: Ask, VmRunRequest { worker, lease_ms, wait_ms }: VmRunRequest)
     let vms = ask.node.vms();
     let run = vms.run(ask.name(), &worker, lease, wait).await?;
     let (id, token) = (ask.name().to_owned(), run.grant.token);
-    ask.turn.undo_if_left(async move { _ = vms.stop(&id, &worker, token).await }).await;
+    ask.undo_if_left(async move { _ = vms.stop(&id, &worker, token).await }).await?;
     Ok(granted(run.grant))
 }
 

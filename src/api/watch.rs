@@ -100,7 +100,7 @@ async fn watch(ask: Ask) -> Outcome {
                 () = sender.closed() => return,
                 event = events.next() => event,
             };
-            let Some(event) = event.filter(|_| caller.is_current(&node)) else { return };
+            let Some(event) = event.filter(|_| caller.check_current(&node).is_ok()) else { return };
             if sender.send(event).await.is_err() {
                 return;
             }

@@ -11,7 +11,7 @@ use crate::cli::settings::keys;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Block, Output, Table};
 
-/// Show the settings that `run` would use; make or change an encryption key.
+/// Show the settings of `run`, and manage the encryption key.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
     Show(Box<ShowArgs>),

@@ -63,7 +63,7 @@ async fn a_store_of_a_newer_format_or_another_kind_is_refused_and_left_alone() {
     other.store = "redb".to_owned();
     let words = other.refused().await.failed(DENIED).to_owned();
     says(&words, &["is a sled store", "--store sled"]);
-    assert_eq!(entries(&cluster[0].launch.data_dir), ["history", "lock", "node.key", "store"]);
+    assert_eq!(entries(&cluster[0].launch.data_dir), ["cluster.keys", "history", "lock", "node.key", "store"]);
     cluster.restart(0).await;
     assert_eq!(cluster[0].http.fields("vms/vm-1").await, json!({ "n": 1 }));
 }

@@ -1,6 +1,9 @@
 //! Calls every operation as every kind of caller. The expected roles are listed here, independently of the table.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::super::operation::Operation;
 use super::super::routes::operations;
@@ -201,7 +204,8 @@ async fn a_token_reaches_no_document_outside_its_collections() {
     {
         holder.ask(method, path, json!({})).await.problem("forbidden");
     }
-    let allowed = [("PUT", "/v1/docs/open/a"), ("POST", "/v1/vms/eu-1"), ("GET", "/v1/docs/vms?prefix=eu-")];
+    assert_eq!(holder.ask("POST", "/v1/vms/eu-1", json!({ "memory_mb": 1, "cpus": 1 })).await.status, 200);
+    let allowed = [("PUT", "/v1/docs/open/a"), ("GET", "/v1/docs/vms?prefix=eu-")];
     for (method, path) in allowed.into_iter().chain([("GET", "/v1/diff?from=-1h&documents=open")]) {
         assert_eq!(holder.ask(method, path, json!({})).await.status, 200, "{method} {path}");
     }
@@ -223,7 +227,7 @@ async fn lists_of_conflicts_and_locks_show_only_the_documents_of_the_token() {
     let holder = server.holder(json!({ "name": "t", "role": "write", "collections": ["open", "locks/open"] })).await;
     let (open, closed) = (server.plant_conflict("open/a").await, server.plant_conflict("closed/a").await);
     for name in ["open", "closed", "closed/a"] {
-        server.node.lock(name).acquire("ada", std::time::Duration::from_secs(60), Default::default()).await.unwrap();
+        server.node.lock(name).acquire("ada", Duration::from_secs(60), Duration::ZERO).await.unwrap();
     }
     for path in ["/v1/conflicts", "/v1/ledger", "/v1/locks", "/v1/locks?limit=1", &format!("/v1/conflicts/{open}")] {
         let text = text(&holder.get(path).await);
@@ -256,6 +260,49 @@ async fn a_watch_shows_only_the_documents_of_its_token_and_ends_with_the_token()
         server.node.access_tokens().revoke(&holder.id).await.unwrap();
         server.plant(&format!("open/after-{}", holder.id)).await;
         assert_eq!(events.next().await, None);
+    }
+}
+
+#[tokio::test]
+async fn a_request_does_nothing_if_its_token_is_revoked_while_it_waits() {
+    let server = Server::with_tokens().await;
+    let holder = server.holder(json!({ "name": "t", "role": "admin" })).await;
+    let head = |path: &str, body: &str| {
+        let (token, len) = (holder.header_line(), body.len());
+        format!("POST {path} HTTP/1.1\r\nhost: HOST\r\n{token}expect: 100-continue\r\ncontent-length: {len}\r\n\r\n")
+    };
+    // The interim answer shows that the node has accepted the token, and waits for the body.
+    let grant = r#"{"name":"back","role":"admin"}"#;
+    let mut delayed = server.begin(&head("/v1/tokens", grant)).await;
+    delayed.read_exact(&mut [0; 25]).await.unwrap();
+    let (lock, wait) = (server.node.lock("l"), r#"{"holder":"eve","lease_ms":60000,"wait_ms":20000}"#);
+    let held = lock.acquire("ada", Duration::from_secs(60), Duration::ZERO).await.unwrap();
+    let waiter = server.begin(&(head("/v1/locks/l", wait) + wait)).await;
+    while lock.read().await.unwrap().waiting.is_empty() {}
+
+    server.node.access_tokens().revoke("t").await.unwrap();
+    delayed.write_all(grant.as_bytes()).await.unwrap();
+    lock.release(held.token).await.unwrap();
+    for mut client in [delayed, waiter] {
+        let mut answer = String::new();
+        client.read_to_string(&mut answer).await.unwrap();
+        assert!(answer.contains("HTTP/1.1 401"), "{answer}");
+    }
+    assert_eq!((server.node.access_tokens().list(None, 9).0.len(), lock.read().await.unwrap().holder), (1, None));
+}
+
+#[tokio::test]
+async fn one_token_cannot_take_all_watches() {
+    let server = Server::with_tokens().await;
+    let mut open = Vec::new();
+    for name in ["greedy", "other"] {
+        let holder = server.holder(json!({ "name": name, "role": "read" })).await;
+        for _ in 0..3 {
+            let mut events = server.events("/v1/watch", &holder.header_line()).await;
+            assert_eq!(events.next().await.unwrap().0, "ready");
+            open.push(events);
+        }
+        holder.get("/v1/watch").await.problem("rate-limited");
     }
 }
 
