@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::problem::{Kind, Problem};
 use super::serve::Api;
 use super::via::Via;
-use crate::contract::AccessToken;
+use crate::contract::{AccessToken, ClientString};
 use crate::node::Node;
 use crate::node::access::{TOKENS_MAX, TokenRefusal};
 
@@ -39,6 +39,11 @@ impl Caller {
     pub fn of(api: &Api, request: &Request) -> Result<Self, Problem> {
         let headers = request.headers();
         if let Some(secret) = secret(headers)? {
+            if ClientString::resembles(secret) {
+                let detail = "this is a client string, which belongs in FOLKMOOT_CONNECT. For the header, run `folkmoot \
+                              token create` with --bearer";
+                return Err(Problem::new(Kind::BadToken, detail));
+            }
             let token = match api.node.access_tokens().check(secret) {
                 // A browser must be able to delete an invalid cookie.
                 Err(_) if !headers.contains_key(header::AUTHORIZATION) && request.uri().path() == "/v1/login" => {

@@ -483,8 +483,8 @@ fn check_replicas(node: &Node, durability: Option<Durability>) -> Result<(), Pro
     let Some(Durability::Replicas(wanted @ 2..)) = durability else { return Ok(()) };
     let Some(members) = node.member_count().filter(|members| *members < usize::from(wanted)) else { return Ok(()) };
     let detail = format!(
-        "`replicas:{wanted}` needs {wanted} members, but the cluster has {members}; nothing was written. Choose a lower \
-         number"
+        "`replicas:{wanted}` needs {wanted} members, but the cluster has {members}; nothing was written. Choose a \
+         lower number"
     );
     Err(Problem::new(Kind::BadParameter, detail).with("parameter", DURABILITY.name))
 }

@@ -90,7 +90,7 @@ kinds! {
     NoSuchConflict 404 "no-such-conflict" "There is no such conflict",
     NotSettled 422 "not-settled" "The conflict cannot be resolved in this way",
     Held 423 "held" "Somebody else holds the lock",
-    RateLimited 429 "rate-limited" "The token has too many requests",
+    RateLimited 429 "rate-limited" "The limit of requests for this token is exceeded",
     HeadersTooLarge 431 "headers-too-large" "The headers are too large",
     Internal 500 "internal" "A bug in this node",
     Storage 500 "storage" "The store failed",

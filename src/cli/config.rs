@@ -11,12 +11,10 @@ use toml::de::{DeTable, DeValue};
 use crate::cli::encryption::KEY_VARIABLE;
 use crate::cli::secrets::read_join_file;
 use crate::cli::settings::{self, DEFAULTS, Given, Layer, keys};
-use crate::node::{Join, NodeSettings, has_remote_peers};
+use crate::node::{Join, LISTEN_FOR_OTHER_HOSTS, NodeSettings, has_remote_peers};
 use crate::terminal::exit::Error;
 use crate::terminal::local::{CONFIG_FILE_DEFAULT, data_dir_default};
 
-/// The default of `listen` for a node whose join string names other hosts.
-const LISTEN_FOR_OTHER_HOSTS: &str = "/ip4/0.0.0.0/tcp/7118";
 const VARIABLE_PREFIX: &str = "FOLKMOOT_";
 /// This program uses these environment variables, but they are not settings of a node.
 const OTHER_VARIABLES: [&str; 6] =

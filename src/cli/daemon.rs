@@ -56,6 +56,11 @@ pub async fn run(
     if encryption_key.is_some() {
         tracing::info!("the data directory and the checkpoints are encrypted");
     }
+    if node.has_cluster_key() && !settings.listen.iter().any(|address| is_open(address)) {
+        tracing::warn!(
+            "this node has a cluster key, but other hosts cannot connect to it. If they should, set --listen"
+        );
+    }
     let api = options.url(address);
     node.announce(&api);
     if let Some(error) = node.admission(REFUSAL_WAIT).await {

@@ -87,7 +87,7 @@ pub fn rotated(rotation: &Rotation) -> String {
         text += "\nthe API has a new certificate authority. Clients on other hosts need a new client string";
     }
     for name in &rotation.missed {
-        let advice = "run `folkmoot invite`, and restart it with --join and the printed string";
+        let advice = "run `folkmoot invite` here, and restart that node with --join and the printed string";
         text += &format!("\n{} missed the rotation: {advice}", word(name));
     }
     text

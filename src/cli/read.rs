@@ -5,10 +5,11 @@ use serde_json::json;
 
 use crate::cli::history::Warnings;
 use crate::cli::{input, time};
-use crate::client::Terms;
 use crate::client::view::ClusterView;
+use crate::client::{self, Client, Terms};
 use crate::contract::{Document, Sibling};
 use crate::document::Address;
+use crate::ordered::OrderedMap;
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Output, many};
@@ -123,11 +124,21 @@ pub struct LsArgs {
     api: ApiArg,
 }
 
+/// The names of all collections, with their numbers of documents.
+pub async fn collections(client: &Client) -> Result<OrderedMap<String, u64>, Error> {
+    match ClusterView::read(client).await {
+        Err(client::Error::Refused(mut problem)) if problem.kind.ends_with(":forbidden") => {
+            problem.detail = "only admins can list all collections: name a collection".to_owned();
+            Err(client::Error::Refused(problem).into())
+        }
+        view => Ok(view?.collections),
+    }
+}
+
 pub async fn ls(args: LsArgs, output: Output) -> Result<(), Error> {
     let client = args.api.client()?;
     let Some(collection) = args.collection else {
-        let collections = ClusterView::read(&client).await?.collections;
-        return collections.iter().try_for_each(|(name, count)| {
+        return collections(&client).await?.iter().try_for_each(|(name, count)| {
             let json = json!({ "collection": name, "documents": count });
             output.either(&json, || format!("{name}\t{}", many(*count, "document")))
         });

@@ -136,7 +136,7 @@ pub async fn peers(Ask { api, command }: Ask<PeersCommand>, output: Output) -> R
             if !yes {
                 return Err(Error::Usage(format!(
                     "This would remove {member} ({node}) from the cluster, and rotate the cluster key unless you add \
-                     --keep-key. If the member joins again, its unreplicated writes are copied to the cluster. To do \
+                     --keep-key. If the member joins again, its unreplicated writes are copied to the cluster. To evict \
                      it, add --yes"
                 )));
             }

@@ -6,7 +6,7 @@ use clap::Subcommand;
 
 use crate::cli::ask::{Ask, each};
 use crate::cli::settings::age_ms;
-use crate::contract::{AccessToken, CreatedToken, NewToken, Role, Scope, TokenState};
+use crate::contract::{AccessToken, ClientString, CreatedToken, NewToken, Role, Scope, TokenState};
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Block, Output, Table};
 
@@ -77,6 +77,9 @@ pub async fn token(Ask { api, command }: Ask<TokenCommand>, output: Output) -> R
         TokenCommand::Create { name, role, collections, ttl: Ttl(ttl_ms), rate, bearer } => {
             let created = tokens.create(&NewToken { name, role, collections, ttl_ms, rate }).await?;
             output.say(describe(&created, bearer));
+            if !bearer && is_only_local(&created.connect) {
+                output.say("this string works only on this host. For other hosts, run a node with --api 0.0.0.0:7117");
+            }
             if !created.missing.is_empty() {
                 output.say(format!("these members do not accept the token yet: {}", created.missing.join(", ")));
             }
@@ -102,16 +105,18 @@ pub async fn token(Ask { api, command }: Ask<TokenCommand>, output: Output) -> R
     }
 }
 
+fn is_only_local(connect: &str) -> bool {
+    let is_local = |url: &String| ["//127.", "//[::1]:"].iter().any(|start| url.contains(start));
+    connect.parse::<ClientString>().is_ok_and(|string| string.addresses.iter().all(is_local))
+}
+
 fn describe(CreatedToken { token, .. }: &CreatedToken, bearer: bool) -> Block {
     let [id, role, collections, _, expires, _] = row(token);
     let usage = match bearer {
-        true => "Send this secret in the header `Authorization: Bearer SECRET`",
-        false => "On the client, set FOLKMOOT_CONNECT to this string. For curl, create a token with --bearer",
+        true => "You cannot print the secret again. Send it in the header `Authorization: Bearer SECRET`",
+        false => "You cannot print the client string again. Put it into FOLKMOOT_CONNECT. For curl, use --bearer",
     };
-    Block(format!(
-        "created the token {id} (role: {role}; collections: {collections}; expires: {expires})\n\
-         {usage}. It is shown only now:"
-    ))
+    Block(format!("created the token {id} (role: {role}; collections: {collections}; expires: {expires})\n{usage}"))
 }
 
 fn row(token: &AccessToken) -> [String; 6] {

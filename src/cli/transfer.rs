@@ -11,7 +11,6 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::cli::input;
-use crate::client::view::ClusterView;
 use crate::client::{self, Body, Client, Terms};
 use crate::contract::{Document, Exported, Imported, KeptFields, RefusedDocument};
 use crate::document::number::check_numbers;
@@ -66,7 +65,7 @@ pub struct ImportArgs {
 pub async fn export(args: ExportArgs, output: Output) -> Result<(), Error> {
     let client = args.api.client()?;
     let collections = match args.collections.is_empty() {
-        true => portable(ClusterView::read(&client).await?.collections.into_keys()),
+        true => portable(super::read::collections(&client).await?.into_keys()),
         false => schemas_first(args.collections),
     };
     let (mut documents, mut too_long) = (0u64, 0u64);

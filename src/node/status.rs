@@ -44,6 +44,11 @@ impl Node {
                 lacks_of_us: own.saturating_sub(has),
             }
         });
+        // A node with an old key reaches no voter. The advice for lost voters would make it split the cluster.
+        let of_peers: Vec<_> = match self.key_alert(&replica, now) {
+            Some(alert) => vec![alert],
+            None => lost_voters(&replica, now).chain(not_voting(&replica, now)).collect(),
+        };
         ClusterView {
             node: self.id().to_string(),
             replica: self.inner.id.to_string(),
@@ -74,10 +79,8 @@ impl Node {
             alerts: replica
                 .alarms()
                 .map(alert)
-                .chain(lost_voters(&replica, now))
-                .chain(not_voting(&replica, now))
+                .chain(of_peers)
                 .chain(self.checkpoints().alert())
-                .chain(self.key_alert(&replica, now))
                 .chain(self.inner.effects.history.alerts())
                 .collect(),
             uptime_ms: now.mono_ms(),

@@ -41,6 +41,9 @@ pub enum Error {
 /// A hint that tells the user what to try next.
 fn hint(error: &client::Error) -> &'static str {
     match error {
+        client::Error::Unreachable { api, .. } if api.starts_with("https://") => {
+            ". A node serves other hosts only if it runs with --api 0.0.0.0:7117"
+        }
         client::Error::Unreachable { .. } => ". Start one with `folkmoot run`, or name another with --api URL",
         client::Error::NoAnswer { is_write: false, .. } => {
             ". Is this the port for peers? The port of the API is usually one lower"

@@ -73,6 +73,15 @@ async fn without_trust_in_loopback_only_the_socket_needs_no_token() {
     {
         client(line).await.ok();
     }
+    assert!(created.stderr.contains("works only on this host"), "{created:?}");
+    assert!(client("ls").await.failed(6).contains("name a collection"));
+    // Another token with the same idempotency key makes its own write.
+    let other = run_with_input(&["token", "create", "other", "--role", "write"], &socket, "", LIMIT).await;
+    let incr = ["incr", "vms/a", "m", "--idempotency-key", "k"];
+    for string in [created.ok(), created.ok(), other.ok()] {
+        run_with_input(&incr, &[("FOLKMOOT_CONNECT", string.trim())], "", LIMIT).await.ok();
+    }
+    assert_eq!(client("get vms/a --json").await.json()["fields"]["m"], 2);
     for line in ["status", "token ls", "token create more --role admin", "invite", "keys rotate", "checkpoint create"] {
         assert!(client(line).await.failed(6).contains("needs the role `admin`"), "{line}");
     }

@@ -16,8 +16,8 @@ use crate::ordered::OrderedMap;
 const MARK: u8 = 0xff;
 /// The engine knows at most this many peers.
 const ROWS_MAX: usize = 4_096;
-/// A peer that can connect lacks only a few rotations, so its key numbers are close to this node's. A much higher number
-/// is forged. If nodes followed it, they could run out of numbers, and never rotate again.
+/// A peer that can connect lacks only a few rotations, so its key numbers are close to this node's. A much higher
+/// number is forged. If nodes followed it, they could run out of numbers, and never rotate again.
 const NUMBERS_AHEAD_MAX: u64 = 1_000;
 
 /// The keys that a node has on its disk.

@@ -18,5 +18,5 @@ use error::ROTATED;
 pub use join::{JoinString, JoinStringError};
 pub(super) use keeper::{Keeper, keep};
 pub use rotate::Rotate;
-pub(crate) use start::has_remote_peers;
+pub(crate) use start::{LISTEN_FOR_OTHER_HOSTS, has_remote_peers};
 pub(super) use start::{Sources, Start};

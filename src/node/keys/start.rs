@@ -10,10 +10,12 @@ use crate::net::{NetworkKeys, Secret};
 use crate::node::settings::RunError;
 use crate::store::{DataDir, durable};
 
-/// An empty file in the data directory. It exists if the node has joined with the addresses of other hosts.
+/// The default of `listen` for a node that has peers on other hosts.
+pub(crate) const LISTEN_FOR_OTHER_HOSTS: &str = "/ip4/0.0.0.0/tcp/7118";
+/// An empty file in the data directory. It exists if [`has_remote_peers`] is true.
 const REMOTE_MARKER: &str = "remote";
 
-/// True if the node in this directory was started with a join string that names other hosts.
+/// True if the node in this directory has joined other hosts, or has listened on [`LISTEN_FOR_OTHER_HOSTS`] with a key.
 pub(crate) fn has_remote_peers(data_dir: &Path) -> bool {
     data_dir.join(REMOTE_MARKER).exists()
 }
@@ -115,7 +117,9 @@ impl Start {
     }
 
     pub fn save(&self, dir: &DataDir) -> Result<(), RunError> {
-        if self.sources.string.as_ref().is_some_and(JoinString::is_remote) && !has_remote_peers(dir.path()) {
+        let is_remote = self.sources.string.as_ref().is_some_and(JoinString::is_remote)
+            || self.sources.exposed.as_deref() == Some(LISTEN_FOR_OTHER_HOSTS);
+        if is_remote && !has_remote_peers(dir.path()) {
             let path = dir.path().join(REMOTE_MARKER);
             let unwritten = |error| RunError::Failed(format!("cannot write {}: {error}", path.display()));
             durable::write_file(&path, b"", 0o600).map_err(unwritten)?;
