@@ -18,6 +18,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Interest, ReadBuf};
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
 
+use super::problem::{Kind, Problem};
 use super::stream::Stream;
 use super::tls::Tls;
 
@@ -116,6 +117,19 @@ async fn open(stream: &Stream, activity: &Activity, tls: &Arc<Tls>) -> io::Resul
     Ok(())
 }
 
+/// `hyper` refuses a request head that it cannot parse with an answer that has no body. Given the start of such an
+/// answer, returns a problem that explains the refusal.
+fn explain_refusal(answer: &[u8]) -> Option<Problem> {
+    let too_large =
+        format!("the request head has over {HEAD_BYTES_MAX} bytes or over 100 headers: shorten the URL or the headers");
+    match answer.get("HTTP/1.1 ".len()..)?.get(..3)? {
+        b"400" => Some(Problem::new(Kind::BadRequest, "this is not valid HTTP/1.1: check the URL and the headers")),
+        b"414" => Some(Problem::new(Kind::UrlTooLong, too_large)),
+        b"431" => Some(Problem::new(Kind::HeadersTooLarge, too_large)),
+        _ => None,
+    }
+}
+
 /// Shuts down the sending side of the connection. Then reads and drops data until the client closes its side, stays
 /// silent, or exceeds a limit.
 async fn linger(mut socket: Socket) {
@@ -147,6 +161,8 @@ struct State {
     stalled: Option<Instant>,
     /// True if the current request allows probes. HTTP/1.0 clients support neither interim answers nor chunks.
     takes_probes: bool,
+    /// True if `hyper` has written all answers, and no new request has begun.
+    is_answered: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -168,7 +184,7 @@ enum ConnectionState {
 impl Activity {
     pub fn new(stream: &Arc<Stream>) -> Arc<Self> {
         let (doing, since) = (ConnectionState::Idle, Instant::now());
-        let state = Mutex::new(State { doing, since, stalled: None, takes_probes: false });
+        let state = Mutex::new(State { doing, since, stalled: None, takes_probes: false, is_answered: true });
         Arc::new(Self { stream: Arc::downgrade(stream), state })
     }
 
@@ -199,7 +215,8 @@ impl Activity {
     /// again.
     pub fn begin(self: &Arc<Self>, version: Version) -> Exchange {
         self.turn(ConnectionState::Request);
-        self.state.lock().takes_probes = version == Version::HTTP_11;
+        let mut state = self.state.lock();
+        (state.takes_probes, state.is_answered) = (version == Version::HTTP_11, false);
         Exchange(self.clone())
     }
 
@@ -230,6 +247,12 @@ impl Activity {
         if self.state.lock().doing == ConnectionState::Idle {
             self.turn(ConnectionState::Head);
         }
+    }
+
+    /// `hyper` flushes the socket only after it has written everything in its buffer.
+    fn on_flush(&self) {
+        let mut state = self.state.lock();
+        state.is_answered = matches!(state.doing, ConnectionState::Idle | ConnectionState::Head);
     }
 
     fn on_write(&self, is_pending: bool) {
@@ -393,7 +416,7 @@ impl AsyncRead for Socket {
 
 impl AsyncWrite for Socket {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.poll_write_with(cx, |stream| stream.try_write(bytes))
+        self.poll_write_vectored(cx, &[io::IoSlice::new(bytes)])
     }
 
     fn poll_write_vectored(
@@ -401,6 +424,13 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        // An answer without a request is a refusal by `hyper` itself, and the last answer on this connection.
+        if self.activity.state.lock().is_answered
+            && let Some(problem) = slices.first().and_then(|answer| explain_refusal(answer))
+        {
+            ready!(self.poll_write_with(cx, |stream| stream.try_write(problem.last_answer().as_bytes())))?;
+            return Poll::Ready(Ok(slices.iter().map(|slice| slice.len()).sum()));
+        }
         self.poll_write_with(cx, |stream| stream.try_write_vectored(slices))
     }
 
@@ -409,6 +439,7 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.activity.on_flush();
         if self.stream.has_unsent() { self.poll_write_with(cx, Stream::try_flush) } else { Poll::Ready(Ok(())) }
     }
 

@@ -96,6 +96,21 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_head_that_cannot_be_parsed_gets_a_problem() {
+        let server = Server::start().await;
+        server.get(&format!("/v1/docs/vms?prefix={}", "x".repeat(200_000))).await.early_problem("headers-too-large");
+        server.ask("GET", "/healthz", &[("x-many", "1"); 101], b"").await.early_problem("headers-too-large");
+        server.ask("GET", "/healthz", &[("a space", "1")], b"").await.early_problem("bad-request");
+        server.get("/v1/docs/vms/a space").await.early_problem("bad-request");
+        // Answers to earlier requests on the same connection stay as they are.
+        let mut stream = server.begin("GET /v1/peers?x HTTP/1.1\r\nhost: HOST\r\n\r\nnot HTTP\r\n\r\n").await;
+        let mut answers = String::new();
+        tokio::io::AsyncReadExt::read_to_string(&mut stream, &mut answers).await.unwrap();
+        let (first, second) = answers.rsplit_once("HTTP/1.1 400").unwrap();
+        assert!(first.contains("problem:bad-parameter") && second.contains("problem:bad-request"), "{answers}");
+    }
+
+    #[tokio::test]
     async fn a_panic_in_a_handler_gives_a_problem() {
         let outcome = without_panic(async { panic!("on purpose") }).await;
         assert_eq!(outcome.unwrap_err().kind(), Kind::Internal);

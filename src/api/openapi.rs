@@ -60,9 +60,10 @@ pub(super) fn description() -> Value {
             "title": "Folkmoot",
             "version": env!("CARGO_PKG_VERSION"),
             "license": { "name": "MIT OR Apache-2.0" },
-            "description": "One node of a replicated state store. Every answer has the header Folkmoot-Clock. Send it \
-                            with the next request, to any node: the answer then reflects everything that this \
-                            session has written and read. Every error is a problem (RFC 9457) with a stable `type`.",
+            "description": "One node of a replicated state store. Every answer to a valid HTTP request has the header \
+                            Folkmoot-Clock. Send it with the next request, to any node: the answer then reflects \
+                            everything that this session has written and read. Every error is a problem (RFC 9457) \
+                            with a stable `type`.",
         },
         "paths": paths,
         "components": {

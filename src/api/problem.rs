@@ -196,15 +196,27 @@ impl Problem {
         self
     }
 
-    /// Builds the HTTP response. `instance` is the path of the request.
-    pub(super) fn render(&self, instance: &str) -> Response<Body> {
+    fn body(&self, instance: &str) -> String {
         let mut body = self.members.clone();
         body.insert("type".into(), self.kind.urn().into());
         body.insert("title".into(), self.kind.title().into());
         body.insert("status".into(), self.kind.status().as_u16().into());
         body.insert("detail".into(), self.detail.as_str().into());
         body.insert("instance".into(), instance.into());
-        let mut response = Response::new(Body::from(redact(&Value::Object(body).to_string()).into_owned()));
+        redact(&Value::Object(body).to_string()).into_owned()
+    }
+
+    /// The complete HTTP answer to a request that could not be parsed. The connection ends after it. It has no clock,
+    /// because an empty clock would make the client forget its session.
+    pub(super) fn last_answer(&self) -> String {
+        let (status, body) = (self.kind.status(), self.body(""));
+        let headers = format!("content-type: {MEDIA_TYPE}\r\ncontent-length: {}\r\nconnection: close", body.len());
+        format!("HTTP/1.1 {status}\r\n{headers}\r\n\r\n{body}")
+    }
+
+    /// Builds the HTTP response. `instance` is the path of the request.
+    pub(super) fn render(&self, instance: &str) -> Response<Body> {
+        let mut response = Response::new(Body::from(self.body(instance)));
         *response.status_mut() = self.kind.status();
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(MEDIA_TYPE));

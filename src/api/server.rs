@@ -167,11 +167,17 @@ impl Answer {
     /// Asserts that the answer is a well-formed problem of this kind. Returns its `detail`.
     #[track_caller]
     pub fn problem(&self, kind: &str) -> String {
+        assert!(self.headers.iter().any(|(name, _)| name == "folkmoot-clock"), "{:?}", self.headers);
+        self.early_problem(kind)
+    }
+
+    /// Like [`Self::problem`], for a request that could not be parsed. Its answer has no clock.
+    #[track_caller]
+    pub fn early_problem(&self, kind: &str) -> String {
         let body = self.value();
         assert_eq!(body["type"], format!("urn:folkmoot:problem:{kind}"), "{body}");
         assert_eq!(body["status"], self.status, "{body}");
         assert_eq!(self.header("content-type"), "application/problem+json");
-        assert!(self.headers.iter().any(|(name, _)| name == "folkmoot-clock"), "{:?}", self.headers);
         assert!(body["title"].is_string() && body["instance"].is_string(), "{body}");
         body["detail"].as_str().unwrap().to_owned()
     }
