@@ -236,8 +236,7 @@ fn malformed_request(n: usize, dice: &mut StdRng, host: &str) -> Vec<u8> {
     }
 }
 
-/// The status of the answer. `None` if the connection ended without one. The API answers with a problem. The HTTP
-/// library answers without a body if the request is not HTTP.
+/// The status of the answer. `None` if the connection ended without one. Every answer must be a problem.
 async fn answer_to(address: &str, request: &[u8]) -> Option<u16> {
     let mut stream = TcpStream::connect(address).await.unwrap();
     // The node may close the connection before it has read everything.
@@ -249,11 +248,11 @@ async fn answer_to(address: &str, request: &[u8]) -> Option<u16> {
     // A slow node may first send `100 Continue`.
     let (head, body) = text.trim_start_matches("HTTP/1.1 100 Continue\r\n\r\n").split_once("\r\n\r\n")?;
     let status: u16 = head.strip_prefix("HTTP/1.1 ")?.split(' ').next()?.parse().ok()?;
-    if !body.is_empty() {
-        let problem: Value = serde_json::from_str(body).unwrap_or_else(|error| panic!("{error}: {text}"));
-        assert!(head.contains("application/problem+json") && head.contains("folkmoot-clock: "), "{text}");
-        assert!(problem["type"].as_str().unwrap().starts_with("urn:folkmoot:problem:"), "{text}");
-        assert_eq!(problem["status"], status, "{text}");
-    }
+    let problem: Value = serde_json::from_str(body).unwrap_or_else(|error| panic!("{error}: {text}"));
+    assert!(head.contains("application/problem+json"), "{text}");
+    let is_http = !problem["detail"].as_str().unwrap().contains("not valid HTTP");
+    assert_eq!(head.contains("folkmoot-clock: "), is_http, "{text}");
+    assert!(problem["type"].as_str().unwrap().starts_with("urn:folkmoot:problem:"), "{text}");
+    assert_eq!(problem["status"], status, "{text}");
     Some(status)
 }
