@@ -14,7 +14,7 @@ const DENIED: i32 = 6;
 const INTEGRITY: i32 = 8;
 const VARIABLE: &str = "FOLKMOOT_ENCRYPTION_KEY";
 
-// The markers have no common parts, so compression leaves them whole.
+// The markers have no common parts, so compression leaves most of them as they are.
 const ID: &str = "qZ7xK2mW9vB4";
 const FIELD: &str = "hT5nR8cJ3yL6";
 const VALUE: &str = "pD1gF0sXuE7a";
@@ -48,14 +48,15 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files.map(|file| (file.strip_prefix(dir).unwrap().to_owned(), fs::read(&file).unwrap())).collect()
 }
 
-/// The markers that can be read, each with the directory that has it.
+/// The markers that can be read, each with the directory that has it. Half of a marker is enough, because the end of a
+/// sector can split it, and compression can remove its first or last letters.
 fn readable(data_dir: &Path) -> BTreeSet<(String, &'static str)> {
     let mut found = BTreeSet::new();
     for (file, bytes) in contents(data_dir) {
         let (dir, text) = (file.parent().unwrap().display().to_string(), String::from_utf8_lossy(&bytes));
-        let markers =
-            [ID, FIELD, VALUE, LOCK, NODE_KEY, CLUSTER_KEYS].into_iter().filter(|marker| text.contains(marker));
-        found.extend(markers.map(|marker| (dir.clone(), marker)));
+        let data = [ID, FIELD, VALUE, LOCK].into_iter().filter(|m| text.contains(&m[..6]) || text.contains(&m[6..]));
+        let keys = [NODE_KEY, CLUSTER_KEYS].into_iter().filter(|marker| text.contains(marker));
+        found.extend(data.chain(keys).map(|marker| (dir.clone(), marker)));
     }
     found
 }
