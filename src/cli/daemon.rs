@@ -1,9 +1,11 @@
 //! Runs a node and its API server.
 
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 
@@ -11,6 +13,7 @@ use crate::api;
 use crate::cli::config::Config;
 use crate::cli::secrets::read_swarm_key;
 use crate::cli::settings::{age_ms, keys, size_bytes};
+use crate::cli::systemd::Reporter;
 use crate::clock::NodeId;
 use crate::contract::KeepCheckpoints;
 use crate::history::archive::Retention;
@@ -41,6 +44,7 @@ pub async fn run(
     mut orders: watch::Receiver<Orders>,
 ) -> Result<(), RunError> {
     let options = api_options(&settings)?;
+    check_owner(&settings.data_dir)?;
     raise_descriptor_limit();
     let listener = TcpListener::bind(settings.api).await.map_err(|error| {
         let origin = given.get("api").map_or("default", |given| &given.origin);
@@ -81,6 +85,7 @@ pub async fn run(
         },
         &node,
     );
+    let reporter = Reporter::start(&node);
     let outcome = loop {
         tokio::select! {
             told = orders.changed() => {
@@ -97,12 +102,28 @@ pub async fn run(
             error = node.refused() => break Err(error),
         }
     };
+    reporter.stop();
     // Remove the file while this node still holds the lock of the data directory.
     drop(socket_file);
     let _ = close_api.send(());
     let _ = tokio::time::timeout(Duration::from_secs(2), serving).await;
     node.shutdown().await;
     outcome
+}
+
+/// Root can write to the data directory of another user, but that user's node could not read the new files. The owner
+/// of the file `lock` counts, if a node has run here before.
+fn check_owner(data_dir: &Path) -> Result<(), RunError> {
+    let owner = data_dir.join("lock").metadata().or_else(|_| data_dir.metadata()).map_or(0, |file| file.uid());
+    if owner == 0 || !geteuid().is_root() {
+        return Ok(());
+    }
+    Err(RunError::Denied(format!(
+        "{} belongs to the user with the id {owner}, who could not read the files that root writes. Nothing was \
+         changed. Run the node as that user, or choose another --data-dir. To start the service of the package, run \
+         `sudo systemctl start folkmoot`",
+        data_dir.display()
+    )))
 }
 
 fn api_options(settings: &NodeSettings) -> Result<api::Options, RunError> {

@@ -16,6 +16,14 @@ const FILE_BYTES_MAX: u64 = 16 << 10;
 
 pub fn read_join_file(path: &Path) -> Result<JoinString, RunError> {
     let text = read_private(path, "join file")?;
+    // The Debian package creates an empty file.
+    if text.trim().is_empty() {
+        return Err(RunError::Settings(format!(
+            "the join file {} is empty. Write the output of `folkmoot invite` into it, or of `folkmoot invite --new` \
+             for a new cluster. For a cluster with a single host, remove the setting join_file",
+            path.display()
+        )));
+    }
     text.parse().map_err(|error| RunError::Settings(format!("{}: {error}", path.display())))
 }
 

@@ -27,6 +27,12 @@ impl Node {
     }
 
     pub fn cluster(&self) -> ClusterView {
+        let bytes = self.inner.replica.read().state().bytes() as u64;
+        ClusterView { bytes, ..self.cluster_without_size() }
+    }
+
+    /// Leaves `bytes` at 0, because counting them visits every document.
+    pub(crate) fn cluster_without_size(&self) -> ClusterView {
         let replica = self.inner.replica.read();
         let (state, digests, counts) = (replica.state(), replica.digests(), replica.state().counts());
         let (own, now) = (replica.own_seq(), self.now());
@@ -53,6 +59,7 @@ impl Node {
             node: self.id().to_string(),
             replica: self.inner.id.to_string(),
             name: self.inner.name.clone(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
             cluster_id: replica.cluster().map(|id| id.to_string()),
             joining: if replica.cluster().is_some() { Vec::new() } else { self.joining() },
             partitioned: !replica.unreachable().is_empty(),
@@ -69,7 +76,7 @@ impl Node {
             cells: counts.cells as u64,
             entries: counts.entries as u64,
             removal_records: counts.removal_records as u64,
-            bytes: state.bytes() as u64,
+            bytes: 0,
             parked_batches: replica.parked().len() as u64,
             replicas: state.clock.iter().count() as u64,
             pulling: replica.puller().current().is_some(),
@@ -111,6 +118,7 @@ impl Node {
                 }
                 .to_owned(),
                 liveness: liveness_name(replica.liveness(&info.peer)).to_owned(),
+                version: info.version,
                 blocked: info.blocked,
                 addresses: info.addresses,
                 bytes_in: info.bytes_in,

@@ -4,6 +4,7 @@ use std::io;
 
 use crate::client::{self, Problem};
 use crate::node::settings::RunError;
+use crate::terminal::local;
 use crate::terminal::output::{Block, Text, many};
 
 /// The reason why a command failed.
@@ -43,6 +44,12 @@ fn hint(error: &client::Error) -> &'static str {
     match error {
         client::Error::Unreachable { api, .. } if api.starts_with("https://") => {
             ". A node serves other hosts only if it runs with --api 0.0.0.0:7117"
+        }
+        client::Error::Unreachable { api, .. } if api == client::API_DEFAULT && local::has_service() => {
+            ". `systemctl status folkmoot` shows if the service runs. To ask another node, use --api URL"
+        }
+        client::Error::Refused(problem) if problem.kind.ends_with(":no-token") && local::needs_sudo() => {
+            ". For the node on this host, you can instead run the command with `sudo`"
         }
         client::Error::Unreachable { .. } => ". Start one with `folkmoot run`, or name another with --api URL",
         client::Error::NoAnswer { is_write: false, .. } => {
@@ -102,6 +109,10 @@ impl Error {
         let text = format!("folkmoot: {self}");
         Block(match self {
             Self::Failed(_) | Self::Usage(_) => text.trim_end().replace("\n  ", "\n").replace('\n', "\n  "),
+            // The node points at the error with a caret, on a line of its own.
+            Self::Client(client::Error::Refused(problem)) if problem.kind.ends_with(":bad-query") => {
+                text.lines().map(|line| line.escaped().into_owned()).collect::<Vec<_>>().join("\n  ")
+            }
             _ => text.escaped().into_owned(),
         })
     }

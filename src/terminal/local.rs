@@ -1,11 +1,16 @@
 //! Finds the files of the node on this host. `folkmoot run` and the other commands must agree on these paths.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use crate::terminal::exit::Error;
 
 /// The settings file, unless `--config` or `FOLKMOOT_CONFIG` names another.
 pub const CONFIG_FILE_DEFAULT: &str = "folkmoot.toml";
+/// The settings of the service. `folkmoot run` reads them only if it is told to, so that a demo never joins the cluster
+/// of its host.
+pub const SERVICE_CONFIG_FILE: &str = "/etc/folkmoot/folkmoot.toml";
+const SERVICE_DATA_DIR: &str = "/var/lib/folkmoot";
 
 /// The value of an environment variable. An empty variable counts as not set.
 pub fn variable(name: &str) -> Option<String> {
@@ -16,7 +21,7 @@ pub fn variable(name: &str) -> Option<String> {
 /// this variable is not set.
 pub fn data_dir_default() -> PathBuf {
     if rustix::process::geteuid().is_root() {
-        return PathBuf::from("/var/lib/folkmoot");
+        return PathBuf::from(SERVICE_DATA_DIR);
     }
     let path = |name: &str| variable(name).map(PathBuf::from);
     let data = path("XDG_DATA_HOME").or_else(|| Some(path("HOME")?.join(".local/share")));
@@ -32,15 +37,49 @@ pub fn socket_path(setting: Option<&str>, data_dir: &Path) -> Option<PathBuf> {
     }
 }
 
-/// The socket that `folkmoot run` would create with the same variables, in the same working directory.
+/// The socket that `folkmoot run` would create with the same variables, in the same working directory. If the user has
+/// named no node and has no node of their own, this is the socket of the service.
 pub fn socket() -> Result<Option<PathBuf>, Error> {
     let path = variable("FOLKMOOT_CONFIG").unwrap_or_else(|| CONFIG_FILE_DEFAULT.to_owned());
+    let own = socket_in(&path, data_dir_default())?;
+    if is_named() || own.as_ref().is_some_and(|own| own.exists()) || !has_service() {
+        return Ok(own);
+    }
+    socket_in(SERVICE_CONFIG_FILE, SERVICE_DATA_DIR.into())
+}
+
+/// True if a variable or the working directory names a node.
+fn is_named() -> bool {
+    let variables = ["FOLKMOOT_CONFIG", "FOLKMOOT_DATA_DIR", "FOLKMOOT_SOCKET"];
+    variables.into_iter().find_map(variable).is_some() || Path::new(CONFIG_FILE_DEFAULT).exists()
+}
+
+/// True if the host has a service, and the user has named no node and runs no node of their own.
+pub fn means_service() -> bool {
+    let dir = data_dir_default();
+    let runs_own = dir != Path::new(SERVICE_DATA_DIR) && socket_path(None, &dir).is_some_and(|socket| socket.exists());
+    has_service() && !is_named() && !runs_own
+}
+
+/// True if this host has the settings of a service, as after the installation of the Debian package.
+pub fn has_service() -> bool {
+    Path::new(SERVICE_CONFIG_FILE).exists()
+}
+
+/// True if this command did not use the socket of the service only because this user may not open it.
+pub fn needs_sudo() -> bool {
+    let is_denied = |path: PathBuf| path.metadata().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
+    has_service() && socket().ok().flatten().is_some_and(is_denied)
+}
+
+/// The socket of a node with the settings in this file. Variables override the file.
+fn socket_in(path: &str, data_dir_default: PathBuf) -> Result<Option<PathBuf>, Error> {
     // A user who cannot read the settings of a node usually cannot use its socket either.
-    let file = std::fs::read_to_string(&path).unwrap_or_default().parse::<toml::Table>();
+    let file = std::fs::read_to_string(path).unwrap_or_default().parse::<toml::Table>();
     // The full error quotes a line of the file, which may contain a secret.
     let file = file.map_err(|error| Error::Usage(format!("{path}: {}; repair it, or use --api", error.message())))?;
     let in_file = |key: &str| file.get(key).map(|value| value.as_str().map_or_else(|| value.to_string(), String::from));
     let setting = |key: &str| variable(&format!("FOLKMOOT_{}", key.to_ascii_uppercase())).or_else(|| in_file(key));
-    let data_dir = setting("data_dir").map_or_else(data_dir_default, PathBuf::from);
+    let data_dir = setting("data_dir").map_or(data_dir_default, PathBuf::from);
     Ok(socket_path(setting("socket").as_deref(), &data_dir))
 }

@@ -1,0 +1,123 @@
+//! Tells systemd the state of the node (`sd_notify`). Without `$NOTIFY_SOCKET`, nothing is sent.
+//!
+//! `READY=1` means that the API answers. It does not wait for the cluster: otherwise `systemctl start` on the first
+//! host would block until all hosts run. The status line says if the node is ready for requests.
+
+use std::time::Duration;
+
+use sd_notify::NotifyState;
+use tokio::task::JoinHandle;
+
+use crate::contract::ClusterView;
+use crate::node::Node;
+use crate::telemetry::{escape, redact};
+use crate::terminal::exit::Error;
+use crate::terminal::output::many;
+
+/// The time between two reports. `WatchdogSec` must be much longer.
+const REPORT_EVERY: Duration = Duration::from_secs(1);
+/// systemd drops a message of more than 4,096 bytes. A character has up to 4 bytes.
+const STATUS_CHARS_MAX: usize = 1_000;
+
+pub fn starting() {
+    send("starting: loading the store", None);
+}
+
+/// Reports how the node has ended. `systemctl status` still shows this line after the exit.
+pub fn ended(outcome: &Result<(), Error>) {
+    send(&outcome.as_ref().map_or_else(|error| format!("failed: {error}"), |()| "stopped".to_owned()), None);
+}
+
+/// Reports the state of a running node.
+#[derive(Debug)]
+pub struct Reporter(Option<JoinHandle<()>>);
+
+impl Reporter {
+    /// Call this when the API accepts requests.
+    pub fn start(node: &Node) -> Self {
+        Self(std::env::var_os("NOTIFY_SOCKET").map(|_| {
+            send(&status(node), Some(NotifyState::Ready));
+            tokio::spawn(report(node.clone()))
+        }))
+    }
+
+    pub fn stop(self) {
+        self.0.iter().for_each(JoinHandle::abort);
+        send("stopping: saving the last writes", Some(NotifyState::Stopping));
+    }
+}
+
+/// A report needs the runtime and the lock of the replica. So the watchdog ends a node in which one of them hangs. A
+/// node without peers or without disk space still reports, because a restart would not help it.
+async fn report(node: Node) {
+    let has_watchdog = sd_notify::watchdog_enabled().is_some();
+    loop {
+        tokio::time::sleep(REPORT_EVERY).await;
+        let status = status(&node);
+        // Sending blocks while systemd does not read its socket.
+        let _ = tokio::task::spawn_blocking(move || send(&status, has_watchdog.then_some(NotifyState::Watchdog))).await;
+    }
+}
+
+fn status(node: &Node) -> String {
+    describe(&node.readiness(), &node.cluster_without_size(), node.voters().quorum)
+}
+
+fn describe(reasons: &[String], view: &ClusterView, has_quorum: bool) -> String {
+    let failed = view.joining.iter().filter(|seed| seed.last_error.is_some());
+    let failed: Vec<&str> = failed.map(|seed| seed.address.as_str()).collect();
+    let mut parts = vec![match reasons {
+        [] => "ready".to_owned(),
+        _ => format!("not ready: {}", reasons.join("; ")),
+    }];
+    if view.cluster_id.is_some() {
+        let count = |wanted: fn(&str) -> bool| view.members.iter().filter(|member| wanted(&member.state)).count();
+        parts.push(format!("{} of {} members alive", count(|state| state == "alive"), count(|state| state != "left")));
+        parts.extend((!has_quorum).then(|| "no majority of the voters".to_owned()));
+    } else if !failed.is_empty() {
+        parts.push(format!("cannot join at {}", failed.join(", ")));
+    }
+    if !view.alerts.is_empty() {
+        parts.push(format!("{}: see `folkmoot status`", many(view.alerts.len() as u64, "alert")));
+    }
+    parts.join("; ")
+}
+
+fn send(status: &str, event: Option<NotifyState<'_>>) {
+    let line = one_line(status);
+    let states: Vec<_> = [NotifyState::Status(&line)].into_iter().chain(event).collect();
+    if let Err(error) = sd_notify::notify(&states) {
+        tracing::debug!(%error, "cannot send the state of the node to systemd");
+    }
+}
+
+/// Every user of the host can read the status. systemd would read the text after a line break as another command.
+fn one_line(status: &str) -> String {
+    escape(&redact(status), &[]).chars().take(STATUS_CHARS_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_status_counts_members_and_names_what_is_wrong() {
+        let view = json!({
+            "node": "n", "clock_digest": "c", "state_digest": "s", "cluster_id": "x",
+            "members": [{ "state": "alive" }, { "state": "down" }, { "state": "left" }],
+            "alerts": [{ "at": 1, "text": "voter elm is unreachable" }],
+        });
+        let view = serde_json::from_value(view).unwrap();
+        let told = "ready; 1 of 2 members alive; no majority of the voters; 1 alert: see `folkmoot status`";
+        assert_eq!(describe(&[], &view, false), told);
+        assert!(describe(&["disk full".to_owned()], &view, true).starts_with("not ready: disk full; 1 of 2 "));
+    }
+
+    #[test]
+    fn a_status_is_one_short_line() {
+        assert!(!one_line("failed: a\nMAINPID=1").contains('\n'));
+        assert!(one_line(&"𝄞".repeat(5_000)).len() <= 4_000);
+    }
+}

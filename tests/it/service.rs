@@ -1,0 +1,78 @@
+//! What a package needs from the program: messages for systemd, man pages, and a data directory that root leaves alone.
+//! `packaging/test` checks the packages themselves.
+
+use std::os::unix::net::UnixDatagram;
+
+use crate::harness::{LIMIT, Launch, run, until};
+
+/// Waits for a message that contains `wanted`, and returns it. Skips other messages.
+async fn message(systemd: &UnixDatagram, wanted: &str) -> String {
+    let (mut buffer, mut last) = ([0; 4_096], String::new());
+    until(wanted, LIMIT, async || {
+        while let Ok(len) = systemd.recv(&mut buffer) {
+            last = String::from_utf8_lossy(&buffer[..len]).into_owned();
+            if last.contains(wanted) {
+                return Ok(last.clone());
+            }
+        }
+        Err(format!("the last message was {last:?}"))
+    })
+    .await
+}
+
+#[tokio::test]
+async fn systemd_follows_a_node_from_its_start_to_its_end() {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("notify");
+    let systemd = UnixDatagram::bind(&socket).unwrap();
+    systemd.set_nonblocking(true).unwrap();
+    let (mut oak, ash) = (Launch::new(dir.path(), "oak", "redb"), Launch::new(dir.path(), "ash", "redb"));
+    let string = run(&["invite", "--new", &oak.listen, &ash.listen], LIMIT).await.ok().trim().to_owned();
+    oak.variables = vec![("NOTIFY_SOCKET", socket.display().to_string()), ("WATCHDOG_USEC", "120000000".to_owned())];
+
+    // With a string in --join, the program starts itself again. It must still find the socket.
+    let mut oak = oak.joining(&string).start().await;
+    message(&systemd, "STATUS=starting").await;
+    // The start ends although the other host is missing.
+    assert!(message(&systemd, "READY=1").await.starts_with("STATUS=not ready: no cluster yet"));
+    assert!(message(&systemd, &ash.listen).await.ends_with("\nWATCHDOG=1\n"));
+
+    let mut ash = ash.joining(&string).start().await;
+    message(&systemd, "STATUS=ready; 2 of 2 members alive").await;
+    ash.stop().await;
+    message(&systemd, "STATUS=ready; 1 of 2 members alive").await;
+    oak.stop().await;
+    message(&systemd, "STOPPING=1").await;
+    message(&systemd, "STATUS=stopped").await;
+
+    oak.launch.store = "paper".to_owned();
+    oak.launch.join.clear();
+    oak.launch.refused().await.failed(2);
+    message(&systemd, "STATUS=failed: --store").await;
+}
+
+#[tokio::test]
+async fn root_does_not_run_a_node_in_the_directory_of_another_user() {
+    if !rustix::process::geteuid().is_root() {
+        return eprintln!("skipped: this test needs root, to give a directory to another user");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let launch = Launch::new(dir.path(), "oak", "redb");
+    std::fs::create_dir(&launch.data_dir).unwrap();
+    std::os::unix::fs::chown(&launch.data_dir, Some(4_242), None).unwrap();
+    assert!(launch.refused().await.failed(6).contains("belongs to the user with the id 4242"));
+    assert_eq!(std::fs::read_dir(&launch.data_dir).unwrap().count(), 0);
+}
+
+#[tokio::test]
+async fn commands_have_man_pages_with_their_examples() {
+    let dir = tempfile::tempdir().unwrap();
+    let pages = run(&["man", "--json", dir.path().to_str().unwrap()], LIMIT).await.json()["pages"].clone();
+    assert_eq!(pages, std::fs::read_dir(dir.path()).unwrap().count());
+    let page = |name: &str| std::fs::read_to_string(dir.path().join(format!("{name}.1")));
+    assert!(page("folkmoot").unwrap().contains("folkmoot\\-lock(1)"));
+    assert!(page("folkmoot-lock-acquire").unwrap().contains("\\-\\-lease"));
+    assert!(page("folkmoot-run").unwrap().contains(".SH EXAMPLES\n.nf\n  folkmoot run "));
+    assert!(page("folkmoot-chaos-worker").is_err() && page("folkmoot-help").is_err());
+    run(&["man", "/dev/null/man1"], LIMIT).await.failed(2);
+}
