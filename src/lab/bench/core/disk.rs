@@ -1,23 +1,26 @@
 //! Measures real disks: durable writes to a node, and the start of a node with a million cells.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::fixture;
 use super::meter::Meter;
 use crate::document::{Edit, Write};
-use crate::engine::disk::persist::DiskWrite;
-use crate::engine::{Input, Output, Replica};
+use crate::engine::disk::persist::{DiskWrite, Flush};
+use crate::engine::{Input, Limits, Output, Replica, Ticket};
 use crate::lab::bench::figure::Target;
 use crate::lab::documents::address;
 use crate::lab::processes::spawn_all;
 use crate::node::{DocumentWrite, Durability, Missing, Node, WriteBody};
-use crate::store::{self, Log, Store, StoreKind};
+use crate::store::{self, Log, StoreKind};
 use crate::terminal::exit::Error;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 const KINDS: [StoreKind; 2] = [StoreKind::Sled, StoreKind::Redb];
+/// With 20 cells each, these documents have a million cells.
+const DOCUMENTS: usize = 50_000;
 const WRITING: Duration = Duration::from_secs(3);
 
 pub fn measure(meter: &mut Meter) {
@@ -35,7 +38,7 @@ async fn on_disks(meter: &mut Meter) -> Result<()> {
     for kind in KINDS {
         for (with_log, what) in [(false, ""), (true, " and a full log file")] {
             let dir = tempfile::tempdir()?;
-            fill(dir.path(), kind, with_log)?;
+            fill(dir.path(), kind, DOCUMENTS, with_log)?;
             let name = format!("start a node on 1 M cells{what}, {kind}");
             meter.value(name, Target::AtMost(1.0), "s", restart(dir.path(), kind).await?);
         }
@@ -67,32 +70,40 @@ async fn write_durably(node: Node, writer: usize, until: Instant) -> std::result
     Ok(count)
 }
 
-/// Stores a million cells. With `with_log`, also leaves the log as a crash just before a flush would.
-fn fill(dir: &Path, kind: StoreKind, with_log: bool) -> Result<()> {
+/// Stores documents of 20 cells. With `with_log`, also leaves the log as a crash just before a flush would.
+fn fill(dir: &Path, kind: StoreKind, documents: usize, with_log: bool) -> Result<()> {
     let (mut store, mut log) = (store::open(dir, kind, None)?, Log::open(dir, None)?);
-    let mut replica = fixture::replica(1, fixture::state(50_000, 20));
+    let mut replica = fixture::replica(1, fixture::state(documents, 20));
     replica.flush_store(fixture::now());
-    commit(&mut replica, &mut store, &mut log)?;
-    for round in (0usize..).take_while(|_| with_log) {
+    while let Some((ticket, flush)) = append_until_flush(&mut replica, &mut log)? {
+        store.apply(&flush.rows(), store::Durability::Durable)?;
+        replica.handle(Input::Persisted { ticket }, fixture::now());
+    }
+    if with_log { fill_log(&mut replica, &mut log) } else { Ok(()) }
+}
+
+/// Writes until the replica asks for a flush.
+fn fill_log(replica: &mut Replica, log: &mut Log) -> Result<()> {
+    // Each round adds more than 6,400 bytes to the log.
+    for round in 0..Limits::default().flush_bytes / 6_400 {
         let edit = Edit::Set { field: "text".into(), value: format!("{round:0100}").into() };
         let write = |n| (address(&fixture::document((round * 64 + n) % 10_000)), Write::Upsert(vec![edit.clone()]));
         replica.write(&(0..64).map(write).collect::<Vec<_>>(), false, fixture::now())?;
-        if !commit(&mut replica, &mut store, &mut log)? {
-            break;
+        if append_until_flush(replica, log)?.is_some() {
+            return Ok(());
         }
     }
-    Ok(())
+    Err("the replica never asked for a flush".into())
 }
 
-/// Carries out the replica's commits. Returns false if the replica wants to flush the log.
-fn commit(replica: &mut Replica, store: &mut Store, log: &mut Log) -> Result<bool> {
+/// Appends the replica's commits to the log. Stops at the first flush, and returns it.
+fn append_until_flush(replica: &mut Replica, log: &mut Log) -> Result<Option<(Ticket, Arc<Flush>)>> {
     loop {
         let asked = replica.drain().find(|output| matches!(output, Output::Persist { .. }));
-        let Some(Output::Persist { ticket, write }) = asked else { return Ok(true) };
+        let Some(Output::Persist { ticket, write }) = asked else { return Ok(None) };
         match write {
             DiskWrite::Append(append) => log.append(&append)?,
-            DiskWrite::Flush(flush) if flush.is_commit => store.apply(&flush.rows(), store::Durability::Durable)?,
-            DiskWrite::Flush(_) => return Ok(false),
+            DiskWrite::Flush(flush) => return Ok(Some((ticket, flush))),
         }
         replica.handle(Input::Persisted { ticket }, fixture::now());
     }
@@ -103,7 +114,21 @@ async fn restart(dir: &Path, kind: StoreKind) -> Result<f64> {
     let begin = Instant::now();
     let node = Node::builder().name("bench").data_dir(dir).store(kind).start().await?;
     let seconds = begin.elapsed().as_secs_f64();
-    assert!(node.read(&address(&fixture::document(49_999))).document.is_some(), "the last document is there");
+    assert!(node.read(&address(&fixture::document(DOCUMENTS - 1))).document.is_some(), "the last document is there");
     node.shutdown().await;
     Ok(seconds)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_fixture_leaves_a_full_log_file() {
+        let dir = tempfile::tempdir().unwrap();
+        fill(dir.path(), StoreKind::Redb, 10, true).unwrap();
+        let log = Log::open(dir.path(), None).unwrap();
+        let newest = *log.dir().files().unwrap().last().unwrap();
+        assert!(log.dir().read(newest).unwrap().len() >= Limits::default().flush_bytes);
+    }
 }
