@@ -92,6 +92,14 @@ doc:
     cargo doc --locked --workspace --no-deps --document-private-items
     cargo test --locked --doc
 
+# Build the Debian package, the image and the wheel into target/packages, or only some: `just package deb`.
+package *kinds:
+    packaging/build {{kinds}}
+
+# Install, upgrade and run these packages in a chroot. `old` is an older package or program. Needs root.
+package-test *old:
+    packaging/test {{old}}
+
 # Before a release: everything of `just check`, and the features that CI does not build.
 release-check: check s3 fuzz-api
     cargo clippy --locked --workspace --all-targets --features quic,s3,folkmoot/mutants -- -D warnings

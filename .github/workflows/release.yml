@@ -1,0 +1,61 @@
+# Builds and tests all packages. For a tag such as v0.1.0, it also attaches them to a draft of a release.
+# It publishes nothing to PyPI or to a registry for images.
+name: release
+
+on:
+  push:
+    tags: ["v*"]
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  packages:
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Check that the tag is the version
+        if: github.ref_type == 'tag'
+        run: grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+      # On Debian 12, the program needs only glibc 2.34. buildah needs --privileged for its mounts.
+      - name: Build
+        run: >-
+          docker run --rm --privileged --volume "$PWD:/folkmoot" --workdir /folkmoot
+          rust:1-bookworm packaging/build
+      - name: Test
+        run: sudo packaging/test
+      - uses: actions/upload-artifact@v4
+        with:
+          name: packages-${{ matrix.runner }}
+          path: target/packages/folkmoot*
+          if-no-files-found: error
+
+  draft:
+    if: github.ref_type == 'tag'
+    needs: packages
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v5
+        with:
+          path: packages
+          merge-multiple: true
+      - name: Create the draft
+        env:
+          GH_TOKEN: ${{ github.token }}
+        run: |
+          cp packaging/compose.yaml packaging/kubernetes.yaml packages/
+          (cd packages && sha256sum folkmoot* > SHA256SUMS)
+          gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes-file CHANGELOG.md packages/*
