@@ -47,6 +47,7 @@
 //! | [`document`] | cells, documents, schemas, batches, the codec |
 //! | [`conflict`] | rules that choose or merge concurrent values |
 //! | [`history`] | the ledger of overruled values, and the signed audit log of findings and decisions |
+//! | [`query`] | filters, sort keys and indexes |
 //! | [`engine`] | the replica: inputs and a time go in, outputs come out |
 //! | [`domain`] | workers, tasks, VMs, agents, capacity, knowledge, partitions, and their workflows |
 //! | [`sim`] | the simulator: it runs the replica in virtual time, injects faults, and checks the results |
@@ -56,7 +57,7 @@
 //! | [`api`], [`client`] | the HTTP API, and a client of it |
 //! | [`terminal`], [`lab`], [`cli`] | output and exit codes; experiments; the commands |
 
-pub use folkmoot_core::{clock, conflict, crdt, document, domain, engine, history, ordered, sim};
+pub use folkmoot_core::{clock, conflict, crdt, document, domain, engine, history, ordered, query, sim};
 
 pub mod api;
 pub mod cli;

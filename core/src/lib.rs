@@ -12,4 +12,5 @@ pub mod engine;
 pub mod fuzz;
 pub mod history;
 pub mod ordered;
+pub mod query;
 pub mod sim;

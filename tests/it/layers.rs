@@ -8,13 +8,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The layers, lowest first. Layers with the same number must not import each other.
-const LAYERS: [(&str, u8); 22] = [
+const LAYERS: [(&str, u8); 23] = [
     ("clock", 0),
     ("ordered", 0),
     ("crdt", 1),
     ("document", 2),
     ("conflict", 3),
     ("history", 4),
+    ("query", 4),
     ("engine", 5),
     ("domain", 6),
     ("contract", 7),

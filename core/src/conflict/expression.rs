@@ -9,7 +9,8 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, LazyLock};
 
-use cel::common::ast::{EntryExpr, Expr};
+use cel::common::ast::{EntryExpr, Expr, SourceInfo};
+use cel::parser::Parser;
 use cel::{Context, Env, ExecutionError, IdedExpr, Program, Value};
 use serde_json::Value as Json;
 use smallvec::{SmallVec, smallvec};
@@ -24,7 +25,7 @@ static ENVIRONMENT: LazyLock<Arc<Env>> = LazyLock::new(|| Arc::new(Env::stdlib()
 /// A parsed expression.
 pub struct Expression {
     text: String,
-    program: Program,
+    tree: IdedExpr,
     /// The variables that the expression uses.
     sees: OrderedSet<String>,
     /// The variables that the expression uses as a whole, and not only through their members.
@@ -34,10 +35,10 @@ pub struct Expression {
 /// The maximum memory use of an evaluation, in bytes.
 const BYTES_MAX: u64 = 64 << 20;
 
-/// Returns the first undefined function that the program calls. The interpreter notices an undefined function only when
+/// Returns the first undefined function that the expression calls. The interpreter notices an undefined function only when
 /// the call runs. So this check calls each function without arguments, in three ways: as a function, as a method, and
 /// as a method of `optional`.
-fn unknown_function(program: &Program) -> Option<String> {
+fn unknown_function(tree: &IdedExpr) -> Option<String> {
     let is_unknown = |name: &str| {
         let calls = [format!("{name}()"), format!("''.{name}()"), format!("optional.{name}()")];
         calls.iter().all(|call| {
@@ -46,7 +47,7 @@ fn unknown_function(program: &Program) -> Option<String> {
             matches!(done, Ok(Err(ExecutionError::UndeclaredReference(_))))
         })
     };
-    let references = program.references();
+    let references = tree.references();
     let mut called = references.functions();
     called.retain(|name| name.starts_with(|first: char| first.is_ascii_alphabetic()));
     called.sort_unstable();
@@ -63,45 +64,57 @@ pub struct ExpressionError {
     pub cause: String,
 }
 
+/// Parses a text from any client. The parser limits its own depth, because brackets in quotes can mislead `too_deep`.
+pub(crate) fn parse_untrusted(text: &str) -> Result<(IdedExpr, SourceInfo), ExpressionError> {
+    parse_tree(text, || Parser::default().max_recursion_depth(NESTED_MAX as u16 + 1))
+}
+
+fn parse_tree(text: &str, parser: fn() -> Parser) -> Result<(IdedExpr, SourceInfo), ExpressionError> {
+    let error = |line: usize, column: usize, cause: String| ExpressionError {
+        text: shortened(text),
+        line: line.max(1),
+        column: column.max(1),
+        cause,
+    };
+    if let Some(cause) = too_deep(text) {
+        return Err(error(1, 1, cause));
+    }
+    // The parser is third-party code. If it panics, report an error in the text instead.
+    match catch_unwind(|| parser().parse_with_source_info(text)) {
+        Ok(Ok((tree, _))) if loops(&tree) > LOOPS_MAX => {
+            Err(error(1, 1, format!("its loops (`all`, `exists`, `map`, `filter`) nest deeper than {LOOPS_MAX}")))
+        }
+        Ok(Ok(parsed)) => match unknown_function(&parsed.0) {
+            Some(name) => Err(error(1, 1, format!("there is no function `{name}`"))),
+            None => Ok(parsed),
+        },
+        Ok(Err(errors)) => {
+            let Some(first) = errors.errors.first() else { return Err(error(1, 1, "does not parse".into())) };
+            let place = |at: isize| usize::try_from(at).unwrap_or(1);
+            Err(error(place(first.pos.0), place(first.pos.1), first.msg.clone()))
+        }
+        Err(_) => Err(error(1, 1, "the parser failed".into())),
+    }
+}
+
 impl Expression {
     pub fn parse(text: &str) -> Result<Self, ExpressionError> {
-        let error = |line: usize, column: usize, cause: String| ExpressionError {
-            text: shortened(text),
-            line: line.max(1),
-            column: column.max(1),
-            cause,
-        };
-        if let Some(cause) = too_deep(text) {
-            return Err(error(1, 1, cause));
-        }
-        // The parser is third-party code. If it panics, report an error in the text instead.
-        match catch_unwind(|| Program::compile(text)) {
-            Ok(Ok(program)) if loops(program.expression()) > LOOPS_MAX => {
-                Err(error(1, 1, format!("its loops (`all`, `exists`, `map`, `filter`) nest deeper than {LOOPS_MAX}")))
-            }
-            Ok(Ok(program)) if let Some(name) = unknown_function(&program) => {
-                Err(error(1, 1, format!("there is no function `{name}`")))
-            }
-            Ok(Ok(program)) => {
-                let sees = program.references().variables().into_iter().map(str::to_owned).collect();
-                let mut whole = OrderedSet::new();
-                note_whole(program.expression(), &mut whole);
-                Ok(Self { text: text.to_owned(), program, sees, whole })
-            }
-            Ok(Err(errors)) => {
-                let Some(first) = errors.errors.first() else { return Err(error(1, 1, "does not parse".into())) };
-                let place = |at: isize| usize::try_from(at).unwrap_or(1);
-                Err(error(place(first.pos.0), place(first.pos.1), first.msg.clone()))
-            }
-            Err(_) => Err(error(1, 1, "the parser failed".into())),
-        }
+        parse_tree(text, Parser::default).map(|(tree, _)| Self::of_tree(text, tree))
+    }
+
+    /// Makes an expression from a parsed tree, or from a part of one. Errors quote `text`.
+    pub(crate) fn of_tree(text: &str, tree: IdedExpr) -> Self {
+        let sees = tree.references().variables().into_iter().map(str::to_owned).collect();
+        let mut whole = OrderedSet::new();
+        note_whole(&tree, &mut whole);
+        Self { text: text.to_owned(), tree, sees, whole }
     }
 
     /// Parses an expression that can only use the variables in `known`. So a misspelt name is reported once, before any
     /// evaluation.
     pub fn parse_over(text: &str, known: &[&str]) -> Result<Self, ExpressionError> {
         let expression = Self::parse(text)?;
-        match unknown(expression.program.expression(), &mut known.to_vec()) {
+        match unknown(&expression.tree, &mut known.to_vec()) {
             None => Ok(expression),
             Some(name) => {
                 let cause = format!("`{name}` is not available here: the expression can use {}", known.join(", "));
@@ -118,7 +131,7 @@ impl Expression {
     /// field, as in `field.key`. An expression that uses the object as a whole may depend on every member.
     pub fn looks_at(&self, object: &str, member: &str) -> bool {
         let is_it = |name: &str| member == name || member.strip_prefix(name).is_some_and(|rest| rest.starts_with('.'));
-        self.sees.contains(object) && looks_at(self.program.expression(), object, &is_it)
+        self.sees.contains(object) && looks_at(&self.tree, object, &is_it)
     }
 
     /// Evaluates the expression with these variables.
@@ -127,7 +140,7 @@ impl Expression {
         let seen = Seen { variables, whole: &self.whole };
         let mut context = Context::with_env(ENVIRONMENT.clone());
         context.set_variable_resolver(&seen);
-        let done = catch_unwind(AssertUnwindSafe(|| self.program.execute(&context)));
+        let done = catch_unwind(AssertUnwindSafe(|| Value::resolve(&self.tree, &context)));
         match done {
             Ok(Ok(value)) => {
                 to_json(&value).ok_or_else(|| format!("the result of `{}` is not JSON", shortened(&self.text)))
@@ -140,7 +153,7 @@ impl Expression {
     /// Subtracts the worst-case steps of this evaluation from the budget. An evaluation cannot be stopped once
     /// it has started, and anybody can write documents. So an evaluation that may cost too much does not start.
     fn afford(&self, variables: &Variables<'_>) -> Result<(), String> {
-        let Cost { ns, bytes } = cost::of(self.program.expression(), variables);
+        let Cost { ns, bytes } = cost::of(&self.tree, variables);
         if bytes > BYTES_MAX {
             let says = "could create values of more than 64 MiB: shorten the lists and texts that it reads";
             return Err(format!("`{}` {says}", shortened(&self.text)));
@@ -189,7 +202,7 @@ fn too_deep(text: &str) -> Option<String> {
     }
     let conditions = text.bytes().filter(|byte| *byte == b'?').count();
     let too_deep = deepest > NESTED_MAX || conditions > NESTED_MAX;
-    too_deep.then(|| format!("it nests deeper than {NESTED_MAX}: split the rule"))
+    too_deep.then(|| format!("it nests deeper than {NESTED_MAX}: use fewer brackets"))
 }
 
 /// The maximum nesting depth of loops. A loop over the result of another loop counts as nested. Each level multiplies
@@ -212,7 +225,7 @@ fn note_whole(expression: &IdedExpr, whole: &mut OrderedSet<String>) {
 }
 
 /// The direct children of an expression.
-fn parts(expression: &IdedExpr) -> SmallVec<[&IdedExpr; 8]> {
+pub(crate) fn parts(expression: &IdedExpr) -> SmallVec<[&IdedExpr; 8]> {
     let mut parts: SmallVec<[&IdedExpr; 8]> = SmallVec::new();
     match &expression.expr {
         Expr::Select(select) => parts.push(&select.operand),

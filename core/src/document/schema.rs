@@ -17,7 +17,8 @@
 //! | `ttl_ms` | any | the field expires when its newest entry is older than this. It keeps its value |
 //! | `history` | any | if false, the field is absent from past states, and a restore leaves it alone |
 //!
-//! A schema can also have [`Rule`]s for whole documents, see [`rule`](super::rule).
+//! A schema can also have [`Rule`]s for whole documents, see [`rule`](super::rule). Two more keys apply to the whole
+//! collection: `index` and `ttl_delete`, see [`Schema`]. In TOML they come before the first table.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -36,6 +37,8 @@ use crate::ordered::OrderedMap;
 
 /// The maximum number of fields in a schema or in a write.
 pub const FIELDS_MAX: usize = 1024;
+/// The maximum number of indexes of a collection. Each write updates all of them.
+pub const INDEXES_MAX: usize = 8;
 
 /// The declared fields of a collection, by name. The types of all other fields are inferred.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -45,6 +48,10 @@ pub struct Schema {
     /// The settings of the fields' resolvers.
     pub settings: OrderedMap<String, Settings>,
     pub rules: Vec<Rule>,
+    /// The fields that have an index. `labels.env` names a member of a field.
+    pub index: Vec<String>,
+    /// If true, a document is deleted after its time to live.
+    pub ttl_delete: bool,
 }
 
 /// A schema as it appears in TOML or JSON.
@@ -55,12 +62,17 @@ struct Written {
     fields: OrderedMap<String, Declared>,
     #[serde(default, deserialize_with = "bounded_rules")]
     rules: Vec<Rule>,
+    #[serde(default, deserialize_with = "bounded_index")]
+    index: Vec<String>,
+    #[serde(default)]
+    ttl_delete: bool,
 }
 
 impl From<Written> for Schema {
     fn from(written: Written) -> Self {
-        let mut schema = Self { rules: written.rules, ..Self::default() };
-        for (name, declared) in written.fields {
+        let Written { fields, rules, index, ttl_delete } = written;
+        let mut schema = Self { rules, index, ttl_delete, ..Self::default() };
+        for (name, declared) in fields {
             if declared.settings != Settings::default() {
                 schema.settings.insert(name.clone(), declared.settings);
             }
@@ -155,6 +167,12 @@ impl Schema {
         let mut json = json!({ "fields": fields });
         if !self.rules.is_empty() {
             json["rules"] = json!(self.rules);
+        }
+        if !self.index.is_empty() {
+            json["index"] = json!(self.index);
+        }
+        if self.ttl_delete {
+            json["ttl_delete"] = true.into();
         }
         json
     }
@@ -437,6 +455,22 @@ impl TryFrom<String> for FieldName {
     fn try_from(name: String) -> Result<Self, Self::Error> {
         check_field_name(&name).map(|()| Self(name))
     }
+}
+
+fn bounded_index<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+    let names: Vec<String> = Vec::<FieldName>::deserialize(deserializer)?.into_iter().map(|name| name.0).collect();
+    if names.len() > INDEXES_MAX {
+        return Err(de::Error::custom(format!("`index` has {} fields: name at most {INDEXES_MAX}", names.len())));
+    }
+    for (at, name) in names.iter().enumerate() {
+        if names[..at].contains(name) {
+            return Err(de::Error::custom(format!("`index` names `{name}` twice: name it once")));
+        }
+        if name.split('.').any(str::is_empty) {
+            return Err(de::Error::custom(format!("`index` has `{name}`: write a name before and after each dot")));
+        }
+    }
+    Ok(names)
 }
 
 fn bounded_fields<'de, D: Deserializer<'de>>(deserializer: D) -> Result<OrderedMap<String, Declared>, D::Error> {

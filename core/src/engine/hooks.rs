@@ -10,13 +10,30 @@ pub struct Hooks {
     mutant: Option<Mutant>,
     rare: u8,
     rng: u64,
+    indexes: &'static [(&'static str, &'static [&'static str])],
 }
 
 impl Hooks {
     /// Some code paths are always allowed but rarely needed. `rare / 256` is the probability of taking such a path. If
     /// `rare` is 0, the path is taken only when it is needed.
     pub fn new(mutant: Option<Mutant>, rare: u8, seed: u64) -> Self {
-        Self { mutant, rare, rng: seed }
+        Self { mutant, rare, rng: seed, indexes: &[] }
+    }
+
+    /// Gives indexes to collections whose schemas declare none. This hook also works in a release build.
+    pub fn with_indexes(self, indexes: &'static [(&'static str, &'static [&'static str])]) -> Self {
+        Self { indexes, ..self }
+    }
+
+    /// The collections that get indexes from this hook.
+    pub(super) fn indexed<'a>(&self) -> impl Iterator<Item = &'a str> + use<'a> {
+        self.indexes.iter().map(|(collection, _)| *collection)
+    }
+
+    /// The indexed fields of a collection. They depend on the schema, so that a new schema adds or drops an index.
+    pub(super) fn indexes(&self, collection: &str, schema_hash: u64) -> &'static [&'static str] {
+        let fields = self.indexes.iter().find(|(name, _)| *name == collection).map_or(&[][..], |(_, fields)| *fields);
+        &fields[..fields.len().saturating_sub(schema_hash as usize % 2)]
     }
 
     #[inline(always)]
@@ -130,5 +147,7 @@ mutants! {
     GapsIgnored, "gaps-ignored", "a read of the past counts as complete although ops are missing";
     ReplacedAcrossCells, "replaced-across-cells", "in the past, an op also replaces the dots of other cells that it names";
     StampBelowReplaced, "stamp-below-replaced", "an op can have an earlier stamp than an entry that it replaces";
+    IndexKeepsDeleted, "index-keeps-deleted", "a deleted document stays in the indexes";
+    IndexMissesResolution, "index-misses-resolution", "an index keeps the old value when a policy resolves a conflict anew";
     DiscardedReturn, "discarded-return", "a read of the past includes ops that the live clock does not cover";
 }

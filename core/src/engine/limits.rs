@@ -85,6 +85,9 @@ pub struct Limits {
     /// to 10 ms by default. A catch-up or a change of policy can affect more documents. These are checked in later
     /// steps, between other inputs.
     pub judged_at_once: usize,
+    /// The maximum number of values to index in one step. Each takes 0.2 to 1 µs, so a step takes up to 2 ms by
+    /// default. The default covers the largest batch of the API in a collection with two indexes.
+    pub indexed_at_once: usize,
     /// The maximum number of alarms to keep.
     pub alarms: usize,
     /// The target number of voters. It must be odd. A cluster with too few members uses the highest possible odd
@@ -136,6 +139,7 @@ impl Default for Limits {
             replicas: 1 << 16,
             peers: 4096,
             judged_at_once: 256,
+            indexed_at_once: 2_048,
             alarms: 64,
             voters: 5,
             registers: 16_384,

@@ -16,6 +16,7 @@ use super::gossip::live::Parked;
 use super::gossip::outgoing::Group;
 use super::gossip::tree::Tree;
 use super::hooks::Hooks;
+use super::indexes::Indexes;
 use super::keys::Keys;
 use super::members::fence::Fences;
 use super::members::member::Members;
@@ -125,6 +126,7 @@ pub struct Replica {
     pub(super) tree_due: bool,
     pub(super) schemas: Schemas,
     pub(super) conflicts: Conflicts,
+    pub(super) indexes: Indexes,
     pub(super) audit: Audit,
     pub(super) consensus: Consensus,
     pub(super) cuts: Cuts,
@@ -185,6 +187,7 @@ impl Replica {
             tree_due: true,
             schemas: Schemas::default(),
             conflicts: Conflicts::new(ledger),
+            indexes: Indexes::default(),
             audit: Audit::load(id.node, audit, &|node, message, signature| keys.verify(node, message, signature)),
             consensus: Consensus::load(ballots, config.disk_id, id, replicas),
             cuts: Cuts::default(),
@@ -292,6 +295,7 @@ impl Replica {
     pub(super) fn settle(&mut self, now: Now) {
         self.state.note_clock();
         self.tell_changes(now);
+        self.index_changed();
         self.flush_group_if_due(now);
         self.persist_if_due(now);
         self.schedule(now);
@@ -312,6 +316,7 @@ impl Replica {
             self.collect_removals(now);
         }
         self.judge_waiting(now);
+        self.index_backlog();
         self.judge_across_if_due(now);
         self.tick_audit(now);
         self.tick_ballots(now);
@@ -322,7 +327,7 @@ impl Replica {
 
     fn schedule(&mut self, now: Now) {
         let group = self.group_due_us().unwrap_or(u64::MAX);
-        let waits = self.conflicts.is_behind() || self.has_released();
+        let waits = self.conflicts.is_behind() || self.has_index_backlog() || self.has_released();
         let judging = if waits { now.mono_us } else { u64::MAX };
         let due_us = self.heartbeat_due_us.min(self.collect_due_us).min(self.consensus.due_us());
         let at_us = due_us.min(group).min(judging).max(now.mono_us + 1);

@@ -208,6 +208,7 @@ impl Replica {
         let definition = self.definition(name).filter(|_| !SYSTEM.contains(&collection));
         let schema = definition.and_then(declared);
         self.schemas.declare(collection, schema);
+        self.declare_indexes(collection);
     }
 
     fn reread_policy(&mut self, policy: &str, name: &str) {
@@ -230,6 +231,7 @@ impl Replica {
             names.iter().for_each(|name| drop(self.reread(name, now)));
         }
         self.judge_everything(now);
+        self.declare_all_indexes();
     }
 
     /// Counts the members again, because policies may depend on their number.

@@ -114,6 +114,7 @@ pub struct Process {
     pub history: Option<super::history::History>,
     pub shadow: Shadow,
     pub removed_entries: RemovedEntries,
+    pub index_scan: super::oracle::indexes::Scan,
     /// The time of the tick that was requested last, µs. Earlier requests are ignored.
     pub tick_us: u64,
     /// Transactions that have not yet reached the requested durability.

@@ -36,6 +36,8 @@ impl Plan {
         // A run is short and writes little. With the default limits, it would never flush.
         let mut limits =
             Limits { flush_bytes: 64 << 10, flush_ms: 2_000, kept_log_bytes: 256 << 10, ..Limits::default() };
+        // Small portions let the indexes fall behind. This limit changes nothing else in a run.
+        limits.indexed_at_once = 8 << (self.seed % 4);
         for (name, value) in &self.scenario.limits {
             set_limit(&mut limits, name, *value);
         }

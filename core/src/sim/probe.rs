@@ -118,6 +118,9 @@ probes! {
     Evicted, "a quorum evicts a lost member";
     EvictionRefused, "an eviction is refused because there is no quorum";
     CameBack, "an evicted member returns and announces itself";
+    IndexScanned, "an index is compared with a full scan";
+    IndexDeclared, "an index that a schema declares is compared with a full scan";
+    IndexBehind, "an index is behind, and searches cannot use it";
     Overruled, "the ledger contains an overruled value";
 }
 

@@ -89,6 +89,7 @@ impl World {
             wakes_us: 0,
             shadow,
             removed_entries,
+            index_scan: Default::default(),
             tick_us: 0,
             waiting: Vec::new(),
         };
@@ -145,7 +146,7 @@ impl World {
             region: self.network.region(host).to_owned(),
             software: "simulated".into(),
             limits: self.limits,
-            hooks: self.hooks(),
+            hooks: self.hooks().with_indexes(super::oracle::indexes::EXTRA),
             custom_resolvers: crate::conflict::CustomResolvers::default(),
         }
     }

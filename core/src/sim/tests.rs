@@ -71,6 +71,7 @@ fn a_seed_replays_to_the_byte() {
 fn every_scenario_passes_and_every_probe_is_hit() {
     let (scenarios, probes) = (scenarios(), Mutex::new(Probes::default()));
     assert!(scenarios.len() as u64 * SEEDS >= 300 && scenarios.len() >= 12);
+    let unindexed = Mutex::new(scenarios.iter().map(|scenario| scenario.name.clone()).collect::<Vec<_>>());
     for seed in 1..=SEEDS_MAX {
         // Any change to the engine changes what happens in a run. So a rare event may move to a later seed.
         if seed > SEEDS && probes.lock().unwrap().missed().is_empty() {
@@ -79,11 +80,15 @@ fn every_scenario_passes_and_every_probe_is_hit() {
         for_each(&scenarios, |scenario| {
             let outcome = run(scenario, seed, RunOptions::default());
             assert_eq!(outcome.finding, None, "{} seed {seed}: {:?}", scenario.name, outcome.plan.drawn);
+            if outcome.probes.count(Probe::IndexScanned) > 0 {
+                unindexed.lock().unwrap().retain(|name| *name != scenario.name);
+            }
             probes.lock().unwrap().add(&outcome.probes);
         });
     }
     let missed: Vec<&str> = probes.into_inner().unwrap().missed().into_iter().map(Probe::name).collect();
     assert!(missed.is_empty(), "never happened: {missed:?}");
+    assert_eq!(unindexed.into_inner().unwrap(), [""; 0], "these scenarios never had an index with documents");
 }
 
 #[test]
@@ -173,6 +178,12 @@ fn planted_bugs_of_the_history_are_found() {
     }
     check_found("crashes-lose-nothing-acknowledged", Mutant::GapsIgnored, "history");
     check_found("replicas-are-fenced", Mutant::DiscardedReturn, "history");
+}
+
+#[test]
+fn planted_bugs_of_the_indexes_are_found() {
+    check_found("indexes-follow", Mutant::IndexKeepsDeleted, "indexes");
+    check_found("conflicts-settle-alike", Mutant::IndexMissesResolution, "indexes");
 }
 
 #[test]

@@ -41,6 +41,8 @@ pub enum Kind {
     Heartbeat,
     /// Increments a counter in a document that is never deleted, so its sum is known.
     Incr,
+    /// Changes the indexes and a resolver in the schema of the collection that most writes go to.
+    Index,
     Json,
     /// Writes a hundred new documents at once.
     Load,
@@ -237,6 +239,13 @@ impl WorkloadGenerator {
             Kind::Schema => {
                 let schema = disputes::schema(&mut self.rng);
                 (schemas::COLLECTION, disputes::COLLECTION.to_owned(), definition(schema))
+            }
+            Kind::Index => {
+                let Ok(mut schema) = serde_json::from_str::<Json>(SCHEMA) else { return };
+                let fields = ["state", "host", "count", "by.k1", "notes", "tree.a", "shape", "armed"];
+                schema["index"] = fields.into_iter().filter(|_| self.rng.happens(0.4)).collect();
+                schema["fields"]["state"]["resolver"] = json!(["last_writer", "max", "keep_all"][small as usize % 3]);
+                (schemas::COLLECTION, COLLECTION.to_owned(), definition(schema))
             }
             Kind::Policy => {
                 let (name, policy) = (["first", "second"][n as usize % 2], disputes::policy(&mut self.rng));

@@ -346,6 +346,7 @@ impl World {
             self.handle(host, input);
             inputs.extend(self.carry_out(host));
             self.check(host);
+            self.check_indexes(host);
         }
     }
 
@@ -390,6 +391,13 @@ impl World {
     /// Carries out the outputs of a replica that did something without an input.
     pub(super) fn flush(&mut self, host: usize) {
         self.carry_out(host).into_iter().for_each(|input| self.input(host, input));
+        self.check_indexes(host);
+    }
+
+    fn check_indexes(&mut self, host: usize) {
+        let Some(process) = &mut self.hosts[host].process else { return };
+        let verdict = process.index_scan.check(&process.replica, &mut self.probes);
+        self.judge(host, verdict);
     }
 
     /// Carries out the outputs of a replica, in order. Returns the inputs that follow from them.

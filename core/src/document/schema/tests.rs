@@ -19,6 +19,18 @@ ttl_ms = 15000
 ";
 
 #[test]
+fn indexes_are_checked_and_absent_keys_are_not_written() {
+    let schema = Schema::parse("index = [\"host\", \"labels.env\"]\nttl_delete = true").unwrap();
+    assert_eq!(Schema::from_json(&schema.to_json().to_string()), Ok(schema));
+    assert_eq!(Schema::parse("index = []\nttl_delete = false").unwrap().to_json().to_string(), r#"{"fields":{}}"#);
+    let many = format!("{:?}", ["a", "b", "c", "d", "e", "f", "g", "h", "i"]);
+    for (index, words) in [(r#"["a", "a"]"#, "twice"), (r#"["a."]"#, "each dot"), (&many, "at most 8")] {
+        let error = Schema::parse(&format!("index = {index}")).unwrap_err();
+        assert!(error.cause.contains(words), "{error}");
+    }
+}
+
+#[test]
 fn a_user_schema_inherits_undeclared_fields_from_the_built_in_schema() {
     let base = crate::document::builtin("vms").unwrap();
     let text = "[fields.size]\ntype = \"lww\"\n[fields.note]\ntype = \"mv\"\n";

@@ -124,6 +124,9 @@ impl Replica {
         let judged = self.judge_anew(name);
         let steps = judged.steps;
         self.state.set_judged(name, !judged.is_empty());
+        if !self.config.hooks.planted(Mutant::IndexMissesResolution) {
+            self.state.touch_named(name);
+        }
         let difference = self.conflicts.put_within(name, judged);
         self.record_within(&difference, now);
         self.tell_difference(difference);

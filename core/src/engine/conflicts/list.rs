@@ -86,6 +86,17 @@ impl Conflicts {
         !self.waiting.is_empty()
     }
 
+    /// Like [`Conflicts::is_behind`], for the documents whose names start with `prefix`.
+    pub(in crate::engine) fn is_behind_in(&self, prefix: &str) -> bool {
+        let mut from_prefix = self.waiting.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        from_prefix.next().is_some_and(|name| name.starts_with(prefix))
+    }
+
+    /// Returns true if the document waits to be judged.
+    pub(in crate::engine) fn is_waiting(&self, document: &str) -> bool {
+        self.is_behind() && self.waiting.contains(document)
+    }
+
     /// The ledger of overruled values.
     pub fn ledger(&self) -> &Ledger {
         &self.ledger

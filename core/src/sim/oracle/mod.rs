@@ -11,6 +11,7 @@
 //! | a reader with a session does not go back in time | [`session`] |
 //! | a counter is the sum of the increments that the clock covers | [`counter`] |
 //! | conflicts follow from the state, and every overruled value is in the node's `history::ledger` | [`conflicts`] |
+//! | at every step, each index equals a full scan | [`indexes`] |
 //! | a past state is the join of the ops that are stamped up to its time | [`past`] |
 //! | the audit on a disk matches its anchors | [`audit`] |
 //! | one holder for each token, one set of voters for each version, one value for each ballot | [`locks`] |
@@ -38,6 +39,7 @@ pub mod decisions;
 pub mod durability;
 pub mod evictions;
 pub mod fence;
+pub mod indexes;
 pub mod ledger;
 pub mod locks;
 pub mod partitions;

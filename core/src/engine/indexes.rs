@@ -1,0 +1,225 @@
+//! Keeps the indexes that schemas declare. They are in memory only, and hold the values that readers see.
+//!
+//! A write updates the indexes in the same step. A start, a new schema or a large catch-up affects too many documents
+//! for one step. These documents are indexed in portions, between other inputs. In the meantime the indexes of the
+//! collection are *behind*, and no search uses them.
+
+use std::fmt;
+use std::sync::Arc;
+
+use super::conflicts::collection_of;
+use super::{Mutant, Replica};
+use crate::document::{Document, Schema};
+use crate::ordered::OrderedMap;
+use crate::query::{Index, Path, Reader, Source};
+
+/// Reading a contested field takes as long as reading this many plain fields.
+const CONTESTED_COST: usize = 32;
+
+/// One index of a collection.
+#[derive(Debug)]
+pub struct FieldIndex {
+    pub path: Path,
+    pub index: Index,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Indexes {
+    tables: OrderedMap<Box<str>, Table>,
+    /// True if a table is new. A small collection then gets its indexes in the same step.
+    has_new: bool,
+    dropped: Vec<Dropped>,
+    /// Counts the steps that changed an index.
+    version: u64,
+}
+
+/// The indexes of one collection.
+#[derive(Debug, Default)]
+struct Table {
+    /// `collection/`.
+    prefix: String,
+    schema: Arc<Schema>,
+    indexes: Vec<FieldIndex>,
+    /// While the indexes are built: the last name that is done, or the empty text.
+    built_to: Option<Arc<str>>,
+    pending: Pending,
+}
+
+/// The numbers of the changed documents that did not fit into their step. Each is listed once.
+#[derive(Debug, Default)]
+struct Pending {
+    numbers: Vec<u32>,
+    bits: Vec<u64>,
+}
+
+/// An index that is freed in portions. Freeing a million keys at once would stop the node for too long.
+struct Dropped(Box<dyn Iterator<Item = ()> + Send + Sync>);
+
+impl Replica {
+    /// The indexes of a collection that a search may use. Empty while they are behind.
+    pub fn indexes(&self, collection: &str) -> &[FieldIndex] {
+        let is_ready = |table: &&Table| !table.has_work() && !self.conflicts.is_behind_in(&table.prefix);
+        self.indexes.tables.get(collection).filter(is_ready).map_or(&[], |table| &table.indexes)
+    }
+
+    /// All indexes by collection, also those that are behind. The simulator checks them.
+    pub fn all_indexes(&self) -> impl Iterator<Item = (&str, &[FieldIndex])> {
+        self.indexes.tables.iter().map(|(collection, table)| (&**collection, &table.indexes[..]))
+    }
+
+    /// Returns true if the indexes know that their entries for this document may be out of date.
+    pub fn awaits_indexing(&self, name: &str, number: u32) -> bool {
+        let awaits =
+            |table: &Table| table.pending.contains(number) || table.built_to.as_deref().is_some_and(|last| name > last);
+        self.conflicts.is_waiting(name) || self.indexes.tables.get(collection_of(name)).is_some_and(awaits)
+    }
+
+    /// Changes whenever an index may have changed.
+    pub fn index_version(&self) -> u64 {
+        self.indexes.version
+    }
+
+    /// Declares the indexes of all collections, after a start.
+    pub(super) fn declare_all_indexes(&mut self) {
+        let with_schema = self.schemas.active().map(|(collection, _)| collection);
+        let collections: Vec<String> = with_schema.chain(self.config.hooks.indexed()).map(str::to_owned).collect();
+        collections.iter().for_each(|collection| self.declare_indexes(collection));
+    }
+
+    /// Follows a change of a schema. All documents are read again, because a new type can change their values.
+    pub(super) fn declare_indexes(&mut self, collection: &str) {
+        let schema = self.schemas.of(collection).0.clone();
+        let names: Vec<&str> = match &schema.index[..] {
+            [] => self.config.hooks.indexes(collection, self.schema_hash(collection)).to_vec(),
+            declared => declared.iter().map(String::as_str).collect(),
+        };
+        let Table { indexes: mut old, pending, .. } = self.indexes.tables.remove(collection).unwrap_or_default();
+        let keep_or_create = |path: Path| match old.iter().position(|index| index.path == path) {
+            Some(at) => old.swap_remove(at),
+            None => FieldIndex { path, index: Index::default() },
+        };
+        let indexes: Vec<FieldIndex> = names.into_iter().map(Path::dotted).map(keep_or_create).collect();
+        self.indexes.dropped.extend(old.into_iter().map(|old| Dropped(Box::new(old.index.dismantle()))));
+        if !indexes.is_empty() {
+            let table = Table { prefix: format!("{collection}/"), schema, indexes, built_to: Some("".into()), pending };
+            self.indexes.tables.insert(collection.into(), table);
+            self.state.touched.get_or_insert_default();
+            self.indexes.has_new = true;
+        } else if self.indexes.tables.is_empty() {
+            self.state.touched = None;
+        }
+    }
+
+    /// Indexes the documents that changed in this step. Call this after they were judged.
+    pub(super) fn index_changed(&mut self) {
+        let Some(mut touched) = self.state.touched.take() else { return };
+        let mut tables = std::mem::take(&mut self.indexes.tables);
+        let mut left = self.config.limits.indexed_at_once;
+        for (name, number) in touched.drain(..) {
+            let Some(table) = tables.get_mut(collection_of(&name)) else { continue };
+            self.indexes.version += 1;
+            match left {
+                0 => table.pending.push(number),
+                _ => left = left.saturating_sub(self.index_document(table, number)),
+            }
+        }
+        touched.shrink_to(self.config.limits.indexed_at_once);
+        (self.indexes.tables, self.state.touched) = (tables, Some(touched));
+        // The simulator's own indexes must not ask for ticks. So they use every step.
+        if std::mem::take(&mut self.indexes.has_new) || self.config.hooks.indexed().next().is_some() {
+            self.index_backlog();
+        }
+    }
+
+    /// True if [`Replica::index_backlog`] has work to do.
+    pub(super) fn has_index_backlog(&self) -> bool {
+        let is_due = |table: &Table| table.has_work() && !table.schema.index.is_empty();
+        let is_simulated = self.config.hooks.indexed().next().is_some();
+        !is_simulated && !self.indexes.dropped.is_empty() || self.indexes.tables.values().any(is_due)
+    }
+
+    /// Does one portion of the remaining work.
+    pub(super) fn index_backlog(&mut self) {
+        let mut left = self.config.limits.indexed_at_once;
+        if self.indexes.dropped.last_mut().is_some_and(|dropped| dropped.0.nth(left).is_none()) {
+            self.indexes.dropped.pop();
+        }
+        let mut tables = std::mem::take(&mut self.indexes.tables);
+        for table in tables.values_mut().filter(|table| table.has_work()) {
+            self.indexes.version += 1;
+            while left > 0
+                && let Some(number) = table.pending.pop()
+            {
+                left = left.saturating_sub(self.index_document(table, number));
+            }
+            self.build(table, &mut left);
+        }
+        self.indexes.tables = tables;
+    }
+
+    fn build(&self, table: &mut Table, left: &mut usize) {
+        let Some(last) = table.built_to.take() else { return };
+        let mut done = &last;
+        for (name, number) in self.state.numbers(&table.prefix, Some(&last)) {
+            if *left == 0 {
+                table.built_to = Some(done.clone());
+                return;
+            }
+            *left = left.saturating_sub(self.index_document(table, number));
+            done = name;
+        }
+    }
+
+    /// Sets the keys of one document, or removes it. Returns the cost, in plain fields.
+    fn index_document(&self, table: &mut Table, number: u32) -> usize {
+        let Some((name, document)) = self.state.numbered(number).filter(|(name, _)| name.starts_with(&table.prefix))
+        else {
+            if !self.config.hooks.planted(Mutant::IndexKeepsDeleted) {
+                table.indexes.iter_mut().for_each(|field| field.index.set(number, None));
+            }
+            return 1;
+        };
+        // Resolving is slow. The document comes here again after it was judged, and then the result is cached.
+        if self.conflicts.is_waiting(name) {
+            return 1;
+        }
+        let resolve = |name: &str, document: &Document| self.show(name, document);
+        let source = Source { schema: &table.schema, replica_table: &self.state.replica_table, resolve: &resolve };
+        let reader = Reader::new(source, name, document);
+        table.indexes.iter_mut().for_each(|field| field.index.set(number, Some(reader.index_key(&field.path))));
+        let pages = document.pages().len();
+        table.indexes.len() + if reader.was_resolved() { pages * CONTESTED_COST } else { 0 }
+    }
+}
+
+impl Table {
+    fn has_work(&self) -> bool {
+        self.built_to.is_some() || !self.pending.numbers.is_empty()
+    }
+}
+
+impl Pending {
+    fn contains(&self, number: u32) -> bool {
+        self.bits.get(number as usize / 64).is_some_and(|word| (word >> (number % 64)) & 1 == 1)
+    }
+
+    fn push(&mut self, number: u32) {
+        if !self.contains(number) {
+            self.bits.resize(self.bits.len().max(number as usize / 64 + 1), 0);
+            self.bits[number as usize / 64] |= 1 << (number % 64);
+            self.numbers.push(number);
+        }
+    }
+
+    fn pop(&mut self) -> Option<u32> {
+        let number = self.numbers.pop()?;
+        self.bits[number as usize / 64] &= !(1 << (number % 64));
+        Some(number)
+    }
+}
+
+impl fmt::Debug for Dropped {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Dropped")
+    }
+}

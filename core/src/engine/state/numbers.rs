@@ -1,0 +1,55 @@
+//! Documents by their numbers. Indexes store these numbers.
+//!
+//! A document keeps its number while it exists. Later, another document of any collection may get the number.
+
+use std::ops::Bound;
+use std::sync::Arc;
+
+use super::State;
+use crate::document::Document;
+
+impl State {
+    /// The document with this number, if readers see it.
+    pub fn numbered(&self, number: u32) -> Option<(&Arc<str>, &Document)> {
+        let stored = self.stored.get(number as usize).filter(|stored| stored.visible)?;
+        Some((&stored.name, &stored.document))
+    }
+
+    /// The names that start with `prefix` and come after `after`, in order, with their numbers. Includes hidden
+    /// documents. The iterator reads neither names nor documents, so it is fast.
+    pub fn numbers<'a>(
+        &'a self,
+        prefix: &str,
+        after: Option<&str>,
+    ) -> impl Iterator<Item = (&'a Arc<str>, u32)> + use<'a> {
+        let start = after.filter(|after| *after >= prefix).map_or(Bound::Included(prefix), Bound::Excluded);
+        let end = end_of(prefix);
+        let is_empty = after.zip(end.as_deref()).is_some_and(|(after, end)| after >= end);
+        let bounds = (start, end.as_deref().map_or(Bound::Unbounded, Bound::Excluded));
+        let range = (!is_empty).then(|| self.ordered.range::<str, _>(bounds));
+        range.into_iter().flatten().map(|(name, number)| (name, *number))
+    }
+
+    /// Notes that the values of a document may have changed. This costs nothing while there are no indexes.
+    pub(super) fn touch(&mut self, number: u32) {
+        let Some(touched) = &mut self.touched else { return };
+        let name = &self.stored[number as usize].name;
+        if touched.last().is_none_or(|(last, _)| !Arc::ptr_eq(last, name)) {
+            touched.push((name.clone(), number));
+        }
+    }
+
+    pub(in crate::engine) fn touch_named(&mut self, name: &str) {
+        if let Some(number) = self.touched.as_ref().and_then(|_| self.find(name)) {
+            self.touch(number);
+        }
+    }
+}
+
+/// The first text that is above all texts with this prefix. `None` if there is no such text.
+fn end_of(prefix: &str) -> Option<String> {
+    let mut end = prefix.trim_end_matches(char::MAX).to_owned();
+    let last = end.pop()?;
+    end.push((last..=char::MAX).nth(1)?);
+    Some(end)
+}

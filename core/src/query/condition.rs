@@ -1,0 +1,220 @@
+//! Evaluates a filter. Comparisons with literals and the logical operators run natively. Only the other parts of a
+//! filter go to the CEL interpreter, which is much slower. Both give the same results.
+
+use std::cmp::Ordering;
+
+use cel::IdedExpr;
+use cel::common::ast::{CallExpr, Expr, LiteralValue, SelectExpr, operators};
+use serde_json::{Map, Number, Value as Json};
+
+use super::{Fields, Path, Ranges};
+use crate::conflict::Expression;
+use crate::conflict::expression::parts;
+use crate::conflict::variables::{Spent, Variables};
+
+/// The variable whose members are the values of the paths. No filter can contain this name.
+const VALUES: &str = "@values";
+
+/// The reason why a filter is neither true nor false for a document. Such a document does not match.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Undecided {
+    /// The filter needs a value that is missing or null. This is normal.
+    Null,
+    /// A value has the wrong type, or the evaluation failed or costs too much. The user should see the cause.
+    Failed(String),
+}
+
+#[derive(Debug)]
+pub(super) enum Condition {
+    And(Box<[Condition; 2]>),
+    Or(Box<[Condition; 2]>),
+    Not(Box<Condition>),
+    IsTrue(Path),
+    /// The value equals one of the literals: `a == 1`, `a in [1, 2]`.
+    OneOf(Path, Vec<Json>),
+    /// The value is on this `side` of the literal: `a < 1`.
+    Compare {
+        path: Path,
+        side: Ordering,
+        or_equal: bool,
+        literal: Json,
+    },
+    /// The list has this element, or the object has this key: `"gpu" in tags`.
+    Contains(Path, String),
+    /// The expression, and the name and the path of each value that it reads.
+    Cel(Box<Expression>, Vec<(String, Path)>),
+}
+
+/// The expression that stands for the path with this number.
+pub(super) fn variable(number: usize) -> IdedExpr {
+    let operand = Box::new(IdedExpr { id: 0, expr: Expr::Ident(VALUES.to_owned()) });
+    IdedExpr { id: 0, expr: Expr::Select(SelectExpr { operand, field: number.to_string(), test: false }) }
+}
+
+impl Condition {
+    pub fn of(text: &str, node: &IdedExpr, paths: &[Path]) -> Self {
+        let native = match &node.expr {
+            Expr::Call(call) => Self::of_call(text, call, paths),
+            _ => path_of(node, paths).map(|(_, path)| Self::IsTrue(path)),
+        };
+        native.unwrap_or_else(|| Self::interpreted(text, node, paths))
+    }
+
+    pub fn interpreted(text: &str, node: &IdedExpr, paths: &[Path]) -> Self {
+        let (mut read, mut open) = (Vec::new(), vec![node]);
+        while let Some(node) = open.pop() {
+            read.extend(path_of(node, paths).filter(|path| !read.contains(path)));
+            open.extend(parts(node));
+        }
+        Self::Cel(Box::new(Expression::of_tree(text, node.clone())), read)
+    }
+
+    fn of_call(text: &str, call: &CallExpr, paths: &[Path]) -> Option<Self> {
+        let part = |node| Self::of(text, node, paths);
+        let path = |node| path_of(node, paths).map(|(_, path)| path);
+        match (call.func_name.as_str(), &call.args[..]) {
+            (operators::LOGICAL_AND, [a, b]) => Some(Self::And(Box::new([part(a), part(b)]))),
+            (operators::LOGICAL_OR, [a, b]) => Some(Self::Or(Box::new([part(a), part(b)]))),
+            (operators::LOGICAL_NOT, [a]) => Some(Self::Not(Box::new(part(a)))),
+            (operators::IN, [a, IdedExpr { expr: Expr::List(list), .. }]) => {
+                Some(Self::OneOf(path(a)?, list.elements.iter().map(literal).collect::<Option<_>>()?))
+            }
+            (operators::IN, [a, b]) => Some(Self::Contains(path(b)?, literal(a)?.as_str()?.to_owned())),
+            (operator, [a, b]) => match path(a) {
+                Some(path) => Self::comparison(operator, path, literal(b)?, Ordering::Less),
+                None => Self::comparison(operator, path(b)?, literal(a)?, Ordering::Greater),
+            },
+            _ => None,
+        }
+    }
+
+    /// `less` is the side that the operator `<` means. It is `Greater` if the literal comes first.
+    fn comparison(operator: &str, path: Path, literal: Json, less: Ordering) -> Option<Self> {
+        let (side, or_equal) = match operator {
+            operators::EQUALS => return Some(Self::OneOf(path, vec![literal])),
+            operators::NOT_EQUALS => return Some(Self::Not(Box::new(Self::OneOf(path, vec![literal])))),
+            operators::LESS => (less, false),
+            operators::LESS_EQUALS => (less, true),
+            operators::GREATER => (less.reverse(), false),
+            operators::GREATER_EQUALS => (less.reverse(), true),
+            _ => return None,
+        };
+        Some(Self::Compare { path, side, or_equal, literal })
+    }
+
+    pub fn test(&self, document: &dyn Fields) -> Result<bool, Undecided> {
+        match self {
+            Self::And(both) => either_is(false, both, document),
+            Self::Or(both) => either_is(true, both, document),
+            Self::Not(inner) => inner.test(document).map(|holds| !holds),
+            Self::IsTrue(path) => {
+                let value = path.read(document);
+                value.as_bool().ok_or_else(|| wrong_type(path, &value, "a boolean"))
+            }
+            Self::OneOf(path, literals) => {
+                let value = path.read(document);
+                let equals = |literal| compare(&value, literal).map_or_else(|| *value == *literal, Ordering::is_eq);
+                Ok(literals.iter().any(equals))
+            }
+            Self::Compare { path, side, or_equal, literal } => {
+                let value = path.read(document);
+                let order = compare(&value, literal).ok_or_else(|| wrong_type(path, &value, type_of(literal)))?;
+                Ok(order == *side || *or_equal && order.is_eq())
+            }
+            Self::Contains(path, wanted) => match &*path.read(document) {
+                Json::Array(items) => Ok(items.iter().any(|item| item.as_str() == Some(wanted))),
+                Json::Object(members) => Ok(members.contains_key(wanted)),
+                other => Err(wrong_type(path, other, "a list")),
+            },
+            Self::Cel(expression, paths) => interpret(expression, paths, document),
+        }
+    }
+
+    /// The keys that the value at `indexed` can have if the condition is true. `None` means any key.
+    pub fn ranges(&self, indexed: &Path) -> Option<Ranges> {
+        match self {
+            Self::And(both) => both.iter().filter_map(|part| part.ranges(indexed)).reduce(|a, b| a.intersection(&b)),
+            Self::Or(both) => Some(both[0].ranges(indexed)?.union(both[1].ranges(indexed)?)),
+            Self::IsTrue(path) if path == indexed => Some(Ranges::equal(&Json::Bool(true))),
+            Self::OneOf(path, literals) if path == indexed => {
+                Some(literals.iter().map(Ranges::equal).fold(Ranges::default(), Ranges::union))
+            }
+            Self::Compare { path, side, or_equal, literal } if path == indexed => {
+                Some(Ranges::beside(literal, *side, *or_equal))
+            }
+            _ => None,
+        }
+    }
+}
+
+/// Evaluates `&&` (`decisive` is false) or `||` (true). A decisive part wins over an undecided part.
+fn either_is(decisive: bool, [a, b]: &[Condition; 2], document: &dyn Fields) -> Result<bool, Undecided> {
+    let first = a.test(document);
+    if first == Ok(decisive) {
+        return first;
+    }
+    let second = b.test(document);
+    if second == Ok(decisive) { second } else { first.and(second) }
+}
+
+fn interpret(expression: &Expression, paths: &[(String, Path)], document: &dyn Fields) -> Result<bool, Undecided> {
+    let values: Map<_, _> = paths.iter().map(|(name, path)| (name.clone(), path.read(document).into_owned())).collect();
+    let spent = Spent::default();
+    expression.holds(&Variables::new(&spent).with(VALUES, &values)).map_err(|cause| {
+        // An evaluation that costs too much does not start, and so it takes no steps.
+        let lacks_value = spent.steps() > 0 && values.values().any(Json::is_null);
+        if lacks_value { Undecided::Null } else { Undecided::Failed(cause) }
+    })
+}
+
+/// The order of two values in CEL. `None` if they have none.
+fn compare(a: &Json, b: &Json) -> Option<Ordering> {
+    match (a, b) {
+        (Json::Bool(a), Json::Bool(b)) => Some(a.cmp(b)),
+        (Json::String(a), Json::String(b)) => Some(a.cmp(b)),
+        (Json::Number(a), Json::Number(b)) => match a.as_i128().zip(b.as_i128()) {
+            Some((a, b)) => Some(a.cmp(&b)),
+            None => a.as_f64()?.partial_cmp(&b.as_f64()?),
+        },
+        _ => None,
+    }
+}
+
+fn wrong_type(path: &Path, value: &Json, needed: &str) -> Undecided {
+    match value {
+        Json::Null => Undecided::Null,
+        value => Undecided::Failed(format!("`{path}` is {}, but the filter needs {needed}", type_of(value))),
+    }
+}
+
+fn type_of(value: &Json) -> &'static str {
+    match value {
+        Json::Null => "null",
+        Json::Bool(_) => "a boolean",
+        Json::Number(_) => "a number",
+        Json::String(_) => "a text",
+        Json::Array(_) => "a list",
+        Json::Object(_) => "an object",
+    }
+}
+
+/// The name and the path of a node that [`variable`] made.
+fn path_of(node: &IdedExpr, paths: &[Path]) -> Option<(String, Path)> {
+    let Expr::Select(select) = &node.expr else { return None };
+    let is_variable = matches!(&select.operand.expr, Expr::Ident(name) if name == VALUES);
+    let path = paths.get(select.field.parse::<usize>().ok().filter(|_| is_variable)?)?;
+    Some((select.field.clone(), path.clone()))
+}
+
+fn literal(node: &IdedExpr) -> Option<Json> {
+    let Expr::Literal(literal) = &node.expr else { return None };
+    match literal {
+        LiteralValue::Null => Some(Json::Null),
+        LiteralValue::Boolean(on) => Some(Json::Bool(*on.inner())),
+        LiteralValue::Int(int) => Some(Json::from(*int.inner())),
+        LiteralValue::UInt(int) => Some(Json::from(*int.inner())),
+        LiteralValue::Double(float) => Number::from_f64(*float.inner()).map(Json::Number),
+        LiteralValue::String(text) => Some(Json::from(text.inner())),
+        LiteralValue::Bytes(_) => None,
+    }
+}

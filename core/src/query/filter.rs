@@ -1,0 +1,206 @@
+//! Parses a filter, and replaces its field names with paths.
+
+use cel::IdedExpr;
+use cel::common::ast::{CallExpr, EntryExpr, Expr, LiteralValue, SelectExpr, SourceInfo, operators};
+use serde_json::{Map, Value as Json};
+
+use super::condition::{Condition, Undecided, variable};
+use super::{Fields, Mention, Path, QueryError, Ranges};
+use crate::conflict::expression::{ExpressionError, parse_untrusted};
+use crate::document::settings::EXPRESSION_BYTES_MAX;
+
+/// The maximum length of a filter. The parser and the evaluator recurse, so the length also limits their stack.
+pub const FILTER_BYTES_MAX: usize = EXPRESSION_BYTES_MAX;
+
+/// A condition on a document, in CEL: `power_state == "running" && memory_mb > 1024`.
+///
+/// - A bare name is a field, and `id` is the id of the document. `labels.env` is a member of a field. `doc["a-b"]`
+///   names any field.
+/// - A missing field or member is null. So `host != "ash"` matches a document without a host. `has(doc.host)` means
+///   `host != null`.
+/// - Values of different types are not equal. Integers and floats are one type.
+/// - `<`, `<=`, `>` and `>=` are *undecided* for null and for values of different types. Every other error is also
+///   undecided. `!` leaves it undecided, `false && …` is false, and `true || …` is true.
+/// - A document matches only if the result is true.
+#[derive(Debug)]
+pub struct Filter {
+    text: String,
+    condition: Condition,
+    mentions: Vec<Mention>,
+}
+
+impl Filter {
+    pub fn parse(text: &str) -> Result<Self, QueryError> {
+        Self::parse_with(text, Condition::of)
+    }
+
+    /// `compile` gets the text, the syntax tree with variables in place of fields, and the path of each variable.
+    pub(super) fn parse_with(
+        text: &str,
+        compile: fn(&str, &IdedExpr, &[Path]) -> Condition,
+    ) -> Result<Self, QueryError> {
+        if text.len() > FILTER_BYTES_MAX {
+            let cause = format!("the filter has {} bytes: use at most {FILTER_BYTES_MAX}", text.len());
+            return Err(QueryError::at(text, FILTER_BYTES_MAX, cause));
+        }
+        if text.trim().is_empty() {
+            return Err(QueryError::at(text, 0, "the filter is empty: write a condition such as host == \"ash\""));
+        }
+        let (mut tree, source) = parse_untrusted(text).map_err(|error| syntax_error(text, &error))?;
+        let mut names = Names { text, source, loop_variables: Vec::new(), paths: Vec::new(), mentions: Vec::new() };
+        names.replace(&mut tree)?;
+        Ok(Self { text: text.to_owned(), condition: compile(text, &tree, &names.paths), mentions: names.mentions })
+    }
+
+    pub fn text(&self) -> &str {
+        &self.text
+    }
+
+    /// Returns true if a document matches. `fields` are its resolved values, and `id` has no collection in it.
+    pub fn matches(&self, id: &str, fields: &Map<String, Json>) -> bool {
+        self.test(&(id, fields)) == Ok(true)
+    }
+
+    /// Like [`Filter::matches`], but reads only the fields that it needs, and says why a result is undecided. A filter
+    /// can take up to 50 ms for one document.
+    pub fn test(&self, document: &dyn Fields) -> Result<bool, Undecided> {
+        self.condition.test(document)
+    }
+
+    /// The bare field names in the filter.
+    pub fn mentions(&self) -> &[Mention] {
+        &self.mentions
+    }
+
+    /// The keys that a matching document can have at `path`. `None` if the filter does not restrict them.
+    pub fn ranges(&self, path: &Path) -> Option<Ranges> {
+        self.condition.ranges(path)
+    }
+
+    /// The path, if the filter consists of nothing else.
+    pub(super) fn into_path(self) -> Option<Path> {
+        if let Condition::IsTrue(path) = self.condition { Some(path) } else { None }
+    }
+}
+
+/// Translates the parser's message, which lists the tokens of its grammar.
+fn syntax_error(text: &str, error: &ExpressionError) -> QueryError {
+    let start: usize = text.split_inclusive('\n').take(error.line - 1).map(str::len).sum();
+    let mut offset = text[start..].char_indices().nth(error.column - 1).map_or(text.len(), |(at, _)| start + at);
+    let rest = &text[offset..];
+    let cause = if let Some(name) = error.cause.strip_prefix("there is no function `") {
+        offset = text.find(&format!("{}(", name.trim_end_matches('`'))).unwrap_or(0);
+        error.cause.clone()
+    } else if error.cause.contains("has()") {
+        "`has` needs a name with a dot: write has(doc.host), or host != null".to_owned()
+    } else if error.cause.contains("reserved identifier") {
+        "this word is reserved: write a field with this name like doc[\"namespace\"]".to_owned()
+    } else if !error.cause.starts_with("Syntax error") {
+        error.cause.clone()
+    } else if rest.trim().is_empty() {
+        "the filter ends too early: add the missing value or bracket".to_owned()
+    } else if rest.starts_with('=') && !rest.starts_with("==") {
+        "unexpected `=`: compare with `==`".to_owned()
+    } else if rest.starts_with(['"', '\'']) && error.cause.contains("token recognition") {
+        "this text has no closing quote, or a wrong escape".to_owned()
+    } else {
+        let word: String = rest.chars().take_while(|c| !c.is_whitespace()).take(20).collect();
+        format!("unexpected `{word}`: a filter looks like a == \"x\" && (b > 1 || !c)")
+    };
+    QueryError::at(text, offset, cause)
+}
+
+/// Walks a syntax tree, and replaces each path with a variable.
+struct Names<'t> {
+    text: &'t str,
+    source: SourceInfo,
+    loop_variables: Vec<String>,
+    paths: Vec<Path>,
+    mentions: Vec<Mention>,
+}
+
+impl Names<'_> {
+    fn replace(&mut self, node: &mut IdedExpr) -> Result<(), QueryError> {
+        if let Some((root, names)) = segments(node).filter(|(_, names)| !self.loop_variables.contains(&names[0])) {
+            let is_has = matches!(&node.expr, Expr::Select(select) if select.test);
+            let path = self.path(root, names)?;
+            let known = self.paths.iter().position(|known| *known == path);
+            let value = variable(known.unwrap_or(self.paths.len()));
+            self.paths.extend(known.is_none().then_some(path));
+            *node = if is_has { is_not_null(value) } else { value };
+            return Ok(());
+        }
+        match &mut node.expr {
+            Expr::Select(select) => self.replace(&mut select.operand),
+            Expr::Call(call) => {
+                call.target.iter_mut().map(AsMut::as_mut).chain(&mut call.args).try_for_each(|part| self.replace(part))
+            }
+            Expr::List(list) => list.elements.iter_mut().try_for_each(|part| self.replace(part)),
+            Expr::Map(map) => map.entries.iter_mut().try_for_each(|entry| match &mut entry.expr {
+                EntryExpr::MapEntry(entry) => self.replace(&mut entry.key).and(self.replace(&mut entry.value)),
+                EntryExpr::StructField(field) => self.replace(&mut field.value),
+            }),
+            Expr::Comprehension(made) => {
+                self.replace(&mut made.iter_range)?;
+                let outside = self.loop_variables.len();
+                self.loop_variables.extend([made.iter_var.clone(), made.accu_var.clone()]);
+                self.loop_variables.extend(made.iter_var2.clone());
+                self.replace(&mut made.loop_step)?;
+                self.loop_variables.truncate(outside);
+                Ok(())
+            }
+            Expr::Struct(_) => Err(QueryError::at(self.text, self.offset(node.id), "a filter cannot create a message")),
+            Expr::Ident(_) | Expr::Literal(_) | Expr::Unspecified => Ok(()),
+        }
+    }
+
+    /// `root` is the id of the syntax node that has the first name.
+    fn path(&mut self, root: u64, mut names: Vec<String>) -> Result<Path, QueryError> {
+        let offset = self.offset(root);
+        match (names[0].as_str(), names.len()) {
+            ("id", 1) => names.clear(),
+            ("id", _) => {
+                return Err(QueryError::at(self.text, offset, "the id has no members: write doc.id for a field"));
+            }
+            ("doc", 1) => return Err(QueryError::at(self.text, offset, "`doc` needs a field: write doc[\"name\"]")),
+            ("doc", _) => drop(names.remove(0)),
+            (field, _) => self.mentions.push(Mention { field: field.to_owned(), offset }),
+        }
+        Ok(Path(names))
+    }
+
+    fn offset(&self, id: u64) -> usize {
+        self.source.offset_for(id).map_or(0, |(start, _)| start as usize)
+    }
+}
+
+/// The names in `a.b["c"]`, and the id of the syntax node `a`. `None` for any other expression.
+fn segments(mut node: &IdedExpr) -> Option<(u64, Vec<String>)> {
+    let mut names = Vec::new();
+    loop {
+        match &node.expr {
+            Expr::Ident(name) => {
+                names.push(name.clone());
+                names.reverse();
+                return Some((node.id, names));
+            }
+            Expr::Select(SelectExpr { operand, field, test }) if !test || names.is_empty() => {
+                names.push(field.clone());
+                node = operand;
+            }
+            Expr::Call(call) if call.func_name == operators::INDEX => {
+                let [operand, IdedExpr { expr: Expr::Literal(LiteralValue::String(key)), .. }] = &call.args[..] else {
+                    return None;
+                };
+                names.push(key.inner().to_owned());
+                node = operand;
+            }
+            _ => return None,
+        }
+    }
+}
+
+fn is_not_null(value: IdedExpr) -> IdedExpr {
+    let args = vec![value, IdedExpr { id: 0, expr: Expr::Literal(LiteralValue::Null) }];
+    IdedExpr { id: 0, expr: Expr::Call(CallExpr { func_name: operators::NOT_EQUALS.to_owned(), target: None, args }) }
+}

@@ -1,0 +1,134 @@
+//! An index maps the keys of one path to documents. The caller gives each document a small number.
+//!
+//! The documents with the same key share a *bucket*, in no order. Each document knows its place in its bucket. So a
+//! write costs one lookup among the distinct keys, however many documents there are.
+
+use smallvec::SmallVec;
+
+use super::{Key, Ranges};
+use crate::ordered::OrderedMap;
+
+/// The places of this many documents share one allocation. The numbers of a small collection can be far apart, and then
+/// each document needs its own block of 512 bytes.
+const BLOCK: usize = 64;
+
+#[derive(Debug, Default)]
+pub struct Index {
+    by_key: OrderedMap<Key, u32>,
+    buckets: Vec<Bucket>,
+    /// The numbers of the empty buckets.
+    free: Vec<u32>,
+    places: Vec<Option<Box<[Place; BLOCK]>>>,
+}
+
+#[derive(Debug, Default)]
+struct Bucket {
+    key: Key,
+    documents: SmallVec<[u32; 2]>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Place {
+    bucket: u32,
+    position: u32,
+}
+
+const NOWHERE: Place = Place { bucket: u32::MAX, position: 0 };
+
+impl Index {
+    /// Sets the key of a document. `None` removes the document.
+    pub fn set(&mut self, document: u32, key: Option<Key>) {
+        if self.key_of(document) == key.as_ref() {
+            return;
+        }
+        self.remove(document);
+        let Some(key) = key else { return };
+        let bucket = self.by_key.get(&key).copied().unwrap_or_else(|| self.add_bucket(key));
+        let documents = &mut self.buckets[bucket as usize].documents;
+        let position = documents.len() as u32;
+        documents.push(document);
+        *self.place_mut(document) = Place { bucket, position };
+    }
+
+    pub fn key_of(&self, document: u32) -> Option<&Key> {
+        let place = self.places.get(document as usize / BLOCK)?.as_ref()?[document as usize % BLOCK];
+        self.buckets.get(place.bucket as usize).map(|bucket| &bucket.key)
+    }
+
+    /// Returns true if [`Index::lookup`] would return the document.
+    pub fn may_match(&self, document: u32, ranges: &Ranges) -> bool {
+        self.key_of(document).is_some_and(|key| ranges.contains(key) || key.is_unread())
+    }
+
+    /// The documents with a key in `ranges`, and those with an unread value. `None` if there are more than `most`.
+    pub fn lookup(&self, ranges: &Ranges, most: usize) -> Option<Vec<u32>> {
+        let in_ranges = ranges.iter().flat_map(|range| self.by_key.range::<Key, _>(&range.start..&range.end));
+        let buckets = in_ranges.map(|(_, bucket)| bucket).chain(self.by_key.get(&Key::unread()));
+        let mut found = Vec::new();
+        for documents in buckets.map(|bucket| &self.buckets[*bucket as usize].documents) {
+            if found.len() + documents.len() > most {
+                return None;
+            }
+            found.extend_from_slice(documents);
+        }
+        Some(found)
+    }
+
+    /// The smallest or the largest keys that together have at least `documents` documents. The flag is true if that is
+    /// a single key. `None` if the index has fewer documents, or does not know the order of some.
+    pub fn first_keys(&self, documents: usize, descending: bool) -> Option<(Ranges, bool)> {
+        if self.by_key.contains_key(&Key::unread()) {
+            return None;
+        }
+        let mut groups = self.groups();
+        let mut next = || if descending { groups.next_back() } else { groups.next() };
+        let (first, found) = next()?;
+        let (mut last, mut count) = (first, found.len());
+        while count < documents {
+            let (key, found) = next()?;
+            (last, count) = (key, count + found.len());
+        }
+        Some((Ranges::between(first.min(last), first.max(last)), first == last))
+    }
+
+    /// Each key with its documents, sorted by key.
+    pub fn groups(&self) -> impl DoubleEndedIterator<Item = (&Key, &[u32])> + ExactSizeIterator {
+        self.by_key.iter().map(|(key, bucket)| (key, &self.buckets[*bucket as usize].documents[..]))
+    }
+
+    /// Frees the memory a little at a time: each item frees one key or one block.
+    pub fn dismantle(self) -> impl Iterator<Item = ()> + Send + Sync {
+        let keys = self.by_key.into_keys().map(drop);
+        keys.chain(self.buckets.into_iter().map(drop)).chain(self.places.into_iter().map(drop))
+    }
+
+    fn remove(&mut self, document: u32) {
+        let place = std::mem::replace(self.place_mut(document), NOWHERE);
+        let Some(bucket) = self.buckets.get_mut(place.bucket as usize) else { return };
+        bucket.documents.swap_remove(place.position as usize);
+        if let Some(moved) = bucket.documents.get(place.position as usize).copied() {
+            *self.place_mut(moved) = place;
+        } else if bucket.documents.is_empty() {
+            self.by_key.remove(&std::mem::take(bucket).key);
+            self.free.push(place.bucket);
+        }
+    }
+
+    fn add_bucket(&mut self, key: Key) -> u32 {
+        let bucket = self.free.pop().unwrap_or_else(|| {
+            self.buckets.push(Bucket::default());
+            self.buckets.len() as u32 - 1
+        });
+        self.buckets[bucket as usize].key = key.clone();
+        self.by_key.insert(key, bucket);
+        bucket
+    }
+
+    fn place_mut(&mut self, document: u32) -> &mut Place {
+        let block = document as usize / BLOCK;
+        if self.places.len() <= block {
+            self.places.resize_with(block + 1, || None);
+        }
+        &mut self.places[block].get_or_insert_with(|| Box::new([NOWHERE; BLOCK]))[document as usize % BLOCK]
+    }
+}

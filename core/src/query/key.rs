@@ -1,0 +1,199 @@
+//! Values as bytes that sort. Indexes, sorting and counting all use these keys.
+//!
+//! The order is: null, booleans, numbers, texts, and then lists and objects by their JSON text. A key starts with the
+//! tag of its type. No key is the start of another key, so several keys in a row sort like a tuple.
+
+use std::cmp::Ordering;
+use std::ops::Range;
+
+use serde_json::{Number, Value as Json};
+use smallvec::{SmallVec, smallvec};
+
+use crate::crdt::Value;
+
+/// A key keeps this many bytes of a text. Texts that differ only later have the same key.
+pub const KEY_TEXT_BYTES_MAX: usize = 256;
+
+const NULL: u8 = 1;
+const BOOL: u8 = 2;
+const NUMBER: u8 = 3;
+const TEXT: u8 = 4;
+const NESTED: u8 = 5;
+const UNREAD: u8 = 6;
+
+/// In a text, one of these bytes follows each zero.
+const END: u8 = 0;
+const CUT: u8 = 1;
+const ZERO: u8 = 2;
+
+/// A float has every integer below this number.
+const EXACT_MAX: f64 = (1u64 << 53) as f64;
+const SIGN: u64 = 1 << 63;
+/// Makes the distance between an integer and its nearest float positive. The distance is at most 1,024.
+const BIAS: i128 = 1 << 15;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Key(SmallVec<[u8; 16]>);
+
+impl Key {
+    pub fn of(value: &Json) -> Self {
+        match value {
+            Json::Null => Self(smallvec![NULL]),
+            Json::Bool(on) => Self(smallvec![BOOL, u8::from(*on)]),
+            Json::Number(number) => Self::of_number(number),
+            Json::String(text) => Self::of_text(TEXT, text.as_bytes()),
+            nested => Self::of_text(NESTED, &Value::encode_json(nested)[1..]),
+        }
+    }
+
+    /// The key of a value that is too large to read for an index. Every lookup returns the documents with this key.
+    pub fn unread() -> Self {
+        Self(smallvec![UNREAD])
+    }
+
+    pub fn is_unread(&self) -> bool {
+        self.0.first() == Some(&UNREAD)
+    }
+
+    /// Appends the key of the next sort field.
+    pub fn push(&mut self, key: &Key, descending: bool) {
+        self.0.extend(key.0.iter().map(|byte| if descending { !byte } else { *byte }));
+    }
+
+    /// The memory that the key uses, in bytes.
+    pub fn bytes(&self) -> usize {
+        size_of::<Self>() + if self.0.spilled() { self.0.capacity() } else { 0 }
+    }
+
+    /// The value of a single key. A float without a fraction becomes an integer. `None` if the key lacks a part of the
+    /// value.
+    pub fn value(&self) -> Option<Json> {
+        match &self.0[..] {
+            [NULL] => Some(Json::Null),
+            [BOOL, on] => Some(Json::Bool(*on == 1)),
+            [NUMBER, float @ .., high, low] => {
+                let bits = u64::from_be_bytes(float.try_into().ok()?);
+                let float = f64::from_bits(if bits & SIGN == 0 { !bits } else { bits ^ SIGN });
+                let int = (float as i128).saturating_add(i128::from(u16::from_be_bytes([*high, *low])) - BIAS);
+                Some(Number::from_i128(int).filter(|_| float.fract() == 0.0).map_or(float.into(), Json::Number))
+            }
+            [TEXT, text @ .., 0, END] => Some(std::str::from_utf8(text).ok()?.replace("\0\u{2}", "\0").into()),
+            [NESTED, text @ .., 0, END] => serde_json::from_slice(text).ok(),
+            _ => None,
+        }
+    }
+
+    /// The nearest float, followed by the distance to it. So large integers keep their order, and 1 equals 1.0.
+    fn of_number(number: &Number) -> Self {
+        // Adding 0.0 turns -0.0 into 0.0.
+        let float = number.as_f64().unwrap_or_default() + 0.0;
+        let distance = number.as_i128().map_or(0, |int| int - float as i128);
+        let bits = float.to_bits();
+        let mut key: SmallVec<[u8; 16]> = smallvec![NUMBER];
+        key.extend_from_slice(&(if bits & SIGN == 0 { bits | SIGN } else { !bits }).to_be_bytes());
+        key.extend_from_slice(&((distance + BIAS) as u16).to_be_bytes());
+        Self(key)
+    }
+
+    fn of_text(tag: u8, text: &[u8]) -> Self {
+        let kept = &text[..text.len().min(KEY_TEXT_BYTES_MAX)];
+        let mut key = SmallVec::with_capacity(kept.len() + 3);
+        key.push(tag);
+        for part in kept.split_inclusive(|byte| *byte == 0) {
+            key.extend_from_slice(part);
+            key.extend((part.last() == Some(&0)).then_some(ZERO));
+        }
+        key.extend_from_slice(&[0, if kept.len() < text.len() { CUT } else { END }]);
+        Self(key)
+    }
+
+    /// A bound that is above this key and below every larger key.
+    fn successor(&self) -> Self {
+        let mut bound = self.clone();
+        bound.0.push(u8::MAX);
+        bound
+    }
+}
+
+impl Ord for Key {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.0[..].cmp(&other.0[..])
+    }
+}
+
+impl PartialOrd for Key {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+/// A set of keys. The ranges are sorted, and do not overlap. They may include keys of values that do not match, so the
+/// caller tests each document.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Ranges(Vec<Range<Key>>);
+
+impl Ranges {
+    /// All keys from `low` to `high`, including both.
+    pub(super) fn between(low: &Key, high: &Key) -> Self {
+        Self::of(low.clone()..high.successor())
+    }
+
+    pub(super) fn equal(literal: &Json) -> Self {
+        Self::of(equal_keys(literal).0)
+    }
+
+    /// The keys of the literal's type on one side of it.
+    pub(super) fn beside(literal: &Json, side: Ordering, or_equal: bool) -> Self {
+        let (equal, is_exact) = equal_keys(literal);
+        let tag = equal.start.0[0];
+        let (start, end) = if or_equal || !is_exact { (equal.start, equal.end) } else { (equal.end, equal.start) };
+        Self::of(if side.is_lt() { Key(smallvec![tag])..end } else { start..Key(smallvec![tag + 1]) })
+    }
+
+    pub(super) fn union(mut self, other: Self) -> Self {
+        self.0.extend(other.0);
+        self.0.sort_by(|a, b| a.start.cmp(&b.start));
+        self.0.dedup_by(|next, last| {
+            let overlaps = next.start <= last.end;
+            if overlaps && next.end > last.end {
+                last.end = next.end.clone();
+            }
+            overlaps
+        });
+        self
+    }
+
+    pub(super) fn intersection(&self, other: &Self) -> Self {
+        let common = |a: &Range<Key>, b: &Range<Key>| (&a.start).max(&b.start).clone()..(&a.end).min(&b.end).clone();
+        let all = self.0.iter().flat_map(|a| other.0.iter().map(move |b| common(a, b)));
+        Self(all.filter(|range| !range.is_empty()).collect())
+    }
+
+    pub fn contains(&self, key: &Key) -> bool {
+        self.0.get(self.0.partition_point(|range| range.end <= *key)).is_some_and(|range| range.start <= *key)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Range<Key>> {
+        self.0.iter()
+    }
+
+    fn of(range: Range<Key>) -> Self {
+        Self(Some(range).filter(|range| !range.is_empty()).into_iter().collect())
+    }
+}
+
+/// The keys of the values that may equal a literal. The flag is true if all of these values equal it.
+fn equal_keys(literal: &Json) -> (Range<Key>, bool) {
+    let mut key = Key::of(literal);
+    let is_exact = match literal {
+        Json::Number(number) => {
+            // CEL rounds an integer to compare it with a float. So ignore the distance to the float.
+            key.0.truncate(1 + size_of::<f64>());
+            number.as_f64().is_some_and(|float| float.abs() < EXACT_MAX)
+        }
+        Json::String(text) => text.len() <= KEY_TEXT_BYTES_MAX,
+        _ => true,
+    };
+    let end = key.successor();
+    (key..end, is_exact)
+}

@@ -1,0 +1,129 @@
+//! Names of values in a document: the id, a field, or a member of a field.
+
+use std::borrow::Cow;
+use std::fmt;
+
+use serde_json::{Map, Value as Json};
+
+use super::{Filter, QueryError};
+
+/// The maximum number of names in a list of columns.
+const COLUMNS_MAX: usize = 32;
+
+/// One document as readers see it.
+pub trait Fields {
+    fn id(&self) -> &str;
+    /// The resolved value of a field. `None` if the document does not have the field.
+    fn field(&self, name: &str) -> Option<Cow<'_, Json>>;
+}
+
+/// An id, and all fields of the document.
+impl Fields for (&str, &Map<String, Json>) {
+    fn id(&self) -> &str {
+        self.0
+    }
+
+    fn field(&self, name: &str) -> Option<Cow<'_, Json>> {
+        self.1.get(name).map(Cow::Borrowed)
+    }
+}
+
+/// The name of a field, followed by the keys of members inside it. The empty path is the id of the document.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Path(pub(super) Vec<String>);
+
+impl Path {
+    /// Splits a name such as `labels.env` at its dots.
+    pub fn dotted(name: &str) -> Self {
+        Self(name.split('.').map(str::to_owned).collect())
+    }
+
+    /// `None` for the id.
+    pub fn field(&self) -> Option<&str> {
+        self.0.first().map(String::as_str)
+    }
+
+    /// The value in a document. A missing field or member is null.
+    pub fn read<'a>(&self, document: &'a dyn Fields) -> Cow<'a, Json> {
+        let Some((field, keys)) = self.0.split_first() else { return Cow::Owned(document.id().into()) };
+        let member = |value: Cow<'a, Json>, key: &String| match value {
+            Cow::Borrowed(value) => value.get(key).map(Cow::Borrowed),
+            Cow::Owned(mut value) => value.get_mut(key).map(|member| Cow::Owned(member.take())),
+        };
+        let value = document.field(field).and_then(|value| keys.iter().try_fold(value, member));
+        value.unwrap_or(Cow::Owned(Json::Null))
+    }
+}
+
+impl fmt::Display for Path {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.0.is_empty() { f.write_str("id") } else { f.write_str(&self.0.join(".")) }
+    }
+}
+
+/// A bare field name in a query. It may be a typo, so the caller checks that the field exists. A name that starts with
+/// `doc` is not a mention: it may name a field that no document has yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mention {
+    pub field: String,
+    pub(super) offset: usize,
+}
+
+impl Mention {
+    /// The error for a field that does not exist. `text` is the query that contains the mention.
+    pub fn unknown(&self, text: &str) -> QueryError {
+        let (field, quoted) = (&self.field, Json::from(self.field.as_str()));
+        let cause =
+            format!("no document has the field `{field}`: correct the name, or write doc[{quoted}] to use it anyway");
+        QueryError::at(text, self.offset, cause)
+    }
+}
+
+/// An item of a list such as `host,-memory_mb`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Column {
+    /// The name as the user wrote it, without the minus.
+    pub name: String,
+    pub path: Path,
+    /// True if a minus comes before the name.
+    pub descending: bool,
+    pub mention: Option<Mention>,
+}
+
+impl Column {
+    /// Parses names with commas between them. A name is `id`, `host`, `labels.env`, or starts with `doc` as in a
+    /// filter.
+    pub fn parse_list(text: &str) -> Result<Vec<Self>, QueryError> {
+        let (mut columns, mut offset, mut depth) = (Vec::new(), 0, 0usize);
+        let is_separator = |c: char| {
+            depth = (depth + usize::from(c == '[')).saturating_sub(usize::from(c == ']'));
+            c == ',' && depth == 0
+        };
+        for item in text.split(is_separator) {
+            if columns.len() == COLUMNS_MAX {
+                return Err(QueryError::at(text, offset, format!("too many fields: name at most {COLUMNS_MAX}")));
+            }
+            let start = offset + item.len() - item.trim_start().len();
+            columns.push(Self::parse(item.trim(), start).map_err(|cause| QueryError::at(text, start, cause))?);
+            offset += item.len() + 1;
+        }
+        Ok(columns)
+    }
+
+    fn parse(item: &str, offset: usize) -> Result<Self, &'static str> {
+        let name = item.strip_prefix('-').unwrap_or(item);
+        let (path, mention) = if name == "id" {
+            (Path::default(), None)
+        } else if name.starts_with("doc.") || name.starts_with("doc[") {
+            let path = Filter::parse(name).ok().and_then(Filter::into_path);
+            (path.ok_or("this is not the name of a field: write it like doc[\"name\"]")?, None)
+        } else if name.split('.').any(str::is_empty) {
+            return Err("the name of a field is missing: write a list like host,memory_mb");
+        } else {
+            let (path, offset) = (Path::dotted(name), offset + item.len() - name.len());
+            let mention = path.field().map(|field| Mention { field: field.to_owned(), offset });
+            (path, mention)
+        };
+        Ok(Self { name: name.to_owned(), path, descending: name.len() < item.len(), mention })
+    }
+}

@@ -1,0 +1,88 @@
+//! Reads single fields of a stored document. This is much faster than reading all of its fields.
+
+use std::borrow::Cow;
+use std::cell::OnceCell;
+
+use serde_json::Value as Json;
+
+use super::{Fields, Key, Path};
+use crate::clock::ReplicaTable;
+use crate::conflict::judge::id_of;
+use crate::crdt::collaborative::WHOLE_BYTES_MAX;
+use crate::document::{Document, DocumentView, FieldValue, Schema};
+
+/// Returns a document with its conflicts resolved. The first argument is its name.
+pub type Resolve<'a> = &'a dyn Fn(&str, &Document) -> Option<DocumentView>;
+
+/// Everything that is needed to read the documents of one collection.
+#[derive(Clone, Copy)]
+pub struct Source<'a> {
+    pub schema: &'a Schema,
+    pub replica_table: &'a ReplicaTable,
+    pub resolve: Resolve<'a>,
+}
+
+/// A document that exists. It is resolved only if a contested field is read.
+pub struct Reader<'a> {
+    source: Source<'a>,
+    name: &'a str,
+    document: &'a Document,
+    resolved: OnceCell<Option<DocumentView>>,
+}
+
+impl<'a> Reader<'a> {
+    pub fn new(source: Source<'a>, name: &'a str, document: &'a Document) -> Self {
+        Self { source, name, document, resolved: OnceCell::new() }
+    }
+
+    /// True if a read needed the whole document.
+    pub fn was_resolved(&self) -> bool {
+        self.resolved.get().is_some()
+    }
+
+    /// The key of the document in an index. A large field is not read, because every write would have to wait for it.
+    pub fn index_key(&self, path: &Path) -> Key {
+        let is_small = matches!(self.document.pages(), [page] if page.bytes().len() <= WHOLE_BYTES_MAX);
+        if !is_small && path.field().is_some_and(|field| self.is_large(field)) {
+            return Key::unread();
+        }
+        Key::of(&path.read(self))
+    }
+
+    fn is_large(&self, field: &str) -> bool {
+        let mut bytes = 0;
+        self.document.cells_of(field).any(|cell| {
+            bytes += cell.key.len() + cell.packed.len();
+            bytes > WHOLE_BYTES_MAX
+        })
+    }
+}
+
+impl Fields for Reader<'_> {
+    fn id(&self) -> &str {
+        id_of(self.name)
+    }
+
+    fn field(&self, name: &str) -> Option<Cow<'_, Json>> {
+        match FieldValue::of(self.document, name, self.source.schema, self.source.replica_table) {
+            FieldValue::Missing => None,
+            FieldValue::Plain(value) => Some(Cow::Owned(value)),
+            FieldValue::Contested => {
+                let view = self.resolved.get_or_init(|| (self.source.resolve)(self.name, self.document));
+                view.as_ref()?.fields.get(name).map(Cow::Borrowed)
+            }
+        }
+    }
+}
+
+impl std::fmt::Debug for Source<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Source").finish_non_exhaustive()
+    }
+}
+
+impl std::fmt::Debug for Reader<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Reader").field(&self.name).finish()
+    }
+}

@@ -1,0 +1,101 @@
+//! After every step, each index equals a full scan of its collection. The scan reads whole documents, as clients do.
+//!
+//! While an index is behind, only the documents that it lists as pending may differ. An index that searches may use has
+//! no such documents.
+
+use std::sync::Arc;
+
+use super::{Verdict, wrong};
+use crate::conflict::judge::id_of;
+use crate::document::Document;
+use crate::engine::Replica;
+use crate::engine::indexes::FieldIndex;
+use crate::query::Key;
+use crate::sim::probe::{Probe, Probes};
+
+/// The indexes that a collection has in every scenario, unless its schema declares some. Declaring them in the schemas
+/// would change the bytes of all runs, and so the meaning of all recorded seeds.
+pub const EXTRA: &[(&str, &[&str])] = &[
+    ("things", &["state", "host", "count", "by.k1", "shape", "tags"]),
+    ("disputes", &["max", "manual", "deep_merge.a", "expr", "advisor"]),
+    ("counters", &["n"]),
+    ("load", &["n"]),
+    ("tasks", &["state", "worker"]),
+    ("vms", &["power_state", "host"]),
+];
+
+/// The last scan of one process.
+#[derive(Debug, Default)]
+pub struct Scan {
+    /// The digest of the state, the number of rule changes and the version of the indexes.
+    seen: (u128, u64, u64),
+    /// The documents by their numbers, with their keys. An unchanged document is not read again.
+    read: Vec<Option<(Arc<str>, Document, Vec<Key>)>>,
+}
+
+impl Scan {
+    pub fn check(&mut self, replica: &Replica, probes: &mut Probes) -> Verdict {
+        let now = (replica.state().digest(), replica.rule_changes(), replica.index_version());
+        let before = std::mem::replace(&mut self.seen, now);
+        if before == now {
+            return Ok(());
+        }
+        if before.1 != now.1 {
+            self.read.clear();
+        }
+        for (collection, schema) in replica.state().collections().map(|(name, _)| (name, replica.schema(name).0)) {
+            let kept = replica.all_indexes().filter(|(name, _)| *name == collection).flat_map(|(_, indexes)| indexes);
+            if !schema.index.is_empty() && !kept.map(|field| field.path.to_string()).eq(schema.index.iter().cloned()) {
+                return wrong("indexes", format!("{collection} lacks some of the indexes {:?}", schema.index));
+            }
+        }
+        replica.all_indexes().try_for_each(|(name, indexes)| self.check_collection(replica, name, indexes, probes))
+    }
+
+    fn check_collection(&mut self, replica: &Replica, name: &str, all: &[FieldIndex], probes: &mut Probes) -> Verdict {
+        let (is_used, prefix) = (!replica.indexes(name).is_empty(), format!("{name}/"));
+        let mut documents = 0;
+        for (name, number) in replica.state().numbers(&prefix, None) {
+            if !is_used && replica.awaits_indexing(name, number) {
+                continue;
+            }
+            let scanned = self.keys(replica, number, all);
+            documents += usize::from(!scanned.is_empty());
+            for (at, field) in all.iter().enumerate() {
+                let kept = field.index.key_of(number);
+                if kept != scanned.get(at) && !(kept.is_some_and(Key::is_unread) && at < scanned.len()) {
+                    let (kept, scanned) = (kept.map(Key::value), scanned.get(at).map(Key::value));
+                    return wrong("indexes", format!("{name} {}: indexed {kept:?}, scanned {scanned:?}", field.path));
+                }
+            }
+        }
+        probes.reached_if(Probe::IndexBehind, !is_used);
+        probes.reached_if(Probe::IndexScanned, is_used && documents > 0);
+        probes.reached_if(Probe::IndexDeclared, is_used && documents > 0 && !replica.schema(name).0.index.is_empty());
+        match all.iter().find(|field| is_used && !has_only(field, documents)) {
+            Some(field) => wrong("indexes", format!("{name} has {documents} documents, but its index is {field:?}")),
+            None => Ok(()),
+        }
+    }
+
+    /// The keys of a document, one for each index. Empty if readers do not see the document.
+    fn keys(&mut self, replica: &Replica, number: u32, indexes: &[FieldIndex]) -> &[Key] {
+        let Some((name, document)) = replica.state().numbered(number) else { return &[] };
+        self.read.resize_with(self.read.len().max(number as usize + 1), || None);
+        let read = &mut self.read[number as usize];
+        read.take_if(|(known, copy, _)| !Arc::ptr_eq(known, name) || !copy.is_same(document));
+        let scan = || {
+            let fields = replica.show(name, document).unwrap_or_default().fields;
+            let keys = indexes.iter().map(|field| Key::of(&field.path.read(&(id_of(name), &fields))));
+            (name.clone(), document.clone(), keys.collect())
+        };
+        &read.get_or_insert_with(scan).2
+    }
+}
+
+/// Returns true if the index lists this many documents, each under its own key.
+fn has_only(field: &FieldIndex, documents: usize) -> bool {
+    let mut listed = field.index.groups().flat_map(|(key, numbers)| numbers.iter().map(move |number| (key, *number)));
+    listed.try_fold(0, |count, (key, number)| (field.index.key_of(number) == Some(key)).then_some(count + 1))
+        == Some(documents)
+}
