@@ -6,7 +6,7 @@ use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use json_patch::PatchOperation;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
 use super::body::JSON;
 use super::condition::{self, quoted};
@@ -15,8 +15,8 @@ use super::operation::{Ask, CONSISTENCY, Operations, Outcome, Raw, answer};
 use super::problem::{Kind, OF_QUORUMS, Problem};
 use super::query::{AFTER, LIMIT, Parameter, Takes};
 use super::room::Share;
-use super::{openapi, owned, wire};
-use crate::contract::{Document, Indexed, Listing, Op, PATCH_OPS_MAX};
+use super::{find, openapi, owned, wire};
+use crate::contract::{Coverage, Document, Findings, Indexed, Listing, Op, PATCH_OPS_MAX};
 use crate::document::address::{ID_BYTES_MAX, check_collection};
 use crate::node::{Decision, DocumentWrite, Durability, Missing, Receipt, Shown, Token, WriteBody};
 
@@ -42,11 +42,14 @@ static READ_CONSISTENCY: Parameter = Parameter::one_of(
 );
 pub(super) static UPSERT: Parameter =
     Parameter::flag("upsert", "Create the document if it is missing. Without this, the answer is 404.");
-static PREFIX: Parameter = Parameter::text("prefix", ID_BYTES_MAX, "Only ids that start with this text.");
+pub(super) static PREFIX: Parameter = Parameter::text("prefix", ID_BYTES_MAX, "Only ids that start with this text.");
 
 /// The maximum size of one page of a list. A page that reaches this size says where to continue. Pages are smaller
 /// while slow clients hold much of the memory for answers.
 const PAGE_BYTES_MAX: usize = 16 << 20;
+
+/// The JSON of a [`Listing`] starts with this text.
+const ITEMS_START: &str = "{\"items\":[";
 
 const JSON_PATCH: &str = "application/json-patch+json";
 const MERGE_PATCH: &str = "application/merge-patch+json";
@@ -100,9 +103,13 @@ pub(super) fn operations(api: &mut Operations) {
         .headers(&[IF_MATCH])
         .problems(&[Kind::NotFound, Kind::Frozen, Kind::DoesNotFit, Kind::BadModel]);
     api.on("GET /v1/docs/{collection}", "listDocuments", list)
-        .says("Lists the documents of a collection, in the order of their ids.")
+        .says(
+            "Lists, finds or counts the documents of a collection. No document is on two pages, and a document that \
+             matches all the time is on one page, even while documents change.",
+        )
         .takes(&[&PREFIX, &LIMIT, &AFTER, &AT])
-        .problems(OF_THE_PAST)
+        .takes(&find::PARAMETERS)
+        .problems_of(&[OF_THE_PAST, find::OF_SEARCHES])
         .gives::<Listing>();
 }
 
@@ -209,38 +216,53 @@ async fn list(ask: Ask) -> Outcome {
     check_collection(ask.name())?;
     let (prefix, after) = (ask.params.text(&PREFIX).unwrap_or(""), ask.params.after());
     ask.caller.check_all(&format!("{}/{prefix}", ask.name()))?;
+    if find::is_search(&ask) {
+        let found = Box::pin(find::search(&ask, PAGE_BYTES_MAX)).await?;
+        return Ok(Raw(page(found, &ask.clock_now(), ask.api.rooms.answers.take_page(PAGE_BYTES_MAX))));
+    }
     if let Some(at) = history::moment(&ask, &AT)? {
         return history::list(&ask, prefix, &at).await;
     }
     let limit = ask.params.limit();
     let share = ask.api.rooms.answers.take_page(PAGE_BYTES_MAX);
     let (items, next) = ask.node.list_within(ask.name(), prefix, after, limit, share.len);
-    Ok(Raw(page(items, next, &ask.clock_now(), share)))
+    let after_items = items.iter().map(|(id, _)| id.clone()).collect();
+    Ok(Raw(page(Page { items, after_items, next, ..Page::default() }, &ask.clock_now(), share)))
+}
+
+/// The contents of a [`Listing`], before it is cut to its size.
+#[derive(Debug, Default)]
+pub(super) struct Page {
+    pub items: Vec<(String, Shown)>,
+    /// For each item, the value of `next` if the page ends with it.
+    pub after_items: Vec<String>,
+    pub next: Option<String>,
+    pub coverage: Option<Coverage>,
+    pub findings: Findings,
 }
 
 /// Fills the page with as many items as fit into `share`. The first item is included even if it does not fit.
-fn page(items: Vec<(String, Shown)>, next: Option<String>, clock: &Token, share: Share) -> Response {
-    let clock_json = json!(clock.to_string()).to_string();
-    // Leave space for the clock and for the id in `next`. Each character of the id may need an escape.
-    let items_bytes_max = share.len.saturating_sub(clock_json.len() + 2 * ID_BYTES_MAX + 64);
-    let mut body = String::from("{\"items\":[");
+fn page(Page { items, after_items, next, coverage, findings }: Page, clock: &Token, share: Share) -> Response {
+    let has_etags = coverage.is_none();
+    let mut rest = Listing { items: Vec::new(), next, clock: clock.to_string(), coverage, findings };
+    // Leave space for the rest, and for another id in `next`. Each character of the id may need an escape.
+    let items_bytes_max = share.len.saturating_sub(wire::text(&rest).len() + 2 * ID_BYTES_MAX);
+    let mut body = String::from(ITEMS_START);
     let mut last: Option<String> = None;
-    let mut cut = false;
-    for (id, shown) in items {
-        let etag = Some(quoted(&shown.etag));
+    for ((id, shown), after) in items.into_iter().zip(after_items) {
+        let etag = has_etags.then(|| quoted(&shown.etag));
         let item = wire::text(&Document { etag, ..wire::document(&id, shown) });
         if last.is_some() && body.len() + item.len() > items_bytes_max {
-            cut = true;
+            rest.next = last;
             break;
         }
         if last.is_some() {
             body.push(',');
         }
         body.push_str(&item);
-        last = Some(id);
+        last = Some(after);
     }
-    let next = if cut { last } else { next };
-    body.push_str(&format!("],\"next\":{},\"clock\":{clock_json}}}", json!(next)));
+    body.push_str(wire::text(&rest).strip_prefix(ITEMS_START).unwrap_or_default());
     // The buffer grew by doubling. Shrink it, because it stays in memory until the client has read the answer.
     body.shrink_to_fit();
     let mut response = answer(clock, &()).0;

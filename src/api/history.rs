@@ -6,7 +6,7 @@ use super::operation::{Ask, Operations, Outcome, answer};
 use super::problem::{Kind, OF_WRITES, Problem};
 use super::query::{LIMIT, Parameter};
 use super::wire;
-use crate::contract::{Diff, Document, History, Listing, RestoreReport, RestoreRequest, Time};
+use crate::contract::{Diff, Document, Findings, History, Listing, RestoreReport, RestoreRequest, Time};
 use crate::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
 use crate::history::archive::Selection;
 use crate::node::past::{Moment, PastError, PastPage, selection};
@@ -81,7 +81,8 @@ pub(super) async fn list(ask: &Ask, prefix: &str, at: &Moment) -> Outcome {
         ask.node.list_at(ask.name(), prefix, ask.params.after(), ask.params.limit(), at).await?;
     let items = items.into_iter().map(|(id, shown)| wire::document(&id, shown)).collect();
     let clock = ask.clock_now();
-    Ok(answer(&clock, &Listing { items, next, clock: clock.to_string(), coverage: Some(coverage) }))
+    let (coverage, findings) = (Some(coverage), Findings::default());
+    Ok(answer(&clock, &Listing { items, next, clock: clock.to_string(), coverage, findings }))
 }
 
 async fn history(ask: Ask) -> Outcome<History> {

@@ -27,6 +27,7 @@ mod condition;
 mod conflicts;
 mod connection;
 mod docs;
+mod find;
 mod front;
 mod gate;
 mod health;

@@ -36,6 +36,8 @@ pub(super) struct RequestLimits {
     pub others: RequestLimit,
     /// Limits the requests that wait for a lock, a task or the session's clock.
     pub patient: RequestLimit,
+    /// Limits the searches. They also count as `others`, and may take half of those permits.
+    pub searches: RequestLimit,
     pub watches: RequestLimit,
     /// Limits the total size of request bodies.
     pub bodies: BodyRoom,
@@ -68,6 +70,7 @@ impl RequestLimits {
             work: RequestLimit::new(share(2), "requests are running"),
             others: RequestLimit::new(share(2), "requests wait for other nodes"),
             patient: RequestLimit::new(share(4), "requests wait for a lock, a task or a clock"),
+            searches: RequestLimit::new(share(1), "searches are running or waiting"),
             watches: RequestLimit::new(share(3), "watches are open"),
             bodies: BodyRoom::new(BODIES_BYTES_MAX),
             answers: AnswerRoom::new(ANSWERS_BYTES_MAX, share(1)),

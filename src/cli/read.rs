@@ -1,10 +1,9 @@
-//! `get` and `ls`: reads documents.
+//! `get`: reads a document.
 
 use clap::Args;
-use serde_json::json;
 
 use crate::cli::history::Warnings;
-use crate::cli::{input, time};
+use crate::cli::time;
 use crate::client::view::ClusterView;
 use crate::client::{self, Client, Terms};
 use crate::contract::{Document, Sibling};
@@ -12,7 +11,7 @@ use crate::document::Address;
 use crate::ordered::OrderedMap;
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
-use crate::terminal::output::{Output, many};
+use crate::terminal::output::Output;
 
 /// Read a document.
 ///
@@ -92,38 +91,6 @@ fn disagreeing(siblings: &[Sibling]) -> Option<Vec<String>> {
     (values.len() > 1).then_some(values)
 }
 
-/// List the collections, or the documents of one collection.
-#[derive(Debug, Clone, Args)]
-#[command(after_long_help = "\
-Examples:
-  folkmoot ls                                    lists the collections
-  folkmoot ls vms
-  folkmoot ls vms --at yesterday
-  folkmoot ls tasks --prefix run-7/ --limit 20
-  folkmoot ls workers --json | jq -r .id
-
-Prints one document per line, in the order of the ids: its id and its fields, separated by a tab. If fields expired
-(ttl_ms), another column names them. With --json, prints one object per line.")]
-pub struct LsArgs {
-    /// The collection. If you omit it, the command lists all collections with their document counts
-    #[arg(value_parser = input::collection)]
-    collection: Option<String>,
-    /// Only ids that start with this text
-    #[arg(long, requires = "collection")]
-    prefix: Option<String>,
-    /// The maximum number of documents to list [default: all]
-    #[arg(long, value_name = "N", requires = "collection")]
-    limit: Option<u64>,
-    /// Start after this id
-    #[arg(long, value_name = "ID", requires = "collection")]
-    after: Option<String>,
-    /// List the state at this time: 14:03, yesterday, -2h, an ISO time, a checkpoint id, a dot or a clock token
-    #[arg(long, value_name = "TIME", value_parser = time::parse, allow_hyphen_values = true, requires = "collection")]
-    at: Option<String>,
-    #[command(flatten)]
-    api: ApiArg,
-}
-
 /// The names of all collections, with their numbers of documents.
 pub async fn collections(client: &Client) -> Result<OrderedMap<String, u64>, Error> {
     match ClusterView::read(client).await {
@@ -135,36 +102,9 @@ pub async fn collections(client: &Client) -> Result<OrderedMap<String, u64>, Err
     }
 }
 
-pub async fn ls(args: LsArgs, output: Output) -> Result<(), Error> {
-    let client = args.api.client()?;
-    let Some(collection) = args.collection else {
-        return collections(&client).await?.iter().try_for_each(|(name, count)| {
-            let json = json!({ "collection": name, "documents": count });
-            output.either(&json, || format!("{name}\t{}", many(*count, "document")))
-        });
-    };
-    let mut pages = client.documents().list(&collection, args.prefix).after(args.after).at(args.at);
-    let mut warnings = Warnings::new(output);
-    let mut left = args.limit.unwrap_or(u64::MAX);
-    while left > 0 {
-        let Some(documents) = pages.next(&client, left).await? else { break };
-        if let Some(coverage) = pages.coverage() {
-            warnings.say(coverage);
-        }
-        for document in documents {
-            left = left.saturating_sub(1);
-            match output.json {
-                true => output.compact(&document)?,
-                false => output.line(line(&document.id, &document))?,
-            }
-        }
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
-    use serde_json::Value;
+    use serde_json::{Value, json};
 
     use super::*;
 

@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 use super::address::{Address, path, query};
 use super::{Body, Client, DocumentClient, Error, Terms};
-use crate::contract::{Coverage, Document, Listing, Op, Receipt};
+use crate::contract::{Coverage, Document, Findings, Listing, Op, Receipt, Search};
 use crate::node::Durability;
 
 /// The maximum number of documents in one page.
@@ -78,19 +78,32 @@ impl DocumentClient<'_> {
 }
 
 /// Reads a collection page by page.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Pages {
     collection: String,
     prefix: Option<String>,
     after: Option<String>,
     at: Option<String>,
     coverage: Option<Coverage>,
+    search: Search,
+    findings: Findings,
     done: bool,
 }
 
 impl Pages {
     pub fn new(collection: &str, prefix: Option<String>) -> Self {
-        Self { collection: collection.to_owned(), prefix, after: None, at: None, coverage: None, done: false }
+        Self { collection: collection.to_owned(), prefix, ..Self::default() }
+    }
+
+    /// Filters, sorts or counts the documents.
+    pub fn search(mut self, search: Search) -> Self {
+        self.search = search;
+        self
+    }
+
+    /// The counts, the warning and the explanation of the last page.
+    pub fn findings(&self) -> &Findings {
+        &self.findings
     }
 
     pub fn after(mut self, id: Option<String>) -> Self {
@@ -117,7 +130,7 @@ impl Pages {
         let page = self.page(client, wanted).await?;
         self.done = page.next.is_none();
         self.after = page.next;
-        self.coverage = page.coverage;
+        (self.coverage, self.findings) = (page.coverage, page.findings);
         if let (Some(coverage), Some(at)) = (&self.coverage, &mut self.at) {
             coverage.pin(at);
         }
@@ -125,9 +138,13 @@ impl Pages {
     }
 
     async fn page(&self, client: &Client, wanted: u64) -> Result<Listing, Error> {
-        let limit = wanted.clamp(1, PAGE_LEN_MAX);
-        let query = query(&json!({ "prefix": self.prefix, "limit": limit, "after": self.after, "at": self.at }));
-        let path = format!("/v1/docs/{}{query}", self.collection);
+        let mut parameters = json!(self.search);
+        // A count has only one page, which has all groups.
+        parameters["limit"] = json!(self.search.count_by.is_none().then(|| wanted.clamp(1, PAGE_LEN_MAX)));
+        for (name, value) in [("prefix", &self.prefix), ("after", &self.after), ("at", &self.at)] {
+            parameters[name] = json!(value);
+        }
+        let path = format!("/v1/docs/{}{}", self.collection, query(&parameters));
         let mut tries = 1;
         loop {
             match client.read(&path).await {

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::{Coverage, Indexed, Sibling, present};
+use super::{Coverage, Findings, Indexed, Sibling, present};
 
 /// The maximum number of operations in one patch. The same limit applies to the edits in one write.
 pub const PATCH_OPS_MAX: usize = 1_000;
@@ -47,16 +47,18 @@ pub struct Document {
     pub coverage: Option<Box<Coverage>>,
 }
 
-/// A page of documents, in the order of their ids.
+/// A page of documents, in the order of their ids unless the request has `sort`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Listing {
     pub items: Vec<Document>,
-    /// To get the next page, send this id as `after`. Null on the last page.
+    /// To get the next page, send this as `after`. Null on the last page.
     pub next: Option<String>,
     pub clock: String,
     /// Present if the request has `at`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub coverage: Option<Coverage>,
+    #[serde(flatten)]
+    pub findings: Findings,
 }
 
 /// An edit of a field. It needs `field` and exactly one operation, such as `set` or `add`. `key` is allowed only with

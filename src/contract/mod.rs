@@ -12,6 +12,7 @@ mod client_string;
 mod cluster;
 mod conflicts;
 mod documents;
+mod find;
 mod health;
 mod history;
 mod keys;
@@ -32,7 +33,7 @@ mod workers;
 
 pub use self::{
     advisor::*, agents::*, audit::*, capacity::*, checkpoints::*, client_string::*, cluster::*, conflicts::*,
-    documents::*, health::*, history::*, keys::*, knowledge::*, list::*, locks::*, partitions::*, policies::*,
+    documents::*, find::*, health::*, history::*, keys::*, knowledge::*, list::*, locks::*, partitions::*, policies::*,
     receipt::*, replicas::*, schemas::*, tasks::*, time::*, tokens::*, vms::*, watch::*, workers::*,
 };
 

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::lab::bench::figure::{Figure, table};
-use crate::lab::bench::{cluster, core, history, locks, writes};
+use crate::lab::bench::{cluster, core, find, history, locks, writes};
 use crate::lab::processes::until_signal;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Block, Output};
@@ -26,6 +26,7 @@ Examples:
   folkmoot bench locks
   folkmoot bench writes
   folkmoot bench history
+  folkmoot bench find
   folkmoot bench --store redb --json > figures.json"
 )]
 pub struct BenchArgs {
@@ -47,6 +48,7 @@ enum What {
     Locks(locks::LocksArgs),
     Writes(writes::WritesArgs),
     History(history::HistoryArgs),
+    Find(find::FindArgs),
 }
 
 pub async fn bench(args: BenchArgs, output: Output) -> Result<(), Error> {
@@ -54,6 +56,7 @@ pub async fn bench(args: BenchArgs, output: Output) -> Result<(), Error> {
         Some(What::Locks(args)) => return locks::locks(args, output).await,
         Some(What::Writes(args)) => return writes::writes(args, output).await,
         Some(What::History(args)) => return history::history(args, output).await,
+        Some(What::Find(args)) => return find::find(args, output).await,
         None => {}
     }
     let profile = profile(output);

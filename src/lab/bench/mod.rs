@@ -3,13 +3,15 @@
 //! `figure` defines a row of the table. `core` measures the core in this process. `cluster` measures clusters of real
 //! processes over HTTP. `command` runs both. `locks` is a subcommand that compares Folkmoot's locks with etcd's.
 //! `writes` compares durable writes with etcd and Redis. Both comparisons use `etcd` to start etcd, and `sync` to
-//! measure the disk. `history` measures the cost of history and checkpoints.
+//! measure the disk. `history` measures the cost of history and checkpoints. `find` compares searches with
+//! SQLite.
 
 mod cluster;
 mod command;
 mod core;
 mod etcd;
 mod figure;
+mod find;
 mod history;
 mod locks;
 mod sync;

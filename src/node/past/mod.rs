@@ -20,6 +20,7 @@ mod versions;
 pub use error::PastError;
 pub use moment::{Moment, ParseMomentError, duration_ms};
 pub use state::{PastPage, selection};
+pub(super) use state::{Reader, State};
 pub use versions::PastChange;
 
 /// A page or a batch ends when its values have this size.

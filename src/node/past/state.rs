@@ -20,7 +20,7 @@ pub(super) const MEMBERS_WAIT: Duration = Duration::from_secs(1);
 const COPIED_AT_ONCE: usize = 256;
 
 /// Documents in the order of their names, including deleted ones.
-pub(super) type Documents<'a> = Box<dyn Iterator<Item = Result<(String, Document), ArchiveError>> + 'a>;
+pub(in crate::node) type Documents<'a> = Box<dyn Iterator<Item = Result<(String, Document), ArchiveError>> + 'a>;
 
 /// Parses the name of a document (`vms/vm-1`), of a collection (`vms` or `vms/`), or a prefix (`tasks/run-7/`,
 /// `vms/eu-*`, `*`). A plain name is never a prefix, so a restore of `vms/1` does not change `vms/10`.
@@ -46,7 +46,7 @@ pub struct PastPage {
 }
 
 /// The state at a moment.
-pub(super) struct State {
+pub(in crate::node) struct State {
     node: Node,
     /// `None` for the live state.
     view: Option<View>,
@@ -68,7 +68,7 @@ impl State {
 }
 
 /// Reads a [`State`].
-pub(super) struct Reader<'a> {
+pub(in crate::node) struct Reader<'a> {
     node: &'a Node,
     past: Option<Past<'a>>,
 }
@@ -87,16 +87,20 @@ impl Reader<'_> {
         self.past.as_ref().is_some_and(|past| past.omits(collection, field))
     }
 
+    /// Reads a document of this state. Returns `None` if it is deleted.
+    pub fn show(&self, name: &str, document: &Document) -> Option<Shown> {
+        if self.past.is_some() { self.node.show_past(name, document) } else { self.node.show_copy(name, document) }
+    }
+
     /// Reads up to `limit` existing documents. The second result is true if more follow.
     fn page(&self, selection: &Selection, limit: usize) -> Result<(Vec<(String, Shown)>, bool), PastError> {
-        let show = if self.past.is_some() { Node::show_past } else { Node::show_copy };
         let (mut items, mut bytes) = (Vec::new(), 0);
         for found in self.documents(selection) {
             let (name, document) = found?;
             if exists(&document) && (items.len() >= limit || bytes >= PAGE_BYTES_MAX) {
                 return Ok((items, true));
             }
-            if let Some(shown) = show(self.node, &name, &document) {
+            if let Some(shown) = self.show(&name, &document) {
                 bytes += document.bytes();
                 items.push((name, shown));
             }
@@ -132,7 +136,7 @@ impl Node {
         Ok(PastPage { items, next, coverage: state.coverage })
     }
 
-    pub(super) async fn state_at(&self, selection: &Selection, moment: &Moment) -> Result<State, PastError> {
+    pub(in crate::node) async fn state_at(&self, selection: &Selection, moment: &Moment) -> Result<State, PastError> {
         let at = Time(self.time_of(moment).await?);
         if *moment == Moment::Now {
             let coverage = Coverage { at, complete: true, complete_from: Some(at), ..Coverage::default() };
@@ -181,7 +185,7 @@ impl Node {
     }
 
     /// Reads a document that is not part of the replica. Returns `None` if it is deleted.
-    pub(super) fn show_copy(&self, name: &str, document: &Document) -> Option<Shown> {
+    pub(in crate::node) fn show_copy(&self, name: &str, document: &Document) -> Option<Shown> {
         let (now, replica) = (self.now(), self.inner.replica.read());
         let Some(copied) = copy_if_large(&replica, name, document) else { return show(&replica, name, document, now) };
         drop(replica);

@@ -1,0 +1,117 @@
+//! `ls`: lists, finds and counts documents.
+
+use clap::Args;
+use serde_json::json;
+
+use crate::cli::history::Warnings;
+use crate::cli::read::{collections, line};
+use crate::cli::{input, time};
+use crate::contract::{Explanation, Findings, Search};
+use crate::terminal::api::ApiArg;
+use crate::terminal::exit::Error;
+use crate::terminal::output::{Output, many, word_of};
+
+/// List the collections, or find documents in one collection.
+#[derive(Debug, Clone, Args)]
+#[command(after_long_help = "\
+Examples:
+  folkmoot ls                                    lists the collections
+  folkmoot ls vms
+  folkmoot ls vms --where 'power_state == \"running\" && memory_mb > 1024'
+  folkmoot ls vms --sort -memory_mb --select host,memory_mb --limit 10
+  folkmoot ls vms --count-by host
+  folkmoot ls vms --at yesterday
+  folkmoot ls tasks --prefix run-7/ --limit 20
+  folkmoot ls workers --json | jq -r .id
+
+Prints one document per line, in the order of the ids: its id and its fields, separated by a tab. If fields expired
+(ttl_ms), another column names them. With --json, prints one object per line.
+
+A filter is a CEL expression. A bare name is a field, and `id` is the id. A missing field is null. A name that no
+document has is an error, unless you write it as doc.name or doc[\"name\"].")]
+pub struct LsArgs {
+    /// The collection. If you omit it, the command lists all collections with their document counts
+    #[arg(value_parser = input::collection)]
+    collection: Option<String>,
+    /// Only ids that start with this text
+    #[arg(long, requires = "collection")]
+    prefix: Option<String>,
+    /// Only documents for which this expression is true
+    #[arg(long = "where", value_name = "FILTER", requires = "collection")]
+    filter: Option<String>,
+    /// Sort by these fields, such as host,-memory_mb. A minus puts the largest value first
+    #[arg(long, value_name = "FIELDS", allow_hyphen_values = true, requires = "collection", conflicts_with = "after")]
+    sort: Option<String>,
+    /// Print only these fields, such as host,labels.env
+    #[arg(long, value_name = "FIELDS", requires = "collection")]
+    select: Option<String>,
+    /// Print each value of this field with its number of documents, the largest number first
+    #[arg(long, value_name = "FIELD", requires = "collection", conflicts_with_all = ["sort", "select", "after"])]
+    count_by: Option<String>,
+    /// Also say on stderr if an index was used, and how many documents the node read
+    #[arg(long, requires = "collection")]
+    explain: bool,
+    /// The maximum number of lines [default: all]
+    #[arg(long, value_name = "N", requires = "collection")]
+    limit: Option<u64>,
+    /// Start after this id
+    #[arg(long, value_name = "ID", requires = "collection")]
+    after: Option<String>,
+    /// List the state at this time: 14:03, yesterday, -2h, an ISO time, a checkpoint id, a dot or a clock token
+    #[arg(long, value_name = "TIME", value_parser = time::parse, allow_hyphen_values = true, requires = "collection")]
+    at: Option<String>,
+    #[command(flatten)]
+    api: ApiArg,
+}
+
+pub async fn ls(args: LsArgs, output: Output) -> Result<(), Error> {
+    let LsArgs { collection, prefix, filter, sort, select, count_by, explain, limit, after, at, api } = args;
+    let client = api.client()?;
+    let Some(collection) = collection else {
+        return collections(&client).await?.iter().try_for_each(|(name, count)| {
+            let json = json!({ "collection": name, "documents": count });
+            output.either(&json, || format!("{name}\t{}", many(*count, "document")))
+        });
+    };
+    let search = Search { filter, sort, select, count_by, explain };
+    let mut pages = client.documents().list(&collection, prefix).search(search).after(after).at(at);
+    let (mut warnings, mut all) = (Warnings::new(output), Findings::default());
+    let mut left = limit.unwrap_or(u64::MAX);
+    while left > 0 {
+        let Some(documents) = pages.next(&client, left).await? else { break };
+        pages.coverage().into_iter().for_each(|coverage| warnings.say(coverage));
+        add(&mut all, pages.findings());
+        for group in pages.findings().groups.iter().flatten().take(left as usize) {
+            let value = if group.value.is_null() { "null".to_owned() } else { word_of(&group.value) };
+            output.either(group, || format!("{value}\t{}", group.count))?;
+        }
+        for document in documents {
+            left = left.saturating_sub(1);
+            match output.json {
+                true => output.compact(&document)?,
+                false => output.line(line(&document.id, &document))?,
+            }
+        }
+    }
+    all.warning.into_iter().chain(all.explain.as_ref().map(explained)).for_each(|text| output.say(text));
+    Ok(())
+}
+
+/// Adds the warning and the explanation of a page to those of the earlier pages.
+fn add(all: &mut Findings, page: &Findings) {
+    all.warning = all.warning.take().or_else(|| page.warning.clone());
+    match (&mut all.explain, &page.explain) {
+        (Some(all), Some(page)) => {
+            (all.examined, all.took_us) = (all.examined + page.examined, all.took_us + page.took_us)
+        }
+        (all, page) => all.clone_from(page),
+    }
+}
+
+fn explained(Explanation { indexes, reason, examined, took_us }: &Explanation) -> String {
+    let how = match reason {
+        Some(reason) => format!("no index was used: {reason}"),
+        None => format!("used the index on {}", indexes.join(" and on ")),
+    };
+    format!("{how}. The node read {} in {:.1} ms", many(*examined, "document"), *took_us as f64 / 1e3)
+}

@@ -1,0 +1,56 @@
+//! The parameters and results of a search in `/v1/docs/{collection}`.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// The parameters that make a list a search.
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct Search {
+    /// A CEL expression, such as `host == "ash" && memory_mb > 1024`.
+    #[serde(rename = "where")]
+    pub filter: Option<String>,
+    /// Fields with commas between them. A minus before a field puts the largest value first.
+    pub sort: Option<String>,
+    /// Fields with commas between them.
+    pub select: Option<String>,
+    pub count_by: Option<String>,
+    pub explain: bool,
+}
+
+/// The parts of an answer that only a search has.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct Findings {
+    /// Present if the request has `count_by`. The largest count comes first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub groups: Option<Vec<Group>>,
+    /// Names a document that is left out because the filter failed for it, for example on a value of the wrong type.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
+    /// Present if the request has `explain`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub explain: Option<Explanation>,
+}
+
+/// The number of documents that have one value.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "DocumentGroup")]
+pub struct Group {
+    /// Null also stands for a missing field.
+    pub value: Value,
+    pub count: u64,
+}
+
+/// Says how the node found one page.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "SearchExplanation")]
+pub struct Explanation {
+    /// The fields whose indexes were used.
+    pub indexes: Vec<String>,
+    /// The reason why no index was used.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// The number of documents that the node read.
+    pub examined: u64,
+    pub took_us: u64,
+}

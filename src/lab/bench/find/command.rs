@@ -1,0 +1,74 @@
+//! Runs the measurements, and prints their table.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use serde_json::json;
+
+use super::sqlite::Sqlite;
+use super::{Measured, data, searches, writes};
+use crate::lab::bench::command::profile;
+use crate::lab::bench::figure::{Figure, table};
+use crate::lab::cluster::directory;
+use crate::lab::processes::until_signal;
+use crate::node::{Durability, Node};
+use crate::terminal::exit::Error;
+use crate::terminal::output::Output;
+
+/// The node on the disk has at most this many documents. Storing more would take most of the run.
+const DURABLE_DOCUMENTS_MAX: u64 = 50_000;
+
+/// Measure searches with and without an index, and the cost of indexes for writes.
+///
+/// A node in this process keeps the documents in memory. If the program sqlite3 is installed, it gets the same data in
+/// memory, and both must give the same results. The targets apply to the default size. A run takes about a minute, and
+/// needs 3 GB of memory.
+#[derive(Debug, Clone, Args)]
+#[command(after_long_help = "\
+Examples:
+  folkmoot bench find
+  folkmoot bench find --documents 100000 --json > figures.json")]
+pub struct FindArgs {
+    /// The number of documents
+    #[arg(long, value_name = "N", default_value_t = 1_000_000)]
+    #[arg(value_parser = clap::value_parser!(u64).range(100..=2_000_000))]
+    documents: u64,
+    /// The number of rounds
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=100))]
+    rounds: u64,
+    /// A directory on the disk for the durable writes [default: the system's temporary directory]
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+}
+
+pub async fn find(args: &FindArgs, output: Output) -> Result<(), Error> {
+    let profile = profile(output);
+    let failed = |error| Error::Failed(format!("the measurement failed: {error}"));
+    let figures = until_signal(async { measure(args, output).await.map_err(failed) }).await?;
+    let answer = json!({ "version": env!("CARGO_PKG_VERSION"), "profile": profile, "figures": figures });
+    output.either(&answer, || table(&figures))
+}
+
+async fn measure(args: &FindArgs, output: Output) -> Measured<Vec<Figure>> {
+    let FindArgs { documents, rounds, .. } = *args;
+    output.say(format!("writing {documents} documents…"));
+    let mut sqlite = Sqlite::start(documents).await?;
+    if sqlite.is_none() {
+        output.say("the program sqlite3 is not installed, so there is no comparison with SQLite");
+    }
+    let node = Node::builder().history(None).start().await?;
+    data::load(&node, documents).await?;
+    output.say("searching…");
+    let mut figures = searches::measure(&node, &mut sqlite, documents, rounds).await?;
+    output.say("writing with and without indexes…");
+    figures.extend(writes::measure(&node, Durability::Memory, documents, rounds).await?);
+    node.shutdown().await;
+
+    let (parent, _temporary) = directory(args.dir.clone())?;
+    let dir = tempfile::Builder::new().prefix("folkmoot-").tempdir_in(parent)?;
+    let (node, documents) = (Node::builder().data_dir(dir.path()).start().await?, documents.min(DURABLE_DOCUMENTS_MAX));
+    data::load(&node, documents).await?;
+    figures.extend(writes::measure(&node, Durability::Local, documents, rounds).await?);
+    node.shutdown().await;
+    Ok(figures)
+}

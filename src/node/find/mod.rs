@@ -1,0 +1,20 @@
+//! Finds documents by their values: filters, sorts and counts them.
+//!
+//! `request` has [`Query`] and [`Node::find`](super::Node::find). `walk` visits the documents that match, with an index
+//! if there is one. `search` makes a page from them, and `sorted` does so in another order than that of the ids.
+//! `cursors` keeps that order between pages. `names` detects typos in field names.
+//!
+//! A search runs on its own thread. It holds the replica's lock only to copy a slice of documents, and the copies share
+//! their memory with the originals. It evaluates the filter without the lock.
+
+mod cursors;
+mod names;
+mod request;
+mod search;
+mod sorted;
+#[cfg(test)]
+mod tests;
+mod walk;
+
+pub(super) use request::Searches;
+pub use request::{FindError, Found, Paging, Query};

@@ -1,0 +1,90 @@
+//! Parses the texts of a query, and refuses the name of a field that does not exist.
+
+use super::walk::Walk;
+use super::{FindError, Query};
+use crate::document::view::field_names;
+use crate::ordered::OrderedSet;
+use crate::query::{Column, Filter, Mention, Path, QueryError};
+
+/// An error lists the fields of this many documents.
+const SAMPLE_DOCUMENTS: usize = 256;
+/// An error has at most this many fields from documents.
+const SAMPLE_FIELDS_MAX: usize = 200;
+
+/// The lists of fields in a query.
+#[derive(Default)]
+pub(super) struct Columns {
+    pub sort: Vec<Column>,
+    pub select: Vec<Column>,
+    pub count_by: Vec<Column>,
+}
+
+impl Walk<'_> {
+    /// Sets the filter, and returns the other parts of the query.
+    pub fn parse(&mut self, query: &Query) -> Result<Columns, FindError> {
+        self.filter = query.filter.as_deref().map(Filter::parse).transpose().map_err(|e| self.refuse("where", e))?;
+        let list = |part, text: &Option<String>| {
+            text.as_deref().map_or(Ok(Vec::new()), Column::parse_list).map_err(|error| self.refuse(part, error))
+        };
+        let (sort, select) = (list("sort", &query.sort)?, list("select", &query.select)?);
+        let count_by = list("count_by", &query.count_by)?;
+        if select.iter().chain(&count_by).any(|column| column.descending) {
+            return Err(FindError::Combination("a minus before a field is only for sorting: remove it"));
+        }
+        if count_by.len() > 1 || !count_by.is_empty() && sort.len() + select.len() > 0 {
+            return Err(FindError::Combination("a count takes one field, and cannot be sorted or select fields"));
+        }
+        Ok(Columns { sort, select, count_by })
+    }
+
+    /// Fails if a bare name is neither in the schema nor in any document. Usually the first document has all names.
+    /// Without any documents, the empty result is right whatever the names are.
+    pub fn check_names(&self, query: &Query, columns: &Columns) -> Result<(), FindError> {
+        let in_filter = self.filter.iter().flat_map(Filter::mentions).map(|mention| ("where", &query.filter, mention));
+        let mut unknown: Vec<(&'static str, &Option<String>, &Mention)> = in_filter.collect();
+        for (part, text, columns) in [
+            ("sort", &query.sort, &columns.sort),
+            ("select", &query.select, &columns.select),
+            ("count_by", &query.count_by, &columns.count_by),
+        ] {
+            unknown.extend(columns.iter().filter_map(|column| Some((part, text, column.mention.as_ref()?))));
+        }
+        let declared = self.declared();
+        unknown.retain(|(_, _, mention)| !declared.contains(&mention.field));
+        let (selection, mut has_documents) = (self.selection(None), false);
+        let mut slices = self.slices(&selection, &[]);
+        while let Some(&(part, text, mention)) = unknown.first() {
+            let Some(slice) = slices.next().transpose()? else {
+                let refuse = || self.refuse(part, mention.unknown(text.as_deref().unwrap_or_default()));
+                return if has_documents { Err(refuse()) } else { Ok(()) };
+            };
+            has_documents |= !slice.is_empty();
+            unknown.retain(|(_, _, Mention { field, .. })| {
+                !slice.iter().any(|(_, document)| document.cells_of(field).any(|cell| cell.valued().next().is_some()))
+            });
+        }
+        Ok(())
+    }
+
+    /// The fields that the schema names.
+    fn declared(&self) -> OrderedSet<String> {
+        let schema = self.node.inner.replica.read().schema(self.collection).0.clone();
+        let indexed = schema.index.iter().filter_map(|name| Path::dotted(name).field().map(str::to_owned));
+        schema.fields.keys().cloned().chain(indexed).collect()
+    }
+
+    /// Adds the fields that exist to an error.
+    fn refuse(&self, part: &'static str, error: QueryError) -> FindError {
+        let (selection, mut fields) = (self.selection(None), OrderedSet::new());
+        for (_, document) in self.slices(&selection, &[]).map_while(Result::ok).flatten().take(SAMPLE_DOCUMENTS) {
+            for name in field_names(&document) {
+                if fields.len() < SAMPLE_FIELDS_MAX && !fields.contains(name) {
+                    fields.insert(name.to_owned());
+                }
+            }
+        }
+        // The caller may have access to this prefix only. The schema also describes the other documents.
+        let declared = if self.has_prefix() { OrderedSet::new() } else { self.declared() };
+        FindError::Query { part, error: error.with_fields(fields.into_iter().chain(declared)) }
+    }
+}

@@ -1,0 +1,144 @@
+//! Runs one search, and makes a page of documents or a list of counts.
+
+use std::ops::ControlFlow;
+use std::sync::atomic::AtomicBool;
+use std::time::Instant;
+
+use super::walk::{Copied, Walk};
+use super::{FindError, Found, Paging, Query};
+use crate::conflict::judge::id_of;
+use crate::contract::Group;
+use crate::node::past::State;
+use crate::node::{Node, Shown};
+use crate::ordered::OrderedMap;
+use crate::query::{Column, Index, Key, Path};
+
+/// The default and the maximum number of documents on a page.
+const PAGE_LEN_MAX: usize = 1_000;
+/// The maximum number of different values in a count. Their keys take at most 5 MB.
+pub(super) const GROUPS_MAX: usize = 10_000;
+
+/// The documents of a page, before they are read in full.
+pub(super) struct Page {
+    /// Each copy comes with the value of `after` that continues after it.
+    copies: Vec<(Copied, String)>,
+    pub limit: usize,
+    bytes_left: usize,
+    pub has_more: bool,
+}
+
+impl Page {
+    /// Adds a document. Breaks if the page was already full.
+    pub fn offer(&mut self, copy: &Copied, after: impl FnOnce() -> String) -> ControlFlow<()> {
+        if self.copies.len() == self.limit || self.bytes_left == 0 {
+            self.has_more = true;
+            return ControlFlow::Break(());
+        }
+        self.bytes_left = self.bytes_left.saturating_sub(copy.1.bytes());
+        self.copies.push((copy.clone(), after()));
+        ControlFlow::Continue(())
+    }
+}
+
+/// Blocks until the page is complete, or until `stopped` is true.
+pub(super) fn search(
+    node: &Node,
+    collection: &str,
+    query: &Query,
+    paging: &Paging,
+    state: Option<&State>,
+    stopped: &AtomicBool,
+) -> Result<Found, FindError> {
+    let start = Instant::now();
+    let mut walk = Walk::new(node, collection, &query.prefix, state.map(State::reader), stopped);
+    let columns = walk.parse(query)?;
+    if paging.after.is_none() {
+        walk.check_names(query, &columns)?;
+    }
+    let mut found = match (columns.count_by.first(), &paging.after) {
+        (Some(_), Some(_)) => return Err(FindError::Combination("a count has only one page: leave out `after`")),
+        (Some(column), None) => Found { groups: Some(walk.count(&column.path, query.limit)?), ..Found::default() },
+        (None, _) => walk.page(query, &columns.sort, paging)?,
+    };
+    if !columns.select.is_empty() {
+        found.items.iter_mut().for_each(|(id, shown)| select(id, shown, &columns.select));
+    }
+    found.explanation = walk.explanation.take();
+    found.explanation.reason = found.explanation.indexes.is_empty().then(|| walk.why_no_index());
+    found.explanation.took_us = start.elapsed().as_micros() as u64;
+    Ok(Found { warning: walk.warning.take(), coverage: state.map(|state| state.coverage.clone()), ..found })
+}
+
+impl Walk<'_> {
+    fn page(&self, query: &Query, sort: &[Column], paging: &Paging) -> Result<Found, FindError> {
+        let limit = query.limit.unwrap_or(PAGE_LEN_MAX).clamp(1, PAGE_LEN_MAX);
+        let mut page = Page { copies: Vec::new(), limit, bytes_left: paging.bytes_max.max(1), has_more: false };
+        if sort.is_empty() {
+            let after = paging.after.as_ref().map(|after| format!("{}/{after}", self.collection));
+            self.each(after.as_deref(), None, &mut |copy, _| Ok(page.offer(copy, || id_of(&copy.0).to_owned())))?;
+        } else {
+            self.fill_sorted(&mut page, query, sort, paging.after.as_deref())?;
+        }
+        let next = page.copies.last().filter(|_| page.has_more).map(|(_, after)| after.clone());
+        let shown = page.copies.into_iter().filter_map(|(copy, after)| Some((self.show(&copy)?, after)));
+        let (items, after_items) = shown.unzip();
+        Ok(Found { items, after_items, next, ..Found::default() })
+    }
+
+    fn count(&self, path: &Path, limit: Option<usize>) -> Result<Vec<Group>, FindError> {
+        let counted = self.filter.is_none().then(|| self.with_index(path, counts_of)).flatten();
+        let counts = match counted {
+            Some(counts) => {
+                self.note_index(path);
+                counts
+            }
+            None => self.count_each(path)?,
+        };
+        let group = |(key, count): (Key, u64)| key.value().map(|value| Group { value, count });
+        let mut groups = counts.into_iter().map(group).collect::<Option<Vec<_>>>().ok_or(FindError::GroupTooLong)?;
+        groups.sort_by_key(|group| std::cmp::Reverse(group.count));
+        groups.truncate(limit.unwrap_or(GROUPS_MAX));
+        Ok(groups)
+    }
+
+    fn count_each(&self, path: &Path) -> Result<Vec<(Key, u64)>, FindError> {
+        let mut counts: OrderedMap<Key, u64> = OrderedMap::new();
+        self.each(None, None, &mut |_, reader| {
+            *counts.entry(Key::of(&path.read(reader))).or_default() += 1;
+            if counts.len() > GROUPS_MAX { Err(FindError::TooManyGroups) } else { Ok(ControlFlow::Continue(())) }
+        })?;
+        Ok(counts.into_iter().collect())
+    }
+
+    fn why_no_index(&self) -> String {
+        let replica = self.node.inner.replica.read();
+        match &replica.schema(self.collection).0.index[..] {
+            _ if self.past.is_some() => "indexes have only the current values".to_owned(),
+            [] => "the schema declares no index".to_owned(),
+            _ if replica.indexes(self.collection).is_empty() => "the indexes are still being built".to_owned(),
+            names => format!("no index fits this query; the indexes are on {}", names.join(", ")),
+        }
+    }
+}
+
+/// The number of documents for each key. `None` if the index cannot tell them in one short step.
+fn counts_of(index: &Index) -> Option<Vec<(Key, u64)>> {
+    let groups = Some(index.groups()).filter(|groups| groups.len() <= GROUPS_MAX)?;
+    groups.map(|(key, documents)| (!key.is_unread()).then(|| (key.clone(), documents.len() as u64))).collect()
+}
+
+/// Keeps only the selected values, and the marks of their fields.
+fn select(id: &str, shown: &mut Shown, columns: &[Column]) {
+    let Shown { view, expired, stale, .. } = shown;
+    let value = |column: &Column| (column.name.clone(), column.path.read(&(id, &view.fields)).into_owned());
+    view.fields = columns.iter().map(value).collect();
+    let is_selected = |name: &str| {
+        let is_within = |field| name.strip_prefix(field).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'));
+        columns.iter().filter_map(|column| column.path.field()).any(is_within)
+    };
+    view.siblings.retain(|name, _| is_selected(name));
+    view.ttl_ms.retain(|name, _| is_selected(name));
+    for names in [&mut view.inferred, &mut view.decided, expired, stale] {
+        names.retain(|name| is_selected(name));
+    }
+}

@@ -1,0 +1,229 @@
+//! Visits the documents that match a filter, in the order of their ids.
+//!
+//! There are three ways to get the candidates. A *scan* reads all documents. A *lookup* gets a few documents from an
+//! index in one step. If the index has many candidates, a *sieve* walks the ids and asks the index about each one.
+//!
+//! No way walks an index in several steps. A write could then move a document behind the walk, and it would be missed.
+
+use std::cell::RefCell;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::FindError;
+use crate::conflict::judge::id_of;
+use crate::contract::Explanation;
+use crate::document::{Document, exists};
+use crate::engine::Replica;
+use crate::history::archive::Selection;
+use crate::node::past::{self, PastError};
+use crate::node::{Node, Shown};
+use crate::query::{Filter, Index, Path, Ranges, Reader, Source, Undecided};
+
+/// A lookup copies at most this many documents. That takes about 1 ms.
+const LOOKUP_MAX: usize = 4_096;
+/// The work of one slice, during which the lock is held. Each id costs 1. A slice takes less than 1 ms.
+const SLICE_COST: usize = 16_384;
+/// The cost of copying one page of a document.
+const PAGE_COST: usize = 32;
+
+/// The name of a document, and a copy of it.
+pub(super) type Copied = (Arc<str>, Document);
+/// The keys that a document must have at a path.
+pub(super) type Restriction = (Path, Ranges);
+/// Gets each document that matches.
+pub(super) type Visit<'a> = &'a mut dyn FnMut(&Copied, &Reader<'_>) -> Result<ControlFlow<()>, FindError>;
+pub(super) type Slices<'a> = Box<dyn Iterator<Item = Result<Vec<Copied>, FindError>> + 'a>;
+
+pub(super) struct Walk<'a> {
+    pub node: &'a Node,
+    pub collection: &'a str,
+    /// The start of all names: the collection, a slash and the prefix.
+    pub scope: String,
+    pub filter: Option<Filter>,
+    /// `None` for the live state.
+    pub past: Option<past::Reader<'a>>,
+    pub stopped: &'a AtomicBool,
+    pub explanation: RefCell<Explanation>,
+    pub warning: RefCell<Option<String>>,
+}
+
+impl<'a> Walk<'a> {
+    /// A walk without a filter.
+    pub fn new(
+        node: &'a Node,
+        collection: &'a str,
+        prefix: &str,
+        past: Option<past::Reader<'a>>,
+        stopped: &'a AtomicBool,
+    ) -> Self {
+        let (scope, explanation, warning) = (format!("{collection}/{prefix}"), RefCell::default(), RefCell::default());
+        Self { node, collection, scope, filter: None, past, stopped, explanation, warning }
+    }
+
+    /// Visits the matching documents with names after `after`. It may leave out those that `narrowed` excludes.
+    pub fn each(&self, after: Option<&str>, narrowed: Option<Restriction>, visit: Visit<'_>) -> Result<(), FindError> {
+        let selection = self.selection(after);
+        let restrictions: Vec<Restriction> = self.restrictions().into_iter().chain(narrowed).collect();
+        restrictions.iter().for_each(|(path, _)| self.note_index(path));
+        match self.lookup(&restrictions, after) {
+            Some(copies) => self.test(Box::new([Ok(copies)].into_iter()), visit),
+            None => self.test(self.slices(&selection, &restrictions), visit),
+        }
+    }
+
+    /// Visits those documents of `slices` that match.
+    pub fn test(&self, slices: Slices<'_>, visit: Visit<'_>) -> Result<(), FindError> {
+        let resolve = |name: &str, document: &Document| Some(self.node.show_copy(name, document)?.view);
+        let mut replica_table = crate::clock::ReplicaTable::default();
+        for slice in slices {
+            let (slice, replica) = (slice?, self.node.inner.replica.read());
+            // The table only grows. It is copied after the documents, so it has all of their replicas.
+            if replica_table.len() != replica.state().replica_table.len() {
+                replica_table = replica.state().replica_table.clone();
+            }
+            let schema = replica.schema(self.collection).0.clone();
+            drop(replica);
+            let source = Source { schema: &schema, replica_table: &replica_table, resolve: &resolve };
+            for copy in &slice {
+                self.check_running()?;
+                let reader = Reader::new(source, &copy.0, &copy.1);
+                if self.matches(&copy.0, &reader) && visit(copy, &reader)?.is_break() {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub fn selection(&self, after: Option<&str>) -> Selection {
+        let after = after.filter(|after| *after >= self.scope.as_str()).map(str::to_owned);
+        Selection { after, ..Selection::prefix(&self.scope) }
+    }
+
+    /// Copies the existing documents, slice by slice. It sieves them with those indexes that are ready.
+    pub fn slices<'s>(&'s self, selection: &'s Selection, restrictions: &'s [Restriction]) -> Slices<'s> {
+        if let Some(past) = &self.past {
+            return Box::new(past.documents(selection).map(|found| {
+                self.check_running()?;
+                let (name, document) = found.map_err(PastError::from)?;
+                Ok(exists(&document).then(|| (name.into(), document)).into_iter().collect())
+            }));
+        }
+        let mut after: Option<Arc<str>> = selection.after.as_deref().map(Arc::from);
+        Box::new(std::iter::from_fn(move || {
+            let replica = self.node.inner.replica.read();
+            let sieve = self.sieve(&replica, restrictions);
+            let (mut copies, mut cost, mut last) = (Vec::new(), 0, None);
+            for (name, number) in replica.state().numbers(&selection.prefix, after.as_deref()) {
+                if let Some((_, document)) = passes(&sieve, number).then(|| replica.state().numbered(number)).flatten()
+                {
+                    cost += PAGE_COST * document.pages().len();
+                    copies.push((name.clone(), document.clone()));
+                }
+                (cost, last) = (cost + 1, Some(name));
+                if cost >= SLICE_COST {
+                    break;
+                }
+            }
+            after = Some(last?.clone());
+            Some(self.check_running().map(|()| copies))
+        }))
+    }
+
+    /// Copies one document. The result is empty if it does not exist.
+    pub fn copy(&self, name: &Arc<str>) -> Result<Vec<Copied>, FindError> {
+        let document = match &self.past {
+            Some(past) => {
+                let found = past.documents(&Selection::document(name)).next();
+                found.transpose().map_err(PastError::from)?.map(|(_, document)| document)
+            }
+            None => self.node.inner.replica.read().state().document(name).cloned(),
+        };
+        self.check_running()?;
+        Ok(document.filter(exists).map(|document| (name.clone(), document)).into_iter().collect())
+    }
+
+    /// The id and the contents of a copy.
+    pub fn show(&self, (name, document): &Copied) -> Option<(String, Shown)> {
+        let shown = match &self.past {
+            Some(past) => past.show(name, document),
+            None => self.node.show_copy(name, document),
+        };
+        Some((id_of(name).to_owned(), shown?))
+    }
+
+    /// Calls `read` under the lock, if the path has an index that is ready.
+    pub fn with_index<R>(&self, path: &Path, read: impl FnOnce(&Index) -> Option<R>) -> Option<R> {
+        // An index has all documents of the collection, and only their current values.
+        if self.past.is_some() || self.has_prefix() {
+            return None;
+        }
+        let replica = self.node.inner.replica.read();
+        read(&replica.indexes(self.collection).iter().find(|field| field.path == *path)?.index)
+    }
+
+    pub fn has_prefix(&self) -> bool {
+        self.scope.len() > self.collection.len() + 1
+    }
+
+    pub fn note_index(&self, path: &Path) {
+        let (indexes, name) = (&mut self.explanation.borrow_mut().indexes, path.to_string());
+        indexes.extend((!indexes.contains(&name)).then_some(name));
+    }
+
+    /// The restrictions of the filter on indexed fields.
+    fn restrictions(&self) -> Vec<Restriction> {
+        let Some(filter) = self.filter.as_ref().filter(|_| self.past.is_none()) else { return Vec::new() };
+        let replica = self.node.inner.replica.read();
+        let paths: Vec<Path> = replica.indexes(self.collection).iter().map(|field| field.path.clone()).collect();
+        drop(replica);
+        paths.into_iter().filter_map(|path| filter.ranges(&path).map(|ranges| (path, ranges))).collect()
+    }
+
+    /// Copies all candidates, sorted by name. `None` if there are too many.
+    fn lookup(&self, restrictions: &[Restriction], after: Option<&str>) -> Option<Vec<Copied>> {
+        let replica = self.node.inner.replica.read();
+        let sieve = self.sieve(&replica, restrictions);
+        let numbers = sieve.iter().find_map(|(index, ranges)| index.lookup(ranges, LOOKUP_MAX))?;
+        let (mut copies, mut pages) = (Vec::with_capacity(numbers.len()), 0);
+        for number in numbers.into_iter().filter(|number| passes(&sieve, *number)) {
+            let Some((name, document)) = replica.state().numbered(number) else { continue };
+            if name.starts_with(&self.scope) && Some(&**name) > after {
+                pages = Some(pages + document.pages().len()).filter(|pages| *pages <= 2 * LOOKUP_MAX)?;
+                copies.push((name.clone(), document.clone()));
+            }
+        }
+        drop(sieve);
+        drop(replica);
+        copies.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+        Some(copies)
+    }
+
+    fn sieve<'r>(&self, replica: &'r Replica, restrictions: &'r [Restriction]) -> Vec<(&'r Index, &'r Ranges)> {
+        let indexes = replica.indexes(self.collection);
+        let find = |path: &Path| indexes.iter().find(|field| field.path == *path).map(|field| &field.index);
+        restrictions.iter().filter_map(|(path, ranges)| Some((find(path)?, ranges))).collect()
+    }
+
+    fn matches(&self, name: &str, reader: &Reader<'_>) -> bool {
+        self.explanation.borrow_mut().examined += 1;
+        match self.filter.as_ref().map_or(Ok(true), |filter| filter.test(reader)) {
+            Ok(matches) => matches,
+            Err(Undecided::Null) => false,
+            Err(Undecided::Failed(cause)) => {
+                let warn = || format!("the filter fails for {name}, so this document is left out: {cause}");
+                self.warning.borrow_mut().get_or_insert_with(warn);
+                false
+            }
+        }
+    }
+
+    fn check_running(&self) -> Result<(), FindError> {
+        if self.stopped.load(Ordering::Relaxed) { Err(FindError::Stopped) } else { Ok(()) }
+    }
+}
+
+fn passes(sieve: &[(&Index, &Ranges)], number: u32) -> bool {
+    sieve.iter().all(|(index, ranges)| index.may_match(number, ranges))
+}

@@ -1,0 +1,63 @@
+//! `ls` finds documents, with indexes that follow a catch-up and a restart.
+
+use std::time::Duration;
+
+use serde_json::json;
+
+use crate::harness::{Cluster, LIMIT, Node, run};
+
+/// Repeats a search until it uses an index, and returns its lines.
+async fn with_index(node: &Node, args: &[&str]) -> String {
+    let args = [&["ls", "things", "--explain"], args].concat();
+    let search = async {
+        loop {
+            let ended = node.cli(&args).await;
+            if ended.stderr.starts_with("used the index") {
+                return ended.ok().to_owned();
+            }
+        }
+    };
+    tokio::time::timeout(LIMIT, search).await.expect("the search never used an index")
+}
+
+#[tokio::test]
+async fn a_node_that_catches_up_or_restarts_finds_documents_with_its_indexes() {
+    let mut cluster = Cluster::start(2).await;
+    let schema = json!({"index": ["host", "size"]});
+    assert_eq!(cluster[0].http.ask("PUT", "/v1/schemas/things", &[], schema).await.status, 200);
+    cluster.agree().await;
+    cluster.partition(&[&[0], &[1]]).await;
+    // The catch-up has more documents than one step indexes, and the sorted list has two pages.
+    for first in [0, 800] {
+        let fields = |n: u64| json!({"host": format!("h{}", n % 2), "size": n});
+        let put = |n: u64| json!({"op": "put", "collection": "things", "id": n.to_string(), "fields": fields(n)});
+        let batch = json!({"writes": (first..first + 800).map(put).collect::<Vec<_>>()});
+        assert_eq!(cluster[0].http.ask("POST", "/v1/batch", &[], batch).await.status, 200);
+    }
+    cluster.heal().await;
+    cluster.agree().await;
+    let odd = with_index(&cluster[1], &["--where", "host == 'h1' && size > 1596", "--select", "size"]).await;
+    assert_eq!(odd, "1597\t{\"size\":1597}\n1599\t{\"size\":1599}\n");
+    cluster[1].kill();
+    cluster.restart(1).await;
+    cluster.agree().await;
+    assert_eq!(with_index(&cluster[1], &["--count-by", "host"]).await, "h0\t800\nh1\t800\n");
+    let sorted = cluster[1].cli(&["ls", "things", "--sort", "-size"]).await;
+    let ids = sorted.ok().lines().map(|line| line.split('\t').next().unwrap().parse::<u64>().unwrap());
+    assert!(ids.eq((0..1_600).rev()));
+    let typo = cluster[1].cli(&["ls", "things", "--where", "size > 1 && hots == 'h1'"]).await;
+    let place = "\n    size > 1 && hots == 'h1'\n                ^\n  fields: host, size";
+    assert!(typo.failed(2).contains(place), "{}", typo.stderr);
+}
+
+#[tokio::test]
+async fn the_benchmark_measures_every_target() {
+    let _room = Cluster::empty().await;
+    let ended = run(&["--json", "bench", "find", "--rounds=1", "--documents=200"], Duration::from_secs(60)).await;
+    let report = ended.json();
+    let figures = report["figures"].as_array().unwrap();
+    assert_eq!(figures.iter().filter(|figure| figure["target"].is_string()).count(), 9, "{report}");
+    if figures.iter().all(|figure| figure["name"] != "  SQLite") {
+        eprintln!("skipped the comparison with SQLite: sqlite3 is not installed");
+    }
+}
