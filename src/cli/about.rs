@@ -96,13 +96,19 @@ pub fn completions(args: &CompletionsArgs, output: Output) -> Result<(), Error> 
     output.line(Block(String::from_utf8_lossy(&script).into_owned()))
 }
 
+const PROFILE: &str = if cfg!(debug_assertions) { "debug" } else { "release" };
+
 pub fn version(output: Output) -> Result<(), Error> {
-    let profile = if cfg!(debug_assertions) { "debug" } else { "release" };
-    let version = json!({
+    output.either(&build(), || format!("folkmoot {} ({PROFILE})", env!("CARGO_PKG_VERSION")))
+}
+
+/// Describes this program.
+pub fn build() -> Value {
+    json!({
         "name": env!("CARGO_PKG_NAME"),
         "version": env!("CARGO_PKG_VERSION"),
-        "profile": profile,
+        "profile": PROFILE,
         "quic": cfg!(feature = "quic"),
-    });
-    output.either(&version, || format!("folkmoot {} ({profile})", env!("CARGO_PKG_VERSION")))
+        "s3": cfg!(feature = "s3"),
+    })
 }

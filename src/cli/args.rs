@@ -6,8 +6,9 @@ use clap::{Parser, Subcommand};
 
 use crate::cli::ask::Ask;
 use crate::cli::{
-    about, advisor, agent, audit, ca, capacity, checkpoint, conflicts, history, keys, knowledge, lock, overview,
-    partition, policy, read, replica, run as node, secrets, status, task, token, transfer, vm, watch, worker, write,
+    about, advisor, agent, audit, bundle, ca, capacity, checkpoint, conflicts, doctor, history, keys, knowledge, lock,
+    ls, man, overview, partition, policy, read, replica, run as node, schema, secrets, status, task, token, transfer,
+    vm, watch, worker, write,
 };
 use crate::lab::{bench, chaos, cluster, demo, replay, sim};
 use crate::terminal::api::ApiArg;
@@ -69,8 +70,11 @@ enum Command {
     /// Shows the state of each member, and how many of this node's writes the member has. Also shows digests, the
     /// amount of data, alerts, and whether the network is split.
     Status(ApiArg),
+    Doctor(Box<doctor::DoctorArgs>),
+    #[command(subcommand)]
+    Debug(bundle::DebugCommand),
     Get(read::GetArgs),
-    Ls(read::LsArgs),
+    Ls(ls::LsArgs),
     Put(write::PutArgs),
     Patch(write::PatchArgs),
     /// Delete a document.
@@ -89,6 +93,7 @@ Examples:
     /// Remove elements from a set.
     Rm(write::ElementsArgs),
     Watch(watch::WatchArgs),
+    Schema(Ask<schema::SchemaCommand>),
     History(history::HistoryArgs),
     Diff(history::DiffArgs),
     Restore(history::RestoreArgs),
@@ -123,6 +128,7 @@ Examples:
     #[command(subcommand)]
     Config(about::ConfigCommand),
     Completions(about::CompletionsArgs),
+    Man(man::ManArgs),
     /// Print the version
     Version,
 }
@@ -166,8 +172,10 @@ async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
         Command::Replay(args) => replay::replay(args, output).await,
         Command::Demo(args) => demo::demo(args, output).await,
         Command::Status(args) => status::status(args, output).await,
+        Command::Doctor(args) => doctor::doctor(*args, output).await,
+        Command::Debug(command) => bundle::debug(command, output).await,
         Command::Get(args) => read::get(args, output).await,
-        Command::Ls(args) => read::ls(args, output).await,
+        Command::Ls(args) => ls::ls(args, output).await,
         Command::Put(args) => write::put(args, output).await,
         Command::Patch(args) => write::patch(args, output).await,
         Command::Del(args) => write::del(args, output).await,
@@ -175,6 +183,7 @@ async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
         Command::Add(args) => write::add(args, output).await,
         Command::Rm(args) => write::rm(args, output).await,
         Command::Watch(args) => watch::watch(args, output).await,
+        Command::Schema(args) => schema::schema(args, output).await,
         Command::History(args) => history::history(args, output).await,
         Command::Diff(args) => history::diff(args, output).await,
         Command::Restore(args) => history::restore(args, output).await,
@@ -206,6 +215,7 @@ async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
         Command::Bench(args) => bench::bench(args, output).await,
         Command::Config(command) => about::config(command, output),
         Command::Completions(args) => about::completions(&args, output),
+        Command::Man(args) => man::man(&args, output),
         Command::Version => about::version(output),
     }
 }

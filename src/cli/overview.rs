@@ -7,14 +7,17 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("Control access", &["invite", "keys", "token", "ca"]),
     (
         "Read and write documents",
-        &["get", "ls", "put", "patch", "del", "incr", "add", "rm", "watch", "export", "import"],
+        &["get", "ls", "put", "patch", "del", "incr", "add", "rm", "watch", "schema", "export", "import"],
     ),
     ("Look back and undo", &["history", "diff", "restore"]),
     ("Coordinate hosts and agents", &["lock", "vm", "task", "queue", "worker", "capacity", "agent", "knowledge"]),
     ("Resolve conflicts", &["conflicts", "policy", "advisor"]),
-    ("Inspect and repair the cluster", &["status", "peers", "voters", "partition", "replica", "audit", "checkpoint"]),
+    (
+        "Inspect and repair the cluster",
+        &["status", "doctor", "debug", "peers", "voters", "partition", "replica", "audit", "checkpoint"],
+    ),
     ("Try, test and measure", &["demo", "cluster", "sim", "chaos", "replay", "bench"]),
-    ("Set up this command", &["completions", "version"]),
+    ("Set up this command", &["completions", "man", "version"]),
 ];
 
 /// Builds the help template. It is needed because clap cannot group commands.

@@ -13,10 +13,11 @@ use crate::cli::checkpoint::read_chain;
 use crate::cli::daemon::{self, Orders};
 use crate::cli::encryption;
 use crate::cli::settings::{Given, Layer, keys};
-use crate::cli::{config, secrets};
+use crate::cli::{config, secrets, systemd};
 use crate::node::{Node, Ready, was_restored};
 use crate::telemetry::{LogError, LogFilter, log};
 use crate::terminal::exit::Error;
+use crate::terminal::local;
 use crate::terminal::output::{Block, Output};
 use crate::terminal::signals::{SignalAction, Signals};
 
@@ -27,7 +28,7 @@ Examples:
   folkmoot run --join fm1…                       join with the string that `folkmoot invite` prints
   folkmoot run --api 127.0.0.1:7127 --listen /ip4/127.0.0.1/tcp/7128 --data-dir ./second \\
                --join /ip4/127.0.0.1/tcp/7118 --name second
-  FOLKMOOT_STORE=redb folkmoot run --config /etc/folkmoot.toml
+  FOLKMOOT_STORE=redb folkmoot run --config /etc/folkmoot/folkmoot.toml
   folkmoot run --restore /mnt/backup/folkmoot    bring back a cluster whose hosts were all lost
 
 Each setting is also a variable (FOLKMOOT_DATA_DIR, lists with commas) and a key of folkmoot.toml
@@ -209,6 +210,14 @@ impl SettingArgs {
         Err(Error::Failed(format!("cannot remove the join string from the process list: {error}. Use --join-file")))
     }
 
+    /// Uses the settings of the service, unless the user means another node. For commands that inspect a node.
+    pub fn or_of_service(mut self) -> Self {
+        if self.config.is_none() && self.data_dir.is_none() && local::means_service() {
+            self.config = Some(local::SERVICE_CONFIG_FILE.into());
+        }
+        self
+    }
+
     /// The settings that were given as flags. Each field has the name of its setting.
     fn layer(&self) -> Layer {
         let given = json!(self);
@@ -229,9 +238,25 @@ impl SettingArgs {
     pub fn load(&self) -> Result<config::Config, Error> {
         config::load(self.layer(), self.config.as_deref())
     }
+
+    /// Like [`Self::load`], but ignores the join string. So the doctor can continue if only that string is bad.
+    pub fn load_without_join(&self) -> Result<config::Config, Error> {
+        let ignored = |key| (key, Given { texts: Vec::new(), origin: String::from("ignored") });
+        config::load(
+            self.layer().into_iter().chain(["join", "join_file"].map(ignored)).collect(),
+            self.config.as_deref(),
+        )
+    }
 }
 
 pub async fn run(args: RunArgs, output: Output) -> Result<(), Error> {
+    systemd::starting();
+    let outcome = run_node(args, output).await;
+    systemd::ended(&outcome);
+    outcome
+}
+
+async fn run_node(args: RunArgs, output: Output) -> Result<(), Error> {
     let config = args.settings.load()?;
     let filter = start_log(&config.settings.log)?;
     let key = encryption::node_key(&config.settings)?;

@@ -16,6 +16,9 @@ pub struct ClusterView {
     pub replica: String,
     #[serde(default)]
     pub name: String,
+    /// The version of the node's program.
+    #[serde(default)]
+    pub version: String,
     /// Null until the node creates or joins a cluster.
     #[serde(default)]
     pub cluster_id: Option<String>,
@@ -115,6 +118,8 @@ pub struct Peers {
 pub struct PeerView {
     pub node: String,
     pub name: String,
+    /// The version of the peer's program, as it was at the last connection. Null if the peer has not reported it.
+    pub version: Option<String>,
     /// `linked`, `dialling`, `waiting` or `idle`.
     pub link: String,
     /// `alive`, `suspect` or `down`.

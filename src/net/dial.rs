@@ -400,7 +400,7 @@ impl Planner {
         shown.map(|seed| (seed.address.to_string(), error(seed))).collect()
     }
 
-    /// The table of peers. The caller adds the byte counts of the links.
+    /// The table of peers. The caller adds the versions, and the byte counts of the links.
     pub fn peers(&self) -> Vec<PeerInfo> {
         let rows = self.peers.iter().map(|(id, peer)| PeerInfo {
             peer: *id,
@@ -410,6 +410,7 @@ impl Planner {
                 Progress::Waiting { .. } if self.dialable(id, peer) => PeerState::Waiting,
                 Progress::Waiting { .. } => PeerState::Idle,
             },
+            version: None,
             blocked: self.blocked.contains(id),
             addresses: self.addresses(id).iter().map(|address| with_peer(address, id)).collect(),
             bytes_in: 0,

@@ -37,6 +37,8 @@ pub enum PeerState {
 pub struct PeerInfo {
     pub peer: NodeId,
     pub state: PeerState,
+    /// The version of the peer's program, as it was at the last connection.
+    pub version: Option<String>,
     pub blocked: bool,
     pub addresses: Vec<String>,
     /// The total size of the messages received from this peer since this process started.

@@ -149,6 +149,7 @@ impl Handle {
     pub fn peers(&self) -> Vec<PeerInfo> {
         let mut peers = self.shared.planner.lock().peers();
         for info in &mut peers {
+            info.version = self.shared.version(&info.peer);
             let Some((traffic, sender)) = self.shared.seen(&info.peer) else { continue };
             info.bytes_in = traffic.bytes_in.get();
             info.bytes_out = traffic.bytes_out.get();

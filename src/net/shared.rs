@@ -19,6 +19,9 @@ use super::statistics::Counters;
 use crate::clock::NodeId;
 use crate::ordered::OrderedMap;
 
+/// A peer can report any text as its version. Real versions are much shorter.
+const VERSION_BYTES_MAX: usize = 64;
+
 pub(super) struct Shared {
     pub config: Config,
     /// `None` if this network has no key. A running transport can replace its key, but cannot add or remove it.
@@ -51,6 +54,7 @@ impl fmt::Debug for Shared {
 struct Peer {
     traffic: Arc<Traffic>,
     sender: Option<Arc<LinkSender>>,
+    version: Option<String>,
 }
 
 impl Shared {
@@ -82,11 +86,24 @@ impl Shared {
     }
 
     pub fn traffic(&self, peer: NodeId) -> Arc<Traffic> {
+        self.with_peer(peer, |peer| peer.traffic.clone())
+    }
+
+    pub fn set_version(&self, peer: NodeId, version: &str) {
+        let version = version[..version.floor_char_boundary(VERSION_BYTES_MAX)].to_owned();
+        self.with_peer(peer, |peer| peer.version = Some(version));
+    }
+
+    pub fn version(&self, peer: &NodeId) -> Option<String> {
+        self.peers.read().get(peer)?.version.clone()
+    }
+
+    fn with_peer<T>(&self, peer: NodeId, change: impl FnOnce(&mut Peer) -> T) -> T {
         let mut peers = self.peers.write();
         if peers.len() >= PEERS_KNOWN_MAX && !peers.contains_key(&peer) {
             peers.retain(|_, peer| peer.sender.is_some());
         }
-        peers.entry(peer).or_default().traffic.clone()
+        change(peers.entry(peer).or_default())
     }
 
     /// From now on messages may be sent on this link.

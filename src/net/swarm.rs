@@ -278,6 +278,10 @@ impl Loop {
                 self.pairing().on_ping(&connection, answered);
             }
             BehaviourEvent::Identify(identify::Event::Received { peer_id, connection_id, info }) => {
+                if let Some((node, version)) = key::node_id(&peer_id).zip(info.agent_version.strip_prefix("folkmoot/"))
+                {
+                    self.shared.set_version(node, version);
+                }
                 let met_at = self.pairing().address(&connection_id).cloned();
                 self.discovered(peer_id, info.listen_addrs, met_at.as_ref());
             }

@@ -52,5 +52,5 @@ pub use datadir::{DataDir, DataDirError};
 pub use encryption::{Cipher, EnvelopeError, KeyError, Keyring};
 pub use history::HistoryDir;
 pub use log::{Log, LogDir};
-pub use open::{OpenError, StoreKind, disk_id, open};
+pub use open::{OpenError, StoreFormat, StoreKind, disk_id, format_of, open};
 pub use quarantine::{Salvaged, quarantine, salvage, set_history_aside};

@@ -80,7 +80,7 @@ fn add_log(dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> io::Result<(
 
 /// True if the data directory has a store that says that it is encrypted.
 pub(super) fn is_encrypted(data_dir: &Path) -> bool {
-    matches!(read_format(&store_dir(data_dir)), Ok(Some(Format { key: Some(_), .. })))
+    matches!(format_of(data_dir), Ok(Some(StoreFormat { key: Some(_), .. })))
 }
 
 pub(super) fn store_dir(data_dir: &Path) -> PathBuf {
@@ -182,15 +182,26 @@ impl From<StoreError> for OpenError {
 
 /// The contents of the file `FORMAT`.
 #[derive(Debug)]
-struct Format {
-    version: u32,
-    kind: StoreKind,
+pub struct StoreFormat {
+    pub version: u32,
+    pub kind: StoreKind,
     /// The fingerprint of the data key, if the store is encrypted.
     key: Option<String>,
 }
 
+impl StoreFormat {
+    pub fn is_encrypted(&self) -> bool {
+        self.key.is_some()
+    }
+}
+
+/// Reads the format of the store in a data directory, without a lock. `None` if there is no store yet.
+pub fn format_of(data_dir: &Path) -> Result<Option<StoreFormat>, OpenError> {
+    read_format(&store_dir(data_dir))
+}
+
 /// `None` if the directory has no store yet.
-fn read_format(dir: &Path) -> Result<Option<Format>, OpenError> {
+fn read_format(dir: &Path) -> Result<Option<StoreFormat>, OpenError> {
     let path = dir.join(FORMAT);
     let damaged = |reason: &str| OpenError::Damaged { reason: format!("{} {reason}", path.display()) };
     let text = match fs::metadata(&path) {
@@ -216,7 +227,7 @@ fn read_format(dir: &Path) -> Result<Option<Format>, OpenError> {
         found if found > VERSION && key.is_none() => Err(OpenError::NewerFormat { dir: dir.to_owned(), found }),
         1.. if words.next().is_none() => kind
             .parse()
-            .map(|kind| Some(Format { version, kind, key }))
+            .map(|kind| Some(StoreFormat { version, kind, key }))
             .map_err(|_| damaged("names an unknown backend")),
         _ => Err(damaged("does not name a store")),
     }
@@ -237,7 +248,7 @@ fn holds_files(dir: &Path) -> Result<bool, OpenError> {
 mod tests {
     use super::*;
 
-    fn format_of(text: &str) -> Result<Option<Format>, OpenError> {
+    fn parsed(text: &str) -> Result<Option<StoreFormat>, OpenError> {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(FORMAT), text).unwrap();
         read_format(dir.path())
@@ -245,7 +256,7 @@ mod tests {
 
     #[test]
     fn a_newer_format_is_refused_by_its_number() {
-        let error = format_of("folkmoot-store 3 granite extra\n").unwrap_err();
+        let error = parsed("folkmoot-store 3 granite extra\n").unwrap_err();
         assert!(matches!(error, OpenError::NewerFormat { found: 3, .. }), "{error}");
         assert!(error.to_string().contains("has the format 3"));
     }
@@ -282,11 +293,11 @@ mod tests {
         for text in
             ["", "folkmoot-store", "folkmoot-store one sled", "folkmoot-store 0 sled", "folkmoot-store 1 tape", &long]
         {
-            assert!(matches!(format_of(text), Err(OpenError::Damaged { .. })), "{text:?}");
+            assert!(matches!(parsed(text), Err(OpenError::Damaged { .. })), "{text:?}");
         }
         assert!(matches!(
-            format_of("folkmoot-store 1 sled\n"),
-            Ok(Some(Format { version: 1, kind: StoreKind::Sled, key: None }))
+            parsed("folkmoot-store 1 sled\n"),
+            Ok(Some(StoreFormat { version: 1, kind: StoreKind::Sled, key: None }))
         ));
     }
 

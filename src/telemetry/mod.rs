@@ -8,9 +8,11 @@ mod escape;
 pub mod log;
 pub mod metrics;
 mod redact;
+mod scrub;
 mod stderr;
 
 pub use escape::escape;
 pub use log::{LogError, LogFilter};
 pub use metrics::{Figure, FigureKind, Metrics};
 pub use redact::{has_secret, redact};
+pub use scrub::scrub;

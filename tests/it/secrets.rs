@@ -7,6 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 
+use crate::bundle::{bundle, unpack};
 use crate::harness::files::below;
 use crate::harness::{Cluster, LIMIT, Launch, Node, run_with_input};
 
@@ -113,6 +114,20 @@ async fn planted_secrets_appear_in_no_output() {
             outputs.0.last().map(|it| str::from_utf8(&it.1))
         );
     }
+    let (file, log) = (cluster.dir().join("bundle"), cluster.dir().join("pasted.log"));
+    let hash = blake3::hash(secret.as_bytes()).to_string();
+    fs::write(&log, format!("{}{secret} {connect} {second_string} {key_text}\n", cluster[1].stderr())).unwrap();
+    let made = bundle(&cluster[1].launch, &file, &["--log-file", log.to_str().unwrap()], &all).await;
+    let files = unpack(&file);
+    let bundled = format!("{}{}{files:?}", made.ok(), made.stderr);
+    let node_key = fs::read_to_string(cluster[0].launch.data_dir.join("node.key")).unwrap();
+    bundle(&cluster[0].launch, &file.with_extension("0"), &[], &[]).await.ok();
+    let both = format!("{bundled}{:?}", unpack(&file.with_extension("0")));
+    assert!(files.contains_key("status.json") && files["log.txt"].contains("fm1[hidden]"), "{made:?}");
+    for hidden in [&*hash, node_key.split(' ').nth(2).unwrap()] {
+        assert!(!both.contains(&hidden[..24]), "a bundle has the hash of the token, or the node key");
+    }
+    outputs.add("bundle", both);
     for node in &mut cluster.nodes {
         outputs.add("metrics", node.http.get("/metrics").await.body);
         outputs.add("process list", fs::read(format!("/proc/{}/cmdline", node.pid())).unwrap());
@@ -126,6 +141,7 @@ async fn planted_secrets_appear_in_no_output() {
     for place in ["command export", "command diff", "file store/", "file history/", "file checkpoints/"] {
         assert!(found.contains(place), "the search does not work in `{place}`, only in:\n{found}");
     }
+    assert!(!found.contains("bundle"), "a bundle has the content of a document");
     let ([key, ca], [next_key, next_ca]) = (keys_in(&first_string), keys_in(&second_string));
     let token_text = secret.as_bytes()[secret.len() - 32..].to_vec();
     for (name, secret) in

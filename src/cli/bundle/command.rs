@@ -1,0 +1,70 @@
+//! The command line of `folkmoot debug bundle`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use jiff::Timestamp;
+use serde_json::json;
+
+use super::archive::Archive;
+use super::{log, parts};
+use crate::cli::doctor::gather::Facts;
+use crate::cli::run::SettingArgs;
+use crate::terminal::exit::Error;
+use crate::terminal::output::{Output, Table, bytes};
+
+/// Collect facts for a bug report.
+#[derive(Debug, Subcommand)]
+pub enum DebugCommand {
+    Bundle(Box<BundleArgs>),
+}
+
+/// Write one .tar.gz file with the facts that a maintainer needs.
+///
+/// It has the versions, the findings of `doctor`, the settings, the state of the cluster, the metrics, a list of the
+/// node's files, facts about the host, and the recent log. It has no keys, tokens or passwords, and no contents of
+/// documents. It does have the names and addresses of hosts, and the log can name documents.
+///
+/// Give it the same settings as `run`, and run it as root or as the user of the node. It ends within 30 s, even if the
+/// node is dead or hangs. It then lists the parts that it could not collect.
+#[derive(Debug, Args)]
+#[command(after_long_help = "\
+Examples:
+  sudo folkmoot debug bundle --config /etc/folkmoot/folkmoot.toml
+  folkmoot debug bundle h1.tar.gz --log-file node.log")]
+pub struct BundleArgs {
+    /// The new file. Only you can read it. An existing file is never replaced [default: folkmoot-bundle-TIME.tar.gz]
+    file: Option<PathBuf>,
+    /// Take the end of the node's log from this file [default: the journal of the systemd unit folkmoot]
+    #[arg(long, value_name = "FILE")]
+    log_file: Option<PathBuf>,
+    #[command(flatten)]
+    settings: SettingArgs,
+}
+
+pub async fn debug(DebugCommand::Bundle(args): DebugCommand, output: Output) -> Result<(), Error> {
+    let BundleArgs { file, log_file, settings } = *args;
+    let now = Timestamp::now();
+    let name = format!("folkmoot-bundle-{}", now.strftime("%Y%m%dT%H%M%SZ"));
+    let path = file.unwrap_or_else(|| format!("{name}.tar.gz").into());
+    let archive = Archive::create(&path)?;
+    let (facts, log) = tokio::join!(Facts::gather(settings), log::recent(log_file));
+    let manifest = archive.finish(&name, now, parts::collect(&facts, log).await)?;
+    if output.json {
+        return output.compact(&json!({ "file": path.to_string_lossy(), "parts": manifest }));
+    }
+    let mut table = Table::new(["FILE", "SIZE", "CONTENT"]);
+    for part in manifest {
+        match part.missing {
+            None => table.add_row([part.name, &bytes(part.bytes), part.about]),
+            Some(reason) => table.add_row([part.name, "missing", &reason]),
+        }
+    }
+    output.table(table)?;
+    output.say(format!(
+        "wrote {}. It has no keys, tokens or contents of documents. It has names and addresses of hosts, and the log \
+         can name documents. Read it before you send it",
+        path.display()
+    ));
+    Ok(())
+}

@@ -1,0 +1,43 @@
+//! The command line of `folkmoot doctor`.
+
+use clap::Args;
+
+use super::finding::Level;
+use super::gather::Facts;
+use super::judge::judge;
+use crate::cli::run::SettingArgs;
+use crate::terminal::exit::Error;
+use crate::terminal::output::{Block, Output, many};
+
+/// Check this host and its node, and say how to fix each problem.
+///
+/// Checks the clock, the disk, the ports, the limits, the versions, the alarms and the quorum. It works before the
+/// first start, beside a running node, and after a stop. Give it the same settings as `run`, and run it as root or as
+/// the user of the node. It changes nothing, and ends within 20 s even if the node hangs.
+#[derive(Debug, Args)]
+#[command(after_long_help = "\
+Examples:
+  folkmoot doctor
+  sudo folkmoot doctor --config /etc/folkmoot/folkmoot.toml
+  folkmoot doctor --json | jq '.findings[] | select(.level != \"ok\")'
+
+Each finding has a level:
+  ok        the check has passed
+  unknown   the check could not be made
+  warning   the node works, but you should fix this
+  failure   the node cannot start, cannot do its work, or puts data at risk
+
+The exit code is 1 if there is a failure, and 0 otherwise.")]
+pub struct DoctorArgs {
+    #[command(flatten)]
+    settings: SettingArgs,
+}
+
+pub async fn doctor(args: DoctorArgs, output: Output) -> Result<(), Error> {
+    let report = judge(&Facts::gather(args.settings).await);
+    output.either(&report, || Block(report.to_string()))?;
+    match report.count(Level::Failure) {
+        0 => Ok(()),
+        failures => Err(Error::Failed(format!("the doctor found {}", many(failures, "failure")))),
+    }
+}

@@ -1,0 +1,120 @@
+//! All facts about a host and its node, and the order in which the doctor reads them.
+
+use super::bounded::{Probe, bounded, late};
+use super::files::{Files, sync_time_ms};
+use super::host::Host;
+use super::live::{Live, Silence};
+use super::ports::{Port, Seed};
+use super::process::{Presence, Process};
+use crate::api::{CertificateFiles, SocketFile};
+use crate::cli::config::Config;
+use crate::cli::encryption::node_key;
+use crate::cli::run::SettingArgs;
+use crate::cli::secrets::read_swarm_key;
+use crate::client::Client;
+use crate::node::NodeSettings;
+use crate::terminal::local::socket_path;
+
+#[derive(Debug)]
+pub struct Facts {
+    pub host: Host,
+    /// An error if the settings cannot be read.
+    pub node: Probe<NodeFacts>,
+}
+
+/// The facts that depend on the settings.
+#[derive(Debug)]
+pub struct NodeFacts {
+    pub config: Config,
+    /// True if an encryption key was given. An error if the join string, a key or a certificate cannot be used.
+    pub has_key: Probe<bool>,
+    pub presence: Presence,
+    /// The process of the node, or this process if no node runs.
+    pub process: Probe<Process>,
+    pub files: Probe<Files>,
+    pub sync_ms: Probe<f64>,
+    pub ports: Vec<Port>,
+    /// The addresses of the setting `join`. They are tried only while no node runs.
+    pub seeds: Vec<Seed>,
+    /// The client that got the answers in `live`.
+    pub client: Option<Client>,
+    pub live: Result<Live, Silence>,
+}
+
+impl Facts {
+    pub async fn gather(arguments: SettingArgs) -> Self {
+        let (host, node) = tokio::join!(Host::read(), NodeFacts::gather(arguments));
+        Self { host, node }
+    }
+}
+
+impl NodeFacts {
+    async fn gather(arguments: SettingArgs) -> Probe<Self> {
+        // Even the settings depend on files in the data directory.
+        let (config, join_error, presence, api) = bounded(move || {
+            let (config, join_error) = load(&arguments.or_of_service())?;
+            let (presence, api) = locate(&config.settings);
+            Ok((config, join_error, presence, api))
+        })
+        .await
+        .map_err(|error| match error == late() {
+            true => format!("the file system of the settings or of the data directory hangs: {error}"),
+            false => error,
+        })?;
+        let settings = &config.settings;
+        let client = api.and_then(|api| Client::new(&api).ok());
+        let of_process = presence.clone();
+        let (has_key, process, files, sync_ms, seeds, live) = tokio::join!(
+            with(settings, check_keys),
+            bounded(move || Process::read(&of_process)),
+            with(settings, Files::read),
+            with(settings, |settings| sync_time_ms(&settings.data_dir)),
+            Seed::try_all(settings, &presence),
+            Live::read(client.as_ref()),
+        );
+        let ports = Port::read_all(settings, &presence, process.as_ref().ok());
+        let has_key = join_error.map_or(has_key, Err);
+        let client = client.filter(|_| live.is_ok());
+        Ok(Self { config, has_key, presence, process, files, sync_ms, ports, seeds, client, live })
+    }
+}
+
+/// If only the join string is bad, returns its error with the other settings.
+fn load(arguments: &SettingArgs) -> Probe<(Config, Option<String>)> {
+    let error = match arguments.load() {
+        Ok(config) => return Ok((config, None)),
+        Err(error) => error.to_string(),
+    };
+    arguments.load_without_join().map(|config| (config, Some(error.clone()))).map_err(|_| error)
+}
+
+async fn with<T: Send + 'static>(settings: &NodeSettings, step: fn(&NodeSettings) -> Probe<T>) -> Probe<T> {
+    let settings = settings.clone();
+    bounded(move || step(&settings)).await
+}
+
+/// Finds out if the node runs, and where to ask it. A node with another data directory may listen on the same port. So
+/// there is no address if this node certainly does not run.
+fn locate(settings: &NodeSettings) -> (Presence, Option<String>) {
+    let socket = socket_path(settings.socket.as_deref(), &settings.data_dir);
+    let listens = socket.as_deref().map(|path| SocketFile::probe(path).is_ok());
+    let presence = Presence::read(&settings.data_dir, listens);
+    let api = match (&presence, socket.filter(|_| listens == Some(true))) {
+        (Presence::New | Presence::Stopped, _) => None,
+        (_, Some(path)) => Some(format!("unix:{}", path.display())),
+        (_, None) if settings.api.ip().is_unspecified() => Some(settings.api.port().to_string()),
+        (_, None) => Some(format!("http://{}", settings.api)),
+    };
+    (presence, api)
+}
+
+/// Reads the keys and the certificate as `run` does. Returns true if there is an encryption key.
+fn check_keys(settings: &NodeSettings) -> Probe<bool> {
+    settings.psk.as_deref().map(read_swarm_key).transpose().map_err(|error| error.to_string())?;
+    match (&settings.tls_cert, &settings.tls_key) {
+        (Some(chain), Some(key)) => drop(CertificateFiles::load(chain, key).map_err(|error| error.to_string())?),
+        (None, None) => {}
+        _ => return Err("only one of tls_cert and tls_key is set".to_owned()),
+    }
+    node_key(settings).map(|key| key.is_some()).map_err(|error| error.to_string())
+}

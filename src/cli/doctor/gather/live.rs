@@ -1,0 +1,125 @@
+//! Asks the running node, and compares the clocks of the members with the clock of this host.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use jiff::Timestamp;
+use tokio::time::{sleep, timeout};
+
+use super::bounded::{Probe, STEP_TIME_MAX, answer, late};
+use crate::client::address::path;
+use crate::client::view::ClusterView;
+use crate::client::{self, Client};
+use crate::contract::{Document, MemberView, PeerView, Voters};
+use crate::document::Address;
+use crate::domain::workers::COLLECTION;
+
+/// The doctor compares the clocks of at most this many members, to keep the load on the node low.
+const CLOCKS_MAX: usize = 32;
+/// The time between two reads of a heartbeat. A measured offset can be too small by this much.
+const POLL_EVERY: Duration = Duration::from_millis(100);
+/// A member writes a heartbeat every 2 s.
+const HEARTBEAT_WAIT: Duration = Duration::from_secs(4);
+
+/// The answers of the node.
+#[derive(Debug)]
+pub struct Live {
+    pub view: ClusterView,
+    pub peers: Probe<Vec<PeerView>>,
+    pub voters: Probe<Voters>,
+    /// The reason why the node is not ready, or `None` if it is ready.
+    pub not_ready: Probe<Option<String>>,
+    /// One item for each other member that is alive.
+    pub offsets: Vec<Offset>,
+}
+
+/// The reason why there are no answers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Silence {
+    NotRunning,
+    /// The node wants a token.
+    Denied,
+    NoAnswer(String),
+}
+
+#[derive(Debug)]
+pub struct Offset {
+    pub member: String,
+    /// Positive if the member's clock is ahead of this host's clock. `None` if no new heartbeat has arrived.
+    pub ahead_ms: Option<i64>,
+}
+
+impl Live {
+    pub(super) async fn read(client: Option<&Client>) -> Result<Self, Silence> {
+        let client = client.ok_or(Silence::NotRunning)?;
+        let view = match timeout(STEP_TIME_MAX, ClusterView::read(client)).await {
+            Ok(Ok(view)) => view,
+            Ok(Err(error)) if matches!(error.status(), Some(401 | 403)) => return Err(Silence::Denied),
+            Ok(Err(error)) => return Err(Silence::NoAnswer(error.to_string())),
+            Err(_) => return Err(Silence::NoAnswer(late())),
+        };
+        let members = client.members();
+        let others = view.members.iter().filter(|member| !member.is_self && member.state == "alive");
+        let offsets = others.enumerate().map(async |(index, member)| {
+            let ahead_ms = match index {
+                0..CLOCKS_MAX => timeout(HEARTBEAT_WAIT, offset_ms(client, member)).await.ok().flatten(),
+                _ => None,
+            };
+            Offset { member: member.name.clone(), ahead_ms }
+        });
+        let (peers, voters, not_ready, offsets) = tokio::join!(
+            answer(members.peers()),
+            answer(members.voters()),
+            answer(not_ready(client)),
+            join_all(offsets)
+        );
+        Ok(Self { view, peers: peers.map(|peers| peers.peers), voters, not_ready, offsets })
+    }
+}
+
+async fn not_ready(client: &Client) -> Result<Option<String>, client::Error> {
+    match client.get("/readyz").await {
+        Err(client::Error::Refused(problem)) if problem.status == 503 => Ok(Some(problem.detail)),
+        answer => answer.map(|_| None),
+    }
+}
+
+/// Waits for the next heartbeat in the member's host report. The heartbeat has the time of the member's clock.
+async fn offset_ms(client: &Client, member: &MemberView) -> Option<i64> {
+    let path = path(&Address::new(COLLECTION, &member.name).ok()?);
+    let heartbeat = async || {
+        let report: Document = client.read(&path).await.ok()?;
+        report
+            .fields
+            .get("heartbeat")?
+            .as_i64()
+            .filter(|_| report.fields.get("node") == Some(&member.node.as_str().into()))
+    };
+    let now_ms = || Timestamp::now().as_millisecond();
+    let mut earliest_ms = now_ms();
+    let first = heartbeat().await?;
+    loop {
+        sleep(POLL_EVERY).await;
+        let asked_ms = now_ms();
+        match heartbeat().await? {
+            same if same == first => earliest_ms = asked_ms,
+            next => return Some(least_offset_ms(next, earliest_ms, now_ms())),
+        }
+    }
+}
+
+/// The heartbeat arrived between `earliest_ms` and `latest_ms`. The smallest offset that explains this is the result,
+/// so that a slow request does not look like a wrong clock.
+fn least_offset_ms(heartbeat_ms: i64, earliest_ms: i64, latest_ms: i64) -> i64 {
+    heartbeat_ms.saturating_sub(heartbeat_ms.max(earliest_ms).min(latest_ms))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_request_is_no_offset() {
+        assert_eq!([900, 1_500, 3_200].map(|heartbeat| least_offset_ms(heartbeat, 1_000, 3_000)), [-100, 0, 200]);
+    }
+}

@@ -1,0 +1,58 @@
+//! Runs all checks.
+
+use super::{clock, disk, limits, node, owners, ports, versions};
+use crate::cli::doctor::finding::{Check, Finding, Report};
+use crate::cli::doctor::gather::{Facts, NodeFacts};
+
+pub fn judge(facts: &Facts) -> Report {
+    let synchronized = clock::synchronized(&facts.host.is_synchronized);
+    let findings = match &facts.node {
+        Ok(node) => of_node(node, synchronized),
+        Err(error) => vec![
+            Check("settings")
+                .failure(error, "Correct the settings, or repair the mount. If you may not read a file, use sudo"),
+            synchronized,
+            Check("node").unknown("all other checks need the settings", "Run the doctor again with valid settings"),
+        ],
+    };
+    Report { findings }
+}
+
+fn of_node(facts: &NodeFacts, synchronized: Finding) -> Vec<Finding> {
+    let NodeFacts { config, has_key, presence, process, files, sync_ms, live, .. } = facts;
+    let (settings, view) = (&config.settings, live.as_ref().ok().map(|live| &live.view));
+    let mut findings = vec![node::settings(config, has_key), node::state(presence, process, live), synchronized];
+    findings.extend(live.iter().flat_map(|live| clock::skew(&live.offsets, settings.max_clock_skew_ms)));
+    match files {
+        Ok(files) => {
+            findings.extend([disk::space(&files.mount), disk::file_system(&files.mount, &settings.store)]);
+            findings.extend(owners::judge(files));
+            findings.extend([disk::sync(sync_ms), disk::checkpoints(settings, files)]);
+            findings.extend(disk::damaged_stores(files));
+        }
+        Err(error) => findings.push(Check("disk").failure(
+            format!("cannot inspect {}: {error}", settings.data_dir.display()),
+            "Check the disk and its mount. `dmesg` shows errors of disks",
+        )),
+    }
+    findings.extend(facts.ports.iter().map(|port| ports::port(port, presence)));
+    findings.extend(ports::loopback(settings, view));
+    findings.extend(facts.seeds.iter().map(ports::seed));
+    findings.extend(live.iter().flat_map(ports::members));
+    findings.extend([limits::open_files(process), limits::memory(process, presence, view.map(|view| view.bytes))]);
+    findings.extend(view.map(|view| versions::node(&view.version)));
+    findings.extend((!presence.is_absent()).then(|| versions::program(process)));
+    findings.extend(live.iter().flat_map(versions::members));
+    findings.extend(files.iter().map(|files| versions::store(&files.format, &settings.store, has_key, presence)));
+    match live {
+        Ok(live) => {
+            findings.extend([node::ready(&live.not_ready), node::quorum(&live.voters)]);
+            findings.extend(node::alarms(&live.view.alerts));
+        }
+        Err(_) => findings.push(Check("cluster").unknown(
+            "the quorum, the alarms, and the clocks and versions of the members need an answer of the node",
+            "Run the doctor again when the node answers",
+        )),
+    }
+    findings
+}

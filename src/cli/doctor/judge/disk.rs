@@ -1,0 +1,170 @@
+//! Checks the file system of the data directory, and the place of the checkpoints.
+
+use super::AS_NODE_USER;
+use crate::cli::doctor::finding::{Check, Finding, size};
+use crate::cli::doctor::gather::{Files, Mount, Probe};
+use crate::node::{FREE_BYTES_MIN, NodeSettings};
+
+/// The history and the checkpoints stop at less than 200 MiB. This limit leaves some time to act.
+const FREE_BYTES_LOW: u64 = 1 << 30;
+/// A spinning disk needs 10 to 30 ms for a sync. Each saved write waits for one.
+const SYNC_MS_SLOW: f64 = 50.0;
+
+const IN_MEMORY: [&str; 2] = ["tmpfs", "ramfs"];
+const ON_NETWORK: [&str; 7] = ["nfs", "nfs4", "cifs", "smb3", "9p", "ceph", "virtiofs"];
+const OF_CONTAINERS: [&str; 2] = ["overlay", "fuse.fuse-overlayfs"];
+
+pub fn space(mount: &Probe<Mount>) -> Finding {
+    let check = Check("disk.space");
+    let mount = match mount {
+        Ok(mount) => mount,
+        Err(error) => return check.unknown(error, AS_NODE_USER),
+    };
+    let free =
+        format!("{} of {} are free on {}", size(mount.free_bytes), size(mount.total_bytes), mount.point.display());
+    let fix =
+        "Free some space, or make the disk larger. `folkmoot checkpoint forget --keep-last 1` deletes old checkpoints";
+    match mount.free_bytes {
+        0..FREE_BYTES_MIN => {
+            check.failure(format!("{free}. Below {}, a node refuses writes", size(FREE_BYTES_MIN)), fix)
+        }
+        FREE_BYTES_MIN..FREE_BYTES_LOW => check.warning(format!("only {free}"), fix),
+        _ => check.ok(free),
+    }
+}
+
+pub fn file_system(mount: &Probe<Mount>, store: &str) -> Finding {
+    let check = Check("disk.type");
+    let fix = "Set data_dir to a directory on a local disk. Stop the node before you move its data";
+    match mount.as_ref().map(|mount| mount.kind.as_str()) {
+        _ if store == "memory" => {
+            check.warning("the store is `memory`: the node loses its data when it stops", "Remove the setting store")
+        }
+        Err(error) => check.unknown(error, AS_NODE_USER),
+        Ok("") => check.unknown("no mount contains the data directory", "Run the doctor outside of the chroot"),
+        Ok(kind) if IN_MEMORY.contains(&kind) => {
+            check.warning(format!("the data directory is on {kind}: a reboot deletes all data of this node"), fix)
+        }
+        Ok(kind) if OF_CONTAINERS.contains(&kind) => check.warning(
+            format!("the data directory is on {kind}: the data is lost when the container is removed"),
+            "Mount a volume at the data directory",
+        ),
+        Ok(kind) if is_remote(kind) => {
+            check.warning(format!("the data directory is on {kind}, where locks and syncs may not be reliable"), fix)
+        }
+        Ok(kind) => check.ok(format!("the data directory is on {kind}")),
+    }
+}
+
+fn is_remote(kind: &str) -> bool {
+    ON_NETWORK.contains(&kind) || kind.starts_with("fuse") && !OF_CONTAINERS.contains(&kind)
+}
+
+pub fn sync(sync_ms: &Probe<f64>) -> Finding {
+    let check = Check("disk.sync");
+    match sync_ms {
+        Ok(ms) if *ms < SYNC_MS_SLOW => check.ok(format!("a sync takes {ms:.1} ms")),
+        Ok(ms) => check.warning(
+            format!("a sync takes {ms:.0} ms, and each saved write waits for one"),
+            "Use a faster disk, or move other load away from this disk. `iostat -x 1` shows the load",
+        ),
+        Err(error) => check.unknown(
+            format!("cannot measure the time of a sync: {error}"),
+            "Fix the other findings about the disk. Run the doctor as root or as the user of the node",
+        ),
+    }
+}
+
+pub fn checkpoints(settings: &NodeSettings, files: &Files) -> Finding {
+    let check = Check("disk.checkpoints");
+    let fix = "Set checkpoint_to to a network mount or to s3://BUCKET/PREFIX, or copy the checkpoints to another host";
+    let Some(place) = &settings.checkpoint_to else {
+        return check.warning("the checkpoints are only in the data directory, so they are lost with this host", fix);
+    };
+    match &files.checkpoint_mount {
+        None if !(cfg!(feature = "s3") && place.starts_with("s3://")) => check.failure(
+            format!("this program cannot write checkpoints to {place}"),
+            "Set checkpoint_to to a directory. For s3://BUCKET/PREFIX, build the program with `--features s3`",
+        ),
+        _ if settings.checkpoint_every.is_none() => {
+            check.warning("the node writes no checkpoints by itself", "Remove the setting checkpoint_every = \"off\"")
+        }
+        Some(Err(error)) => check.unknown(error, AS_NODE_USER),
+        Some(Ok(mount)) if files.mount.as_ref().is_ok_and(|data| data.device == mount.device) => {
+            check.warning(format!("{place} is on the same file system as the data directory"), fix)
+        }
+        Some(Ok(mount)) if !is_remote(&mount.kind) => {
+            check.warning(format!("{place} is on {}, so the checkpoints may be lost with this host", mount.kind), fix)
+        }
+        _ => check.ok(format!("the checkpoints go to {place}")),
+    }
+}
+
+pub fn damaged_stores(files: &Files) -> Option<Finding> {
+    let mut paths = files.listing.entries.iter().map(|entry| &entry.path);
+    let path =
+        paths.find(|path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("store.damaged-")))?;
+    Some(Check("disk.damage").warning(
+        format!("the node has set a damaged store aside: {}", path.display()),
+        "Check the disk and the memory of this host. Delete that directory when the node is ready",
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::node::tests::config;
+    use super::super::owners::tests::{entry, files};
+    use super::*;
+    use crate::cli::doctor::finding::Level;
+
+    fn mount(kind: &str, device: u64, free_bytes: u64) -> Probe<Mount> {
+        Ok(Mount { kind: kind.to_owned(), device, free_bytes, ..Mount::default() })
+    }
+
+    #[test]
+    fn little_space_is_a_warning_until_the_node_refuses_writes() {
+        space(&mount("ext4", 1, (48 << 20) - 1)).assert(Level::Failure, &["47 MiB", "refuses writes"]);
+        space(&mount("ext4", 1, 48 << 20)).assert(Level::Warning, &["checkpoint forget"]);
+        space(&mount("ext4", 1, 20 << 30)).assert(Level::Ok, &["20 GiB"]);
+        space(&Err("denied".to_owned())).assert(Level::Unknown, &["denied"]);
+    }
+
+    #[test]
+    fn a_file_system_that_can_lose_data_is_a_warning() {
+        for (kind, word) in [("tmpfs", "reboot"), ("overlay", "volume"), ("nfs4", "locks"), ("fuse.sshfs", "locks")] {
+            file_system(&mount(kind, 1, 0), "sled").assert(Level::Warning, &[kind, word]);
+        }
+        file_system(&mount("xfs", 1, 0), "memory").assert(Level::Warning, &["loses its data"]);
+        file_system(&mount("xfs", 1, 0), "sled").assert(Level::Ok, &["xfs"]);
+        file_system(&mount("", 1, 0), "sled").assert(Level::Unknown, &[]);
+    }
+
+    #[test]
+    fn a_slow_sync_is_a_warning() {
+        sync(&Ok(0.4)).assert(Level::Ok, &["0.4 ms"]);
+        sync(&Ok(80.0)).assert(Level::Warning, &["80 ms"]);
+        sync(&Err("read-only".to_owned())).assert(Level::Unknown, &["read-only"]);
+    }
+
+    #[test]
+    fn checkpoints_are_ok_only_away_from_the_host() {
+        let judge = |settings: &str, checkpoint_mount| {
+            checkpoints(&config(settings).settings, &Files { mount: mount("ext4", 1, 0), checkpoint_mount, ..files() })
+        };
+        let to = "checkpoint_to = '/b'";
+        judge("", None).assert(Level::Warning, &["only in the data directory"]);
+        judge(to, Some(mount("ext4", 1, 0))).assert(Level::Warning, &["same file system"]);
+        judge(to, Some(mount("ext4", 2, 0))).assert(Level::Warning, &["may be lost"]);
+        judge(to, Some(mount("nfs4", 2, 0))).assert(Level::Ok, &["/b"]);
+        judge(&format!("{to}\ncheckpoint_every = 'off'"), Some(mount("nfs4", 2, 0))).assert(Level::Warning, &["off"]);
+        judge("checkpoint_to = 'ftp://me:pw@h/b'", None).assert(Level::Failure, &["ftp://[hidden]@h/b"]);
+    }
+
+    #[test]
+    fn a_store_that_was_set_aside_is_reported() {
+        let mut files = files();
+        assert!(damaged_stores(&files).is_none());
+        files.listing.entries.push(entry("/d/store.damaged-7", 7, 0o700));
+        damaged_stores(&files).unwrap().assert(Level::Warning, &["/d/store.damaged-7"]);
+    }
+}

@@ -1,0 +1,199 @@
+//! Checks the settings, the state, the quorum and the alarms of the node.
+
+use super::AS_NODE_USER;
+use crate::cli::config::Config;
+use crate::cli::doctor::finding::{Check, Finding, Level};
+use crate::cli::doctor::gather::{Live, Presence, Probe, Process, Silence};
+use crate::contract::{AlertView, Voters};
+use crate::ordered::OrderedMap;
+
+const ASK_AGAIN: &str = "Run the doctor again";
+
+pub fn settings(config: &Config, has_key: &Probe<bool>) -> Finding {
+    let check = Check("settings");
+    // The origin of a setting from a file is `PATH:LINE`.
+    let file = config.given.values().find_map(|given| given.origin.rsplit_once(':'));
+    let source = file.map_or("no settings file", |(path, _)| path);
+    let text = format!(
+        "node {} with the data directory {} ({source})",
+        config.settings.name,
+        config.settings.data_dir.display()
+    );
+    match has_key {
+        Err(error) => check.failure(error, "Correct the file or the setting. If you may not read the file, use sudo"),
+        Ok(_) if config.settings.insecure => check.warning(
+            format!("{text}. With insecure = \"on\", anyone who reaches the node can read and write"),
+            "Remove the setting insecure, unless this is a test network",
+        ),
+        Ok(_) => check.ok(text),
+    }
+}
+
+pub fn state(presence: &Presence, process: &Probe<Process>, live: &Result<Live, Silence>) -> Finding {
+    let check = Check("node");
+    let process = process.as_ref().ok().and_then(|process| Some((process.pid?, process.is_paused)));
+    match (live, presence, process) {
+        (Ok(live), ..) => {
+            check.ok(format!("{} runs, and was started {} s ago", live.view.name, live.view.uptime_ms / 1_000))
+        }
+        (Err(Silence::Denied), ..) => check.unknown("the node answers only through its Unix socket", AS_NODE_USER),
+        (_, Presence::Unknown(reason), _) => {
+            check.unknown(format!("cannot tell if the node runs: {reason}"), AS_NODE_USER)
+        }
+        (_, Presence::New, _) => check.ok("no node has used this data directory yet"),
+        (Err(Silence::NotRunning), ..) => check.warning(
+            "the node is stopped",
+            "Start it, for example with `sudo systemctl start folkmoot`. `journalctl -u folkmoot` says why it stopped",
+        ),
+        (_, _, Some((pid, true))) => {
+            check.failure(format!("process {pid} is paused"), format!("Run `kill -CONT {pid}`"))
+        }
+        (Err(Silence::NoAnswer(error)), ..) => check.failure(
+            format!("the node runs, but does not answer: {error}"),
+            "If it has just started, wait until it has read its store. Otherwise run `folkmoot debug bundle`, and \
+             restart the node",
+        ),
+    }
+}
+
+pub fn ready(not_ready: &Probe<Option<String>>) -> Finding {
+    let check = Check("cluster.ready");
+    match not_ready {
+        Ok(None) => check.ok("the node is ready for requests"),
+        Ok(Some(reason)) => check.failure(
+            format!("the node is not ready: {reason}"),
+            "Fix the other findings. If the node catches up, wait until it has finished",
+        ),
+        Err(error) => check.unknown(error, ASK_AGAIN),
+    }
+}
+
+pub fn quorum(voters: &Probe<Voters>) -> Finding {
+    let check = Check("cluster.quorum");
+    match voters.as_ref().map(|voters| (voters.quorum, voters.voters.len())) {
+        Ok((false, _)) => check.failure(
+            "this node reaches no majority of the voters, so it grants no locks, VMs or tasks",
+            "Start the other hosts, and connect them. If most voters are lost for good, read `folkmoot cluster recover \
+             --help`",
+        ),
+        Ok((true, 2)) => check.warning("there are two voters, so both must run to grant a lock", "Add a third host"),
+        Ok((true, count)) => check.ok(format!("this node reaches a majority of the voters ({count})")),
+        Err(error) => check.unknown(error, ASK_AGAIN),
+    }
+}
+
+/// Reports the latest alarm of each kind.
+pub fn alarms(alerts: &[AlertView]) -> Vec<Finding> {
+    let check = Check("cluster.alarms");
+    let mut latest = OrderedMap::new();
+    for alert in alerts {
+        latest.insert(alert.details.get("kind").and_then(|kind| kind.as_str()).unwrap_or_default(), alert);
+    }
+    let judge = |(kind, alert): (&&str, &&AlertView)| {
+        let (level, fix) = advice(kind);
+        let at = jiff::Timestamp::from_second((alert.at / 1_000).cast_signed()).unwrap_or_default();
+        check.problem(level, format!("{kind} at {at}: {}", alert.text), fix)
+    };
+    if latest.is_empty() { vec![check.ok("the node has no alarms")] } else { latest.iter().map(judge).collect() }
+}
+
+/// An alarm is a failure if the problem stays until somebody acts. Other alarms may be about the past.
+fn advice(kind: &str) -> (Level, &'static str) {
+    use Level::{Failure, Warning};
+    match kind {
+        "rolled_back" => (Warning, "After a power cut or a restore, do nothing. In other cases, check the disk"),
+        "set_back" => (Warning, "Find out who restored the disk. Check that `folkmoot voters` lists this node again"),
+        "cloned" => (Failure, "Stop one of the two processes. Start it again with an empty data directory"),
+        "forked" => (Failure, "Restart the node of this replica. If it happens again, do not trust that host"),
+        "forged" => (Failure, "Find out which program runs on that host. Then run `folkmoot peers evict NAME --force`"),
+        "skewed" | "clock_behind" => (Warning, "Check the time service of this host, and of the host that is named"),
+        "voter_lost" => (Warning, "Start that host. If it never comes back, add a new host with the same name"),
+        "not_voting" => (Failure, "Start the other voters. If there are none, read `folkmoot cluster recover --help`"),
+        "key_rotated" => (Failure, "Run `folkmoot invite` on a member, and restart this node with that join string"),
+        "checkpoint_failed" => (Failure, "Remove the cause, and run `folkmoot checkpoint create`"),
+        "history_failed" => (Failure, "Free some space, or remove the cause. Do this before you restart the node"),
+        "history_damaged" => (Warning, "Check the disk. Then delete history/*.damaged in the data directory"),
+        "diverged" | "mended" => (Warning, "The nodes repair this. If it happens again, check the memory of that host"),
+        "fenced" => (Warning, "Release or discard the changes: see `folkmoot replica --help`"),
+        "discarded" => (Warning, "Restart the node of this replica with a join string"),
+        _ => (Warning, "See \"Alarms\" in docs/operate.md"),
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::path::Path;
+
+    use serde_json::{Value, from_value, json};
+
+    use super::*;
+    use crate::cli::config::{defaults, from_file, resolve};
+    use crate::cli::settings::Layer;
+
+    pub fn config(file: &str) -> Config {
+        let file = from_file(Path::new("f.toml"), file).unwrap();
+        resolve(defaults("h1", Path::new("/d")), file, Layer::new(), Layer::new()).unwrap()
+    }
+
+    pub fn live(members: Value, peers: Value) -> Live {
+        let view = json!({
+            "node": "me", "cluster_id": "c", "version": "1.0.0", "members": members,
+            "clock_digest": "", "state_digest": "",
+        });
+        let (view, peers) = (from_value(view).unwrap(), Ok(from_value(peers).unwrap()));
+        Live { view, peers, voters: Err(String::new()), not_ready: Ok(None), offsets: Vec::new() }
+    }
+
+    #[test]
+    fn the_finding_about_the_settings_names_their_file() {
+        settings(&config("name = 'h2'"), &Ok(false)).assert(Level::Ok, &["h2", "(f.toml)"]);
+        settings(&config("insecure = true"), &Ok(false)).assert(Level::Warning, &["insecure"]);
+        settings(&config(""), &Err("bad key".to_owned())).assert(Level::Failure, &["bad key"]);
+    }
+
+    #[test]
+    fn a_silent_node_is_a_failure_only_if_it_certainly_runs() {
+        let (runs, hangs) = (Presence::Runs { pid: Some(7) }, Silence::NoAnswer("late".to_owned()));
+        let judge = |presence: &Presence, is_paused, silence: &Silence| {
+            state(presence, &Ok(Process { pid: Some(7), is_paused, ..Process::default() }), &Err(silence.clone()))
+        };
+        judge(&runs, false, &hangs).assert(Level::Failure, &["late", "debug bundle"]);
+        judge(&runs, true, &hangs).assert(Level::Failure, &["kill -CONT 7"]);
+        judge(&runs, false, &Silence::Denied).assert(Level::Unknown, &["as root"]);
+        judge(&Presence::Unknown("denied".to_owned()), false, &hangs).assert(Level::Unknown, &["denied"]);
+        judge(&Presence::Stopped, false, &Silence::NotRunning).assert(Level::Warning, &["systemctl start"]);
+        judge(&Presence::New, false, &Silence::NotRunning).assert(Level::Ok, &[]);
+    }
+
+    #[test]
+    fn a_node_without_a_quorum_or_that_is_not_ready_is_a_failure() {
+        let judge = |has: bool, count: usize| {
+            let voters =
+                json!({ "version": 1, "voters": vec!["n"; count], "changing": false, "is_voter": true, "quorum": has });
+            quorum(&Ok(from_value(voters).unwrap()))
+        };
+        judge(false, 3).assert(Level::Failure, &["cluster recover"]);
+        judge(true, 2).assert(Level::Warning, &["third host"]);
+        judge(true, 3).assert(Level::Ok, &[]);
+        ready(&Ok(Some("catching up".to_owned()))).assert(Level::Failure, &["catching up"]);
+        ready(&Err("late".to_owned())).assert(Level::Unknown, &["late"]);
+    }
+
+    #[test]
+    fn the_latest_alarm_of_each_kind_is_reported() {
+        let alerts = [("skewed", "old"), ("cloned", "twice"), ("skewed", "new")];
+        let findings = alarms(&alerts.map(|(kind, text)| from_value(json!({ "kind": kind, "text": text })).unwrap()));
+        assert_eq!(findings.len(), 2);
+        findings[0].assert(Level::Failure, &["twice", "Stop one"]);
+        findings[1].assert(Level::Warning, &["new", "time service"]);
+        alarms(&[])[0].assert(Level::Ok, &[]);
+    }
+
+    #[test]
+    fn each_alarm_of_the_manual_has_its_own_fix() {
+        let manual = include_str!("../../../../docs/operate.md");
+        let table = manual.split("\n## ").find(|section| section.starts_with("Alarms")).unwrap();
+        let kinds: Vec<&str> = table.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect();
+        assert!(kinds.len() > 10 && kinds.iter().all(|kind| advice(kind) != advice("")), "{kinds:?}");
+    }
+}

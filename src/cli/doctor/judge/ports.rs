@@ -1,0 +1,121 @@
+//! Checks the ports of this host, and the connections to other hosts.
+
+use super::AS_NODE_USER;
+use crate::cli::doctor::finding::{Check, Finding};
+use crate::cli::doctor::gather::{Live, Port, PortState, Presence, Seed};
+use crate::contract::{ClusterView, MemberView};
+use crate::net::is_open;
+use crate::node::{LISTEN_FOR_OTHER_HOSTS, NodeSettings};
+use crate::terminal::output::many;
+
+const OPEN_THE_PORT: &str = "Start the node on that host. Check its setting listen, and open its port in the firewalls";
+
+pub fn port(Port { setting, address, state }: &Port, presence: &Presence) -> Finding {
+    let check = Check(if *setting == "api" { "ports.api" } else { "ports.listen" });
+    let who = format!("`ss -ltnp sport = :{}` names the process", address.port());
+    match state {
+        PortState::Served => check.ok(format!("this node listens on {address}")),
+        PortState::Free | PortState::Taken if matches!(presence, Presence::Runs { .. }) => check.warning(
+            format!("the node runs, but does not listen on {address}"),
+            format!("Give the doctor the same settings as the node. If you have changed {setting}, restart the node"),
+        ),
+        PortState::Free => check.ok(format!("{address} is free")),
+        PortState::Taken => check.failure(
+            format!("another process listens on {address}"),
+            format!("{who}. If it is your node, give the doctor its settings. Otherwise stop it, or change {setting}"),
+        ),
+        PortState::InUse => check.unknown(format!("a process listens on {address}; it may be this node"), AS_NODE_USER),
+        PortState::Unusable(error) => check.failure(
+            format!("cannot listen on {address}: {error}"),
+            format!("Set {setting} to an address of this host, with a port above 1023"),
+        ),
+    }
+}
+
+/// A running node reports its real addresses, which may differ from the settings.
+pub fn loopback(settings: &NodeSettings, view: Option<&ClusterView>) -> Option<Finding> {
+    let own = view.and_then(|view| view.members.iter().find(|member| member.is_self && !member.addresses.is_empty()));
+    let addresses = own.map_or(&settings.listen, |own| &own.addresses);
+    (!addresses.iter().any(|address| is_open(address))).then(|| {
+        Check("ports.loopback").warning(
+            "the node listens only on loopback, so other hosts cannot connect to it",
+            format!("For a cluster of several hosts, set listen = [\"{LISTEN_FOR_OTHER_HOSTS}\"]"),
+        )
+    })
+}
+
+pub fn seed(Seed { address, reached }: &Seed) -> Finding {
+    let check = Check("ports.join");
+    match reached {
+        Ok(()) => check.ok(format!("{address} accepts connections")),
+        Err(error) => check.warning(format!("cannot connect to {address}: {error}"), OPEN_THE_PORT),
+    }
+}
+
+pub fn members(Live { view, peers, .. }: &Live) -> Vec<Finding> {
+    let check = Check("ports.members");
+    let judge = |member: &MemberView| {
+        let (name, peer) = (&member.name, peers.iter().flatten().find(|peer| peer.node == member.node));
+        let error = peer.and_then(|peer| peer.last_error.as_deref()).unwrap_or("it does not answer");
+        match member.state.as_str() {
+            "alive" | "left" => peer.filter(|peer| peer.lagging).map(|_| {
+                let text = format!("{name} is slow: it lacks {} of this node", many(member.lacks_of_us, "write"));
+                check.warning(text, format!("Run the doctor on {name}, and check the network between the hosts"))
+            }),
+            _ => Some(check.warning(
+                format!("cannot reach {name}: {error}"),
+                format!("{OPEN_THE_PORT}. If the host is lost, replace it, or run `folkmoot peers evict {name}`"),
+            )),
+        }
+    };
+    let mut findings: Vec<Finding> = view.members.iter().filter(|member| !member.is_self).filter_map(judge).collect();
+    for seed in &view.joining {
+        let error = seed.last_error.as_deref().unwrap_or("no member has admitted this node yet");
+        findings.push(check.warning(format!("cannot join at {}: {error}", seed.address), OPEN_THE_PORT));
+    }
+    if findings.is_empty() && view.has_cluster() {
+        findings.push(check.ok(format!("this node reaches all members ({})", view.alive())));
+    }
+    findings
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::super::node::tests::{config, live};
+    use super::*;
+    use crate::cli::doctor::finding::Level;
+
+    #[test]
+    fn a_port_must_be_free_before_a_start_and_served_after_it() {
+        let judge = |state, presence| port(&Port { setting: "api", address: ([0; 4], 7117).into(), state }, presence);
+        let runs = Presence::Runs { pid: Some(7) };
+        judge(PortState::Free, &Presence::New).assert(Level::Ok, &["free"]);
+        judge(PortState::Taken, &Presence::Stopped).assert(Level::Failure, &["sport = :7117"]);
+        judge(PortState::Unusable("no such address".to_owned()), &Presence::New).assert(Level::Failure, &["no such"]);
+        judge(PortState::Served, &runs).assert(Level::Ok, &["this node"]);
+        judge(PortState::Free, &runs).assert(Level::Warning, &["restart"]);
+        judge(PortState::InUse, &runs).assert(Level::Unknown, &[]);
+    }
+
+    #[test]
+    fn the_addresses_of_a_running_node_override_the_setting() {
+        loopback(&config("").settings, None).unwrap().assert(Level::Warning, &["/ip4/0.0.0.0/tcp/7118"]);
+        assert!(loopback(&config("listen = '/ip4/0.0.0.0/tcp/1'").settings, None).is_none());
+        let open = live(json!([{ "self": true, "addresses": ["/ip4/10.0.0.5/tcp/1"] }]), json!([]));
+        assert!(loopback(&config("").settings, Some(&open.view)).is_none());
+    }
+
+    #[test]
+    fn members_that_are_down_or_slow_are_named() {
+        let member = |name: &str, state: &str| json!({ "node": name, "name": name, "state": state, "lacks_of_us": 9 });
+        let all = json!([member("a", "down"), member("b", "alive"), member("c", "alive"), member("d", "left")]);
+        let findings =
+            members(&live(all, json!([{ "node": "a", "last_error": "refused" }, { "node": "b", "lagging": true }])));
+        findings[0].assert(Level::Warning, &["cannot reach a: refused", "peers evict a"]);
+        findings[1].assert(Level::Warning, &["b is slow", "9 writes"]);
+        assert_eq!(findings.len(), 2);
+        members(&live(json!([member("c", "alive")]), json!([])))[0].assert(Level::Ok, &[]);
+    }
+}

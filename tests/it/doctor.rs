@@ -1,0 +1,142 @@
+//! `folkmoot doctor` finds real problems, and changes nothing. The unit tests cover the findings that need a special
+//! host.
+
+use std::fs::{self, Permissions};
+use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, SystemTime};
+
+use serde_json::{Value, json};
+
+use crate::harness::files::below;
+use crate::harness::{Cluster, LIMIT, Launch, Reaped, eventually, free_port, run};
+
+/// The documented time limit of the bundle. The limit of the doctor is lower.
+pub const TIME_MAX: Duration = Duration::from_secs(30);
+
+/// The flags that tell a command the settings of a node.
+pub fn settings(launch: &Launch) -> Vec<String> {
+    let Launch { name, data_dir, store, api, listen, join, .. } = launch;
+    let own = [("name", name), ("data-dir", &data_dir.display().to_string()), ("store", store), ("api", api)];
+    let all = own.into_iter().chain([("listen", listen)]).chain(join.iter().map(|join| ("join", join)));
+    all.map(|(flag, value)| format!("--{flag}={value}")).collect()
+}
+
+#[derive(Debug)]
+struct Findings(Vec<Value>);
+
+impl Findings {
+    /// Runs the doctor. Checks its exit code, and that each problem has a fix.
+    async fn of(launch: &Launch) -> Self {
+        let flags = settings(launch);
+        let ended =
+            run(&Vec::from_iter(["doctor", "--json"].into_iter().chain(flags.iter().map(String::as_str))), TIME_MAX)
+                .await;
+        let report: Value = serde_json::from_str(&ended.stdout).unwrap_or_else(|_| panic!("{ended:?}"));
+        let findings = report["findings"].as_array().unwrap().clone();
+        assert!(findings.iter().all(|finding| (finding["level"] == "ok") == finding["fix"].is_null()), "{report}");
+        assert_eq!(ended.code, Some(findings.iter().any(|finding| finding["level"] == "failure").into()), "{report}");
+        Self(findings)
+    }
+
+    fn has(&self, check: &str, level: &str, words: &str) -> bool {
+        self.0.iter().any(|it| it["check"] == check && it["level"] == level && it.to_string().contains(words))
+    }
+
+    #[track_caller]
+    fn assert(&self, expected: &[(&str, &str, &str)]) {
+        for (check, level, words) in expected {
+            assert!(self.has(check, level, words), "no {level} of {check} with `{words}` in {:#}", json!(self.0));
+        }
+    }
+}
+
+fn modified(dir: &Path) -> Vec<(PathBuf, SystemTime)> {
+    let paths = below(dir).into_iter().chain([dir.to_owned()]);
+    paths.map(|path| (path.clone(), fs::metadata(path).unwrap().modified().unwrap())).collect()
+}
+
+#[tokio::test]
+async fn before_the_first_start_it_finds_a_taken_port_and_creates_nothing() {
+    let cluster = Cluster::empty().await;
+    let launch = cluster.next("sled").joining(&format!("/ip4/127.0.0.1/tcp/{}", free_port()));
+    let (_taken, before) = (TcpListener::bind(&launch.api).unwrap(), modified(cluster.dir()));
+    Findings::of(&launch).await.assert(&[
+        ("node", "ok", "no node has used"),
+        ("ports.api", "failure", "another process listens"),
+        ("ports.listen", "ok", "is free"),
+        ("ports.loopback", "warning", "0.0.0.0"),
+        ("ports.join", "warning", "refused"),
+        ("disk.checkpoints", "warning", "checkpoint_to"),
+        ("cluster", "unknown", "quorum"),
+    ]);
+    assert_eq!(modified(cluster.dir()), before);
+    let bad_join = Findings::of(&launch.clone().joining("fm1")).await;
+    bad_join.assert(&[("settings", "failure", "join"), ("ports.listen", "ok", "is free")]);
+    let invalid = Findings::of(&Launch { store: "tape".to_owned(), ..launch }).await;
+    invalid.assert(&[("settings", "failure", "`tape` is not a store")]);
+}
+
+#[tokio::test]
+async fn it_follows_a_cluster_from_health_to_the_loss_of_its_quorum() {
+    let mut cluster = Cluster::empty().await;
+    for _ in 0..3 {
+        cluster.launch(cluster.next("redb").with("--host-report=on")).await;
+    }
+    cluster.voters(3).await;
+    let launch = cluster[0].launch.clone();
+    // A busy machine can delay a heartbeat.
+    let healthy = [("clock.skew", "ok", "2 other"), ("versions.members", "ok", ""), ("cluster.quorum", "ok", "(3)")];
+    let is_healthy = |found: &Findings| healthy.iter().all(|(check, level, words)| found.has(check, level, words));
+    eventually("a healthy cluster", async || Findings::of(&launch).await, is_healthy).await;
+
+    cluster[1].kill();
+    cluster[2].kill();
+    cluster[0].http.shows("/v1/cluster", |view| view["alerts"].to_string().contains("voter_lost")).await;
+    cluster[0].http.shows("/v1/cluster", |view| view["unreachable"].as_array().unwrap().len() == 2).await;
+    cluster[0].without_quorum().await;
+    Findings::of(&launch).await.assert(&[
+        ("node", "ok", "node-0 runs"),
+        ("ports.api", "ok", "this node listens"),
+        ("ports.listen", "ok", "this node listens"),
+        ("ports.members", "warning", "cannot reach node-2"),
+        ("versions.node", "ok", ""),
+        ("versions.members", "unknown", "node-1"),
+        ("cluster.quorum", "failure", "cluster recover"),
+        ("cluster.alarms", "warning", "voter_lost"),
+    ]);
+
+    let stopped = Launch { store: "sled".to_owned(), ..cluster[1].launch.clone() };
+    fs::set_permissions(stopped.data_dir.join("node.key"), Permissions::from_mode(0o644)).unwrap();
+    let before = modified(&stopped.data_dir);
+    Findings::of(&stopped).await.assert(&[
+        ("node", "warning", "stopped"),
+        ("disk.permissions", "failure", "chmod 600"),
+        ("versions.store", "failure", "redb"),
+        ("ports.join", "ok", ""),
+    ]);
+    assert_eq!(modified(&stopped.data_dir), before);
+}
+
+#[tokio::test]
+async fn it_finds_a_low_limit_and_a_replaced_program_of_the_running_node() {
+    let cluster = Cluster::empty().await;
+    // A hard link must be on the same file system as the program.
+    let program = Path::new(env!("CARGO_BIN_EXE_folkmoot"));
+    let dir = tempfile::tempdir_in(program.parent().unwrap()).unwrap();
+    let (launch, link) = (cluster.next("redb"), dir.path().join("folkmoot"));
+    fs::hard_link(program, &link).unwrap();
+    let mut shell = Command::new("sh");
+    shell.args(["-c", r#"ulimit -n 500 && exec "$@""#, "sh"]).arg(&link).args(["run", "--exit-with-parent"]);
+    shell.args(settings(&launch)).env_clear().current_dir(cluster.dir());
+    let _node = Reaped(shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+    eventually("the start", async || run(&["status", "--api", &launch.api], LIMIT).await.code, |code| *code == Some(0))
+        .await;
+    fs::remove_file(&link).unwrap();
+    Findings::of(&launch).await.assert(&[
+        ("limits.files", "warning", "at most 500 files"),
+        ("versions.program", "warning", "still runs the old file"),
+    ]);
+}
