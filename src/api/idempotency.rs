@@ -146,7 +146,7 @@ impl From<IdempotencyError> for Problem {
             IdempotencyError::Write(error) => return error.into(),
             IdempotencyError::Address(error) => return error.into(),
             IdempotencyError::Reused => Kind::IdempotencyKeyReused,
-            IdempotencyError::Full(_) => Kind::Busy,
+            IdempotencyError::Full(_) | IdempotencyError::ShareUsed(_) => Kind::Busy,
             IdempotencyError::Quorum => Kind::IdempotencyKeyUnsupported,
         };
         Self::new(kind, error.to_string())

@@ -34,6 +34,7 @@ const ANSWER_BYTES_MAX: usize = 256 << 20;
 pub struct Client {
     connection: Connection,
     idempotency_key: Option<IdempotencyKey>,
+    rate_wait: Duration,
 }
 
 #[derive(Debug, Clone)]
@@ -110,7 +111,13 @@ impl Client {
     }
 
     pub fn of(target: &Target) -> Result<Self, Error> {
-        Ok(Self { connection: Connection::new(target)?, idempotency_key: None })
+        Ok(Self { connection: Connection::new(target)?, idempotency_key: None, rate_wait: Duration::ZERO })
+    }
+
+    /// After the answer 429, waits as `Retry-After` says, and repeats the request. The node has changed nothing in this
+    /// case. The waits of one request add up to at most `total`.
+    pub fn with_rate_wait(self, total: Duration) -> Self {
+        Self { rate_wait: total, ..self }
     }
 
     /// Sends `token` with every request. Fails if the token would leave this host without TLS.
@@ -185,11 +192,24 @@ impl Client {
         if let Some(Body { media, text, wait }) = body {
             request = request.header("content-type", media).body(text).timeout(ANSWER_TIMEOUT + wait);
         }
-        let response = self.accepted(self.connection.send(request).await?).await?;
+        let response = self.accepted(self.within_rate(request).await?).await?;
         let header = |name: &str| response.headers().get(name)?.to_str().ok().map(str::to_owned);
         let (clock, etag) = (header("folkmoot-clock"), header("etag"));
         let replayed = header("idempotent-replayed").is_some();
         Ok(Answer { clock, etag, replayed, body: self.body(response).await? })
+    }
+
+    /// Sends a request, and repeats it as [`Client::with_rate_wait`] allows.
+    async fn within_rate(&self, request: RequestBuilder) -> Result<Response, Error> {
+        let mut left = self.rate_wait;
+        while let Some(copy) = (!left.is_zero()).then(|| request.try_clone()).flatten() {
+            let response = self.connection.send(copy).await?;
+            let Some(wait) = rate_wait(&response).filter(|wait| *wait <= left) else { return Ok(response) };
+            drop(response);
+            tokio::time::sleep(wait).await;
+            left -= wait;
+        }
+        self.connection.send(request).await
     }
 
     /// Opens an event stream. The stream has no total timeout, but it fails if the node is silent for too long.
@@ -198,7 +218,7 @@ impl Client {
         if let Some(id) = last_event {
             request = request.header("last-event-id", id);
         }
-        let Ok(sent) = tokio::time::timeout(STREAM_SILENCE_MAX, self.connection.send(request)).await else {
+        let Ok(sent) = tokio::time::timeout(STREAM_SILENCE_MAX, self.within_rate(request)).await else {
             return Err(self.silent());
         };
         self.accepted(sent?).await
@@ -260,6 +280,12 @@ impl Client {
     }
 }
 
+/// The time that an answer 429 asks for. It is at least a second, so that the number of repeats has a limit.
+fn rate_wait(response: &Response) -> Option<Duration> {
+    let header = response.headers().get("retry-after").filter(|_| response.status().as_u16() == 429)?;
+    Some(Duration::from_secs(header.to_str().ok()?.parse::<u64>().ok()?.max(1)))
+}
+
 #[cfg(test)]
 pub(super) mod tests {
     use axum::Router;
@@ -316,6 +342,21 @@ pub(super) mod tests {
             |path: axum::extract::Path<String>| async move { json!({ "name": path.0, "released": true }).to_string() };
         let client = serve(Router::new().route("/v1/locks/{name}", axum::routing::delete(echo))).await;
         assert_eq!(client.locks().release("../docs/vms/a", 7).await.unwrap().name, "../docs/vms/a");
+    }
+
+    #[tokio::test]
+    async fn only_the_answer_429_is_repeated_and_only_within_the_limit() {
+        for (status, seconds, expected) in [(429, "0", 2), (429, "2", 1), (503, "1", 1)] {
+            let count = std::sync::Arc::new(parking_lot::Mutex::new(0));
+            let counted = count.clone();
+            let refuse = move || async move {
+                *counted.lock() += 1;
+                (StatusCode::from_u16(status).unwrap(), [("retry-after", seconds)])
+            };
+            let client = serve(Router::new().fallback(refuse)).await.with_rate_wait(Duration::from_secs(1));
+            assert_eq!(client.post("/", json!({})).await.unwrap_err().status(), Some(status));
+            assert_eq!(*count.lock(), expected, "{status} {seconds}");
+        }
     }
 
     #[tokio::test]

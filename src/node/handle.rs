@@ -51,9 +51,11 @@ pub(super) struct Inner {
     pub replica: Shared,
     pub drafting: Drafting,
     pub key_retention: KeyRetention,
+    pub key_shares: super::idempotency::Shares,
     pub effects: Effects,
     pub keeper: Keeper,
     pub ring: Ring,
+    pub filtered: super::filtered::Sessions,
     /// Requests to the quorum.
     pub asks: Asks,
     /// Changes whenever a waiter should check its condition again. For example, a clock has advanced, a disk write has
@@ -79,6 +81,7 @@ pub(super) struct Inner {
     pub known: super::knowledge::Known,
     /// The index of waiting tasks.
     pub queue_index: std::sync::Mutex<QueueIndex>,
+    pub searches: super::find::Searches,
     pub accounts: Accounts<Instant>,
     /// Empty if the node has no place for checkpoints.
     pub checkpoints: std::sync::OnceLock<Arc<super::checkpoints::Writer>>,
@@ -128,10 +131,12 @@ impl Inner {
             replica: Shared::new(replica),
             drafting: Drafting::default(),
             key_retention,
+            key_shares: Default::default(),
             effects,
             keeper,
             asks: Asks::default(),
             ring: Ring::new(u32::from_le_bytes(*low)),
+            filtered: super::filtered::Sessions::default(),
             progress: watch::channel(()).0,
             written: watch::channel(()).0,
             members_changed: Notify::new(),
@@ -148,6 +153,7 @@ impl Inner {
             accounts: Accounts::default(),
             checkpoints: std::sync::OnceLock::new(),
             split_brains: AtomicU64::new(0),
+            searches: Default::default(),
             training: tokio::sync::Mutex::default(),
             stopping: watch::channel(false).0,
             started: Instant::now(),
@@ -307,8 +313,10 @@ impl Node {
     pub fn readiness(&self) -> Vec<String> {
         let replica = self.inner.replica.read();
         let mut reasons = Vec::new();
-        if replica.cluster().is_none() && self.is_locked_out(&replica) {
+        if self.is_locked_out(&replica) {
             reasons.push(super::KeysError::LockedOut.to_string());
+        } else if replica.is_written_off() {
+            reasons.push("this node is not a member: it was evicted, or it has left".to_owned());
         } else if replica.cluster().is_none() {
             let reason = "no cluster yet: no member has admitted this node. To create a new cluster, start all hosts \
                           of the --join list";

@@ -1,13 +1,16 @@
 //! The options that name a node, and the variables with the credentials of a command.
 
 use std::io::Read;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::Args;
 
 use crate::api::SocketFile;
 use crate::client::{API_DEFAULT, Client, Target, Trust};
 use crate::contract::{CLIENT_STRING_BYTES_MAX, ClientString};
+use crate::node::RunError;
 use crate::telemetry::has_secret;
 use crate::terminal::exit::Error;
 use crate::terminal::local::{self, variable};
@@ -15,6 +18,9 @@ use crate::terminal::local::{self, variable};
 /// Says where secrets belong. The message that includes it must not quote the secret.
 const SECRET_ADVICE: &str = "Put a client string in FOLKMOOT_CONNECT or in a file for --connect-file, and a token \
                              in FOLKMOOT_TOKEN. Other users of this host can see the arguments of a command";
+
+/// A request waits this long in total for the rate limit of its token. A rate counts per second.
+const RATE_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The node to ask.
 #[derive(Debug, Clone, Default, Args)]
@@ -39,22 +45,21 @@ impl ApiArg {
         if let Some(api) = self.url.clone().or_else(|| variable("FOLKMOOT_API")) {
             target.addresses = vec![public("--api or FOLKMOOT_API", &api)?.to_owned()];
         }
-        if target.addresses.is_empty() {
-            let socket = local::socket()?.filter(|path| SocketFile::probe(path).is_ok());
-            target.addresses.push(socket.map_or(API_DEFAULT.to_owned(), |path| format!("unix:{}", path.display())));
-        }
         if let Some(token) = variable("FOLKMOOT_TOKEN") {
             if ClientString::resembles(&token) {
                 return Err(Error::Usage("FOLKMOOT_TOKEN has a client string: put it in FOLKMOOT_CONNECT".to_owned()));
             }
             target.token = Some(token.trim().to_owned());
         }
+        if target.addresses.is_empty() {
+            target.addresses.push(local_address(target.token.is_some())?);
+        }
         let ca_file = self.ca_file.clone().or_else(|| variable("FOLKMOOT_CA_FILE").map(PathBuf::from));
         if let (Trust::System, Some(path)) = (&target.trust, ca_file) {
             public("--ca-file or FOLKMOOT_CA_FILE", &path.to_string_lossy())?;
             target.trust = Trust::File(path);
         }
-        Ok(Client::of(&target)?)
+        Ok(Client::of(&target)?.with_rate_wait(RATE_WAIT_MAX))
     }
 
     /// The flags that were given, each with its value.
@@ -75,6 +80,19 @@ impl ApiArg {
     }
 }
 
+/// The address of the node on this host. Every user can listen on the default port while no node runs. So a token goes
+/// there only if the user names that port.
+fn local_address(has_token: bool) -> Result<String, Error> {
+    match local::socket()?.filter(|path| SocketFile::probe(path).is_ok()) {
+        Some(path) => Ok(format!("unix:{}", path.display())),
+        None if has_token => Err(Error::Usage(format!(
+            "FOLKMOOT_TOKEN is set, but no node is named, so the token was not sent. Name the node with FOLKMOOT_API \
+             or --api. Use {API_DEFAULT} only if you trust all users of this host"
+        ))),
+        None => Ok(API_DEFAULT.to_owned()),
+    }
+}
+
 /// Refuses a secret in a place that takes an address or a path.
 fn public<'a>(place: &str, value: &'a str) -> Result<&'a str, Error> {
     match has_secret(value) {
@@ -86,7 +104,16 @@ fn public<'a>(place: &str, value: &'a str) -> Result<&'a str, Error> {
 fn read(path: &Path) -> Result<String, Error> {
     let mut text = String::new();
     let limit = CLIENT_STRING_BYTES_MAX as u64 + 1;
-    let read = std::fs::File::open(path).and_then(|file| file.take(limit).read_to_string(&mut text));
-    read.map_err(|error| Error::Usage(format!("cannot read the client string in {}: {error}", path.display())))?;
+    let shown = path.display();
+    let unread = |error| Error::Usage(format!("cannot read the client string in {shown}: {error}"));
+    let file = std::fs::File::open(path).map_err(unread)?;
+    let mode = file.metadata().map_err(unread)?.permissions().mode() & 0o777;
+    if mode & 0o077 != 0 {
+        return Err(Error::Node(RunError::Denied(format!(
+            "the client string in {shown} can be read by others (mode {mode:03o}): run `chmod 600 {shown}`. If someone \
+             may have read it, also run `folkmoot token revoke NAME`"
+        ))));
+    }
+    file.take(limit).read_to_string(&mut text).map_err(unread)?;
     Ok(text)
 }

@@ -138,6 +138,9 @@ async fn a_client_string_reaches_only_the_cluster_of_its_ca() {
     assert_eq!(theirs[0].http.get("/v1/docs/vms/a").await.status, 404);
     let file = ours[0].launch.data_dir.with_extension("connect").display().to_string();
     fs::write(&file, format!("{string}\n")).unwrap();
+    fs::set_permissions(&file, PermissionsExt::from_mode(0o644)).unwrap();
+    assert!(cli(&["get", "vms/a", "--connect-file", &file], &[]).await.failed(6).contains("chmod 600"));
+    fs::set_permissions(&file, PermissionsExt::from_mode(0o600)).unwrap();
     cli(&["get", "vms/a", "--connect-file", &file], &[("FOLKMOOT_CONNECT", "ignored")]).await.ok();
 
     assert!(cli(&["status", "--api", &foreign], &connect).await.failed(DENIED).contains("keys rotate --ca"));

@@ -86,3 +86,46 @@ async fn without_trust_in_loopback_only_the_socket_needs_no_token() {
         assert!(client(line).await.failed(6).contains("needs the role `admin`"), "{line}");
     }
 }
+
+#[tokio::test]
+async fn a_token_goes_to_the_socket_but_not_to_a_port_that_nobody_named() {
+    let cluster = Cluster::start(1).await;
+    let token = create(&cluster[0], "ci").await;
+    let put = async |dir: &std::path::Path| {
+        let variables =
+            [("FOLKMOOT_TOKEN", token["secret"].as_str().unwrap()), ("FOLKMOOT_DATA_DIR", dir.to_str().unwrap())];
+        run_with_input(&["put", "builds/a", "{}"], &variables, "", LIMIT).await
+    };
+    put(&cluster[0].launch.data_dir).await.ok();
+    assert!(put(cluster.dir()).await.failed(2).contains("the token was not sent"));
+}
+
+#[tokio::test]
+async fn a_command_waits_for_the_rate_of_its_token() {
+    let cluster = Cluster::start(1).await;
+    let token = cluster[0].cli(&["token", "create", "slow", "--role", "write", "--rate", "1"]).await;
+    let connect = [("FOLKMOOT_CONNECT", token.ok().trim())];
+    let incr = async || run_with_input(&["incr", "builds/a", "n"], &connect, "", LIMIT).await;
+    for ended in futures::future::join_all([incr(), incr(), incr()]).await {
+        ended.ok();
+    }
+    assert_eq!(cluster[0].http.fields("builds/a").await["n"], 3);
+}
+
+#[tokio::test]
+async fn one_token_cannot_use_up_the_idempotency_keys() {
+    let mut cluster = Cluster::empty().await;
+    cluster.launch(cluster.next("redb").with("--idempotency-keys=8")).await;
+    let (greedy, other) = (create(&cluster[0], "greedy").await, create(&cluster[0], "other").await);
+    let put = async |token: &Value, key: usize| {
+        let (authorization, key) = (format!("Bearer {}", token["secret"].as_str().unwrap()), key.to_string());
+        let headers = [("authorization", &*authorization), ("idempotency-key", &*key)];
+        cluster[0].http.ask("PUT", "/v1/docs/builds/a", &headers, json!({})).await
+    };
+    // A repeat uses no key, and works at the limit, too.
+    for key in [0, 0, 1, 2, 3, 3] {
+        put(&greedy, key).await.ok();
+    }
+    assert!(put(&greedy, 4).await.refused(503, "busy").contains("this token holds 4"));
+    put(&other, 4).await.ok();
+}

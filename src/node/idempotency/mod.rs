@@ -9,12 +9,14 @@
 //! | `key` | checks keys, and computes the fingerprint of a write |
 //! | `record` | writes and reads the record of one request |
 //! | `once` | runs a request, or replays its first answer. Start reading here |
+//! | `share` | limits the keys of one token |
 //! | `expiry` | deletes old records |
 
 mod expiry;
 mod key;
 mod once;
 mod record;
+mod share;
 #[cfg(test)]
 mod tests;
 
@@ -25,3 +27,4 @@ pub use once::IdempotencyError;
 pub(crate) use once::Once;
 pub(super) use record::{KeyedRequest, count};
 pub(crate) use record::{Replay, is_record};
+pub(super) use share::Shares;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use super::expiry::KeyRetention;
 use super::key::{IdempotencyKey, describe};
 use super::record::{KeyedRequest, Replay, count};
 use crate::clock::Clock;
@@ -31,6 +32,12 @@ pub enum IdempotencyError {
     )]
     Full(usize),
     #[error(
+        "this token holds {0} idempotency keys, and the node keeps the remaining keys for other callers; nothing was \
+         written. Try again when old keys have expired, raise the setting `idempotency_keys`, or lower \
+         `idempotency_age`"
+    )]
+    ShareUsed(usize),
+    #[error(
         "a write with the durability `quorum` cannot have an idempotency key; nothing was written. To make it safe to \
          repeat, send a JSON Patch that checks the old value with `test`"
     )]
@@ -47,12 +54,29 @@ pub(crate) enum Once<T> {
     Repeat(Replay),
 }
 
+/// Adds a written key to the share of its token. It does so when it is dropped, because a client can disconnect while
+/// its request waits for the disk.
+struct Counted<'a> {
+    node: &'a Node,
+    keyed: &'a KeyedRequest,
+}
+
+impl Drop for Counted<'_> {
+    fn drop(&mut self) {
+        let (inner, scope) = (&self.node.inner, self.keyed.scope.as_str());
+        // Callers without a token are admins, and may use all keys.
+        if self.keyed.is_applied() && !["", EMBEDDED].contains(&scope) {
+            inner.key_shares.add(scope, inner.started.elapsed(), inner.key_retention.age);
+        }
+    }
+}
+
 impl Node {
     /// Like [`Node::write`], but you can safely repeat the call with the same key and the same writes. A repeat changes
     /// nothing. It waits until the first write has reached `durability`, and returns its receipt.
     ///
     /// Another node recognises the repeat only if it has received the first write. Keys expire: see
-    /// [`KeyRetention`](super::KeyRetention).
+    /// [`KeyRetention`].
     pub async fn write_once(
         &self,
         key: &IdempotencyKey,
@@ -85,20 +109,29 @@ impl Node {
         }
         self.catch_up_after_start().await;
         // Count first. If the count includes the record of a concurrent repeat, the next step finds that record.
-        let keys_max = self.inner.key_retention.keys_max;
-        let is_full = count(&self.inner.replica.read()) >= keys_max;
+        let room = self.check_room(keyed);
         if let Some(replay) = self.replay_answer(keyed, durability).await? {
             return Ok(Once::Repeat(replay));
         }
-        if is_full {
-            return Err(IdempotencyError::Full(keys_max).into());
-        }
+        room?;
+        let _counted = Counted { node: self, keyed };
         match request.await {
             Ok(answer) => Ok(Once::First(answer)),
             Err(error) if keyed.is_applied() => Err(error),
             // A concurrent repeat may have come first. Then any error is possible: a deletion finds no document, for
             // example. The error counts only if the key is still unused.
             Err(error) => self.replay_answer(keyed, durability).await?.map(Once::Repeat).ok_or(error),
+        }
+    }
+
+    /// Fails if the node or the caller has too many keys.
+    fn check_room(&self, keyed: &KeyedRequest) -> Result<(), IdempotencyError> {
+        let KeyRetention { age, keys_max } = self.inner.key_retention;
+        let free = keys_max.saturating_sub(count(&self.inner.replica.read()));
+        match self.inner.key_shares.held(&keyed.scope, self.inner.started.elapsed(), age) {
+            _ if free == 0 => Err(IdempotencyError::Full(keys_max)),
+            held if held >= free => Err(IdempotencyError::ShareUsed(held)),
+            _ => Ok(()),
         }
     }
 

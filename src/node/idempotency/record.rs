@@ -37,6 +37,7 @@ pub(in crate::node) fn count(replica: &Replica) -> usize {
 /// A request with a key, while it runs.
 #[derive(Debug)]
 pub(in crate::node) struct KeyedRequest {
+    pub(super) scope: String,
     address: Address,
     fingerprint: String,
     created_id: Mutex<Option<String>>,
@@ -63,6 +64,7 @@ impl KeyedRequest {
     pub(super) fn new(scope: &str, key: &IdempotencyKey, request: &[&[u8]]) -> Result<Self, AddressError> {
         let name = [scope.as_bytes(), key.as_str().as_bytes()];
         Ok(Self {
+            scope: scope.to_owned(),
             address: Address::new(IDEMPOTENCY, &hash(&name))?,
             fingerprint: hash(&[&name[..], request].concat()),
             created_id: Mutex::default(),

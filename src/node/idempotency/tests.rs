@@ -33,7 +33,7 @@ fn counter(node: &Node) -> Json {
 fn expired(node: &Node, wall_later_ms: u64, mono_later_ms: u64) -> usize {
     let now = node.now();
     let now = Now { wall_ms: now.wall_ms + wall_later_ms, mono_us: now.mono_us + mono_later_ms * 1_000 };
-    next_expired(&node.inner.replica.read(), None, DAY, now).0.len()
+    next_expired(&node.inner.replica.read(), None, DAY, now).selected.len()
 }
 
 #[tokio::test]

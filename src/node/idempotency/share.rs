@@ -1,0 +1,71 @@
+//! Keeps one token from using up the idempotency keys of all callers.
+//!
+//! A token may hold at most as many keys as are still free. So a single token gets half of the limit, and some keys
+//! always stay free. A record does not name its token, so each node counts in memory the keys that it has written.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::ordered::OrderedMap;
+
+/// A token has at most this many counters, plus one. A key counts for at most one period too long.
+const PERIODS: u32 = 64;
+
+/// For each name of a token, the numbers of new keys in recent periods. Only admins create names.
+#[derive(Debug, Default)]
+pub(in crate::node) struct Shares(Mutex<OrderedMap<String, VecDeque<Period>>>);
+
+#[derive(Debug)]
+struct Period {
+    /// The time since the start of the node.
+    end: Duration,
+    keys: usize,
+}
+
+impl Shares {
+    /// The number of keys of this token that are younger than `age`.
+    pub(super) fn held(&self, token: &str, now: Duration, age: Duration) -> usize {
+        let shares = self.0.lock();
+        shares.get(token).into_iter().flatten().filter(|period| period.counts(now, age)).map(|period| period.keys).sum()
+    }
+
+    pub(super) fn add(&self, token: &str, now: Duration, age: Duration) {
+        let mut shares = self.0.lock();
+        if let Some(period) = shares.get_mut(token).and_then(VecDeque::back_mut).filter(|period| now < period.end) {
+            period.keys += 1;
+            return;
+        }
+        shares.retain(|_, periods| {
+            periods.retain(|period| period.counts(now, age));
+            !periods.is_empty()
+        });
+        shares
+            .entry(token.to_owned())
+            .or_default()
+            .push_back(Period { end: now.saturating_add(age / PERIODS), keys: 1 });
+    }
+}
+
+impl Period {
+    fn counts(&self, now: Duration, age: Duration) -> bool {
+        now.saturating_sub(self.end) < age
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_counts_until_it_expires_and_then_takes_no_memory() {
+        let (shares, s) = (Shares::default(), Duration::from_secs);
+        for (token, now) in [("a", 0), ("a", 5), ("a", 100), ("b", 100)] {
+            shares.add(token, s(now), s(640));
+        }
+        assert_eq!([640, 650, 750].map(|now| shares.held("a", s(now), s(640))), [3, 1, 0]);
+        shares.add("c", s(750), s(640));
+        assert_eq!(shares.0.lock().len(), 1);
+    }
+}
