@@ -110,5 +110,6 @@ pub async fn voters(api: ApiArg, output: Output) -> Result<(), Error> {
     if output.json {
         return output.compact(&voters);
     }
-    voters.voters.iter().try_for_each(|node| output.line(node))
+    let name = |node| voters.names.get(node).map_or("", String::as_str);
+    voters.voters.iter().try_for_each(|node| output.line(format!("{node}\t{}", word(name(node)))))
 }

@@ -4,6 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::engine::consensus::{self, LeaseState};
+use crate::ordered::OrderedMap;
 
 /// Asks for a lock.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
@@ -88,6 +89,9 @@ pub struct Voters {
     pub version: u64,
     /// Node ids.
     pub voters: Vec<String>,
+    /// The name of each voter, by its id. A voter is missing until this node knows it as a member.
+    #[serde(default)]
+    pub names: OrderedMap<String, String>,
     pub changing: bool,
     pub is_voter: bool,
     /// True if the node reaches a majority of the voters.

@@ -71,7 +71,10 @@ impl Node {
     pub fn voters(&self) -> Voters {
         let replica = self.inner.replica.read();
         let voters = replica.ballots().voters();
+        let name = |node| Some((node, replica.members().get(&node)?.name.clone()));
+        let names = voters.iter().flat_map(|voters| &voters.set).filter_map(|voter| name(voter.node));
         Voters {
+            names: names.map(|(node, name)| (node.to_string(), name)).collect(),
             version: voters.map_or(0, |voters| voters.version),
             changing: voters.is_some_and(|voters| voters.next.is_some()),
             voters: voters.iter().flat_map(|voters| &voters.set).map(|voter| voter.node.to_string()).collect(),

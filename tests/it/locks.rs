@@ -203,7 +203,9 @@ async fn the_command_line_acquires_locks_and_reports_refusals_by_exit_code() {
     cli(2, &["lock", "renew", "vm/7", "--token", "1"]).await.ok();
     cli(2, &["lock", "release", "vm/7", "--token", "1"]).await.ok();
     assert!(cli(2, &["lock", "show", "vm/7"]).await.ok().contains("nobody\ttoken 1"));
-    assert_eq!(cli(2, &["voters"]).await.ok().lines().count(), 3);
+    let voters = cli(2, &["voters"]).await;
+    assert_eq!(voters.ok().lines().count(), 3);
+    assert!(voters.ok().contains(&format!("{}\tnode-1\n", cluster[1].id())), "{voters:?}");
     cluster.partition(&[&[0], &[1, 2]]).await;
     eventually("exit code 7", async || cli(0, &["lock", "acquire", "vm/7"]).await, |ended| ended.code == Some(7)).await;
     assert!(cli(0, &["lock", "acquire", "vm/7"]).await.failed(7).contains("1 of the 3 voters"));
