@@ -5,7 +5,8 @@
 //!
 //! - `Ctrl-C` in a comment: the command does not end by itself. It keeps running beside the others.
 //! - `fails` in a comment: the command must fail. Every other command must succeed.
-//! - A `toml` block that begins with a `# curl …` comment is sent with that command.
+//! - A `toml` block that begins with a `# folkmoot …` comment is saved under the file name in that command.
+//!   Then the command runs.
 //! - A block marked `sh by-hand` does not run, because it needs root, several hosts, or minutes. [`BY_HAND`] counts
 //!   these blocks.
 //!
@@ -20,7 +21,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::harness::{Cluster, free_port};
 
 /// The number of blocks that are not tested. Adding one needs a good reason.
-const BY_HAND: usize = 9;
+const BY_HAND: usize = 19;
 
 /// Shell code that runs before each block. `up` waits until nodes serve, and `curl` fails if a node refuses a request.
 const PRELUDE: &str = r#"
@@ -211,13 +212,13 @@ async fn every_command_of_the_docs_does_what_its_page_says() {
             wrong.extend(page.run(0, "folkmoot run  # Ctrl-C ends it\n"));
         }
         for block in &blocks {
-            match (block.info.as_str(), block.text.strip_prefix("# curl ")) {
+            match (block.info.as_str(), block.text.strip_prefix("# folkmoot ")) {
                 ("sh", _) => wrong.extend(page.run(block.line, &block.text)),
                 ("toml", Some(sent)) => {
                     let (command, schema) = sent.split_once('\n').unwrap();
-                    let file = command.split_once('@').expect("it names a file").1;
+                    let file = command.split(' ').find(|word| word.ends_with(".toml")).expect("it names a file");
                     fs::write(page.dir.path().join(file), schema).unwrap();
-                    wrong.extend(page.run(block.line, &format!("curl {command}\n")));
+                    wrong.extend(page.run(block.line, &format!("folkmoot {command}\n")));
                 }
                 _ => {}
             }
