@@ -45,6 +45,7 @@ kinds! {
     BadIdempotencyKey 400 "bad-idempotency-key" "The Idempotency-Key header is malformed",
     IdempotencyKeyUnsupported 400 "idempotency-key-unsupported" "This request cannot have an Idempotency-Key",
     BadTime 400 "bad-time" "The time is malformed or unknown",
+    BadQuery 400 "bad-query" "The filter or a list of fields is malformed, or names an unknown field",
     NoToken 401 "no-token" "The request needs a token",
     BadToken 401 "invalid-token" "The token is unknown, expired or revoked",
     Forbidden 403 "forbidden" "The token does not allow this",
@@ -63,12 +64,14 @@ kinds! {
     NoRoom 409 "no-room" "The worker has too little free capacity",
     UnreliableTime 409 "unreliable-time" "The time is in the future, or its history is incomplete",
     PositionExpired 410 "position-expired" "The watch cannot resume from this position",
+    CursorExpired 410 "cursor-expired" "The sorted list cannot continue from this cursor",
     PreconditionFailed 412 "precondition-failed" "The document is not in the expected state",
     BodyTooLarge 413 "body-too-large" "The body or the document is too large",
     UrlTooLong 414 "url-too-long" "The URL is too long",
     MediaType 415 "media-type" "This operation does not accept this Content-Type",
     DoesNotFit 422 "does-not-fit" "The write does not fit the document's types",
     IdempotencyKeyReused 422 "idempotency-key-reused" "The Idempotency-Key was used for a different request",
+    QueryTooLarge 422 "query-too-large" "There are too many documents to sort, or too many values to count",
     BadSchema 422 "bad-schema" "The schema is not valid",
     BadPolicy 422 "bad-policy" "The policy is not valid",
     BadAudit 422 "bad-audit" "The audit export is not valid",
@@ -273,6 +276,12 @@ impl From<WatchError> for Problem {
                 }
             }
             WatchError::TooMany => Self::new(Kind::Busy, format!("{error}; close one, or ask another node")),
+            WatchError::Forgotten => {
+                let advice = "Forget the documents that you hold, and watch without `since` and `Last-Event-ID`";
+                Self::new(Kind::PositionExpired, format!("{error}. {advice}"))
+            }
+            WatchError::NoCollection => Self::new(Kind::BadParameter, error.to_string()).with("parameter", "prefix"),
+            WatchError::TooLarge => Self::new(Kind::Busy, error.to_string()),
         }
     }
 }

@@ -9,15 +9,13 @@ use super::docs::DURABILITY;
 use super::operation::{Ask, Operations, Outcome, answer};
 use super::owned;
 use super::problem::{Kind, Problem};
-use crate::conflict::Judge;
 use crate::contract::{CollectionSchema, CollectionSchemas, SchemaDefinition};
 use crate::document::address::check_collection;
-use crate::document::builtin::{self, builtins};
-use crate::document::schema::line_of;
+use crate::document::builtin::builtins;
 use crate::document::{Address, Schema, SchemaError};
 use crate::engine::conflicts::SYSTEM;
 use crate::engine::schemas::{COLLECTION, DEFINITION, Origin};
-use crate::node::{DocumentWrite, Receipt};
+use crate::node::{DocumentWrite, Receipt, schemas};
 
 /// The maximum number of declared schemas in one list.
 const LIST_MAX: usize = 1_000;
@@ -74,13 +72,6 @@ fn described(ask: &Ask, collection: &str) -> CollectionSchema {
 
 async fn put(ask: Ask) -> Outcome<Receipt> {
     check_collection(ask.name())?;
-    if SYSTEM.contains(&ask.name()) {
-        let detail = format!(
-            "the types of `{}` are fixed, because all nodes depend on them: declare a schema for another collection",
-            ask.name()
-        );
-        return Err(Problem::new(Kind::BadSchema, detail));
-    }
     let schema = parse(ask.name(), ask.received()?)?;
     owned::define(&ask, Address::new(COLLECTION, ask.name())?, schema.to_json()).await
 }
@@ -105,22 +96,8 @@ fn parse(collection: &str, received: &Received) -> Result<Schema, Problem> {
     Ok(schema)
 }
 
-/// Checks that a schema works for its collection.
 fn check(collection: &str, schema: &Schema, text: &str) -> Result<(), Problem> {
-    builtin::check(collection, schema).map_err(|unusable| {
-        let line = line_of(text, &unusable.field).unwrap_or(1);
-        refused(&SchemaError { line, column: 1, cause: unusable.to_string() })
-    })?;
-    check_expressions(schema, text)
-}
-
-/// Checks the expressions of a schema. An error includes the line on which the invalid expression begins.
-fn check_expressions(schema: &Schema, text: &str) -> Result<(), Problem> {
-    Judge::check(schema).map_err(|bad| {
-        let begin = bad.text.lines().next().unwrap_or_default();
-        let line = text.lines().position(|line| line.contains(begin)).map_or(1, |line| line + 1);
-        refused(&SchemaError { line, column: 1, cause: bad.to_string() })
-    })
+    schemas::check(collection, schema, text).map_err(|error| refused(&error))
 }
 
 fn refused(error: &SchemaError) -> Problem {

@@ -4,13 +4,14 @@
 //! carries a position from which a client can resume. A client that is too slow gets `gap` as the last event.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderName, HeaderValue, header};
 use axum::response::Response;
 use futures::stream::BoxStream;
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, TryStreamExt};
 use serde::Serialize;
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -23,11 +24,14 @@ use super::problem::{Kind, Problem, RESYNC};
 use super::query::Parameter;
 use super::room::{AnswerRoom, Share};
 use super::{openapi, wire};
-use crate::contract::{DocumentDeleted, DocumentPut, Event, Replay, Time};
+use crate::contract::{DocumentDeleted, DocumentLeft, DocumentPut, Event, Replay, Synced, Time};
 use crate::document::Address;
 use crate::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
+use crate::node::filtered::Interest;
+use crate::node::find::FindError;
 use crate::node::past::PastChange;
-use crate::node::{Change, Moment, Node, Position, Shown, WatchError, WatchEvent};
+use crate::node::{Change, FilterEvent, Moment, Node, Position, Shown, WatchError, WatchEvent};
+use crate::query::{FILTER_BYTES_MAX, Filter};
 
 static PREFIX: Parameter = Parameter::text(
     "prefix",
@@ -53,6 +57,14 @@ static LIVE_SINCE: Parameter = Parameter::text(
 );
 static CONFLICTS: Parameter =
     Parameter::flag("conflicts", "Also report when conflicts begin and end, as `conflict` and `conflict-ended`.");
+static WHERE: Parameter = Parameter::text(
+    "where",
+    FILTER_BYTES_MAX,
+    "Follow the documents that match this filter, e.g. `host == \"ash\"`. `prefix` must name a collection. The stream \
+     sends `enter` for each matching document and then `synced`. After that, it sends `enter`, `update` and `leave`. \
+     You can resume it at the same node for 5 minutes. Not with `from` or `conflicts`. An unknown field name is \
+     refused, unless `since` is present. An empty `since` starts a new watch.",
+);
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 /// If nothing changes for this long, the stream sends a comment. The comment keeps proxies from closing the stream. It
 /// also lets the server detect dead clients.
@@ -68,21 +80,20 @@ pub(super) fn operations(api: &mut Operations) {
              without `since`, then list the collections, then apply the changes from the watch. A token sees only \
              its own documents, and the stream ends when the token expires or is revoked.",
         )
-        .takes(&[&PREFIX, &SINCE, &FROM, &LIVE_SINCE, &CONFLICTS])
+        .takes(&[&PREFIX, &WHERE, &SINCE, &FROM, &LIVE_SINCE, &CONFLICTS])
         .headers(&[(
             "Last-Event-ID",
             "The id of the last event that was processed. Browsers send it when they reconnect.",
         )])
         .gives_as("text/event-stream", openapi::of::<Event>())
-        .problems_of(&[OF_THE_PAST, &[Kind::PositionExpired]]);
+        .problems_of(&[OF_THE_PAST, &[Kind::PositionExpired, Kind::BadQuery]]);
 }
 
 async fn watch(ask: Ask) -> Outcome {
     let since = since(&ask)?;
     let live_since = ask.params.text(&LIVE_SINCE).map(str::parse::<Position>).transpose()?;
-    let (node, prefix) = (ask.node.clone(), ask.params.text(&PREFIX).unwrap_or("").to_owned());
-    ask.caller.check_any(&prefix)?;
-    let subject = Subject { node, caller: ask.caller.clone(), prefix, conflicts: ask.params.flag(&CONFLICTS) };
+    let subject = Subject::of(&ask)?;
+    subject.check_typos(&ask).await?;
     ask.turn.enter(&ask.api.rooms.watches).await?;
     let (start, told) = subject.follow(since.or(live_since))?;
     let live = events(subject, start, told, ask.api.rooms.events.clone(), ask.api.stopping.clone()).boxed();
@@ -157,37 +168,94 @@ struct Subject {
     caller: Caller,
     prefix: String,
     conflicts: bool,
+    /// Set if the watch has a filter.
+    interest: Option<Interest>,
 }
 
+/// Formatted events, each with its position. After an error, the stream has lost changes.
+type Changes = BoxStream<'static, Result<(Position, String), String>>;
+
 impl Subject {
+    fn of(ask: &Ask) -> Result<Self, Problem> {
+        let (prefix, conflicts) = (ask.params.text(&PREFIX).unwrap_or(""), ask.params.flag(&CONFLICTS));
+        let interest = ask.params.text(&WHERE).map(|filter| interest(ask, prefix, filter)).transpose()?;
+        let prefix = interest.as_ref().map_or(prefix, |interest| &interest.prefix).to_owned();
+        ask.caller.check_any(&prefix)?;
+        Ok(Self { node: ask.node.clone(), caller: ask.caller.clone(), prefix, conflicts, interest })
+    }
+
+    /// Refuses a new watch if its filter names an unknown field. The error lists the fields of the documents, so the
+    /// caller needs access to all of them.
+    async fn check_typos(&self, ask: &Ask) -> Result<(), Problem> {
+        let is_new = ask.params.text(&SINCE).is_none() && !ask.headers.contains_key(LAST_EVENT_ID);
+        let Some(interest) = self.interest.as_ref().filter(|_| is_new && self.caller.check_all(&self.prefix).is_ok())
+        else {
+            return Ok(());
+        };
+        let (collection, prefix) = self.prefix.split_once('/').unwrap_or_default();
+        Ok(self.node.check_filter(collection, prefix, interest.filter.text()).await?)
+    }
+
     /// Returns the start position and the stream of later changes. The start is `since`, or by default the newest
     /// position.
-    fn follow(&self, since: Option<Position>) -> Result<(Position, BoxStream<'static, WatchEvent>), WatchError> {
+    fn follow(&self, since: Option<Position>) -> Result<(Position, Changes), WatchError> {
+        if let Some(interest) = &self.interest {
+            let (start, events) = self.node.watch_interest(interest, since)?;
+            let collection = self.prefix.split('/').next().unwrap_or_default().to_owned();
+            let events = events.map_ok(move |(position, event)| (position, of_filter(&collection, event, position)));
+            return Ok((start, events.map_err(|error| error.to_string()).boxed()));
+        }
         let start = since.unwrap_or_else(|| self.node.newest_position());
         let caller = self.caller.clone();
-        let is_visible = move |event: &WatchEvent| {
-            std::future::ready(match event {
-                WatchEvent::Change(change) => caller.has_document(change.address.as_str()),
-                WatchEvent::Conflict { note, .. } => caller.has_collection_of(&note.document),
-            })
+        let format = move |told| match told {
+            WatchEvent::Change(Change { position, address, document }) => caller
+                .has_document(address.as_str())
+                .then(|| (position, event(&address, document, Some(position), None))),
+            WatchEvent::Conflict { position, note, ended } => {
+                let name = if ended { "conflict-ended" } else { "conflict" };
+                caller.has_collection_of(&note.document).then(|| (position, named(name, Some(position), &note)))
+            }
         };
-        Ok((start, self.node.watch_all(&self.prefix, Some(start), self.conflicts)?.filter(is_visible).boxed()))
+        let changes = self.node.watch_all(&self.prefix, Some(start), self.conflicts)?;
+        let changes = changes.filter_map(move |told| std::future::ready(format(told).map(Ok)));
+        Ok((start, changes.chain(futures::stream::once(async { Err(too_slow()) })).boxed()))
     }
+}
+
+fn interest(ask: &Ask, prefix: &str, filter: &str) -> Result<Interest, Problem> {
+    let refuse = |detail: &str| Err(Problem::new(Kind::BadParameter, detail).with("parameter", WHERE.name));
+    if ask.params.text(&FROM).or(ask.params.text(&LIVE_SINCE)).is_some() {
+        return refuse(
+            "a filtered watch begins with the present documents, and cannot replay the past: leave out `from`",
+        );
+    }
+    if ask.params.flag(&CONFLICTS) {
+        return refuse("a filtered watch does not report conflicts: open a second watch for them");
+    }
+    let filter = Filter::parse(filter).map_err(|error| FindError::Query { part: WHERE.name, error })?;
+    let caller = ask.caller.clone();
+    let reader = format!("{:?}", caller.token().map(|token| (&token.id, token.role, &token.collections)));
+    Ok(Interest { reader, may_read: Arc::new(move |name| caller.has_document(name)), ..Interest::new(prefix, filter)? })
+}
+
+fn too_slow() -> String {
+    format!("this stream lost changes because it was too slow; {RESYNC}")
 }
 
 /// Turns the changes after `start` into events. The stream ends if it loses changes or if the API stops.
 fn events(
     subject: Subject,
     start: Position,
-    mut changes: BoxStream<'static, WatchEvent>,
+    mut changes: Changes,
     room: AnswerRoom,
     mut stopping: Receiver<bool>,
 ) -> impl Stream<Item = Bytes> + Send {
     async_stream::stream! {
         yield Bytes::from(named("ready", Some(start), &json!({ "position": start.to_string() })));
         let mut last = start;
-        loop {
-            let newest = subject.node.newest_position();
+        let detail = loop {
+            // The position of a filtered watch moves only with its events.
+            let newest = if subject.interest.is_some() { last } else { subject.node.newest_position() };
             let next = tokio::select! {
                 biased;
                 _ = stopping.wait_for(|stopping| *stopping) => return,
@@ -197,13 +265,10 @@ fn events(
                 // There was no change for this client up to `newest`. Send that position, so that the client can still
                 // resume after its old position has expired.
                 Err(_) => (newest, format!(": keep-alive\nid: {newest}\n\n")),
-                Ok(Some(WatchEvent::Change(Change { position, address, document }))) => {
-                    (position, event(&address, document, Some(position), None))
-                }
-                Ok(Some(WatchEvent::Conflict { position, note, ended })) => {
-                    (position, named(if ended { "conflict-ended" } else { "conflict" }, Some(position), &note))
-                }
-                Ok(None) => break,
+                Ok(Some(Ok(event))) => event,
+                Ok(Some(Err(detail))) => break detail,
+                // Another connection has resumed this filtered watch.
+                Ok(None) => return,
             };
             if let Some(share) = room.take(event.len()) {
                 last = position;
@@ -214,10 +279,13 @@ fn events(
             // the pause. After the pause, resume from the last position and build the event again.
             drop(event);
             tokio::time::sleep(ROOM_PAUSE).await;
-            let Ok((_, again)) = subject.follow(Some(last)) else { break };
-            changes = again;
-        }
-        let detail = format!("this stream lost changes because it was too slow; {RESYNC}");
+            changes = match subject.follow(Some(last)) {
+                Ok((_, again)) => again,
+                // The client of a filtered watch finds out by itself whether it can resume.
+                Err(_) if subject.interest.is_some() => return,
+                Err(_) => break too_slow(),
+            };
+        };
         yield Bytes::from(named("gap", None, &json!({ "detail": detail })));
     }
 }
@@ -243,6 +311,22 @@ fn event(address: &Address, document: Option<Shown>, id: Option<Position>, at: O
     }
 }
 
+fn of_filter(collection: &str, event: FilterEvent, id: Position) -> String {
+    let (collection, position, at) = (collection.to_owned(), id.to_string(), Some(id));
+    match event.map(wire::document) {
+        FilterEvent::Enter { document, .. } => {
+            named("enter", at, &DocumentPut { collection, document, at: None, position })
+        }
+        FilterEvent::Update { document, .. } => {
+            named("update", at, &DocumentPut { collection, document, at: None, position })
+        }
+        FilterEvent::Leave { id, deleted } => {
+            named("leave", at, &DocumentLeft { collection, id, deleted: Some(deleted), position })
+        }
+        FilterEvent::Synced { documents } => named("synced", at, &Synced { documents: documents as u64, position }),
+    }
+}
+
 /// Formats a server-sent event. Compact JSON contains no line break, so the data fits on one line.
 fn named(name: &str, position: Option<Position>, data: &impl Serialize) -> String {
     let id = position.map(|position| format!("id: {position}\n")).unwrap_or_default();
@@ -254,6 +338,10 @@ mod tests {
     use super::super::room::RequestLimits;
     use super::super::server::{self, Server};
     use super::*;
+
+    fn subject(node: Node) -> Subject {
+        Subject { node, caller: Caller::Trusted, prefix: "vms/".to_owned(), conflicts: false, interest: None }
+    }
 
     #[tokio::test]
     async fn a_watch_reports_changes_and_resumes_after_the_last_event() {
@@ -312,8 +400,7 @@ mod tests {
     #[tokio::test]
     async fn a_keep_alive_carries_the_newest_position() {
         let server = Server::start().await;
-        let subject =
-            Subject { node: server.node.clone(), caller: Caller::Trusted, prefix: "vms/".to_owned(), conflicts: false };
+        let subject = subject(server.node.clone());
         let (start, changes) = subject.follow(None).unwrap();
         let (_running, stopping) = tokio::sync::watch::channel(false);
         let mut events = std::pin::pin!(events(subject, start, changes, RequestLimits::of(64).events, stopping));
@@ -327,15 +414,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_watch_that_lost_changes_ends_with_a_gap() {
-        let subject = Subject {
-            node: server::node(false).await,
-            caller: Caller::Trusted,
-            prefix: String::new(),
-            conflicts: false,
-        };
-        let (start, _) = subject.follow(None).unwrap();
+        let subject = subject(server::node(false).await);
+        let (start, lost) = subject.follow(None).unwrap();
         let (_running, stopping) = tokio::sync::watch::channel(false);
-        let lost = futures::stream::empty().boxed();
+        subject.node.overflow_ring();
         let events: Vec<_> = events(subject, start, lost, RequestLimits::of(64).events, stopping).collect().await;
         assert_eq!(events.len(), 2, "ready, then gap: {events:?}");
         let gap = String::from_utf8_lossy(&events[1]);

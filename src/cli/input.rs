@@ -69,7 +69,7 @@ pub fn file(path: &Path) -> Result<String, Error> {
     std::fs::read_to_string(path).map_err(|error| Error::Usage(format!("cannot read {}: {error}", path.display())))
 }
 
-fn stdin() -> Result<String, Error> {
+pub fn stdin() -> Result<String, Error> {
     let mut text = String::new();
     let read = std::io::stdin().take(BODY_BYTES_MAX + 1).read_to_string(&mut text);
     let bytes = read.map_err(|error| Error::Usage(format!("cannot read the body from stdin: {error}")))?;

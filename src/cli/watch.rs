@@ -7,26 +7,33 @@ use clap::Args;
 use crate::cli::history::Warnings;
 use crate::cli::{read, time};
 use crate::client::{WatchError, WatchOptions};
-use crate::contract::{ConflictNote, DocumentDeleted, DocumentPut, Event, Time};
+use crate::contract::{ConflictNote, DocumentDeleted, DocumentLeft, DocumentPut, Event, Time};
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
-use crate::terminal::output::{Output, word};
+use crate::terminal::output::{Output, many, word};
 
 /// Follow changes as they happen.
 ///
 /// Prints one change per line. With --json, `event` is put, delete, conflict or conflict-ended. If the connection
 /// breaks, the command reconnects and continues where it stopped. If the node no longer has the missed changes, the
 /// command reports the gap and exits with code 1.
+///
+/// With --where, the command first prints `enter` for each matching document, and then `synced`. After that, it prints
+/// `enter`, `update` and `leave`. It also continues after a restart of the node, and prints only the differences.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
   folkmoot watch
+  folkmoot watch vms --where 'host == \"ash\"'
   folkmoot watch vms/ --from 14:03
   folkmoot watch vms/ --json | jq .fields.power_state
   folkmoot watch tasks/run-7/ --since \"$LAST_ID\" --limit 100")]
 pub struct WatchArgs {
     /// Watch only documents whose collection/id starts with this prefix
     prefix: Option<String>,
+    /// Follow the documents that match this filter, as in `ls --where`. The prefix must name a collection
+    #[arg(long = "where", value_name = "FILTER", requires = "prefix", conflicts_with_all = ["from", "conflicts"])]
+    filter: Option<String>,
     /// Continue after this event id
     #[arg(long, value_name = "ID")]
     since: Option<String>,
@@ -44,26 +51,28 @@ pub struct WatchArgs {
 }
 
 pub async fn watch(args: WatchArgs, output: Output) -> Result<(), Error> {
-    let WatchArgs { prefix, since, from, conflicts, limit, api } = args;
-    let mut watch = api.client()?.watch(WatchOptions { prefix, since, from, live_since: None, conflicts });
+    let WatchArgs { prefix, filter, since, from, conflicts, limit, api } = args;
+    let is_filtered = filter.is_some();
+    let mut watch = api.client()?.watch(WatchOptions { prefix, since, from, live_since: None, conflicts, filter });
     let tell =
         |error: &_, pause: Duration| output.say(format!("{error}; trying again in {:.1} s", pause.as_secs_f64()));
     let (mut left, mut warnings) = (limit.unwrap_or(u64::MAX), Warnings::new(output));
     while left > 0 {
-        let event = watch.next_or_retry(tell).await.map_err(ended)?;
+        let event = watch.next_or_retry(tell).await.map_err(|error| ended(error, is_filtered))?;
         if let Event::Replay(replay) = &event {
             warnings.say(&replay.coverage);
             continue;
         }
-        left -= 1;
+        left -= u64::from(!matches!(event, Event::Synced(_)));
         output.either(&event, || describe(&event))?;
     }
     Ok(())
 }
 
-fn ended(error: WatchError) -> Error {
+fn ended(error: WatchError, is_filtered: bool) -> Error {
     match error {
         WatchError::Client(error) => error.into(),
+        WatchError::Gap(why) if is_filtered => Error::Failed(why),
         WatchError::Gap(why) => Error::Failed(format!(
             "{why}. Changes were missed: start a new watch without --since, and read the documents again (`folkmoot \
              ls`)"
@@ -75,15 +84,24 @@ fn describe(event: &Event) -> String {
     let time = |at: &Option<Time>| at.map(|at| format!("\t{at}")).unwrap_or_default();
     match event {
         Event::Replay(replay) => format!("replay from {}", replay.coverage.at),
-        Event::Put(DocumentPut { collection, document, at, .. }) => {
-            read::line(&format!("{}/{}", word(collection), word(&document.id)), document) + &time(at)
-        }
+        Event::Put(put) => of_document(put) + &time(&put.at),
         Event::Delete(DocumentDeleted { collection, id, at, .. }) => {
             format!("{}/{}\tdeleted{}", word(collection), word(id), time(at))
         }
+        Event::Enter(put) => format!("enter\t{}", of_document(put)),
+        Event::Update(put) => format!("update\t{}", of_document(put)),
+        Event::Leave(DocumentLeft { collection, id, deleted, .. }) => {
+            let reason = if *deleted == Some(true) { "\tdeleted" } else { "" };
+            format!("leave\t{}/{}{reason}", word(collection), word(id))
+        }
+        Event::Synced(synced) => format!("synced\t{}", many(synced.documents, "document")),
         Event::Conflict(note) => of_conflict(note, "conflict", &note.status),
         Event::ConflictEnded(note) => of_conflict(note, "conflict-ended", "over"),
     }
+}
+
+fn of_document(DocumentPut { collection, document, .. }: &DocumentPut) -> String {
+    read::line(&format!("{}/{}", word(collection), word(&document.id)), document)
 }
 
 fn of_conflict(note: &ConflictNote, event: &str, status: &str) -> String {

@@ -10,6 +10,7 @@ mod error;
 mod history;
 mod http;
 mod resources;
+mod resync;
 mod target;
 mod trust;
 pub mod view;

@@ -192,6 +192,13 @@ resources! {
             = GET "/v1/ledger" json!({ "document": document, "limit": limit });
     }
 
+    /// The schemas of the collections. See `docs/documents.md` for what a schema declares.
+    SchemaClient = schemas {
+        list -> CollectionSchemas = GET "/v1/schemas";
+        get[collection] -> CollectionSchema = GET "/v1/schemas/{collection}";
+        put[collection](definition: &serde_json::Value) -> Receipt = PUT "/v1/schemas/{collection}" definition;
+    }
+
     /// The active policies.
     PolicyClient = policies {
         list -> Policies = GET "/v1/policies";

@@ -7,6 +7,7 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 use super::address::query;
+use super::resync::Held;
 use super::{Client, Error};
 use crate::contract::{Coverage, DocumentDeleted, DocumentPut, Event, Replay};
 
@@ -27,6 +28,10 @@ pub struct WatchOptions {
     pub live_since: Option<String>,
     /// Also report when conflicts begin and end.
     pub conflicts: bool,
+    /// Watch the documents that match this filter, as in `host == "ash"`. `prefix` must name a collection. The watch
+    /// begins with the documents that match now. Without `since`, it also survives a restart of the node.
+    #[serde(rename = "where")]
+    pub filter: Option<String>,
 }
 
 /// The reason why a watch ended.
@@ -46,13 +51,19 @@ pub struct Watch {
     options: WatchOptions,
     open: Option<(reqwest::Response, Parser)>,
     ready: VecDeque<Message>,
+    /// Events that the caller gets before those in `ready`.
+    translated: VecDeque<Event>,
+    /// Only for a filtered watch that this client has followed from its start.
+    held: Option<Held>,
     failures: u32,
 }
 
 impl Client {
     /// Watches changes. The first call of [`Watch::next`] connects.
     pub fn watch(&self, options: WatchOptions) -> Watch {
-        Watch { client: self.clone(), options, open: None, ready: VecDeque::new(), failures: 0 }
+        let held = (options.filter.is_some() && options.since.is_none()).then(Held::default);
+        let (ready, translated) = Default::default();
+        Watch { client: self.clone(), options, open: None, ready, translated, held, failures: 0 }
     }
 }
 
@@ -66,20 +77,17 @@ impl Watch {
     /// `on_retry` with the error and the length of the pause.
     pub async fn next_or_retry(&mut self, mut on_retry: impl FnMut(&Error, Duration)) -> Result<Event, WatchError> {
         loop {
+            if let Some(event) = self.translated.pop_front() {
+                return Ok(event);
+            }
             if let Some(message) = self.ready.pop_front() {
-                self.failures = 0;
-                if message.id.is_some() {
-                    self.options.since.clone_from(&message.id);
-                }
-                match message.name.as_str() {
-                    // This message only moves the position.
-                    "ready" => continue,
-                    _ if message.data.is_empty() => continue,
-                    "gap" => return Err(WatchError::Gap(message.data)),
-                    _ => return Ok(self.receive(&message)?),
-                }
+                self.handle(message)?;
+                continue;
             }
             let Err(error) = self.fill().await else { continue };
+            if self.resync_after(&error) {
+                continue;
+            }
             let Some(pause) = self.pause_after(&error) else {
                 return Err(match error {
                     Error::Refused(problem) if problem.status == 410 => WatchError::Gap(problem.to_string()),
@@ -89,6 +97,33 @@ impl Watch {
             on_retry(&error, pause);
             tokio::time::sleep(pause).await;
         }
+    }
+
+    fn handle(&mut self, message: Message) -> Result<(), WatchError> {
+        self.failures = 0;
+        if message.id.is_some() {
+            self.options.since.clone_from(&message.id);
+        }
+        match message.name.as_str() {
+            // These messages only move the position.
+            "ready" => {}
+            _ if message.data.is_empty() => {}
+            "gap" => return Err(WatchError::Gap(message.data)),
+            _ => match (self.receive(&message)?, &mut self.held) {
+                (event, Some(held)) => self.translated.extend(held.translate(event)),
+                (event, None) => self.translated.push_back(event),
+            },
+        }
+        Ok(())
+    }
+
+    /// Prepares a new watch, if the node has forgotten a filtered one. Returns false for any other error.
+    fn resync_after(&mut self, error: &Error) -> bool {
+        let is_forgotten = matches!(error, Error::Refused(problem) if problem.status == 410);
+        let Some(held) = self.held.as_mut().filter(|_| is_forgotten) else { return false };
+        held.restart();
+        // With an empty position, the node accepts a field name that no document has anymore.
+        self.options.since.replace(String::new()).is_some_and(|since| !since.is_empty())
     }
 
     /// Parses an event. During a replay, notes the time and the position from which a new connection continues.

@@ -18,6 +18,34 @@ pub enum Event {
     ConflictEnded(ConflictNote),
     /// The first event of a watch with `from`.
     Replay(Replay),
+    /// A document matches the filter of a watch with `where`. It did not match before, or the watch has just begun.
+    Enter(DocumentPut),
+    /// A document has changed, and still matches the filter.
+    Update(DocumentPut),
+    Leave(DocumentLeft),
+    Synced(Synced),
+}
+
+/// A document that has entered the filter does not match anymore, or was deleted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct DocumentLeft {
+    pub collection: String,
+    pub id: String,
+    /// True if the document was deleted. A node always sends this field. The client leaves it out if it had to begin a
+    /// new watch, and so does not know the reason.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deleted: Option<bool>,
+    /// The position of this event. Use it to resume a watch.
+    pub position: String,
+}
+
+/// The documents that matched the filter at the start of the watch have all entered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Synced {
+    /// The number of documents that have entered and not left.
+    pub documents: u64,
+    /// The position of this event. Use it to resume a watch.
+    pub position: String,
 }
 
 /// The start of a replay.

@@ -294,6 +294,7 @@ impl Builder {
         let keeper = Keeper::new(start, dir.as_ref());
         let inner = Arc::new(Inner::new(replica, effects, keeper, self.chaos, awaits_contact, self.key_retention));
         let data_dir = dir.as_ref().map(|dir| dir.path().to_owned());
+        let ages_dir = dir.as_ref().map(Arc::downgrade).unwrap_or_default();
         engines.start(&inner, store, dir, keys);
         // Carries out the first outputs of the replica: rows to store, and the first timer.
         inner.with_replica(|_, _| ());
@@ -319,6 +320,9 @@ impl Builder {
         tokio::spawn(super::ballots::tidy(node.clone()));
         tokio::spawn(super::capacity::tend(node.clone()));
         tokio::spawn(super::idempotency::delete_expired(node.clone()));
+        tokio::spawn(super::expiry::mark_expired(node.clone(), ages_dir));
+        tokio::spawn(super::expiry::clean_up(node.clone()));
+        tokio::spawn(super::filtered::forget_idle(node.clone()));
         if let Some(writer) = checkpoints {
             writer.start(node.clone(), keyring);
         }

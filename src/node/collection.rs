@@ -7,16 +7,21 @@
 use std::fmt;
 use std::marker::PhantomData;
 
+use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value as Json};
 
+use super::filtered::FilterEvent;
+use super::find::{FindError, Paging, Query};
 use super::handle::Node;
 use super::idempotency::{IdempotencyError, IdempotencyKey};
+use super::past::Moment;
 use super::read::Shown;
 use super::watch::WatchError;
 use super::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody, WriteError};
+use crate::contract::Group;
 use crate::document::address::check_collection;
 use crate::document::{Address, AddressError, Edit};
 
@@ -28,6 +33,9 @@ pub struct Collection<T> {
     durability: Durability,
     of: PhantomData<fn() -> T>,
 }
+
+/// The events of a filtered watch. A document that is not a `T` still enters, with an error in place of its value.
+pub type TypedEvents<T> = BoxStream<'static, Result<FilterEvent<Result<T, CollectionError>>, WatchError>>;
 
 /// The reason why a typed call failed. Nothing was written, unless the [`WriteError`] says that the write was applied.
 #[derive(Debug, thiserror::Error)]
@@ -44,6 +52,8 @@ pub enum CollectionError {
     Write(#[from] WriteError),
     #[error(transparent)]
     Idempotency(#[from] IdempotencyError),
+    #[error(transparent)]
+    Find(#[from] FindError),
     #[error("{id} does not exist")]
     NotFound { id: String },
 }
@@ -129,6 +139,55 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
         documents.map(|(id, shown)| decode(&id, shown).map(|value| (id, value))).collect()
     }
 
+    /// Finds documents by their values, and returns them with their ids. Without a limit, it returns all that match.
+    ///
+    /// ```
+    /// # #[derive(serde::Serialize, serde::Deserialize)]
+    /// # struct Vm { host: String, memory_mb: u64 }
+    /// # #[tokio::main]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use folkmoot::node::{Node, Query};
+    ///
+    /// let node = Node::builder().start().await?;
+    /// let vms = node.collection::<Vm>("vms")?;
+    /// vms.put("web", &Vm { host: "ash".into(), memory_mb: 2048 }).await?;
+    ///
+    /// let on_ash = vms.find(r#"host == "ash""#).await?;
+    /// let largest = vms.find(Query::filter("memory_mb > 1024").sort("-memory_mb").limit(10)).await?;
+    /// assert_eq!((on_ash.len(), largest[0].0.as_str()), (1, "web"));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn find(&self, query: impl Into<Query>) -> Result<Vec<(String, T)>, CollectionError> {
+        let (mut query, mut found, mut after) = (query.into(), Vec::new(), None);
+        if query.count_by.is_some() {
+            return Err(FindError::Combination("`find` returns documents: count with `count_by` instead").into());
+        }
+        let limit = query.limit.unwrap_or(usize::MAX);
+        while found.len() < limit {
+            query.limit = Some(limit - found.len());
+            let page = self.node.find(&self.name, &query, Paging { after, ..Paging::default() }).await?;
+            for (id, shown) in page.items {
+                found.push(decode(&id, shown).map(|value| (id, value))?);
+            }
+            // An age such as `-2h` names a later moment on each page.
+            if let (Some(at), Some(coverage)) = (query.at.as_mut().filter(|at| **at != Moment::Now), page.coverage) {
+                *at = Moment::At(coverage.at.0);
+            }
+            after = page.next;
+            if after.is_none() {
+                break;
+            }
+        }
+        Ok(found)
+    }
+
+    /// Counts the documents of a query for each value of a field. The largest count comes first.
+    pub async fn count_by(&self, field: &str, query: impl Into<Query>) -> Result<Vec<Group>, CollectionError> {
+        let query = Query { count_by: Some(field.to_owned()), ..query.into() };
+        Ok(self.node.find(&self.name, &query, Paging::default()).await?.groups.unwrap_or_default())
+    }
+
     /// Streams all future changes. Each item has the id of a document and its new value. The value is `None` if the
     /// document was deleted. The stream ends only if the reader was too slow and missed changes.
     pub fn watch(
@@ -140,6 +199,16 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
             let value = change.document.map(|shown| decode(&id, shown)).transpose();
             (id, value)
         }))
+    }
+
+    /// Streams the documents that match a filter: first all that match now, and then each one that enters the filter,
+    /// changes, or leaves. The stream skips nothing, even if the reader is slow. It ends only after an error.
+    pub fn watch_where(&self, filter: crate::query::Filter) -> Result<TypedEvents<T>, WatchError>
+    where
+        T: 'static,
+    {
+        let events = self.node.watch_where(&self.name, filter, None)?;
+        Ok(events.map(|event| event.map(|(_, event)| event.map(decode))).boxed())
     }
 
     fn address(&self, id: &str) -> Result<Address, AddressError> {

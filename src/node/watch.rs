@@ -14,6 +14,7 @@ use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch as signal};
 
+use super::filtered::WATCHED_MAX;
 use super::handle::Node;
 use super::idempotency::is_record;
 use super::read::Shown;
@@ -21,6 +22,7 @@ use crate::conflict::Conflict;
 pub use crate::contract::ConflictNote;
 use crate::document::Address;
 use crate::domain::host::FellBehind;
+use crate::engine::conflicts::SYSTEM;
 
 /// The number of changes to keep, so that a watch can resume.
 pub const RING_MAX: usize = 65_536;
@@ -32,8 +34,9 @@ pub const WATCHES_MAX: usize = 1_024;
 /// A position in a node's sequence of changes. It is valid only at that node, and only until the node restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
-    run: u32,
-    count: u64,
+    /// Names the run of the node, or one filtered watch.
+    pub(super) run: u32,
+    pub(super) count: u64,
 }
 
 impl fmt::Display for Position {
@@ -75,6 +78,17 @@ pub enum WatchError {
     Expired { oldest: Option<Position> },
     #[error("this node already serves {WATCHES_MAX} watches, which is the limit")]
     TooMany,
+    #[error(
+        "this node cannot resume this filtered watch: the position is too old, or is from another node, an earlier \
+         run, another filter or another token"
+    )]
+    Forgotten,
+    #[error("a filtered watch needs the name of one collection, such as `vms`, or a prefix such as `vms/eu-`")]
+    NoCollection,
+    #[error(
+        "the filtered watches of this node hold {WATCHED_MAX} documents, which is the limit: use a narrower filter"
+    )]
+    TooLarge,
 }
 
 /// A change, or the start or end of a conflict.
@@ -117,7 +131,16 @@ pub(super) struct Ring {
 #[derive(Debug)]
 struct Watcher {
     prefix: String,
+    /// If true, the watch also wakes for schemas and policies. They can change the values of its documents.
+    follows_rules: bool,
     wake: Notify,
+}
+
+impl Watcher {
+    fn wakes_for(&self, name: &str) -> bool {
+        name.starts_with(&self.prefix)
+            || self.follows_rules && name.split_once('/').is_some_and(|(collection, _)| SYSTEM.contains(&collection))
+    }
 }
 
 impl Ring {
@@ -157,7 +180,7 @@ impl Ring {
         let wakes_all = before / SKIPPED_MAX != entries.0 / SKIPPED_MAX;
         let added = || entries.1.iter().rev().take((entries.0 - before) as usize);
         for watcher in self.open.lock().iter() {
-            if wakes_all || added().any(|entry| entry.name().starts_with(&watcher.prefix)) {
+            if wakes_all || added().any(|entry| watcher.wakes_for(entry.name())) {
                 watcher.wake.notify_one();
             }
         }
@@ -206,7 +229,23 @@ impl Ring {
 }
 
 /// Removes the watcher from the ring when the watch ends.
-struct Open(Node, Arc<Watcher>);
+pub(super) struct Open(Node, Arc<Watcher>);
+
+impl Open {
+    pub fn new(node: &Node, prefix: &str, follows_rules: bool) -> Result<Self, WatchError> {
+        let watcher = Arc::new(Watcher { prefix: prefix.to_owned(), follows_rules, wake: Notify::new() });
+        match &mut *node.inner.ring.open.lock() {
+            watchers if watchers.len() >= WATCHES_MAX => return Err(WatchError::TooMany),
+            watchers => watchers.push(watcher.clone()),
+        }
+        Ok(Self(node.clone(), watcher))
+    }
+
+    /// Returns when the ring may have news for this watch.
+    pub async fn changed(&self) {
+        self.1.wake.notified().await;
+    }
+}
 
 impl Drop for Open {
     fn drop(&mut self) {
@@ -241,11 +280,7 @@ impl Node {
             Some(at) if at.run == ring.run && (oldest..=newest).contains(&at.count) => at.count,
             Some(_) => return Err(WatchError::Expired { oldest: Some(Position { run: ring.run, count: oldest }) }),
         };
-        let open = Open(self.clone(), Arc::new(Watcher { prefix: prefix.to_owned(), wake: Notify::new() }));
-        match &mut *ring.open.lock() {
-            watchers if watchers.len() >= WATCHES_MAX => return Err(WatchError::TooMany),
-            watchers => watchers.push(open.1.clone()),
-        }
+        let open = Open::new(self, prefix, false)?;
         let told = async_stream::stream! {
             let ring = &open.0.inner.ring;
             while let Ok(entry) = ring.next(&mut count, &open.1.prefix, conflicts) {
@@ -260,7 +295,7 @@ impl Node {
                         let note = ConflictNote { position: position.to_string(), ..(*note).clone() };
                         yield WatchEvent::Conflict { position, note, ended };
                     }
-                    None => open.1.wake.notified().await,
+                    None => open.changed().await,
                 }
             }
         };
@@ -275,6 +310,13 @@ impl Node {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl Node {
+        /// Makes the ring drop all changes so far.
+        pub(crate) fn overflow_ring(&self) {
+            self.inner.ring.push(&vec![Arc::from("other/1"); RING_MAX + 1]);
+        }
+    }
 
     #[test]
     fn a_position_round_trips_as_text_and_invalid_text_is_refused() {

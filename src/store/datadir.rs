@@ -17,6 +17,7 @@ pub(super) const NODE_KEY: &str = "node.key";
 /// An encrypted secret file begins with these bytes. One message follows.
 pub(super) const ENCRYPTED_MAGIC: &[u8] = b"folkmoot-encrypted 1\n";
 const CLUSTER_KEYS: &str = "cluster.keys";
+const AGES: &str = "ages";
 const CLUSTER_KEYS_MAGIC: &[u8] = b"folkmoot-cluster-keys 1\n";
 /// The largest secret file is `cluster.keys`. It has up to 5 keys, each with up to 4,096 ids of 32 bytes.
 const SECRET_BYTES_MAX: u64 = 2 << 20;
@@ -102,6 +103,16 @@ impl DataDir {
         let parts = bytes.strip_prefix(CLUSTER_KEYS_MAGIC).and_then(<[u8]>::split_last_chunk);
         let intact = parts.filter(|(body, checksum)| xxh3_64(body).to_le_bytes() == **checksum);
         intact.and_then(|(body, _)| parse(body)).map(Some).ok_or(DataDirError::ClusterKeysAreDamaged { path })
+    }
+
+    /// The content of the file `ages`, which `ttl_delete` uses. `None` if there is no such file.
+    pub fn ages(&self) -> Result<Option<Vec<u8>>, DataDirError> {
+        self.read_secret(AGES)
+    }
+
+    /// Replaces the file `ages`.
+    pub fn save_ages(&self, content: &[u8]) -> Result<(), DataDirError> {
+        self.write_secret(AGES, content)
     }
 
     /// Replaces `cluster.keys`. After a power cut, the file has its old body or its new body.

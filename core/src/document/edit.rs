@@ -3,7 +3,7 @@
 use serde_json::{Map, Value as Json};
 use thiserror::Error;
 
-use super::cell::{EntryRef, apply_op};
+use super::cell::{CellRef, EntryRef, apply_op};
 use super::infer::expected;
 use super::packed::Document;
 use super::schema::{FIELDS_MAX, FieldNameError, Schema};
@@ -67,6 +67,11 @@ pub struct PlannedOp {
 }
 
 impl PlannedOp {
+    /// Removes all entries of a cell.
+    pub fn removal_of(cell: CellRef<'_>) -> Self {
+        Self { key: cell.key.to_vec(), value: None, supersedes: cell.entries().map(|entry| entry.dot).collect() }
+    }
+
     /// Gives the op this `dot`, and applies the op to a copy of a document. The timestamp is a placeholder, because
     /// callers only need the dots of the copy.
     pub fn try_on(&self, document: &mut Document, dot: Dot) {

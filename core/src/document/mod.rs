@@ -6,6 +6,7 @@
 //! A [`schema`] declares the types of the fields, and [`infer`] infers the types of undeclared fields.
 //! [`plan`](plan::plan) turns a write into ops, with the help of `field`. [`decided`] turns the decisions of a quorum
 //! into ops. A [`view`] reads a document by the rules in `reading`. The tests in `stories` show all this by example.
+//! [`expiry`] deletes a document after its time to live.
 //!
 //! This layer does not know the node's clock, or which peers are connected.
 
@@ -18,6 +19,7 @@ pub mod cold;
 pub mod decided;
 pub mod draft;
 pub mod edit;
+pub mod expiry;
 mod field;
 pub mod infer;
 pub mod kinds;
@@ -39,4 +41,4 @@ pub use cell::{CellKey, CellRef, EntryRef};
 pub use packed::Document;
 pub use plan::{Edit, PlanError, PlannedOp, Planner, Write, plan};
 pub use schema::{Field, Schema, SchemaError};
-pub use view::{DocumentView, Sibling, etag, exists};
+pub use view::{DocumentView, FieldValue, Sibling, etag, exists};

@@ -9,9 +9,11 @@ use std::borrow::Cow;
 
 use serde_json::{Map, Value as Json};
 
+use super::cell::CellRef;
 use super::decided::decided_cells;
 use super::draft::Drafts;
 pub use super::edit::{Edit, PlanError, PlannedOp, Write};
+use super::expiry::MARK_KEY;
 use super::field::{FieldPlan, Intent};
 use super::infer::fits;
 use super::kinds::{contested_cell, kinds_of};
@@ -69,7 +71,8 @@ impl<'a> Planner<'a> {
             }
             Write::Put(_) | Write::Upsert(_) | Write::Restore(_) if !exists => self.create(document, write, out),
             Write::Delete if exists => {
-                self.clear(document, out);
+                // An old expiry mark stays for its cleanup. The history recognises a cleanup by the mark's removal.
+                self.clear(document.cells().filter(|cell| cell.key != MARK_KEY), out);
                 Ok(())
             }
             Write::Edits(edits) | Write::Upsert(edits) if exists => self.edit_all(document, edits, out),
@@ -92,7 +95,7 @@ impl<'a> Planner<'a> {
     /// Removes the values that a deleted document left behind, then writes the new ones.
     fn create(self, document: &Document, write: &Write, out: &mut Vec<PlannedOp>) -> Result<(), PlanError> {
         let start = out.len();
-        self.clear(document, out);
+        self.clear(document.cells(), out);
         let cleared = out.len() > start;
         self.write_existence(document, out);
         let mut draft = Draft::new(self.me, document);
@@ -131,11 +134,8 @@ impl<'a> Planner<'a> {
     }
 
     /// Removes every cell that has a value, whatever its kind.
-    fn clear(self, document: &Document, out: &mut Vec<PlannedOp>) {
-        for cell in document.cells().filter(|cell| cell.valued().next().is_some()) {
-            let supersedes = cell.entries().map(|entry| entry.dot).collect();
-            out.push(PlannedOp { key: cell.key.to_vec(), value: None, supersedes });
-        }
+    fn clear<'d>(self, cells: impl Iterator<Item = CellRef<'d>>, out: &mut Vec<PlannedOp>) {
+        out.extend(cells.filter(|cell| cell.valued().next().is_some()).map(PlannedOp::removal_of));
     }
 
     /// Writes `fields`, and removes all other fields of the document.

@@ -6,7 +6,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value as Json};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::cell::CellRef;
+use super::cell::{CellRef, FIELD_BYTES_MAX};
+use super::expiry::is_expired;
 use super::packed::Document;
 use super::reading::{self, Seen, in_use, keys, see};
 use super::schema::{Field, Schema};
@@ -112,6 +113,53 @@ impl DocumentView {
     }
 }
 
+/// The value of one field, as far as its own cells tell.
+#[derive(Clone, Debug, PartialEq)]
+pub enum FieldValue {
+    Missing,
+    Plain(Json),
+    /// A resolver may choose the value, and a resolver needs the whole document.
+    Contested,
+}
+
+impl FieldValue {
+    /// Reads only the cells of this field. It does not check that the document exists.
+    pub fn of(document: &Document, name: &str, schema: &Schema, replica_table: &ReplicaTable) -> Self {
+        if name.is_empty() || name.len() > FIELD_BYTES_MAX {
+            return Self::Missing;
+        }
+        // The siblings of the map key `a.b` and those of the field `a.b` have the same name in a view.
+        if name.contains('.') {
+            return Self::Contested;
+        }
+        if let Some(value) = Self::single(document, name) {
+            return Value::decode(value).map_or(Self::Missing, |value| Self::Plain(value.into_json()));
+        }
+        let mut view = DocumentView::default();
+        view.add(name, &reading::cells(document, name, replica_table), schema, replica_table);
+        if view.siblings.is_empty() {
+            view.fields.remove(name).map_or(Self::Missing, Self::Plain)
+        } else {
+            Self::Contested
+        }
+    }
+
+    /// The encoded value of a field that is one register with one entry. Most fields are like this.
+    pub fn single<'a>(document: &'a Document, name: &str) -> Option<&'a [u8]> {
+        let mut cells = document.cells_of(name);
+        let cell = cells.next().filter(|_| cells.next().is_none())?;
+        let is_kind = |kind: FieldKind| cell.key.get(1 + name.len()..) == Some(&[kind.tag()]);
+        let mut values = cell.entries().filter_map(|entry| entry.value);
+        values.next().filter(|_| values.next().is_none() && (is_kind(FieldKind::Contested) || is_kind(FieldKind::Lww)))
+    }
+}
+
+/// The names of the fields that have a value. A name can come several times in a row.
+pub fn field_names(document: &Document) -> impl Iterator<Item = &str> {
+    let keys = document.cells().filter(|cell| cell.valued().next().is_some());
+    keys.filter_map(|cell| Some(super::CellKey::decode(cell.key)?.field)).filter(|name| !name.is_empty())
+}
+
 fn sibling(entry: &Live<'_>, value: Json, replica_table: &ReplicaTable) -> Sibling {
     Sibling {
         value,
@@ -128,12 +176,12 @@ pub fn print_dot(dot: Dot, replica_table: &ReplicaTable) -> String {
 }
 
 /// The key of a document's existence cell. It consists of an empty field name and the existence tag. The document is
-/// visible while this cell holds a value.
+/// visible while this cell holds a value, unless it has [expired](super::expiry).
 pub const EXISTENCE_KEY: &[u8] = &[0, FieldKind::Existence as u8];
 
 /// True if readers see the document.
 pub fn exists(document: &Document) -> bool {
-    document.cell(EXISTENCE_KEY).is_some_and(|cell| cell.valued().next().is_some())
+    document.cell(EXISTENCE_KEY).is_some_and(|cell| cell.valued().next().is_some()) && !is_expired(document)
 }
 
 /// A hash of the document's live dots. It is the same on every node that has the same content.

@@ -5,12 +5,14 @@
 //! | [`replica`], [`io`] | the struct, its inputs and its outputs |
 //! | [`state`], [`index`], [`fingerprint`] | the documents, an index of their dots, and their digest |
 //! | [`write`](mod@write), [`own`] | local writes, and the documents that a node writes about itself |
+//! | [`expiry`] | deletes documents after their time to live |
 //! | [`message`] | the messages between nodes |
 //! | [`gossip`] | new batches on their way to every node |
 //! | [`sync`] | catch-up and repair between two nodes |
 //! | [`members`] | members, links to them, failure detection, eviction, fencing |
 //! | [`consensus`] | decisions by a majority of the voters |
 //! | [`conflicts`], [`schemas`] | open conflicts and the ledger of resolved ones; schemas and policies in use |
+//! | [`indexes`] | the indexes on fields that schemas declare |
 //! | [`partition`] | reports of finished partitions |
 //! | [`past`] | the link to the archive, and when a past time is final |
 //! | [`audit`] | a hash chain of findings and decisions |
@@ -28,10 +30,12 @@ pub mod checkpoint;
 pub mod conflicts;
 pub mod consensus;
 pub mod disk;
+pub mod expiry;
 pub mod fingerprint;
 pub mod gossip;
 pub mod hooks;
 pub mod index;
+pub mod indexes;
 pub mod io;
 pub mod keys;
 pub mod limits;

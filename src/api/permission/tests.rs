@@ -264,6 +264,22 @@ async fn a_watch_shows_only_the_documents_of_its_token_and_ends_with_the_token()
 }
 
 #[tokio::test]
+async fn a_filtered_watch_shows_only_the_documents_of_its_token_and_no_other_token_resumes_it() {
+    let server = Server::with_tokens().await;
+    let holder = server.holder(json!({ "name": "t", "role": "read", "collections": ["open/eu-*"] })).await;
+    server.plant("open/ap-1").await;
+    server.plant("open/eu-1").await;
+    let path = "/v1/watch?prefix=open&where=true";
+    let mut events = server.events(path, &holder.header_line()).await;
+    let (_, start, _) = events.next().await.unwrap();
+    assert_eq!(events.next().await.unwrap().2["id"], "eu-1");
+    assert_eq!(events.next().await.unwrap().2["documents"], 1);
+    let admin = server.holder(json!({ "name": "admin", "role": "admin" })).await;
+    admin.get(&format!("{path}&since={start}")).await.problem("position-expired");
+    holder.get("/v1/watch?prefix=ope&where=true").await.problem("forbidden");
+}
+
+#[tokio::test]
 async fn a_request_does_nothing_if_its_token_is_revoked_while_it_waits() {
     let server = Server::with_tokens().await;
     let holder = server.holder(json!({ "name": "t", "role": "admin" })).await;
@@ -345,4 +361,33 @@ async fn a_browser_keeps_its_token_in_a_cookie_that_scripts_cannot_read() {
     server.ask("GET", "/v1/vms", &[("cookie", &cookies)], b"").await.problem("invalid-token");
     let logout = server.ask("DELETE", "/v1/login", &[("cookie", &cookies)], b"").await;
     assert!(logout.header("set-cookie").contains("Max-Age=0"), "{logout:?}");
+}
+
+#[tokio::test]
+async fn a_search_tells_nothing_about_documents_outside_the_prefix_of_the_token() {
+    let server = Server::with_tokens().await;
+    let schema = json!({"definition": {"index": ["note"], "fields": {"hidden_declared": {"type": "lww"}}}});
+    for (name, fields) in [("schemas/things", schema), ("things/theirs/1", json!({"note": 1, "hidden_field": 1}))] {
+        let write = DocumentWrite::new(name.parse().unwrap(), WriteBody::Put(fields.as_object().unwrap().clone()));
+        server.node.write(vec![write], Durability::Memory).await.unwrap();
+    }
+    for name in ["things/mine/1", "things/mine/2"] {
+        server.plant(name).await;
+    }
+    let limited = server.holder(json!({"name": "a", "role": "read", "collections": ["things/mine/*"]})).await;
+    let get = async |query: &str| limited.get(&format!("/v1/docs/things?prefix=mine/&{query}")).await;
+    limited.get("/v1/docs/things?count_by=note").await.problem("forbidden");
+    get("where=true&explain=true").await.problem("forbidden");
+    assert_eq!(get("count_by=note").await.value()["groups"].as_array().unwrap().len(), 2);
+    assert_eq!(get("where=note==1").await.value()["items"], json!([]));
+    assert!(get("where=note%3E%27a%27").await.value().get("warning").is_none());
+    let typo = get("where=nope==1").await;
+    assert_eq!((&typo.value()["fields"], &typo.value()["column"]), (&json!(["note"]), &json!(1)));
+    assert!(!text(&typo).contains("hidden"));
+    get("where=hidden_field==1").await.problem("bad-query");
+
+    let whole = server.holder(json!({"name": "b", "role": "read", "collections": ["things"]})).await;
+    let first = whole.get("/v1/docs/things?sort=note&limit=1&explain=true").await.value();
+    assert_eq!((&first["items"][0]["id"], &first["explain"]["indexes"]), (&json!("theirs/1"), &json!(["note"])));
+    get(&format!("sort=note&after={}", first["next"].as_str().unwrap())).await.problem("cursor-expired");
 }

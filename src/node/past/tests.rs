@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use futures::StreamExt;
 use serde_json::{Value, json};
 
 use super::{Moment, PastError};
@@ -133,4 +134,19 @@ async fn a_restore_refuses_a_name_that_selects_nothing_or_has_two_meanings() {
     assert!(matches!(restore(&node, "s/*", &at, false).await, Err(PastError::Ambiguous(_))));
     assert_eq!(restore(&node, "=s/*", &at, false).await.unwrap().deleted, 1);
     assert_eq!(restore(&node, "s/*", &at, false).await.unwrap().deleted, 2);
+}
+
+#[tokio::test]
+async fn a_replay_shows_every_version_of_a_busy_document() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::builder().data_dir(dir.path()).start().await.unwrap();
+    let version = |n: u64| if n % 10 == 9 { Value::Null } else { json!({ "n": n, "keys": { n.to_string(): 1 } }) };
+    let versions: Vec<Value> = (0..50).map(version).collect();
+    for fields in &versions {
+        write(&node, "busy/a", fields.as_object().cloned().map_or(WriteBody::Delete, WriteBody::Put)).await;
+    }
+    let (changes, _) = node.replay("busy/", &Moment::At(HybridTime(0))).await.unwrap();
+    let replayed = changes.map(|change| Value::from(change.unwrap().document.map(|shown| shown.view.fields)));
+    assert_eq!(replayed.collect::<Vec<_>>().await, versions);
+    node.shutdown().await;
 }

@@ -1,5 +1,7 @@
 //! Follows changes through time: backwards for the history of a document, and forwards for a watch.
 
+use std::collections::HashMap;
+
 use futures::StreamExt;
 use futures::stream::BoxStream;
 
@@ -7,7 +9,7 @@ use super::{Moment, PAGE_BYTES_MAX, PastError};
 use crate::clock::{HybridTime, ReplicaId};
 use crate::contract::{Coverage, DocumentDiff, DocumentVersion, History, Time};
 use crate::document::Address;
-use crate::history::archive::{Changed, Selection, View};
+use crate::history::archive::{Changed, Selection, Timeline, View};
 use crate::node::idempotency::is_record;
 use crate::node::patch::text_bytes;
 use crate::node::shared::beside_others;
@@ -17,6 +19,10 @@ use crate::node::{Node, Shown};
 const LAST: HybridTime = HybridTime(u64::MAX);
 /// A replay reads the names of this many changes from the archive at once.
 const REPLAYED_AT_ONCE: usize = 10_000;
+/// A document with this many of these changes gets a timeline. So a replay keeps at most 312 documents in memory.
+const BUSY_CHANGES_MIN: usize = 32;
+/// All timelines of a replay share this memory for their next ops.
+const TIMELINE_BYTES_MAX: usize = 16 << 20;
 
 /// A document after a past write. `document` is `None` if the document was deleted.
 #[derive(Debug, Clone, PartialEq)]
@@ -93,9 +99,10 @@ impl Node {
             while let Some(from) = next {
                 let changes = beside_others(|| view.changes(&selection, from..=LAST, REPLAYED_AT_ONCE, false))?;
                 next = changes.last().and_then(|last| last.at.0.checked_add(1)).map(HybridTime);
+                let mut timelines = Timelines::new(&changes);
                 for Changed { at, document: name, .. } in changes.into_iter().filter(|it| !is_record(&it.document)) {
                     let Ok(address) = Address::parse(&name) else { continue };
-                    let document = beside_others(|| node.version(&view, &name, at))?;
+                    let document = beside_others(|| timelines.version(&node, &view, &name, at))?;
                     yield PastChange { at: Time(at), address, document };
                 }
             }
@@ -111,6 +118,33 @@ impl Node {
     fn writer_name(&self, writer: &ReplicaId) -> String {
         let replica = self.inner.replica.read();
         replica.members().get(&writer.node).map_or_else(|| writer.node.to_string(), |member| member.name.clone())
+    }
+}
+
+/// The busy documents among the changes that a replay has read at once.
+struct Timelines {
+    busy: HashMap<String, Option<Timeline>>,
+    until: HybridTime,
+}
+
+impl Timelines {
+    fn new(changes: &[Changed]) -> Self {
+        let mut counts = HashMap::<&str, usize>::new();
+        changes.iter().for_each(|change| *counts.entry(&change.document).or_default() += 1);
+        let busy = counts.into_iter().filter(|(_, count)| *count >= BUSY_CHANGES_MIN);
+        let until = changes.last().map_or(LAST, |last| last.at);
+        Self { busy: busy.map(|(name, _)| (name.to_owned(), None)).collect(), until }
+    }
+
+    /// Like [`Node::version`]. The times must not go back.
+    fn version(&mut self, node: &Node, view: &View, name: &str, at: HybridTime) -> Result<Option<Shown>, PastError> {
+        let bytes_max = TIMELINE_BYTES_MAX / self.busy.len().max(1);
+        let Some(kept) = self.busy.get_mut(name) else { return node.version(view, name, at) };
+        let timeline = match kept.take().filter(|timeline| timeline.reaches(view, at)) {
+            Some(timeline) => timeline,
+            None => view.timeline(name, at, self.until, bytes_max)?,
+        };
+        Ok(node.show_past(name, kept.insert(timeline).advance(at)))
     }
 }
 

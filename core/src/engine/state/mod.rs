@@ -8,6 +8,8 @@
 
 mod disputes;
 mod join;
+mod numbers;
+mod visibility;
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -40,6 +42,8 @@ pub(super) struct Stored {
     hash: u64,
     pub document: Document,
     visible: bool,
+    /// True if the document has an expiry mark, or was cleaned up after its expiry.
+    is_expiring: bool,
     dispute: Dispute,
     /// See [`ChangeLog::note`].
     listed: u64,
@@ -78,11 +82,15 @@ pub struct State {
     pub(super) records: u128,
     counts: Counts,
     visible: OrderedMap<Box<str>, usize>,
+    /// The documents with an expiry mark.
+    marked: OrderedSet<Arc<str>>,
     pub(super) dirty: DirtyRows,
     pub(super) change_log: ChangeLog,
     pub(super) journal: Journal,
     /// Documents changed since the last [`State::take_changed`], in order, without consecutive duplicates.
     changed: Vec<Arc<str>>,
+    /// The documents that the indexes must read again, with their numbers. `None` if there are no indexes.
+    pub(super) touched: Option<Vec<(Arc<str>, u32)>>,
     added: Vec<(Dot, u32)>,
     /// Changed documents that have siblings, or had some when they were judged. Each is listed once until it is judged
     /// again.
@@ -122,7 +130,7 @@ impl State {
         self.find(name).map(|at| &self.stored[at as usize].document)
     }
 
-    /// Returns true if the document has a live existence entry.
+    /// Returns true if readers see the document.
     pub fn is_visible(&self, name: &str) -> bool {
         self.find(name).is_some_and(|at| self.stored[at as usize].visible)
     }
@@ -237,7 +245,7 @@ impl State {
         self.dirty.floor = true;
         self.journal.push(&Change::Floor(stable.clone()));
         let floor = self.floor.clone();
-        let changed_before = self.changed.len();
+        let (changed_before, touched) = (self.changed.len(), self.touched.take());
         for at in documents {
             let document = self.stored[at as usize].document.clone();
             for cell in document.cells() {
@@ -252,6 +260,7 @@ impl State {
         }
         // Dropping removal records changes nothing that a reader could see.
         self.changed.truncate(changed_before);
+        self.touched = touched;
     }
 
     /// The documents that may hold a dot above `clock`, sorted by name. The snapshot shares their memory with this
@@ -283,6 +292,7 @@ impl State {
         }
         let mixed = possible_rivals(&document);
         self.stored[at as usize].document = document;
+        self.note_visibility(at, EXISTENCE_KEY);
         mixed.iter().for_each(|key| self.note_kinds(at, key, true));
         self.changed.clear();
     }
@@ -326,7 +336,10 @@ impl State {
             Touched::Nothing => {}
         }
         self.change_log.note(&stored.name, &mut stored.listed);
-        if self.changed.last().is_none_or(|last| !Arc::ptr_eq(last, &stored.name)) {
+        self.touch(at);
+        let is_news = self.note_visibility(at, key);
+        let stored = &self.stored[at as usize];
+        if is_news && self.changed.last().is_none_or(|last| !Arc::ptr_eq(last, &stored.name)) {
             self.changed.push(stored.name.clone());
         }
     }
@@ -349,9 +362,6 @@ impl State {
             }
         }
         self.counts.cells = self.counts.cells + usize::from(old.packed.is_empty()) - usize::from(new.packed.is_empty());
-        if key == EXISTENCE_KEY {
-            self.set_visible(at, has > 0);
-        }
         if had > 1 || has > 1 {
             self.note_siblings(at, old, new, (had > 1, has > 1));
         }
@@ -383,17 +393,6 @@ impl State {
     pub(super) fn entry_hash(&self, entry: &EntryRef<'_>, cell_hash: u64) -> u128 {
         let replica = self.replica_hashes[entry.dot.slot().index()];
         fingerprint::entry_hash(replica, entry.dot.seq(), cell_hash, entry.at, entry.value.unwrap_or_default())
-    }
-
-    fn set_visible(&mut self, at: u32, visible: bool) {
-        let stored = &mut self.stored[at as usize];
-        if stored.visible == visible {
-            return;
-        }
-        stored.visible = visible;
-        let collection = stored.name.split('/').next().unwrap_or_default();
-        let count = self.visible.entry(collection.into()).or_default();
-        *count = if visible { *count + 1 } else { count.saturating_sub(1) };
     }
 
     /// Updates the index with the dots that are new since the last call. Call this after the last
@@ -435,7 +434,8 @@ impl State {
         }
         let (name, hash): (Arc<str>, _) = (name.into(), fingerprint::document_hash(name));
         let (document, dispute) = (Document::default(), Dispute::default());
-        let stored = Stored { name: name.clone(), hash, document, visible: false, dispute, listed: 0 };
+        let stored =
+            Stored { name: name.clone(), hash, document, visible: false, is_expiring: false, dispute, listed: 0 };
         let at = self.free.pop().unwrap_or(self.stored.len() as u32);
         match self.stored.get_mut(at as usize) {
             Some(free) => *free = stored,

@@ -14,6 +14,7 @@
 //! | [`files`] | the interface to the disk |
 //! | [`store`] | the segments of a node, and new ops on their way into a segment |
 //! | [`view`], [`base`] | reading the past; making a base |
+//! | [`timeline`] | reading all versions of a busy document |
 //! | [`upkeep`] | when to merge, make a base, or delete |
 //! | [`exchange`] | fetching missing ops from peers |
 
@@ -26,6 +27,7 @@ mod segment;
 mod store;
 #[cfg(test)]
 mod tests;
+mod timeline;
 mod upkeep;
 mod view;
 
@@ -35,5 +37,6 @@ pub use files::{ArchiveError, Files, MemoryFiles};
 pub use merge::Selection;
 pub use segment::Omitted;
 pub use store::{Archive, Damage};
+pub use timeline::Timeline;
 pub use upkeep::{Retention, Surroundings, Upkeep};
 pub use view::{Changed, Flaw, Live, Past, View};

@@ -19,7 +19,7 @@ use super::ranges::Ranges;
 use crate::clock::{Dot, HybridTime, ReplicaId, ReplicaTable, Slot};
 use crate::document::batch::Dots;
 use crate::document::codec::{DecodeError, Reader, Writer, encode_serde};
-use crate::document::{CellKey, EntryRef};
+use crate::document::{CellKey, Document, EntryRef, expiry};
 use crate::ordered::{OrderedMap, OrderedSet};
 
 const MAGIC: [u8; 8] = *b"fkmhist1";
@@ -54,6 +54,13 @@ impl Omitted {
     pub(super) fn extend(&mut self, other: &Self) {
         for (collection, fields) in &other.0 {
             fields.iter().for_each(|field| self.insert(collection, field));
+        }
+    }
+
+    /// Keeps an expired document hidden, although it lacks these fields.
+    pub(super) fn adjust_marks(&self, name: &str, document: &mut Document) {
+        if let Some(fields) = self.0.get(name.split('/').next().unwrap_or_default()) {
+            expiry::ignore_fields(document, |field| fields.contains(field));
         }
     }
 

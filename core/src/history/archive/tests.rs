@@ -134,6 +134,24 @@ fn read(view: &View, ms: u64) -> Option<u64> {
 }
 
 #[test]
+fn a_timeline_gives_the_same_versions_as_single_reads() {
+    for (base_ms, bytes_max) in [(u64::MAX, usize::MAX), (u64::MAX, 500), (u64::MAX, 0), (100, usize::MAX)] {
+        let view = Host::new(Retention { base_ms, ..FOREVER }, 40).view();
+        let start = |at| view.timeline(NAME, at, HybridTime(u64::MAX), bytes_max).unwrap();
+        let (mut timeline, mut starts) = (start(HybridTime(0)), 1);
+        for at in (0..420).step_by(5).map(HybridTime::from_ms) {
+            if !timeline.reaches(&view, at) {
+                (timeline, starts) = (start(at), starts + 1);
+            }
+            let (_, read) =
+                view.at(at).documents(&Selection::default()).next().transpose().unwrap().unwrap_or_default();
+            assert!(timeline.advance(at).cells().eq(read.cells()), "{at:?}, {base_ms}, {bytes_max}");
+        }
+        assert_eq!(starts == 1, (base_ms, bytes_max) == (u64::MAX, usize::MAX), "{starts} starts");
+    }
+}
+
+#[test]
 fn merged_files_keep_every_version() {
     let host = Host::new(FOREVER, 30);
     assert!(host.files.list().unwrap().len() < 8);

@@ -7,8 +7,9 @@ use super::files::Result;
 use super::merge::{Merge, Selection, covered_by};
 use super::ranges::Ranges;
 use super::segment::{Kind, Omitted, PastOp, Segment};
-use crate::clock::{Clock, Dot, HybridTime, ReplicaId, ReplicaTable};
+use crate::clock::{Clock, Dot, HybridTime, ReplicaId, ReplicaTable, Slot};
 use crate::document::Document;
+use crate::document::expiry::MARK_KEY;
 
 /// The facts about the live state that the archive depends on.
 #[derive(Clone, Debug)]
@@ -119,6 +120,12 @@ impl View {
     }
 
     fn with_base_until(&self, base_until: HybridTime, at: HybridTime) -> Past<'_> {
+        let (base, is_complete) = self.base_for(base_until, at);
+        self.read_from(base, at, is_complete)
+    }
+
+    /// Chooses the base for a read. Also returns true if the read is complete.
+    pub(super) fn base_for(&self, base_until: HybridTime, at: HybridTime) -> (Option<&Arc<Segment>>, bool) {
         let is_flawed = |flaw| self.live.flaw == Some(flaw);
         let is_reached = |time| time <= base_until || is_flawed(Flaw::AnyBase);
         let is_complete = |base: &Option<&Arc<Segment>>| {
@@ -127,7 +134,7 @@ impl View {
         };
         let mut starts = self.starts().rev().filter(|base| base.is_none_or(|base| is_reached(base.summary.at)));
         let complete = starts.clone().find(is_complete);
-        self.read_from(complete.or(starts.next()).flatten(), at, complete.is_some())
+        (complete.or(starts.next()).flatten(), complete.is_some())
     }
 
     pub(super) fn read_from(&self, base: Option<&Arc<Segment>>, at: HybridTime, is_complete: bool) -> Past<'_> {
@@ -161,12 +168,9 @@ impl View {
         while let Some((document, mut ops)) = merge.next_document()? {
             ops.retain(|op| range.contains(&op.entry.at) && self.live.clock.covers(op.entry.dot));
             self.live.omitted.filter(document, &mut ops, |_, _| ());
-            let mut writes: Vec<_> = ops.iter().map(|op| (op.entry.at, op.entry.dot.slot())).collect();
-            writes.sort_unstable();
-            writes.dedup();
             let changed =
                 |(at, slot)| Changed { at, document: document.to_owned(), writer: *self.replica_table().id(slot) };
-            changes.extend(writes.into_iter().map(changed));
+            changes.extend(writes_of(&mut ops).map(changed));
             if changes.len() > trim_at {
                 trim(&mut changes, &mut range, limit, newest_first);
                 trim_at = 2 * changes.len();
@@ -202,6 +206,16 @@ pub(super) fn exact_from(base: Option<&Arc<Segment>>) -> HybridTime {
     base.map_or(HybridTime(0), |base| base.summary.exact_from)
 }
 
+/// The stamps and the writers of the transactions on one document. Leaves out the cleanup after an expiry, because
+/// readers see no change.
+fn writes_of(ops: &mut [PastOp<'_>]) -> impl Iterator<Item = (HybridTime, Slot)> {
+    let write = |op: &PastOp<'_>| (op.entry.at, op.entry.dot.slot());
+    let is_cleanup =
+        |ops: &[PastOp<'_>]| ops.iter().all(|op| op.entry.value.is_none()) && ops.iter().any(|op| op.key == MARK_KEY);
+    ops.sort_unstable_by_key(write);
+    ops.chunk_by(move |a, b| write(a) == write(b)).filter(move |ops| !is_cleanup(ops)).map(move |ops| write(&ops[0]))
+}
+
 /// Sorts the changes. If there are enough for a page, narrows them and `range` to this page.
 fn trim(changes: &mut Vec<Changed>, range: &mut RangeInclusive<HybridTime>, limit: usize, newest_first: bool) {
     changes.sort_unstable_by(|a, b| if newest_first { b.cmp(a) } else { a.cmp(b) });
@@ -221,7 +235,7 @@ pub struct Past<'a> {
     base: Clock,
     /// The ops that a read includes regardless of their stamps.
     origin: Clock,
-    omitted: Omitted,
+    pub(super) omitted: Omitted,
     is_complete: bool,
     removals_since: Option<HybridTime>,
 }
@@ -255,10 +269,13 @@ impl Past<'_> {
         all.filter(|next| !next.as_ref().is_ok_and(|(_, document)| document.is_empty()))
     }
 
-    fn document(&self, name: &str, mut ops: Vec<PastOp<'_>>) -> Document {
+    pub(super) fn has_happened(&self, op: &PastOp<'_>) -> bool {
+        op.entry.at <= self.at || self.origin.covers(op.entry.dot)
+    }
+
+    pub(super) fn document(&self, name: &str, mut ops: Vec<PastOp<'_>>) -> Document {
         let Live { clock, flaw, .. } = &self.view.live;
-        let has_happened = |op: &PastOp<'_>| op.entry.at <= self.at || self.origin.covers(op.entry.dot);
-        ops.retain(|op| has_happened(op) && (clock.covers(op.entry.dot) || *flaw == Some(Flaw::DiscardedReturn)));
+        ops.retain(|op| self.has_happened(op) && (clock.covers(op.entry.dot) || *flaw == Some(Flaw::DiscardedReturn)));
         self.omitted.filter(name, &mut ops, |_, _| ());
         let is_kept =
             |op: &PastOp<'_>| op.entry.value.is_some() || self.removals_since.is_some_and(|since| op.entry.at >= since);
@@ -271,6 +288,7 @@ impl Past<'_> {
             alive.for_each(|op| op.entry.encode_into(&mut packed));
             document.put(cell[0].key, &packed);
         }
+        self.omitted.adjust_marks(name, &mut document);
         document
     }
 }

@@ -1,0 +1,47 @@
+//! Tracks which documents readers see, and which documents have an [expiry](crate::document::expiry) mark.
+
+use std::ops::Bound;
+use std::sync::Arc;
+
+use super::State;
+use crate::document::expiry::{MARK_KEY, marks};
+use crate::document::view::EXISTENCE_KEY;
+use crate::document::{Document, exists};
+
+impl State {
+    /// The documents with an expiry mark, in the order of their names.
+    pub fn marked_from<'a>(&'a self, from: Bound<&str>) -> impl Iterator<Item = (&'a Arc<str>, &'a Document)> {
+        let names = self.marked.range::<str, _>((from, Bound::Unbounded));
+        names.filter_map(|name| Some((name, self.document(name)?)))
+    }
+
+    /// Call this after the cell `key` has changed. Returns false if the document was expired and stays hidden. Watches
+    /// have already reported its deletion.
+    pub(super) fn note_visibility(&mut self, at: u32, key: &[u8]) -> bool {
+        let stored = &mut self.stored[at as usize];
+        if !stored.is_expiring && key != EXISTENCE_KEY && key != MARK_KEY {
+            return true;
+        }
+        let (visible, has_mark) = (exists(&stored.document), marks(&stored.document).next().is_some());
+        let stays_expired = stored.is_expiring && !stored.visible && !visible;
+        if has_mark {
+            self.marked.insert(stored.name.clone());
+        } else if stored.is_expiring {
+            self.marked.remove(&stored.name);
+        }
+        stored.is_expiring = has_mark || stays_expired;
+        self.set_visible(at, visible);
+        !stays_expired
+    }
+
+    fn set_visible(&mut self, at: u32, visible: bool) {
+        let stored = &mut self.stored[at as usize];
+        if stored.visible == visible {
+            return;
+        }
+        stored.visible = visible;
+        let collection = stored.name.split('/').next().unwrap_or_default();
+        let count = self.visible.entry(collection.into()).or_default();
+        *count = if visible { *count + 1 } else { count.saturating_sub(1) };
+    }
+}

@@ -1,0 +1,86 @@
+//! Follows one document forwards through the past.
+//!
+//! A read of one version joins all earlier ops of the document. For every version of a busy document, that would take
+//! quadratic time. A timeline reads the ops once, and applies them in the order of their stamps. This order is safe,
+//! because an op is never stamped before an entry that it replaces.
+
+use std::sync::Arc;
+
+use super::files::Result;
+use super::merge::Selection;
+use super::segment::{Omitted, Segment};
+use super::view::View;
+use crate::clock::{Dot, HybridTime};
+use crate::document::batch::Dots;
+use crate::document::{Document, EntryRef};
+
+/// A document at one time, and its next ops.
+#[derive(Debug)]
+pub struct Timeline {
+    name: String,
+    base: Option<Arc<Segment>>,
+    omitted: Omitted,
+    document: Document,
+    /// The next op comes last.
+    later: Vec<LaterOp>,
+    /// `later` has all ops up to this time.
+    until: HybridTime,
+}
+
+#[derive(Debug)]
+struct LaterOp {
+    at: HybridTime,
+    dot: Dot,
+    key: Vec<u8>,
+    value: Option<Vec<u8>>,
+    supersedes: Dots,
+}
+
+impl View {
+    /// Starts a timeline at `from`. It reaches up to `until`, or less far if its ops take more than `bytes_max`.
+    pub fn timeline(&self, name: &str, from: HybridTime, until: HybridTime, bytes_max: usize) -> Result<Timeline> {
+        let (base, _) = self.base_for(from, from);
+        let (first, last) = (self.read_from(base, from, false), self.read_from(base, until, false));
+        let mut merge = last.merge(&Selection::document(name));
+        let mut ops = merge.next_document()?.map(|(_, ops)| ops).unwrap_or_default();
+        let document = first.document(name, ops.clone());
+        ops.retain(|op| !first.has_happened(op) && last.has_happened(op) && self.live.clock.covers(op.entry.dot));
+        last.omitted.filter(name, &mut ops, |_, _| ());
+        ops.sort_by_key(|op| (op.entry.at, op.entry.dot));
+        let (mut later, mut bytes, mut until) = (Vec::new(), 0, until);
+        for op in ops {
+            let EntryRef { dot, at, value } = op.entry;
+            bytes += size_of::<LaterOp>() + op.key.len() + value.map_or(0, <[u8]>::len);
+            if bytes > bytes_max {
+                until = HybridTime(at.0.saturating_sub(1));
+                break;
+            }
+            let (key, value) = (op.key.to_vec(), value.map(<[u8]>::to_vec));
+            later.push(LaterOp { at, dot, key, value, supersedes: op.supersedes });
+        }
+        later.reverse();
+        Ok(Timeline { name: name.to_owned(), base: base.cloned(), omitted: last.omitted, document, later, until })
+    }
+}
+
+impl Timeline {
+    /// True if the timeline gives the same document for `at` as [`View::at`]. Otherwise, start a new timeline.
+    pub fn reaches(&self, view: &View, at: HybridTime) -> bool {
+        at <= self.until && view.base_for(at, at).0.map(Arc::as_ptr) == self.base.as_ref().map(Arc::as_ptr)
+    }
+
+    /// Returns the document at this time. A timeline cannot go back.
+    pub fn advance(&mut self, at: HybridTime) -> &Document {
+        while let Some(op) = self.later.pop_if(|op| op.at <= at) {
+            let old = self.document.cell(&op.key).into_iter().flat_map(|cell| cell.entries());
+            let new = op.value.as_deref().map(|value| EntryRef { dot: op.dot, at: op.at, value: Some(value) });
+            let mut entries: Vec<_> = old.filter(|entry| !op.supersedes.contains(&entry.dot)).chain(new).collect();
+            entries.sort_by_key(|entry| entry.dot);
+            let mut packed = Vec::new();
+            entries.iter().for_each(|entry| entry.encode_into(&mut packed));
+            self.document.put(&op.key, &packed);
+        }
+        self.omitted.adjust_marks(&self.name, &mut self.document);
+        &self.document
+    }
+}

@@ -1,0 +1,166 @@
+//! `schema`: the types of a collection's fields.
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use crate::cli::ask::Ask;
+use crate::cli::input;
+use crate::client::{Client, WriteOptions};
+use crate::contract::{CollectionSchema, Document};
+use crate::document::{Address, Schema};
+use crate::engine::schemas::COLLECTION;
+use crate::node::schemas::{self, Trial};
+use crate::terminal::exit::Error;
+use crate::terminal::output::{Block, Output, many, word};
+
+/// Declare the types, indexes and rules of a collection.
+///
+/// A schema says how concurrent writes of each field merge. Without a schema, a field gets its type from the way you
+/// write it. Schemas are replicated: a schema that you store on one node applies on all nodes.
+#[derive(Debug, Subcommand)]
+#[command(after_long_help = "\
+Examples:
+  folkmoot schema check jobs jobs.toml      find errors, and documents that do not fit; changes nothing
+  folkmoot schema put jobs jobs.toml
+  folkmoot schema show jobs > jobs.toml
+  folkmoot schema ls
+
+A schema:
+  index = [\"owner\"]      makes `ls --where` fast for this field
+  ttl_delete = true      deletes a document when its fields with ttl_ms have expired
+
+  [fields.attempts]
+  type = \"pncounter\"
+
+  [fields.heartbeat]
+  type = \"lww\"
+  ttl_ms = 30000")]
+pub enum SchemaCommand {
+    /// List the declared and the built-in schemas
+    Ls,
+    /// Print a schema as TOML, in the form that `put` accepts
+    Show(CollectionArg),
+    /// Create or replace a schema, on all nodes. Existing values stay
+    Put(SchemaFile),
+    /// Remove a schema, on all nodes. The documents stay
+    Rm(CollectionArg),
+    /// Check a schema, and list the existing documents that do not fit it. Changes nothing
+    Check {
+        #[command(flatten)]
+        schema: SchemaFile,
+        /// Check only the file. Needs no node
+        #[arg(long)]
+        offline: bool,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct CollectionArg {
+    /// The name of the collection
+    #[arg(value_parser = input::collection)]
+    collection: String,
+}
+
+#[derive(Debug, Args)]
+pub struct SchemaFile {
+    /// The name of the collection
+    #[arg(value_parser = input::collection)]
+    collection: String,
+    /// The schema, as TOML or JSON. `-` reads stdin
+    file: PathBuf,
+}
+
+pub async fn schema(Ask { api, command }: Ask<SchemaCommand>, output: Output) -> Result<(), Error> {
+    match command {
+        SchemaCommand::Ls => {
+            let items = api.client()?.schemas().list().await?.items;
+            let line =
+                |it: &CollectionSchema| format!("{}\t{}\t{}", word(&it.collection), it.origin, summary(&it.definition));
+            items.iter().try_for_each(|item| output.either(item, || line(item)))
+        }
+        SchemaCommand::Show(CollectionArg { collection }) => {
+            show(api.client()?.schemas().get(&collection).await?, output)
+        }
+        SchemaCommand::Put(file) => {
+            let definition = file.read()?.to_json();
+            let receipt = api.client()?.schemas().put(&file.collection, &definition).await?;
+            output.either(&receipt, || format!("the schema of {} is active: {}", file.collection, summary(&definition)))
+        }
+        SchemaCommand::Rm(CollectionArg { collection }) => {
+            let address = Address::new(COLLECTION, &collection).map_err(|error| Error::Usage(error.to_string()))?;
+            let receipt = api.client()?.documents().delete(&address, &WriteOptions::default()).await?;
+            output.either(&receipt, || format!("the schema of {collection} is removed"))
+        }
+        SchemaCommand::Check { schema: file, offline } => {
+            let schema = file.read()?;
+            output.say(format!("the schema is valid: {}", summary(&schema.to_json())));
+            if offline { Ok(()) } else { check_documents(&api.client()?, &file.collection, schema, output).await }
+        }
+    }
+}
+
+impl SchemaFile {
+    fn read(&self) -> Result<Schema, Error> {
+        let (text, place) = match self.file == Path::new("-") {
+            true => (input::stdin()?, "stdin".to_owned()),
+            false => (input::file(&self.file)?, self.file.display().to_string()),
+        };
+        // A failed command before a pipe must not erase a schema.
+        if text.trim().is_empty() {
+            return Err(Error::Usage(format!("{place} is empty. To remove a schema, use `folkmoot schema rm`")));
+        }
+        let checked = Schema::parse(&text).and_then(|it| schemas::check(&self.collection, &it, &text).map(|()| it));
+        checked.map_err(|error| Error::Usage(format!("{place}:{}:{}: {}", error.line, error.column, error.cause)))
+    }
+}
+
+fn show(
+    CollectionSchema { collection, origin, definition, .. }: CollectionSchema,
+    output: Output,
+) -> Result<(), Error> {
+    if origin == "inferred" {
+        return Err(Error::Nothing(format!("{collection} has no schema: `folkmoot schema put` declares one")));
+    }
+    // TOML has no null, so a schema with a null in a setting stays JSON.
+    match toml::to_string(&definition).ok().filter(|_| !output.json) {
+        Some(text) => output.line(Block(text.trim_end().to_owned())),
+        None => output.pretty(&definition),
+    }
+}
+
+/// Reads the collection page by page, so that the node does no more work at once than for `ls`.
+async fn check_documents(client: &Client, collection: &str, schema: Schema, output: Output) -> Result<(), Error> {
+    let (trial, mut all, mut unfit) = (Trial::new(collection, schema), 0_u64, 0_u64);
+    let mut check = |document: Document| {
+        let name = format!("{collection}/{}", document.id);
+        let misfits = trial.misfits(&name, document.fields);
+        (all, unfit) = (all + 1, unfit + u64::from(!misfits.is_empty()));
+        misfits.iter().try_for_each(|misfit| {
+            let line = || format!("{}\t{}", word(&name), word(misfit));
+            output.either(&json!({ "document": name, "misfit": misfit }), line)
+        })
+    };
+    let mut pages = client.documents().list(collection, None);
+    while let Some(documents) = pages.next(client, u64::MAX).await? {
+        documents.into_iter().try_for_each(&mut check)?;
+    }
+    if unfit > 0 {
+        let advice = "You can still put the schema. A value that does not fit stays until you write the whole field";
+        return Err(Error::Failed(format!("documents that do not fit: {unfit} of {all}. {advice}")));
+    }
+    output.say(format!("checked {}: all fit", many(all, "document")));
+    Ok(())
+}
+
+fn summary(definition: &Value) -> String {
+    let fields = definition["fields"].as_object().map_or(0, |fields| fields.len());
+    let mut parts = vec![many(fields as u64, "field")];
+    parts.extend(definition["rules"].as_array().map(|rules| many(rules.len() as u64, "rule")));
+    if let Some(indexed) = definition["index"].as_array() {
+        parts.extend(indexed.iter().filter_map(Value::as_str).map(|field| format!("index on {}", word(field))));
+    }
+    parts.extend((definition["ttl_delete"] == true).then(|| "ttl_delete".to_owned()));
+    parts.join(", ")
+}

@@ -1,0 +1,120 @@
+//! Remembers the age of ops across restarts, without a wall clock. Otherwise a long time to live would never end in a
+//! cluster that is restarted regularly.
+//!
+//! The node adds up the time for which it has run, and notes its clock from time to time. An op is at least as old as
+//! the first note that covers it. This stays true if the file is old or was copied from another node.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::document::{Document, EntryRef};
+use crate::engine::{Now, Replica};
+use crate::node::Node;
+use crate::ordered::OrderedMap;
+use crate::store::DataDir;
+
+/// The time between two notes. A restart loses at most this much of the age of an op, twice.
+pub(super) const NOTE_EVERY: Duration = Duration::from_secs(300);
+/// Old notes are dropped if that costs at most this part of an age. So a replica has about 100 notes after a year.
+const PART: u64 = 8;
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Ages {
+    /// The running time of all earlier starts.
+    earlier_ms: u64,
+    /// For each replica: a seq, and the total running time at which this node had it. The oldest comes first.
+    notes: OrderedMap<String, Vec<(u64, u64)>>,
+}
+
+impl Ages {
+    /// A missing or damaged file only delays deletions.
+    pub fn load(dir: &Weak<DataDir>) -> Self {
+        let parse = |bytes: Vec<u8>| {
+            let (body, sum) = bytes.split_last_chunk()?;
+            serde_json::from_slice(body).ok().filter(|_| xxh3_64(body) == u64::from_le_bytes(*sum))
+        };
+        dir.upgrade().and_then(|dir| dir.ages().ok()?).and_then(parse).unwrap_or_default()
+    }
+
+    pub async fn note_and_save(&mut self, node: &Node, dir: &Weak<DataDir>) {
+        // The time is read under the lock, so that no op is newer than its note.
+        self.note(&node.inner.replica.read(), node.now());
+        if let Some(dir) = dir.upgrade() {
+            self.save(dir, node.now()).await;
+        }
+    }
+
+    pub async fn save(&self, dir: Arc<DataDir>, now: Now) {
+        let saved = serde_json::json!({ "earlier_ms": self.total_ms(now), "notes": self.notes });
+        let mut bytes = saved.to_string().into_bytes();
+        bytes.extend(xxh3_64(&bytes).to_le_bytes());
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || dir.save_ages(&bytes)).await {
+            tracing::warn!(%error, "after a restart, documents with `ttl_delete` may stay longer");
+        }
+    }
+
+    /// Notes that this node has all ops of its clock now.
+    pub fn note(&mut self, replica: &Replica, now: Now) {
+        let total_ms = self.total_ms(now);
+        for (slot, seq) in replica.state().clock.iter() {
+            let notes = self.notes.entry(replica.state().replica_table.name(slot).to_owned()).or_default();
+            if notes.last().is_none_or(|(last, _)| *last < seq) {
+                notes.push((seq, total_ms));
+            }
+            thin(notes, total_ms);
+        }
+    }
+
+    /// The newest write of a field is at least this old.
+    pub fn of(&self, replica: &Replica, document: &Document, field: &str, now: Now) -> u64 {
+        let age_ms = |entry: EntryRef<'_>| {
+            let notes = self.notes.get(replica.state().replica_table.name(entry.dot.slot()))?;
+            let (_, at_ms) = notes.get(notes.partition_point(|(seq, _)| *seq < entry.dot.seq()))?;
+            Some(self.total_ms(now).saturating_sub(*at_ms))
+        };
+        document
+            .cells_of(field)
+            .flat_map(|cell| cell.valued())
+            .map(|entry| age_ms(entry).unwrap_or(0))
+            .min()
+            .unwrap_or(0)
+    }
+
+    fn total_ms(&self, now: Now) -> u64 {
+        self.earlier_ms.saturating_add(now.mono_ms())
+    }
+}
+
+/// The ops of a dropped note get the time of the next note, so they look younger.
+fn thin(notes: &mut Vec<(u64, u64)>, total_ms: u64) {
+    let mut n = 1;
+    while let Some([(_, before_ms), _, (_, next_ms)]) = notes.get(n - 1..n + 2) {
+        if next_ms.saturating_sub(*before_ms) < total_ms.saturating_sub(*next_ms) / PART {
+            notes.remove(n);
+        } else {
+            n += 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_year_needs_few_notes_and_no_op_looks_older_than_it_is() {
+        let (mut notes, step_ms, last) = (Vec::new(), NOTE_EVERY.as_millis() as u64, 105_120);
+        for seq in 1..=last {
+            notes.push((seq, seq * step_ms));
+            thin(&mut notes, seq * step_ms);
+        }
+        assert!(notes.len() < 150, "{}", notes.len());
+        for seq in 1..=last {
+            let (noted, _) = notes[notes.partition_point(|(noted, _)| *noted < seq)];
+            assert!(noted >= seq && noted - seq <= (last - seq) / PART, "{seq}: {noted}");
+        }
+    }
+}

@@ -1,0 +1,197 @@
+//! The time to live is an hour, so the timers of the nodes delete nothing. The tests pass later times instead.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use serde_json::{Value as Json, json};
+
+use super::ages::Ages;
+use super::cleanup::Cleanup;
+use super::marking::next_expired;
+use crate::document::expiry::marks;
+use crate::document::{Address, Edit};
+use crate::engine::{Now, Replica};
+use crate::node::{DocumentWrite, Durability, Node, WriteBody};
+use crate::store::DataDir;
+
+const HOUR_MS: u64 = 3_600_000;
+const LIMIT: Duration = Duration::from_secs(20);
+
+fn address(name: &str) -> Address {
+    name.parse().unwrap()
+}
+
+async fn write(node: &Node, name: &str, body: WriteBody) {
+    node.write(vec![DocumentWrite::new(address(name), body)], Durability::Local).await.unwrap();
+}
+
+async fn put(node: &Node, name: &str, fields: Json) {
+    write(node, name, WriteBody::Put(fields.as_object().unwrap().clone())).await;
+}
+
+async fn declare(node: &Node) {
+    let beat = json!({ "type": "lww", "ttl_ms": HOUR_MS, "history": false });
+    let fields = json!({ "beat": beat, "slow": { "type": "lww", "ttl_ms": 5 * HOUR_MS } });
+    put(node, "schemas/c", json!({ "definition": { "ttl_delete": true, "fields": fields } })).await;
+}
+
+fn fields(node: &Node, name: &str) -> Option<Json> {
+    node.read(&address(name)).document.map(|shown| Json::Object(shown.view.fields))
+}
+
+/// The ids that the node would delete at this time.
+fn expired(node: &Node, wall_later_ms: u64, mono_later_ms: u64) -> Vec<String> {
+    expired_by(node, &Ages::default(), later(node, wall_later_ms, mono_later_ms))
+}
+
+fn later(node: &Node, wall_ms: u64, mono_ms: u64) -> Now {
+    let now = node.now();
+    Now { wall_ms: now.wall_ms + wall_ms, mono_us: now.mono_us + mono_ms * 1_000 }
+}
+
+fn expired_by(node: &Node, ages: &Ages, now: Now) -> Vec<String> {
+    next_expired(&node.inner.replica.read(), ages, "c", None, now)
+        .selected
+        .iter()
+        .map(|it| it.id().to_owned())
+        .collect()
+}
+
+fn expire(node: &Node, names: &[&str]) {
+    let addresses: Vec<_> = names.iter().map(|name| address(name)).collect();
+    node.inner.with_replica(|replica, now| replica.expire(&addresses, now)).unwrap();
+}
+
+fn has_marks(node: &Node) -> bool {
+    node.inner.replica.read().state().collection("c").any(|(_, document)| marks(document).next().is_some())
+}
+
+async fn wait(node: &Node, holds: impl Fn(&Replica) -> bool) {
+    assert!(node.inner.wait_until(LIMIT, || holds(&node.inner.replica.read())).await);
+}
+
+/// Runs rounds of the cleanup, without waiting for the timers.
+async fn clean_up(node: &Node) {
+    let mut cleanup = Cleanup::default();
+    for _ in 0..8 {
+        cleanup.step(node);
+        let now = node.inner.with_replica(|replica, now| {
+            let stamp = replica.next_stamp(now);
+            replica.ask_for_words(stamp, now);
+            stamp
+        });
+        wait(node, |replica| replica.unheard(now).next().is_none() || !replica.unreachable().is_empty()).await;
+    }
+}
+
+#[tokio::test]
+async fn a_document_is_over_when_all_its_timed_fields_are_and_no_wall_clock_counts() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::builder().data_dir(dir.path()).start().await.unwrap();
+    declare(&node).await;
+    put(&node, "c/one", json!({ "beat": 1 })).await;
+    put(&node, "c/two", json!({ "beat": 1, "slow": 1 })).await;
+    put(&node, "c/timeless", json!({ "owner": "ada" })).await;
+    assert!(expired(&node, 99 * HOUR_MS, HOUR_MS - 60_000).is_empty());
+    assert_eq!(expired(&node, 0, HOUR_MS + 1_000), ["one"]);
+    assert_eq!(expired(&node, 0, 99 * HOUR_MS), ["one", "two"]);
+    expire(&node, &["c/one"]);
+    node.shutdown().await;
+
+    let node = Node::builder().data_dir(dir.path()).start().await.unwrap();
+    assert!(expired(&node, 99 * HOUR_MS, 0).is_empty(), "after a restart, old stamps do not count");
+    assert_eq!(expired(&node, 0, 6 * HOUR_MS), ["two"]);
+    assert_eq!((fields(&node, "c/one"), node.cluster().collections["c"]), (None, 2));
+    clean_up(&node).await;
+    assert!(!has_marks(&node));
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn the_running_time_before_a_restart_counts() {
+    let (data, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = Arc::new(DataDir::lock(other.path(), None).unwrap());
+    let node = Node::builder().data_dir(data.path()).start().await.unwrap();
+    declare(&node).await;
+    put(&node, "c/old", json!({ "beat": 1 })).await;
+    put(&node, "c/renewed", json!({ "beat": 1 })).await;
+    let mut ages = Ages::default();
+    ages.note(&node.inner.replica.read(), node.now());
+    put(&node, "c/renewed", json!({ "beat": 1 })).await;
+    ages.save(dir.clone(), later(&node, 0, HOUR_MS * 3 / 4)).await;
+    node.shutdown().await;
+
+    let node = Node::builder().data_dir(data.path()).start().await.unwrap();
+    let expired = |ms| expired_by(&node, &Ages::load(&Arc::downgrade(&dir)), later(&node, 0, ms));
+    assert_eq!((expired(HOUR_MS / 8), expired(HOUR_MS / 2)), (vec![], vec!["old".to_owned()]));
+    let mut damaged = dir.ages().unwrap().unwrap();
+    damaged[r#"{"earlier_ms":"#.len()] = b'9';
+    dir.save_ages(&damaged).unwrap();
+    assert!(expired(HOUR_MS / 2).is_empty());
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn watches_and_the_history_show_one_deletion_and_a_new_document_starts_empty() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::builder().data_dir(dir.path()).start().await.unwrap();
+    declare(&node).await;
+    put(&node, "c/a", json!({ "beat": 1, "owner": "ada" })).await;
+    put(&node, "c/b", json!({ "beat": 1, "owner": "bob" })).await;
+    let changes = node.watch("c/", None).unwrap();
+    expire(&node, &["c/a", "c/b"]);
+    put(&node, "c/b", json!({ "beat": 1 })).await;
+    clean_up(&node).await;
+    put(&node, "c/last", json!({})).await;
+    let ids: Vec<_> = changes.map(|change| change.address.id().to_owned()).take(4).collect().await;
+    assert_eq!(ids, ["a", "b", "b", "last"]);
+    assert_eq!(fields(&node, "c/b"), Some(json!({ "beat": 1 })));
+    let versions = node.history(&address("c/a"), None, 10).await.unwrap().items;
+    assert_eq!(Vec::from_iter(versions.iter().map(|it| json!(it.fields))), [Json::Null, json!({ "owner": "ada" })]);
+    let has_values = |replica: &Replica| {
+        replica.state().document("c/a").is_some_and(|it| it.cells().any(|cell| cell.valued().next().is_some()))
+    };
+    assert!(!has_values(&node.inner.replica.read()));
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_renewal_beats_an_expiry_but_not_a_deletion_and_the_cleanup_waits_for_every_member() {
+    let listening = |name: &str| Node::builder().name(name).listen("/ip4/127.0.0.1/tcp/0");
+    let oak = listening("oak").start().await.unwrap();
+    let whole = json!({ "beat": 1, "owner": "ada", "env": { "zone": "eu" } });
+    declare(&oak).await;
+    let names = ["c/renewed", "c/edited", "c/deleted", "c/permanent"];
+    for name in names {
+        put(&oak, name, whole.clone()).await;
+    }
+    let elm = listening("elm").join(&oak.listen_addresses()[0]).start().await.unwrap();
+    wait(&elm, |replica| replica.state().is_visible("c/permanent") && replica.members().len() == 2).await;
+    wait(&oak, |replica| replica.members().len() == 2 && replica.has_met()).await;
+    assert!(expired(&elm, 99 * HOUR_MS, 0).is_empty(), "after a catch-up, old stamps do not count");
+    oak.set_blocked([elm.id()]);
+    for node in [&oak, &elm] {
+        wait(node, |replica| !replica.unreachable().is_empty()).await;
+    }
+    write(&oak, "c/deleted", WriteBody::Delete).await;
+    expire(&oak, &["c/renewed", "c/edited", "c/permanent"]);
+    clean_up(&oak).await;
+    for name in ["c/renewed", "c/deleted"] {
+        write(&elm, name, WriteBody::MergePatch(json!({ "beat": 1 }))).await;
+    }
+    write(&elm, "c/edited", WriteBody::MergePatch(json!({ "owner": "bob" }))).await;
+    write(&elm, "c/permanent", WriteBody::Edits(vec![Edit::Unset { field: "beat".into() }])).await;
+
+    oak.set_blocked([]);
+    wait(&oak, |replica| replica.state().is_visible("c/permanent") && replica.unreachable().is_empty()).await;
+    wait(&elm, |replica| !replica.state().is_visible("c/edited") && replica.unreachable().is_empty()).await;
+    let wanted = [Some(whole), None, None, Some(json!({ "owner": "ada", "env": { "zone": "eu" } }))];
+    for node in [&oak, &elm] {
+        assert_eq!(names.map(|name| fields(node, name)), wanted);
+    }
+    clean_up(&elm).await;
+    assert_eq!((has_marks(&elm), names.map(|name| fields(&elm, name))), (false, wanted));
+    oak.shutdown().await;
+    elm.shutdown().await;
+}

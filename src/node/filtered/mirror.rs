@@ -1,0 +1,141 @@
+//! The documents that the reader of a filtered watch holds, if it has received all events.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// A watch can be resumed from this many of its last events. The buffers of a connection hold fewer.
+const UNDO_MAX: usize = 65_536;
+/// Many watches share this number of events instead. Each event takes 48 bytes and a name.
+const UNDO_SHARED: usize = 1 << 20;
+
+/// The size of all mirrors of a node.
+#[derive(Debug, Default)]
+pub(super) struct Usage {
+    pub documents: AtomicUsize,
+    mirrors: AtomicUsize,
+}
+
+#[derive(Debug)]
+pub(super) struct Mirror {
+    /// The hash of each document, as it was sent.
+    documents: BTreeMap<Arc<str>, u64>,
+    /// True if the reader was told that it has all matching documents.
+    is_synced: bool,
+    /// The last events with their numbers, the oldest first.
+    undo: VecDeque<(u64, Undo)>,
+    /// The number of the event before those in `undo`.
+    oldest: u64,
+    /// No number is used twice. So the number of an undone event cannot resume the watch in a wrong state.
+    newest: u64,
+    usage: Arc<Usage>,
+}
+
+#[derive(Debug)]
+enum Undo {
+    /// The name of a document, and its hash before the event.
+    Document(Arc<str>, Option<u64>),
+    Synced,
+}
+
+impl Mirror {
+    pub fn new(usage: Arc<Usage>) -> Self {
+        usage.mirrors.fetch_add(1, Ordering::Relaxed);
+        Self { documents: BTreeMap::new(), is_synced: false, undo: VecDeque::new(), oldest: 0, newest: 0, usage }
+    }
+
+    pub fn len(&self) -> usize {
+        self.documents.len()
+    }
+
+    pub fn hash_of(&self, name: &str) -> Option<u64> {
+        self.documents.get(name).copied()
+    }
+
+    pub fn names_after(&self, after: Option<&str>) -> impl Iterator<Item = &Arc<str>> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        self.documents.range::<str, _>((from, Bound::Unbounded)).map(|(name, _)| name)
+    }
+
+    /// Records an event of a document, and returns its number. `hash` is `None` if the document leaves.
+    pub fn set(&mut self, name: Arc<str>, hash: Option<u64>) -> u64 {
+        let before = self.replace(name.clone(), hash);
+        self.record(Undo::Document(name, before))
+    }
+
+    /// Records the event `synced`, and returns its number. Returns `None` if the reader already has it.
+    pub fn sync(&mut self) -> Option<u64> {
+        (!std::mem::replace(&mut self.is_synced, true)).then(|| self.record(Undo::Synced))
+    }
+
+    /// Undoes all events after `number`, and returns their documents. Returns `None` and changes nothing if the mirror
+    /// does not have this event.
+    pub fn rewind(&mut self, number: u64) -> Option<Vec<Arc<str>>> {
+        let kept = match number == self.oldest {
+            true => 0,
+            false => self.undo.binary_search_by_key(&number, |(number, _)| *number).ok()? + 1,
+        };
+        let mut names = Vec::new();
+        for (_, undo) in self.undo.split_off(kept).into_iter().rev() {
+            match undo {
+                Undo::Document(name, before) => {
+                    self.replace(name.clone(), before);
+                    names.push(name);
+                }
+                Undo::Synced => self.is_synced = false,
+            }
+        }
+        names.reverse();
+        Some(names)
+    }
+
+    fn replace(&mut self, name: Arc<str>, hash: Option<u64>) -> Option<u64> {
+        let before = match hash {
+            Some(hash) => self.documents.insert(name, hash),
+            None => self.documents.remove(&name),
+        };
+        self.usage.documents.fetch_add(usize::from(hash.is_some()), Ordering::Relaxed);
+        self.usage.documents.fetch_sub(usize::from(before.is_some()), Ordering::Relaxed);
+        before
+    }
+
+    fn record(&mut self, undo: Undo) -> u64 {
+        self.newest += 1;
+        self.undo.push_back((self.newest, undo));
+        let limit = UNDO_MAX.min(UNDO_SHARED / self.usage.mirrors.load(Ordering::Relaxed));
+        while self.undo.len() > limit
+            && let Some((number, _)) = self.undo.pop_front()
+        {
+            self.oldest = number;
+        }
+        self.newest
+    }
+}
+
+impl Drop for Mirror {
+    fn drop(&mut self) {
+        self.usage.documents.fetch_sub(self.documents.len(), Ordering::Relaxed);
+        self.usage.mirrors.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_last_events_that_were_not_undone_resume_a_watch() {
+        let usage = Arc::new(Usage::default());
+        let mut mirror = Mirror::new(usage.clone());
+        let [first, second] = [1, 2].map(|hash| mirror.set("c/a".into(), Some(hash)));
+        assert_eq!((mirror.rewind(first), mirror.hash_of("c/a")), (Some(vec!["c/a".into()]), Some(1)));
+        let third = mirror.set("c/b".into(), Some(3));
+        assert_eq!((mirror.rewind(second), mirror.len()), (None, 2));
+        (0..UNDO_MAX as u64).for_each(|hash| _ = mirror.set("c/a".into(), Some(hash)));
+        assert!(mirror.rewind(first).is_none() && mirror.rewind(third).is_some());
+        assert_eq!((mirror.hash_of("c/a"), usage.documents.load(Ordering::Relaxed)), (Some(1), 2));
+        drop(mirror);
+        assert_eq!(usage.documents.load(Ordering::Relaxed), 0);
+    }
+}

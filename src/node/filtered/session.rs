@@ -1,0 +1,163 @@
+//! The state of one filtered watch. It chooses the next document to check, and compares it with the mirror.
+//!
+//! Usually the ring names the changed documents. A scan checks all documents instead: at the start, after the ring has
+//! dropped a change, and after a schema or a policy has changed.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::hash::{Hash, Hasher};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use xxhash_rust::xxh3::Xxh3;
+
+use super::mirror::Mirror;
+use super::stream::FilterEvent;
+use crate::document::Address;
+use crate::node::{Node, Shown, WatchError};
+use crate::query::Filter;
+
+/// A scan takes this many names at once.
+pub(super) const NAMES_AT_ONCE: usize = 1_024;
+/// After this time without an event, the watch lets other tasks run.
+const BUSY_MAX: Duration = Duration::from_millis(2);
+
+/// The documents that a reader wants to watch.
+#[derive(Clone)]
+pub(crate) struct Interest {
+    /// Starts with a collection and a slash.
+    pub prefix: String,
+    pub filter: Arc<Filter>,
+    /// Names the reader and its permissions. Only the same reader can resume a watch.
+    pub reader: String,
+    pub may_read: Arc<dyn Fn(&str) -> bool + Send + Sync>,
+}
+
+impl fmt::Debug for Interest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Interest({}, {})", self.prefix, self.filter.text())
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Session {
+    interest: Interest,
+    mirror: Mirror,
+    /// The documents to check first.
+    due: VecDeque<Arc<str>>,
+    scan: Scan,
+    /// The position in the ring.
+    count: u64,
+    /// See [`Replica::rule_changes`](crate::engine::Replica::rule_changes). `None` if a scan must start.
+    rule_changes: Option<u64>,
+    /// Counts how often the watch was resumed. Only the last stream may continue.
+    pub resumes: u64,
+}
+
+/// The progress of a scan. Each part continues after a name.
+#[derive(Debug)]
+enum Scan {
+    /// Finds the documents that have left or changed.
+    Mirror(Option<Arc<str>>),
+    /// Finds the documents that have entered.
+    Collection(Option<Arc<str>>),
+    Done,
+}
+
+pub(super) enum Progress {
+    /// An event and its number.
+    Event(u64, FilterEvent),
+    /// The session needs the next matching names after this one. See [`Session::found`].
+    Search(Option<Arc<str>>),
+    /// There is more to check.
+    Busy,
+    Idle,
+}
+
+impl Session {
+    pub fn new(node: &Node, interest: Interest) -> Self {
+        let mirror = Mirror::new(node.inner.filtered.usage.clone());
+        Self { interest, mirror, due: VecDeque::new(), scan: Scan::Done, count: 0, rule_changes: None, resumes: 0 }
+    }
+
+    /// Goes back to the event `number`. Returns false and changes nothing if this is not possible.
+    pub fn resume(&mut self, interest: &Interest, number: u64) -> bool {
+        let own = &self.interest;
+        let is_same = (&own.prefix, own.filter.text(), &own.reader)
+            == (&interest.prefix, interest.filter.text(), &interest.reader);
+        let Some(undone) = is_same.then(|| self.mirror.rewind(number)).flatten() else { return false };
+        undone.into_iter().rev().for_each(|name| self.due.push_front(name));
+        self.resumes += 1;
+        true
+    }
+
+    /// Checks documents until there is an event.
+    pub fn advance(&mut self, node: &Node) -> Result<Progress, WatchError> {
+        let start = Instant::now();
+        let rule_changes = Some(node.inner.replica.read().rule_changes());
+        if std::mem::replace(&mut self.rule_changes, rule_changes) != rule_changes {
+            self.start_scan(node);
+        }
+        while start.elapsed() < BUSY_MAX {
+            if let Some(name) = self.due.front().cloned() {
+                // After an error, the name stays due for a reader that resumes.
+                let event = self.check(node, name)?;
+                self.due.pop_front();
+                let Some((number, event)) = event else { continue };
+                return Ok(Progress::Event(number, event));
+            } else if let Scan::Mirror(after) = &self.scan {
+                self.due.extend(self.mirror.names_after(after.as_deref()).take(NAMES_AT_ONCE).cloned());
+                self.scan = self.due.back().map_or(Scan::Collection(None), |last| Scan::Mirror(Some(last.clone())));
+            } else if let Scan::Collection(after) = &self.scan {
+                return Ok(Progress::Search(after.clone()));
+            } else if let Some(number) = self.mirror.sync() {
+                return Ok(Progress::Event(number, FilterEvent::Synced { documents: self.mirror.len() }));
+            } else {
+                match node.inner.ring.next_document(&mut self.count, &self.interest.prefix) {
+                    Ok(Some(name)) => self.due.push_back(name),
+                    Ok(None) => return Ok(Progress::Idle),
+                    Err(_) => self.start_scan(node),
+                }
+            }
+        }
+        Ok(Progress::Busy)
+    }
+
+    /// The ring has every change that the scan may miss, because the position is taken first.
+    fn start_scan(&mut self, node: &Node) {
+        (self.count, self.scan) = (node.inner.ring.count(), Scan::Mirror(None));
+    }
+
+    /// Takes the result of a [`Progress::Search`].
+    pub fn found(&mut self, names: Vec<Arc<str>>) {
+        let last = names.last().filter(|_| names.len() == NAMES_AT_ONCE);
+        self.scan = last.map_or(Scan::Done, |last| Scan::Collection(Some(last.clone())));
+        self.due.extend(names.into_iter().filter(|name| self.mirror.hash_of(name).is_none()));
+    }
+
+    /// Compares a document with the mirror. If they differ, records and returns an event.
+    fn check(&mut self, node: &Node, name: Arc<str>) -> Result<Option<(u64, FilterEvent)>, WatchError> {
+        let Interest { filter, may_read, .. } = &self.interest;
+        let Some(address) = Address::parse(&name).ok().filter(|_| may_read(&name)) else { return Ok(None) };
+        let (id, document) = (address.id().to_owned(), node.read(&address).document);
+        let deleted = document.is_none();
+        let document = document.filter(|shown| filter.matches(&id, &shown.view.fields));
+        let (before, hash) = (self.mirror.hash_of(&name), document.as_ref().map(hash_of));
+        let event = match document {
+            _ if before == hash => return Ok(None),
+            None => FilterEvent::Leave { id, deleted },
+            Some(document) if before.is_some() => FilterEvent::Update { id, document },
+            Some(document) if node.inner.filtered.make_room() => FilterEvent::Enter { id, document },
+            Some(_) => return Err(WatchError::TooLarge),
+        };
+        Ok(Some((self.mirror.set(name, hash), event)))
+    }
+}
+
+/// The ETag would not do: it changes with the schema, even if all values stay the same.
+fn hash_of(shown: &Shown) -> u64 {
+    let mut hasher = Xxh3::new();
+    shown.view.fields.hash(&mut hasher);
+    shown.view.siblings.values().flatten().for_each(|sibling| sibling.dot.hash(&mut hasher));
+    hasher.finish()
+}

@@ -1,0 +1,106 @@
+//! Keeps the sessions of a node's filtered watches, also for a while after their connections broke.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use super::mirror::Usage;
+use super::session::Session;
+use crate::node::Node;
+
+/// All filtered watches of a node can hold this many documents together. Each takes about 50 bytes and a name.
+pub const WATCHED_MAX: usize = 4_000_000;
+/// A watch can be resumed for this long. The client gives up after about a minute.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(300);
+/// The node keeps at most this many sessions without a reader. The API serves at most as many watches.
+const IDLE_MAX: usize = 384;
+
+#[derive(Debug, Default)]
+pub(in crate::node) struct Sessions {
+    /// Nobody locks a session while holding this lock.
+    all: Mutex<HashMap<u32, Kept>>,
+    pub(super) usage: Arc<Usage>,
+}
+
+#[derive(Debug)]
+struct Kept {
+    session: Arc<Mutex<Session>>,
+    /// A reader may resume before the node notices that its old connection is broken.
+    readers: usize,
+    idle_since: Instant,
+}
+
+/// Keeps a session from being forgotten.
+#[derive(Debug)]
+pub(super) struct Reader {
+    pub node: Node,
+    pub id: u32,
+    pub session: Arc<Mutex<Session>>,
+}
+
+impl Reader {
+    pub fn of_new(node: &Node, session: Session) -> Self {
+        let (session, mut all) = (Arc::new(Mutex::new(session)), node.inner.filtered.all.lock());
+        // The id is random, so that a position of another node or run finds no session. No session has the id 0.
+        let id = loop {
+            let id = rand::random_range(1..=u32::MAX);
+            if !all.contains_key(&id) {
+                break id;
+            }
+        };
+        all.insert(id, Kept { session: session.clone(), readers: 1, idle_since: Instant::now() });
+        Self { node: node.clone(), id, session }
+    }
+
+    pub fn of_kept(node: &Node, id: u32) -> Option<Self> {
+        let mut all = node.inner.filtered.all.lock();
+        let kept = all.get_mut(&id)?;
+        kept.readers += 1;
+        Some(Self { node: node.clone(), id, session: kept.session.clone() })
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        let sessions = &self.node.inner.filtered;
+        if let Some(kept) = sessions.all.lock().get_mut(&self.id) {
+            (kept.readers, kept.idle_since) = (kept.readers - 1, Instant::now());
+        }
+        sessions.forget_oldest(|idle, _| idle > IDLE_MAX);
+    }
+}
+
+impl Sessions {
+    /// Returns true if one more document may enter a watch. Open watches have priority over broken ones.
+    pub(super) fn make_room(&self) -> bool {
+        while self.usage.documents.load(Ordering::Relaxed) >= WATCHED_MAX {
+            if !self.forget_oldest(|_, _| true) {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Forgets the oldest session without a reader, if `is_due` agrees. `is_due` gets the number of such sessions, and
+    /// the time for which the oldest one had no reader.
+    fn forget_oldest(&self, is_due: impl FnOnce(usize, Duration) -> bool) -> bool {
+        let mut all = self.all.lock();
+        let idle = || all.iter().filter(|(_, kept)| kept.readers == 0).map(|(id, kept)| (kept.idle_since, *id));
+        let oldest = idle().min().filter(|(since, _)| is_due(idle().count(), since.elapsed()));
+        let forgotten = oldest.and_then(|(_, id)| all.remove(&id));
+        // Freeing a large session takes a while.
+        drop(all);
+        forgotten.is_some()
+    }
+}
+
+/// Runs until the node stops.
+pub(in crate::node) async fn forget_idle(node: Node) {
+    let mut due = tokio::time::interval(IDLE_TIME_MAX / 10);
+    while node.tick(&mut due).await {
+        while node.inner.filtered.forget_oldest(|_, idle| idle > IDLE_TIME_MAX) {}
+    }
+}

@@ -1,0 +1,111 @@
+//! Opens and resumes a filtered watch.
+
+use std::sync::Arc;
+
+use futures::StreamExt;
+use futures::stream::BoxStream;
+
+use super::session::{Interest, NAMES_AT_ONCE, Progress, Session};
+use super::sessions::Reader;
+use crate::document::address::check_collection;
+use crate::node::watch::Open;
+use crate::node::{Node, Position, Shown, WatchError};
+use crate::query::Filter;
+
+/// An event of a filtered watch. The events of one document are `Enter`, any number of `Update`, and `Leave`. Then it
+/// can enter again. A slow reader gets fewer events, but newer states.
+#[derive(Debug, Clone, PartialEq)]
+pub enum FilterEvent<T = Shown> {
+    /// The document matches now. A new watch begins with this event for each matching document.
+    Enter { id: String, document: T },
+    /// The fields or the siblings of the document have changed, and it still matches.
+    Update { id: String, document: T },
+    /// The document does not match anymore, or it was deleted.
+    Leave { id: String, deleted: bool },
+    /// The documents that matched at the start have all entered. The reader holds this many documents.
+    Synced { documents: usize },
+}
+
+/// Events with their positions. The stream ends after an error, or if another stream resumes the watch.
+pub type FilterEvents = BoxStream<'static, Result<(Position, FilterEvent), WatchError>>;
+
+impl<T> FilterEvent<T> {
+    /// Converts the document of the event. `convert` also gets its id.
+    pub fn map<U>(self, convert: impl FnOnce(&str, T) -> U) -> FilterEvent<U> {
+        match self {
+            Self::Enter { id, document } => FilterEvent::Enter { document: convert(&id, document), id },
+            Self::Update { id, document } => FilterEvent::Update { document: convert(&id, document), id },
+            Self::Leave { id, deleted } => FilterEvent::Leave { id, deleted },
+            Self::Synced { documents } => FilterEvent::Synced { documents },
+        }
+    }
+}
+
+impl Interest {
+    /// The interest of a reader that may read everything. `prefix` is a collection, or the start of names in it.
+    pub fn new(prefix: &str, filter: Filter) -> Result<Self, WatchError> {
+        let (collection, start) = prefix.split_once('/').unwrap_or((prefix, ""));
+        check_collection(collection).map_err(|_| WatchError::NoCollection)?;
+        let prefix = format!("{collection}/{start}");
+        Ok(Self { prefix, filter: Arc::new(filter), reader: String::new(), may_read: Arc::new(|_| true) })
+    }
+}
+
+impl Node {
+    /// Watches the documents that match a filter. `prefix` is a collection such as `vms`, or the start of names such as
+    /// `vms/eu-`. With `since`, the watch continues after this event of an earlier watch with the same arguments.
+    pub fn watch_where(
+        &self,
+        prefix: &str,
+        filter: Filter,
+        since: Option<Position>,
+    ) -> Result<FilterEvents, WatchError> {
+        self.watch_interest(&Interest::new(prefix, filter)?, since).map(|(_, events)| events)
+    }
+
+    /// Like [`Node::watch_where`]. Also returns the position before the first event.
+    pub(crate) fn watch_interest(
+        &self,
+        interest: &Interest,
+        since: Option<Position>,
+    ) -> Result<(Position, FilterEvents), WatchError> {
+        let open = Open::new(self, &interest.prefix, true)?;
+        let (reader, resumes) = match since {
+            None => (Reader::of_new(self, Session::new(self, interest.clone())), 0),
+            Some(since) => self.resume(interest, since).ok_or(WatchError::Forgotten)?,
+        };
+        let start = since.unwrap_or(Position { run: reader.id, count: 0 });
+        let Interest { prefix, filter, .. } = interest.clone();
+        let events = async_stream::try_stream! {
+            while let Some(progress) = with_session(&reader, resumes, |session| session.advance(&reader.node)) {
+                match progress? {
+                    Progress::Event(count, event) => yield (Position { run: reader.id, count }, event),
+                    Progress::Search(after) => {
+                        // The filter is valid. So a search fails only if the runtime shuts down.
+                        let Ok(names) = reader.node.matching_names(&prefix, filter.text(), after, NAMES_AT_ONCE).await else {
+                            break;
+                        };
+                        with_session(&reader, resumes, |session| session.found(names));
+                    }
+                    Progress::Busy => tokio::task::yield_now().await,
+                    Progress::Idle => open.changed().await,
+                }
+            }
+        };
+        Ok((start, events.boxed()))
+    }
+
+    fn resume(&self, interest: &Interest, since: Position) -> Option<(Reader, u64)> {
+        let reader = Reader::of_kept(self, since.run)?;
+        let mut session = reader.session.lock();
+        let resumes = session.resume(interest, since.count).then_some(session.resumes);
+        drop(session);
+        Some((reader, resumes?))
+    }
+}
+
+/// Returns `None` if another stream has resumed the watch.
+fn with_session<R>(reader: &Reader, resumes: u64, step: impl FnOnce(&mut Session) -> R) -> Option<R> {
+    let mut session = reader.session.lock();
+    (session.resumes == resumes).then(|| step(&mut session))
+}

@@ -1,0 +1,94 @@
+//! Checks a schema before somebody declares it. The checks need no running node.
+
+use std::sync::Arc;
+
+use serde_json::{Map, Value as Json};
+
+use crate::conflict::Judge;
+use crate::conflict::detect::within;
+use crate::conflict::variables::Spent;
+use crate::crdt::FieldKind;
+use crate::document::infer::{expected, fits};
+use crate::document::schema::line_of;
+use crate::document::{DocumentView, Field, Schema, SchemaError, builtin};
+use crate::engine::conflicts::SYSTEM;
+
+/// Checks that a schema works for its collection. `text` is the source of the schema: errors name a line in it.
+pub fn check(collection: &str, schema: &Schema, text: &str) -> Result<(), SchemaError> {
+    let error = |line: Option<usize>, cause: String| SchemaError { line: line.unwrap_or(1), column: 1, cause };
+    if SYSTEM.contains(&collection) {
+        let cause = format!(
+            "the types of `{collection}` are fixed, because all nodes depend on them: declare a schema for another \
+             collection"
+        );
+        return Err(error(None, cause));
+    }
+    builtin::check(collection, schema).map_err(|bad| error(line_of(text, &bad.field), bad.to_string()))?;
+    if schema.ttl_delete {
+        check_ttl_delete(collection, schema).map_err(|cause| error(line_of(text, "ttl_delete"), cause))?;
+    }
+    Judge::check(schema).map_err(|bad| {
+        let begin = bad.text.lines().next().unwrap_or_default();
+        error(text.lines().position(|line| line.contains(begin)).map(|line| line + 1), bad.to_string())
+    })
+}
+
+/// Checks that a timer may delete the documents of this collection.
+pub(super) fn check_ttl_delete(collection: &str, schema: &Schema) -> Result<(), String> {
+    if builtin(collection).is_some() || SYSTEM.contains(&collection) {
+        return Err(format!(
+            "`{collection}` cannot have `ttl_delete`, because the built-in commands need its documents: use another \
+             collection"
+        ));
+    }
+    if let Some((name, _)) = schema.fields.iter().find(|(_, field)| field.kind == FieldKind::Quorum) {
+        return Err(format!(
+            "`ttl_delete` would let one node delete the field `{name}`, which a quorum decides: move the field to \
+             another collection"
+        ));
+    }
+    if schema.fields.values().all(|field| field.ttl_ms.is_none()) {
+        return Err("`ttl_delete` needs a field with `ttl_ms`: add it to the field that your writers renew".to_owned());
+    }
+    Ok(())
+}
+
+/// Compares existing documents with a schema that is not declared yet.
+#[derive(Debug)]
+pub struct Trial {
+    schema: Arc<Schema>,
+    judge: Judge,
+}
+
+impl Trial {
+    pub fn new(collection: &str, schema: Schema) -> Self {
+        let schema = Arc::new(builtin::in_force(collection, schema));
+        Self { judge: Judge::of(&schema), schema }
+    }
+
+    /// Describes each value that does not fit its type, and each broken rule. Skips rules over several documents.
+    pub fn misfits(&self, name: &str, fields: Map<String, Json>) -> Vec<String> {
+        let mut found = Vec::new();
+        for (field, value) in &fields {
+            let Some(declared) = self.schema.field(field) else { continue };
+            found.extend(misfit(field, declared, value));
+            if let (Some(inner), Some(keys)) = (declared.of_key(), value.as_object()) {
+                found.extend(keys.iter().filter_map(|(key, value)| misfit(&format!("{field}.{key}"), &inner, value)));
+            }
+        }
+        let view = DocumentView { fields, ..DocumentView::default() };
+        let broken = within(name, &view, &[], &self.judge, &Spent::default()).into_iter();
+        found.extend(broken.map(|it| {
+            format!("the rule `{}` is broken: {}", it.rule.unwrap_or_default(), it.cause.unwrap_or_default())
+        }));
+        found
+    }
+}
+
+fn misfit(path: &str, field: &Field, value: &Json) -> Option<String> {
+    if field.kind == FieldKind::Contested || fits(field.kind, value) {
+        return None;
+    }
+    let shown: String = value.to_string().chars().take(60).collect();
+    Some(format!("`{path}` is {shown}, but the type {} takes {}", field.kind, expected(field.kind)))
+}

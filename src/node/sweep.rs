@@ -1,0 +1,93 @@
+//! Finds and removes old documents in small steps, so that readers and writers never wait long.
+
+use std::ops::Bound;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Node;
+use crate::document::{Address, Document};
+use crate::engine::members::detector::Liveness;
+use crate::engine::write::WriteError;
+use crate::engine::{Now, Replica};
+
+/// The number of documents that one step reads and may remove. Their removal holds the lock for about a millisecond.
+const DOCUMENTS_AT_ONCE: usize = 128;
+/// A step also ends after documents of this size.
+const BYTES_AT_ONCE: usize = 256 << 10;
+/// The time between two steps. So a sweep reads 6,400 documents in a second, and a million in three minutes.
+pub(super) const STEP_EVERY: Duration = Duration::from_millis(20);
+
+/// The result of reading the documents of one step.
+#[derive(Debug, Default)]
+pub(super) struct Step {
+    pub selected: Vec<Address>,
+    /// The next step continues after this name. `None` at the end.
+    pub next: Option<String>,
+}
+
+impl Step {
+    /// Reads the first of these documents.
+    pub fn over<'a>(
+        documents: impl Iterator<Item = (&'a Arc<str>, &'a Document)>,
+        is_selected: impl Fn(&str, &Document) -> bool,
+    ) -> Self {
+        let (mut selected, mut bytes) = (Vec::new(), 0);
+        for (count, (name, document)) in (1..).zip(documents) {
+            if is_selected(name, document) {
+                selected.extend(Address::parse(name));
+            }
+            bytes += document.bytes();
+            if count == DOCUMENTS_AT_ONCE || bytes >= BYTES_AT_ONCE {
+                return Self { selected, next: Some(name.to_string()) };
+            }
+        }
+        Self { selected, next: None }
+    }
+
+    /// Reads the next documents of a collection, after the name `after`. This includes hidden documents.
+    pub fn in_collection(
+        replica: &Replica,
+        collection: &str,
+        after: Option<&str>,
+        is_selected: impl Fn(&str, &Document) -> bool,
+    ) -> Self {
+        let prefix = format!("{collection}/");
+        let documents = replica.state().names_from(after.map_or(Bound::Included(prefix.as_str()), Bound::Excluded));
+        Self::over(documents.take_while(|(name, _)| name.starts_with(&prefix)), is_selected)
+    }
+}
+
+impl Node {
+    /// Runs one step of a sweep. Returns [`Step::next`].
+    pub(super) fn sweep(
+        &self,
+        select: impl Fn(&Replica, Now) -> Step,
+        remove: impl FnOnce(&mut Replica, &[Address], Now) -> Result<(), WriteError>,
+    ) -> Option<String> {
+        let step = select(&self.inner.replica.read(), self.now());
+        if step.selected.is_empty() || self.check_writable().is_err() {
+            return step.next;
+        }
+        self.inner.with_replica(|replica, now| {
+            // Select again under the write lock, because somebody may have written a document since the read.
+            let step = select(replica, now);
+            if let Err(error) = remove(replica, &step.selected, now) {
+                tracing::debug!(%error, "expired documents stay for now");
+            }
+            step.next
+        })
+    }
+}
+
+/// The number of reachable members that come before this node. Each member waits longer than the previous one. So
+/// usually only the first member removes a document, and the others take over if it cannot.
+pub(super) fn turn(replica: &Replica) -> u64 {
+    let earlier = replica.members().present().filter(|member| *member < replica.id().node);
+    earlier.filter(|member| replica.liveness(member) != Liveness::Down).count() as u64
+}
+
+/// The time since the newest write of a field arrived in this process. No wall clock can change it. `None` if the field
+/// has no value.
+pub(super) fn held_ms(replica: &Replica, document: &Document, field: &str, now: Now) -> Option<u64> {
+    replica.age_ms(document, field, Now { wall_ms: 0, ..now })
+}
