@@ -39,7 +39,7 @@ fn write_pages(command: &Command, dir: &Path) -> io::Result<usize> {
     shown.map(|command| write_pages(command, dir)).chain([Ok(1)]).sum()
 }
 
-fn page(command: &Command, name: &str) -> io::Result<Vec<u8>> {
+fn page(command: &Command, name: &str) -> io::Result<String> {
     let mut page = Vec::new();
     // clap_mangen would join the lines of the examples into one paragraph, so this function adds them itself.
     let man = Man::new(command.clone().after_long_help(None::<&str>)).title(name.to_uppercase());
@@ -54,5 +54,6 @@ fn page(command: &Command, name: &str) -> io::Result<Vec<u8>> {
         }
         page.write_all(roff.control("fi", []).render().as_bytes())?;
     }
-    Ok(page)
+    // Without a UTF-8 locale, `man` would drop this character.
+    Ok(String::from_utf8_lossy(&page).replace('…', "\\&..."))
 }

@@ -3,7 +3,7 @@
 
 use std::os::unix::net::UnixDatagram;
 
-use crate::harness::{LIMIT, Launch, run, until};
+use crate::harness::{Cluster, LIMIT, Launch, run, until};
 
 /// Waits for a message that contains `wanted`, and returns it. Skips other messages.
 async fn message(systemd: &UnixDatagram, wanted: &str) -> String {
@@ -22,6 +22,7 @@ async fn message(systemd: &UnixDatagram, wanted: &str) -> String {
 
 #[tokio::test]
 async fn systemd_follows_a_node_from_its_start_to_its_end() {
+    let _room = Cluster::empty().await;
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("notify");
     let systemd = UnixDatagram::bind(&socket).unwrap();
