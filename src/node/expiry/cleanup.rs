@@ -1,8 +1,9 @@
 //! Frees the memory of expired documents, once no renewal can arrive anymore.
 //!
 //! The node counts *rounds*. A round ends when every member has sent its clock, and this node has all ops of these
-//! clocks. A mark must be older than two rounds. The first round shows that no member is cut off. The second round gives
-//! each member time to get the mark, and brings the renewals that it made before. While a member is away, no round ends.
+//! clocks. A mark must be older than two rounds. The first round shows that no member is cut off. The second round
+//! gives each member time to get the mark, and brings the renewals that it made before. While a member is away, no
+//! round ends.
 
 use std::collections::VecDeque;
 use std::ops::Bound;

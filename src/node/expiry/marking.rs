@@ -1,8 +1,8 @@
 //! Finds the documents whose time is over, and marks them as expired.
 //!
-//! The node counts only the time for which it has held a write, on its monotonic clock. So a wrong wall clock, a restart
-//! or a catch-up can delay a deletion, but cannot cause one. A node that lacks a renewal may mark a live document. Such
-//! a mark has no effect on any node that has the renewal.
+//! The node counts only the time for which it has held a write, on its monotonic clock. So a wrong wall clock, a
+//! restart or a catch-up can delay a deletion, but cannot cause one. A node that lacks a renewal may mark a live
+//! document. Such a mark has no effect on any node that has the renewal.
 
 use std::sync::Weak;
 use std::time::Duration;

@@ -82,9 +82,8 @@ impl Node {
                     Progress::Event(count, event) => yield (Position { run: reader.id, count }, event),
                     Progress::Search(after) => {
                         // The filter is valid. So a search fails only if the runtime shuts down.
-                        let Ok(names) = reader.node.matching_names(&prefix, filter.text(), after, NAMES_AT_ONCE).await else {
-                            break;
-                        };
+                        let search = reader.node.matching_names(&prefix, filter.text(), after, NAMES_AT_ONCE);
+                        let Ok(names) = search.await else { break };
                         with_session(&reader, resumes, |session| session.found(names));
                     }
                     Progress::Busy => tokio::task::yield_now().await,
