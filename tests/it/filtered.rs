@@ -67,10 +67,11 @@ impl Run<'_> {
         assert_eq!(self.mirror, self.scan(), "{:#?}", self.trace);
     }
 
+    /// The fields and the siblings of each matching document.
     fn scan(&self) -> BTreeMap<String, Value> {
         let documents = self.node.list(&self.collection, "", None, 100).0.into_iter();
-        let documents = documents.map(|(id, shown)| (id, Value::Object(shown.view.fields)));
-        documents.filter(|(_, fields)| fields["n"].as_u64().is_some_and(|n| n > 4)).collect()
+        let documents = documents.map(|(id, shown)| (id, json!([shown.view.fields, shown.view.siblings])));
+        documents.filter(|(_, state)| state[0]["n"].as_u64().is_some_and(|n| n > 4)).collect()
     }
 
     fn is_behind(&self) -> bool {
@@ -109,9 +110,9 @@ impl Run<'_> {
         self.trace.push(format!("write {name} {body:?}"));
         self.node.write(vec![DocumentWrite::new(name.parse().unwrap(), body)], Durability::Memory).await.unwrap();
         self.matching = self.scan();
-        for (id, fields) in &self.matching {
+        for (id, state) in &self.matching {
             let states = self.states.entry(id.clone()).or_default();
-            states.extend((states.last() != Some(fields)).then(|| fields.clone()));
+            states.extend((states.last() != Some(state)).then(|| state.clone()));
         }
     }
 
@@ -166,10 +167,11 @@ impl Run<'_> {
             "leave" => self.mirror.remove(id).is_some(),
             "enter" | "update" => {
                 let states = self.states.entry(id.to_owned()).or_default();
-                let at = states.iter().position(|state| *state == data["fields"]);
+                let state = json!([data["fields"], data["siblings"]]);
+                let at = states.iter().position(|known| *known == state);
                 states.drain(..at.unwrap_or(0));
-                let before = self.mirror.insert(id.to_owned(), data["fields"].clone());
-                at.is_some() && before.is_some() == (message.name == "update")
+                let before = self.mirror.insert(id.to_owned(), state.clone());
+                at.is_some() && before != Some(state) && before.is_some() == (message.name == "update")
             }
             _ => false,
         };
