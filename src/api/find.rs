@@ -13,7 +13,7 @@ static WHERE: Parameter = Parameter::text(
     "where",
     FILTER_BYTES_MAX,
     "Only documents for which this CEL expression is true: `host == \"ash\" && memory_mb > 1024`. A missing field is \
-     null. A bare name that neither the schema nor any document has is refused; `doc.name` is never refused.",
+     null. The node refuses a bare name that is not in the schema or in any document. It never refuses `doc.name`.",
 );
 static SORT: Parameter = Parameter::text(
     "sort",
@@ -42,12 +42,12 @@ pub(super) fn is_search(ask: &Ask) -> bool {
 
 /// Finds one page. The caller has checked that the client may read all documents with the prefix.
 pub(super) async fn search(ask: &Ask, bytes_max: usize) -> Outcome<Page> {
-    // An index has all documents of the collection. So its use says something about documents outside the prefix.
+    // An index has all documents of the collection. So `explain` reveals facts about documents outside the prefix.
     if ask.params.flag(&EXPLAIN) {
         ask.caller.check_all(&format!("{}/", ask.name()))?;
     }
     let query = query(ask)?;
-    // A search can take long. It must not keep writes from their turn.
+    // A search can take long. It must not hold a permit that writes need.
     ask.wait_for_others().await?;
     let _permit = ask.api.rooms.searches.enter().await?;
     let paging = Paging { after: ask.params.after().map(str::to_owned), bytes_max };

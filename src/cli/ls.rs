@@ -45,10 +45,10 @@ pub struct LsArgs {
     /// Print only these fields, such as host,labels.env
     #[arg(long, value_name = "FIELDS", requires = "collection")]
     select: Option<String>,
-    /// Print each value of this field with its number of documents, the largest number first
+    /// Count the documents for each value of this field. Prints the largest count first
     #[arg(long, value_name = "FIELD", requires = "collection", conflicts_with_all = ["sort", "select", "after"])]
     count_by: Option<String>,
-    /// Also say on stderr if an index was used, and how many documents the node read
+    /// Also print on stderr which indexes the node used, and how many documents it read
     #[arg(long, requires = "collection")]
     explain: bool,
     /// The maximum number of lines [default: all]

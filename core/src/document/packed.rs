@@ -76,6 +76,21 @@ impl Document {
         self.cells_with_prefix(field_prefix(field))
     }
 
+    /// Returns the cell of a field, if the field has exactly one cell. Each write calls this for each index, so a
+    /// document of one page has a fast path.
+    pub(super) fn only_cell_of(&self, field: &str) -> Option<CellRef<'_>> {
+        let [page] = &self.pages[..] else {
+            let mut cells = self.cells_of(field);
+            return cells.next().filter(|_| cells.next().is_none());
+        };
+        let is_of_field = |cell: &CellRef<'_>| {
+            let Some((len, rest)) = cell.key.split_first() else { return false };
+            usize::from(*len) == field.len() && rest.starts_with(field.as_bytes())
+        };
+        let mut cells = page.cells();
+        cells.find(is_of_field).filter(|_| !cells.next().is_some_and(|next| is_of_field(&next)))
+    }
+
     /// The cells whose key starts with `prefix`.
     pub fn cells_with_prefix(&self, prefix: SmallVec<[u8; 32]>) -> impl Iterator<Item = CellRef<'_>> {
         let first = self.page_for(&prefix).unwrap_or(0);

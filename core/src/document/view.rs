@@ -113,7 +113,7 @@ impl DocumentView {
     }
 }
 
-/// The value of one field, as far as its own cells tell.
+/// The value of one field, read from its own cells only.
 #[derive(Clone, Debug, PartialEq)]
 pub enum FieldValue {
     Missing,
@@ -145,16 +145,16 @@ impl FieldValue {
     }
 
     /// The encoded value of a field that is one register with one entry. Most fields are like this.
-    pub fn single<'a>(document: &'a Document, name: &str) -> Option<&'a [u8]> {
-        let mut cells = document.cells_of(name);
-        let cell = cells.next().filter(|_| cells.next().is_none())?;
-        let is_kind = |kind: FieldKind| cell.key.get(1 + name.len()..) == Some(&[kind.tag()]);
+    fn single<'a>(document: &'a Document, name: &str) -> Option<&'a [u8]> {
+        let cell = document.only_cell_of(name)?;
+        let registers = [FieldKind::Contested.tag(), FieldKind::Lww.tag()];
+        let is_register = matches!(cell.key[1 + name.len()..], [tag] if registers.contains(&tag));
         let mut values = cell.entries().filter_map(|entry| entry.value);
-        values.next().filter(|_| values.next().is_none() && (is_kind(FieldKind::Contested) || is_kind(FieldKind::Lww)))
+        values.next().filter(|_| is_register && values.next().is_none())
     }
 }
 
-/// The names of the fields that have a value. A name can come several times in a row.
+/// The names of the fields that have a value. A name can repeat several times in a row.
 pub fn field_names(document: &Document) -> impl Iterator<Item = &str> {
     let keys = document.cells().filter(|cell| cell.valued().next().is_some());
     keys.filter_map(|cell| Some(super::CellKey::decode(cell.key)?.field)).filter(|name| !name.is_empty())

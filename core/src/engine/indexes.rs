@@ -40,12 +40,12 @@ struct Table {
     prefix: String,
     schema: Arc<Schema>,
     indexes: Vec<FieldIndex>,
-    /// While the indexes are built: the last name that is done, or the empty text.
+    /// While the indexes are built: the last name that is indexed, or "" at the start.
     built_to: Option<Arc<str>>,
     pending: Pending,
 }
 
-/// The numbers of the changed documents that did not fit into their step. Each is listed once.
+/// The numbers of the changed documents that still need indexing. Each is listed once.
 #[derive(Debug, Default)]
 struct Pending {
     numbers: Vec<u32>,
@@ -58,7 +58,9 @@ struct Dropped(Box<dyn Iterator<Item = ()> + Send + Sync>);
 impl Replica {
     /// The indexes of a collection that a search may use. Empty while they are behind.
     pub fn indexes(&self, collection: &str) -> &[FieldIndex] {
-        let is_ready = |table: &&Table| !table.has_work() && !self.conflicts.is_behind_in(&table.prefix);
+        // The list of touched documents is empty between two steps. But the simulator also looks within a step.
+        let is_settled = self.state.touched.as_ref().is_none_or(Vec::is_empty);
+        let is_ready = |table: &&Table| is_settled && !table.has_work() && !self.conflicts.is_behind_in(&table.prefix);
         self.indexes.tables.get(collection).filter(is_ready).map_or(&[], |table| &table.indexes)
     }
 
@@ -67,11 +69,14 @@ impl Replica {
         self.indexes.tables.iter().map(|(collection, table)| (&**collection, &table.indexes[..]))
     }
 
-    /// Returns true if the indexes know that their entries for this document may be out of date.
+    /// Returns true if this document waits to be indexed, so its keys may be out of date.
     pub fn awaits_indexing(&self, name: &str, number: u32) -> bool {
         let awaits =
             |table: &Table| table.pending.contains(number) || table.built_to.as_deref().is_some_and(|last| name > last);
-        self.conflicts.is_waiting(name) || self.indexes.tables.get(collection_of(name)).is_some_and(awaits)
+        let is_touched = self.state.touched.iter().flatten().any(|(_, touched)| *touched == number);
+        is_touched
+            || self.conflicts.is_waiting(name)
+            || self.indexes.tables.get(collection_of(name)).is_some_and(awaits)
     }
 
     /// Changes whenever an index may have changed.
@@ -125,7 +130,7 @@ impl Replica {
         }
         touched.shrink_to(self.config.limits.indexed_at_once);
         (self.indexes.tables, self.state.touched) = (tables, Some(touched));
-        // The simulator's own indexes must not ask for ticks. So they use every step.
+        // Extra ticks would change the simulator's runs. So its own indexes catch up in every step instead.
         if std::mem::take(&mut self.indexes.has_new) || self.config.hooks.indexed().next().is_some() {
             self.index_backlog();
         }
@@ -179,7 +184,7 @@ impl Replica {
             }
             return 1;
         };
-        // Resolving is slow. The document comes here again after it was judged, and then the result is cached.
+        // Resolving is slow. Judging caches the result and then indexes the document again, so wait for that.
         if self.conflicts.is_waiting(name) {
             return 1;
         }

@@ -147,7 +147,8 @@ impl Condition {
     }
 }
 
-/// Evaluates `&&` (`decisive` is false) or `||` (true). A decisive part wins over an undecided part.
+/// Evaluates `&&` or `||`. One operand that equals `decisive` decides the result, even if the other is undecided.
+/// `decisive` is false for `&&`, and true for `||`.
 fn either_is(decisive: bool, [a, b]: &[Condition; 2], document: &dyn Fields) -> Result<bool, Undecided> {
     let first = a.test(document);
     if first == Ok(decisive) {
@@ -167,7 +168,7 @@ fn interpret(expression: &Expression, paths: &[(String, Path)], document: &dyn F
     })
 }
 
-/// The order of two values in CEL. `None` if they have none.
+/// The order of two values in CEL. `None` if CEL cannot compare them.
 fn compare(a: &Json, b: &Json) -> Option<Ordering> {
     match (a, b) {
         (Json::Bool(a), Json::Bool(b)) => Some(a.cmp(b)),
@@ -192,7 +193,7 @@ fn type_of(value: &Json) -> &'static str {
         Json::Null => "null",
         Json::Bool(_) => "a boolean",
         Json::Number(_) => "a number",
-        Json::String(_) => "a text",
+        Json::String(_) => "a string",
         Json::Array(_) => "a list",
         Json::Object(_) => "an object",
     }

@@ -56,7 +56,7 @@ impl Filter {
         &self.text
     }
 
-    /// Returns true if a document matches. `fields` are its resolved values, and `id` has no collection in it.
+    /// Returns true if a document matches. `fields` are its resolved values, and `id` is its id without the collection.
     pub fn matches(&self, id: &str, fields: &Map<String, Json>) -> bool {
         self.test(&(id, fields)) == Ok(true)
     }
@@ -102,7 +102,7 @@ fn syntax_error(text: &str, error: &ExpressionError) -> QueryError {
     } else if rest.starts_with('=') && !rest.starts_with("==") {
         "unexpected `=`: compare with `==`".to_owned()
     } else if rest.starts_with(['"', '\'']) && error.cause.contains("token recognition") {
-        "this text has no closing quote, or a wrong escape".to_owned()
+        "this string has no closing quote, or has a wrong escape".to_owned()
     } else {
         let word: String = rest.chars().take_while(|c| !c.is_whitespace()).take(20).collect();
         format!("unexpected `{word}`: a filter looks like a == \"x\" && (b > 1 || !c)")
@@ -149,7 +149,7 @@ impl Names<'_> {
                 self.loop_variables.truncate(outside);
                 Ok(())
             }
-            Expr::Struct(_) => Err(QueryError::at(self.text, self.offset(node.id), "a filter cannot create a message")),
+            Expr::Struct(_) => Err(QueryError::at(self.text, self.offset(node.id), "a filter cannot use `Type{…}`")),
             Expr::Ident(_) | Expr::Literal(_) | Expr::Unspecified => Ok(()),
         }
     }

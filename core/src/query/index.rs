@@ -1,7 +1,7 @@
 //! An index maps the keys of one path to documents. The caller gives each document a small number.
 //!
-//! The documents with the same key share a *bucket*, in no order. Each document knows its place in its bucket. So a
-//! write costs one lookup among the distinct keys, however many documents there are.
+//! The documents with the same key share a *bucket*, in no order. The index stores each document's place in its bucket.
+//! So a write costs one lookup among the distinct keys, however many documents there are.
 
 use smallvec::SmallVec;
 
@@ -11,11 +11,16 @@ use crate::ordered::OrderedMap;
 /// The places of this many documents share one allocation. The numbers of a small collection can be far apart, and then
 /// each document needs its own block of 512 bytes.
 const BLOCK: usize = 64;
+/// The number of shortcuts to buckets. They take 32 KiB, and serve most writes if there are a few thousand keys.
+const SHORTCUTS: usize = 8_192;
 
 #[derive(Debug, Default)]
 pub struct Index {
     by_key: OrderedMap<Key, u32>,
     buckets: Vec<Bucket>,
+    /// The bucket that was last used for each hash of a key. It is only a guess, but much faster than `by_key`. A full
+    /// hash table would stop the node each time it grows.
+    shortcuts: Vec<u32>,
     /// The numbers of the empty buckets.
     free: Vec<u32>,
     places: Vec<Option<Box<[Place; BLOCK]>>>,
@@ -43,7 +48,7 @@ impl Index {
         }
         self.remove(document);
         let Some(key) = key else { return };
-        let bucket = self.by_key.get(&key).copied().unwrap_or_else(|| self.add_bucket(key));
+        let bucket = self.bucket_for(key);
         let documents = &mut self.buckets[bucket as usize].documents;
         let position = documents.len() as u32;
         documents.push(document);
@@ -75,7 +80,7 @@ impl Index {
     }
 
     /// The smallest or the largest keys that together have at least `documents` documents. The flag is true if that is
-    /// a single key. `None` if the index has fewer documents, or does not know the order of some.
+    /// a single key. `None` if the index has fewer documents, or if it has an unread value, whose order is unknown.
     pub fn first_keys(&self, documents: usize, descending: bool) -> Option<(Ranges, bool)> {
         if self.by_key.contains_key(&Key::unread()) {
             return None;
@@ -112,6 +117,18 @@ impl Index {
             self.by_key.remove(&std::mem::take(bucket).key);
             self.free.push(place.bucket);
         }
+    }
+
+    fn bucket_for(&mut self, key: Key) -> u32 {
+        if self.shortcuts.is_empty() {
+            self.shortcuts = vec![0; SHORTCUTS];
+        }
+        let slot = key.hashed() as usize % SHORTCUTS;
+        // A free bucket has the empty key, which no value has.
+        if self.buckets.get(self.shortcuts[slot] as usize).is_none_or(|bucket| bucket.key != key) {
+            self.shortcuts[slot] = self.by_key.get(&key).copied().unwrap_or_else(|| self.add_bucket(key));
+        }
+        self.shortcuts[slot]
     }
 
     fn add_bucket(&mut self, key: Key) -> u32 {

@@ -1,6 +1,6 @@
-//! Values as bytes that sort. Indexes, sorting and counting all use these keys.
+//! Encodes values as bytes that sort in the order of the values. Indexes, sorting and counting all use these keys.
 //!
-//! The order is: null, booleans, numbers, texts, and then lists and objects by their JSON text. A key starts with the
+//! The order is: null, booleans, numbers, strings, and then lists and objects by their JSON text. A key starts with the
 //! tag of its type. No key is the start of another key, so several keys in a row sort like a tuple.
 
 use std::cmp::Ordering;
@@ -11,8 +11,11 @@ use smallvec::{SmallVec, smallvec};
 
 use crate::crdt::Value;
 
-/// A key keeps this many bytes of a text. Texts that differ only later have the same key.
+/// A key keeps this many bytes of a string. Strings that differ only after them have the same key.
 pub const KEY_TEXT_BYTES_MAX: usize = 256;
+
+/// A key of up to this many bytes needs no allocation.
+const INLINE: usize = 16;
 
 const NULL: u8 = 1;
 const BOOL: u8 = 2;
@@ -21,19 +24,19 @@ const TEXT: u8 = 4;
 const NESTED: u8 = 5;
 const UNREAD: u8 = 6;
 
-/// In a text, one of these bytes follows each zero.
+/// In the key of a string, one of these bytes follows each zero byte.
 const END: u8 = 0;
 const CUT: u8 = 1;
 const ZERO: u8 = 2;
 
-/// A float has every integer below this number.
+/// A float can store every integer below this number exactly.
 const EXACT_MAX: f64 = (1u64 << 53) as f64;
 const SIGN: u64 = 1 << 63;
 /// Makes the distance between an integer and its nearest float positive. The distance is at most 1,024.
 const BIAS: i128 = 1 << 15;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Key(SmallVec<[u8; 16]>);
+pub struct Key(SmallVec<[u8; INLINE]>);
 
 impl Key {
     pub fn of(value: &Json) -> Self {
@@ -60,13 +63,17 @@ impl Key {
         self.0.extend(key.0.iter().map(|byte| if descending { !byte } else { *byte }));
     }
 
+    pub(super) fn hashed(&self) -> u64 {
+        xxhash_rust::xxh3::xxh3_64(&self.0)
+    }
+
     /// The memory that the key uses, in bytes.
     pub fn bytes(&self) -> usize {
         size_of::<Self>() + if self.0.spilled() { self.0.capacity() } else { 0 }
     }
 
-    /// The value of a single key. A float without a fraction becomes an integer. `None` if the key lacks a part of the
-    /// value.
+    /// The value of a single key. A float without a fraction becomes an integer. `None` if the value was cut or is
+    /// unread.
     pub fn value(&self) -> Option<Json> {
         match &self.0[..] {
             [NULL] => Some(Json::Null),
@@ -89,13 +96,20 @@ impl Key {
         let float = number.as_f64().unwrap_or_default() + 0.0;
         let distance = number.as_i128().map_or(0, |int| int - float as i128);
         let bits = float.to_bits();
-        let mut key: SmallVec<[u8; 16]> = smallvec![NUMBER];
-        key.extend_from_slice(&(if bits & SIGN == 0 { bits | SIGN } else { !bits }).to_be_bytes());
-        key.extend_from_slice(&((distance + BIAS) as u16).to_be_bytes());
-        Self(key)
+        let mut key = [NUMBER; INLINE];
+        key[1..9].copy_from_slice(&(if bits & SIGN == 0 { bits | SIGN } else { !bits }).to_be_bytes());
+        key[9..11].copy_from_slice(&((distance + BIAS) as u16).to_be_bytes());
+        Self(SmallVec::from_buf_and_len(key, 11))
     }
 
     fn of_text(tag: u8, text: &[u8]) -> Self {
+        if text.len() + 3 <= INLINE && !text.contains(&0) {
+            // The zeros after the text are its end.
+            let mut key = [0; INLINE];
+            key[0] = tag;
+            key[1..1 + text.len()].copy_from_slice(text);
+            return Self(SmallVec::from_buf_and_len(key, text.len() + 3));
+        }
         let kept = &text[..text.len().min(KEY_TEXT_BYTES_MAX)];
         let mut key = SmallVec::with_capacity(kept.len() + 3);
         key.push(tag);

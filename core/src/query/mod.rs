@@ -1,7 +1,7 @@
 //! Layer 4: finds documents by their values.
 //!
 //! Start with [`Filter`]. It parses a CEL expression, and tests one document at a time. A [`Path`] names a value in a
-//! document. A [`Key`] is a value in a form that sorts. An [`Index`] maps keys to documents.
+//! document. A [`Key`] encodes a value for sorting. An [`Index`] maps keys to documents.
 //!
 //! Nothing here knows where documents are stored. The caller supplies their values through [`Fields`], for
 //! example with a [`Reader`].

@@ -91,7 +91,7 @@ pub struct Column {
 }
 
 impl Column {
-    /// Parses names with commas between them. A name is `id`, `host`, `labels.env`, or starts with `doc` as in a
+    /// Parses a comma-separated list of names. A name is `id`, `host`, `labels.env`, or starts with `doc` as in a
     /// filter.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, QueryError> {
         let (mut columns, mut offset, mut depth) = (Vec::new(), 0, 0usize);

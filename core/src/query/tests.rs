@@ -69,7 +69,7 @@ fn the_longest_and_deepest_filters_do_not_overflow_the_stack() {
         let text = format!("{start}{}", link.repeat((FILTER_BYTES_MAX - start.len()) / link.len()));
         let _ = Filter::parse(&text).map(|filter| filter.matches("", &Map::new()));
     }
-    // The brackets in the texts hide the real depth from a simple count.
+    // The brackets in the strings hide the real depth from a simple count.
     assert!(Filter::parse(&format!("{}1{}", "[']',".repeat(150), "]".repeat(150))).is_err());
     assert!(Filter::parse(&"a".repeat(FILTER_BYTES_MAX + 1)).unwrap_err().cause.contains("at most 1024"));
 }
@@ -77,7 +77,26 @@ fn the_longest_and_deepest_filters_do_not_overflow_the_stack() {
 fn scalar() -> impl Strategy<Value = Json> {
     let long = |end: &str| json!("x".repeat(KEY_TEXT_BYTES_MAX) + end);
     let mut values = vec![long(""), long("a"), long("b"), json!(u64::MAX), json!(i64::MAX), json!(1e300)];
-    let more = json!([null, true, false, -1, 0, -0.0, 1, 1.0, 1.5, -2.5, "", "a", "a\0", "ab", "1", "é"]);
+    let more = json!([
+        null,
+        true,
+        false,
+        -1,
+        0,
+        -0.0,
+        1,
+        1.0,
+        1.5,
+        -2.5,
+        "",
+        "a",
+        "a\0",
+        "ab",
+        "abcdefghijklm",
+        "abcdefghijklmn",
+        "1",
+        "é"
+    ]);
     values.extend(more.as_array().unwrap().iter().cloned());
     values.extend([json!(1i64 << 53), json!((1i64 << 53) + 1), json!((1i64 << 53) as f64)]);
     prop::sample::select(values)
@@ -129,7 +148,7 @@ proptest! {
     }
 
     #[test]
-    fn keys_sort_like_their_values_and_give_them_back(pairs in prop::collection::vec((scalar(), scalar()), 20)) {
+    fn keys_sort_like_their_values_and_decode_to_them(pairs in prop::collection::vec((scalar(), scalar()), 20)) {
         for (a, b) in pairs {
             let (low, high) = (Key::of(&a), Key::of(&b));
             let holds = |filter| test(filter, &json!({"a": a, "b": b})) == Ok(true);

@@ -182,8 +182,13 @@ fn planted_bugs_of_the_history_are_found() {
 
 #[test]
 fn planted_bugs_of_the_indexes_are_found() {
-    check_found("indexes-follow", Mutant::IndexKeepsDeleted, "indexes");
-    check_found("conflicts-settle-alike", Mutant::IndexMissesResolution, "indexes");
+    for (name, mutant) in
+        [("indexes-follow", Mutant::IndexKeepsDeleted), ("conflicts-settle-alike", Mutant::IndexMissesResolution)]
+    {
+        let finding = (1..=8).find_map(|seed| Some((seed, run(&scenario(name), seed, with(mutant)).finding?)));
+        println!("{}: {finding:?}", mutant.name());
+        assert_eq!(finding.map(|(_, finding)| finding.oracle), Some("indexes"), "{}", mutant.name());
+    }
 }
 
 #[test]

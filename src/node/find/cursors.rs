@@ -23,7 +23,7 @@ pub(super) struct Order {
 }
 
 impl Order {
-    /// The memory of one name. The text counts too, because its document may be deleted.
+    /// The memory of one name. This includes the string, because the cursor keeps it even if the document is deleted.
     pub fn bytes_of(name: &str) -> usize {
         size_of::<Arc<str>>() + name.len()
     }
@@ -106,7 +106,7 @@ fn bytes_of(order: &Order) -> usize {
 /// Drops the cursors that were not used for the longest time.
 fn make_room(open: &mut VecDeque<Cursor>) {
     if open.len() > CURSORS_MAX {
-        // Most first pages never get a second one. They must not push out a list that a client is reading.
+        // Most clients read only the first page. Their cursors must not push out a list that a client is reading.
         let unread = open.iter().take(CURSORS_MAX / 2).position(|cursor| !cursor.order.is_complete);
         open.remove(unread.unwrap_or(0));
     }

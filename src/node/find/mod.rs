@@ -1,7 +1,7 @@
 //! Finds documents by their values: filters, sorts and counts them.
 //!
 //! `request` has [`Query`] and [`Node::find`](super::Node::find). `walk` visits the documents that match, with an index
-//! if there is one. `search` makes a page from them, and `sorted` does so in another order than that of the ids.
+//! if there is one. `search` makes a page from them, and `sorted` makes a page in the order of field values.
 //! `cursors` keeps that order between pages. `names` detects typos in field names.
 //!
 //! A search runs on its own thread. It holds the replica's lock only to copy a slice of documents, and the copies share

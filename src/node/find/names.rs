@@ -38,7 +38,7 @@ impl Walk<'_> {
     }
 
     /// Fails if a bare name is neither in the schema nor in any document. Usually the first document has all names.
-    /// Without any documents, the empty result is right whatever the names are.
+    /// If there are no documents, it accepts all names, because the result is empty anyway.
     pub fn check_names(&self, query: &Query, columns: &Columns) -> Result<(), FindError> {
         let in_filter = self.filter.iter().flat_map(Filter::mentions).map(|mention| ("where", &query.filter, mention));
         let mut unknown: Vec<(&'static str, &Option<String>, &Mention)> = in_filter.collect();

@@ -21,7 +21,7 @@ const SEARCHES_MAX: usize = 4;
 
 /// Says which documents to find. The default finds all documents, in the order of their ids.
 ///
-/// A text converts into a query with this filter.
+/// A `&str` converts into a query that has this string as its filter.
 #[derive(Debug, Clone, Default)]
 pub struct Query {
     /// Only ids that start with this text.
@@ -112,7 +112,7 @@ pub enum FindError {
     TooManyGroups,
     #[error("the field has a value of more than {KEY_TEXT_BYTES_MAX} bytes: count by a field with shorter values")]
     GroupTooLong,
-    #[error("the search was stopped before its end")]
+    #[error("the search was stopped before it finished")]
     Stopped,
     #[error(transparent)]
     Past(#[from] PastError),
@@ -144,7 +144,7 @@ impl Node {
     /// Finds one page of documents in a collection. The search stops if you drop the future.
     ///
     /// No document is on two pages. A document that matches from the first page to the last is on exactly one page.
-    /// Each document matches the filter with the values that it is shown with.
+    /// The returned values of each document match the filter.
     pub async fn find(&self, collection: &str, query: &Query, paging: Paging) -> Result<Found, FindError> {
         let past = match &query.at {
             Some(at) => Some(self.state_at(&Selection::prefix(&format!("{collection}/{}", query.prefix)), at).await?),
@@ -188,7 +188,8 @@ impl Node {
         .await
     }
 
-    /// Waits for a turn, and runs `work` on a thread that may block. Its flag says that the caller has left.
+    /// Waits for a turn, and runs `work` on a thread that may block. `work` gets a flag that becomes true when the
+    /// caller stops waiting.
     async fn on_thread<R: Send + 'static>(
         &self,
         work: impl FnOnce(&Node, &AtomicBool) -> Result<R, FindError> + Send + 'static,

@@ -121,7 +121,7 @@ impl Walk<'_> {
     }
 }
 
-/// The number of documents for each key. `None` if the index cannot tell them in one short step.
+/// The number of documents for each key. `None` if the index cannot count them in one short step.
 fn counts_of(index: &Index) -> Option<Vec<(Key, u64)>> {
     let groups = Some(index.groups()).filter(|groups| groups.len() <= GROUPS_MAX)?;
     groups.map(|(key, documents)| (!key.is_unread()).then(|| (key.clone(), documents.len() as u64))).collect()

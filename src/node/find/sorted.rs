@@ -20,7 +20,7 @@ use crate::query::{Column, Key, Reader};
 /// The memory for the keys and names of one sort. A document takes about 60 bytes if its key is a number or a short
 /// text, so this is enough for 2 million documents.
 pub(super) const SORT_BYTES_MAX: usize = 128 << 20;
-/// With a filter, the first page tries this many times more documents from the start of an index than it needs.
+/// A filter rejects some documents. So the first page takes this many times its size from the index.
 const SPARE: usize = 8;
 
 impl Walk<'_> {

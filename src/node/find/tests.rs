@@ -10,7 +10,7 @@ use crate::node::{DocumentWrite, Durability, Moment, Node, WriteBody};
 use crate::ordered::OrderedSet;
 use crate::query::Filter;
 
-/// More than a lookup takes, and more than one slice has.
+/// Too many documents for one lookup, and for one slice.
 const MANY: u64 = 6_000;
 
 fn put(name: &str, fields: Json) -> DocumentWrite {
@@ -71,7 +71,7 @@ async fn ids(node: &Node, query: &Query) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn scans_lookups_and_sieves_find_what_a_test_of_each_document_finds() {
+async fn scans_lookups_and_sieves_find_exactly_the_matching_documents() {
     let node = node_with(MANY).await;
     let filters = [
         ("host == 'h7' && on", 60),
@@ -114,7 +114,7 @@ async fn sorts_and_counts_are_the_same_with_an_index() {
     };
     let (sorted, groups, examined) = results().await;
     assert_eq!(examined, [1_200, 1_200]);
-    // Null is the smallest value, and texts come after numbers. Ties are in the order of the ids.
+    // Null is the smallest value, and strings come after numbers. Ties are in the order of the ids.
     assert_eq!([&sorted[0][0], &sorted[0][1], &sorted[0][24]], ["0000", "0050", "0143"]);
     assert_eq!([&sorted[3][0], &sorted[3][1], &sorted[3][24]], ["0001", "0051", "0857"]);
     assert_eq!(json!(groups[..2]), json!([{"value": null, "count": 24}, {"value": "large", "count": 24}]));
@@ -210,7 +210,7 @@ async fn a_typo_is_refused_but_a_rare_or_future_field_is_not() {
     assert_eq!(ids(&node, &"rare == 1".into()).await, ["last"]);
     assert!(ids(&node, &"doc.future == 1".into()).await.is_empty());
     let warning = first_page(&node, &"size > 998".into()).await.warning.unwrap();
-    assert!(warning.contains("c/0001") && warning.contains("`size` is a text"), "{warning}");
+    assert!(warning.contains("c/0001") && warning.contains("`size` is a string"), "{warning}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

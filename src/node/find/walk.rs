@@ -3,7 +3,8 @@
 //! There are three ways to get the candidates. A *scan* reads all documents. A *lookup* gets a few documents from an
 //! index in one step. If the index has many candidates, a *sieve* walks the ids and asks the index about each one.
 //!
-//! No way walks an index in several steps. A write could then move a document behind the walk, and it would be missed.
+//! None of them walks an index in several steps. Between two steps, a write could move a document into the part that is
+//! already read, and the search would miss it.
 
 use std::cell::RefCell;
 use std::ops::ControlFlow;

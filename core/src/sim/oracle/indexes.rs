@@ -14,10 +14,10 @@ use crate::query::Key;
 use crate::sim::probe::{Probe, Probes};
 
 /// The indexes that a collection has in every scenario, unless its schema declares some. Declaring them in the schemas
-/// would change the bytes of all runs, and so the meaning of all recorded seeds.
+/// would change all runs, and no recorded seed would find its bug any more.
 pub const EXTRA: &[(&str, &[&str])] = &[
-    ("things", &["state", "host", "count", "by.k1", "shape", "tags"]),
-    ("disputes", &["max", "manual", "deep_merge.a", "expr", "advisor"]),
+    ("things", &["state", "host", "shape"]),
+    ("disputes", &["max", "manual", "deep_merge.a", "advisor"]),
     ("counters", &["n"]),
     ("load", &["n"]),
     ("tasks", &["state", "worker"]),

@@ -22,7 +22,7 @@ const DURABLE_DOCUMENTS_MAX: u64 = 50_000;
 ///
 /// A node in this process keeps the documents in memory. If the program sqlite3 is installed, it gets the same data in
 /// memory, and both must give the same results. The targets apply to the default size. A run takes about a minute, and
-/// needs 3 GB of memory.
+/// needs 1 GB of memory.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:

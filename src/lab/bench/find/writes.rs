@@ -13,7 +13,7 @@ use crate::lab::bench::figure::{Figure, Target, median};
 use crate::node::{DocumentWrite, Durability, Node};
 
 /// The maximum number of writes in one turn.
-const TURN_MAX: u64 = 32_000;
+const TURN_MAX: u64 = 16_000;
 /// Durable writers share their syncs. With this many, the disk is not the only limit.
 const DURABLE_WRITERS: u64 = 64;
 
@@ -24,7 +24,7 @@ pub async fn measure(node: &Node, durability: Durability, documents: u64, rounds
     };
     let each = documents.min(TURN_MAX).div_ceil(writers);
     let mut took = [Vec::new(), Vec::new()];
-    // The order is with, without, without, with. So a trend of the machine favours neither side.
+    // The order is with, without, without, with. So if the machine slows down, both sides suffer equally.
     for turn in 0..4 * rounds {
         let is_indexed = matches!(turn % 4, 0 | 3);
         if turn == 0 || turn % 2 == 1 {
@@ -34,15 +34,13 @@ pub async fn measure(node: &Node, durability: Durability, documents: u64, rounds
         try_join_all((0..writers).map(|_| write(node, durability, documents, each))).await?;
         took[usize::from(is_indexed)].push(start.elapsed().as_secs_f64());
     }
-    let slower = median(took[0].iter().zip(&took[1]).map(|(without, with)| (with / without - 1.0) * 100.0).collect());
-    let rate =
-        |name: String, took: &[f64]| Figure::rate(name, each * writers, Duration::from_secs_f64(median(took.into())));
-    let slower = Figure { samples: 2 * rounds, ..Figure::once("  slower by", slower, "%") };
-    Ok([
-        rate(name, &took[0]),
-        rate("  with two indexes".to_owned(), &took[1]),
-        slower.with_target(Target::AtMost(20.0)),
-    ])
+    let [without, with] = took.map(median);
+    let rate = |name: String, took: f64| Figure::rate(name, each * writers, Duration::from_secs_f64(took));
+    let slower = Figure {
+        samples: 2 * rounds,
+        ..Figure::once("  time per write, more by", (with / without - 1.0) * 100.0, "%")
+    };
+    Ok([rate(name, without), rate("  with two indexes".to_owned(), with), slower.with_target(Target::AtMost(20.0))])
 }
 
 async fn write(node: &Node, durability: Durability, documents: u64, count: u64) -> Measured<()> {
