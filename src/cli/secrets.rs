@@ -1,15 +1,13 @@
 //! Reads files with secrets, and keeps join strings out of the process list and out of error messages.
 
 use std::ffi::OsString;
-use std::fs::File;
-use std::io::Read;
-use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
 use crate::net::parse_swarm_key;
 use crate::node::{JoinString, RunError};
+use crate::terminal::private;
 
 /// Enough for the longest join string.
 const FILE_BYTES_MAX: u64 = 16 << 10;
@@ -32,21 +30,8 @@ pub fn read_swarm_key(path: &Path) -> Result<[u8; 32], RunError> {
     parse_swarm_key(&text).map_err(|error| RunError::Settings(format!("{}: {error}", path.display())))
 }
 
-/// Refuses a file that other users can read.
 fn read_private(path: &Path, what: &str) -> Result<String, RunError> {
-    let shown = path.display();
-    let unread = |error| RunError::Settings(format!("cannot read the {what} {shown}: {error}"));
-    let file = File::open(path).map_err(unread)?;
-    let mode = file.metadata().map_err(unread)?.permissions().mode() & 0o777;
-    if mode & 0o077 != 0 {
-        return Err(RunError::Denied(format!(
-            "the {what} {shown} can be read by others (mode {mode:03o}): run `chmod 600 {shown}`. If someone may have \
-             read it, also run `folkmoot keys rotate --ca`"
-        )));
-    }
-    let mut text = String::new();
-    file.take(FILE_BYTES_MAX).read_to_string(&mut text).map_err(unread)?;
-    Ok(text)
+    private::read(path, what, "folkmoot keys rotate --ca", FILE_BYTES_MAX)
 }
 
 /// Starts this program again in the same process, with the values of `--join` in `FOLKMOOT_JOIN`. All users can read

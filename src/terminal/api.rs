@@ -1,7 +1,5 @@
 //! The options that name a node, and the variables with the credentials of a command.
 
-use std::io::Read;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -10,10 +8,10 @@ use clap::Args;
 use crate::api::SocketFile;
 use crate::client::{API_DEFAULT, Client, Target, Trust};
 use crate::contract::{CLIENT_STRING_BYTES_MAX, ClientString};
-use crate::node::RunError;
 use crate::telemetry::has_secret;
 use crate::terminal::exit::Error;
 use crate::terminal::local::{self, variable};
+use crate::terminal::private;
 
 /// Says where secrets belong. The message that includes it must not quote the secret.
 const SECRET_ADVICE: &str = "Put a client string in FOLKMOOT_CONNECT or in a file for --connect-file, and a token \
@@ -102,18 +100,6 @@ fn public<'a>(place: &str, value: &'a str) -> Result<&'a str, Error> {
 }
 
 fn read(path: &Path) -> Result<String, Error> {
-    let mut text = String::new();
     let limit = CLIENT_STRING_BYTES_MAX as u64 + 1;
-    let shown = path.display();
-    let unread = |error| Error::Usage(format!("cannot read the client string in {shown}: {error}"));
-    let file = std::fs::File::open(path).map_err(unread)?;
-    let mode = file.metadata().map_err(unread)?.permissions().mode() & 0o777;
-    if mode & 0o077 != 0 {
-        return Err(Error::Node(RunError::Denied(format!(
-            "the client string in {shown} can be read by others (mode {mode:03o}): run `chmod 600 {shown}`. If someone \
-             may have read it, also run `folkmoot token revoke NAME`"
-        ))));
-    }
-    file.take(limit).read_to_string(&mut text).map_err(unread)?;
-    Ok(text)
+    private::read(path, "client string in", "folkmoot token revoke NAME", limit).map_err(Error::Node)
 }

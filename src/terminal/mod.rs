@@ -4,4 +4,5 @@ pub mod api;
 pub mod exit;
 pub mod local;
 pub mod output;
+pub mod private;
 pub mod signals;
