@@ -1,5 +1,5 @@
-# Builds and tests all packages. For a tag such as v0.1.0, it also attaches them to a draft of a release.
-# It publishes nothing to PyPI or to a registry for images.
+# Builds and tests all packages. For a tag such as v0.1.0, it also attaches them to a draft release.
+# It publishes nothing to PyPI or to a container registry.
 name: release
 
 on:

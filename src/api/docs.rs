@@ -245,7 +245,8 @@ pub(super) struct Page {
 fn page(Page { items, after_items, next, coverage, findings }: Page, clock: &Token, share: Share) -> Response {
     let has_etags = coverage.is_none();
     let mut rest = Listing { items: Vec::new(), next, clock: clock.to_string(), coverage, findings };
-    // Leave space for the rest, and for another id in `next`. Each character of the id may need an escape.
+    // Leave space for the other members of the answer, and for another id in `next`. Each character of the id may need
+    // an escape.
     let items_bytes_max = share.len.saturating_sub(wire::text(&rest).len() + 2 * ID_BYTES_MAX);
     let mut body = String::from(ITEMS_START);
     let mut last: Option<String> = None;

@@ -1,7 +1,7 @@
 //! Tells systemd the state of the node (`sd_notify`). Without `$NOTIFY_SOCKET`, nothing is sent.
 //!
 //! `READY=1` means that the API answers. It does not wait for the cluster: otherwise `systemctl start` on the first
-//! host would block until all hosts run. The status line says if the node is ready for requests.
+//! host would block until all hosts run. The status line says whether the node is ready for requests.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ impl Reporter {
     }
 }
 
-/// A report needs the runtime and the lock of the replica. So the watchdog ends a node in which one of them hangs. A
+/// A report needs the runtime and the lock of the replica. So if one of them hangs, the watchdog restarts the node. A
 /// node without peers or without disk space still reports, because a restart would not help it.
 async fn report(node: Node) {
     let has_watchdog = sd_notify::watchdog_enabled().is_some();

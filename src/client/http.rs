@@ -280,7 +280,7 @@ impl Client {
     }
 }
 
-/// The time that an answer 429 asks for. It is at least a second, so that the number of repeats has a limit.
+/// The waiting time that a 429 answer asks for. It is at least a second, so that the number of repeats has a limit.
 fn rate_wait(response: &Response) -> Option<Duration> {
     let header = response.headers().get("retry-after").filter(|_| response.status().as_u16() == 429)?;
     Some(Duration::from_secs(header.to_str().ok()?.parse::<u64>().ok()?.max(1)))

@@ -8,8 +8,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use crate::contract::{DocumentLeft, DocumentPut, Event};
 
-/// The position of the events during a resync. No node resumes it. From the real position, a caller would get some
-/// documents twice, and would miss that others have left.
+/// The position of the events during a resync. No node accepts it. If a caller resumed from the real position, it would
+/// get some documents twice, and would miss some `leave` events.
 const NO_POSITION: &str = "00000000-0";
 
 /// The documents that the caller holds. The node limits their number.

@@ -39,7 +39,7 @@ pub struct DocumentLeft {
     pub position: String,
 }
 
-/// The documents that matched the filter at the start of the watch have all entered.
+/// The watch has sent all documents that matched the filter at its start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Synced {
     /// The number of documents that have entered and not left.

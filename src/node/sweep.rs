@@ -12,7 +12,7 @@ use crate::engine::{Now, Replica};
 
 /// The number of documents that one step reads and may remove. Their removal holds the lock for about a millisecond.
 const DOCUMENTS_AT_ONCE: usize = 128;
-/// A step also ends after documents of this size.
+/// A step also ends when it has read this many bytes of documents.
 const BYTES_AT_ONCE: usize = 256 << 10;
 /// The time between two steps. So a sweep reads 6,400 documents in a second, and a million in three minutes.
 pub(super) const STEP_EVERY: Duration = Duration::from_millis(20);

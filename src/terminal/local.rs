@@ -66,7 +66,7 @@ pub fn has_service() -> bool {
     Path::new(SERVICE_CONFIG_FILE).exists()
 }
 
-/// True if this command did not use the socket of the service only because this user may not open it.
+/// True if this command would use the socket of the service, but this user lacks the permission to open it.
 pub fn needs_sudo() -> bool {
     let is_denied = |path: PathBuf| path.metadata().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
     has_service() && socket().ok().flatten().is_some_and(is_denied)

@@ -57,7 +57,7 @@ impl Run<'_> {
                 _ => tokio::task::yield_now().await,
             }
         }
-        // Events after this one show the final state. So once the mirror is right, no more of them may come.
+        // Events after this one show the final state. So when the mirror is right, no further event may come.
         self.write("end", put(json!({ "n": 9 }))).await;
         while self.is_behind() {
             self.receive().await;

@@ -35,8 +35,8 @@ pub struct Expression {
 /// The maximum memory use of an evaluation, in bytes.
 const BYTES_MAX: u64 = 64 << 20;
 
-/// Returns the first undefined function that the expression calls. The interpreter notices an undefined function only when
-/// the call runs. So this check calls each function without arguments, in three ways: as a function, as a method, and
+/// Returns the first undefined function that the expression calls. The interpreter would notice it only when the call
+/// runs. So this check calls each function without arguments, in three ways: as a function, as a method, and
 /// as a method of `optional`.
 fn unknown_function(tree: &IdedExpr) -> Option<String> {
     let is_unknown = |name: &str| {
@@ -64,7 +64,7 @@ pub struct ExpressionError {
     pub cause: String,
 }
 
-/// Parses a text from any client. The parser limits its own depth, because brackets in quotes can mislead `too_deep`.
+/// Parses untrusted text. The parser also limits the depth, because brackets inside strings can mislead `too_deep`.
 pub(crate) fn parse_untrusted(text: &str) -> Result<(IdedExpr, SourceInfo), ExpressionError> {
     parse_tree(text, || Parser::default().max_recursion_depth(NESTED_MAX as u16 + 1))
 }

@@ -1,9 +1,9 @@
-//! Deletes a document after its time to live, in such a way that a concurrent renewal wins.
+//! Deletes a document after its time to live. A concurrent renewal wins over this deletion.
 //!
 //! An ordinary deletion removes every entry. A concurrent write of one field could then bring back only that field. So
 //! an expiry removes nothing. It adds a *mark* with digests of the creation and of each field that has a time to live.
 //! The mark hides the document while all digests match. A renewal changes a digest, so the whole document is visible
-//! wherever the renewal is known. The writer of the renewal needs no extra op, and no schema.
+//! on every node that has the renewal. The writer of the renewal needs no extra op, and no schema.
 //!
 //! When no renewal can arrive anymore, [`plan_cleanup`] removes the entries.
 //!
@@ -50,8 +50,8 @@ pub fn plan_cleanup(document: &Document) -> impl Iterator<Item = PlannedOp> {
     cells.filter(|cell| cell.valued().next().is_some()).map(PlannedOp::removal_of)
 }
 
-/// Makes the marks ignore the fields for which `is_omitted` is true. A past document lacks its fields without history,
-/// and their absence must not count as a renewal.
+/// Makes the marks ignore the fields for which `is_omitted` is true. The history does not keep all fields. A field that
+/// is missing for this reason must not count as a renewal.
 pub fn ignore_fields(document: &mut Document, is_omitted: impl Fn(&str) -> bool) {
     let Some(cell) = document.cell(MARK_KEY) else { return };
     let mut packed = Vec::new();

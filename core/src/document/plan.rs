@@ -71,7 +71,7 @@ impl<'a> Planner<'a> {
             }
             Write::Put(_) | Write::Upsert(_) | Write::Restore(_) if !exists => self.create(document, write, out),
             Write::Delete if exists => {
-                // An old expiry mark stays for its cleanup. The history recognises a cleanup by the mark's removal.
+                // Keep an old expiry mark. The history treats the removal of a mark as a cleanup, and hides it.
                 self.clear(document.cells().filter(|cell| cell.key != MARK_KEY), out);
                 Ok(())
             }

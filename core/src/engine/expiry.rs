@@ -1,4 +1,4 @@
-//! Writes the ops of an [expiry](crate::document::expiry). The caller decides when a document's time is over.
+//! Writes the ops of an [expiry](crate::document::expiry). The caller decides when a document has expired.
 
 use super::write::WriteError;
 use super::{Now, Replica};

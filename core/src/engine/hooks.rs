@@ -148,6 +148,6 @@ mutants! {
     ReplacedAcrossCells, "replaced-across-cells", "in the past, an op also replaces the dots of other cells that it names";
     StampBelowReplaced, "stamp-below-replaced", "an op can have an earlier stamp than an entry that it replaces";
     IndexKeepsDeleted, "index-keeps-deleted", "a deleted document stays in the indexes";
-    IndexMissesResolution, "index-misses-resolution", "an index keeps the old value when a policy resolves a conflict anew";
+    IndexMissesResolution, "index-misses-resolution", "an index keeps the old value when a resolution changes";
     DiscardedReturn, "discarded-return", "a read of the past includes ops that the live clock does not cover";
 }

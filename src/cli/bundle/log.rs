@@ -1,6 +1,7 @@
 //! Reads the end of the node's log.
 //!
-//! A line that the size limit cuts is dropped, because nobody can recognize the rest of a secret.
+//! If the size limit cuts a line, the whole line is dropped. It could contain half of a secret, which `scrub` would not
+//! detect.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};

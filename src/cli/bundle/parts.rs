@@ -10,8 +10,8 @@ use crate::cli::doctor::gather::{Entry, Facts, Listing, NodeFacts, Probe, Silenc
 use crate::cli::doctor::judge;
 use crate::cli::settings::keys;
 
-/// The requests to the node. Add none whose answer has a secret or the content of a document. For example, the full
-/// report of a partition has values of fields, but the list has only counts.
+/// The requests to the node. Never add a request whose answer has a secret or the content of a document. For example,
+/// the full report of a partition has values of fields, but the list has only counts.
 const REQUESTS: [(&str, &str, &str); 6] = [
     ("status.json", "/v1/cluster", "members, alarms, digests, and the counts of documents"),
     ("peers.json", "/v1/peers", "connections to other nodes, and their versions"),

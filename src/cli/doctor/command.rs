@@ -12,7 +12,7 @@ use crate::terminal::output::{Block, Output, many};
 /// Check this host and its node, and say how to fix each problem.
 ///
 /// Checks the clock, the disk, the ports, the limits, the versions, the alarms and the quorum. It works before the
-/// first start, beside a running node, and after a stop. Give it the same settings as `run`, and run it as root or as
+/// first start, while the node runs, and after a stop. Give it the same settings as `run`, and run it as root or as
 /// the user of the node. It changes nothing, and ends within 20 s even if the node hangs.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\

@@ -29,7 +29,7 @@ pub struct Finding {
     pub fix: Option<String>,
 }
 
-/// The name of a check, such as `disk.space`. Its methods make findings, so that no problem lacks its fix.
+/// The name of a check, such as `disk.space`. Its methods make findings, and they require a fix for each problem.
 #[derive(Debug, Clone, Copy)]
 pub struct Check(pub &'static str);
 

@@ -2,8 +2,8 @@
 //!
 //! The node counts *rounds*. A round ends when every member has sent its clock, and this node has all ops of these
 //! clocks. A mark must be older than two rounds. The first round shows that no member is cut off. The second round
-//! gives each member time to get the mark, and brings the renewals that it made before. While a member is away, no
-//! round ends.
+//! gives each member time to get the mark, and delivers the renewals that the member made before that. While a member
+//! is away, no round ends.
 
 use std::collections::VecDeque;
 use std::ops::Bound;
@@ -16,7 +16,8 @@ use crate::engine::Replica;
 use crate::node::Node;
 use crate::node::sweep::{STEP_EVERY, Step, turn};
 
-/// A round takes at least this long. With other members, it takes about 5 s, because they send their clocks so often.
+/// A round takes at least this long. With other members, it takes about 5 s, because they send their clocks at this
+/// interval.
 const ROUND_MIN: Duration = Duration::from_secs(2);
 const ROUNDS_MIN: usize = 2;
 /// Each member waits this many rounds longer than the previous member.

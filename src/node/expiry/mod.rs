@@ -1,11 +1,11 @@
-//! Deletes documents after their time, in the collections whose schema has `ttl_delete`.
+//! Deletes documents after their time to live, in the collections whose schema has `ttl_delete`.
 //!
 //! A deletion has two stages. First a mark hides the document, and a concurrent renewal makes the mark invalid. Later a
 //! cleanup frees the memory. [`document::expiry`](crate::document::expiry) explains the mark.
 //!
 //! | file | purpose |
 //! |---|---|
-//! | `marking` | finds the documents whose time is over. Start reading here |
+//! | `marking` | finds the documents whose time to live has ended. Start reading here |
 //! | `ages` | remembers the age of writes across restarts |
 //! | `cleanup` | decides when no renewal can arrive anymore |
 

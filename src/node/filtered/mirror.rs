@@ -5,9 +5,10 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// A watch can be resumed from this many of its last events. The buffers of a connection hold fewer.
+/// A watch can be resumed from this many of its last events. That is more than a broken connection can lose.
 const UNDO_MAX: usize = 65_536;
-/// Many watches share this number of events instead. Each event takes 48 bytes and a name.
+/// All watches together keep at most this many events. With many watches, each keeps fewer than `UNDO_MAX`. Each event
+/// takes 48 bytes and a name.
 const UNDO_SHARED: usize = 1 << 20;
 
 /// The size of all mirrors of a node.

@@ -1,7 +1,7 @@
 //! Watches the documents that match a filter. The watch says when a document enters the filter, changes, or leaves.
 //!
 //! The node keeps a *mirror* of the documents that the reader holds. Every event is a difference between the mirror and
-//! the current state. So the events always fit together, even if the node checks a document twice or too late. To
+//! the current state. So the events are always consistent, even if the node checks a document twice or too late. To
 //! resume a watch, the node rewinds the mirror to the last event that the reader has received.
 //!
 //! | file | purpose |

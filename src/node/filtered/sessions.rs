@@ -33,7 +33,7 @@ struct Kept {
     idle_since: Instant,
 }
 
-/// Keeps a session from being forgotten.
+/// The node keeps a session as long as it has a `Reader`.
 #[derive(Debug)]
 pub(super) struct Reader {
     pub node: Node,

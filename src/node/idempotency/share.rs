@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use crate::ordered::OrderedMap;
 
-/// A token has at most this many counters, plus one. A key counts for at most one period too long.
+/// A token has at most this many counters, plus one. An expired key still counts for up to one period.
 const PERIODS: u32 = 64;
 
 /// For each name of a token, the numbers of new keys in recent periods. Only admins create names.

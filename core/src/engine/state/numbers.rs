@@ -46,7 +46,7 @@ impl State {
     }
 }
 
-/// The first text that is above all texts with this prefix. `None` if there is no such text.
+/// The first string that sorts after all strings with this prefix. `None` if there is no such string.
 fn end_of(prefix: &str) -> Option<String> {
     let mut end = prefix.trim_end_matches(char::MAX).to_owned();
     let last = end.pop()?;

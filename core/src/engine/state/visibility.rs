@@ -15,8 +15,8 @@ impl State {
         names.filter_map(|name| Some((name, self.document(name)?)))
     }
 
-    /// Call this after the cell `key` has changed. Returns false if the document was expired and stays hidden. Watches
-    /// have already reported its deletion.
+    /// Call this after the cell `key` has changed. Returns false if the document has expired and stays hidden, because
+    /// watches have already reported its deletion.
     pub(super) fn note_visibility(&mut self, at: u32, key: &[u8]) -> bool {
         let stored = &mut self.stored[at as usize];
         if !stored.is_expiring && key != EXISTENCE_KEY && key != MARK_KEY {

@@ -21,7 +21,7 @@ pub struct Timeline {
     base: Option<Arc<Segment>>,
     omitted: Omitted,
     document: Document,
-    /// The next op comes last.
+    /// In reverse order: the next op is at the end.
     later: Vec<LaterOp>,
     /// `later` has all ops up to this time.
     until: HybridTime,
@@ -37,7 +37,7 @@ struct LaterOp {
 }
 
 impl View {
-    /// Starts a timeline at `from`. It reaches up to `until`, or less far if its ops take more than `bytes_max`.
+    /// Starts a timeline at `from`. It ends at `until`, or earlier if its ops take more than `bytes_max`.
     pub fn timeline(&self, name: &str, from: HybridTime, until: HybridTime, bytes_max: usize) -> Result<Timeline> {
         let (base, _) = self.base_for(from, from);
         let (first, last) = (self.read_from(base, from, false), self.read_from(base, until, false));

@@ -124,7 +124,7 @@ impl View {
         self.read_from(base, at, is_complete)
     }
 
-    /// Chooses the base for a read. Also returns true if the read is complete.
+    /// Chooses the base for a read. The flag is true if the read is complete.
     pub(super) fn base_for(&self, base_until: HybridTime, at: HybridTime) -> (Option<&Arc<Segment>>, bool) {
         let is_flawed = |flaw| self.live.flaw == Some(flaw);
         let is_reached = |time| time <= base_until || is_flawed(Flaw::AnyBase);

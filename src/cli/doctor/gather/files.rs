@@ -17,7 +17,7 @@ use crate::store::{self, OpenError, StoreFormat};
 
 /// A node has a few hundred files. The limit matters if the setting names a wrong directory.
 const ENTRIES_MAX: usize = 10_000;
-/// The median of these syncs ignores two slow ones.
+/// The doctor reports the median of this many syncs, so two slow syncs do not count.
 const SYNCS: usize = 5;
 
 #[derive(Debug)]
@@ -41,7 +41,7 @@ pub struct Files {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Owner {
     pub uid: u32,
-    /// The number, if `/etc/passwd` does not have the user.
+    /// The numeric id, if `/etc/passwd` does not have the user.
     pub name: String,
 }
 

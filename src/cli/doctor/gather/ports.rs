@@ -62,7 +62,7 @@ impl Port {
     }
 }
 
-/// Binds without listening. With `SO_REUSEADDR`, such a socket does not hinder a node that starts at this moment.
+/// Binds without listening. With `SO_REUSEADDR`, such a socket does not block a node that starts at this moment.
 fn bind(address: SocketAddr) -> io::Result<()> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;

@@ -56,8 +56,8 @@ fn pid_in(lock: &Path) -> io::Result<Option<u32>> {
     Ok(io::read_to_string(File::open(lock)?.take(PID_BYTES_MAX))?.trim().parse().ok())
 }
 
-/// True if the process has this file open. Another program may have got the id of a dead node. Returns `None` if this
-/// user cannot inspect the process.
+/// True if the process has this file open. Another program may have reused the pid of a dead node. Returns `None` if
+/// this user cannot inspect the process.
 fn has_open(pid: u32, file: &fs::Metadata) -> Option<bool> {
     let descriptors = match fs::read_dir(format!("/proc/{pid}/fd")) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Some(false),

@@ -41,7 +41,7 @@ pub fn skew(offsets: &[Offset], skew_ms_max: u64) -> Vec<Finding> {
     if !silent.is_empty() {
         findings.push(check.unknown(
             format!("no new host report was read from {}", silent.join(", ")),
-            "Run `date` on these hosts to compare the clocks. The doctor needs their setting host_report = \"on\"",
+            "Run `date` on these hosts to compare the clocks. The doctor needs host_report = \"on\" on them",
         ));
     }
     findings

@@ -11,7 +11,7 @@ const BASE_BYTES: u64 = 256 << 20;
 /// A full checkpoint and a catch-up need memory for a second copy of the state.
 const STATE_COPIES: u64 = 2;
 
-/// True from 90 % of the limit on.
+/// True at 90 % of the limit or more.
 fn is_near(used: u64, limit: u64) -> bool {
     used >= limit - limit / 10
 }

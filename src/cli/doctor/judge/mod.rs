@@ -13,6 +13,6 @@ mod versions;
 
 pub use all::judge;
 
-/// The fix for a check that this user may not make.
+/// The fix if this user lacks the permission for a check.
 const AS_NODE_USER: &str =
     "Run the doctor as root or as the user of the node, in the container of the node if it has one";

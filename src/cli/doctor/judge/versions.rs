@@ -74,7 +74,7 @@ pub fn store(
     };
     let encrypted = if format.is_encrypted() { ", encrypted" } else { "" };
     let text = format!("the store has the format {} ({}{encrypted})", format.version, format.kind);
-    // A running node has opened its store. It may have got other settings than this command.
+    // A running node has opened its store. Its settings may differ from those of this command.
     match (format.is_encrypted(), has_key) {
         _ if !presence.is_absent() => check.ok(text),
         _ if format.kind.name() != kind => check

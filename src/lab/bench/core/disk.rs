@@ -70,7 +70,7 @@ async fn write_durably(node: Node, writer: usize, until: Instant) -> std::result
     Ok(count)
 }
 
-/// Stores documents of 20 cells. With `with_log`, also leaves the log as a crash just before a flush would.
+/// Stores documents of 20 cells. With `with_log`, also fills the log, as if the node had crashed just before a flush.
 fn fill(dir: &Path, kind: StoreKind, documents: usize, with_log: bool) -> Result<()> {
     let (mut store, mut log) = (store::open(dir, kind, None)?, Log::open(dir, None)?);
     let mut replica = fixture::replica(1, fixture::state(documents, 20));
