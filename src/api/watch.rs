@@ -93,8 +93,9 @@ async fn watch(ask: Ask) -> Outcome {
     let since = since(&ask)?;
     let live_since = ask.params.text(&LIVE_SINCE).map(str::parse::<Position>).transpose()?;
     let subject = Subject::of(&ask)?;
-    subject.check_typos(&ask).await?;
+    // The check for typos is a search, and can take long. It must not hold a permit that writes need.
     ask.turn.enter(&ask.api.rooms.watches).await?;
+    subject.check_typos(&ask).await?;
     let (start, told) = subject.follow(since.or(live_since))?;
     let live = events(subject, start, told, ask.api.rooms.events.clone(), ask.api.stopping.clone()).boxed();
     let mut events = match moment(&ask, &FROM)?.filter(|_| since.is_none()) {
@@ -281,7 +282,7 @@ fn events(
             tokio::time::sleep(ROOM_PAUSE).await;
             changes = match subject.follow(Some(last)) {
                 Ok((_, again)) => again,
-                // The client of a filtered watch finds out by itself whether it can resume.
+                // The client of a filtered watch learns at its next connection whether it can resume.
                 Err(_) if subject.interest.is_some() => return,
                 Err(_) => break too_slow(),
             };

@@ -48,6 +48,14 @@ pub async fn run(
     raise_descriptor_limit();
     let listener = TcpListener::bind(settings.api).await.map_err(|error| {
         let origin = given.get("api").map_or("default", |given| &given.origin);
+        if error.kind() == std::io::ErrorKind::AddrNotAvailable {
+            // The address may come later, so systemd must try again.
+            return RunError::Failed(format!(
+                "cannot serve the API on {} ({origin}): this host does not have the address. Start its interface, or \
+                 use another one",
+                settings.api
+            ));
+        }
         RunError::Settings(format!(
             "cannot serve the API on {} ({origin}): {error}. If a node already runs here, `folkmoot status` shows it. \
              Otherwise choose another address with --api",
@@ -111,16 +119,15 @@ pub async fn run(
     outcome
 }
 
-/// Root can write to the data directory of another user, but that user's node could not read the new files. The owner
-/// of the file `lock` counts, if a node has run here before.
-fn check_owner(data_dir: &Path) -> Result<(), RunError> {
-    let owner = data_dir.join("lock").metadata().or_else(|_| data_dir.metadata()).map_or(0, |file| file.uid());
-    if owner == 0 || !geteuid().is_root() {
-        return Ok(());
-    }
+/// Root can write to the data directory of another user, but that user's node could not read the new files. That user
+/// could also make root overwrite any file, with a symbolic link. If a node has run here before, it owns the file `lock`.
+pub(super) fn check_owner(data_dir: &Path) -> Result<(), RunError> {
+    let files = [data_dir.metadata(), data_dir.join("lock").symlink_metadata()];
+    let other = files.into_iter().flatten().map(|file| file.uid()).find(|owner| *owner != 0);
+    let Some(owner) = other.filter(|_| geteuid().is_root()) else { return Ok(()) };
     Err(RunError::Denied(format!(
         "{} belongs to the user with the id {owner}, who could not read the files that root writes. Nothing was \
-         changed. Run the node as that user, or choose another --data-dir. To start the service of the package, run \
+         changed. Run the command as that user, or choose another --data-dir. To start the service of the package, run \
          `sudo systemctl start folkmoot`",
         data_dir.display()
     )))

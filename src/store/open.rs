@@ -12,7 +12,7 @@
 
 use std::fmt;
 use std::fs;
-use std::io;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
@@ -206,7 +206,9 @@ fn read_format(dir: &Path) -> Result<Option<StoreFormat>, OpenError> {
     let damaged = |reason: &str| OpenError::Damaged { reason: format!("{} {reason}", path.display()) };
     let text = match fs::metadata(&path) {
         Ok(file) if file.len() > FORMAT_BYTES_MAX => return Err(damaged("is too long")),
-        Ok(_) => fs::read(&path).map_err(|cause| OpenError::Io { cause })?,
+        Ok(file) if !file.is_file() => return Err(damaged("is not a file")),
+        // Root may run this in a directory of another user. A link to a file in /proc can have any real size.
+        Ok(_) => read_start(&path).map_err(|cause| OpenError::Io { cause })?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return if holds_files(dir)? { Err(damaged("is missing")) } else { Ok(None) };
         }
@@ -233,6 +235,12 @@ fn read_format(dir: &Path) -> Result<Option<StoreFormat>, OpenError> {
     }
 }
 
+fn read_start(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    fs::File::open(path)?.take(FORMAT_BYTES_MAX).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
 fn holds_files(dir: &Path) -> Result<bool, OpenError> {
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
@@ -252,6 +260,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(FORMAT), text).unwrap();
         read_format(dir.path())
+    }
+
+    #[test]
+    fn a_link_to_a_device_is_not_read() {
+        let dir = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("/dev/null", dir.path().join(FORMAT)).unwrap();
+        assert!(read_format(dir.path()).unwrap_err().to_string().contains("is not a file"));
     }
 
     #[test]

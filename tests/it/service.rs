@@ -1,9 +1,12 @@
-//! What a package needs from the program: messages for systemd, man pages, and a data directory that root leaves alone.
+//! The features that the packages need: messages for systemd, man pages, and the check of the data directory's owner.
 //! `packaging/test` checks the packages themselves.
 
 use std::os::unix::net::UnixDatagram;
+use std::process::{Command, Stdio};
 
-use crate::harness::{Cluster, LIMIT, Launch, run, until};
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::harness::{Cluster, LIMIT, Launch, Reaped, run, until};
 
 /// Waits for a message that contains `wanted`, and returns it. Skips other messages.
 async fn message(systemd: &UnixDatagram, wanted: &str) -> String {
@@ -63,6 +66,12 @@ async fn root_does_not_run_a_node_in_the_directory_of_another_user() {
     std::os::unix::fs::chown(&launch.data_dir, Some(4_242), None).unwrap();
     assert!(launch.refused().await.failed(6).contains("belongs to the user with the id 4242"));
     assert_eq!(std::fs::read_dir(&launch.data_dir).unwrap().count(), 0);
+    // That user can link `lock` to a file of root.
+    let target = dir.path().join("passwd");
+    std::fs::write(&target, "root").unwrap();
+    std::os::unix::fs::symlink(&target, launch.data_dir.join("lock")).unwrap();
+    launch.refused().await.failed(6);
+    assert_eq!(std::fs::read_to_string(target).unwrap(), "root");
 }
 
 #[tokio::test]
@@ -76,4 +85,51 @@ async fn commands_have_man_pages_with_their_examples() {
     assert!(page("folkmoot-run").unwrap().contains(".SH EXAMPLES\n.nf\n  folkmoot run "));
     assert!(page("folkmoot-chaos-worker").is_err() && page("folkmoot-help").is_err());
     run(&["man", "/dev/null/man1"], LIMIT).await.failed(2);
+}
+
+/// The unit restarts a node after the exit code 1, but not after 2. The address of a VPN can come late at a boot.
+#[tokio::test]
+async fn an_address_that_the_host_does_not_have_yet_is_not_a_wrong_setting() {
+    if std::net::TcpListener::bind("198.51.100.77:0").is_ok() {
+        return eprintln!("skipped: this host lets programs listen on any address");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let (mut api, mut peers) = (Launch::new(dir.path(), "oak", "memory"), Launch::new(dir.path(), "ash", "memory"));
+    (api.api, peers.listen) = ("198.51.100.77:7117".to_owned(), "/ip4/198.51.100.77/tcp/7118".to_owned());
+    for launch in [api, peers] {
+        assert!(launch.refused().await.failed(1).contains("does not have the address"));
+    }
+}
+
+#[tokio::test]
+async fn a_node_announces_a_limited_number_of_addresses() {
+    let listen = |builder: folkmoot::node::Builder, _| builder.listen("/ip4/127.0.0.1/tcp/0");
+    let node = (0..64).fold(folkmoot::node::Node::builder(), listen).start().await.unwrap();
+    let addresses = async || Some(node.listen_addresses().len()).filter(|count| *count >= 32).ok_or_else(String::new);
+    assert_eq!(until("the addresses", LIMIT, addresses).await, 32);
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_signal_ends_a_command_that_is_the_first_process_of_a_container() {
+    let unshare = || {
+        let mut command = Command::new("unshare");
+        command.args(["--pid", "--fork", "--kill-child"]).stderr(Stdio::null());
+        command
+    };
+    if !unshare().arg("true").status().is_ok_and(|status| status.success()) {
+        return eprintln!("skipped: this test needs root and `unshare`, to create a namespace for process ids");
+    }
+    // The command waits for its document.
+    let mut command = unshare();
+    command.args([env!("CARGO_BIN_EXE_folkmoot"), "put", "a/b", "-"]).stdin(Stdio::piped());
+    let mut parent = Reaped(command.spawn().unwrap());
+    let children = format!("/proc/{0}/task/{0}/children", parent.0.id());
+    let status = until("the end of the command", LIMIT, async || {
+        // The kernel drops a signal that comes before the handler, so repeat it.
+        let child = std::fs::read_to_string(&children).ok().and_then(|text| Pid::from_raw(text.trim().parse().ok()?));
+        let _ = child.map(|child| kill_process(child, Signal::TERM));
+        parent.0.try_wait().unwrap().ok_or_else(String::new)
+    });
+    assert_eq!(status.await.code(), Some(130));
 }

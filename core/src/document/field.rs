@@ -73,19 +73,25 @@ impl FieldPlan<'_> {
     ) -> Result<(), PlanError> {
         let before = self.out.len();
         plan(self)?;
-        if self.out.len() == before && self.declared.is_some_and(|declared| declared.ttl_ms.is_some()) {
-            self.renew(seen);
+        // The age of a field comes from its values. So the removal of an element alone would make it older.
+        let has_ttl = self.declared.is_some_and(|declared| declared.ttl_ms.is_some());
+        if has_ttl && self.out[before..].iter().all(|op| op.value.is_none()) {
+            self.renew(seen, before);
         }
         Ok(())
     }
 
-    /// Writes the newest entry of the field again, with the same value.
-    fn renew(&mut self, seen: &[Seen<'_>]) {
+    /// Writes the newest entry of the field again, with the same value. Does nothing if an op from `out[before..]`
+    /// removes that entry, because the whole field is then removed.
+    fn renew(&mut self, seen: &[Seen<'_>], before: usize) {
         let Some(used) = in_use(seen, self.declared.as_ref()).filter(|used| used.kind != FieldKind::Quorum) else {
             return;
         };
         let cells = seen.iter().filter(|cell| cell.kind == used.kind && !cell.state.live.is_empty());
         let Some(cell) = cells.min_by_key(|cell| cell.sub.len()) else { return };
+        if self.out[before..].iter().any(|op| op.key == cell.key) {
+            return;
+        }
         let change = match register::latest(&cell.state.live) {
             _ if used.kind.is_counter() => Some(counter::renew(&cell.state, self.planner.id())),
             latest => latest.map(|latest| {

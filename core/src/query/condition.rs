@@ -102,11 +102,11 @@ impl Condition {
         Some(Self::Compare { path, side, or_equal, literal })
     }
 
-    pub fn test(&self, document: &dyn Fields) -> Result<bool, Undecided> {
+    pub fn test(&self, document: &dyn Fields, spent: &Spent) -> Result<bool, Undecided> {
         match self {
-            Self::And(both) => either_is(false, both, document),
-            Self::Or(both) => either_is(true, both, document),
-            Self::Not(inner) => inner.test(document).map(|holds| !holds),
+            Self::And(both) => either_is(false, both, document, spent),
+            Self::Or(both) => either_is(true, both, document, spent),
+            Self::Not(inner) => inner.test(document, spent).map(|holds| !holds),
             Self::IsTrue(path) => {
                 let value = path.read(document);
                 value.as_bool().ok_or_else(|| wrong_type(path, &value, "a boolean"))
@@ -126,7 +126,15 @@ impl Condition {
                 Json::Object(members) => Ok(members.contains_key(wanted)),
                 other => Err(wrong_type(path, other, "a list")),
             },
-            Self::Cel(expression, paths) => interpret(expression, paths, document),
+            Self::Cel(expression, paths) => interpret(expression, paths, document, spent),
+        }
+    }
+
+    pub fn is_native(&self) -> bool {
+        match self {
+            Self::And(both) | Self::Or(both) => both.iter().all(Self::is_native),
+            Self::Not(inner) => inner.is_native(),
+            other => !matches!(other, Self::Cel(..)),
         }
     }
 
@@ -149,21 +157,26 @@ impl Condition {
 
 /// Evaluates `&&` or `||`. One operand that equals `decisive` decides the result, even if the other is undecided.
 /// `decisive` is false for `&&`, and true for `||`.
-fn either_is(decisive: bool, [a, b]: &[Condition; 2], document: &dyn Fields) -> Result<bool, Undecided> {
-    let first = a.test(document);
+fn either_is(decisive: bool, [a, b]: &[Condition; 2], document: &dyn Fields, spent: &Spent) -> Result<bool, Undecided> {
+    let first = a.test(document, spent);
     if first == Ok(decisive) {
         return first;
     }
-    let second = b.test(document);
+    let second = b.test(document, spent);
     if second == Ok(decisive) { second } else { first.and(second) }
 }
 
-fn interpret(expression: &Expression, paths: &[(String, Path)], document: &dyn Fields) -> Result<bool, Undecided> {
+fn interpret(
+    expression: &Expression,
+    paths: &[(String, Path)],
+    document: &dyn Fields,
+    spent: &Spent,
+) -> Result<bool, Undecided> {
     let values: Map<_, _> = paths.iter().map(|(name, path)| (name.clone(), path.read(document).into_owned())).collect();
-    let spent = Spent::default();
-    expression.holds(&Variables::new(&spent).with(VALUES, &values)).map_err(|cause| {
+    let before = spent.steps();
+    expression.holds(&Variables::new(spent).with(VALUES, &values)).map_err(|cause| {
         // An evaluation that costs too much does not start, and so it takes no steps.
-        let lacks_value = spent.steps() > 0 && values.values().any(Json::is_null);
+        let lacks_value = spent.steps() > before && values.values().any(Json::is_null);
         if lacks_value { Undecided::Null } else { Undecided::Failed(cause) }
     })
 }

@@ -5,12 +5,16 @@ use cel::common::ast::{CallExpr, EntryExpr, Expr, LiteralValue, SelectExpr, Sour
 use serde_json::{Map, Value as Json};
 
 use super::condition::{Condition, Undecided, variable};
-use super::{Fields, Mention, Path, QueryError, Ranges};
+use super::{Fields, Mention, Path, QueryError, Ranges, hints};
 use crate::conflict::expression::{ExpressionError, parse_untrusted};
+use crate::conflict::variables::Spent;
 use crate::document::settings::EXPRESSION_BYTES_MAX;
+use crate::ordered::OrderedSet;
 
 /// The maximum length of a filter. The parser and the evaluator recurse, so the length also limits their stack.
 pub const FILTER_BYTES_MAX: usize = EXPRESSION_BYTES_MAX;
+/// Each read of a field decodes it. A filter with more repeated reads than this decodes all its fields first, once.
+const REREADS_MAX: usize = 4;
 
 /// A condition on a document, in CEL: `power_state == "running" && memory_mb > 1024`.
 ///
@@ -26,6 +30,8 @@ pub const FILTER_BYTES_MAX: usize = EXPRESSION_BYTES_MAX;
 pub struct Filter {
     text: String,
     condition: Condition,
+    /// The fields to decode first. See [`REREADS_MAX`].
+    read_first: Option<OrderedSet<String>>,
     mentions: Vec<Mention>,
 }
 
@@ -47,9 +53,17 @@ impl Filter {
             return Err(QueryError::at(text, 0, "the filter is empty: write a condition such as host == \"ash\""));
         }
         let (mut tree, source) = parse_untrusted(text).map_err(|error| syntax_error(text, &error))?;
-        let mut names = Names { text, source, loop_variables: Vec::new(), paths: Vec::new(), mentions: Vec::new() };
+        let mut names =
+            Names { text, source, loop_variables: Vec::new(), paths: Vec::new(), reads: 0, mentions: Vec::new() };
         names.replace(&mut tree)?;
-        Ok(Self { text: text.to_owned(), condition: compile(text, &tree, &names.paths), mentions: names.mentions })
+        let fields: OrderedSet<String> = names.paths.iter().filter_map(Path::field).map(str::to_owned).collect();
+        let read_first = (names.reads > fields.len() + REREADS_MAX).then_some(fields);
+        Ok(Self {
+            text: text.to_owned(),
+            condition: compile(text, &tree, &names.paths),
+            read_first,
+            mentions: names.mentions,
+        })
     }
 
     pub fn text(&self) -> &str {
@@ -58,13 +72,22 @@ impl Filter {
 
     /// Returns true if a document matches. `fields` are its resolved values, and `id` is its id without the collection.
     pub fn matches(&self, id: &str, fields: &Map<String, Json>) -> bool {
-        self.test(&(id, fields)) == Ok(true)
+        self.condition.test(&(id, fields), &Spent::default()) == Ok(true)
     }
 
     /// Like [`Filter::matches`], but reads only the fields that it needs, and says why a result is undecided. A filter
     /// can take up to 50 ms for one document.
     pub fn test(&self, document: &dyn Fields) -> Result<bool, Undecided> {
-        self.condition.test(document)
+        // All parts of the filter share one budget.
+        let spent = Spent::default();
+        let Some(names) = &self.read_first else { return self.condition.test(document, &spent) };
+        let fields = names.iter().filter_map(|name| Some((name.clone(), document.field(name)?.into_owned())));
+        self.condition.test(&(document.id(), &fields.collect::<Map<_, _>>()), &spent)
+    }
+
+    /// True if the filter needs no CEL interpreter. Such a filter is about as fast as a read of the document.
+    pub fn is_native(&self) -> bool {
+        self.condition.is_native()
     }
 
     /// The bare field names in the filter.
@@ -90,7 +113,7 @@ fn syntax_error(text: &str, error: &ExpressionError) -> QueryError {
     let rest = &text[offset..];
     let cause = if let Some(name) = error.cause.strip_prefix("there is no function `") {
         offset = text.find(&format!("{}(", name.trim_end_matches('`'))).unwrap_or(0);
-        error.cause.clone()
+        format!("{}: {}", error.cause, hints::FUNCTIONS)
     } else if error.cause.contains("has()") {
         "`has` needs a name with a dot: write has(doc.host), or host != null".to_owned()
     } else if error.cause.contains("reserved identifier") {
@@ -99,13 +122,12 @@ fn syntax_error(text: &str, error: &ExpressionError) -> QueryError {
         error.cause.clone()
     } else if rest.trim().is_empty() {
         "the filter ends too early: add the missing value or bracket".to_owned()
-    } else if rest.starts_with('=') && !rest.starts_with("==") {
-        "unexpected `=`: compare with `==`".to_owned()
     } else if rest.starts_with(['"', '\'']) && error.cause.contains("token recognition") {
         "this string has no closing quote, or has a wrong escape".to_owned()
     } else {
-        let word: String = rest.chars().take_while(|c| !c.is_whitespace()).take(20).collect();
-        format!("unexpected `{word}`: a filter looks like a == \"x\" && (b > 1 || !c)")
+        let len = if rest.starts_with(['=', ',']) { 1 } else { 20 };
+        let word: String = rest.chars().take_while(|c| !c.is_whitespace()).take(len).collect();
+        format!("unexpected `{word}`: {}", hints::for_syntax(&text[..offset], rest))
     };
     QueryError::at(text, offset, cause)
 }
@@ -116,6 +138,8 @@ struct Names<'t> {
     source: SourceInfo,
     loop_variables: Vec<String>,
     paths: Vec<Path>,
+    /// The number of replaced paths, with repetitions.
+    reads: usize,
     mentions: Vec<Mention>,
 }
 
@@ -124,6 +148,7 @@ impl Names<'_> {
         if let Some((root, names)) = segments(node).filter(|(_, names)| !self.loop_variables.contains(&names[0])) {
             let is_has = matches!(&node.expr, Expr::Select(select) if select.test);
             let path = self.path(root, names)?;
+            self.reads += 1;
             let known = self.paths.iter().position(|known| *known == path);
             let value = variable(known.unwrap_or(self.paths.len()));
             self.paths.extend(known.is_none().then_some(path));

@@ -5,13 +5,18 @@ use std::fmt;
 
 use serde_json::{Map, Value as Json};
 
-use super::{Filter, QueryError};
+use super::{Filter, QueryError, hints};
 
 /// The maximum number of names in a list of columns.
 const COLUMNS_MAX: usize = 32;
 
 /// One document as readers see it.
 pub trait Fields {
+    /// The collection decides which [`shorthands`] apply. Empty if it is unknown.
+    fn collection(&self) -> &str {
+        ""
+    }
+
     fn id(&self) -> &str;
     /// The resolved value of a field. `None` if the document does not have the field.
     fn field(&self, name: &str) -> Option<Cow<'_, Json>>;
@@ -26,6 +31,27 @@ impl Fields for (&str, &Map<String, Json>) {
     fn field(&self, name: &str) -> Option<Cow<'_, Json>> {
         self.1.get(name).map(Cow::Borrowed)
     }
+}
+
+/// A collection, an id, and all fields of the document.
+impl Fields for (&str, &str, &Map<String, Json>) {
+    fn collection(&self) -> &str {
+        self.0
+    }
+
+    fn id(&self) -> &str {
+        self.1
+    }
+
+    fn field(&self, name: &str) -> Option<Cow<'_, Json>> {
+        self.2.get(name).map(Cow::Borrowed)
+    }
+}
+
+/// Members that a query can name like fields, each with the field that contains it. A VM keeps `cpus` and `memory_mb`
+/// in one field, so that they merge together. A real field with such a name wins.
+pub fn shorthands(collection: &str) -> &'static [(&'static str, &'static str)] {
+    if collection == "vms" { &[("cpus", "size"), ("memory_mb", "size")] } else { &[] }
 }
 
 /// The name of a field, followed by the keys of members inside it. The empty path is the id of the document.
@@ -43,6 +69,16 @@ impl Path {
         self.0.first().map(String::as_str)
     }
 
+    /// True if both paths name the same value, or if one value is inside the other.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        self.field() == other.field() && self.0.iter().zip(&other.0).all(|(a, b)| a == b)
+    }
+
+    /// The field that has the value, if this path starts with one of the [`shorthands`].
+    pub fn container(&self, collection: &str) -> Option<&'static str> {
+        shorthands(collection).iter().find(|(name, _)| self.field() == Some(*name)).map(|(_, container)| *container)
+    }
+
     /// The value in a document. A missing field or member is null.
     pub fn read<'a>(&self, document: &'a dyn Fields) -> Cow<'a, Json> {
         let Some((field, keys)) = self.0.split_first() else { return Cow::Owned(document.id().into()) };
@@ -50,7 +86,8 @@ impl Path {
             Cow::Borrowed(value) => value.get(key).map(Cow::Borrowed),
             Cow::Owned(mut value) => value.get_mut(key).map(|member| Cow::Owned(member.take())),
         };
-        let value = document.field(field).and_then(|value| keys.iter().try_fold(value, member));
+        let contained = || member(document.field(self.container(document.collection())?)?, field);
+        let value = document.field(field).or_else(contained).and_then(|value| keys.iter().try_fold(value, member));
         value.unwrap_or(Cow::Owned(Json::Null))
     }
 }
@@ -73,9 +110,9 @@ impl Mention {
     /// The error for a field that does not exist. `text` is the query that contains the mention.
     pub fn unknown(&self, text: &str) -> QueryError {
         let (field, quoted) = (&self.field, Json::from(self.field.as_str()));
-        let cause =
-            format!("no document has the field `{field}`: correct the name, or write doc[{quoted}] to use it anyway");
-        QueryError::at(text, self.offset, cause)
+        let advice = hints::for_name(text.get(..self.offset).unwrap_or_default(), field)
+            .map_or_else(|| format!("correct the name, or write doc[{quoted}] to use it anyway"), str::to_owned);
+        QueryError::at(text, self.offset, format!("no document has the field `{field}`: {advice}"))
     }
 }
 
@@ -120,7 +157,9 @@ impl Column {
         } else if name.split('.').any(str::is_empty) {
             return Err("the name of a field is missing: write a list like host,memory_mb");
         } else {
-            let (path, offset) = (Path::dotted(name), offset + item.len() - name.len());
+            // The key of a member can contain dots: `labels["a.b"]`.
+            let bracketed = name.contains('[').then(|| Filter::parse(name).ok()?.into_path()).flatten();
+            let (path, offset) = (bracketed.unwrap_or_else(|| Path::dotted(name)), offset + item.len() - name.len());
             let mention = path.field().map(|field| Mention { field: field.to_owned(), offset });
             (path, mention)
         };

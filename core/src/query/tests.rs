@@ -55,11 +55,72 @@ fn an_error_names_its_place() {
 }
 
 #[test]
+fn a_long_filter_gets_no_more_time_and_reads_each_field_once() {
+    struct Counted(std::cell::Cell<usize>);
+    impl Fields for Counted {
+        fn id(&self) -> &str {
+            "a"
+        }
+        fn field(&self, _: &str) -> Option<std::borrow::Cow<'_, Json>> {
+            self.0.set(self.0.get() + 1);
+            Some(std::borrow::Cow::Owned(json!(vec![0; 200])))
+        }
+    }
+    let test = |parts: usize| {
+        let filter = Filter::parse(&vec!["l.exists(a, l.exists(b, true))"; parts].join("&&")).unwrap();
+        let document = Counted(0.into());
+        (filter.test(&document), document.0.get())
+    };
+    assert_eq!(test(1), (Ok(true), 1));
+    assert!(matches!(test(30), (Err(Undecided::Failed(cause)), 1) if cause.contains("could take")));
+}
+
+#[test]
+fn a_habit_of_another_language_gets_its_translation() {
+    for (filter, words) in [
+        ("a == 1 AND b == 2", "write `&&`"),
+        ("a == 1 & b == 2", "write `&&`"),
+        ("a == 1 or b == 2", "write `||`"),
+        ("not a", "write `!`"),
+        ("a not in [1]", "write `!`"),
+        ("a <> 1", "write `!=`"),
+        ("a IS NULL", "a == null"),
+        ("a in ('x', 'y')", "write a list"),
+        ("a LIKE 'x%'", "startsWith"),
+        ("a =~ 'x'", "startsWith"),
+        ("a.matches('x')", "startsWith"),
+        ("a > 1GB", "without a unit"),
+        ("a == “x”", "straight quotes"),
+        ("a > 1 ORDER BY a", "only the condition"),
+    ] {
+        let error = Filter::parse(filter).unwrap_err();
+        assert!(error.cause.contains(words), "{filter}: {error}");
+    }
+    for (text, words) in [("a == ash", "in quotes"), ("a in [ash]", "in quotes"), ("a == None", "`null`")] {
+        let error = Filter::parse(text).unwrap().mentions()[1].unknown(text);
+        assert!(error.cause.contains(words), "{error}");
+    }
+    for (text, words) in [("a DESC", "minus"), ("a:desc", "minus"), ("*", "all fields")] {
+        let error = Column::parse_list(text).unwrap()[0].mention.as_ref().unwrap().unknown(text);
+        assert!(error.cause.contains(words), "{error}");
+    }
+}
+
+#[test]
 fn a_list_of_columns_has_directions_and_any_names() {
     let columns = Column::parse_list("-a-b, labels.env,id,doc['x,y']").unwrap();
     let paths: Vec<_> = columns.iter().map(|column| (column.path.0.join("|"), column.descending)).collect();
     assert_eq!(paths, [("a-b".into(), true), ("labels|env".into(), false), ("".into(), false), ("x,y".into(), false)]);
     assert_eq!(Column::parse_list("a,,b").unwrap_err().column, 3);
+    let member = Column::parse_list("labels['a.b/c']").unwrap().remove(0);
+    assert_eq!((member.path.0.join("|"), member.mention.unwrap().field), ("labels|a.b/c".into(), "labels".into()));
+}
+
+#[test]
+fn an_unknown_name_in_the_place_of_a_value_may_lack_quotes() {
+    let filter = Filter::parse("host == ash-1").unwrap();
+    let errors = filter.mentions().iter().map(|mention| mention.unknown(filter.text()).to_string());
+    assert_eq!(Vec::from_iter(errors.map(|error| error.contains("in quotes"))), [false, true]);
 }
 
 /// Tests run on stacks of 2 MiB, like the node's threads.

@@ -86,7 +86,7 @@ async fn clean_up(node: &Node) {
 }
 
 #[tokio::test]
-async fn a_document_is_over_when_all_its_timed_fields_are_and_no_wall_clock_counts() {
+async fn a_document_expires_with_its_last_timed_field_and_ignores_wall_clocks() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::builder().data_dir(dir.path()).start().await.unwrap();
     declare(&node).await;
@@ -129,6 +129,24 @@ async fn the_running_time_before_a_restart_counts() {
     damaged[r#"{"earlier_ms":"#.len()] = b'9';
     dir.save_ages(&damaged).unwrap();
     assert!(expired(HOUR_MS / 2).is_empty());
+    node.shutdown().await;
+}
+
+/// This test uses the timers of the node. Each run is shorter than the time to live.
+#[tokio::test]
+async fn a_document_expires_although_the_node_restarts_again_and_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = async || Node::builder().data_dir(dir.path()).start().await.unwrap();
+    let mut node = start().await;
+    let beat = json!({ "type": "lww", "ttl_ms": 1_500 });
+    put(&node, "schemas/c", json!({ "definition": { "ttl_delete": true, "fields": { "beat": beat } } })).await;
+    put(&node, "c/a", json!({ "beat": 1 })).await;
+    let began = std::time::Instant::now();
+    while !node.inner.wait_until(Duration::from_millis(1_200), || fields(&node, "c/a").is_none()).await {
+        assert!(began.elapsed() < 2 * LIMIT, "the document does not expire");
+        node.shutdown().await;
+        node = start().await;
+    }
     node.shutdown().await;
 }
 
@@ -194,4 +212,32 @@ async fn a_renewal_beats_an_expiry_but_not_a_deletion_and_the_cleanup_waits_for_
     assert_eq!((has_marks(&elm), names.map(|name| fields(&elm, name))), (false, wanted));
     oak.shutdown().await;
     elm.shutdown().await;
+}
+
+#[tokio::test]
+async fn the_removal_of_an_element_or_a_key_is_a_renewal() {
+    let node = Node::builder().start().await.unwrap();
+    let timed = |kind: &str| json!({ "type": kind, "ttl_ms": HOUR_MS });
+    let schema = json!({ "ttl_delete": true, "fields": { "set": timed("orset"), "map": timed("map") } });
+    put(&node, "schemas/c", json!({ "definition": schema })).await;
+    let edits = [
+        Edit::Remove { field: "set".into(), value: json!("b") },
+        Edit::UnsetKey { field: "map".into(), key: "b".into() },
+        Edit::Set { field: "set".into(), value: json!([]) },
+    ];
+    put(&node, "c/a", json!({ "set": ["a", "b"], "map": { "a": 1, "b": 1 } })).await;
+    for edit in edits {
+        let mut ages = Ages::default();
+        let now = node.now();
+        ages.note(&node.inner.replica.read(), now);
+        let age_ms = |field: &str| {
+            let (then, replica) = (later(&node, 0, HOUR_MS), node.inner.replica.read());
+            ages.of(&replica, replica.state().document("c/a").unwrap(), field, then)
+        };
+        assert!(age_ms(edit.field()) >= HOUR_MS);
+        write(&node, "c/a", WriteBody::Edits(vec![edit.clone()])).await;
+        assert_eq!(age_ms(edit.field()), 0, "{edit:?}");
+    }
+    write(&node, "c/a", WriteBody::Edits(vec![Edit::Unset { field: "set".into() }])).await;
+    assert_eq!(fields(&node, "c/a"), Some(json!({ "map": { "a": 1 } })));
 }

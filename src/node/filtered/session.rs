@@ -129,9 +129,8 @@ impl Session {
     }
 
     /// Takes the result of a [`Progress::Search`].
-    pub fn found(&mut self, names: Vec<Arc<str>>) {
-        let last = names.last().filter(|_| names.len() == NAMES_AT_ONCE);
-        self.scan = last.map_or(Scan::Done, |last| Scan::Collection(Some(last.clone())));
+    pub fn found(&mut self, names: Vec<Arc<str>>, next: Option<Arc<str>>) {
+        self.scan = next.map_or(Scan::Done, |next| Scan::Collection(Some(next)));
         self.due.extend(names.into_iter().filter(|name| self.mirror.hash_of(name).is_none()));
     }
 
@@ -141,7 +140,8 @@ impl Session {
         let Some(address) = Address::parse(&name).ok().filter(|_| may_read(&name)) else { return Ok(None) };
         let (id, document) = (address.id().to_owned(), node.read(&address).document);
         let deleted = document.is_none();
-        let document = document.filter(|shown| filter.matches(&id, &shown.view.fields));
+        let document =
+            document.filter(|shown| filter.test(&(address.collection(), &*id, &shown.view.fields)) == Ok(true));
         let (before, hash) = (self.mirror.hash_of(&name), document.as_ref().map(hash_of));
         let event = match document {
             _ if before == hash => return Ok(None),
@@ -154,7 +154,7 @@ impl Session {
     }
 }
 
-/// The ETag would not do: it changes with the schema, even if all values stay the same.
+/// The ETag cannot replace this hash: it changes with the schema, even if all values stay the same.
 fn hash_of(shown: &Shown) -> u64 {
     let mut hasher = Xxh3::new();
     shown.view.fields.hash(&mut hasher);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use parking_lot::Mutex;
 
 use super::session::{Interest, NAMES_AT_ONCE, Progress, Session};
 use super::sessions::Reader;
@@ -22,7 +23,7 @@ pub enum FilterEvent<T = Shown> {
     Update { id: String, document: T },
     /// The document does not match anymore, or it was deleted.
     Leave { id: String, deleted: bool },
-    /// The documents that matched at the start have all entered. The reader holds this many documents.
+    /// The watch has sent all documents that matched at its start. The reader holds this many documents.
     Synced { documents: usize },
 }
 
@@ -75,16 +76,16 @@ impl Node {
             Some(since) => self.resume(interest, since).ok_or(WatchError::Forgotten)?,
         };
         let start = since.unwrap_or(Position { run: reader.id, count: 0 });
-        let Interest { prefix, filter, .. } = interest.clone();
+        let interest = interest.clone();
         let events = async_stream::try_stream! {
-            while let Some(progress) = with_session(&reader, resumes, |session| session.advance(&reader.node)) {
+            while let Some(progress) = advance(&reader, resumes, &interest.filter).await {
                 match progress? {
                     Progress::Event(count, event) => yield (Position { run: reader.id, count }, event),
                     Progress::Search(after) => {
                         // The filter is valid. So a search fails only if the runtime shuts down.
-                        let search = reader.node.matching_names(&prefix, filter.text(), after, NAMES_AT_ONCE);
-                        let Ok(names) = search.await else { break };
-                        with_session(&reader, resumes, |session| session.found(names));
+                        let search = reader.node.matching_names(interest.clone(), after, NAMES_AT_ONCE);
+                        let Ok((names, next)) = search.await else { break };
+                        with_session(&reader.session, resumes, |session| session.found(names, next));
                     }
                     Progress::Busy => tokio::task::yield_now().await,
                     Progress::Idle => open.changed().await,
@@ -104,7 +105,17 @@ impl Node {
 }
 
 /// Returns `None` if another stream has resumed the watch.
-fn with_session<R>(reader: &Reader, resumes: u64, step: impl FnOnce(&mut Session) -> R) -> Option<R> {
-    let mut session = reader.session.lock();
+fn with_session<R>(session: &Mutex<Session>, resumes: u64, step: impl FnOnce(&mut Session) -> R) -> Option<R> {
+    let mut session = session.lock();
     (session.resumes == resumes).then(|| step(&mut session))
+}
+
+/// The CEL interpreter can take 50 ms for one document. It must not occupy a thread that also serves requests.
+async fn advance(reader: &Reader, resumes: u64, filter: &Filter) -> Option<Result<Progress, WatchError>> {
+    let session = reader.session.clone();
+    let step = move |node: &Node| with_session(&session, resumes, |session| session.advance(node));
+    if filter.is_native() {
+        return step(&reader.node);
+    }
+    reader.node.on_watch_thread(move |node, _| Ok(step(node))).await.ok()?
 }

@@ -137,3 +137,29 @@ async fn a_typed_watch_gives_values_and_reports_a_document_of_another_shape() {
     assert!(matches!(next(&mut events).await, Some(Ok(FilterEvent::Enter { document: Ok(Size { n: 1 }), .. }))));
     assert!(matches!(next(&mut events).await, Some(Ok(FilterEvent::Enter { document: Err(_), .. }))));
 }
+
+#[tokio::test]
+async fn a_scan_does_not_test_the_documents_of_other_readers() {
+    let node = Node::builder().start().await.unwrap();
+    for name in ["c/mine", "c/other"] {
+        put(&node, name, json!({})).await;
+    }
+    let all = Interest::new("c", Filter::parse("true").unwrap()).unwrap();
+    let interest = Interest { may_read: std::sync::Arc::new(|name| name == "c/mine"), ..all };
+    assert!(node.matching_names(interest, Some("c/mine".into()), 9).await.unwrap().0.is_empty());
+}
+
+#[tokio::test]
+async fn only_a_filter_that_can_be_slow_needs_its_own_thread() {
+    let node = Node::builder().start().await.unwrap();
+    let [mut native, mut slow] = ["n > 0", "n + 1 > 1"].map(|filter| watch(&node, filter, None).unwrap());
+    expect(&mut native, &["synced 0"]).await;
+    expect(&mut slow, &["synced 0"]).await;
+    let turns = &node.inner.searches.watches;
+    let all = turns.acquire_many(turns.available_permits() as u32).await.unwrap();
+    put(&node, "c/a", json!({ "n": 1 })).await;
+    expect(&mut native, &["enter a"]).await;
+    assert!(slow.next().now_or_never().is_none());
+    drop(all);
+    expect(&mut slow, &["enter a"]).await;
+}

@@ -4,7 +4,7 @@ use super::walk::Walk;
 use super::{FindError, Query};
 use crate::document::view::field_names;
 use crate::ordered::OrderedSet;
-use crate::query::{Column, Filter, Mention, Path, QueryError};
+use crate::query::{Column, Filter, Mention, Path, QueryError, shorthands};
 
 /// An error lists the fields of this many documents.
 const SAMPLE_DOCUMENTS: usize = 256;
@@ -34,6 +34,10 @@ impl Walk<'_> {
         if count_by.len() > 1 || !count_by.is_empty() && sort.len() + select.len() > 0 {
             return Err(FindError::Combination("a count takes one field, and cannot be sorted or select fields"));
         }
+        // Each selected value is a copy. So a page could grow to many times the size of its documents.
+        if select.iter().enumerate().any(|(n, column)| select[..n].iter().any(|it| it.path.overlaps(&column.path))) {
+            return Err(FindError::Combination("`select` has a field twice, or a field and its member: remove one"));
+        }
         Ok(Columns { sort, select, count_by })
     }
 
@@ -56,6 +60,10 @@ impl Walk<'_> {
         while let Some(&(part, text, mention)) = unknown.first() {
             let Some(slice) = slices.next().transpose()? else {
                 let refuse = || self.refuse(part, mention.unknown(text.as_deref().unwrap_or_default()));
+                if !has_documents && !self.has_prefix() {
+                    let warning = format!("`{}` has no documents. Check the name of the collection", self.collection);
+                    self.warning.replace(Some(warning));
+                }
                 return if has_documents { Err(refuse()) } else { Ok(()) };
             };
             has_documents |= !slice.is_empty();
@@ -66,11 +74,12 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// The fields that the schema names.
+    /// The fields that the schema names, and the shorthands of the collection.
     fn declared(&self) -> OrderedSet<String> {
         let schema = self.node.inner.replica.read().schema(self.collection).0.clone();
         let indexed = schema.index.iter().filter_map(|name| Path::dotted(name).field().map(str::to_owned));
-        schema.fields.keys().cloned().chain(indexed).collect()
+        let short = shorthands(self.collection).iter().map(|(name, _)| (*name).to_owned());
+        schema.fields.keys().cloned().chain(indexed).chain(short).collect()
     }
 
     /// Adds the fields that exist to an error.

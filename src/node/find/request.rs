@@ -2,22 +2,20 @@
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
-use tokio::sync::Semaphore;
-
-use super::cursors::Cursors;
 use super::search::{GROUPS_MAX, search};
 use super::sorted::SORT_BYTES_MAX;
 use super::walk::Walk;
 use crate::contract::{Coverage, Explanation, Group};
 use crate::history::archive::Selection;
+use crate::node::filtered::Interest;
 use crate::node::past::{Moment, PastError};
 use crate::node::{Node, Shown};
 use crate::query::{KEY_TEXT_BYTES_MAX, QueryError};
 
-/// The maximum number of searches that run at once. Others wait. Each may use a processor, and memory for sorting.
-const SEARCHES_MAX: usize = 4;
+/// One step of a watch's scan ends after this time, so that other watches get their turns.
+const SCAN_STEP_MAX: Duration = Duration::from_millis(20);
 
 /// Says which documents to find. The default finds all documents, in the order of their ids.
 ///
@@ -118,28 +116,6 @@ pub enum FindError {
     Past(#[from] PastError),
 }
 
-/// The state that all searches of a node share.
-#[derive(Debug)]
-pub(in crate::node) struct Searches {
-    pub(super) running: Arc<Semaphore>,
-    pub(super) cursors: Arc<Cursors>,
-}
-
-impl Default for Searches {
-    fn default() -> Self {
-        Self { running: Arc::new(Semaphore::new(SEARCHES_MAX)), cursors: Arc::default() }
-    }
-}
-
-/// Tells the thread of a search that nobody waits for it any more.
-struct StopOnDrop(Arc<AtomicBool>);
-
-impl Drop for StopOnDrop {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
 impl Node {
     /// Finds one page of documents in a collection. The search stops if you drop the future.
     ///
@@ -165,42 +141,28 @@ impl Node {
         .await
     }
 
-    /// The names of up to `limit` matching documents after the name `after`. `scope` is a collection, a slash and a
-    /// prefix. Unknown field names are no error.
+    /// One step of a watch's scan: the names of up to `limit` matching documents after the name `after`. Also returns the
+    /// name after which the scan continues, or `None` at its end.
     pub(in crate::node) async fn matching_names(
         &self,
-        scope: &str,
-        filter: &str,
+        Interest { prefix, filter, may_read, .. }: Interest,
         after: Option<Arc<str>>,
         limit: usize,
-    ) -> Result<Vec<Arc<str>>, FindError> {
-        let (scope, query) = (scope.to_owned(), Query::filter(filter));
-        self.on_thread(move |node, stopped| {
-            let (collection, prefix) = scope.split_once('/').unwrap_or_default();
-            let (mut walk, mut names) = (Walk::new(node, collection, prefix, None, stopped), Vec::new());
-            walk.parse(&query)?;
-            walk.each(after.as_deref(), None, &mut |(name, _), _| {
-                names.push(name.clone());
-                Ok(if names.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+    ) -> Result<(Vec<Arc<str>>, Option<Arc<str>>), FindError> {
+        self.on_watch_thread(move |node, stopped| {
+            let (collection, prefix) = prefix.split_once('/').unwrap_or_default();
+            let walk = Walk::new(node, collection, prefix, None, stopped);
+            let (start, mut names, mut next) = (Instant::now(), Vec::new(), None);
+            walk.each_within(after.as_deref(), &walk.restrictions(&filter), &mut |(name, _), reader| {
+                // The filter must not see other documents: its running time would reveal their values.
+                if may_read(name) && filter.test(reader) == Ok(true) {
+                    names.push(name.clone());
+                }
+                next = (names.len() == limit || start.elapsed() > SCAN_STEP_MAX).then(|| name.clone());
+                Ok(if next.is_none() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
             })?;
-            Ok(names)
+            Ok((names, next))
         })
         .await
-    }
-
-    /// Waits for a turn, and runs `work` on a thread that may block. `work` gets a flag that becomes true when the
-    /// caller stops waiting.
-    async fn on_thread<R: Send + 'static>(
-        &self,
-        work: impl FnOnce(&Node, &AtomicBool) -> Result<R, FindError> + Send + 'static,
-    ) -> Result<R, FindError> {
-        let permit = self.inner.searches.running.clone().acquire_owned().await.map_err(|_| FindError::Stopped)?;
-        let stop = StopOnDrop(Arc::default());
-        let (node, stopped) = (self.clone(), stop.0.clone());
-        let thread = tokio::task::spawn_blocking(move || {
-            let _permit = permit;
-            work(&node, &stopped)
-        });
-        thread.await.map_err(|_| FindError::Stopped)?
     }
 }

@@ -220,7 +220,7 @@ async fn a_search_stops_when_nobody_waits_for_it() {
         write(&node, (first..first + 1_000).map(|n| put(&format!("c/{n}"), json!({"l": vec![0; 200]}))).collect())
             .await;
     }
-    let (running, searcher) = (node.inner.searches.running.clone(), node.clone());
+    let (running, searcher) = (node.inner.searches.slow.clone(), node.clone());
     let free = running.available_permits();
     // Each document takes about 10 ms, so the whole search would take far longer than this test waits.
     let slow = Query::filter("l.exists(a, l.exists(b, a != b))");
@@ -258,4 +258,13 @@ async fn a_typed_search_reads_the_past_and_indexes_return_after_a_restart() {
     let found = first_page(&node, &"size == 2".into()).await;
     assert_eq!((found.items.len(), found.explanation.indexes), (1, vec!["size".to_owned()]));
     node.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_value_cannot_be_selected_twice() {
+    let node = node_with(1).await;
+    for (select, is_refused) in [("doc.a,doc['a']", true), ("doc.a.b,id,doc.a", true), ("doc.a.b,id,doc.a.c", false)] {
+        let query = Query { select: Some(select.to_owned()), ..Query::default() };
+        assert_eq!(node.find("c", &query, Paging::default()).await.is_err(), is_refused, "{select}");
+    }
 }

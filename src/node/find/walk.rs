@@ -64,12 +64,22 @@ impl<'a> Walk<'a> {
 
     /// Visits the matching documents with names after `after`. It may leave out those that `narrowed` excludes.
     pub fn each(&self, after: Option<&str>, narrowed: Option<Restriction>, visit: Visit<'_>) -> Result<(), FindError> {
+        let of_filter = self.filter.iter().flat_map(|filter| self.restrictions(filter));
+        self.each_within(after, &of_filter.chain(narrowed).collect::<Vec<_>>(), visit)
+    }
+
+    /// Like [`Walk::each`]. It may leave out the documents that `restrictions` exclude.
+    pub fn each_within(
+        &self,
+        after: Option<&str>,
+        restrictions: &[Restriction],
+        visit: Visit<'_>,
+    ) -> Result<(), FindError> {
         let selection = self.selection(after);
-        let restrictions: Vec<Restriction> = self.restrictions().into_iter().chain(narrowed).collect();
         restrictions.iter().for_each(|(path, _)| self.note_index(path));
-        match self.lookup(&restrictions, after) {
+        match self.lookup(restrictions, after) {
             Some(copies) => self.test(Box::new([Ok(copies)].into_iter()), visit),
-            None => self.test(self.slices(&selection, &restrictions), visit),
+            None => self.test(self.slices(&selection, restrictions), visit),
         }
     }
 
@@ -174,8 +184,10 @@ impl<'a> Walk<'a> {
     }
 
     /// The restrictions of the filter on indexed fields.
-    fn restrictions(&self) -> Vec<Restriction> {
-        let Some(filter) = self.filter.as_ref().filter(|_| self.past.is_none()) else { return Vec::new() };
+    pub fn restrictions(&self, filter: &Filter) -> Vec<Restriction> {
+        if self.past.is_some() {
+            return Vec::new();
+        }
         let replica = self.node.inner.replica.read();
         let paths: Vec<Path> = replica.indexes(self.collection).iter().map(|field| field.path.clone()).collect();
         drop(replica);

@@ -24,7 +24,7 @@ pub fn judge(files: &Files) -> Vec<Finding> {
         }];
     }
     let mut findings: Vec<Finding> = [access(files), strangers(files)].into_iter().flatten().collect();
-    findings.extend(files.listing.entries.iter().filter_map(open_secret));
+    findings.extend(files.listing.entries.iter().filter_map(|entry| open_secret(entry, &files.dir)));
     findings.extend(files.inputs.iter().filter_map(|input| unreadable(input, files)));
     if files.dir.mode & 0o002 != 0 {
         findings.push(CHECK.warning(format!("every user can change files in {dir}"), format!("Run `chmod 700 {dir}`")));
@@ -61,13 +61,18 @@ fn strangers(files: &Files) -> Option<Finding> {
     ))
 }
 
-fn open_secret(entry: &Entry) -> Option<Finding> {
+/// Root may run the fix. So it has no name that the user of the node chose, and it follows no link.
+fn open_secret(entry: &Entry, dir: &Entry) -> Option<Finding> {
     let path = entry.path.display();
-    (SECRET_FILES.iter().any(|name| entry.path.ends_with(name)) && entry.mode & 0o077 != 0).then(|| {
-        CHECK.failure(
-            format!("other users can read {path} (mode {:03o}), so the node refuses to start", entry.mode),
-            format!("Run `chmod 600 {path}`"),
-        )
+    let is_secret = SECRET_FILES.iter().any(|name| entry.path == dir.path.join(name));
+    // A symbolic link has all permissions.
+    let fix = match entry.mode {
+        0o777 => format!("Check if {path} is a symbolic link. The real file needs the mode 600"),
+        _ => format!("Run `chmod 600 {path}`"),
+    };
+    (is_secret && entry.mode & 0o077 != 0).then(|| {
+        let text = format!("other users can read {path} (mode {:03o}), so the node refuses to start", entry.mode);
+        CHECK.failure(text, fix)
     })
 }
 
@@ -125,6 +130,8 @@ pub(super) mod tests {
         only(|_| {}).assert(Level::Ok, &["u7"]);
         only(|files| files.listing.entries[1].owner = owner(0)).assert(Level::Failure, &["/d/lock", "chown -R u7: /d"]);
         only(|files| files.listing.entries[0].mode = 0o640).assert(Level::Failure, &["chmod 600 /d/node.key"]);
+        only(|files| files.listing.entries[0].mode = 0o777).assert(Level::Failure, &["symbolic link"]);
+        only(|files| files.listing.entries[0] = entry("/d/;reboot #/node.key", 7, 0o644)).assert(Level::Ok, &[]);
         only(|files| files.inputs[0].owner = owner(0)).assert(Level::Failure, &["chown u7 /etc/join"]);
         only(|files| files.dir.mode = 0o777).assert(Level::Warning, &["chmod 700 /d"]);
         only(|files| files.dir.is_dir = false).assert(Level::Failure, &["not a directory"]);
