@@ -141,8 +141,8 @@ impl Node {
         .await
     }
 
-    /// One step of a watch's scan: the names of up to `limit` matching documents after the name `after`. Also returns the
-    /// name after which the scan continues, or `None` at its end.
+    /// One step of a watch's scan: the names of up to `limit` matching documents after the name `after`. Also returns
+    /// the name after which the scan continues, or `None` at its end.
     pub(in crate::node) async fn matching_names(
         &self,
         Interest { prefix, filter, may_read, .. }: Interest,
