@@ -38,10 +38,15 @@ spec:
             - run
             - --api=0.0.0.0:7117
             - --api-names=folkmoot.folkmoot.svc
+            # The host can also have an address for each service. Other hosts cannot reach the node there.
+            - --listen=/ip4/$(HOST_IP)/tcp/7118
             - --mdns=off
             # The loopback address belongs to the host, so other programs can reach it.
             - --trust-loopback=off
           env:
+            - name: HOST_IP
+              valueFrom:
+                fieldRef: { fieldPath: status.hostIP }
             - name: FOLKMOOT_NAME
               valueFrom:
                 fieldRef: { fieldPath: spec.nodeName }

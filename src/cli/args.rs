@@ -14,6 +14,7 @@ use crate::lab::{bench, chaos, cluster, demo, replay, sim};
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Block, Output};
+use crate::terminal::signals::end_at_signal_in_container;
 
 const AFTER: &str = "\
 `folkmoot COMMAND --help` explains a command and shows examples.
@@ -164,6 +165,17 @@ fn run(cli: Cli) -> Result<(), Error> {
 }
 
 async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
+    if !matches!(
+        command,
+        Command::Run(_)
+            | Command::Cluster(_)
+            | Command::Demo(_)
+            | Command::Chaos(_)
+            | Command::Sim(_)
+            | Command::Bench(_)
+    ) {
+        end_at_signal_in_container()?;
+    }
     match command {
         Command::Run(args) => node::run(*args, output).await,
         Command::Invite(args) => keys::invite(args, output).await,

@@ -19,7 +19,7 @@ use crate::telemetry::{LogError, LogFilter, log};
 use crate::terminal::exit::Error;
 use crate::terminal::local;
 use crate::terminal::output::{Block, Output};
-use crate::terminal::signals::{SignalAction, Signals};
+use crate::terminal::signals::{INTERRUPTED, SignalAction, Signals};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -210,12 +210,18 @@ impl SettingArgs {
         Err(Error::Failed(format!("cannot remove the join string from the process list: {error}. Use --join-file")))
     }
 
-    /// Uses the settings of the service, unless the user means another node. For commands that inspect a node.
+    /// Uses the settings of the service, unless the user has named or runs another node. For commands that inspect a
+    /// node.
     pub fn or_of_service(mut self) -> Self {
-        if self.config.is_none() && self.data_dir.is_none() && local::means_service() {
+        if self.means_service() {
             self.config = Some(local::SERVICE_CONFIG_FILE.into());
         }
         self
+    }
+
+    /// True if this host has a service, and the user has named no other node.
+    pub fn means_service(&self) -> bool {
+        self.config.is_none() && self.data_dir.is_none() && local::means_service()
     }
 
     /// The settings that were given as flags. Each field has the name of its setting.
@@ -330,9 +336,6 @@ fn quieted(filter: &str) -> String {
     let quiet = if filter.contains("libp2p") { "" } else { ",libp2p_swarm=warn,libp2p_kad=error,libp2p_mdns=error" };
     format!("{filter}{quiet}")
 }
-
-/// The usual exit code after Ctrl-C.
-const INTERRUPTED: i32 = 130;
 
 /// Handles signals for as long as the process lives.
 async fn handle_signals(

@@ -12,6 +12,8 @@ use crate::clock::NodeId;
 /// The maximum number of addresses to keep for one peer. A host with more addresses is still reachable through the ones
 /// that are kept.
 pub(super) const ADDRESSES_MAX: usize = 16;
+/// A node announces at most this many of its own addresses. A host in Kubernetes can have one for each service.
+pub const OWN_ADDRESSES_MAX: usize = 2 * ADDRESSES_MAX;
 /// The maximum length of an address.
 const ADDRESS_BYTES_MAX: usize = 512;
 

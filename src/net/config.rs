@@ -117,6 +117,8 @@ pub enum Error {
     Address { address: String, reason: String },
     #[error("cannot listen on {address}: {reason}. Check that the port is free and that this host has the address")]
     Listen { address: String, reason: String },
+    #[error("cannot listen on {address}: this host does not have the address. Start its interface, or use another one")]
+    NoSuchAddress { address: String },
     #[error("the secret key is not an ed25519 seed")]
     SecretKey,
     #[error("cannot set up the transport: {reason}")]

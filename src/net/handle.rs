@@ -142,7 +142,7 @@ impl Handle {
 
     /// The addresses where this node can be dialled, each ending in `/p2p/<id>`.
     pub fn listen_addresses(&self) -> Vec<String> {
-        self.shared.listening.lock().clone()
+        self.shared.listening.lock().iter().take(address::OWN_ADDRESSES_MAX).cloned().collect()
     }
 
     /// All known peers, in the order of their ids.

@@ -40,7 +40,7 @@ mod transport;
 #[cfg(test)]
 mod tests;
 
-pub use address::{dialable, is_open};
+pub use address::{OWN_ADDRESSES_MAX, dialable, is_open};
 pub use config::{Config, Error, Limits};
 pub use event::{Event, LinkId, PeerInfo, PeerState};
 pub use handle::{Handle, SendError};

@@ -56,8 +56,10 @@ pub(super) struct Loop {
 pub(super) fn check_free(addresses: &[Multiaddr]) -> Result<(), Error> {
     for address in addresses {
         if let Some(socket) = address::tcp_socket(address).filter(|socket| socket.port() != 0) {
-            let refuse =
-                |error: std::io::Error| Error::Listen { address: address.to_string(), reason: error.to_string() };
+            let refuse = |error: std::io::Error| match error.kind() {
+                std::io::ErrorKind::AddrNotAvailable => Error::NoSuchAddress { address: address.to_string() },
+                _ => Error::Listen { address: address.to_string(), reason: error.to_string() },
+            };
             std::net::TcpListener::bind(socket).map_err(refuse)?;
         }
     }
@@ -263,8 +265,9 @@ impl Loop {
         {
             *configured = address::with_port(configured, port);
         }
-        self.shared.listening.lock().push(with_peer(address, &self.shared.local));
-        self.owes_listening = true;
+        let mut listening = self.shared.listening.lock();
+        listening.push(with_peer(address, &self.shared.local));
+        self.owes_listening |= listening.len() <= address::OWN_ADDRESSES_MAX;
     }
 
     fn on_behaviour(&mut self, event: BehaviourEvent) {

@@ -275,7 +275,7 @@ impl Builder {
         let awaits_contact = set_aside.is_some() || !known && joins;
         let config = net::Config { secret_key: seed, keys: start.for_network(), ..self.network.clone() };
         let network = (joins || !config.listen.is_empty()).then(|| net::start(config)).transpose();
-        let (network, events) = network.map_err(|error| RunError::Settings(error.to_string()))?.unzip();
+        let (network, events) = network?.unzip();
         let (effects, engines) = Effects::new(network, history);
         if !joins && loaded.has_left(&keys.node()) {
             return Err(RunError::Denied(
@@ -340,7 +340,7 @@ impl Builder {
             const WAIT: Duration = Duration::from_secs(5);
             node.inner.wait_until(WAIT, || node.inner.replica.read().cluster().is_some()).await;
         }
-        node.wait_listening(self.network.listen.len()).await;
+        node.wait_listening(self.network.listen.len().min(net::OWN_ADDRESSES_MAX)).await;
         node.announce("");
         Ok(node)
     }

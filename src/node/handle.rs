@@ -76,6 +76,8 @@ pub(super) struct Inner {
     pub refused: watch::Sender<Option<Refusal>>,
     /// The address of the API in this node's member document. It is `None` before the first announcement.
     pub announced_api: Mutex<Option<String>>,
+    /// Held while the ages of ops are saved. The data directory stays locked for that time.
+    pub saving_ages: tokio::sync::Mutex<()>,
     /// True if the node must first hear from its cluster, because it is new or its store was rebuilt.
     pub awaits_contact: AtomicBool,
     pub known: super::knowledge::Known,
@@ -147,6 +149,7 @@ impl Inner {
             disk_is_full: AtomicBool::new(false),
             refused: watch::channel(None).0,
             announced_api: Mutex::default(),
+            saving_ages: tokio::sync::Mutex::default(),
             awaits_contact: AtomicBool::new(awaits_contact),
             known: super::knowledge::Known::default(),
             queue_index: std::sync::Mutex::default(),
@@ -387,7 +390,9 @@ impl Node {
     /// neighbours.
     pub async fn shutdown(&self) {
         self.inner.stopping.send_replace(true);
-        self.inner.flush_to_disk(Duration::from_secs(5)).await;
+        let limit = Duration::from_secs(5);
+        let _ =
+            tokio::join!(self.inner.flush_to_disk(limit), tokio::time::timeout(limit, self.inner.saving_ages.lock()));
         self.inner.effects.stop().await;
     }
 }

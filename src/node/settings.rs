@@ -135,6 +135,16 @@ pub enum RunError {
     Failed(String),
 }
 
+impl From<crate::net::Error> for RunError {
+    fn from(error: crate::net::Error) -> Self {
+        match error {
+            // The address may come later, for example from a VPN. systemd tries again only if the settings are right.
+            crate::net::Error::NoSuchAddress { .. } => Self::Failed(error.to_string()),
+            _ => Self::Settings(error.to_string()),
+        }
+    }
+}
+
 impl From<DataDirError> for RunError {
     fn from(error: DataDirError) -> Self {
         match error {

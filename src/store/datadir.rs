@@ -169,8 +169,19 @@ pub enum DataDirError {
     Encryption(#[from] KeyError),
     #[error("the system gave no random bytes for a key: {0}; try again")]
     NoRandomness(String),
-    #[error("cannot {what} {path}: {cause}; check its owner, its permissions and the disk", path = path.display())]
+    #[error("cannot {what} {path}: {cause}; {}", advice(cause), path = path.display())]
     Io { what: &'static str, path: PathBuf, cause: io::Error },
+}
+
+/// The unit of the package makes all other directories read-only. The owner and the permissions then look right.
+pub const READ_ONLY_ADVICE: &str =
+    "under systemd, allow the directory with ReadWritePaths= in `systemctl edit folkmoot`. Otherwise check its mount";
+
+fn advice(cause: &io::Error) -> &'static str {
+    match cause.kind() {
+        io::ErrorKind::ReadOnlyFilesystem => READ_ONLY_ADVICE,
+        _ => "check its owner, its permissions and the disk",
+    }
 }
 
 fn holder(lock: &mut File) -> String {

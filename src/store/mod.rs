@@ -48,7 +48,7 @@ mod full;
 
 pub use checked::Store;
 pub use contract::{Changed, Durability, KEY_BYTES_MAX, StoreError, Visit};
-pub use datadir::{DataDir, DataDirError};
+pub use datadir::{DataDir, DataDirError, READ_ONLY_ADVICE};
 pub use encryption::{Cipher, EnvelopeError, KeyError, Keyring};
 pub use history::HistoryDir;
 pub use log::{Log, LogDir};

@@ -75,6 +75,13 @@ impl Output {
         Ok(out.flush()?)
     }
 
+    /// Writes the bytes of a file. They are not escaped, so stdout must not be a terminal.
+    pub fn binary(&self, bytes: &[u8]) -> Result<(), Error> {
+        let mut out = io::stdout().lock();
+        out.write_all(bytes)?;
+        Ok(out.flush()?)
+    }
+
     /// Prints a value on one line, as JSON.
     pub fn compact(&self, value: &impl Serialize) -> Result<(), Error> {
         self.line(serde_json::to_string(value).map_err(io::Error::other)?)

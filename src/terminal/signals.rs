@@ -9,6 +9,9 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::terminal::exit::Error;
 
+/// The usual exit code after Ctrl-C.
+pub const INTERRUPTED: i32 = 130;
+
 /// The action that a signal asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SignalAction {
@@ -87,6 +90,19 @@ impl Signals {
     pub async fn second_interrupt(&mut self) {
         while self.next().await != SignalAction::Interrupt {}
     }
+}
+
+/// The kernel does not end the first process of a container at a signal that it does not handle. So Ctrl-C and
+/// `docker stop` would not end a command. Call this only for a command that does not listen for signals itself.
+pub fn end_at_signal_in_container() -> Result<(), Error> {
+    if std::process::id() == 1 {
+        let mut signals = Signals::listen()?;
+        tokio::spawn(async move {
+            signals.end().await;
+            std::process::exit(INTERRUPTED)
+        });
+    }
+    Ok(())
 }
 
 /// The error of a command that was stopped while it ran nodes.

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Read;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
 use serde_json::{Value, json};
 
 use crate::doctor::{TIME_MAX, settings};
-use crate::harness::{Cluster, Ended, Launch, eventually, run_with_input};
+use crate::harness::{Cluster, Ended, Launch, eventually, program, run_with_input};
 
 /// Makes a bundle for a node.
 pub async fn bundle(launch: &Launch, file: &Path, more: &[&str], variables: &[(&str, &str)]) -> Ended {
@@ -59,7 +59,8 @@ async fn a_bundle_has_all_parts_and_no_planted_marker() {
     );
     fs::write(&log, cluster[0].stderr() + &planted).unwrap();
     let flags = ["--log-file", log.to_str().unwrap(), "--checkpoint-to=s3://me:MARKER/x@bucket/b"];
-    let made = bundle(&cluster[0].launch, &file, &flags, &[("AWS_SECRET_ACCESS_KEY", "MARKER")]).await;
+    let made =
+        bundle(&cluster[0].launch, &file, &flags, &[("AWS_SECRET_ACCESS_KEY", "MARKER"), ("SUDO_UID", "4242")]).await;
 
     let files = unpack(&file);
     assert_eq!(missing(&files), BTreeMap::new());
@@ -79,6 +80,7 @@ async fn a_bundle_has_all_parts_and_no_planted_marker() {
         assert!(files[name].contains(words), "{name} lacks {words}:\n{}", files[name]);
     }
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+    assert_eq!(fs::metadata(&file).unwrap().uid() == 4_242, rustix::process::geteuid().is_root());
     assert!(bundle(&cluster[0].launch, &file, &[], &[]).await.failed(2).contains("the file exists"));
     assert_eq!(unpack(&file), files);
 }
@@ -99,4 +101,15 @@ async fn a_bundle_of_a_hung_or_dead_node_says_what_is_missing() {
     assert!(bundle(&launch, &dead, &["--log-file=/no/log"], &[]).await.ok().contains("the node does not run"));
     let files = unpack(&dead);
     assert!(missing(&files)["log.txt"].contains("/no/log") && files["files.txt"].contains("node.key"), "{files:?}");
+}
+
+/// The container has no writable directory for the file, and no `tar` for `kubectl cp`.
+#[tokio::test]
+async fn a_bundle_can_go_to_stdout() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = tokio::process::Command::from(program());
+    let made = command.current_dir(dir.path()).args(["debug", "bundle", "-", "--data-dir=d"]).output().await.unwrap();
+    assert!(made.status.success() && fs::read_dir(dir.path()).unwrap().count() == 0, "{made:?}");
+    fs::write(dir.path().join("b"), made.stdout).unwrap();
+    assert!(!missing(&unpack(&dir.path().join("b"))).contains_key("doctor.txt"));
 }

@@ -1,4 +1,4 @@
-//! Writes the .tar.gz file. Every text passes through [`scrub`] here, so no part can forget it.
+//! Writes the .tar.gz file. All text passes through [`scrub`] here, so no part can skip that step.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -13,6 +13,7 @@ use tempfile::NamedTempFile;
 use super::parts::{Content, Part};
 use crate::telemetry::scrub;
 use crate::terminal::exit::Error;
+use crate::terminal::local::variable;
 
 /// The log has at most 2 MiB, and the list of files about 1 MiB. A larger part is left out.
 const PART_BYTES_MAX: usize = 4 << 20;
@@ -54,6 +55,8 @@ impl Archive {
             let mut file = NamedTempFile::with_prefix_in(".folkmoot-bundle", &self.dir)?;
             let manifest = pack(&mut file, top, at, parts)?;
             file.as_file().sync_all()?;
+            // The user who ran `sudo` must be able to read and send the file. Some file systems have no owners.
+            let _ = std::os::unix::fs::fchown(file.as_file(), sudo_id("SUDO_UID"), sudo_id("SUDO_GID"));
             file.persist_noclobber(&self.path)?;
             Ok(manifest)
         };
@@ -62,7 +65,12 @@ impl Archive {
     }
 }
 
-fn pack(into: impl Write, top: &str, at: Timestamp, parts: Vec<Part>) -> io::Result<Vec<Listed>> {
+/// An id of the user who became root with `sudo`.
+fn sudo_id(name: &str) -> Option<u32> {
+    variable(name).filter(|_| rustix::process::geteuid().is_root())?.parse().ok()
+}
+
+pub fn pack(into: impl Write, top: &str, at: Timestamp, parts: Vec<Part>) -> io::Result<Vec<Listed>> {
     let mut tar = tar::Builder::new(GzEncoder::new(into, Compression::default()));
     let mut add = |name: &str, text: &str| {
         let mut header = tar::Header::new_gnu();
@@ -93,7 +101,7 @@ fn render(content: Content) -> String {
     }
 }
 
-/// Works on each string, because the escapes of JSON text could hide the start of a secret.
+/// Scrubs each string before it is encoded. After that, a JSON escape could hide the start of a secret.
 fn scrubbed(value: Value) -> Value {
     match value {
         Value::String(text) => scrub(&text).into(),

@@ -1,17 +1,20 @@
 //! The command line of `folkmoot debug bundle`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::archive::Archive;
+use super::archive::{Archive, pack};
 use super::{log, parts};
 use crate::cli::doctor::gather::Facts;
 use crate::cli::run::SettingArgs;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Output, Table, bytes};
+
+const CONTENT: &str = "It has no keys, tokens or contents of documents. It has names and addresses of hosts, and the \
+                       log can name documents. Read it before you send it";
 
 /// Collect facts for a bug report.
 #[derive(Debug, Subcommand)]
@@ -26,14 +29,16 @@ pub enum DebugCommand {
 /// documents. It does have the names and addresses of hosts, and the log can name documents.
 ///
 /// Give it the same settings as `run`, and run it as root or as the user of the node. It ends within 30 s, even if the
-/// node is dead or hangs. It then lists the parts that it could not collect.
+/// node is dead or hangs. It lists the parts that it could not collect.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
   sudo folkmoot debug bundle --config /etc/folkmoot/folkmoot.toml
-  folkmoot debug bundle h1.tar.gz --log-file node.log")]
+  folkmoot debug bundle h1.tar.gz --log-file node.log
+  kubectl -n folkmoot exec POD -- folkmoot debug bundle - > h1.tar.gz")]
 pub struct BundleArgs {
-    /// The new file. Only you can read it. An existing file is never replaced [default: folkmoot-bundle-TIME.tar.gz]
+    /// The new file, or - for stdout. Only you can read the file. An existing file is never replaced [default:
+    /// folkmoot-bundle-TIME.tar.gz]
     file: Option<PathBuf>,
     /// Take the end of the node's log from this file [default: the journal of the systemd unit folkmoot]
     #[arg(long, value_name = "FILE")]
@@ -47,9 +52,23 @@ pub async fn debug(DebugCommand::Bundle(args): DebugCommand, output: Output) -> 
     let now = Timestamp::now();
     let name = format!("folkmoot-bundle-{}", now.strftime("%Y%m%dT%H%M%SZ"));
     let path = file.unwrap_or_else(|| format!("{name}.tar.gz").into());
-    let archive = Archive::create(&path)?;
+    let archive = match path == Path::new("-") {
+        true if output.json || output.stdout_is_terminal() => {
+            return Err(Error::Usage("a bundle is not text: add `> FILE`, and do not use --json with `-`".to_owned()));
+        }
+        true => None,
+        false => Some(Archive::create(&path)?),
+    };
     let (facts, log) = tokio::join!(Facts::gather(settings), log::recent(log_file));
-    let manifest = archive.finish(&name, now, parts::collect(&facts, log).await)?;
+    let parts = parts::collect(&facts, log).await;
+    let Some(archive) = archive else {
+        let mut packed = Vec::new();
+        pack(&mut packed, &name, now, parts)?;
+        output.binary(&packed)?;
+        output.say(format!("wrote the bundle. {CONTENT}"));
+        return Ok(());
+    };
+    let manifest = archive.finish(&name, now, parts)?;
     if output.json {
         return output.compact(&json!({ "file": path.to_string_lossy(), "parts": manifest }));
     }
@@ -61,10 +80,6 @@ pub async fn debug(DebugCommand::Bundle(args): DebugCommand, output: Output) -> 
         }
     }
     output.table(table)?;
-    output.say(format!(
-        "wrote {}. It has no keys, tokens or contents of documents. It has names and addresses of hosts, and the log \
-         can name documents. Read it before you send it",
-        path.display()
-    ));
+    output.say(format!("wrote {}. {CONTENT}", path.display()));
     Ok(())
 }

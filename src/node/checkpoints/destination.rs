@@ -114,6 +114,7 @@ impl Destination {
     fn failed(&self, action: &'static str, name: &str) -> impl FnOnce(io::Error) -> CheckpointsError {
         move |error| match error.kind() {
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded => CheckpointsError::Full(format!("{self}: {error}")),
+            ErrorKind::ReadOnlyFilesystem => CheckpointsError::ReadOnly(self.place(name)),
             _ => CheckpointsError::Io { action, place: self.place(name), cause: error.to_string() },
         }
     }

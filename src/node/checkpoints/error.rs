@@ -2,7 +2,7 @@
 
 use crate::engine::checkpoint::CheckpointError;
 use crate::node::RunError;
-use crate::store::EnvelopeError;
+use crate::store::{EnvelopeError, READ_ONLY_ADVICE};
 
 /// The reason why an operation on checkpoints failed. No error leaves a broken chain behind.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -25,6 +25,8 @@ pub enum CheckpointsError {
     NeedsKey(String),
     #[error("{0}; free some space, for example with `folkmoot checkpoint forget`, or change --checkpoint-to")]
     Full(String),
+    #[error("cannot write to {0}: it is read-only for the node; {READ_ONLY_ADVICE}")]
+    ReadOnly(String),
     #[error("cannot {action} {place}: {cause}; check that it exists and that this user has access to it")]
     Io { action: &'static str, place: String, cause: String },
 }

@@ -1,8 +1,9 @@
 //! Remembers the age of ops across restarts, without a wall clock. Otherwise a long time to live would never end in a
 //! cluster that is restarted regularly.
 //!
-//! The node adds up the time for which it has run, and notes its clock from time to time. An op is at least as old as
-//! the first note that covers it. This stays true if the file is old or was copied from another node.
+//! The node adds up its running time. At intervals, it saves a *note*: its vector clock and this running time. An op is
+//! at least as old as the first note that covers it. This stays true if the file is old or was copied from another
+//! node.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -16,9 +17,12 @@ use crate::node::Node;
 use crate::ordered::OrderedMap;
 use crate::store::DataDir;
 
-/// The time between two notes. A restart loses at most this much of the age of an op, twice.
-pub(super) const NOTE_EVERY: Duration = Duration::from_secs(300);
-/// Old notes are dropped if that costs at most this part of an age. So a replica has about 100 notes after a year.
+/// The time between two notes. After a restart, an op can look younger by up to twice this time.
+const NOTE_EVERY: Duration = Duration::from_secs(300);
+/// The time of the first note after a start.
+const NOTE_FIRST: Duration = Duration::from_millis(500);
+/// An old note is dropped if no op then looks younger by more than 1 / `PART` of its age. So a replica has about 100
+/// notes after a year.
 const PART: u64 = 8;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -27,6 +31,11 @@ pub(super) struct Ages {
     earlier_ms: u64,
     /// For each replica: a seq, and the total running time at which this node had it. The oldest comes first.
     notes: OrderedMap<String, Vec<(u64, u64)>>,
+}
+
+/// The time from one note to the next. It doubles after a start, so that a short run counts too.
+pub(super) fn note_pause(running: Duration) -> Duration {
+    (running / 2).clamp(NOTE_FIRST, NOTE_EVERY)
 }
 
 impl Ages {
@@ -42,7 +51,8 @@ impl Ages {
     pub async fn note_and_save(&mut self, node: &Node, dir: &Weak<DataDir>) {
         // The time is read under the lock, so that no op is newer than its note.
         self.note(&node.inner.replica.read(), node.now());
-        if let Some(dir) = dir.upgrade() {
+        let _saving = node.inner.saving_ages.lock().await;
+        if let Some(dir) = dir.upgrade().filter(|_| !node.inner.is_stopping()) {
             self.save(dir, node.now()).await;
         }
     }
@@ -56,7 +66,7 @@ impl Ages {
         }
     }
 
-    /// Notes that this node has all ops of its clock now.
+    /// Records the vector clock of this node, with the running time.
     pub fn note(&mut self, replica: &Replica, now: Now) {
         let total_ms = self.total_ms(now);
         for (slot, seq) in replica.state().clock.iter() {

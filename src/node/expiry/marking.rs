@@ -1,4 +1,4 @@
-//! Finds the documents whose time is over, and marks them as expired.
+//! Finds the documents whose time to live has ended, and marks them as expired.
 //!
 //! The node counts only the time for which it has held a write, on its monotonic clock. So a wrong wall clock, a
 //! restart or a catch-up can delay a deletion, but cannot cause one. A node that lacks a renewal may mark a live
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::ages::{Ages, NOTE_EVERY};
+use super::ages::{Ages, note_pause};
 use crate::document::decided::decided_cells;
 use crate::document::{Document, Schema, exists};
 use crate::engine::schemas::COLLECTION;
@@ -27,9 +27,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 const IDLE: Duration = Duration::from_secs(1);
 /// The replica may record an arrival up to 100 ms too early.
 const MARGIN_MS: u64 = 100;
-/// Each member waits for two pauses and this time longer than the previous member.
+/// Each member waits longer than the previous member: by this time, plus two pauses.
 const TURN_MS: u64 = 5_000;
-/// If the process was suspended for this long, renewals may wait in its sockets. It reads them first.
+/// If the process was suspended for this long, renewals may wait in its sockets. The sweep then waits, so that the node
+/// reads them first.
 const STALL: Duration = Duration::from_secs(2);
 
 /// The progress of the sweep through one collection.
@@ -42,7 +43,8 @@ struct Sweep {
 /// Runs until the node stops. `dir` is weak, because the directory must be unlocked when the node has stopped.
 pub(in crate::node) async fn mark_expired(node: Node, dir: Weak<DataDir>) {
     let (mut sweeps, mut rule_changes) = (OrderedMap::<String, Sweep>::new(), None);
-    let (mut ages, mut noted, mut wake) = (Ages::load(&dir), Instant::now(), Instant::now());
+    let started = Instant::now();
+    let (mut ages, mut noted, mut wake) = (Ages::load(&dir), started, started);
     loop {
         tokio::select! {
             () = tokio::time::sleep_until(wake) => {}
@@ -53,7 +55,7 @@ pub(in crate::node) async fn mark_expired(node: Node, dir: Weak<DataDir>) {
             continue;
         }
         follow_schemas(&node.inner.replica.read(), &mut rule_changes, &mut sweeps);
-        if !sweeps.is_empty() && noted.elapsed() >= NOTE_EVERY {
+        if !sweeps.is_empty() && noted.elapsed() >= note_pause(started.elapsed()) {
             noted = Instant::now();
             ages.note_and_save(&node, &dir).await;
         }

@@ -6,6 +6,7 @@ use super::host::Host;
 use super::live::{Live, Silence};
 use super::ports::{Port, Seed};
 use super::process::{Presence, Process};
+use super::service;
 use crate::api::{CertificateFiles, SocketFile};
 use crate::cli::config::Config;
 use crate::cli::encryption::node_key;
@@ -29,6 +30,9 @@ pub struct NodeFacts {
     /// True if an encryption key was given. An error if the join string, a key or a certificate cannot be used.
     pub has_key: Probe<bool>,
     pub presence: Presence,
+    /// The reason why the node does not run, if it is the service of this host and has failed.
+    pub failure: Option<String>,
+    pub has_read_only_checkpoints: bool,
     /// The process of the node, or this process if no node runs.
     pub process: Probe<Process>,
     pub files: Probe<Files>,
@@ -50,7 +54,7 @@ impl Facts {
 
 impl NodeFacts {
     async fn gather(arguments: SettingArgs) -> Probe<Self> {
-        // Even the settings depend on files in the data directory.
+        // This step can hang too, because the settings depend on files in the data directory.
         let (config, join_error, presence, api) = bounded(move || {
             let (config, join_error) = load(&arguments.or_of_service())?;
             let (presence, api) = locate(&config.settings);
@@ -64,18 +68,33 @@ impl NodeFacts {
         let settings = &config.settings;
         let client = api.and_then(|api| Client::new(&api).ok());
         let of_process = presence.clone();
-        let (has_key, process, files, sync_ms, seeds, live) = tokio::join!(
+        let (has_key, process, files, sync_ms, seeds, live, failure, has_read_only_checkpoints) = tokio::join!(
             with(settings, check_keys),
             bounded(move || Process::read(&of_process)),
             with(settings, Files::read),
             with(settings, |settings| sync_time_ms(&settings.data_dir)),
             Seed::try_all(settings, &presence),
             Live::read(client.as_ref()),
+            service::failure(&config, &presence),
+            service::has_read_only_checkpoints(&config, &presence),
         );
         let ports = Port::read_all(settings, &presence, process.as_ref().ok());
         let has_key = join_error.map_or(has_key, Err);
         let client = client.filter(|_| live.is_ok());
-        Ok(Self { config, has_key, presence, process, files, sync_ms, ports, seeds, client, live })
+        Ok(Self {
+            config,
+            has_key,
+            presence,
+            failure,
+            has_read_only_checkpoints,
+            process,
+            files,
+            sync_ms,
+            ports,
+            seeds,
+            client,
+            live,
+        })
     }
 }
 
@@ -94,7 +113,7 @@ async fn with<T: Send + 'static>(settings: &NodeSettings, step: fn(&NodeSettings
 }
 
 /// Finds out if the node runs, and where to ask it. A node with another data directory may listen on the same port. So
-/// there is no address if this node certainly does not run.
+/// this returns no address if this node is known to be stopped.
 fn locate(settings: &NodeSettings) -> (Presence, Option<String>) {
     let socket = socket_path(settings.socket.as_deref(), &settings.data_dir);
     let listens = socket.as_deref().map(|path| SocketFile::probe(path).is_ok());

@@ -9,6 +9,7 @@ mod host;
 mod live;
 mod ports;
 mod process;
+mod service;
 
 pub use bounded::{Probe, answer, bounded, output_of};
 pub use facts::{Facts, NodeFacts};

@@ -10,7 +10,7 @@ pub fn judge(facts: &Facts) -> Report {
         Ok(node) => of_node(node, synchronized),
         Err(error) => vec![
             Check("settings")
-                .failure(error, "Correct the settings, or repair the mount. If you may not read a file, use sudo"),
+                .failure(error, "Correct the settings, or repair the mount. If permission is denied, use sudo"),
             synchronized,
             Check("node").unknown("all other checks need the settings", "Run the doctor again with valid settings"),
         ],
@@ -21,13 +21,14 @@ pub fn judge(facts: &Facts) -> Report {
 fn of_node(facts: &NodeFacts, synchronized: Finding) -> Vec<Finding> {
     let NodeFacts { config, has_key, presence, process, files, sync_ms, live, .. } = facts;
     let (settings, view) = (&config.settings, live.as_ref().ok().map(|live| &live.view));
-    let mut findings = vec![node::settings(config, has_key), node::state(presence, process, live), synchronized];
+    let state = facts.failure.as_deref().map_or_else(|| node::state(presence, process, live), node::failed);
+    let mut findings = vec![node::settings(config, has_key, presence), state, synchronized];
     findings.extend(live.iter().flat_map(|live| clock::skew(&live.offsets, settings.max_clock_skew_ms)));
     match files {
         Ok(files) => {
             findings.extend([disk::space(&files.mount), disk::file_system(&files.mount, &settings.store)]);
             findings.extend(owners::judge(files));
-            findings.extend([disk::sync(sync_ms), disk::checkpoints(settings, files)]);
+            findings.extend([disk::sync(sync_ms), disk::checkpoints(settings, files, facts.has_read_only_checkpoints)]);
             findings.extend(disk::damaged_stores(files));
         }
         Err(error) => findings.push(Check("disk").failure(
@@ -46,11 +47,13 @@ fn of_node(facts: &NodeFacts, synchronized: Finding) -> Vec<Finding> {
     findings.extend(files.iter().map(|files| versions::store(&files.format, &settings.store, has_key, presence)));
     match live {
         Ok(live) => {
-            findings.extend([node::ready(&live.not_ready), node::quorum(&live.voters)]);
+            findings.push(node::ready(&live.not_ready));
+            // A cluster that does not exist yet has not lost its voters.
+            findings.extend(live.view.has_cluster().then(|| node::quorum(&live.voters)));
             findings.extend(node::alarms(&live.view.alerts));
         }
         Err(_) => findings.push(Check("cluster").unknown(
-            "the quorum, the alarms, and the clocks and versions of the members need an answer of the node",
+            "the quorum, the alarms, and the clocks and versions of the members need an answer from the node",
             "Run the doctor again when the node answers",
         )),
     }

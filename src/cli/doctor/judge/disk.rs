@@ -75,9 +75,10 @@ pub fn sync(sync_ms: &Probe<f64>) -> Finding {
     }
 }
 
-pub fn checkpoints(settings: &NodeSettings, files: &Files) -> Finding {
+pub fn checkpoints(settings: &NodeSettings, files: &Files, is_read_only: bool) -> Finding {
     let check = Check("disk.checkpoints");
-    let fix = "Set checkpoint_to to a network mount or to s3://BUCKET/PREFIX, or copy the checkpoints to another host";
+    let s3 = if cfg!(feature = "s3") { " or to s3://BUCKET/PREFIX" } else { "" };
+    let fix = format!("Set checkpoint_to to a network mount{s3}, or copy the checkpoints to another host");
     let Some(place) = &settings.checkpoint_to else {
         return check.warning("the checkpoints are only in the data directory, so they are lost with this host", fix);
     };
@@ -85,6 +86,10 @@ pub fn checkpoints(settings: &NodeSettings, files: &Files) -> Finding {
         None if !(cfg!(feature = "s3") && place.starts_with("s3://")) => check.failure(
             format!("this program cannot write checkpoints to {place}"),
             "Set checkpoint_to to a directory. For s3://BUCKET/PREFIX, build the program with `--features s3`",
+        ),
+        _ if is_read_only => check.failure(
+            format!("{place} is read-only for the node, so it writes no checkpoints"),
+            format!("Run `systemctl edit folkmoot`, add ReadWritePaths=-{place}, and restart. Or check the mount"),
         ),
         _ if settings.checkpoint_every.is_none() => {
             check.warning("the node writes no checkpoints by itself", "Remove the setting checkpoint_every = \"off\"")
@@ -105,7 +110,7 @@ pub fn damaged_stores(files: &Files) -> Option<Finding> {
     let path =
         paths.find(|path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("store.damaged-")))?;
     Some(Check("disk.damage").warning(
-        format!("the node has set a damaged store aside: {}", path.display()),
+        format!("the node has moved a damaged store aside: {}", path.display()),
         "Check the disk and the memory of this host. Delete that directory when the node is ready",
     ))
 }
@@ -149,7 +154,11 @@ mod tests {
     #[test]
     fn checkpoints_are_ok_only_away_from_the_host() {
         let judge = |settings: &str, checkpoint_mount| {
-            checkpoints(&config(settings).settings, &Files { mount: mount("ext4", 1, 0), checkpoint_mount, ..files() })
+            checkpoints(
+                &config(settings).settings,
+                &Files { mount: mount("ext4", 1, 0), checkpoint_mount, ..files() },
+                false,
+            )
         };
         let to = "checkpoint_to = '/b'";
         judge("", None).assert(Level::Warning, &["only in the data directory"]);
@@ -157,6 +166,8 @@ mod tests {
         judge(to, Some(mount("ext4", 2, 0))).assert(Level::Warning, &["may be lost"]);
         judge(to, Some(mount("nfs4", 2, 0))).assert(Level::Ok, &["/b"]);
         judge(&format!("{to}\ncheckpoint_every = 'off'"), Some(mount("nfs4", 2, 0))).assert(Level::Warning, &["off"]);
+        let on_nfs = Files { checkpoint_mount: Some(mount("nfs4", 2, 0)), ..files() };
+        checkpoints(&config(to).settings, &on_nfs, true).assert(Level::Failure, &["ReadWritePaths=-/b"]);
         judge("checkpoint_to = 'ftp://me:pw@h/b'", None).assert(Level::Failure, &["ftp://[hidden]@h/b"]);
     }
 

@@ -9,7 +9,7 @@ use crate::ordered::OrderedMap;
 
 const ASK_AGAIN: &str = "Run the doctor again";
 
-pub fn settings(config: &Config, has_key: &Probe<bool>) -> Finding {
+pub fn settings(config: &Config, has_key: &Probe<bool>, presence: &Presence) -> Finding {
     let check = Check("settings");
     // The origin of a setting from a file is `PATH:LINE`.
     let file = config.given.values().find_map(|given| given.origin.rsplit_once(':'));
@@ -20,7 +20,11 @@ pub fn settings(config: &Config, has_key: &Probe<bool>) -> Finding {
         config.settings.data_dir.display()
     );
     match has_key {
-        Err(error) => check.failure(error, "Correct the file or the setting. If you may not read the file, use sudo"),
+        // This user cannot read the data directory either, so the node runs as another user.
+        Err(error) if matches!(presence, Presence::Unknown(_)) && error.contains("Permission denied") => {
+            check.unknown(error, AS_NODE_USER)
+        }
+        Err(error) => check.failure(error, "Correct the file or the setting. If permission is denied, use sudo"),
         Ok(_) if config.settings.insecure => check.warning(
             format!("{text}. With insecure = \"on\", anyone who reaches the node can read and write"),
             "Remove the setting insecure, unless this is a test network",
@@ -56,13 +60,20 @@ pub fn state(presence: &Presence, process: &Probe<Process>, live: &Result<Live, 
     }
 }
 
+pub fn failed(reason: &str) -> Finding {
+    Check("node").failure(
+        format!("the last run of the service has failed: {reason}"),
+        "Remove the cause, and run `sudo systemctl restart folkmoot`. `journalctl -u folkmoot` has the details",
+    )
+}
+
 pub fn ready(not_ready: &Probe<Option<String>>) -> Finding {
     let check = Check("cluster.ready");
     match not_ready {
         Ok(None) => check.ok("the node is ready for requests"),
         Ok(Some(reason)) => check.failure(
             format!("the node is not ready: {reason}"),
-            "Fix the other findings. If the node catches up, wait until it has finished",
+            "Fix the other findings. If the node is catching up, wait until it has finished",
         ),
         Err(error) => check.unknown(error, ASK_AGAIN),
     }
@@ -104,9 +115,10 @@ fn advice(kind: &str) -> (Level, &'static str) {
         "rolled_back" => (Warning, "After a power cut or a restore, do nothing. In other cases, check the disk"),
         "set_back" => (Warning, "Find out who restored the disk. Check that `folkmoot voters` lists this node again"),
         "cloned" => (Failure, "Stop one of the two processes. Start it again with an empty data directory"),
+        "name_shared" => (Failure, "Set another name on one of these hosts, and restart its node"),
         "forked" => (Failure, "Restart the node of this replica. If it happens again, do not trust that host"),
         "forged" => (Failure, "Find out which program runs on that host. Then run `folkmoot peers evict NAME --force`"),
-        "skewed" | "clock_behind" => (Warning, "Check the time service of this host, and of the host that is named"),
+        "skewed" | "clock_behind" => (Warning, "Check the time service of this host, and of the host in this alarm"),
         "voter_lost" => (Warning, "Start that host. If it never comes back, add a new host with the same name"),
         "not_voting" => (Failure, "Start the other voters. If there are none, read `folkmoot cluster recover --help`"),
         "key_rotated" => (Failure, "Run `folkmoot invite` on a member, and restart this node with that join string"),
@@ -146,6 +158,10 @@ pub(super) mod tests {
 
     #[test]
     fn the_finding_about_the_settings_names_their_file() {
+        let (denied, stranger) = (Err("Permission denied".to_owned()), Presence::Unknown(String::new()));
+        settings(&config(""), &denied, &stranger).assert(Level::Unknown, &["as root"]);
+        let settings = |config: &Config, has_key: &Probe<bool>| settings(config, has_key, &Presence::Stopped);
+        settings(&config(""), &denied).assert(Level::Failure, &["denied"]);
         settings(&config("name = 'h2'"), &Ok(false)).assert(Level::Ok, &["h2", "(f.toml)"]);
         settings(&config("insecure = true"), &Ok(false)).assert(Level::Warning, &["insecure"]);
         settings(&config(""), &Err("bad key".to_owned())).assert(Level::Failure, &["bad key"]);
