@@ -20,6 +20,7 @@ Examples:
   folkmoot ls vms --where 'power_state == \"running\" && memory_mb > 1024'
   folkmoot ls vms --sort -memory_mb --select host,memory_mb --limit 10
   folkmoot ls vms --count-by host
+  folkmoot ls vms --where 'host in [\"ash\", \"elm\"] || id.startsWith(\"web\")'
   folkmoot ls vms --at yesterday
   folkmoot ls tasks --prefix run-7/ --limit 20
   folkmoot ls workers --json | jq -r .id

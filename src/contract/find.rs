@@ -4,15 +4,15 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// The parameters that make a list a search.
+/// The parameters that turn a list request into a search.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Search {
     /// A CEL expression, such as `host == "ash" && memory_mb > 1024`.
     #[serde(rename = "where")]
     pub filter: Option<String>,
-    /// Fields with commas between them. A minus before a field puts the largest value first.
+    /// A comma-separated list of fields. A minus before a field puts the largest value first.
     pub sort: Option<String>,
-    /// Fields with commas between them.
+    /// A comma-separated list of fields.
     pub select: Option<String>,
     pub count_by: Option<String>,
     pub explain: bool,
@@ -25,6 +25,7 @@ pub struct Findings {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub groups: Option<Vec<Group>>,
     /// Names a document that is left out because the filter failed for it, for example on a value of the wrong type.
+    /// Or says that the query names fields of a collection without documents.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
     /// Present if the request has `explain`.

@@ -146,7 +146,7 @@ impl Schema {
     pub fn parse(text: &str) -> Result<Self, SchemaError> {
         match text.trim_start().starts_with('{') {
             true => Self::from_json(text),
-            false => from_toml(text).map_err(|error| with_field_name(text, error)),
+            false => from_toml(text).map_err(|error| with_field_name(text, with_right_place(error))),
         }
     }
 
@@ -192,6 +192,18 @@ pub fn parse_file(text: &str) -> Result<OrderedMap<String, Schema>, SchemaError>
     }
     let file: File = from_toml(text)?;
     Ok(file.collections.into_iter().map(|(name, schema)| (name.0, schema)).collect())
+}
+
+/// In TOML, a key belongs to the table above it. If a known key is in the wrong table, this says where it belongs.
+fn with_right_place(error: SchemaError) -> SchemaError {
+    let key = error.cause.strip_prefix("unknown field `").and_then(|rest| rest.split('`').next());
+    let advice = match key.unwrap_or_default() {
+        "index" => "`index` belongs to the whole collection: write index = [\"NAME\"] before the first table",
+        "ttl_delete" => "`ttl_delete` belongs to the whole collection: move this line before the first table",
+        "ttl_ms" => "`ttl_ms` belongs to one field: move this line below [fields.NAME]",
+        _ => return error,
+    };
+    SchemaError { cause: advice.to_owned(), ..error }
 }
 
 /// Adds the name of the faulty field to an error. Also adds the field's line number if the parser did not report one.

@@ -9,6 +9,7 @@
 mod condition;
 mod error;
 mod filter;
+mod hints;
 mod index;
 mod key;
 mod path;
@@ -21,5 +22,5 @@ pub use error::QueryError;
 pub use filter::{FILTER_BYTES_MAX, Filter};
 pub use index::Index;
 pub use key::{KEY_TEXT_BYTES_MAX, Key, Ranges};
-pub use path::{Column, Fields, Mention, Path};
+pub use path::{Column, Fields, Mention, Path, shorthands};
 pub use reader::{Reader, Resolve, Source};

@@ -43,7 +43,7 @@ impl<'a> Reader<'a> {
     /// The key of the document in an index. A large field is not read, because every write would have to wait for it.
     pub fn index_key(&self, path: &Path) -> Key {
         let is_small = matches!(self.document.pages(), [page] if page.bytes().len() <= WHOLE_BYTES_MAX);
-        if !is_small && path.field().is_some_and(|field| self.is_large(field)) {
+        if !is_small && path.field().into_iter().chain(path.container(self.collection())).any(|it| self.is_large(it)) {
             return Key::unread();
         }
         Key::of(&path.read(self))
@@ -59,6 +59,10 @@ impl<'a> Reader<'a> {
 }
 
 impl Fields for Reader<'_> {
+    fn collection(&self) -> &str {
+        self.name.split('/').next().unwrap_or_default()
+    }
+
     fn id(&self) -> &str {
         id_of(self.name)
     }

@@ -61,7 +61,7 @@ pub(super) fn search(
         (None, _) => walk.page(query, &columns.sort, paging)?,
     };
     if !columns.select.is_empty() {
-        found.items.iter_mut().for_each(|(id, shown)| select(id, shown, &columns.select));
+        found.items.iter_mut().for_each(|(id, shown)| select(collection, id, shown, &columns.select));
     }
     found.explanation = walk.explanation.take();
     found.explanation.reason = found.explanation.indexes.is_empty().then(|| walk.why_no_index());
@@ -128,13 +128,17 @@ fn counts_of(index: &Index) -> Option<Vec<(Key, u64)>> {
 }
 
 /// Keeps only the selected values, and the marks of their fields.
-fn select(id: &str, shown: &mut Shown, columns: &[Column]) {
+fn select(collection: &str, id: &str, shown: &mut Shown, columns: &[Column]) {
     let Shown { view, expired, stale, .. } = shown;
-    let value = |column: &Column| (column.name.clone(), column.path.read(&(id, &view.fields)).into_owned());
+    let value = |column: &Column| (column.name.clone(), column.path.read(&(collection, id, &view.fields)).into_owned());
     view.fields = columns.iter().map(value).collect();
     let is_selected = |name: &str| {
         let is_within = |field| name.strip_prefix(field).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'));
-        columns.iter().filter_map(|column| column.path.field()).any(is_within)
+        columns
+            .iter()
+            .flat_map(|column| [column.path.field(), column.path.container(collection)])
+            .flatten()
+            .any(is_within)
     };
     view.siblings.retain(|name, _| is_selected(name));
     view.ttl_ms.retain(|name, _| is_selected(name));

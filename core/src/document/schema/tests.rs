@@ -93,6 +93,13 @@ fn an_error_names_the_field_and_its_line() {
 }
 
 #[test]
+fn a_key_in_the_wrong_table_is_told_its_place() {
+    refused("[fields.a]\ntype = 'lww'\nindex = ['a']", 3, &["before the first table"]);
+    refused("[[rules]]\nname = 'r'\ncheck = 'true'\nttl_delete = true", 4, &["before the first table"]);
+    refused("ttl_delete = true\nttl_ms = 5", 2, &["below [fields.NAME]"]);
+}
+
+#[test]
 fn a_schema_is_bounded() {
     let fields = |n: usize| (0..n).map(|i| format!("[fields.f{i}]\ntype = \"lww\"\n")).collect::<String>();
     assert!(Schema::parse(&fields(FIELDS_MAX)).is_ok());

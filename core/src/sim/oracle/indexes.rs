@@ -86,7 +86,8 @@ impl Scan {
         read.take_if(|(known, copy, _)| !Arc::ptr_eq(known, name) || !copy.is_same(document));
         let scan = || {
             let fields = replica.show(name, document).unwrap_or_default().fields;
-            let keys = indexes.iter().map(|field| Key::of(&field.path.read(&(id_of(name), &fields))));
+            let whole = (name.split('/').next().unwrap_or_default(), id_of(name), &fields);
+            let keys = indexes.iter().map(|field| Key::of(&field.path.read(&whole)));
             (name.clone(), document.clone(), keys.collect())
         };
         &read.get_or_insert_with(scan).2
