@@ -120,7 +120,7 @@ pub async fn run(
 }
 
 /// Root can write to the data directory of another user, but that user's node could not read the new files. That user
-/// could also make root overwrite any file, with a symbolic link. If a node has run here before, it owns `lock`.
+/// could also make root overwrite any file, with a symbolic link. If a node has run here before, its user owns `lock`.
 pub(super) fn check_owner(data_dir: &Path) -> Result<(), RunError> {
     let files = [data_dir.metadata(), data_dir.join("lock").symlink_metadata()];
     let other = files.into_iter().flatten().map(|file| file.uid()).find(|owner| *owner != 0);

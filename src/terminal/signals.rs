@@ -92,7 +92,7 @@ impl Signals {
     }
 }
 
-/// The kernel does not end the first process of a container at a signal that it does not handle. So Ctrl-C and
+/// The first process of a container ignores every signal for which it has no handler. So Ctrl-C and
 /// `docker stop` would not end a command. Call this only for a command that does not listen for signals itself.
 pub fn end_at_signal_in_container() -> Result<(), Error> {
     if std::process::id() == 1 {

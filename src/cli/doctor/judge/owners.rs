@@ -61,7 +61,8 @@ fn strangers(files: &Files) -> Option<Finding> {
     ))
 }
 
-/// Root may run the fix. So it has no name that the user of the node chose, and it follows no link.
+/// Root may run the command in the fix. So the command must not contain a file name that the node's user chose, and
+/// must not follow a link.
 fn open_secret(entry: &Entry, dir: &Entry) -> Option<Finding> {
     let path = entry.path.display();
     let is_secret = SECRET_FILES.iter().any(|name| entry.path == dir.path.join(name));
