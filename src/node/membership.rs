@@ -9,10 +9,12 @@ use super::settings::RunError;
 use super::write::{DocumentWrite, Durability, WriteError};
 use crate::clock::{ClusterId, NodeId};
 use crate::domain::Host;
+use crate::engine::Replica;
 use crate::engine::consensus::{Voter, Voters};
+use crate::engine::members::detector::Liveness;
 use crate::engine::members::eviction::{NotAgreed, NotLost, departure};
 use crate::engine::message::Refusal;
-use crate::ordered::OrderedMap;
+use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The number of retries after a peer says that the name of this node is taken. The owner of the name may have died a
 /// moment ago, and the peer needs up to two seconds to notice that.
@@ -81,7 +83,9 @@ pub(super) async fn found_with_others(node: Node) {
     let mut due = tokio::time::interval(EVERY);
     let mut looks = 0;
     while node.tick(&mut due).await && node.inner.replica.read().cluster().is_none() {
-        let listed = net.seed_peers();
+        node.yield_name();
+        // A new cluster has no members yet, so it would admit two hosts with the same name at once.
+        let listed = net.seed_peers().filter(|listed| have_different_names(&node.inner.replica.read(), listed));
         node.inner.with_replica(|replica, now| {
             looks = if replica.founds_for(listed.as_deref()) { looks + 1 } else { 0 };
             if looks == LOOKS {
@@ -92,28 +96,56 @@ pub(super) async fn found_with_others(node: Node) {
     }
 }
 
+/// True if no name occurs twice among this node and these peers.
+fn have_different_names(replica: &Replica, peers: &[NodeId]) -> bool {
+    let mut owners = OrderedMap::from([(replica.config().name.as_str(), None)]);
+    // A list can name one peer by several addresses.
+    let is_owner = |id| replica.peer(id).is_some_and(|peer| *owners.entry(&peer.name).or_insert(Some(id)) == Some(id));
+    peers.iter().all(is_owner)
+}
+
 /// Evicts a dead member with the same name as this node. This node takes its place. The member must be unreachable for
-/// about ten seconds, so that a restart or a short partition evicts nobody.
+/// about ten seconds, so that a restart or a short partition evicts nobody. A member that this node has met alive is
+/// another host with the same name, so only an operator may evict it.
 pub(super) async fn replace_namesakes(node: Node) {
     const EVERY: Duration = Duration::from_secs(2);
     const LOOKS: u32 = 5;
     let mut due = tokio::time::interval(EVERY);
     let mut seen: OrderedMap<NodeId, u32> = OrderedMap::new();
+    let mut met = OrderedSet::new();
     while node.tick(&mut due).await {
+        for other in node.live_namesakes().into_iter().filter(|other| met.insert(*other)) {
+            tracing::warn!(%other, "another live member has the name of this node: give one of them another name");
+        }
         let dead = node.unreachable_namesakes();
         seen.retain(|member, _| dead.contains(member));
         for old in dead {
             let looks = seen.entry(old).or_default();
             *looks += 1;
-            if *looks < LOOKS {
+            if *looks == LOOKS && met.contains(&old) {
+                tracing::warn!(%old, "the other member with this name is unreachable; this node does not replace it");
+            }
+            if *looks < LOOKS || met.contains(&old) {
                 continue;
             }
             match node.evict(old, &node.inner.name).await {
-                Ok(()) => tracing::info!(%old, "this node replaces a lost member of the same name"),
+                Ok(()) => tracing::warn!(%old, "this node replaces a lost member of the same name"),
                 Err(error) => tracing::debug!(%old, %error, "cannot evict the lost member of the same name yet"),
             }
         }
     }
+}
+
+/// The names that several live members have, each with these members.
+pub(super) fn shared_names(replica: &Replica) -> OrderedMap<&str, Vec<NodeId>> {
+    let mut names: OrderedMap<&str, Vec<NodeId>> = OrderedMap::new();
+    for (id, member) in replica.members().iter() {
+        if !member.left && replica.liveness(id) == Liveness::Alive {
+            names.entry(&member.name).or_default().push(*id);
+        }
+    }
+    names.retain(|_, members| members.len() > 1);
+    names
 }
 
 impl Node {
@@ -126,6 +158,23 @@ impl Node {
         let mut others =
             replica.members().present().filter(|id| *id != self.id() && !replica.unreachable().contains(id));
         others.find(|id| replica.members().get(id).is_some_and(|member| *member.name == *self.inner.name))
+    }
+
+    /// If two hosts without a cluster have the same name, the one with the lower id keeps it. The other one is refused.
+    fn yield_name(&self) {
+        let peers = self.inner.effects.net.as_ref().map(|net| net.peers()).unwrap_or_default();
+        let replica = self.inner.replica.read();
+        let has_name = |id: &NodeId| replica.peer(id).is_some_and(|it| it.link.is_some() && it.name == self.inner.name);
+        if let Some(by) = peers.iter().map(|info| info.peer).filter(|id| *id < self.id()).find(has_name) {
+            self.inner.refused.send_replace(Some(Refusal::NameTaken { name: self.inner.name.clone(), by }));
+        }
+    }
+
+    fn live_namesakes(&self) -> Vec<NodeId> {
+        let replica = self.inner.replica.read();
+        let mut all = shared_names(&replica).remove(self.inner.name.as_str()).unwrap_or_default();
+        all.retain(|id| *id != self.id());
+        all
     }
 
     fn unreachable_namesakes(&self) -> Vec<NodeId> {
@@ -176,7 +225,8 @@ impl Node {
                     if self.replaced_by().is_some() || self.stays_refused(by).await =>
                 {
                     return RunError::Denied(format!(
-                        "the name `{name}` is taken by the live node {by}: start this node with another --name"
+                        "the name `{name}` is taken by the live node {by}: give this node another name, with --name \
+                         or in its settings file"
                     ));
                 }
                 // If this node's cluster has other members, continue. A stranger may have got the address of one.

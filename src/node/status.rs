@@ -4,6 +4,7 @@ use serde_json::json;
 
 use super::handle::Node;
 use super::idempotency;
+use super::membership::shared_names;
 use super::read::page;
 use crate::clock::NodeId;
 use crate::contract::{AlertView, ClusterView, JoiningView, MemberView, PeerView};
@@ -87,6 +88,7 @@ impl Node {
                 .alarms()
                 .map(alert)
                 .chain(of_peers)
+                .chain(name_alerts(&replica, now))
                 .chain(self.checkpoints().alert())
                 .chain(self.inner.effects.history.alerts())
                 .collect(),
@@ -179,6 +181,19 @@ fn lost_voters(replica: &Replica, now: Now) -> impl Iterator<Item = AlertView> {
         let details = json!({ "kind": "voter_lost", "host": host, "reached": reached, "voters": voters });
         let at = now.wall_ms.saturating_sub(now.mono_ms().saturating_sub(*since_ms));
         AlertView { at, text, details: details.as_object().cloned().unwrap_or_default() }
+    })
+}
+
+/// An alert for each name that several live members have.
+fn name_alerts(replica: &Replica, now: Now) -> impl Iterator<Item = AlertView> {
+    shared_names(replica).into_iter().map(move |(name, members)| {
+        let ids: Vec<String> = members.iter().map(|id| id.short().to_string()).collect();
+        let text = format!(
+            "the members {} have the same name `{name}`. Set another `name` on one of these hosts, and restart its \
+             node",
+            ids.join(" and ")
+        );
+        AlertView { at: now.wall_ms, text, details: [("kind".to_owned(), json!("name_shared"))].into_iter().collect() }
     })
 }
 

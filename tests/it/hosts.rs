@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, JOIN_TIMEOUT, Launch, stays, until};
+use crate::harness::{Cluster, JOIN_TIMEOUT, LIMIT, Launch, Node, run, stays, until};
 
 /// Removes the disk of a dead node and starts a new node with the same name.
 async fn replace(cluster: &mut Cluster, index: usize) {
@@ -88,6 +88,50 @@ async fn a_replaced_host_can_come_back_only_under_another_name() {
     cluster.launch(Launch { name: "node-3".to_owned(), ..old_launch }.joining(&next)).await;
     cluster.all_joined().await;
     cluster.agree().await;
+}
+
+#[tokio::test]
+async fn one_of_two_founding_hosts_with_the_same_name_is_refused() {
+    let mut cluster = Cluster::empty().await;
+    let launches = ["oak", "ash", "elm"].map(|name| Launch::new(cluster.dir(), name, "redb"));
+    let string = run(&["invite", "--new", &launches[0].listen, &launches[1].listen, &launches[2].listen], LIMIT).await;
+    for (launch, name) in launches.into_iter().zip(["oak", "clone", "clone"]) {
+        let mut launch = launch.joining(string.ok().trim());
+        launch.name = name.to_owned();
+        // The clones meet only after both have started, so that neither ends before it is ready.
+        cluster.nodes.iter().skip(1).for_each(|node| node.freeze());
+        cluster.launch(launch).await;
+    }
+    cluster[1].thaw();
+    let loser = until("a refusal", JOIN_TIMEOUT, async || {
+        (1..3).find(|index| cluster[*index].stderr().contains("the name `clone` is taken")).ok_or_else(String::new)
+    })
+    .await;
+    assert_eq!(cluster.nodes[loser].ended(LIMIT).await, Some(6));
+    assert!(cluster[0].http.cluster().await["cluster_id"].is_null());
+
+    cluster.nodes[loser].launch.name = "renamed".to_owned();
+    cluster.restart(loser).await;
+    cluster.all_joined().await;
+}
+
+#[tokio::test]
+async fn live_members_with_the_same_name_are_reported_and_do_not_replace_each_other() {
+    let mut cluster = Cluster::voting(3).await;
+    cluster[2].stop().await;
+    cluster.nodes[2].launch.name = "node-1".to_owned();
+    cluster.restart(2).await;
+    let has_alert = |view: &Value| view["alerts"].as_array().unwrap().iter().any(|it| it["kind"] == "name_shared");
+    cluster[0].http.shows("/v1/cluster", has_alert).await;
+    let logs = async |node: &Node, words: &str| {
+        let look = async || if node.stderr().contains(words) { Ok(()) } else { Err(node.stderr()) };
+        until(words, Duration::from_secs(40), look).await;
+    };
+    logs(&cluster[1], "another live member has the name").await;
+    cluster.nodes[2].kill();
+    logs(&cluster[1], "does not replace it").await;
+    let has_all = |view: Value| view["members"].as_array().unwrap().iter().all(|it| it["state"] != "left");
+    stays(Duration::from_secs(1), async || assert!(has_all(cluster[0].http.cluster().await))).await;
 }
 
 /// The node that created the cluster has no `--join` list. It finds the new nodes, because they have the addresses of
