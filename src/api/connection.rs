@@ -123,7 +123,11 @@ fn explain_refusal(answer: &[u8]) -> Option<Problem> {
     let too_large =
         format!("the request head has over {HEAD_BYTES_MAX} bytes or over 100 headers: shorten the URL or the headers");
     match answer.get("HTTP/1.1 ".len()..)?.get(..3)? {
-        b"400" => Some(Problem::new(Kind::BadRequest, "this is not valid HTTP/1.1: check the URL and the headers")),
+        b"400" => Some(Problem::new(
+            Kind::BadRequest,
+            "this is not valid HTTP/1.1: check the URL and the headers. In a URL, encode spaces, quotes, < and >, for \
+             example with `curl --get --data-urlencode`",
+        )),
         b"414" => Some(Problem::new(Kind::UrlTooLong, too_large)),
         b"431" => Some(Problem::new(Kind::HeadersTooLarge, too_large)),
         _ => None,

@@ -295,7 +295,7 @@ impl From<WriteError> for Problem {
         let advised = |kind, advice: &str| Self::new(kind, format!("{said}; {advice}"));
         match error {
             WriteError::NotFound { .. } => {
-                advised(Kind::NotFound, "`folkmoot put` creates it, and so does `folkmoot patch --upsert`")
+                advised(Kind::NotFound, "`folkmoot put` creates it. `patch --upsert` creates it with only these fields")
             }
             WriteError::Precondition { etag, .. } => {
                 let problem = advised(Kind::PreconditionFailed, "read the document and decide again");

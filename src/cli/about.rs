@@ -9,6 +9,7 @@ use crate::cli::encryption::{self, ChangeKeyArgs, NewKeyArgs};
 use crate::cli::run::SettingArgs;
 use crate::cli::settings::keys;
 use crate::terminal::exit::Error;
+use crate::terminal::local::SERVICE_CONFIG_FILE;
 use crate::terminal::output::{Block, Output, Table};
 
 /// Show the settings of `run`, and manage the encryption key.
@@ -43,6 +44,9 @@ pub fn config(command: ConfigCommand, output: Output) -> Result<(), Error> {
 
 fn show(args: &ShowArgs, output: Output) -> Result<(), Error> {
     let config = args.settings.load()?;
+    if args.settings.means_service() {
+        output.say(format!("these are not the settings of the service. For those, add --config {SERVICE_CONFIG_FILE}"));
+    }
     let values = serde_json::to_value(&config.settings).map_err(|error| Error::Failed(error.to_string()))?;
     let origin = |key: &str| config.given.get(key).map(|given| given.origin.as_str()).unwrap_or_default();
     if output.json {

@@ -12,13 +12,14 @@ use crate::contract::{CollectionSchema, Document};
 use crate::document::{Address, Schema};
 use crate::engine::schemas::COLLECTION;
 use crate::node::schemas::{self, Trial};
+use crate::query;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Block, Output, many, word};
 
 /// Declare the types, indexes and rules of a collection.
 ///
-/// A schema says how concurrent writes of each field merge. Without a schema, a field gets its type from the way you
-/// write it. Schemas are replicated: a schema that you store on one node applies on all nodes.
+/// A schema says how concurrent writes of each field merge. Without a schema, the kind of write decides the type of a
+/// field. Schemas are replicated: a schema that you store on one node applies on all nodes.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
@@ -132,9 +133,11 @@ fn show(
 
 /// Reads the collection page by page, so that the node does no more work at once than for `ls`.
 async fn check_documents(client: &Client, collection: &str, schema: Schema, output: Output) -> Result<(), Error> {
+    let mut unused: Vec<_> = schema.index.iter().map(|name| query::Path::dotted(name)).collect();
     let (trial, mut all, mut unfit) = (Trial::new(collection, schema), 0_u64, 0_u64);
     let mut check = |document: Document| {
         let name = format!("{collection}/{}", document.id);
+        unused.retain(|path| path.read(&(collection, &*document.id, &document.fields)).is_null());
         let misfits = trial.misfits(&name, document.fields);
         (all, unfit) = (all + 1, unfit + u64::from(!misfits.is_empty()));
         misfits.iter().try_for_each(|misfit| {
@@ -145,6 +148,9 @@ async fn check_documents(client: &Client, collection: &str, schema: Schema, outp
     let mut pages = client.documents().list(collection, None);
     while let Some(documents) = pages.next(client, u64::MAX).await? {
         documents.into_iter().try_for_each(&mut check)?;
+    }
+    for path in unused.iter().filter(|_| all > 0) {
+        output.say(format!("no document has the indexed field `{path}`. Check its name"));
     }
     if unfit > 0 {
         let advice = "You can still put the schema. A value that does not fit stays until you write the whole field";
@@ -162,5 +168,6 @@ fn summary(definition: &Value) -> String {
         parts.extend(indexed.iter().filter_map(Value::as_str).map(|field| format!("index on {}", word(field))));
     }
     parts.extend((definition["ttl_delete"] == true).then(|| "ttl_delete".to_owned()));
-    parts.join(", ")
+    // "0 fields" would sound as if the built-in fields were gone.
+    parts[usize::from(fields == 0 && parts.len() > 1)..].join(", ")
 }

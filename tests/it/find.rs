@@ -7,8 +7,8 @@ use serde_json::json;
 use crate::harness::{Cluster, LIMIT, Node, run};
 
 /// Repeats a search until it uses an index, and returns its lines.
-async fn with_index(node: &Node, args: &[&str]) -> String {
-    let args = [&["ls", "things", "--explain"], args].concat();
+async fn with_index(node: &Node, collection: &str, args: &[&str]) -> String {
+    let args = [&["ls", collection, "--explain"], args].concat();
     let search = async {
         loop {
             let ended = node.cli(&args).await;
@@ -36,18 +36,40 @@ async fn a_node_that_catches_up_or_restarts_finds_documents_with_its_indexes() {
     }
     cluster.heal().await;
     cluster.agree().await;
-    let odd = with_index(&cluster[1], &["--where", "host == 'h1' && size > 1596", "--select", "size"]).await;
+    let odd = with_index(&cluster[1], "things", &["--where", "host == 'h1' && size > 1596", "--select", "size"]).await;
     assert_eq!(odd, "1597\t{\"size\":1597}\n1599\t{\"size\":1599}\n");
     cluster[1].kill();
     cluster.restart(1).await;
     cluster.agree().await;
-    assert_eq!(with_index(&cluster[1], &["--count-by", "host"]).await, "h0\t800\nh1\t800\n");
+    assert_eq!(with_index(&cluster[1], "things", &["--count-by", "host"]).await, "h0\t800\nh1\t800\n");
     let sorted = cluster[1].cli(&["ls", "things", "--sort", "-size"]).await;
     let ids = sorted.ok().lines().map(|line| line.split('\t').next().unwrap().parse::<u64>().unwrap());
     assert!(ids.eq((0..1_600).rev()));
     let typo = cluster[1].cli(&["ls", "things", "--where", "size > 1 && hots == 'h1'"]).await;
     let place = "\n    size > 1 && hots == 'h1'\n                ^\n  fields: host, size";
     assert!(typo.failed(2).contains(place), "{}", typo.stderr);
+}
+
+#[tokio::test]
+async fn the_memory_of_a_vm_can_be_named_like_a_field() {
+    let cluster = Cluster::voting(1).await;
+    let node = &cluster[0];
+    for (id, memory) in [("small", "512"), ("large", "4096")] {
+        node.cli(&["vm", "create", id, "--cpus", "2", "--memory-mb", memory]).await.ok();
+    }
+    node.http.put("vms/plain", json!({ "memory_mb": 2048 })).await.ok();
+    let search = ["ls", "vms", "--where", "memory_mb > 1024", "--sort", "-memory_mb", "--select", "memory_mb"];
+    let expected = "large\t{\"memory_mb\":4096}\nplain\t{\"memory_mb\":2048}\n";
+    assert_eq!(node.cli(&search).await.ok(), expected);
+    node.http.ask("PUT", "/v1/schemas/vms", &[], json!({ "index": ["memory_mb"] })).await.ok();
+    assert_eq!(with_index(node, "vms", &search[2..]).await, expected);
+    let watched = node.cli(&["watch", "vms", "--where", "memory_mb == 512", "--limit", "1"]).await;
+    assert!(watched.ok().starts_with("enter\tvms/small"), "{watched:?}");
+
+    node.http.put("other/a", json!({ "size": { "memory_mb": 1 } })).await.ok();
+    assert_eq!(node.cli(&["ls", "other", "--where", "doc.memory_mb == 1"]).await.ok(), "");
+    let misspelt = node.cli(&["ls", "vm", "--where", "cpus == 2"]).await;
+    assert!(misspelt.ok().is_empty() && misspelt.stderr.contains("`vm` has no documents"), "{misspelt:?}");
 }
 
 #[tokio::test]

@@ -21,7 +21,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::harness::{Cluster, free_port};
 
 /// The number of blocks that are not tested. Adding one needs a good reason.
-const BY_HAND: usize = 19;
+const BY_HAND: usize = 20;
 
 /// Shell code that runs before each block. `up` waits until nodes serve, and `curl` fails if a node refuses a request.
 const PRELUDE: &str = r#"

@@ -35,6 +35,7 @@ async fn a_schema_can_be_checked_put_shown_and_put_again() {
     }
     let checked = schema(node, "check", "jobs", JOBS).await;
     assert!(checked.failed(1).contains("do not fit: 2 of 3"), "{checked:?}");
+    assert!(checked.stderr.contains("no document has the indexed field `owner`"), "{checked:?}");
     assert!(
         checked.stdout.starts_with("jobs/a\t`attempts` is \"many\"") && checked.stdout.contains("jobs/c\tthe rule")
     );

@@ -71,7 +71,10 @@ pub fn members(Live { view, peers, .. }: &Live) -> Vec<Finding> {
     let mut findings: Vec<Finding> = view.members.iter().filter(|member| !member.is_self).filter_map(judge).collect();
     for seed in &view.joining {
         let error = seed.last_error.as_deref().unwrap_or("no member has admitted this node yet");
-        findings.push(check.warning(format!("cannot join at {}: {error}", seed.address), OPEN_THE_PORT));
+        let error = error.strip_prefix(&format!("{}: ", seed.address)).unwrap_or(error);
+        let fix =
+            if seed.last_error.is_some() { OPEN_THE_PORT } else { "Start all hosts of the join string, and wait" };
+        findings.push(check.warning(format!("cannot join at {}: {error}", seed.address), fix));
     }
     if findings.is_empty() && view.has_cluster() {
         findings.push(check.ok(format!("this node reaches all members ({})", view.alive())));
