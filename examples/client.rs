@@ -35,7 +35,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         match watch.next().await? {
             Event::Put(put) => println!("{} is now {:?}", put.document.id, put.document.fields),
             Event::Delete(deleted) => println!("{} is deleted", deleted.id),
-            Event::Conflict(_) | Event::ConflictEnded(_) | Event::Replay(_) => {}
+            // Other events come only if the options ask for them.
+            _ => {}
         }
     }
 }

@@ -64,6 +64,7 @@ enum Scan {
     Done,
 }
 
+#[expect(clippy::large_enum_variant, reason = "most values are events, and none is stored")]
 pub(super) enum Progress {
     /// An event and its number.
     Event(u64, FilterEvent),

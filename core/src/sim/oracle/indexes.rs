@@ -30,8 +30,10 @@ pub struct Scan {
     /// The digest of the state, the number of rule changes and the version of the indexes.
     seen: (u128, u64, u64),
     /// The documents by their numbers, with their keys. An unchanged document is not read again.
-    read: Vec<Option<(Arc<str>, Document, Vec<Key>)>>,
+    read: Vec<Option<Scanned>>,
 }
+
+type Scanned = (Arc<str>, Document, Vec<Key>);
 
 impl Scan {
     pub fn check(&mut self, replica: &Replica, probes: &mut Probes) -> Verdict {
