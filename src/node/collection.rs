@@ -143,17 +143,17 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
     ///
     /// ```
     /// # #[derive(serde::Serialize, serde::Deserialize)]
-    /// # struct Vm { host: String, memory_mb: u64 }
+    /// # struct Machine { host: String, memory_mb: u64 }
     /// # #[tokio::main]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// use folkmoot::node::{Node, Query};
     ///
     /// let node = Node::builder().start().await?;
-    /// let vms = node.collection::<Vm>("vms")?;
-    /// vms.put("web", &Vm { host: "ash".into(), memory_mb: 2048 }).await?;
+    /// let machines = node.collection::<Machine>("machines")?;
+    /// machines.put("web", &Machine { host: "ash".into(), memory_mb: 2048 }).await?;
     ///
-    /// let on_ash = vms.find(r#"host == "ash""#).await?;
-    /// let largest = vms.find(Query::filter("memory_mb > 1024").sort("-memory_mb").limit(10)).await?;
+    /// let on_ash = machines.find(r#"host == "ash""#).await?;
+    /// let largest = machines.find(Query::filter("memory_mb > 1024").sort("-memory_mb").limit(10)).await?;
     /// assert_eq!((on_ash.len(), largest[0].0.as_str()), (1, "web"));
     /// # Ok(())
     /// # }
