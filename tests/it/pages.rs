@@ -3,7 +3,8 @@
 //! Every `sh` block runs in its own shell, so it must set the variables that it uses. Nodes keep running for the whole
 //! page. Mark special commands like this:
 //!
-//! - `Ctrl-C` in a comment: the command does not end by itself. It keeps running beside the others.
+//! - `Ctrl-C` in a comment: the command does not end by itself. It keeps running beside the others, and must
+//!   still run at the end of the page, unless the page ends it with `kill`.
 //! - `fails` in a comment: the command must fail. Every other command must succeed.
 //! - A `toml` block that begins with a `# folkmoot …` comment is saved under the file name in that command.
 //!   Then the command runs.
@@ -15,6 +16,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -22,12 +24,15 @@ use crate::harness::{Cluster, free_port};
 
 /// The number of blocks that are not tested. Adding one needs a good reason.
 const BY_HAND: usize = 20;
+/// A command with a wrong argument ends within this time.
+const FAILS_WITHIN: Duration = Duration::from_millis(300);
 
 /// Shell code that runs before each block. `up` waits until nodes serve, and `curl` fails if a node refuses a request.
 const PRELUDE: &str = r#"
 set -uE -o pipefail
 trap 'echo "$LINENO" >> "$FAILED"' ERR
 curl() { command curl --silent --show-error --fail-with-body "$@"; }
+kill() { builtin kill "$@" && echo "${@: -1}" >> killed; }
 up() {
     for port in "$@"; do
         for _ in $(seq 300); do
@@ -156,12 +161,33 @@ impl Page {
         }
         wrong
     }
+
+    /// The process ids in a file that the scripts write.
+    fn pids(&self, file: &str) -> Vec<Pid> {
+        let text = fs::read_to_string(self.dir.path().join(file)).unwrap_or_default();
+        text.lines().filter_map(|pid| Pid::from_raw(pid.parse().ok()?)).collect()
+    }
+
+    /// Describes the first command marked `Ctrl-C` that has ended by itself.
+    fn ended_early(&self) -> Option<String> {
+        // No event shows that a command will keep running. So the last one gets the time to fail.
+        let last_start = fs::metadata(self.dir.path().join("beside")).and_then(|file| file.modified()).ok()?;
+        std::thread::sleep(FAILS_WITHIN.saturating_sub(last_start.elapsed().unwrap_or_default()));
+        let killed = self.pids("killed");
+        let index = self.pids("beside").iter().position(|pid| !runs(*pid) && !killed.contains(pid))?;
+        let log = fs::read_to_string(self.dir.path().join("beside.log")).unwrap_or_default();
+        Some(format!("{}: background command number {} ended without Ctrl-C:\n{log}", self.name, index + 1))
+    }
+}
+
+/// A process that has ended stays in `/proc` with the state `Z`, until its parent waits for it.
+fn runs(pid: Pid) -> bool {
+    fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).is_ok_and(|stat| !stat.contains(") Z "))
 }
 
 impl Drop for Page {
     fn drop(&mut self) {
-        let beside = fs::read_to_string(self.dir.path().join("beside")).unwrap_or_default();
-        let pids: Vec<Pid> = beside.lines().filter_map(|pid| Pid::from_raw(pid.parse().ok()?)).collect();
+        let pids = self.pids("beside");
         for pid in &pids {
             let _ = kill_process(*pid, Signal::TERM);
         }
@@ -170,7 +196,7 @@ impl Drop for Page {
             if pids.iter().all(|pid| !Path::new(&format!("/proc/{}", pid.as_raw_nonzero())).exists()) {
                 return;
             }
-            std::thread::sleep(std::time::Duration::from_millis(50));
+            std::thread::sleep(Duration::from_millis(50));
         }
         for pid in pids {
             let _ = kill_process(pid, Signal::KILL);
@@ -223,6 +249,7 @@ async fn every_command_of_the_docs_does_what_its_page_says() {
                 _ => {}
             }
         }
+        wrong.extend(page.ended_early());
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     assert_eq!(by_hand, BY_HAND, "blocks marked `sh by-hand`");
