@@ -3,8 +3,8 @@
 //! No message here contains the key, or any part of a text that was meant as a key.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -13,7 +13,9 @@ use crate::cli::run::SettingArgs;
 use crate::node::{NodeSettings, RunError};
 use crate::store::{Cipher, DataDir, durable};
 use crate::terminal::exit::Error;
+use crate::terminal::local::variable;
 use crate::terminal::output::Output;
+use crate::terminal::private;
 
 /// This variable is not a setting, so that `config show` cannot print it.
 pub const KEY_VARIABLE: &str = "FOLKMOOT_ENCRYPTION_KEY";
@@ -33,8 +35,7 @@ pub struct KeyArg {
 
 impl KeyArg {
     pub fn read(&self) -> Result<Option<[u8; 32]>, Error> {
-        let variable = || std::env::var(FILE_VARIABLE).ok().filter(|path| !path.is_empty());
-        let file = self.encryption_key_file.clone().or_else(variable);
+        let file = self.encryption_key_file.clone().or_else(|| variable(FILE_VARIABLE));
         find(file.as_deref().map(key_path).transpose().map_err(Error::Usage)?.as_deref())
     }
 }
@@ -65,34 +66,15 @@ fn find(file: Option<&Path>) -> Result<Option<[u8; 32]>, Error> {
         // An empty variable is an error too. Otherwise a broken script would create an unencrypted directory.
         (None, Some(text)) => parse(text.as_encoded_bytes(), &format!("${KEY_VARIABLE}")).map(Some),
         (None, None) => {
-            let credential = credentials_dir().map(|dir| dir.join(CREDENTIAL));
+            let credential = private::credentials_dir().map(|dir| dir.join(CREDENTIAL));
             credential.filter(|file| !matches!(file.try_exists(), Ok(false))).as_deref().map(read_file).transpose()
         }
     }
 }
 
-fn credentials_dir() -> Option<PathBuf> {
-    std::env::var_os("CREDENTIALS_DIRECTORY").filter(|dir| !dir.is_empty()).map(PathBuf::from)
-}
-
 fn read_file(path: &Path) -> Result<[u8; 32], Error> {
-    let shown = path.display().to_string();
-    let unread = |error| {
-        Error::Usage(format!(
-            "cannot read the encryption key {shown}: {error}. Check the path and the owner of the file"
-        ))
-    };
-    let (file, mut text) = (File::open(path).map_err(unread)?, Vec::new());
-    (&file).take(FILE_BYTES_MAX).read_to_end(&mut text).map_err(unread)?;
-    let mode = file.metadata().map_err(unread)?.permissions().mode() & 0o777;
-    // systemd gives a credential to its service with an ACL. The mode then shows this ACL as a right of the group.
-    let is_credential = credentials_dir().is_some_and(|dir| path.parent() == Some(&dir));
-    if mode & if is_credential { 0o037 } else { 0o077 } != 0 {
-        return Err(Error::Node(RunError::Denied(format!(
-            "the encryption key {shown} can be read by others (mode {mode:03o}): run `chmod 600 {shown}`"
-        ))));
-    }
-    parse(&text, &shown)
+    let text = private::read(path, "encryption key", None, FILE_BYTES_MAX)?;
+    parse(text.as_bytes(), &path.display().to_string())
 }
 
 fn parse(text: &[u8], source: &str) -> Result<[u8; 32], Error> {

@@ -31,7 +31,7 @@ pub fn read_swarm_key(path: &Path) -> Result<[u8; 32], RunError> {
 }
 
 fn read_private(path: &Path, what: &str) -> Result<String, RunError> {
-    private::read(path, what, "folkmoot keys rotate --ca", FILE_BYTES_MAX)
+    private::read(path, what, Some("folkmoot keys rotate --ca"), FILE_BYTES_MAX)
 }
 
 /// Starts this program again in the same process, with the values of `--join` in `FOLKMOOT_JOIN`. All users can read

@@ -3,24 +3,34 @@
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use super::local::variable;
 use crate::node::RunError;
 
 /// Reads up to `bytes_max` bytes. Refuses a file that other users can read. In an error, `what` comes before the path,
-/// and `revoke` is the command that makes a leaked secret useless.
-pub fn read(path: &Path, what: &str, revoke: &str, bytes_max: u64) -> Result<String, RunError> {
+/// and `revoke` is the command that makes a leaked secret useless, if there is one.
+pub fn read(path: &Path, what: &str, revoke: Option<&str>, bytes_max: u64) -> Result<String, RunError> {
     let shown = path.display();
-    let unread = |error| RunError::Settings(format!("cannot read the {what} {shown}: {error}"));
+    let unread =
+        |error| RunError::Settings(format!("cannot read the {what} {shown}: {error}. Check its path and its owner"));
     let file = File::open(path).map_err(unread)?;
     let mode = file.metadata().map_err(unread)?.permissions().mode() & 0o777;
-    if mode & 0o077 != 0 {
+    // systemd gives a credential to its service with an ACL. The mode then shows this ACL as a right of the group.
+    let is_credential = credentials_dir().is_some_and(|dir| path.parent() == Some(&dir));
+    if mode & if is_credential { 0o037 } else { 0o077 } != 0 {
+        let advice = revoke.map(|revoke| format!(". If someone may have read it, also run `{revoke}`"));
         return Err(RunError::Denied(format!(
-            "the {what} {shown} can be read by others (mode {mode:03o}): run `chmod 600 {shown}`. If someone may have \
-             read it, also run `{revoke}`"
+            "the {what} {shown} can be read by others (mode {mode:03o}): run `chmod 600 {shown}`{}",
+            advice.unwrap_or_default()
         )));
     }
-    let mut text = String::new();
-    file.take(bytes_max).read_to_string(&mut text).map_err(unread)?;
-    Ok(text)
+    let mut bytes = Vec::new();
+    file.take(bytes_max).read_to_end(&mut bytes).map_err(unread)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// The directory in which systemd puts the credentials of a service.
+pub fn credentials_dir() -> Option<PathBuf> {
+    variable("CREDENTIALS_DIRECTORY").map(PathBuf::from)
 }

@@ -235,6 +235,8 @@ async fn a_key_comes_from_a_file_a_variable_or_a_credential_and_is_never_shown()
     chmod(0o440);
     for (launch, code, reason) in [
         (keyless.clone().with(flag(&file)), DENIED, "chmod 600"),
+        // A join file may be a credential too. So the node reads this file, and refuses only its content.
+        (credential.clone().with(format!("--join-file={file}")), USAGE, "not a join string"),
         (keyless.clone().with(flag(&key)), USAGE, "not the key"),
         (with(VARIABLE, &key[1..]), USAGE, "64 hex digits"),
         (with(VARIABLE, "correct horse battery staple"), USAGE, "not a passphrase"),
