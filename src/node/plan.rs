@@ -35,10 +35,11 @@ pub(super) fn refuse_frozen(
         let touches = match &write.body {
             WriteBody::Edits(edits) => edits.iter().any(|edit| names(edit.field())),
             WriteBody::MergePatch(Json::Object(patch)) => patch.keys().any(|field| names(field)),
-            WriteBody::JsonPatch(patch) => serde_json::to_value(patch).map_or(true, |steps| {
-                let places = steps.as_array().into_iter().flatten().flat_map(|step| [&step["path"], &step["from"]]);
+            WriteBody::JsonPatch(patch) => patch.0.iter().any(|step| {
+                let moved = if let PatchOperation::Move(step) = step { Some(&*step.from) } else { None };
+                let mut places = moved.into_iter().chain([step.path()]);
                 // An empty path stands for the whole document.
-                places.filter_map(Json::as_str).any(|place| place.split('/').nth(1).is_none_or(names))
+                places.any(|place| place.tokens().next().is_none_or(|field| names(&field.decoded())))
             }),
             WriteBody::Put(fields) | WriteBody::Replace(fields) | WriteBody::Restore(fields) => {
                 shown.iter().any(|(field, value)| names(field) && fields.get(field) != Some(value))

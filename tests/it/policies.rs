@@ -195,8 +195,8 @@ async fn an_overdue_conflict_freezes_its_field_until_it_is_resolved() {
     let policy =
         "[[rules]]\nname = \"people\"\nresolver = \"manual\"\nescalate = { to = \"freeze\", after_ms = 300 }\n";
     put_text(world.http(EAST), "/v1/policies/slow", policy).await.ok();
-    merge(world.http(WEST), "vms/1?upsert=true", json!({"f": "x", "other": 1})).await;
-    world.both(&[("vms/1", json!({"f": "a"}), json!({"f": "b"}))]).await;
+    merge(world.http(WEST), "vms/1?upsert=true", json!({"f/g": "x", "other": 1})).await;
+    world.both(&[("vms/1", json!({"f/g": "a"}), json!({"f/g": "b"}))]).await;
     let frozen = async |node: usize| {
         let listed = listed(world.http(node), "").await;
         let is_frozen = |conflict: &&Value| conflict["document"] == "vms/1" && conflict["escalated"] == "freeze";
@@ -206,11 +206,14 @@ async fn an_overdue_conflict_freezes_its_field_until_it_is_resolved() {
         until("the conflict to be frozen", LIMIT, async || frozen(node).await).await;
     }
     let media = [("content-type", "application/merge-patch+json")];
-    let refused = world.http(WEST).ask("PATCH", "/v1/docs/vms/1", &media, json!({"f": "c"})).await;
+    let refused = world.http(WEST).ask("PATCH", "/v1/docs/vms/1", &media, json!({"f/g": "c"})).await;
     assert_eq!(refused.status, 409, "{refused:?}");
     let media = [("content-type", "application/json-patch+json")];
-    let whole = json!([{"op": "replace", "path": "", "value": {"f": "c"}}]);
+    let whole = json!([{"op": "replace", "path": "", "value": {"f/g": "c"}}]);
     world.http(WEST).ask("PATCH", "/v1/docs/vms/1", &media, whole).await.refused(409, "frozen");
+    for step in [json!({"op": "remove", "path": "/f~1g"}), json!({"op": "move", "from": "/f~1g", "path": "/h"})] {
+        world.http(WEST).ask("PATCH", "/v1/docs/vms/1", &media, json!([step])).await.refused(409, "frozen");
+    }
     // Other fields can still be written.
     for (media, change) in [
         ("application/vnd.folkmoot.ops+json", json!([{"field": "other", "set": 2}])),
@@ -221,9 +224,9 @@ async fn an_overdue_conflict_freezes_its_field_until_it_is_resolved() {
     }
     let conflict = world.conflict("vms/1").await;
     world.post(EAST, &format!("/v1/conflicts/{}/resolve", id(&conflict)), json!({"value": "c", "by": "ada"})).await;
-    assert_eq!(world.reads("vms/1", "f").await, "c");
-    merge(world.http(WEST), "vms/1", json!({"f": "d"})).await;
-    assert_eq!(world.reads("vms/1", "f").await, "d");
+    assert_eq!(world.reads("vms/1", "f/g").await, "c");
+    merge(world.http(WEST), "vms/1", json!({"f/g": "d"})).await;
+    assert_eq!(world.reads("vms/1", "f/g").await, "d");
 }
 
 #[tokio::test]
