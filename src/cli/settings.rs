@@ -160,7 +160,7 @@ fn region(text: &str) -> Result<String, String> {
 }
 
 fn key_age(text: &str) -> Result<Millis, String> {
-    let age = text.parse::<Millis>().ok().filter(|age| age.0 >= 1_000);
+    let age = duration_ms(text).filter(|ms| *ms >= 1_000).map(Millis);
     age.ok_or_else(|| format!("`{text}` is not a time of at least 1s: write it like 30m or 24h"))
 }
 
@@ -248,9 +248,9 @@ fn patience(text: &str) -> Result<u64, String> {
 }
 
 fn interval(text: &str) -> Result<Option<Millis>, String> {
-    match text.parse() {
+    match duration_ms(text) {
         _ if text == "off" => Ok(None),
-        Ok(time @ Millis(1_000..)) => Ok(Some(time)),
+        Some(ms @ 1_000..) => Ok(Some(Millis(ms))),
         _ => Err(format!("`{text}` is not valid: give `off`, or a time of 1s or more, such as 5m")),
     }
 }
@@ -283,6 +283,7 @@ mod tests {
         assert!(store("rocksdb").is_err());
         assert_eq!((age_ms("7d"), size_bytes("2GiB")), (Ok(604_800_000), Ok(2 << 30)));
         assert!(age_ms("7").is_err() && size_bytes("2").is_err() && size_bytes("0GiB").is_err());
+        assert_eq!((key_age("2d"), interval("1d")), (Ok(Millis(172_800_000)), Ok(Some(Millis(86_400_000)))));
         assert!(on_off("maybe").is_err());
         assert_eq!(on_off_auto("auto"), Ok(None));
         assert_eq!(on_off_auto("off"), Ok(Some(false)));
