@@ -195,6 +195,12 @@ impl Inner {
         *self.stopping.borrow()
     }
 
+    /// True if this node has the writes that the cluster had at the node's start. [`Replica::has_met`] alone is true
+    /// too early: a node with an empty store knows no other member, so it counts as the only one.
+    pub fn has_caught_up(&self, replica: &Replica) -> bool {
+        replica.has_met() && !self.awaits_contact.load(Ordering::Relaxed)
+    }
+
     pub fn moved(&self) {
         // This fails, at no cost, if nobody waits.
         let _ = self.progress.send(());
@@ -309,7 +315,7 @@ impl Node {
     pub fn member_count(&self) -> Option<usize> {
         let replica = self.inner.replica.read();
         let others = replica.members().present().filter(|member| *member != self.inner.id.node);
-        replica.has_met().then(|| 1 + others.count())
+        self.inner.has_caught_up(&replica).then(|| 1 + others.count())
     }
 
     /// The reasons why this node should not get requests yet. Empty if it is ready.

@@ -1,7 +1,6 @@
 //! Runs a request with a key, or replays the answer of an earlier request with that key.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::expiry::KeyRetention;
@@ -143,10 +142,7 @@ impl Node {
 
     async fn catch_up_after_start(&self) {
         let Some(wait) = CATCH_UP_WAIT.checked_sub(self.inner.started.elapsed()) else { return };
-        // A node with an empty store knows no other member yet, so `has_met` alone is true too early.
-        let has_caught_up =
-            || !self.inner.awaits_contact.load(Ordering::Relaxed) && self.inner.replica.read().has_met();
-        self.inner.wait_until(wait, has_caught_up).await;
+        self.inner.wait_until(wait, || self.inner.has_caught_up(&self.inner.replica.read())).await;
     }
 
     /// Returns the first answer when the first write has reached `durability`. Returns `None` if the key is unused.
