@@ -27,7 +27,7 @@ static FORCE: Parameter = Parameter::flag(
 
 pub(super) fn operations(api: &mut Operations) {
     api.on("GET /v1/cluster", "readCluster", cluster)
-        .says("Shows the cluster as this node sees it: members, unreachable members, digests, counts and alerts.");
+        .says("Shows the cluster as this node sees it: members, unreachable members, digests, counts and alarms.");
     api.on("GET /v1/peers", "listPeers", peers).says("Lists the peers of this node, and the state of each connection.");
     api.on("DELETE /v1/peers/{id}", "evictPeer", evict)
         .says(

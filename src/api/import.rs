@@ -11,7 +11,7 @@ use super::problem::{Kind, Problem};
 use crate::contract::{Exported, Import, Imported, KeptFields, RefusedDocument, WRITES_MAX};
 use crate::document::Address;
 use crate::domain::capacity;
-use crate::node::{DocumentWrite, Durability, Missing, RestoreError, WriteBody};
+use crate::node::{DocumentWrite, Durability, ImportError, Missing, WriteBody};
 
 /// The maximum number of documents that wait for a quorum at the same time.
 const AT_ONCE: usize = 128;
@@ -87,16 +87,16 @@ async fn restore(ask: &Ask, Exported { collection, id, fields, .. }: Exported) -
     if collection != capacity::COLLECTION {
         owned::guard(node, &write)?;
     }
-    Ok(node.restore(&write.address, fields).await?)
+    Ok(node.import(&write.address, fields).await?)
 }
 
-impl From<RestoreError> for Problem {
-    fn from(error: RestoreError) -> Self {
+impl From<ImportError> for Problem {
+    fn from(error: ImportError) -> Self {
         match error {
-            RestoreError::Write(error) => error.into(),
-            RestoreError::Capacity(error) => error.into(),
-            RestoreError::Contended(_) => Self::new(Kind::Busy, error.to_string()),
-            RestoreError::Decide(error) => error.into(),
+            ImportError::Write(error) => error.into(),
+            ImportError::Capacity(error) => error.into(),
+            ImportError::Contended(_) => Self::new(Kind::Busy, error.to_string()),
+            ImportError::Decide(error) => error.into(),
         }
     }
 }

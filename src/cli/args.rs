@@ -69,7 +69,7 @@ enum Command {
     /// Show the cluster as this node sees it.
     ///
     /// Shows the state of each member, and how many of this node's writes the member has. Also shows digests, the
-    /// amount of data, alerts, and whether the network is split.
+    /// amount of data, alarms, and whether the network is split.
     Status(ApiArg),
     Doctor(Box<doctor::DoctorArgs>),
     #[command(subcommand)]

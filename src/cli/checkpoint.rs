@@ -14,7 +14,7 @@ use crate::engine::checkpoint::{Checkpoint, Contents};
 use crate::node::checkpoints::{CheckpointsError, Source, is_id};
 use crate::node::idempotency::is_record;
 use crate::sim::duration::Millis;
-use crate::store::{Cipher, Keyring, durable};
+use crate::store::{CheckpointKeys, Cipher, durable};
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Block, Output, Table, bytes, many};
@@ -227,7 +227,7 @@ async fn export(api: &ApiArg, named: &Named, path: &Path, output: Output) -> Res
     if key.is_none() && is_id(checkpoint) && api.client()?.checkpoints().get(checkpoint).await?.encrypted {
         output.say("the checkpoint is encrypted, but this copy is not. To encrypt it, add --encryption-key-file");
     }
-    let content = Keyring::new(key.as_ref().map(Cipher::new), None).encrypt(snapshot.to_bytes());
+    let content = CheckpointKeys::new(key.as_ref().map(Cipher::new), None).encrypt(snapshot.to_bytes());
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let save = || -> io::Result<()> {
         let mut partial = tempfile::NamedTempFile::new_in(dir)?;

@@ -24,8 +24,8 @@ pub async fn status(api: ApiArg, output: Output) -> Result<(), Error> {
         output.line(format!("last verified checkpoint: {age}, in {}", checkpoints.destination))?;
     }
     output.line(Block::from(members(&view.members)))?;
-    for alert in &view.alerts {
-        output.line(format!("alert, {} ago: {}", ago(alert.at), alert.text))?;
+    for alarm in &view.alarms {
+        output.line(format!("alarm, {} ago: {}", ago(alarm.at), alarm.text))?;
     }
     Ok(())
 }

@@ -77,8 +77,8 @@ fn describe(reasons: &[String], view: &ClusterView, has_quorum: bool) -> String 
     } else if !failed.is_empty() {
         parts.push(format!("cannot join at {}", failed.join(", ")));
     }
-    if !view.alerts.is_empty() {
-        parts.push(format!("{}: see `folkmoot status`", many(view.alerts.len() as u64, "alert")));
+    if !view.alarms.is_empty() {
+        parts.push(format!("{}: see `folkmoot status`", many(view.alarms.len() as u64, "alarm")));
     }
     parts.join("; ")
 }
@@ -107,10 +107,10 @@ mod tests {
         let view = json!({
             "node": "n", "clock_digest": "c", "state_digest": "s", "cluster_id": "x",
             "members": [{ "state": "alive" }, { "state": "down" }, { "state": "left" }],
-            "alerts": [{ "at": 1, "text": "voter elm is unreachable" }],
+            "alarms": [{ "at": 1, "text": "voter elm is unreachable" }],
         });
         let view = serde_json::from_value(view).unwrap();
-        let told = "ready; 1 of 2 members alive; no majority of the voters; 1 alert: see `folkmoot status`";
+        let told = "ready; 1 of 2 members alive; no majority of the voters; 1 alarm: see `folkmoot status`";
         assert_eq!(describe(&[], &view, false), told);
         assert!(describe(&["disk full".to_owned()], &view, true).starts_with("not ready: disk full; 1 of 2 "));
     }

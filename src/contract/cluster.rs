@@ -62,8 +62,8 @@ pub struct ClusterView {
     /// Null if the node has no place for checkpoints.
     #[serde(default)]
     pub checkpoints: Option<super::CheckpointStatus>,
-    #[serde(default)]
-    pub alerts: Vec<AlertView>,
+    #[serde(default, alias = "alerts")]
+    pub alarms: Vec<AlarmView>,
     #[serde(default)]
     pub uptime_ms: u64,
 }
@@ -97,13 +97,19 @@ pub struct MemberView {
 /// A problem that an operator should look at.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct AlertView {
+pub struct AlarmView {
     /// Milliseconds since the Unix epoch.
     pub at: u64,
     pub text: String,
-    /// The `kind` of the alert, and the numbers in its text.
+    /// The `kind` of the alarm, and the numbers in its text.
     #[serde(flatten)]
     pub details: Map<String, Value>,
+}
+
+impl AlarmView {
+    pub fn new(kind: &str, at: u64, text: impl Into<String>) -> Self {
+        Self { at, text: text.into(), details: Map::from_iter([("kind".to_owned(), kind.into())]) }
+    }
 }
 
 /// The peers of a node.

@@ -9,10 +9,11 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::handle::{Inner, Node};
+use super::membership::names_of;
 use super::settings::RunError;
 use super::shared::beside_others;
 use crate::clock::{HybridTime, NodeId};
-use crate::contract::AlertView;
+use crate::contract::AlarmView;
 use crate::engine::disk::log::Contents;
 use crate::engine::members::detector::Liveness;
 use crate::engine::past::archive_record;
@@ -50,7 +51,7 @@ pub(super) struct History {
     health: Mutex<Health>,
 }
 
-/// The troubles of the history. The times of the alerts are wall-clock milliseconds.
+/// The troubles of the history. The times of the alarms are wall-clock milliseconds.
 #[derive(Default)]
 struct Health {
     /// The error of the last save, and the time for the next attempt.
@@ -93,7 +94,7 @@ impl History {
         self.health.lock().unsaved = error.map(|error| (Instant::now() + Duration::from_millis(PATIENCE_MS), error));
     }
 
-    /// Repeats a failed save, and updates the alerts.
+    /// Repeats a failed save, and updates the alarms.
     fn check_health(&self, node: &Inner, upkeep: &Upkeep, wall_ms: u64) {
         // An idle node does not flush, and the log no longer has these ops.
         if self.health.lock().unsaved.as_ref().is_some_and(|(due, _)| *due <= Instant::now()) {
@@ -115,22 +116,17 @@ impl History {
         }
     }
 
-    pub fn alerts(&self) -> Vec<AlertView> {
-        let alert = |kind: &str, at: u64, text: String| AlertView {
-            at,
-            text,
-            details: [("kind".to_owned(), kind.into())].into_iter().collect(),
-        };
+    pub fn alarms(&self) -> Vec<AlarmView> {
         let health = self.health.lock();
         let failure = health.failure.iter().map(|(at, error)| {
-            alert("history_failed", *at, format!("a restart can lose recent history, because {error}"))
+            AlarmView::new("history_failed", *at, format!("a restart can lose recent history, because {error}"))
         });
         let damage = health.damage.iter().map(|(at, Damage { files, last_cause })| {
             let text = format!(
                 "{files} file(s) of the history are damaged ({last_cause}). If no peer has their contents, answers \
                  about the past are incomplete. Check the disk"
             );
-            alert("history_damaged", *at, text)
+            AlarmView::new("history_damaged", *at, text)
         });
         failure.chain(damage).collect()
     }
@@ -241,9 +237,6 @@ impl Node {
             inner.wait_until(wait, is_done).await;
         }
         let replica = inner.replica.read();
-        let mut names: Vec<_> =
-            replica.unheard(at).filter_map(|node| Some(replica.members().get(&node)?.name.clone())).collect();
-        names.sort();
-        names
+        names_of(&replica, replica.unheard(at))
     }
 }

@@ -1,8 +1,8 @@
 //! Starts a node inside a program.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use rand::random;
@@ -25,7 +25,7 @@ use crate::engine::{Config, Limits, Loaded, Now, Replica};
 use crate::history::archive::Retention;
 use crate::net;
 use crate::ordered::OrderedSet;
-use crate::store::{Cipher, DataDir, Keyring, StoreKind, disk_id};
+use crate::store::{CheckpointKeys, Cipher, DataDir, StoreKind, disk_id, durable};
 
 /// The settings of a node. The defaults are safe on a laptop: a store in memory, and no network.
 #[derive(Debug, Clone)]
@@ -245,7 +245,8 @@ impl Builder {
         }
         let dir = self.data_dir.as_deref().map(|dir| DataDir::lock(dir, self.encryption_key.as_ref())).transpose()?;
         let dir = dir.map(Arc::new);
-        let keyring = Keyring::new(self.encryption_key.clone(), dir.as_deref().and_then(DataDir::cipher));
+        let checkpoint_keys =
+            CheckpointKeys::new(self.encryption_key.clone(), dir.as_deref().and_then(DataDir::cipher));
         let seed = match &dir {
             Some(dir) => dir.node_key()?,
             None => random(),
@@ -258,7 +259,7 @@ impl Builder {
         }
         let needs_marker = self.restore.is_some() && store.is_some();
         let checkpoint =
-            self.restore.take().map(|chain| disaster::load(chain, &keyring, &loaded)).transpose()?.flatten();
+            self.restore.take().map(|chain| disaster::load(chain, &checkpoint_keys, &loaded)).transpose()?.flatten();
         let restores = checkpoint.is_some();
         start.choose(loaded.cluster, restores)?;
         self.network.seeds.extend(start.remembered_addresses());
@@ -313,18 +314,9 @@ impl Builder {
             }
             tokio::spawn(watch_space(node.clone(), dir));
         }
-        tokio::spawn(super::keys::keep(node.clone()));
-        tokio::spawn(super::knowledge::follow(node.clone()));
-        tokio::spawn(super::membership::come_back(node.clone()));
-        tokio::spawn(super::membership::replace_namesakes(node.clone()));
-        tokio::spawn(super::ballots::tidy(node.clone()));
-        tokio::spawn(super::capacity::tend(node.clone()));
-        tokio::spawn(super::idempotency::delete_expired(node.clone()));
-        tokio::spawn(super::expiry::mark_expired(node.clone(), ages_dir));
-        tokio::spawn(super::expiry::clean_up(node.clone()));
-        tokio::spawn(super::filtered::forget_idle(node.clone()));
+        node.spawn_tasks(ages_dir);
         if let Some(writer) = checkpoints {
-            writer.start(node.clone(), keyring);
+            writer.start(node.clone(), checkpoint_keys);
         }
         if !known && joins {
             tokio::spawn(super::membership::found_with_others(node.clone()));
@@ -392,6 +384,20 @@ impl Builder {
 }
 
 impl Node {
+    /// Starts the background tasks that every node has. Each ends when the node stops.
+    fn spawn_tasks(&self, ages_dir: Weak<DataDir>) {
+        tokio::spawn(super::keys::keep(self.clone()));
+        tokio::spawn(super::knowledge::follow(self.clone()));
+        tokio::spawn(super::membership::come_back(self.clone()));
+        tokio::spawn(super::membership::replace_namesakes(self.clone()));
+        tokio::spawn(super::ballots::tidy(self.clone()));
+        tokio::spawn(super::capacity::tend(self.clone()));
+        tokio::spawn(super::idempotency::delete_expired(self.clone()));
+        tokio::spawn(super::expiry::mark_expired(self.clone(), ages_dir));
+        tokio::spawn(super::expiry::clean_up(self.clone()));
+        tokio::spawn(super::filtered::forget_idle(self.clone()));
+    }
+
     /// Waits for the addresses of the listeners, because other nodes need them. The addresses are known shortly after
     /// the ports are bound.
     async fn wait_listening(&self, wanted: usize) {
@@ -450,8 +456,8 @@ impl Node {
 async fn watch_space(node: Node, dir: PathBuf) {
     let mut due = tokio::time::interval(Duration::from_millis(500));
     while node.tick(&mut due).await {
-        if let Ok(stat) = rustix::fs::statvfs(&dir) {
-            let full = stat.f_bavail * stat.f_frsize < FREE_BYTES_MIN;
+        if let Ok(free) = durable::free_bytes(&dir) {
+            let full = free < FREE_BYTES_MIN;
             if node.inner.disk_is_full.swap(full, Ordering::Relaxed) != full {
                 tracing::warn!(
                     full,

@@ -14,7 +14,7 @@ use crate::domain::disaster;
 use crate::engine::checkpoint::{Checkpoint, CheckpointError, Header};
 use crate::engine::keys::Keys;
 use crate::engine::{Config, Loaded, Now, Replica};
-use crate::store::{Keyring, durable};
+use crate::store::{CheckpointKeys, durable};
 
 /// The time limit for writing the restored state to the store.
 const STORE_WAIT: Duration = Duration::from_secs(600);
@@ -43,8 +43,13 @@ pub(super) fn skip(store: &Loaded, joins: bool) -> Result<(), RunError> {
 }
 
 /// Verifies the chain if the store is empty. Returns `None` if an earlier start has done the restore.
-pub(super) fn load(chain: Vec<Vec<u8>>, keyring: &Keyring, store: &Loaded) -> Result<Option<Checkpoint>, RunError> {
-    let chain = beside_others(|| chain.into_iter().map(|file| keyring.decrypt(file)).collect::<Result<Vec<_>, _>>());
+pub(super) fn load(
+    chain: Vec<Vec<u8>>,
+    checkpoint_keys: &CheckpointKeys,
+    store: &Loaded,
+) -> Result<Option<Checkpoint>, RunError> {
+    let chain =
+        beside_others(|| chain.into_iter().map(|file| checkpoint_keys.decrypt(file)).collect::<Result<Vec<_>, _>>());
     let chain = chain.map_err(|error| CheckpointsError::undecrypted("the checkpoint", error))?;
     if store.cluster.is_none() && store.state.replica_table.is_empty() {
         return beside_others(|| Checkpoint::load(&chain)).map(Some).map_err(|error| unusable(&error));

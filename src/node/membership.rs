@@ -136,6 +136,18 @@ pub(super) async fn replace_namesakes(node: Node) {
     }
 }
 
+/// The name of a member, or the id of a node that is no member.
+pub(super) fn name_of(replica: &Replica, node: &NodeId) -> String {
+    replica.members().get(node).map_or_else(|| node.to_string(), |member| member.name.clone())
+}
+
+/// The names of members, sorted.
+pub(super) fn names_of(replica: &Replica, nodes: impl Iterator<Item = NodeId>) -> Vec<String> {
+    let mut names: Vec<String> = nodes.map(|node| name_of(replica, &node)).collect();
+    names.sort();
+    names
+}
+
 /// The names that several live members have, each with these members.
 pub(super) fn shared_names(replica: &Replica) -> OrderedMap<&str, Vec<NodeId>> {
     let mut names: OrderedMap<&str, Vec<NodeId>> = OrderedMap::new();

@@ -1,9 +1,25 @@
 //! Layer 8: a node. It drives one [`Replica`](crate::engine::Replica) with a real clock, disk and network. Programs use
 //! the replica through a [`Node`].
 //!
-//! [`builder`] starts a node. [`driver`] carries out the outputs of the replica. [`handle`] defines [`Node`], whose
-//! main methods are `read`, `write` and `watch`. `lock` and `decide` need a quorum. [`collection`] offers documents as
-//! Rust values, and [`token`] lets a session move between nodes.
+//! Start with [`builder`], which starts a node, and [`handle`], which defines [`Node`]. The other files add methods
+//! to it.
+//!
+//! | topic | files |
+//! |---|---|
+//! | starting | [`builder`], [`settings`], [`open`] |
+//! | running | `driver` (outputs of the replica), `disk`, `shared` (the lock), `front_thread` |
+//! | reading | [`read`], [`find`], [`collection`] (Rust values), [`token`] (sessions) |
+//! | watching | [`watch`], [`filtered`] |
+//! | writing | [`write`](mod@write), `plan` and `patch`, [`drafting`] (large writes), [`idempotency`], [`schemas`] |
+//! | deleting old documents | `expiry`, `sweep` |
+//! | conflicts | [`conflicts`], [`advisor`], [`audit`] |
+//! | the quorum | [`ballots`], [`lock`], [`decide`], `workflows` |
+//! | built-in collections | [`vms`], [`tasks`], [`workers`], [`host`], [`capacity`], [`agents`], [`knowledge`] |
+//! | history | `archive` (its thread), [`past`] (`get --at`, `diff`, `restore`) |
+//! | backups | [`checkpoints`], `disaster` (`run --restore`), [`import`] |
+//! | members | [`membership`], [`replicas`], [`keys`] (the cluster key) |
+//! | clients | [`access`] (their tokens) |
+//! | monitoring | [`status`], [`figures`] |
 //!
 //! The replica has one lock. A write holds it for about a microsecond, and reads share it. No thread waits for a disk,
 //! a peer or a client while it holds the lock.
@@ -32,6 +48,7 @@ pub(crate) mod front_thread;
 pub mod handle;
 pub mod host;
 pub mod idempotency;
+pub mod import;
 pub mod keys;
 pub mod knowledge;
 pub mod lock;
@@ -42,7 +59,6 @@ mod patch;
 mod plan;
 pub mod read;
 pub mod replicas;
-pub mod restore;
 pub mod schemas;
 pub mod settings;
 mod shared;
@@ -73,6 +89,7 @@ pub use filtered::{FilterEvent, FilterEvents};
 pub use find::{FindError, Query};
 pub use handle::{LeaveError, Node, StorageTrouble};
 pub use idempotency::{IdempotencyError, IdempotencyKey, KeyRetention};
+pub use import::ImportError;
 pub use keys::{JoinString, JoinStringError, KeysError, Rotate};
 pub(crate) use keys::{LISTEN_FOR_OTHER_HOSTS, has_remote_peers};
 pub use knowledge::{Added, KnowledgeError};
@@ -81,7 +98,6 @@ pub use membership::{EvictError, RecoverError};
 pub use past::{Moment, PastError};
 pub use read::{Behind, Read, Shown};
 pub use replicas::{FenceError, Replicas};
-pub use restore::RestoreError;
 pub use settings::{Join, NodeSettings, Ready, RunError};
 pub use status::Partitions;
 pub use tasks::{Claim, Depth, Extended, Queue, Tasks, TasksError};

@@ -4,10 +4,10 @@ use serde_json::json;
 
 use super::handle::Node;
 use super::idempotency;
-use super::membership::shared_names;
+use super::membership::{name_of, shared_names};
 use super::read::page;
 use crate::clock::NodeId;
-use crate::contract::{AlertView, ClusterView, JoiningView, MemberView, PeerView};
+use crate::contract::{AlarmView, ClusterView, JoiningView, MemberView, PeerView};
 use crate::domain::partitions::{Partition, partitions};
 use crate::engine::conflicts::IDEMPOTENCY;
 use crate::engine::consensus::AskError;
@@ -52,8 +52,8 @@ impl Node {
             }
         });
         // A node with an old key reaches no voter. The advice for lost voters would make it split the cluster.
-        let of_peers: Vec<_> = match self.key_alert(&replica, now) {
-            Some(alert) => vec![alert],
+        let of_peers: Vec<_> = match self.key_alarm(&replica, now) {
+            Some(alarm) => vec![alarm],
             None => lost_voters(&replica, now).chain(not_voting(&replica, now)).collect(),
         };
         ClusterView {
@@ -84,13 +84,13 @@ impl Node {
             serving: replica.server().len() as u64,
             storage_failed: replica.storage_failed(),
             checkpoints: self.checkpoints().status(),
-            alerts: replica
+            alarms: replica
                 .alarms()
-                .map(alert)
+                .map(alarm)
                 .chain(of_peers)
-                .chain(name_alerts(&replica, now))
-                .chain(self.checkpoints().alert())
-                .chain(self.inner.effects.history.alerts())
+                .chain(name_alarms(&replica, now))
+                .chain(self.checkpoints().alarm())
+                .chain(self.inner.effects.history.alarms())
                 .collect(),
             uptime_ms: now.mono_ms(),
         }
@@ -155,18 +155,18 @@ impl Partitions {
     }
 }
 
-fn alert((at, alarm): &(u64, Alarm)) -> AlertView {
+fn alarm((at, alarm): &(u64, Alarm)) -> AlarmView {
     let details = json!(alarm).as_object().cloned().unwrap_or_default();
-    AlertView { at: *at, text: alarm.to_string(), details }
+    AlarmView { at: *at, text: alarm.to_string(), details }
 }
 
-/// An alert for each voter that this node cannot reach now.
-fn lost_voters(replica: &Replica, now: Now) -> impl Iterator<Item = AlertView> {
+/// An alarm for each voter that this node cannot reach now.
+fn lost_voters(replica: &Replica, now: Now) -> impl Iterator<Item = AlarmView> {
     let (reached, voters) = replica.voters_reached();
     let needed = voters / 2 + 1;
     let is_down = move |(node, _): &(&NodeId, &u64)| replica.liveness(node) == Liveness::Down;
     replica.ballots().gone().iter().filter(is_down).map(move |(node, since_ms)| {
-        let host = replica.members().get(node).map_or_else(|| node.to_string(), |member| member.name.clone());
+        let host = name_of(replica, node);
         let advice = match replica.has_quorum() {
             true => format!(
                 "If the host is lost for good, start a new one with the same name: \
@@ -180,12 +180,12 @@ fn lost_voters(replica: &Replica, now: Now) -> impl Iterator<Item = AlertView> {
         );
         let details = json!({ "kind": "voter_lost", "host": host, "reached": reached, "voters": voters });
         let at = now.wall_ms.saturating_sub(now.mono_ms().saturating_sub(*since_ms));
-        AlertView { at, text, details: details.as_object().cloned().unwrap_or_default() }
+        AlarmView { at, text, details: details.as_object().cloned().unwrap_or_default() }
     })
 }
 
-/// An alert for each name that several live members have.
-fn name_alerts(replica: &Replica, now: Now) -> impl Iterator<Item = AlertView> {
+/// An alarm for each name that several live members have.
+fn name_alarms(replica: &Replica, now: Now) -> impl Iterator<Item = AlarmView> {
     shared_names(replica).into_iter().map(move |(name, members)| {
         let ids: Vec<String> = members.iter().map(|id| id.short().to_string()).collect();
         let text = format!(
@@ -193,19 +193,16 @@ fn name_alerts(replica: &Replica, now: Now) -> impl Iterator<Item = AlertView> {
              node",
             ids.join(" and ")
         );
-        AlertView { at: now.wall_ms, text, details: [("kind".to_owned(), json!("name_shared"))].into_iter().collect() }
+        AlarmView::new("name_shared", now.wall_ms, text)
     })
 }
 
-/// Returns an alert if this node is no longer a voter and reaches no other voter.
-fn not_voting(replica: &Replica, now: Now) -> Option<AlertView> {
-    (replica.check_quorum() == Err(AskError::LostVote)).then(|| AlertView {
-        at: now.wall_ms.saturating_sub(now.mono_ms()),
-        text: "this node is no longer a voter, because its disk was restored, copied or replaced. It reaches no other \
-               voter. If none comes back, read `folkmoot cluster recover --help`"
-            .to_owned(),
-        details: [("kind".to_owned(), json!("not_voting"))].into_iter().collect(),
-    })
+/// Returns an alarm if this node is no longer a voter and reaches no other voter.
+fn not_voting(replica: &Replica, now: Now) -> Option<AlarmView> {
+    let text = "this node is no longer a voter, because its disk was restored, copied or replaced. It reaches no other \
+                voter. If none comes back, read `folkmoot cluster recover --help`";
+    let started_ms = now.wall_ms.saturating_sub(now.mono_ms());
+    (replica.check_quorum() == Err(AskError::LostVote)).then(|| AlarmView::new("not_voting", started_ms, text))
 }
 
 fn liveness_name(liveness: Liveness) -> &'static str {

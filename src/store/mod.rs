@@ -49,7 +49,7 @@ mod full;
 pub use checked::Store;
 pub use contract::{Changed, Durability, KEY_BYTES_MAX, StoreError, Visit};
 pub use datadir::{DataDir, DataDirError, READ_ONLY_ADVICE};
-pub use encryption::{Cipher, EnvelopeError, KeyError, Keyring};
+pub use encryption::{CheckpointKeys, Cipher, EnvelopeError, KeyError};
 pub use history::HistoryDir;
 pub use log::{Log, LogDir};
 pub use open::{OpenError, StoreFormat, StoreKind, disk_id, format_of, open};

@@ -12,7 +12,7 @@ use crate::clock::{ClusterId, NodeId};
 use crate::contract::CheckpointView;
 use crate::engine::checkpoint::{Checkpoint, HEADER_BYTES_MAX, Header};
 use crate::node::shared::beside_others;
-use crate::store::{EnvelopeError, Keyring};
+use crate::store::{CheckpointKeys, EnvelopeError};
 
 /// The end of the name of a verified file.
 pub(super) const VERIFIED: &str = ".checkpoint";
@@ -80,10 +80,10 @@ impl Destination {
 
     /// Reads the header of a file. A damaged header or a missing key is not an error: the result describes it.
     pub async fn describe(&self, name: &str) -> Result<CheckpointView> {
-        let (start, bytes) = self.read(name, Some(Keyring::start_bytes(HEADER_BYTES_MAX) as u64)).await?;
+        let (start, bytes) = self.read(name, Some(CheckpointKeys::start_bytes(HEADER_BYTES_MAX) as u64)).await?;
         let (id, file) = (name.trim_end_matches(VERIFIED).to_owned(), self.place(name));
-        let encrypted = Keyring::is_encrypted(&start);
-        let header = self.keyring.decrypt_start(start, bytes as usize).map(|start| Header::read(&start));
+        let encrypted = CheckpointKeys::is_encrypted(&start);
+        let header = self.keys.decrypt_start(start, bytes as usize).map(|start| Header::read(&start));
         let needs_key = matches!(header, Err(EnvelopeError::NoKey | EnvelopeError::WrongKey));
         let reason = match header {
             Ok(Ok(header)) if is_id(&id) && header.id != id => format!("the file contains {}", header.id),
@@ -146,7 +146,7 @@ impl Destination {
 
     async fn content(&self, name: &str) -> Result<Vec<u8>> {
         let (file, _) = self.read(name, None).await?;
-        let content = beside_others(|| self.keyring.decrypt(file));
+        let content = beside_others(|| self.keys.decrypt(file));
         content.map_err(|error| CheckpointsError::undecrypted(&self.place(name), error))
     }
 

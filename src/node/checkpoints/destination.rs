@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use super::error::{CheckpointsError, Result};
 use crate::node::driver::FREE_BYTES_MIN;
 use crate::node::shared::beside_others;
-use crate::store::{Keyring, durable};
+use crate::store::{CheckpointKeys, durable};
 
 /// A checkpoint leaves this much of its disk free, because the store may be on the same disk.
 const RESERVE_BYTES: u64 = 4 * FREE_BYTES_MIN;
@@ -18,7 +18,7 @@ const RESERVE_BYTES: u64 = 4 * FREE_BYTES_MIN;
 pub(super) struct Destination {
     storage: Storage,
     /// The keys of the files. [`Destination::read`] and [`Destination::write`] do not use them.
-    pub keyring: Keyring,
+    pub keys: CheckpointKeys,
 }
 
 #[derive(Debug)]
@@ -30,7 +30,7 @@ enum Storage {
 
 impl Destination {
     pub fn directory(path: PathBuf) -> Self {
-        Self { storage: Storage::Directory(path), keyring: Keyring::default() }
+        Self { storage: Storage::Directory(path), keys: CheckpointKeys::default() }
     }
 
     /// Takes a path or `s3://BUCKET/PREFIX`. Does no I/O.
@@ -46,7 +46,7 @@ impl Destination {
             }
             Some(_) => Err(wrong("give a path, or a URL of the form s3://BUCKET/PREFIX")),
         };
-        Ok(Self { storage: storage?, keyring: Keyring::default() })
+        Ok(Self { storage: storage?, keys: CheckpointKeys::default() })
     }
 
     /// The path or URL of a file.

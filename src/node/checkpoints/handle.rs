@@ -8,7 +8,7 @@ use super::error::{CheckpointsError, Result};
 use super::retention::expired;
 use super::writer::Writer;
 use crate::contract::{
-    AlertView, CheckpointPage, CheckpointStatus, CheckpointView, ForgetCheckpoints, ForgottenCheckpoints,
+    AlarmView, CheckpointPage, CheckpointStatus, CheckpointView, ForgetCheckpoints, ForgottenCheckpoints,
 };
 use crate::domain::Host;
 use crate::node::figures::{counter, gauge};
@@ -118,10 +118,9 @@ impl Checkpoints {
         self.writer().ok()?.health.lock().write_time
     }
 
-    pub(in crate::node) fn alert(&self) -> Option<AlertView> {
+    pub(in crate::node) fn alarm(&self) -> Option<AlarmView> {
         let (at, error) = self.writer().ok()?.health.lock().failure.clone()?;
-        let details = [("kind".to_owned(), "checkpoint_failed".into())].into_iter().collect();
-        Some(AlertView { at, text: format!("checkpoints fail: {error}"), details })
+        Some(AlarmView::new("checkpoint_failed", at, format!("checkpoints fail: {error}")))
     }
 
     pub(in crate::node) fn figures(&self) -> Vec<Figure> {

@@ -8,7 +8,7 @@ use super::error::{CheckpointsError, Result};
 use crate::contract::CheckpointView;
 use crate::engine::checkpoint::Checkpoint;
 use crate::ordered::OrderedSet;
-use crate::store::{Cipher, Keyring};
+use crate::store::{CheckpointKeys, Cipher};
 
 /// A checkpoint file, or a directory or S3 prefix that stands for its newest checkpoint.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ impl Source {
 
     /// Sets the key for encrypted checkpoints. Unencrypted ones can still be read.
     pub fn encryption_key(mut self, key: [u8; 32]) -> Self {
-        self.destination.keyring = Keyring::new(Some(Cipher::new(&key)), None);
+        self.destination.keys = CheckpointKeys::new(Some(Cipher::new(&key)), None);
         self
     }
 

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -16,7 +15,7 @@ use crate::contract::{CheckpointView, KeepCheckpoints};
 use crate::engine::checkpoint::Mark;
 use crate::node::Node;
 use crate::node::shared::beside_others;
-use crate::store::Keyring;
+use crate::store::CheckpointKeys;
 
 /// A chain ends when its incremental files are larger than its full file, and larger than this.
 const CHAIN_BYTES_MIN: u64 = 1 << 20;
@@ -101,8 +100,8 @@ impl Writer {
     }
 
     /// Gives the writer to the node, and follows the schedule until the node stops.
-    pub fn start(mut self, node: Node, keyring: Keyring) {
-        self.destination.keyring = keyring;
+    pub fn start(mut self, node: Node, keys: CheckpointKeys) {
+        self.destination.keys = keys;
         let writer = node.inner.checkpoints.get_or_init(|| Arc::new(self)).clone();
         tokio::spawn(async move {
             tokio::select! {
@@ -160,8 +159,7 @@ impl Writer {
         // Restore and retention take the highest id as the newest, even if an earlier writer's clock was ahead.
         let id = new_id(snapshot.header.at_ms.max(series.next_ms), &node.checkpoint_series()?);
         snapshot.header.id.clone_from(&id);
-        let (mark, bytes) =
-            beside_others(move || (snapshot.mark(), self.destination.keyring.encrypt(encode(snapshot))));
+        let (mark, bytes) = beside_others(move || (snapshot.mark(), self.destination.keys.encrypt(encode(snapshot))));
         let view = self.store(&id, bytes, started).await?;
         let (files, bytes_left) = match chain.filter(|_| view.parent.is_some()) {
             Some(chain) => (chain.files + 1, chain.bytes_left.saturating_sub(view.bytes)),
@@ -252,7 +250,7 @@ impl Node {
     /// A restore takes the newest checkpoint. So a node must not write one with old or rejected data.
     pub(super) fn may_checkpoint(&self) -> Result<()> {
         let replica = self.inner.replica.read();
-        let reason = if !replica.has_met() || self.inner.awaits_contact.load(Ordering::Relaxed) {
+        let reason = if !self.inner.has_caught_up(&replica) {
             "this node has not caught up with its cluster since it started. Ask another node, or save this node's \
              documents with `folkmoot export`"
         } else if replica.check_fence(1).is_err() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::join::{ADDRESSES_MAX, JoinString, Target};
 use super::key::Key;
 use super::{KeysError, ROTATED};
-use crate::contract::{AlertView, ClusterKey, Invitation, MemberKey};
+use crate::contract::{AlarmView, ClusterKey, Invitation, MemberKey};
 use crate::engine::members::detector::Liveness;
 use crate::engine::{Now, Replica};
 use crate::net;
@@ -56,12 +56,8 @@ impl Node {
         Ok(ClusterKey { number: own.number, fingerprint: own.fingerprint(), members: members.collect() })
     }
 
-    pub(in crate::node) fn key_alert(&self, replica: &Replica, now: Now) -> Option<AlertView> {
-        self.is_locked_out(replica).then(|| AlertView {
-            at: now.wall_ms,
-            text: ROTATED.to_owned(),
-            details: [("kind".to_owned(), "key_rotated".into())].into_iter().collect(),
-        })
+    pub(in crate::node) fn key_alarm(&self, replica: &Replica, now: Now) -> Option<AlarmView> {
+        self.is_locked_out(replica).then(|| AlarmView::new("key_rotated", now.wall_ms, ROTATED))
     }
 }
 

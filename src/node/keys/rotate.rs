@@ -21,7 +21,7 @@ use crate::engine::members::detector::Liveness;
 use crate::engine::members::eviction::NotLost;
 use crate::node::handle::Node;
 use crate::node::lock::LockError;
-use crate::node::membership::EvictError;
+use crate::node::membership::{EvictError, names_of};
 
 const LOCK: &str = "members/cluster-key";
 /// If a node crashes during its rotation, the next rotation waits this long.
@@ -176,10 +176,6 @@ impl Node {
     }
 
     fn names(&self, nodes: &[NodeId]) -> Vec<String> {
-        let replica = self.inner.replica.read();
-        let name = |id| replica.members().get(id).map_or_else(|| NodeId::to_string(id), |member| member.name.clone());
-        let mut names: Vec<String> = nodes.iter().map(name).collect();
-        names.sort();
-        names
+        names_of(&self.inner.replica.read(), nodes.iter().copied())
     }
 }

@@ -8,6 +8,7 @@ use crate::contract::{RestoreReport, RestoreRequest};
 use crate::document::view::exists;
 use crate::engine::members::detector::Liveness;
 use crate::history::archive::Selection;
+use crate::node::membership::names_of;
 use crate::node::shared::beside_others;
 use crate::node::{Node, WriteError};
 
@@ -70,9 +71,7 @@ impl Node {
         // In a large cluster, most members are not neighbours, so they were not asked.
         let is_silent =
             |node: &_| replica.liveness(node) != Liveness::Alive || replica.neighbours().any(|n| n == *node);
-        let silent = replica.unheard(now).filter(is_silent);
-        let mut names: Vec<_> = silent.filter_map(|node| Some(replica.members().get(&node)?.name.clone())).collect();
-        names.sort();
+        let names = names_of(&replica, replica.unheard(now).filter(is_silent));
         Unreached { are_many: !names.is_empty() && 2 * names.len() >= replica.members().present().count(), names }
     }
 }

@@ -17,7 +17,7 @@ use crate::document::{Address, CellKey, CellRef, Document, Edit};
 use crate::domain::partitions::clash::Register;
 use crate::history::archive::Selection;
 use crate::node::read::register_of;
-use crate::node::{DocumentWrite, Durability, IfMatch, Missing, Node, RestoreError, WriteBody, WriteError, restore};
+use crate::node::{DocumentWrite, Durability, IfMatch, ImportError, Missing, Node, WriteBody, WriteError, import};
 use crate::ordered::OrderedSet;
 
 /// The documents of one transaction. Other writers wait while it is applied.
@@ -168,10 +168,10 @@ impl Restore<'_> {
         for step in batch.iter_mut().filter(|step| step.diff.is_some() && (failed || step.is_alone)) {
             match self.write_alone(step).await {
                 Ok(kept) => kept.into_iter().for_each(|field| step.keep(field, "it is frozen or was written again")),
-                Err(RestoreError::Write(
+                Err(ImportError::Write(
                     error @ (WriteError::Storage(_) | WriteError::Fenced(_) | WriteError::ShuttingDown),
                 )) => return Err(error),
-                Err(RestoreError::Contended(_) | RestoreError::Write(WriteError::Precondition { .. })) => {
+                Err(ImportError::Contended(_) | ImportError::Write(WriteError::Precondition { .. })) => {
                     step.refuse("it changed during the restore: restore it again".to_owned());
                 }
                 Err(error) => step.refuse(error.to_string()),
@@ -181,14 +181,14 @@ impl Restore<'_> {
     }
 
     /// Returns the fields that did not get their planned values.
-    async fn write_alone(&self, step: &Step) -> Result<Vec<String>, RestoreError> {
+    async fn write_alone(&self, step: &Step) -> Result<Vec<String>, ImportError> {
         let Some(target) = &step.target else {
             self.node.apply(&[step.write()], Durability::Memory).await?;
             return Ok(Vec::new());
         };
         self.node.write_whole(&step.address, target, &step.omitted, Some(&step.live)).await?;
         self.overwrite_siblings(&step.address, target).await?;
-        let mut kept = restore::differing(target, &self.node.fields_here(&step.address));
+        let mut kept = import::differing(target, &self.node.fields_here(&step.address));
         kept.retain(|field| !step.omitted.contains(field));
         Ok(kept)
     }

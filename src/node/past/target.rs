@@ -5,14 +5,8 @@ use serde_json::{Map, Value as Json};
 use crate::crdt::{FieldKind, Value};
 use crate::document::{Address, DocumentView, Field, Schema};
 use crate::domain::{capacity, tasks, vms, workers};
-use crate::engine::conflicts::SYSTEM;
-use crate::engine::members::fence;
-use crate::engine::partition;
-use crate::node::conflicts;
+use crate::node::access::is_system;
 use crate::ordered::OrderedSet;
-
-/// The nodes keep their own records in these collections. A restore treats them like the system collections.
-const RECORDS: [&str; 3] = [fence::COLLECTION, conflicts::COLLECTION, partition::COLLECTION];
 
 /// A document in the past and now. A state is `None` if the document does not exist in it.
 pub(super) struct Comparison<'a> {
@@ -41,9 +35,7 @@ impl Comparison<'_> {
         let collection = self.address.collection();
         match (self.past, self.live) {
             _ if collection == capacity::COLLECTION => Some("only `folkmoot capacity` changes capacity"),
-            _ if !self.is_named && (SYSTEM.contains(&collection) || RECORDS.contains(&collection)) => {
-                Some("a system collection is restored only if you name it")
-            }
+            _ if !self.is_named && is_system(collection) => Some("a system collection is restored only if you name it"),
             (None, Some(_)) if self.runs() => Some("not deleted, because the VM is running"),
             (None, Some(live)) if !live.decided.is_empty() => Some("not deleted, because a quorum decided its fields"),
             (None, Some(live)) if live.fields.keys().any(|field| self.omitted.contains(field)) => {

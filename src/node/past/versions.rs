@@ -6,11 +6,12 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 
 use super::{Moment, PAGE_BYTES_MAX, PastError};
-use crate::clock::{HybridTime, ReplicaId};
+use crate::clock::HybridTime;
 use crate::contract::{Coverage, DocumentDiff, DocumentVersion, History, Time};
 use crate::document::Address;
 use crate::history::archive::{Changed, Selection, Timeline, View};
 use crate::node::idempotency::is_record;
+use crate::node::membership::name_of;
 use crate::node::patch::text_bytes;
 use crate::node::shared::beside_others;
 use crate::node::{Node, Shown};
@@ -63,7 +64,7 @@ impl Node {
             bytes += fields.iter().flat_map(|fields| fields.values()).map(text_bytes).sum::<usize>();
             page.items.push(DocumentVersion {
                 at: Time(at),
-                by: writes.iter().map(|write| self.writer_name(&write.writer)).collect(),
+                by: writes.iter().map(|write| name_of(&self.inner.replica.read(), &write.writer.node)).collect(),
                 diff: DocumentDiff::between(name, older.as_ref(), fields.as_ref()),
                 fields: std::mem::replace(&mut fields, older),
                 complete: view.at(at).is_complete(),
@@ -113,11 +114,6 @@ impl Node {
     fn version(&self, view: &View, name: &str, at: HybridTime) -> Result<Option<Shown>, PastError> {
         let found = view.at(at).documents(&Selection::document(name)).next().transpose()?;
         Ok(found.and_then(|(_, document)| self.show_past(name, &document)))
-    }
-
-    fn writer_name(&self, writer: &ReplicaId) -> String {
-        let replica = self.inner.replica.read();
-        replica.members().get(&writer.node).map_or_else(|| writer.node.to_string(), |member| member.name.clone())
     }
 }
 

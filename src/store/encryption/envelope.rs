@@ -19,7 +19,7 @@ const HEAD_BYTES: usize = MAGIC.len() + 2 * SLOT_BYTES + 8;
 
 /// The keys for checkpoints. The default has none, and leaves files unencrypted.
 #[derive(Clone, Debug, Default)]
-pub struct Keyring {
+pub struct CheckpointKeys {
     user: Option<Cipher>,
     data: Option<Cipher>,
 }
@@ -35,7 +35,7 @@ pub enum EnvelopeError {
     Damaged,
 }
 
-impl Keyring {
+impl CheckpointKeys {
     /// `data` is the data key of the node, if the caller is a node with a data directory.
     pub fn new(user: Option<Cipher>, data: Option<&Cipher>) -> Self {
         Self { user, data: data.cloned() }
@@ -67,7 +67,7 @@ impl Keyring {
         self.decrypt_start(file, file_bytes)
     }
 
-    /// Like [`Keyring::decrypt`], for the first [`Keyring::start_bytes`] of a file.
+    /// Like [`CheckpointKeys::decrypt`], for the first [`CheckpointKeys::start_bytes`] of a file.
     pub fn decrypt_start(&self, start: Vec<u8>, file_bytes: usize) -> Result<Vec<u8>, EnvelopeError> {
         if !Self::is_encrypted(&start) {
             return Ok(start);
@@ -89,26 +89,26 @@ impl Keyring {
 mod tests {
     use super::*;
 
-    fn keyring(user: u8, data: Option<u8>) -> Keyring {
-        Keyring::new(Some(Cipher::new(&[user; 32])), data.map(|data| Cipher::new(&[data; 32])).as_ref())
+    fn checkpoint_keys(user: u8, data: Option<u8>) -> CheckpointKeys {
+        CheckpointKeys::new(Some(Cipher::new(&[user; 32])), data.map(|data| Cipher::new(&[data; 32])).as_ref())
     }
 
     #[test]
     fn a_file_opens_with_the_users_key_or_with_the_data_key() {
         let content: Vec<u8> = (0..40_000u32).map(|n| (n % 251) as u8).collect();
-        let file = keyring(1, Some(2)).encrypt(content.clone());
-        for keys in [keyring(1, None), keyring(1, Some(3)), keyring(3, Some(2))] {
+        let file = checkpoint_keys(1, Some(2)).encrypt(content.clone());
+        for keys in [checkpoint_keys(1, None), checkpoint_keys(1, Some(3)), checkpoint_keys(3, Some(2))] {
             assert!(keys.decrypt(file.clone()).unwrap() == content);
-            let start = keys.decrypt_start(file[..Keyring::start_bytes(100)].to_vec(), file.len()).unwrap();
+            let start = keys.decrypt_start(file[..CheckpointKeys::start_bytes(100)].to_vec(), file.len()).unwrap();
             assert_eq!(start[..100], content[..100]);
         }
-        assert_eq!(keyring(3, Some(4)).decrypt(file.clone()), Err(EnvelopeError::WrongKey));
-        assert_eq!(Keyring::default().decrypt(file), Err(EnvelopeError::NoKey));
+        assert_eq!(checkpoint_keys(3, Some(4)).decrypt(file.clone()), Err(EnvelopeError::WrongKey));
+        assert_eq!(CheckpointKeys::default().decrypt(file), Err(EnvelopeError::NoKey));
     }
 
     #[test]
     fn damage_never_looks_like_a_wrong_key() {
-        let (keys, whole_chunks) = (keyring(1, None), Keyring::start_bytes(1));
+        let (keys, whole_chunks) = (checkpoint_keys(1, None), CheckpointKeys::start_bytes(1));
         let mut file = keys.encrypt(vec![5; 20_000]);
         for at in (MAGIC.len()..HEAD_BYTES + 50).chain([whole_chunks, file.len() - 1]) {
             assert_eq!(keys.decrypt(file[..at].to_vec()), Err(EnvelopeError::Damaged), "cut at {at}");

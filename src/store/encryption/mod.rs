@@ -21,4 +21,4 @@ pub(super) mod rows;
 pub use cipher::Cipher;
 pub(super) use cipher::Place;
 pub use data_key::KeyError;
-pub use envelope::{EnvelopeError, Keyring};
+pub use envelope::{CheckpointKeys, EnvelopeError};

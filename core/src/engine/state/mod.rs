@@ -1,8 +1,9 @@
 //! The live state: the documents, a clock that covers all dots applied to them, and the data derived from both.
 //!
-//! The main rule: *a dot that is in the clock and not in the store is dead.* Only two functions change cells:
-//! [`State::apply`] applies a live op, and [`State::join_document`] joins a peer's cells at the end of a catch-up. Both
-//! end in `edit_cell`, which updates fingerprint, index and counts together with the entries.
+//! The main rule: *a dot that is in the clock and not in the store is dead.* Three functions change cells.
+//! [`State::apply`] applies a live op. `change_cell` changes a cell without an op, and logs the difference: catch-ups,
+//! repairs and the replay of the log use it. [`State::raise_floor`] drops old removal records. All three end in
+//! `edit_cell`, which updates fingerprint, index and counts together with the entries, but logs nothing.
 //!
 //! Nothing here decides if an op may be applied. See [`live`](super::gossip::live) and [`pull`](super::sync::pull).
 

@@ -50,7 +50,7 @@ fn of_node(facts: &NodeFacts, synchronized: Finding) -> Vec<Finding> {
             findings.push(node::ready(&live.not_ready));
             // A cluster that does not exist yet has not lost its voters.
             findings.extend(live.view.has_cluster().then(|| node::quorum(&live.voters)));
-            findings.extend(node::alarms(&live.view.alerts));
+            findings.extend(node::alarms(&live.view.alarms));
         }
         Err(_) => findings.push(Check("cluster").unknown(
             "the quorum, the alarms, and the clocks and versions of the members need an answer from the node",

@@ -4,7 +4,7 @@ use super::AS_NODE_USER;
 use crate::cli::config::Config;
 use crate::cli::doctor::finding::{Check, Finding, Level};
 use crate::cli::doctor::gather::{Live, Presence, Probe, Process, Silence};
-use crate::contract::{AlertView, Voters};
+use crate::contract::{AlarmView, Voters};
 use crate::ordered::OrderedMap;
 
 const ASK_AGAIN: &str = "Run the doctor again";
@@ -94,16 +94,16 @@ pub fn quorum(voters: &Probe<Voters>) -> Finding {
 }
 
 /// Reports the latest alarm of each kind.
-pub fn alarms(alerts: &[AlertView]) -> Vec<Finding> {
+pub fn alarms(alarms: &[AlarmView]) -> Vec<Finding> {
     let check = Check("cluster.alarms");
     let mut latest = OrderedMap::new();
-    for alert in alerts {
-        latest.insert(alert.details.get("kind").and_then(|kind| kind.as_str()).unwrap_or_default(), alert);
+    for alarm in alarms {
+        latest.insert(alarm.details.get("kind").and_then(|kind| kind.as_str()).unwrap_or_default(), alarm);
     }
-    let judge = |(kind, alert): (&&str, &&AlertView)| {
+    let judge = |(kind, alarm): (&&str, &&AlarmView)| {
         let (level, fix) = advice(kind);
-        let at = jiff::Timestamp::from_second((alert.at / 1_000).cast_signed()).unwrap_or_default();
-        check.problem(level, format!("{kind} at {at}: {}", alert.text), fix)
+        let at = jiff::Timestamp::from_second((alarm.at / 1_000).cast_signed()).unwrap_or_default();
+        check.problem(level, format!("{kind} at {at}: {}", alarm.text), fix)
     };
     if latest.is_empty() { vec![check.ok("the node has no alarms")] } else { latest.iter().map(judge).collect() }
 }
@@ -197,8 +197,8 @@ pub(super) mod tests {
 
     #[test]
     fn the_latest_alarm_of_each_kind_is_reported() {
-        let alerts = [("skewed", "old"), ("cloned", "twice"), ("skewed", "new")];
-        let findings = alarms(&alerts.map(|(kind, text)| from_value(json!({ "kind": kind, "text": text })).unwrap()));
+        let alarms = [("skewed", "old"), ("cloned", "twice"), ("skewed", "new")];
+        let findings = alarms(&alarms.map(|(kind, text)| from_value(json!({ "kind": kind, "text": text })).unwrap()));
         assert_eq!(findings.len(), 2);
         findings[0].assert(Level::Failure, &["twice", "Stop one"]);
         findings[1].assert(Level::Warning, &["new", "time service"]);

@@ -1,5 +1,5 @@
-//! Restores the documents of a backup. Each document is restored separately, so an error in one does not affect the
-//! others.
+//! Imports the documents of a backup from `folkmoot export`. Each document is imported separately, so an error in one
+//! does not affect the others.
 //!
 //! A backup is older than the running cluster. So VMs, tasks and locks that are in use stay unchanged. Decided fields
 //! change only by a new decision. The result names every field that differs from the backup.
@@ -23,7 +23,7 @@ const PART_VALUES: usize = 10_000;
 const PART_BYTES: usize = 2 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum RestoreError {
+pub enum ImportError {
     #[error(transparent)]
     Write(#[from] WriteError),
     #[error(transparent)]
@@ -37,7 +37,7 @@ pub enum RestoreError {
 impl Node {
     /// Restores one exported document, and returns the names of the fields that differ from the backup. The document is
     /// in memory when this returns. To wait for the disk, call [`Node::write`] with an empty list.
-    pub async fn restore(&self, address: &Address, exported: Map<String, Json>) -> Result<Vec<String>, RestoreError> {
+    pub async fn import(&self, address: &Address, exported: Map<String, Json>) -> Result<Vec<String>, ImportError> {
         if address.collection() == capacity::COLLECTION {
             return self.restore_limits(address, &exported).await.map(|()| Vec::new());
         }
@@ -71,7 +71,7 @@ impl Node {
     }
 
     /// Restores the limits of a worker's capacity. The nodes request new rights within these limits.
-    async fn restore_limits(&self, address: &Address, exported: &Map<String, Json>) -> Result<(), RestoreError> {
+    async fn restore_limits(&self, address: &Address, exported: &Map<String, Json>) -> Result<(), ImportError> {
         let limits = Escrow::of(exported.get(capacity::ESCROW)).map_err(EscrowError::from)?.limits;
         let here = self.capacity().read(address.id()).map(|capacity| capacity.escrow.limits);
         if !limits.is_nothing() && here.ok().as_ref() != Some(&limits) {
@@ -91,9 +91,9 @@ impl Node {
         wanted: &Map<String, Json>,
         untouched: &OrderedSet<String>,
         expected: Option<&Map<String, Json>>,
-    ) -> Result<(), RestoreError> {
+    ) -> Result<(), ImportError> {
         match self.write_back(address, wanted, untouched, expected).await {
-            Err(RestoreError::Write(WriteError::TooLarge { .. })) => {
+            Err(ImportError::Write(WriteError::TooLarge { .. })) => {
                 let mut expected = expected.cloned();
                 for part in self.parts(address, wanted) {
                     self.write_back(address, &part, untouched, expected.as_ref()).await?;
@@ -106,14 +106,14 @@ impl Node {
     }
 
     /// Restores the fields that merge. If a field does not accept an older value, the field keeps its current value.
-    /// If the write would replace a value that differs from `expected`, it fails with [`RestoreError::Contended`].
+    /// If the write would replace a value that differs from `expected`, it fails with [`ImportError::Contended`].
     async fn write_back(
         &self,
         address: &Address,
         wanted: &Map<String, Json>,
         untouched: &OrderedSet<String>,
         expected: Option<&Map<String, Json>>,
-    ) -> Result<(), RestoreError> {
+    ) -> Result<(), ImportError> {
         let (mut stays, mut tries) = (self.decided_fields(address), 0);
         while tries < TRIES_MAX {
             let here = self.read(address).document;
@@ -151,7 +151,7 @@ impl Node {
                 },
             }
         }
-        Err(RestoreError::Contended(address.clone()))
+        Err(ImportError::Contended(address.clone()))
     }
 
     /// Adds the present elements of grow-only sets to `wanted`, because no write can remove them.

@@ -1,0 +1,21 @@
+//! Applies a write in one step under the replica's lock. Then waits for the requested durability.
+//!
+//! | file | purpose |
+//! |---|---|
+//! | `transaction` | [`Node::write`](super::Node::write) and its receipt. Start reading here |
+//! | `request` | the write of one document, and its size |
+//! | `apply` | plans the write with or without the lock, and applies it |
+//! | `durability` | waits for the disks |
+
+mod apply;
+mod durability;
+mod request;
+mod transaction;
+
+pub(super) use durability::DISK_WAIT;
+pub use durability::{Durability, ParseDurabilityError};
+pub use request::{DocumentWrite, IfMatch, Missing, WriteBody};
+pub use transaction::Receipt;
+pub(super) use transaction::TRIES_MAX;
+
+pub use crate::domain::write::WriteError;

@@ -1,0 +1,121 @@
+//! The write of one document, with its preconditions. Also estimates the cost of planning it.
+
+use json_patch::PatchOperation;
+use serde_json::{Map, Value as Json};
+
+use crate::document::{Address, Document, Edit};
+use crate::domain::vms;
+use crate::node::patch::text_bytes;
+use crate::ordered::OrderedSet;
+
+#[derive(Debug, Clone)]
+pub struct DocumentWrite {
+    pub address: Address,
+    pub body: WriteBody,
+    pub if_match: Option<IfMatch>,
+    /// Refuse the write if the document exists.
+    pub create_only: bool,
+    pub missing: Missing,
+}
+
+impl DocumentWrite {
+    /// A write without preconditions. Only a `Put` creates a document that does not exist.
+    pub fn new(address: Address, body: WriteBody) -> Self {
+        Self { address, body, if_match: None, create_only: false, missing: Missing::Refuse }
+    }
+
+    /// Edits a document that exists.
+    pub fn edit(address: Address, edits: Vec<Edit>) -> Self {
+        Self::new(address, WriteBody::Edits(edits))
+    }
+
+    /// True if the write depends on the current content of the document.
+    pub(super) fn reads_the_document(&self) -> bool {
+        let reads = match &self.body {
+            WriteBody::Put(_) => self.address.collection() == vms::COLLECTION,
+            WriteBody::Edits(_) | WriteBody::Delete => false,
+            _ => true,
+        };
+        reads || self.create_only || matches!(self.if_match, Some(IfMatch::Tags(_)))
+    }
+
+    pub(super) fn deletes_vm(&self) -> bool {
+        self.address.collection() == vms::COLLECTION && matches!(self.body, WriteBody::Delete)
+    }
+
+    /// The size of everything in the document that the write reads or replaces.
+    pub(super) fn concerns(&self, document: &Document) -> usize {
+        let WriteBody::Edits(edits) = &self.body else { return document.bytes() };
+        if self.reads_the_document() {
+            return document.bytes();
+        }
+        let whole = edits.iter().filter(|edit| matches!(edit, Edit::Set { .. } | Edit::Unset { .. }));
+        let fields: OrderedSet<&str> = whole.map(Edit::field).collect();
+        fields.into_iter().flat_map(|field| document.cells_of(field)).map(|cell| cell.packed.len()).sum()
+    }
+}
+
+#[derive(Debug, Clone)]
+pub enum WriteBody {
+    Put(Map<String, Json>),
+    /// Replaces the fields. Only differences are written, and a concurrent deletion wins.
+    Replace(Map<String, Json>),
+    /// Restores the document from a backup. See [`Write::Restore`](crate::document::Write::Restore).
+    Restore(Map<String, Json>),
+    Edits(Vec<Edit>),
+    JsonPatch(json_patch::Patch),
+    MergePatch(Json),
+    Delete,
+}
+
+/// The behaviour of an edit if the document does not exist.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Missing {
+    Refuse,
+    Create,
+}
+
+/// A precondition that only this node checks. Two writers on different sides of a partition can both meet it, and
+/// conflict later.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum IfMatch {
+    Any,
+    Tags(Vec<String>),
+}
+
+impl WriteBody {
+    /// The factor by which this body can multiply the size of a document. Each `copy` of a JSON Patch can double it.
+    pub(super) fn growth_max(&self) -> usize {
+        let Self::JsonPatch(patch) = self else { return 1 };
+        let copies = patch.0.iter().filter(|step| matches!(step, PatchOperation::Copy(_)));
+        copies.fold(1, |growth, _| growth.saturating_mul(2))
+    }
+
+    /// The approximate length of the body as text.
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::Put(fields) | Self::Replace(fields) | Self::Restore(fields) => fields.values().map(text_bytes).sum(),
+            Self::MergePatch(patch) => text_bytes(patch),
+            Self::Edits(edits) => edits.iter().map(edit_bytes).sum(),
+            Self::JsonPatch(patch) => patch.0.iter().map(step_bytes).sum(),
+            Self::Delete => 0,
+        }
+    }
+}
+
+fn step_bytes(step: &PatchOperation) -> usize {
+    match step {
+        PatchOperation::Add(step) => text_bytes(&step.value),
+        PatchOperation::Replace(step) => text_bytes(&step.value),
+        PatchOperation::Test(step) => text_bytes(&step.value),
+        PatchOperation::Remove(_) | PatchOperation::Move(_) | PatchOperation::Copy(_) => 0,
+    }
+}
+
+fn edit_bytes(edit: &Edit) -> usize {
+    match edit {
+        Edit::Set { value, .. } | Edit::SetKey { value, .. } => text_bytes(value),
+        Edit::Splice { insert, .. } => insert.len(),
+        _ => 0,
+    }
+}

@@ -1,0 +1,109 @@
+//! [`Node::write`], its receipt, and the two shortcuts that build on it.
+
+use serde_json::{Map, Value as Json};
+
+use super::apply::Applied;
+use super::{DocumentWrite, Durability, IfMatch, Missing, WriteBody, WriteError};
+use crate::document::Address;
+use crate::node::{DecideError, Decided, Node, Shown, Token};
+
+/// The maximum number of attempts to change a document that other writers on this node keep changing.
+pub(in crate::node) const TRIES_MAX: usize = 16;
+
+/// The result of a write.
+#[derive(Debug, Clone)]
+pub struct Receipt {
+    /// `<replica>:<seq>` of the last op. `None` if nothing had to change.
+    pub dot: Option<String>,
+    pub token: Token,
+    /// The durability that was reached.
+    pub durability: String,
+    /// The number of decisions about the document so far. `None` if the write was not a decision.
+    pub version: Option<u64>,
+    /// True if an earlier request with the same idempotency key made the write.
+    pub replayed: bool,
+}
+
+impl Node {
+    /// Writes all documents or none. Returns when `durability` is reached.
+    pub async fn write(&self, mut writes: Vec<DocumentWrite>, durability: Durability) -> Result<Receipt, WriteError> {
+        if durability == Durability::Quorum {
+            let [write] = &writes[..] else {
+                return Err(DecideError::Invalid("a quorum decides about one document at a time".to_owned()).into());
+            };
+            let decided = self.decide(&write.address, &write.decision()?).await?;
+            return Ok(self.decided_receipt(&decided));
+        }
+        let (replica, mut token) = (self.inner.id, Token::default());
+        writes.extend(self.keyed.as_ref().map(|keyed| keyed.record(self.wall_ms())));
+        let outcome = self.apply(&writes, durability).await;
+        let applied = match &self.keyed {
+            Some(keyed) => keyed.on_outcome(outcome)?,
+            None => outcome?,
+        };
+        let written = match applied {
+            Applied::UpTo(seq) => {
+                token.see(&replica, seq);
+                self.reach(durability, || self.inner.is_durable(seq), |engine| engine.replicated(seq)).await?;
+                Some(seq)
+            }
+            Applied::Unchanged(clock) => {
+                self.reach_clock(&clock, durability).await?;
+                None
+            }
+        };
+        Ok(Receipt {
+            dot: written.map(|seq| format!("{}:{seq}", self.inner.id_text)),
+            token,
+            durability: durability.to_string(),
+            version: None,
+            replayed: false,
+        })
+    }
+
+    /// The receipt of a decision. This node has already written the decision into the document. So a session that uses
+    /// the receipt's token sees the decision.
+    pub fn decided_receipt(&self, decided: &Decided) -> Receipt {
+        let mut token = Token::default();
+        let seq = self.inner.replica.read().own_seq();
+        token.see(&self.inner.id, seq);
+        let durability = Durability::Quorum.to_string();
+        Receipt { dot: None, token, durability, version: Some(decided.version), replayed: false }
+    }
+
+    /// Creates a document. Returns `None` if it exists already.
+    pub(in crate::node) async fn create(
+        &self,
+        address: Address,
+        fields: Map<String, Json>,
+    ) -> Result<Option<Receipt>, WriteError> {
+        let write = DocumentWrite { create_only: true, ..DocumentWrite::new(address, WriteBody::Put(fields)) };
+        match self.write(vec![write], Durability::Local).await {
+            Err(WriteError::Precondition { .. }) => Ok(None),
+            written => Ok(Some(written?)),
+        }
+    }
+
+    /// Reads a document, and writes the result of `change`. If another writer on this node changes the document first,
+    /// `change` runs again. It runs at most [`TRIES_MAX`] times.
+    pub(in crate::node) async fn change<E: From<WriteError>>(
+        &self,
+        address: &Address,
+        missing: Missing,
+        durability: Durability,
+        mut change: impl FnMut(Option<Shown>) -> Result<WriteBody, E>,
+    ) -> Result<Receipt, E> {
+        for _ in 0..TRIES_MAX {
+            let shown = self.read(address).document;
+            let if_match = shown.as_ref().map(|shown| IfMatch::Tags(vec![shown.etag.clone()]));
+            let (create_only, body) = (shown.is_none(), change(shown)?);
+            let write = DocumentWrite { address: address.clone(), body, if_match, create_only, missing };
+            match self.write(vec![write], durability).await {
+                Err(WriteError::Precondition { .. }) => {}
+                written => return Ok(written?),
+            }
+        }
+        let detail = format!("other writers changed {address} {TRIES_MAX} times in a row");
+        Err(WriteError::Busy { detail }.into())
+    }
+}
