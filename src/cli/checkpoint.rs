@@ -10,8 +10,8 @@ use crate::cli::ask::{Ask, each};
 use crate::cli::encryption::KeyArg;
 use crate::cli::history::print_diffs;
 use crate::contract::{CheckpointView, DocumentDiff, ForgetCheckpoints, KeepCheckpoints, NewCheckpoint};
-use crate::engine::checkpoint::{Checkpoint, Contents};
-use crate::node::checkpoints::{CheckpointsError, Source, is_id};
+use crate::engine::checkpoint::{Checkpoint, Contents, Snapshot};
+use crate::node::checkpoints::{self, CheckpointsError, Rescued, Source, is_id};
 use crate::node::idempotency::is_record;
 use crate::sim::duration::Millis;
 use crate::store::{CheckpointKeys, Cipher, durable};
@@ -72,6 +72,19 @@ pub enum CheckpointCommand {
         named: Named,
         /// The new file
         file: PathBuf,
+    },
+    /// Save the data of a node with a damaged log as a checkpoint
+    ///
+    /// Use this if no other member has the data. Stop the node first. The command corrects single flipped bits, reads
+    /// the write-ahead log up to any other damage, and says whether writes are lost. It does not change the store.
+    /// Then start a new cluster with `folkmoot run --data-dir NEW_DIR --restore FILE`.
+    Rescue {
+        /// The directory `store` in the data directory, or `store.damaged-…` if the node has set it aside
+        store: PathBuf,
+        /// The new file
+        file: PathBuf,
+        #[command(flatten)]
+        key: KeyArg,
     },
 }
 
@@ -139,6 +152,7 @@ pub async fn checkpoint(Ask { api, command }: Ask<CheckpointCommand>, output: Ou
         }
         CheckpointCommand::Forget(args) => forget(&api, args, output).await,
         CheckpointCommand::Export { named, file } => export(&api, &named, &file, output).await,
+        CheckpointCommand::Rescue { store, file, key } => rescue(&store, &file, key.read()?, output),
     }
 }
 
@@ -223,10 +237,27 @@ async fn forget(api: &ApiArg, args: ForgetArgs, output: Output) -> Result<(), Er
 
 async fn export(api: &ApiArg, named: &Named, path: &Path, output: Output) -> Result<(), Error> {
     let (checkpoint, key) = (&named.checkpoint, named.key.read()?);
-    let (snapshot, file) = (load(api, checkpoint, key).await?.fold(), path.display().to_string());
+    let snapshot = load(api, checkpoint, key).await?.fold();
     if key.is_none() && is_id(checkpoint) && api.client()?.checkpoints().get(checkpoint).await?.encrypted {
         output.say("the checkpoint is encrypted, but this copy is not. To encrypt it, add --encryption-key-file");
     }
+    save(&snapshot, path, key, output)
+}
+
+fn rescue(store: &Path, path: &Path, key: Option<[u8; 32]>, output: Output) -> Result<(), Error> {
+    let Rescued { snapshot, lost_commits } = checkpoints::rescue(store, key)?;
+    save(&snapshot, path, key, output)?;
+    let advice = "A checkpoint of the node may be newer: compare them with `folkmoot checkpoint diff`";
+    output.say(match lost_commits {
+        Some(0) => "no acknowledged write is known to be lost".to_owned(),
+        Some(lost) => format!("warning: the newest writes are lost: at least {}. {advice}", many(lost, "commit")),
+        None => format!("warning: the log does not tell whether the newest writes are lost. {advice}"),
+    });
+    Ok(())
+}
+
+fn save(snapshot: &Snapshot, path: &Path, key: Option<[u8; 32]>, output: Output) -> Result<(), Error> {
+    let file = path.display().to_string();
     let content = CheckpointKeys::new(key.as_ref().map(Cipher::new), None).encrypt(snapshot.to_bytes());
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let save = || -> io::Result<()> {

@@ -32,12 +32,22 @@ pub async fn status(api: ApiArg, output: Output) -> Result<(), Error> {
 
 fn headline(view: &ClusterView) -> String {
     let away = view.members.iter().filter(|member| !matches!(member.state.as_str(), "alive" | "left"));
-    let away: Vec<_> = away.map(|member| word(&member.name)).collect();
+    // A new host has the name of the lost host that it replaces.
+    let is_shared = |name: &str| view.members.iter().any(|other| other.name == name && other.state == "alive");
+    let label = |member: &MemberView| match is_shared(&member.name) {
+        true => format!("the other {} ({})", word(&member.name), short(&member.node)),
+        false => word(&member.name).to_string(),
+    };
+    let away: Vec<_> = away.map(label).collect();
     let network = match view.partitioned {
         true => format!("cannot reach {}: down or cut off", away.join(", ")),
         false if !view.has_cluster() => {
-            format!("has NO CLUSTER yet: it waits for a member, or for all hosts of its --join list{}", joining(view))
+            format!("has NO CLUSTER yet: it waits for a member, or for all hosts of its join string{}", joining(view))
         }
+        false if view.lacks_data => String::from(
+            "has NO DATA yet: it waits for a member that has the cluster's data. If no member has it, see \
+             `folkmoot checkpoint rescue --help`",
+        ),
         false => String::from("reaches all members"),
     };
     format!(
@@ -72,6 +82,7 @@ fn members(members: &[MemberView]) -> Table {
     for member in members {
         let has = match (member.is_self, member.lacks_of_us) {
             (true, _) => String::from("this node"),
+            _ if member.state == "left" => String::from("-"),
             (_, 0) => String::from("all"),
             (_, lacks) => format!("{} of {}", member.has_of_us, member.has_of_us + lacks),
         };
@@ -204,15 +215,19 @@ mod tests {
 
     #[test]
     fn a_member_that_lacks_writes_shows_how_many_it_has() {
-        let three = json!([
+        let all = json!([
             { "node": "12D3KooWabcdef", "name": "oak", "state": "alive", "self": true },
             { "node": "12D3KooWuvwxyz", "name": "ash", "state": "alive", "has_of_us": 9 },
             { "node": "x", "name": "elm", "state": "down", "has_of_us": 7, "lacks_of_us": 2 },
+            { "node": "y", "name": "yew", "state": "left", "lacks_of_us": 9 },
         ]);
-        let text = members(&serde_json::from_value::<Vec<_>>(three).unwrap()).to_string();
+        let text = members(&serde_json::from_value::<Vec<_>>(all).unwrap()).to_string();
         let rows: Vec<String> =
             text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
-        assert_eq!(rows[1..], ["ash uvwxyz alive all", "elm x down 7 of 9", "oak abcdef alive this node"]);
+        assert_eq!(
+            rows[1..],
+            ["ash uvwxyz alive all", "elm x down 7 of 9", "oak abcdef alive this node", "yew y left -"]
+        );
     }
 
     #[test]
@@ -221,8 +236,10 @@ mod tests {
             "node": "n", "name": "oak", "clock_digest": "c", "state_digest": "s", "partitioned": true, "cluster_id": "x",
             "members": [{ "node": "n", "name": "oak", "state": "alive" }, { "node": "e", "name": "elm", "state": "down" }],
         });
-        let view: ClusterView = serde_json::from_value(view).unwrap();
+        let mut view: ClusterView = serde_json::from_value(view).unwrap();
         assert!(headline(&view).starts_with("oak (n) cannot reach elm: down or cut off\n"));
+        view.members[1].name = "oak".to_owned();
+        assert!(headline(&view).starts_with("oak (n) cannot reach the other oak (e): "));
     }
 
     #[test]

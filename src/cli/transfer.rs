@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::cli::input;
 use crate::client::{self, Body, Client, Terms};
-use crate::contract::{Document, Exported, Imported, KeptFields, RefusedDocument};
+use crate::contract::{CATCHING_UP, Document, Exported, Imported, KeptFields, NO_CLUSTER, RefusedDocument};
 use crate::document::number::check_numbers;
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
@@ -22,7 +22,7 @@ use crate::terminal::output::{Output, many};
 ///
 /// An export holds only values, without clocks, siblings or history. Schemas come first, so that an import knows the
 /// types. The collections that describe the running cluster itself (members, replicas, conflicts, partitions) are
-/// exported only if you name them.
+/// exported only if you name them. The exit code is not 0 if the node has not yet received the data of its cluster.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -64,6 +64,7 @@ pub struct ImportArgs {
 
 pub async fn export(args: ExportArgs, output: Output) -> Result<(), Error> {
     let client = args.api.client()?;
+    let is_empty_node = lacks_data(&client).await;
     let collections = match args.collections.is_empty() {
         true => portable(super::read::collections(&client).await?.into_keys()),
         false => schemas_first(args.collections),
@@ -87,9 +88,20 @@ pub async fn export(args: ExportArgs, output: Output) -> Result<(), Error> {
     }
     output.say(many(documents, "document"));
     match too_long {
+        _ if is_empty_node => Err(Error::Failed(
+            "the export is incomplete, because this node has not yet received the data of its cluster. Export from \
+             another node, or wait until this node is ready"
+                .to_owned(),
+        )),
         0 => Ok(()),
         _ => Err(Error::Failed(format!("{} too large to import", many(too_long, "document")))),
     }
+}
+
+/// Asks `/readyz`, because only admins may read `/v1/cluster`. The next request reports all other errors.
+async fn lacks_data(client: &Client) -> bool {
+    let Err(client::Error::Refused(problem)) = client.get("/readyz").await else { return false };
+    [NO_CLUSTER, CATCHING_UP].iter().any(|reason| problem.detail.contains(reason))
 }
 
 /// These collections describe one cluster: its nodes, conflicts, partitions and tokens. No other cluster can use them.

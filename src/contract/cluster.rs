@@ -53,6 +53,9 @@ pub struct ClusterView {
     /// The number of replicas in the clock. Each start of a node creates a new replica.
     #[serde(default)]
     pub replicas: u64,
+    /// True until a new or rebuilt node has received the data of its cluster.
+    #[serde(default)]
+    pub lacks_data: bool,
     #[serde(default)]
     pub pulling: bool,
     #[serde(default)]

@@ -3,6 +3,12 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+/// A reason why a node is not ready. Such a node lacks the data of its cluster.
+pub const NO_CLUSTER: &str =
+    "no cluster yet: no member has admitted this node. To create a new cluster, start all hosts of the join string";
+/// Like [`NO_CLUSTER`], for a node that knows its cluster.
+pub const CATCHING_UP: &str = "catching up: this node has not yet received the cluster's state";
+
 /// The process is running and responds to requests.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Health {

@@ -43,7 +43,7 @@ impl Coverage {
         let is_only_ahead = *clock_ahead && complete_from.is_some_and(|from| from <= *at);
         let incomplete = (!complete && !is_only_ahead).then(|| match complete_from {
             Some(from) => format!("the history is incomplete at {at}: it is complete from {from}"),
-            None => format!("the history is incomplete at {at}: this node has not caught up with its cluster"),
+            None => format!("the history is incomplete at {at}: this node still catches up, or closes a gap"),
         });
         let members = missing_members.join(", ");
         let unheard = (!members.is_empty()).then(|| format!("writes of {members} up to {at} may still arrive"));

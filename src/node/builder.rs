@@ -264,6 +264,9 @@ impl Builder {
         start.choose(loaded.cluster, restores)?;
         self.network.seeds.extend(start.remembered_addresses());
         let joins = !self.network.seeds.is_empty();
+        if loaded.cluster.is_none() && !joins && store.is_some() {
+            start.check_never_member()?;
+        }
         // No node on the LAN has a key that was created just now.
         let searches = self.network.mdns && !start.is_generated;
         if let Some(dir) = self.data_dir.as_deref().filter(|_| restores && store.is_some()) {
@@ -271,9 +274,7 @@ impl Builder {
         }
         let history = History::open(store.as_ref().and(dir.as_deref()), self.history)?;
         store.iter().for_each(|(_, log)| history.0.recover(log.dir()));
-        // A node that joins must first hear from the cluster, unless it was a member before.
         let known = loaded.cluster.is_some() || restores;
-        let awaits_contact = set_aside.is_some() || !known && joins;
         let config = net::Config { secret_key: seed, keys: start.for_network(), ..self.network.clone() };
         let network = (joins || !config.listen.is_empty()).then(|| net::start(config)).transpose();
         let (network, events) = network?.unzip();
@@ -288,10 +289,15 @@ impl Builder {
         dir.iter().try_for_each(|dir| start.save(dir))?;
         let founds = restores || !known && !joins && !searches;
         let config = self.config(dir.as_deref(), founds, set_aside.is_some());
-        let replica = match checkpoint {
+        let mut replica = match checkpoint {
             Some(checkpoint) => disaster::restore(checkpoint, config, keys.clone()).await?,
             None => Replica::new(config, keys.clone(), loaded, Now { wall_ms: wall_ms(), mono_us: 0 }),
         };
+        // A node must first hear from the cluster, unless its store has the cluster's data.
+        let awaits_contact = set_aside.is_some() || (known || joins) && !replica.has_cluster_state();
+        if let Some(dir) = dir.as_deref().filter(|_| awaits_contact && set_aside.is_none()) {
+            open::resume_rebuild(dir, &mut replica);
+        }
         let keeper = Keeper::new(start, dir.as_ref());
         let inner = Arc::new(Inner::new(replica, effects, keeper, self.chaos, awaits_contact, self.key_retention));
         let data_dir = dir.as_ref().map(|dir| dir.path().to_owned());
@@ -389,7 +395,9 @@ impl Node {
         tokio::spawn(super::keys::keep(self.clone()));
         tokio::spawn(super::knowledge::follow(self.clone()));
         tokio::spawn(super::membership::come_back(self.clone()));
-        tokio::spawn(super::membership::replace_namesakes(self.clone()));
+        tokio::spawn(super::membership::correct_announcement(self.clone()));
+        let data_dir = ages_dir.upgrade().map(|dir| dir.path().to_owned());
+        tokio::spawn(super::namesakes::replace_namesakes(self.clone(), data_dir));
         tokio::spawn(super::ballots::tidy(self.clone()));
         tokio::spawn(super::capacity::tend(self.clone()));
         tokio::spawn(super::idempotency::delete_expired(self.clone()));

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use super::archive::{History, HistoryThread, Request};
 use super::disk::{Disk, DiskThreads};
 use super::handle::{Inner, Node};
+use super::membership::name_of;
 use super::shared::Holder;
 use crate::conflict::Conflict;
 use crate::conflict::policy::To;
@@ -171,6 +172,9 @@ impl Inner {
     }
 
     fn on_event(&self, event: Event, replica: &Replica) {
+        if self.awaits_contact.load(Ordering::Relaxed) && has_caught_up(replica, &event) {
+            self.awaits_contact.store(false, Ordering::Relaxed);
+        }
         match event {
             Event::Changed(names) => {
                 if names.iter().any(|name| name.starts_with("members/")) {
@@ -187,7 +191,8 @@ impl Inner {
             }
             Event::StorageFailed { reason } => tracing::error!(reason, "the store failed; trying again"),
             Event::Liveness { peer, liveness } => {
-                tracing::info!(peer = %peer.short(), ?liveness, "the state of a peer changed")
+                let name = name_of(replica, &peer);
+                tracing::info!(peer = %peer.short(), name, ?liveness, "the state of a peer changed")
             }
             Event::Partitioned(unreachable) => {
                 match unreachable.is_empty() {
@@ -204,7 +209,6 @@ impl Inner {
             }
             Event::CaughtUp { peer, cells, bytes, complete, took_ms } => {
                 tracing::info!(peer = %peer.short(), cells, bytes, complete, took_ms, "caught up");
-                self.awaits_contact.store(false, Ordering::Relaxed);
             }
             Event::Alarm(alarm) => tracing::error!("{alarm}"),
             Event::ConflictTurned(conflict) => self.ring.push_conflict(&conflict, false),
@@ -255,4 +259,10 @@ impl Inner {
         net.set_book(book);
         net.set_spared(spared.into_keys().collect());
     }
+}
+
+/// A node that knows no other member may still wait for its first catch-up, unless it decides alone.
+fn has_caught_up(replica: &Replica, event: &Event) -> bool {
+    let knows_members = || replica.members().present().count() > 1;
+    replica.has_met() && (matches!(event, Event::CaughtUp { .. }) || knows_members() || replica.has_quorum())
 }

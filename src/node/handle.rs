@@ -20,6 +20,7 @@ use super::shared::{Holder, Shared};
 use super::token::{Token, replica_key};
 use super::watch::Ring;
 use crate::clock::{Clock, NodeId, ReplicaId, ReplicaTable, Slot};
+use crate::contract::{CATCHING_UP, NO_CLUSTER};
 use crate::domain::Host;
 use crate::domain::capacity::Accounts;
 use crate::domain::tasks::queue_index::QueueIndex;
@@ -318,6 +319,13 @@ impl Node {
         self.inner.has_caught_up(&replica).then(|| 1 + others.count())
     }
 
+    /// A warning for readers, until a new or rebuilt node has the data of its cluster.
+    pub(crate) fn lacks_data(&self) -> Option<&'static str> {
+        let warning = "this node has not received the data of its cluster yet. Ask another node, or wait: `folkmoot \
+                       status` says why";
+        self.inner.awaits_contact.load(Ordering::Relaxed).then_some(warning)
+    }
+
     /// The reasons why this node should not get requests yet. Empty if it is ready.
     pub fn readiness(&self) -> Vec<String> {
         let replica = self.inner.replica.read();
@@ -327,11 +335,9 @@ impl Node {
         } else if replica.is_written_off() {
             reasons.push("this node is not a member: it was evicted, or it has left".to_owned());
         } else if replica.cluster().is_none() {
-            let reason = "no cluster yet: no member has admitted this node. To create a new cluster, start all hosts \
-                          of the --join list";
-            reasons.push(reason.to_owned());
+            reasons.push(NO_CLUSTER.to_owned());
         } else if self.inner.awaits_contact.load(Ordering::Relaxed) {
-            reasons.push("catching up: this node has not yet received the cluster's state".to_owned());
+            reasons.push(CATCHING_UP.to_owned());
         }
         if let Some(trouble) = self.inner.storage_trouble() {
             reasons.push(trouble.to_string());

@@ -7,13 +7,20 @@ use super::settings::RunError;
 use crate::clock::NodeId;
 use crate::engine::audit::{Loss, ReadBack};
 use crate::engine::disk::persist::{Tree, WriteBatch};
+use crate::engine::disk::replay::Replay;
+use crate::engine::disk::rows::CLUSTER;
 use crate::engine::disk::salvage::Salvage;
 use crate::engine::hooks::Hooks;
-use crate::engine::{LoadError, Loaded, Loader};
-use crate::store::{self, Cipher, DataDir, Durability, Log, LogDir, OpenError, Salvaged, Store, StoreError, StoreKind};
+use crate::engine::{LoadError, Loaded, Loader, Replica};
+use crate::store::{
+    self, Cipher, DataDir, Durability, Log, LogDir, OpenError, Salvaged, Store, StoreError, StoreKind, durable,
+};
 
 /// The maximum number of bytes to recover from one tree of a damaged store.
 const SALVAGED_BYTES_MAX: usize = 256 << 20;
+
+/// An empty file in a store that was set aside because its writes were discarded.
+const DISCARDED: &str = "DISCARDED";
 
 /// An intact store, or a new one that replaces a damaged store.
 pub(super) struct Opened {
@@ -50,10 +57,11 @@ pub(super) fn open(data_dir: &DataDir, kind: StoreKind, node: &NodeId, can_rebui
     let state = if discarded { "holds writes that were discarded" } else { "is damaged" };
     if !can_rebuild {
         return Err(RunError::Integrity(format!(
-            "the store in {0} {state} ({reason}); nothing was changed. Start this node with --join and the address of \
-             a member to set the store aside and rebuild it from the cluster. If no other member has the data, start \
-             from a checkpoint: `folkmoot run --data-dir NEW_DIR --restore {0}/checkpoints`, or give your \
-             `checkpoint_to`",
+            "the store in {0} {state} ({reason}); nothing was changed. Start this node with --join and the string of \
+             `folkmoot invite` to set the store aside and rebuild it from the cluster. If no other member has the data, save \
+             what is readable with `folkmoot checkpoint rescue {0}/store FILE`. Then start a new cluster with \
+             `folkmoot run --data-dir NEW_DIR --restore FILE`. If the rescue fails, give {0}/checkpoints or your \
+             `checkpoint_to` instead of FILE",
             dir.display()
         )));
     }
@@ -68,6 +76,9 @@ pub(super) fn open(data_dir: &DataDir, kind: StoreKind, node: &NodeId, can_rebui
         if cipher.is_some() { "the store is encrypted, so only the log of the node has the reason" } else { &reason };
     let set_aside = store::quarantine(dir, note).map_err(|error| failed(&error))?;
     tracing::error!(reason, set_aside = %set_aside.display(), "the store {state}: set aside, rebuilding from peers");
+    if discarded {
+        durable::write_file(&set_aside.join(DISCARDED), b"", 0o600).map_err(|error| failed(&error))?;
+    }
     let mut salvage = Salvage::new(*node);
     let mut trees = Salvage::TREES.map(|tree| salvage_tree(&set_aside, kind, cipher, tree, &mut salvage)).to_vec();
     trees.push(salvage_log(&LogDir::of(&set_aside, cipher), &mut salvage));
@@ -84,6 +95,18 @@ pub(super) fn open(data_dir: &DataDir, kind: StoreKind, node: &NodeId, can_rebui
         Err(LoadFailure::Fatal(error)) => Err(error),
         Err(LoadFailure::Damaged(again)) => Err(failed(&format!("a new store fails too: {again}"))),
     }
+}
+
+/// Recovers the node's own batches from the newest damaged store again. Until the rebuild ends, they exist only there.
+pub(super) fn resume_rebuild(data_dir: &DataDir, replica: &mut Replica) {
+    let damaged = store::last_quarantined(data_dir.path()).filter(|dir| !dir.join(DISCARDED).exists());
+    let (Some(damaged), Some(cluster)) = (damaged, replica.cluster()) else { return };
+    let mut salvage = Salvage::new(replica.id().node);
+    // The salvage then ignores the files of other clusters.
+    salvage.row(Tree::Meta, CLUSTER, &cluster.0);
+    salvage_log(&LogDir::of(&damaged, data_dir.cipher()), &mut salvage);
+    tracing::warn!(batches = salvage.batches.len(), set_aside = %damaged.display(), "the rebuild continues");
+    replica.resume_salvage(salvage.batches);
 }
 
 /// Opens the store, writes the `salvaged` rows into it, and reads everything.
@@ -114,7 +137,18 @@ impl From<OpenError> for LoadFailure {
 }
 
 fn load(store: &Store, log: &Log) -> Result<Loaded, StoreError> {
-    let damaged = |error: LoadError| StoreError::Damaged { what: error.to_string() };
+    let (mut replay, cipher) = (read_store(store)?, log.dir().cipher());
+    let durable =
+        log.recover(replay.needed_from(), |first, bytes| replay.file_with(first, bytes, cipher).map_err(damaged))?;
+    replay.finish(durable).map_err(damaged)
+}
+
+fn damaged(error: LoadError) -> StoreError {
+    StoreError::Damaged { what: error.to_string() }
+}
+
+/// Reads and checks all rows. The result takes the files of the log.
+pub(super) fn read_store(store: &Store) -> Result<Replay, StoreError> {
     let mut loader = Loader::default();
     for tree in Tree::LOADED {
         let mut taken = Ok(());
@@ -124,11 +158,7 @@ fn load(store: &Store, log: &Log) -> Result<Loaded, StoreError> {
         });
         taken.map_err(damaged).and(read)?;
     }
-    let mut replay = loader.replay(Hooks::default()).map_err(damaged)?;
-    let cipher = log.dir().cipher();
-    let durable =
-        log.recover(replay.needed_from(), |first, bytes| replay.file_with(first, bytes, cipher).map_err(damaged))?;
-    replay.finish(durable).map_err(damaged)
+    loader.replay(Hooks::default()).map_err(damaged)
 }
 
 /// Reads the intact rows of a tree, at most [`SALVAGED_BYTES_MAX`] bytes.

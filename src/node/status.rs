@@ -7,7 +7,7 @@ use super::idempotency;
 use super::membership::{name_of, shared_names};
 use super::read::page;
 use crate::clock::NodeId;
-use crate::contract::{AlarmView, ClusterView, JoiningView, MemberView, PeerView};
+use crate::contract::{AlarmView, ClusterKey, ClusterView, JoiningView, MemberView, PeerView};
 use crate::domain::partitions::{Partition, partitions};
 use crate::engine::conflicts::IDEMPOTENCY;
 use crate::engine::consensus::AskError;
@@ -34,6 +34,8 @@ impl Node {
 
     /// Leaves `bytes` at 0, because counting them visits every document.
     pub(crate) fn cluster_without_size(&self) -> ClusterView {
+        // This takes the lock of the replica, too.
+        let key = self.cluster_key().ok();
         let replica = self.inner.replica.read();
         let (state, digests, counts) = (replica.state(), replica.digests(), replica.state().counts());
         let (own, now) = (replica.own_seq(), self.now());
@@ -54,7 +56,7 @@ impl Node {
         // A node with an old key reaches no voter. The advice for lost voters would make it split the cluster.
         let of_peers: Vec<_> = match self.key_alarm(&replica, now) {
             Some(alarm) => vec![alarm],
-            None => lost_voters(&replica, now).chain(not_voting(&replica, now)).collect(),
+            None => lost_voters(&replica, key.as_ref(), now).chain(not_voting(&replica, now)).collect(),
         };
         ClusterView {
             node: self.id().to_string(),
@@ -80,6 +82,7 @@ impl Node {
             bytes: 0,
             parked_batches: replica.parked().len() as u64,
             replicas: state.clock.iter().count() as u64,
+            lacks_data: self.inner.awaits_contact.load(std::sync::atomic::Ordering::Relaxed),
             pulling: replica.puller().current().is_some(),
             serving: replica.server().len() as u64,
             storage_failed: replica.storage_failed(),
@@ -161,22 +164,25 @@ fn alarm((at, alarm): &(u64, Alarm)) -> AlarmView {
 }
 
 /// An alarm for each voter that this node cannot reach now.
-fn lost_voters(replica: &Replica, now: Now) -> impl Iterator<Item = AlarmView> {
+fn lost_voters(replica: &Replica, key: Option<&ClusterKey>, now: Now) -> impl Iterator<Item = AlarmView> {
     let (reached, voters) = replica.voters_reached();
     let needed = voters / 2 + 1;
     let is_down = move |(node, _): &(&NodeId, &u64)| replica.liveness(node) == Liveness::Down;
     replica.ballots().gone().iter().filter(is_down).map(move |(node, since_ms)| {
         let host = name_of(replica, node);
         let advice = match replica.has_quorum() {
-            true => format!(
-                "If the host is lost for good, start a new one with the same name: \
-                 `folkmoot run --name {host} --join ADDRESS`"
-            ),
-            false => "If a majority of the voters is lost for good, read `folkmoot cluster recover --help`".to_owned(),
+            true => {
+                "If the host is lost for good, add a new host with the same name and the string of `folkmoot invite`"
+            }
+            false => "If a majority of the voters is lost for good, read `folkmoot cluster recover --help`",
+        };
+        let old_key = match key.is_some_and(|key| key.is_missed_by(&node.to_string())) {
+            true => "It has missed a rotation of the key, so it needs a new join string. ",
+            false => "",
         };
         let text = format!(
             "voter {host} is unreachable. This node reaches {reached} of {voters} voters. A decision needs {needed}. \
-             {advice}"
+             {old_key}{advice}"
         );
         let details = json!({ "kind": "voter_lost", "host": host, "reached": reached, "voters": voters });
         let at = now.wall_ms.saturating_sub(now.mono_ms().saturating_sub(*since_ms));

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use super::checked::{RESERVE_BYTES, check_free};
 use super::contract::{Changed, StoreError};
-use super::durable;
+use super::durable::{self, Link};
 use super::encryption::Cipher;
 use super::open::store_dir;
 use super::watermark::{self, Watermark};
@@ -69,6 +69,11 @@ impl LogDir {
         fs::read(&path).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
     }
 
+    /// The number of a record that was synced. `None` if the watermark is missing or damaged.
+    pub fn durable(&self) -> Option<u64> {
+        Watermark::open(&self.0).and_then(|watermark| watermark.read()).ok().flatten()
+    }
+
     pub fn delete_below(&self, keep_from: u64) -> io::Result<()> {
         let mut old = self.files()?.into_iter().take_while(|first| *first < keep_from);
         old.try_for_each(|first| fs::remove_file(self.path(first)))
@@ -86,6 +91,7 @@ pub struct Log {
 #[derive(Debug)]
 struct OpenFile {
     file: File,
+    link: Link,
     /// The end of the last durable record.
     end: u64,
     /// The length of the file, including the zeros at its end.
@@ -148,6 +154,7 @@ impl Log {
             self.start_file(append.number).map_err(unchanged)?;
         }
         let current = self.current.as_mut().ok_or_else(|| unchanged(io::Error::other("no log file is open")))?;
+        current.link.check().map_err(unchanged)?;
         let bytes = append.sectors_with(self.dir.cipher());
         let (end, mut len) = (current.end + bytes.len() as u64, current.len);
         let unknown = |cause| StoreError::from_io(cause, Changed::Unknown);
@@ -165,15 +172,17 @@ impl Log {
     }
 
     fn start_file(&mut self, first: u64) -> io::Result<()> {
+        // If the directory was replaced, its files may belong to another process.
+        self.watermark.link.check()?;
         if let Some(previous) = self.current.take() {
             previous.file.set_len(previous.end)?;
         }
         // A crash or a failed write can leave a file with this name. It contains no durable record.
         let path = self.dir.path(first);
         durable::remove_if_present(&path)?;
-        let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+        let file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
         durable::sync_dir(&self.dir.0)?;
-        self.current = Some(OpenFile { file, end: 0, len: 0 });
+        self.current = Some(OpenFile { link: Link::of(&file, path)?, file, end: 0, len: 0 });
         Ok(())
     }
 }

@@ -52,5 +52,5 @@ pub use datadir::{DataDir, DataDirError, READ_ONLY_ADVICE};
 pub use encryption::{CheckpointKeys, Cipher, EnvelopeError, KeyError};
 pub use history::HistoryDir;
 pub use log::{Log, LogDir};
-pub use open::{OpenError, StoreFormat, StoreKind, disk_id, format_of, open};
-pub use quarantine::{Salvaged, quarantine, salvage, set_history_aside};
+pub use open::{OpenError, StoreFormat, StoreKind, disk_id, format_of, open, read_format};
+pub use quarantine::{Salvaged, last_quarantined, open_copy, quarantine, salvage, set_history_aside};

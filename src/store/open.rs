@@ -200,8 +200,8 @@ pub fn format_of(data_dir: &Path) -> Result<Option<StoreFormat>, OpenError> {
     read_format(&store_dir(data_dir))
 }
 
-/// `None` if the directory has no store yet.
-fn read_format(dir: &Path) -> Result<Option<StoreFormat>, OpenError> {
+/// Reads the format in the directory of a store. `None` if the directory has no store yet.
+pub fn read_format(dir: &Path) -> Result<Option<StoreFormat>, OpenError> {
     let path = dir.join(FORMAT);
     let damaged = |reason: &str| OpenError::Damaged { reason: format!("{} {reason}", path.display()) };
     let text = match fs::metadata(&path) {

@@ -7,18 +7,21 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use jiff::Timestamp;
+use tempfile::TempDir;
 
-use super::checked::Order;
+use super::checked::{Order, Store};
 use super::contract::{Changed, StoreError};
 use super::durable;
 use super::encryption::{Cipher, rows};
 use super::open::{OpenError, StoreKind, open_files, store_dir};
 use crate::engine::disk::persist::Tree;
 
+const DAMAGED: &str = "store.damaged";
+
 /// Renames `<data dir>/store` to `<data dir>/store.damaged-<time>` and writes the reason to `REASON.txt` in that
 /// directory. The store must be closed. Returns the new path.
 pub fn quarantine(data_dir: &Path, reason: &str) -> io::Result<PathBuf> {
-    let aside = free_name(data_dir, "store.damaged");
+    let aside = free_name(data_dir, DAMAGED);
     fs::rename(store_dir(data_dir), &aside)?;
     durable::sync_dir(data_dir)?;
     // The node must start on a full disk, too. The caller logs the reason anyway.
@@ -27,6 +30,18 @@ pub fn quarantine(data_dir: &Path, reason: &str) -> io::Result<PathBuf> {
         Err(error) if error.kind() != io::ErrorKind::StorageFull => Err(error),
         _ => Ok(aside),
     }
+}
+
+/// The store that [`quarantine`] has moved last.
+pub fn last_quarantined(data_dir: &Path) -> Option<PathBuf> {
+    let names = fs::read_dir(data_dir).ok()?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+    names.filter(|name| name.starts_with(DAMAGED)).max().map(|name| data_dir.join(name))
+}
+
+/// Opens a temporary copy of the store in `dir`, and ignores its watermark. Drop the store before the directory.
+pub fn open_copy(dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result<(Store, TempDir), OpenError> {
+    let copy = copy_aside(dir).map_err(|cause| OpenError::from(StoreError::from_io(cause, Changed::Nothing)))?;
+    Ok((open_files(copy.path(), kind, cipher)?, copy))
 }
 
 /// Renames `<data dir>/history` to `<data dir>/history.old-<time>`, if it exists. Returns the new path.
@@ -96,7 +111,7 @@ pub fn salvage(
 }
 
 /// Copies the store, because opening it would write to it.
-fn copy_aside(quarantined: &Path) -> io::Result<tempfile::TempDir> {
+fn copy_aside(quarantined: &Path) -> io::Result<TempDir> {
     let parent = quarantined.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let copy = tempfile::Builder::new().prefix("salvage-").tempdir_in(parent)?;
     copy_files(quarantined, copy.path())?;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 
 use crate::harness::files::{self, FLUSH_BYTES};
-use crate::harness::{Cluster, Launch, Node, eventually};
+use crate::harness::{Cluster, LIMIT, Launch, Node, eventually, run};
 
 const INTEGRITY: i32 = 8;
 const SECTOR_BYTES: usize = 512;
@@ -161,6 +161,79 @@ async fn a_damaged_log_is_set_aside_with_its_store_and_unsent_writes_survive() {
 }
 
 #[tokio::test]
+async fn a_single_node_with_a_damaged_log_is_rescued() {
+    let mut cluster = Cluster::start(1).await;
+    write(&cluster[0], &NOTES[..1]).await;
+    cluster[0].stop().await;
+    cluster.restart(0).await;
+    write(&cluster[0], &NOTES[1..]).await;
+    let dir = cluster[0].launch.data_dir.clone();
+    let rescue = async |store: &Path, file: &Path| {
+        run(&["checkpoint", "rescue", store.to_str().unwrap(), file.to_str().unwrap()], LIMIT).await
+    };
+    assert!(rescue(&dir.join("store"), &dir.join("no")).await.failed(6).contains("is in use"));
+    assert!(rescue(&dir, &dir.join("no")).await.failed(2).contains("is not a store"));
+    cluster[0].kill();
+
+    let good = Log::read(&dir);
+    let (middle, newest) = (good.sector_of("middle"), good.sector_of("newest"));
+    let faults: [(Fault<'_>, &str, usize); 4] = [
+        (&|log| log.flip(middle), "no acknowledged write", 3),
+        (&|log| log.watermark[0] ^= 1, "does not tell", 3),
+        (&|log| log.bytes[newest..][..SECTOR_BYTES].fill(0xa5), "writes are lost: at least", 2),
+        (&|log| log.bytes[middle..][..SECTOR_BYTES].fill(0), "writes are lost: at least", 1),
+    ];
+    for (n, (fault, verdict, kept)) in faults.into_iter().enumerate() {
+        good.install(&dir, fault);
+        assert!(cluster[0].launch.refused().await.failed(INTEGRITY).contains("folkmoot checkpoint rescue"));
+        let file = cluster.dir().join(format!("{n}.checkpoint"));
+        let rescued = rescue(&dir.join("store"), &file).await;
+        assert!(rescued.ok().starts_with("wrote") && rescued.stderr.contains(verdict), "{rescued:?}");
+        let launch = Launch::new(cluster.dir(), &format!("new-{n}"), "sled");
+        let node = launch.with(format!("--restore={}", file.display())).start().await;
+        assert_eq!(node.http.list("notes").await, NOTES.map(|id| (id.to_owned(), note(id)))[..kept]);
+    }
+}
+
+#[tokio::test]
+async fn a_rebuild_outlasts_a_restart_and_a_peer_that_is_empty_too() {
+    let mut cluster = Cluster::voting(3).await;
+    write(&cluster[0], &NOTES[..2]).await;
+    cluster[0].http.put("notes/newest", json!({ "text": "a draft" })).await.ok();
+    cluster.agree().await;
+    cluster[0].stop().await;
+    cluster[2].stop().await;
+    // Only node 1 has this write, and it replaces a value of node 0.
+    write(&cluster[1], &NOTES[2..]).await;
+    cluster[1].kill();
+    cluster[2].launch.join = vec![cluster[1].address().to_owned()];
+    for node in [1, 2] {
+        fs::write(files::log_dir(&cluster[node].launch.data_dir).join("WATERMARK"), "damaged").unwrap();
+    }
+    let knows_that_it_is_empty = async |node: &Node| {
+        assert_eq!(node.http.get("/readyz").await.status, 503);
+        assert_eq!(node.http.get("/v1/docs/notes?at=-0s").await.ok()["coverage"]["complete"], false);
+        assert!(node.cli(&["export"]).await.failed(1).contains("the export is incomplete"));
+        assert!(node.cli(&["status"]).await.ok().contains("NO DATA yet"));
+    };
+    cluster.restart(1).await;
+    cluster[1].stop().await;
+    cluster.restart(1).await;
+    knows_that_it_is_empty(&cluster[1]).await;
+    cluster.restart(2).await;
+    cluster.all_joined_of(2).await;
+    cluster.agree().await;
+    knows_that_it_is_empty(&cluster[1]).await;
+    knows_that_it_is_empty(&cluster[2]).await;
+
+    cluster.restart(0).await;
+    for node in &cluster.nodes {
+        has_all_notes(node).await;
+        eventually("a ready node", async || node.http.get("/readyz").await.status, |status| *status == 200).await;
+    }
+}
+
+#[tokio::test]
 async fn garbage_behind_the_last_record_is_ignored_with_a_warning() {
     let mut cluster = Cluster::start(1).await;
     write(&cluster[0], &NOTES[..2]).await;
@@ -228,5 +301,22 @@ async fn the_log_stays_bounded_while_60_mib_are_written() {
             let bytes: u64 = files::below(&dir).iter().map(|file| files::size(file)).sum();
             assert!(bytes <= LOG_BYTES_MAX, "{store}: the log has {bytes} bytes after write {n}");
         }
+    }
+}
+
+#[tokio::test]
+async fn a_node_acknowledges_no_write_after_its_files_were_deleted() {
+    let faults: [fn(&Path); 2] = [
+        |data_dir| fs::remove_file(files::newest_log(data_dir).unwrap()).unwrap(),
+        |data_dir| fs::rename(data_dir.join("store"), data_dir.join("moved")).unwrap(),
+    ];
+    for fault in faults {
+        let cluster = Cluster::start_on(&["sled"]).await;
+        write(&cluster[0], &NOTES).await;
+        fault(&cluster[0].launch.data_dir);
+        let refused = cluster[0].cli(&["put", "other/late", "{\"n\":1}"]).await;
+        assert!(refused.failed(1).contains("was deleted, moved or replaced"), "{}", refused.stderr);
+        assert_eq!(cluster[0].http.get("/readyz").await.status, 503);
+        assert!(cluster[0].cli(&["export"]).await.ok().contains("<newest>"), "the advice of the error works");
     }
 }

@@ -137,8 +137,8 @@ pub struct Replica {
     pub(super) server: Server,
     pub(super) checker: Checker,
     pub(super) persistence: Persistence,
-    /// The batches of this node that were recovered from a damaged store. The node applies them again after its first
-    /// catch-up.
+    /// The batches of this node that were recovered from a damaged store. The node applies them again when it has
+    /// caught up with its cluster.
     pub(super) salvaged: Vec<(ReplicaId, Vec<u8>)>,
     /// Replicas whose further batches are refused, because this node detected a fork or a forged signature.
     pub(super) frozen: OrderedMap<Slot, ()>,
@@ -147,6 +147,8 @@ pub struct Replica {
     pub(super) stable: Clock,
     /// True if this node has caught up with another member since this start.
     pub(super) met: bool,
+    /// See [`Replica::has_cluster_state`].
+    pub(super) has_state: bool,
     pub(super) founding: Founding,
     pub(super) unreachable: Vec<NodeId>,
     pub(super) heartbeat_due_us: u64,
@@ -203,6 +205,7 @@ impl Replica {
             stable: Clock::new(),
             founding: Founding::Never,
             met: false,
+            has_state: false,
             unreachable: Vec::new(),
             heartbeat_due_us: now.mono_us,
             collect_due_us: now.mono_us,
@@ -293,6 +296,7 @@ impl Replica {
 
     /// Runs after every input. Emits changes, sends and stores what is due, and schedules the next tick.
     pub(super) fn settle(&mut self, now: Now) {
+        self.note_cluster_state(now);
         self.state.note_clock();
         self.tell_changes(now);
         self.index_changed();

@@ -8,7 +8,9 @@
 //! retention    chooses the checkpoints to delete
 //! catalog      names, lists and reads the checkpoints of a destination. Needs no node
 //! source       chooses the checkpoint for a path that a person gives. Needs no node
+//! rescue       makes a checkpoint from a store with a damaged log. Needs no node
 //! destination  files in a directory or in a bucket
+//! threads      gives each operation on a directory a time limit
 //! ```
 //!
 //! No file gets its final name before it was read back and restored into memory. No file changes afterwards. A node
@@ -20,15 +22,18 @@ mod destination;
 mod encode;
 mod error;
 mod handle;
+mod rescue;
 mod retention;
 #[cfg(feature = "s3")]
 mod s3;
 mod source;
+mod threads;
 mod writer;
 
 pub use catalog::is_id;
 pub use error::CheckpointsError;
 pub use handle::Checkpoints;
+pub use rescue::{Rescued, rescue};
 pub use source::Source;
 pub use writer::Schedule;
 pub(super) use writer::Writer;

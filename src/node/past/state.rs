@@ -162,7 +162,8 @@ impl Node {
         // Before its first catch-up, a node knows neither the missing writes nor the missing members.
         let has_cluster = self.inner.replica.read().cluster().is_some();
         let has_caught_up = has_cluster && !self.inner.awaits_contact.load(Ordering::Relaxed);
-        let view = self.history_view(selection, from).await?;
+        let mut view = self.history_view(selection, from).await?;
+        view.trust_until(self.last_trusted_stamp(at));
         let complete = has_caught_up && view.at(at).is_complete();
         let complete_from = view.complete_from().filter(|_| has_caught_up).map(Time);
         Ok((view, Coverage { at: Time(at), complete, complete_from, missing_members, future, clock_ahead: false }))

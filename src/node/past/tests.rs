@@ -98,6 +98,29 @@ async fn a_forced_restore_does_not_move_other_documents_into_the_future() {
 }
 
 #[tokio::test]
+async fn a_gap_after_a_clock_that_was_ahead_blocks_only_the_documents_with_future_stamps() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path()).await;
+    put(&node, "c/other", json!({ "v": "good" })).await;
+    jump(&node);
+    put(&node, "c/ahead", json!({ "v": 1 })).await;
+    node.shutdown().await;
+    drop(node);
+    std::fs::remove_dir_all(dir.path().join("history")).unwrap();
+
+    let node = start(dir.path()).await;
+    // The upkeep closes the gap in this way, after 10 s.
+    node.write(Vec::new(), Durability::Local).await.unwrap();
+    let snapshot = node.inner.replica.read().base_snapshot();
+    node.inner.effects.history.archive.add_base(snapshot, node.present()).unwrap();
+    let at = now(&node);
+    put(&node, "c/other", json!({ "v": "mistake" })).await;
+    assert!(read_at(&node, "c/other", &at).await.1.complete);
+    assert_eq!(left_alone(&restore(&node, "c/", &at, false).await.unwrap()), ["c/ahead"]);
+    assert_eq!([fields(&node, "c/ahead"), fields(&node, "c/other")], [json!({ "v": 1 }), json!({ "v": "good" })]);
+}
+
+#[tokio::test]
 async fn after_a_jump_of_the_clock_a_restore_deletes_no_older_document() {
     let node = Node::builder().start().await.unwrap();
     jump(&node);

@@ -10,9 +10,9 @@ use super::{CheckpointError, Header};
 use crate::clock::{HybridTime, ReplicaId};
 use crate::document::Document;
 use crate::document::codec::encode_serde;
-use crate::engine::consensus::Registers;
+use crate::engine::consensus::{Consensus, Registers};
 use crate::engine::state::State;
-use crate::engine::{Mutant, Now, Replica};
+use crate::engine::{Loaded, Mutant, Now, Replica};
 
 /// A part ends after the document that brings it to this size. A thread compresses a part in about a millisecond.
 const PART_BYTES: usize = 8 * BLOCK_BYTES;
@@ -90,6 +90,28 @@ impl Replica {
         }
         let share = |name: &Arc<str>| (name.clone(), self.state.document(name).cloned().unwrap_or_default());
         Some(names.into_iter().map(share).collect())
+    }
+}
+
+impl Loaded {
+    /// A full snapshot of a store whose node does not run. It has no registers, because one voter may not be a majority.
+    pub fn into_snapshot(self, node: &str, at_ms: u64) -> Result<Snapshot, CheckpointError> {
+        let (state, cluster) = (self.state, self.cluster.ok_or(CheckpointError::NoCluster)?);
+        let consensus = Consensus::load(self.ballots, 0, ReplicaId::from_bytes(&[0; 48]), std::iter::empty());
+        let header = Header {
+            id: format!("cp-{at_ms}-{:08x}", xxh3_64(&encode_serde(&state.digest())) as u32),
+            parent: None,
+            cluster,
+            node: node.to_owned(),
+            at_ms,
+            documents: state.counts().documents as u64,
+            changed: 0,
+            digest: state.digest(),
+            registers: None,
+            token_max: consensus.token_max(),
+            missing: Vec::new(),
+        };
+        Ok(Snapshot::of(&header, &state, Arc::default()))
     }
 }
 

@@ -183,6 +183,13 @@ pub(super) fn corrected(file: &[u8]) -> Vec<u8> {
     file
 }
 
+/// Corrects single flipped bits, and cuts the file at the first sector that is still broken or empty.
+pub fn intact_start(file: &[u8]) -> Vec<u8> {
+    let mut file = corrected(file);
+    file.truncate(file.chunks(SECTOR_BYTES).map_while(Sector::read).count() * SECTOR_BYTES);
+    file
+}
+
 /// The readable contents of one file.
 #[derive(Debug, Default)]
 pub struct Contents<'a> {

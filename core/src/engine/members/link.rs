@@ -327,13 +327,6 @@ impl Replica {
         founding == Founding::Ready && is_first
     }
 
-    /// True if this node has caught up with another member since its start, or is the only member. Until then, the node
-    /// may lack acknowledged writes, because its disk may have been restored from a copy.
-    pub fn has_met(&self) -> bool {
-        let alone = || !self.members.present().any(|id| id != self.id.node);
-        self.cluster().is_some() && (self.met || alone())
-    }
-
     /// The current members that this node cannot reach.
     pub fn unreachable(&self) -> &[NodeId] {
         &self.unreachable

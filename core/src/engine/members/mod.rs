@@ -4,10 +4,12 @@
 //! |---|---|
 //! | [`member`] | the documents that describe members |
 //! | [`peer`], [`link`] | the state of one peer; hello, heartbeats and reports on its link |
+//! | `contact` | whether this node has the data of its cluster |
 //! | [`detector`] | failure detection |
 //! | [`eviction`] | removal of a lost member, by a quorum |
 //! | [`fence`] | replicas whose writes a quorum has stopped |
 
+mod contact;
 pub mod detector;
 pub mod eviction;
 pub mod fence;

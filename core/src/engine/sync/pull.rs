@@ -355,7 +355,6 @@ impl Replica {
         self.forget_taken_quarantined();
         self.persistence.touch();
         self.met = true;
-        self.offer_salvaged(now);
         self.tally.cells_pulled += cells as u64;
         self.tally.bytes_pulled += pull.staged_bytes as u64;
         self.unpark(now);

@@ -259,12 +259,18 @@ fn a_restored_cluster_has_a_complete_history_although_its_checkpoint_has_future_
 }
 
 #[test]
-fn a_gap_that_may_hide_future_stamps_keeps_the_history_incomplete() {
+fn a_gap_that_may_hide_future_stamps_is_incomplete_unless_they_are_known_to_be_wrong() {
     let mut host = Host::new(FOREVER, 1);
     host.write(1_000_000);
     host.lose_files();
     [100, 200].into_iter().for_each(|ms| host.tick(ms));
     assert_eq!([300, 1_000_000].map(|ms| read(&host.view(), ms)), [None, Some(2)]);
+
+    // With a trusted time, only the documents with such stamps are in doubt.
+    let (mut view, at) = (host.view(), HybridTime::from_ms(300));
+    view.trust_until(HybridTime::from_ms(400));
+    assert_eq!([100, 300, 500].map(|ms| read(&view, ms).is_some()), [false, true, false]);
+    assert_eq!([NAME, "notes/b"].map(|name| view.base_is_ahead(&Selection::document(name), at)), [Ok(true), Ok(false)]);
 }
 
 #[test]

@@ -45,6 +45,8 @@ pub struct View {
     pub(super) kept: Ranges,
     /// The live clock without `kept`.
     pub(super) missing: Ranges,
+    /// See [`View::trust_until`].
+    trusted_until: HybridTime,
 }
 
 /// A change of one document by one transaction.
@@ -66,7 +68,36 @@ impl View {
         bases.sort_by_key(|base| base.summary.at);
         let horizon = of(Kind::Horizon).max_by_key(|horizon| horizon.summary.at);
         let kept = Ranges::union([&covered_by(&ops), waiting]);
-        Self { missing: wanted.without(&kept), live, wanted, all: segments.to_vec(), ops, bases, horizon, kept }
+        let (missing, trusted_until) = (wanted.without(&kept), HybridTime::MAX);
+        Self { missing, live, wanted, all: segments.to_vec(), ops, bases, horizon, kept, trusted_until }
+    }
+
+    /// Declares that later stamps come from a clock that was ahead. If a base closed a gap that may hide such stamps,
+    /// reads up to `stamp` then count as complete from the time of the base. The base shows all writes that were really
+    /// made until then, except values with later stamps. Ask [`View::base_is_ahead`] for these values.
+    pub fn trust_until(&mut self, stamp: HybridTime) {
+        self.trusted_until = stamp;
+    }
+
+    /// The time from which `base` is exact, for a read at `at`.
+    fn exact_for(&self, base: Option<&Arc<Segment>>, at: HybridTime) -> HybridTime {
+        match base {
+            Some(base) if at <= self.trusted_until && self.trusted_until < base.summary.exact_from => base.summary.at,
+            _ => exact_from(base),
+        }
+    }
+
+    /// True if a read at `at` relies on [`View::trust_until`], and lacks ops of the selected documents that its base has.
+    pub fn base_is_ahead(&self, selection: &Selection, at: HybridTime) -> Result<bool> {
+        let (base, is_complete) = self.base_for(at, at);
+        let Some(base) = base.filter(|base| is_complete && base.summary.exact_from > at) else { return Ok(false) };
+        let mut merge = Merge::new(std::slice::from_ref(base), self.replica_table(), selection, Clock::new());
+        while let Some((_, ops)) = merge.next_document()? {
+            if ops.iter().any(|op| op.entry.at > at) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// The documents of this view use these slots.
@@ -96,7 +127,7 @@ impl View {
 
     /// The time from which the history is complete. `None` while recent ops are missing.
     pub fn complete_from(&self) -> Option<HybridTime> {
-        self.starts().filter(|base| self.gaps(*base).is_empty()).map(exact_from).min()
+        self.starts().filter(|base| self.gaps(*base).is_empty()).map(|base| self.exact_for(base, HybridTime(0))).min()
     }
 
     /// True if this node could answer completely for `at`, after it has fetched all segments of `peers` that its
@@ -130,7 +161,7 @@ impl View {
         let is_reached = |time| time <= base_until || is_flawed(Flaw::AnyBase);
         let is_complete = |base: &Option<&Arc<Segment>>| {
             let is_later = |gap| at <= self.kept.stamp_before(gap) || is_flawed(Flaw::GapsIgnored);
-            is_reached(exact_from(*base)) && self.gaps(*base).spans().iter().all(is_later)
+            is_reached(self.exact_for(*base, at)) && self.gaps(*base).spans().iter().all(is_later)
         };
         let mut starts = self.starts().rev().filter(|base| base.is_none_or(|base| is_reached(base.summary.at)));
         let complete = starts.clone().find(is_complete);

@@ -1,0 +1,58 @@
+//! Makes a checkpoint from a store whose log is damaged.
+//!
+//! The node must not continue on such a store. The lost records may contain its promises as a voter, so it could grant a
+//! lock or a token twice. A restore of the checkpoint starts a new cluster, with new voters and higher tokens.
+
+use std::path::Path;
+
+use crate::engine::checkpoint::Snapshot;
+use crate::engine::disk::log::intact_start;
+use crate::engine::disk::replay::Replay;
+use crate::node::RunError;
+use crate::node::handle::wall_ms;
+use crate::node::open::read_store;
+use crate::store::{self, Cipher, DataDir, LogDir, OpenError};
+
+/// The readable data of a store.
+#[derive(Debug)]
+pub struct Rescued {
+    pub snapshot: Snapshot,
+    /// The number of acknowledged commits that the snapshot lacks, at least. `None` if the log no longer tells.
+    pub lost_commits: Option<u64>,
+}
+
+/// Reads the store in `dir`, and its log up to the first damage that cannot be corrected. Changes nothing in `dir`.
+/// Its parent must be the data directory. `key` is the encryption key of the node.
+pub fn rescue(dir: &Path, key: Option<[u8; 32]>) -> Result<Rescued, RunError> {
+    let shown = dir.display();
+    let unusable = |cause: &dyn std::fmt::Display| {
+        RunError::Integrity(format!("{shown} cannot be rescued ({cause}): restore the last checkpoint instead"))
+    };
+    let unopened = |error| match error {
+        OpenError::Damaged { reason } => unusable(&reason),
+        error => RunError::Failed(error.to_string()),
+    };
+    let no_store =
+        || RunError::Settings(format!("{shown} is not a store: name DATA_DIR/store or DATA_DIR/store.damaged-…"));
+    let dir = dir.canonicalize().ok().filter(|dir| dir.join("FORMAT").exists()).ok_or_else(no_store)?;
+    let kind = store::read_format(&dir).map_err(unopened)?.ok_or_else(no_store)?.kind;
+    let data_dir = DataDir::lock(dir.parent().ok_or_else(no_store)?, key.as_ref().map(Cipher::new).as_ref())?;
+    let copy = store::open_copy(&dir, kind, data_dir.cipher()).map_err(unopened)?;
+    let mut replay = read_store(&copy.0).map_err(|error| unopened(error.into()))?;
+    let (log, flushed) = (LogDir::of(&dir, data_dir.cipher()), replay.needed_from().saturating_sub(1));
+    replay_until_damage(&mut replay, &log);
+    let loaded = replay.finish(0).map_err(|error| unusable(&error))?;
+    let lost_commits = log.durable().map(|durable| durable.saturating_sub(flushed + loaded.log.replayed));
+    let snapshot = loaded.into_snapshot("rescue", wall_ms()).map_err(|_| unusable(&"it has no data"))?;
+    Ok(Rescued { snapshot, lost_commits })
+}
+
+/// The replay refuses a file that does not follow on the previous one. So it applies no record after a lost record.
+fn replay_until_damage(replay: &mut Replay, log: &LogDir) {
+    let needed_from = replay.needed_from();
+    for first in log.files().unwrap_or_default().into_iter().filter(|first| *first >= needed_from) {
+        if !log.read(first).is_ok_and(|file| replay.file_with(first, &intact_start(&file), log.cipher()).is_ok()) {
+            return;
+        }
+    }
+}
