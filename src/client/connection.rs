@@ -5,15 +5,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use reqwest::header::{AUTHORIZATION, HeaderValue};
-use reqwest::{Method, Request, RequestBuilder, Response};
+use reqwest::{Method, Request, RequestBuilder, Response, StatusCode};
 
-use super::error::Error;
+use super::error::{Error, Problem};
 use super::target::{Endpoint, Target};
 use super::trust::{self, Trust};
 use crate::contract::ClientString;
 
 /// The time limit for a connection to one address. It includes the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The maximum size of an answer. A page of 1,000 documents is much smaller.
+const ANSWER_BYTES_MAX: usize = 256 << 20;
 
 #[derive(Debug, Clone)]
 pub(super) struct Connection {
@@ -68,7 +70,8 @@ impl Connection {
         self.authorization.iter().fold(request, |request, header| request.header(AUTHORIZATION, header.clone()))
     }
 
-    /// Sends the request to the first node that accepts a connection. The request is never sent twice.
+    /// Sends the request to the first node that accepts a connection. It goes to another node only after the answer
+    /// `not-ready`, which proves that nothing was changed.
     pub async fn send(&self, request: RequestBuilder) -> Result<Response, Error> {
         let request = request.build().map_err(|error| failure(self.api(), &error))?;
         if let [only] = &*self.endpoints {
@@ -79,6 +82,14 @@ impl Connection {
             let endpoint = &self.endpoints[index];
             match self.http.execute(addressed(&request, endpoint)?).await {
                 Err(error) if error.is_connect() => failures.push(failure(&endpoint.api, &error)),
+                Ok(response) if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
+                    let problem = Problem::parse(503, &read_body(&endpoint.api, response).await?);
+                    if !problem.kind.ends_with(":not-ready") {
+                        self.current.store(index, Ordering::Relaxed);
+                        return Err(Error::Refused(problem));
+                    }
+                    failures.push(Error::Refused(problem));
+                }
                 sent => {
                     // If this node hangs, it still accepts connections. So the next request starts with another node.
                     let next = if sent.is_ok() { index } else { (index + 1) % self.endpoints.len() };
@@ -91,6 +102,18 @@ impl Connection {
     }
 }
 
+/// Reads the whole body of an answer from `api`.
+pub(super) async fn read_body(api: &str, mut response: Response) -> Result<Vec<u8>, Error> {
+    let mut body = Vec::new();
+    while let Some(chunk) = response.chunk().await.map_err(|error| failure(api, &error))? {
+        if body.len() + chunk.len() > ANSWER_BYTES_MAX {
+            return Err(Error::Answer { api: api.to_owned(), cause: format!("it is over {ANSWER_BYTES_MAX} bytes") });
+        }
+        body.extend_from_slice(&chunk);
+    }
+    Ok(body)
+}
+
 /// A copy of `request` for another node.
 fn addressed(request: &Request, endpoint: &Endpoint) -> Result<Request, Error> {
     let mut copy = request.try_clone().ok_or_else(|| Error::Setup("a streamed body needs one address".to_owned()))?;
@@ -100,7 +123,7 @@ fn addressed(request: &Request, endpoint: &Endpoint) -> Result<Request, Error> {
     Ok(copy)
 }
 
-/// One error for all addresses. A refused certificate is reported first, because waiting does not repair it.
+/// One error for all addresses. A refusal or a refused certificate is reported first, because it says more.
 fn summary(failures: Vec<Error>) -> Error {
     let (mut apis, mut causes) = (Vec::new(), Vec::new());
     for failure in failures {
@@ -194,6 +217,21 @@ mod tests {
         let error = client(&[&cutting, &api]).unwrap().post("/", json!({})).await.unwrap_err();
         assert!(error.is_unknown() && error.to_string().contains(&cutting), "{error}");
         assert_eq!(count.load(Ordering::Relaxed), 0);
+    }
+
+    #[tokio::test]
+    async fn only_a_node_that_is_not_ready_is_skipped_after_it_has_answered() {
+        let refusing = async |kind: &str| {
+            let problem = json!({ "type": format!("urn:folkmoot:problem:{kind}"), "detail": kind }).to_string();
+            let refuse = move || async move { (StatusCode::SERVICE_UNAVAILABLE, problem) };
+            serve(Router::new().fallback(refuse)).await.api().to_owned()
+        };
+        let (not_ready, behind, (api, count)) = (refusing("not-ready").await, refusing("behind").await, echo().await);
+        let post = async |addresses: &[&str]| client(addresses).unwrap().post("/", json!({})).await;
+        assert_eq!(post(&[&behind, &api]).await.unwrap_err().to_string(), "behind");
+        assert_eq!(post(&[CLOSED, &not_ready]).await.unwrap_err().to_string(), "not-ready");
+        post(&[&not_ready, &api]).await.unwrap();
+        assert_eq!(count.load(Ordering::Relaxed), 1);
     }
 
     #[tokio::test]

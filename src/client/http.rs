@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::address::query;
-use super::connection::{Connection, failure};
+use super::connection::{Connection, failure, read_body};
 use super::error::{Error, Problem};
 use super::target::Target;
 use crate::api::WAIT_MS_MAX;
@@ -26,8 +26,6 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(45);
 /// If an event stream is silent for longer than this limit, its connection is broken. On an idle stream, a node sends
 /// keep-alive comments at shorter intervals.
 const STREAM_SILENCE_MAX: Duration = Duration::from_secs(60);
-/// The maximum size of an answer. A page of 1,000 documents is much smaller.
-const ANSWER_BYTES_MAX: usize = 256 << 20;
 
 /// A client for the API of a node. It is cheap to clone, and the clones share their connections.
 #[derive(Debug, Clone)]
@@ -196,7 +194,7 @@ impl Client {
         let header = |name: &str| response.headers().get(name)?.to_str().ok().map(str::to_owned);
         let (clock, etag) = (header("folkmoot-clock"), header("etag"));
         let replayed = header("idempotent-replayed").is_some();
-        Ok(Answer { clock, etag, replayed, body: self.body(response).await? })
+        Ok(Answer { clock, etag, replayed, body: read_body(self.api(), response).await? })
     }
 
     /// Sends a request, and repeats it as [`Client::with_rate_wait`] allows.
@@ -265,18 +263,7 @@ impl Client {
             return Ok(response);
         }
         let status = response.status().as_u16();
-        Err(Error::Refused(Problem::parse(status, &self.body(response).await?)))
-    }
-
-    async fn body(&self, mut response: Response) -> Result<Vec<u8>, Error> {
-        let mut body = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(|error| failure(self.api(), &error))? {
-            if body.len() + chunk.len() > ANSWER_BYTES_MAX {
-                return Err(self.malformed(format!("it is over {ANSWER_BYTES_MAX} bytes")));
-            }
-            body.extend_from_slice(&chunk);
-        }
-        Ok(body)
+        Err(Error::Refused(Problem::parse(status, &read_body(self.api(), response).await?)))
     }
 }
 

@@ -15,7 +15,7 @@ use crate::telemetry::has_secret;
 #[derive(Clone, Default)]
 pub struct Target {
     /// Each address is `https://host:port`, `http://host:port`, `host:port`, a port of this host, or `unix:PATH`. The
-    /// client tries the next address if it cannot connect.
+    /// client tries the next address if it cannot connect, or if the node is not ready.
     pub addresses: Vec<String>,
     pub token: Option<String>,
     pub trust: Trust,
