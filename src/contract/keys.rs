@@ -30,6 +30,14 @@ pub struct ClusterKey {
     pub members: Vec<MemberKey>,
 }
 
+impl ClusterKey {
+    /// True if the last report of this member has only older keys.
+    pub fn is_missed_by(&self, node: &str) -> bool {
+        let newest = self.members.iter().find(|member| member.node == node).and_then(|it| it.next.or(it.number));
+        newest.is_some_and(|newest| newest < self.number)
+    }
+}
+
 /// The keys of a member, as it last reported them.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct MemberKey {

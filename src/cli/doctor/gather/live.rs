@@ -10,7 +10,7 @@ use super::bounded::{Probe, STEP_TIME_MAX, answer, late};
 use crate::client::address::path;
 use crate::client::view::ClusterView;
 use crate::client::{self, Client};
-use crate::contract::{Document, MemberView, PeerView, Voters};
+use crate::contract::{ClusterKey, Document, MemberView, PeerView, Voters};
 use crate::document::Address;
 use crate::domain::workers::COLLECTION;
 
@@ -27,6 +27,8 @@ pub struct Live {
     pub view: ClusterView,
     pub peers: Probe<Vec<PeerView>>,
     pub voters: Probe<Voters>,
+    /// `None` if the cluster has no key, or if the node did not answer.
+    pub key: Option<ClusterKey>,
     /// The reason why the node is not ready, or `None` if it is ready.
     pub not_ready: Probe<Option<String>>,
     /// One item for each other member that is alive.
@@ -58,7 +60,7 @@ impl Live {
             Ok(Err(error)) => return Err(Silence::NoAnswer(error.to_string())),
             Err(_) => return Err(Silence::NoAnswer(late())),
         };
-        let members = client.members();
+        let (members, keys) = (client.members(), client.keys());
         let others = view.members.iter().filter(|member| !member.is_self && member.state == "alive");
         let offsets = others.enumerate().map(async |(index, member)| {
             let ahead_ms = match index {
@@ -67,13 +69,19 @@ impl Live {
             };
             Offset { member: member.name.clone(), ahead_ms }
         });
-        let (peers, voters, not_ready, offsets) = tokio::join!(
+        let (peers, voters, key, not_ready, offsets) = tokio::join!(
             answer(members.peers()),
             answer(members.voters()),
+            answer(keys.show()),
             answer(not_ready(client)),
             join_all(offsets)
         );
-        Ok(Self { view, peers: peers.map(|peers| peers.peers), voters, not_ready, offsets })
+        Ok(Self { view, peers: peers.map(|peers| peers.peers), voters, key: key.ok(), not_ready, offsets })
+    }
+
+    /// True if the node has missed a rotation of the cluster key.
+    pub fn has_old_key(&self) -> bool {
+        self.view.alarms.iter().any(|alarm| alarm.details.get("kind").is_some_and(|kind| kind == "key_rotated"))
     }
 }
 

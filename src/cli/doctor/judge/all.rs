@@ -23,6 +23,7 @@ fn of_node(facts: &NodeFacts, synchronized: Finding) -> Vec<Finding> {
     let (settings, view) = (&config.settings, live.as_ref().ok().map(|live| &live.view));
     let state = facts.failure.as_deref().map_or_else(|| node::state(presence, process, live), node::failed);
     let mut findings = vec![node::settings(config, has_key, presence), state, synchronized];
+    findings.extend(live.iter().flat_map(|live| node::join_string(&settings.join, live.key.as_ref()?)));
     findings.extend(live.iter().flat_map(|live| clock::skew(&live.offsets, settings.max_clock_skew_ms)));
     match files {
         Ok(files) => {
@@ -48,8 +49,7 @@ fn of_node(facts: &NodeFacts, synchronized: Finding) -> Vec<Finding> {
     match live {
         Ok(live) => {
             findings.push(node::ready(&live.not_ready));
-            // A cluster that does not exist yet has not lost its voters.
-            findings.extend(live.view.has_cluster().then(|| node::quorum(&live.voters)));
+            findings.extend(node::quorum_of(live));
             findings.extend(node::alarms(&live.view.alarms));
         }
         Err(_) => findings.push(Check("cluster").unknown(

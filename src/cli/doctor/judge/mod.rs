@@ -13,6 +13,10 @@ mod versions;
 
 pub use all::judge;
 
+/// The fix for a node that has missed a rotation of the cluster key.
+const NEW_JOIN_STRING: &str = "Restart that node with the output of `folkmoot invite` on another member. With the \
+                               package, write it into /etc/folkmoot/join, and run `sudo systemctl restart folkmoot`";
+
 /// The fix if this user lacks the permission for a check.
 const AS_NODE_USER: &str =
     "Run the doctor as root or as the user of the node, in the container of the node if it has one";

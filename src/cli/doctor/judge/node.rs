@@ -1,10 +1,11 @@
 //! Checks the settings, the state, the quorum and the alarms of the node.
 
-use super::AS_NODE_USER;
+use super::{AS_NODE_USER, NEW_JOIN_STRING};
 use crate::cli::config::Config;
 use crate::cli::doctor::finding::{Check, Finding, Level};
 use crate::cli::doctor::gather::{Live, Presence, Probe, Process, Silence};
-use crate::contract::{AlarmView, Voters};
+use crate::contract::{AlarmView, ClusterKey, Voters};
+use crate::node::Join;
 use crate::ordered::OrderedMap;
 
 const ASK_AGAIN: &str = "Run the doctor again";
@@ -31,6 +32,24 @@ pub fn settings(config: &Config, has_key: &Probe<bool>, presence: &Presence) -> 
         ),
         Ok(_) => check.ok(text),
     }
+}
+
+/// A running node does not need its join string. So nobody would notice a missing or old one until the disk is lost.
+pub fn join_string(joins: &[Join], key: &ClusterKey) -> Option<Finding> {
+    let check = Check("settings.join");
+    if joins.is_empty() && key.members.len() > 1 {
+        return Some(check.warning(
+            "the settings have no join string. If this host loses its disk, it creates a second cluster",
+            "Set join_file, and write the output of `folkmoot invite` into that file",
+        ));
+    }
+    let is_old = |join: &Join| matches!(join, Join::String(string) if string.key_number() < key.number);
+    joins.iter().any(is_old).then(|| {
+        check.warning(
+            "the join string has an old cluster key. If this host loses its disk, it cannot join again",
+            "Replace the string with the output of `folkmoot invite`. With the package, it is in /etc/folkmoot/join",
+        )
+    })
 }
 
 pub fn state(presence: &Presence, process: &Probe<Process>, live: &Result<Live, Silence>) -> Finding {
@@ -72,14 +91,20 @@ pub fn ready(not_ready: &Probe<Option<String>>) -> Finding {
     match not_ready {
         Ok(None) => check.ok("the node is ready for requests"),
         Ok(Some(reason)) => check.failure(
-            format!("the node is not ready: {reason}"),
+            format!("the node is not ready: {}", reason.trim_end_matches(": ask another node, or wait")),
             "Fix the other findings. If the node is catching up, wait until it has finished",
         ),
         Err(error) => check.unknown(error, ASK_AGAIN),
     }
 }
 
-pub fn quorum(voters: &Probe<Voters>) -> Finding {
+/// A cluster that does not exist yet has not lost its voters. Neither has a node with an old key: the advice for lost
+/// voters would make it split the cluster.
+pub fn quorum_of(live: &Live) -> Option<Finding> {
+    (live.view.has_cluster() && !live.has_old_key()).then(|| quorum(&live.voters))
+}
+
+fn quorum(voters: &Probe<Voters>) -> Finding {
     let check = Check("cluster.quorum");
     match voters.as_ref().map(|voters| (voters.quorum, voters.voters.len())) {
         Ok((false, _)) => check.failure(
@@ -121,7 +146,7 @@ fn advice(kind: &str) -> (Level, &'static str) {
         "skewed" | "clock_behind" => (Warning, "Check the time service of this host, and of the host in this alarm"),
         "voter_lost" => (Warning, "Start that host. If it never comes back, add a new host with the same name"),
         "not_voting" => (Failure, "Start the other voters. If there are none, read `folkmoot cluster recover --help`"),
-        "key_rotated" => (Failure, "Run `folkmoot invite` on a member, and restart this node with that join string"),
+        "key_rotated" => (Failure, NEW_JOIN_STRING),
         "checkpoint_failed" => (Failure, "Remove the cause, and run `folkmoot checkpoint create`"),
         "history_failed" => (Failure, "Free some space, or remove the cause. Do this before you restart the node"),
         "history_damaged" => (Warning, "Check the disk. Then delete history/*.damaged in the data directory"),
@@ -138,9 +163,11 @@ pub(super) mod tests {
 
     use serde_json::{Value, from_value, json};
 
+    use super::super::ports::members;
     use super::*;
     use crate::cli::config::{defaults, from_file, resolve};
     use crate::cli::settings::Layer;
+    use crate::node::JoinString;
 
     pub fn config(file: &str) -> Config {
         let file = from_file(Path::new("f.toml"), file).unwrap();
@@ -153,7 +180,38 @@ pub(super) mod tests {
             "clock_digest": "", "state_digest": "",
         });
         let (view, peers) = (from_value(view).unwrap(), Ok(from_value(peers).unwrap()));
-        Live { view, peers, voters: Err(String::new()), not_ready: Ok(None), offsets: Vec::new() }
+        Live { view, peers, voters: Err(String::new()), key: None, not_ready: Ok(None), offsets: Vec::new() }
+    }
+
+    /// The member `a` has key 1.
+    pub fn key(number: u64) -> ClusterKey {
+        let members = json!([{ "node": "a", "name": "a", "number": 1 }]);
+        from_value(json!({ "number": number, "fingerprint": "", "members": members })).unwrap()
+    }
+
+    #[test]
+    fn a_join_string_from_before_a_rotation_is_a_warning() {
+        let string = JoinString::for_new_cluster(&["/dns/a/tcp/1".into(), "/dns/b/tcp/1".into()]).unwrap();
+        let (number, joins) = (string.key_number(), [Join::String(string)]);
+        assert!(join_string(&joins, &key(number)).is_none());
+        join_string(&joins, &key(number + 1)).unwrap().assert(Level::Warning, &["old cluster key", "invite"]);
+    }
+
+    #[test]
+    fn only_a_single_node_needs_no_join_string() {
+        let mut key = key(1);
+        assert!(join_string(&[], &key).is_none());
+        key.members.push(key.members[0].clone());
+        join_string(&[], &key).unwrap().assert(Level::Warning, &["second cluster", "join_file"]);
+    }
+
+    #[test]
+    fn a_node_with_an_old_key_is_not_told_to_evict_or_to_recover() {
+        let mut live = live(json!([{ "node": "a", "name": "a", "state": "down" }]), json!([]));
+        assert!(quorum_of(&live).is_some() && !members(&live).is_empty());
+        live.view.alarms = vec![from_value(json!({ "kind": "key_rotated", "text": "" })).unwrap()];
+        assert!(quorum_of(&live).is_none() && members(&live).is_empty());
+        alarms(&live.view.alarms)[0].assert(Level::Failure, &["/etc/folkmoot/join"]);
     }
 
     #[test]
@@ -197,8 +255,8 @@ pub(super) mod tests {
 
     #[test]
     fn the_latest_alarm_of_each_kind_is_reported() {
-        let alarms = [("skewed", "old"), ("cloned", "twice"), ("skewed", "new")];
-        let findings = alarms(&alarms.map(|(kind, text)| from_value(json!({ "kind": kind, "text": text })).unwrap()));
+        let raised = [("skewed", "old"), ("cloned", "twice"), ("skewed", "new")];
+        let findings = alarms(&raised.map(|(kind, text)| from_value(json!({ "kind": kind, "text": text })).unwrap()));
         assert_eq!(findings.len(), 2);
         findings[0].assert(Level::Failure, &["twice", "Stop one"]);
         findings[1].assert(Level::Warning, &["new", "time service"]);

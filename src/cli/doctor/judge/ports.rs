@@ -1,6 +1,6 @@
 //! Checks the ports of this host, and the connections to other hosts.
 
-use super::AS_NODE_USER;
+use super::{AS_NODE_USER, NEW_JOIN_STRING};
 use crate::cli::doctor::finding::{Check, Finding};
 use crate::cli::doctor::gather::{Live, Port, PortState, Presence, Seed};
 use crate::contract::{ClusterView, MemberView};
@@ -52,7 +52,11 @@ pub fn seed(Seed { address, reached }: &Seed) -> Finding {
     }
 }
 
-pub fn members(Live { view, peers, .. }: &Live) -> Vec<Finding> {
+pub fn members(live @ Live { view, peers, key, .. }: &Live) -> Vec<Finding> {
+    // The other members and their ports are fine. The alarm `key_rotated` has the fix.
+    if live.has_old_key() {
+        return Vec::new();
+    }
     let check = Check("ports.members");
     let judge = |member: &MemberView| {
         let (name, peer) = (&member.name, peers.iter().flatten().find(|peer| peer.node == member.node));
@@ -62,6 +66,10 @@ pub fn members(Live { view, peers, .. }: &Live) -> Vec<Finding> {
                 let text = format!("{name} is slow: it lacks {} of this node", many(member.lacks_of_us, "write"));
                 check.warning(text, format!("Run the doctor on {name}, and check the network between the hosts"))
             }),
+            _ if key.as_ref().is_some_and(|key| key.is_missed_by(&member.node)) => Some(check.warning(
+                format!("cannot reach {name}: it has missed a rotation of the cluster key"),
+                format!("{NEW_JOIN_STRING}. If the host is lost, replace it, or run `folkmoot peers evict {name}`"),
+            )),
             _ => Some(check.warning(
                 format!("cannot reach {name}: {error}"),
                 format!("{OPEN_THE_PORT}. If the host is lost, replace it, or run `folkmoot peers evict {name}`"),
@@ -86,7 +94,7 @@ pub fn members(Live { view, peers, .. }: &Live) -> Vec<Finding> {
 mod tests {
     use serde_json::json;
 
-    use super::super::node::tests::{config, live};
+    use super::super::node::tests::{config, key, live};
     use super::*;
     use crate::cli::doctor::finding::Level;
 
@@ -120,5 +128,7 @@ mod tests {
         findings[1].assert(Level::Warning, &["b is slow", "9 writes"]);
         assert_eq!(findings.len(), 2);
         members(&live(json!([member("c", "alive")]), json!([])))[0].assert(Level::Ok, &[]);
+        let rotated = Live { key: Some(key(2)), ..live(json!([member("a", "down")]), json!([])) };
+        members(&rotated)[0].assert(Level::Warning, &["cannot reach a", "missed a rotation", "folkmoot invite"]);
     }
 }
