@@ -123,17 +123,15 @@ async fn read(ask: Ask) -> Outcome {
     if ask.params.text(&READ_CONSISTENCY) == Some("quorum") {
         ask.node.read_decided(&address).await?;
     }
-    let read = ask.node.read(&address);
+    let (warning, read) = (ask.node.lacks_data(), ask.node.read(&address));
     let clock = ask.clock_with(&read.token);
     let Some(shown) = read.document else {
         if if_match.is_some() {
             let detail = format!("{address} does not exist, but If-Match requires an existing document");
             return Err(Problem::new(Kind::PreconditionFailed, detail).with("etag", Value::Null).seen(clock));
         }
-        let detail = format!(
-            "{address} does not exist on this node: create it with `folkmoot put`, or find a deleted version with \
-             `folkmoot history`"
-        );
+        let advice = "create it with `folkmoot put`, or find a deleted version with `folkmoot history`";
+        let detail = format!("{address} does not exist on this node: {}", warning.unwrap_or(advice));
         return Err(Problem::new(Kind::NotFound, detail).seen(clock));
     };
     let etag = quoted(&shown.etag);
@@ -216,8 +214,10 @@ async fn list(ask: Ask) -> Outcome {
     check_collection(ask.name())?;
     let (prefix, after) = (ask.params.text(&PREFIX).unwrap_or(""), ask.params.after());
     ask.caller.check_all(&format!("{}/{prefix}", ask.name()))?;
+    let warning = ask.node.lacks_data().map(str::to_owned);
     if find::is_search(&ask) {
-        let found = Box::pin(find::search(&ask, PAGE_BYTES_MAX)).await?;
+        let mut found = Box::pin(find::search(&ask, PAGE_BYTES_MAX)).await?;
+        found.findings.warning = warning.or(found.findings.warning);
         return Ok(Raw(page(found, &ask.clock_now(), ask.api.rooms.answers.take_page(PAGE_BYTES_MAX))));
     }
     if let Some(at) = history::moment(&ask, &AT)? {
@@ -227,7 +227,8 @@ async fn list(ask: Ask) -> Outcome {
     let share = ask.api.rooms.answers.take_page(PAGE_BYTES_MAX);
     let (items, next) = ask.node.list_within(ask.name(), prefix, after, limit, share.len);
     let after_items = items.iter().map(|(id, _)| id.clone()).collect();
-    Ok(Raw(page(Page { items, after_items, next, ..Page::default() }, &ask.clock_now(), share)))
+    let findings = Findings { warning, ..Findings::default() };
+    Ok(Raw(page(Page { items, after_items, next, coverage: None, findings }, &ask.clock_now(), share)))
 }
 
 /// The contents of a [`Listing`], before it is cut to its size.

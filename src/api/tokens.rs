@@ -7,7 +7,7 @@ use super::operation::{Ask, Operations, Outcome, Raw, answer};
 use super::problem::{Kind, OF_WRITES, Problem};
 use super::query::{AFTER, LIMIT};
 use crate::contract::{AccessToken, CreatedToken, Login, NewToken, Page, RevokedTokens};
-use crate::node::access::{Issued, TokensError};
+use crate::node::access::{Issued, TokenRefusal, TokensError};
 
 /// Scripts cannot read the cookie, and browsers send it neither without TLS nor from pages of other sites.
 const COOKIE_TERMS: &str = "Path=/; HttpOnly; Secure; SameSite=Strict";
@@ -35,12 +35,19 @@ async fn create(ask: Ask, request: NewToken) -> Outcome<CreatedToken> {
 }
 
 async fn list(ask: Ask) -> Outcome<Page<AccessToken>> {
+    check_has_data(&ask)?;
     Ok(ask.node.access_tokens().list(ask.params.after(), ask.params.limit()).into())
 }
 
 async fn revoke(ask: Ask) -> Outcome<RevokedTokens> {
+    check_has_data(&ask)?;
     ask.wait_for_others().await?;
     Ok(ask.node.access_tokens().revoke(ask.name()).await?)
+}
+
+/// An empty list or "no such token" would make an admin believe that a token no longer works.
+fn check_has_data(ask: &Ask) -> Result<(), Problem> {
+    ask.node.lacks_data().map_or(Ok(()), |_| Err(TokenRefusal::NotMet.into()))
 }
 
 async fn log_in(ask: Ask) -> Outcome {

@@ -141,4 +141,14 @@ async fn a_node_whose_join_address_is_wrong_says_that_it_has_no_cluster() {
     assert!(told.contains(&wrong) && told.contains("refused"), "{told}");
     let log = cluster[alone].stderr();
     assert!(log.lines().any(|line| line.contains("WARN") && line.contains("could not connect")), "{log}");
+
+    let (node, warning) = (&cluster[alone], "has not received the data of its cluster");
+    assert!(node.cli(&["get", "vms/a"]).await.failed(4).contains(warning));
+    for line in [&["ls", "vms"][..], &["ls", "jobs", "--count-by", "owner"]] {
+        let listed = node.cli(line).await;
+        assert!(listed.ok().is_empty() && listed.stderr.contains(warning), "{listed:?}");
+    }
+    for line in [&["token", "ls"][..], &["token", "revoke", "ci"]] {
+        assert!(node.cli(line).await.failed(1).contains("has not met its cluster"), "{line:?}");
+    }
 }
