@@ -79,10 +79,14 @@ impl Permission {
             Caller::Token(token) => token,
         };
         if token.role < role {
+            // An admin can become a member, so a program should rarely get this role.
+            let advice = match role {
+                Role::Admin => "Ask an admin to do this".to_owned(),
+                _ => format!("Ask an admin to run `folkmoot token create {} --role {role}`", token.name),
+            };
             let detail = format!(
-                "this needs the role `{role}`, and the token {} has the role `{}`. Ask an admin to run `folkmoot token \
-                 create {} --role {role}`",
-                token.id, token.role, token.name
+                "this needs the role `{role}`, and the token {} has the role `{}`. {advice}",
+                token.id, token.role
             );
             return Err(Problem::new(Kind::Forbidden, detail));
         }

@@ -127,8 +127,9 @@ pub(super) fn check_owner(data_dir: &Path) -> Result<(), RunError> {
     let Some(owner) = other.filter(|_| geteuid().is_root()) else { return Ok(()) };
     Err(RunError::Denied(format!(
         "{} belongs to the user with the id {owner}, who could not read the files that root writes. Nothing was \
-         changed. Run the command as that user, or choose another --data-dir. To start the service of the package, run \
-         `sudo systemctl start folkmoot`",
+         changed. Run the command as that user, or choose another --data-dir. The service of the package takes no \
+         flags: write settings into /etc/folkmoot/folkmoot.toml, and a join string into /etc/folkmoot/join. Then run \
+         `sudo systemctl restart folkmoot`",
         data_dir.display()
     )))
 }

@@ -129,8 +129,9 @@ fn write_new(path: &Path) -> io::Result<()> {
 
 /// Replace the encryption key of a stopped node.
 ///
-/// Give the data directory and the current key as for `folkmoot run`. The data is not rewritten, so this is fast. To
-/// restore a checkpoint from before the change, you still need the old key.
+/// Run this as the user of the node, who must be able to read both keys. Give the data directory and the current key as
+/// for `folkmoot run`. The data is not rewritten, so this is fast. To restore a checkpoint from before the change, you
+/// still need the old key.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:

@@ -83,11 +83,12 @@ fn shown(key: &ClusterKey) -> Block {
 
 pub fn rotated(rotation: &Rotation) -> String {
     let mut text = format!("the cluster now uses key {}. Earlier join strings no longer work", rotation.number);
+    text += "\nif your hosts have a join file, write the output of `folkmoot invite` into it on each host";
     if rotation.ca_replaced {
         text += "\nthe API has a new certificate authority. Clients on other hosts need a new client string";
     }
     for name in &rotation.missed {
-        let advice = "run `folkmoot invite` here, and restart that node with --join and the printed string";
+        let advice = "write the new string into its join file, or give it to --join. Then restart that node";
         text += &format!("\n{} missed the rotation: {advice}", word(name));
     }
     text

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, JOIN_TIMEOUT, LIMIT, Launch, Node, run, stays, until};
+use crate::harness::{Cluster, JOIN_TIMEOUT, LIMIT, Launch, Node, eventually, run, stays, until};
 
 /// Removes the disk of a dead node and starts a new node with the same name.
 async fn replace(cluster: &mut Cluster, index: usize) {
@@ -49,6 +49,10 @@ async fn locks_are_granted_while_hosts_are_replaced_one_after_another() {
             move |view: &Value| view["alarms"].as_array().is_some_and(|alarms| alarms.iter().any(is_lost) == lost)
         };
         cluster[next].http.shows("/v1/cluster", shows(true)).await;
+        let logged = format!("name=\"{name}\" liveness=Down");
+        eventually("the name in the log", async || cluster[next].stderr(), |log| log.contains(&logged)).await;
+        // An address is not enough to join a cluster with a key.
+        assert!(cluster[next].cli(&["status"]).await.ok().contains("the string of `folkmoot invite`"));
         let lock = json!({ "holder": "h", "lease_ms": 5_000 });
         cluster[next].http.post(&format!("/v1/locks/while-{index}-is-gone"), lock.clone()).await.ok();
         cluster.nodes[index].launch.join = vec![cluster[next].address().to_owned()];
@@ -129,6 +133,9 @@ async fn live_members_with_the_same_name_are_reported_and_do_not_replace_each_ot
     };
     logs(&cluster[1], "another live member has the name").await;
     cluster.nodes[2].kill();
+    // The node remembers the other member, also after a restart.
+    cluster[1].stop().await;
+    cluster.restart(1).await;
     logs(&cluster[1], "does not replace it").await;
     let has_all = |view: Value| view["members"].as_array().unwrap().iter().all(|it| it["state"] != "left");
     stays(Duration::from_secs(1), async || assert!(has_all(cluster[0].http.cluster().await))).await;

@@ -4,7 +4,8 @@ use crate::node::lock::LockError;
 
 /// The message for a node that missed a rotation, and for a new host with an old join string.
 pub(super) const ROTATED: &str = "the cluster key was rotated, and this node has an old key. Run `folkmoot invite` on \
-                                  another member, and restart this node with --join and the printed string";
+                                  another member. Write the string into the join file of this node, or give it to \
+                                  --join. Then restart this node";
 
 /// After any of these errors, the cluster still uses the same key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

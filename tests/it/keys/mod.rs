@@ -48,6 +48,7 @@ async fn is_told_to_join_again(node: &Node) {
     eventually("the advice in the log", async || node.stderr(), |log| log.contains(advice)).await;
     let status = node.cli(&["status"]).await;
     assert!(status.ok().contains(advice) && !status.ok().contains("cluster recover"), "{status:?}");
+    assert!(status.ok().contains("join file"), "{status:?}");
     assert!(node.http.get("/readyz").await.refused(503, "not-ready").contains(advice));
 }
 

@@ -40,6 +40,7 @@ async fn a_rotation_under_load_refuses_no_write_and_an_away_node_is_told_how_to_
     let (told, (), ()) = tokio::join!(rotate, write(&cluster[0]), write(&cluster[1]));
     assert!(told.contains("uses key 2") && told.contains("uses key 3"), "{told}");
     assert!(told.contains("node-2 missed the rotation") && !told.contains("node-1 missed"), "{told}");
+    assert!(told.contains("write the output of `folkmoot invite` into it"), "{told}");
     assert_eq!((links_lost(&cluster[0]).await, links_lost(&cluster[1]).await), lost);
     assert!(written.get() > 10);
 
