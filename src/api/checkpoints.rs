@@ -101,7 +101,9 @@ impl From<CheckpointsError> for Problem {
             }
             CheckpointsError::Unusable(_) => Kind::CheckpointUnusable,
             CheckpointsError::Full(_) => Kind::StorageFull,
-            CheckpointsError::Io { .. } | CheckpointsError::ReadOnly(_) => Kind::Storage,
+            CheckpointsError::Io { .. } | CheckpointsError::ReadOnly(_) | CheckpointsError::NoAnswer(_) => {
+                Kind::Storage
+            }
         };
         Self::new(kind, error.to_string())
     }

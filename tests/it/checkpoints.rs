@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, LIMIT, Launch, Node, eventually, files, run};
+use crate::harness::{Cluster, LIMIT, Launch, Node, eventually, files, run, until};
 
 /// The id and the file of a new checkpoint.
 async fn create(node: &Node, full: bool) -> [String; 2] {
@@ -244,4 +244,19 @@ async fn a_lost_cluster_is_restored_from_s3() {
     let verify = async |url: &str| run_with_input(&["checkpoint", "verify", url], &variables, "", LIMIT).await;
     assert!(verify("s3://backups/a/b/").await.failed(8).contains(&last_url));
     verify(&full_url).await.ok();
+}
+
+#[tokio::test]
+async fn a_node_stops_while_its_destination_hangs() {
+    use rustix::fs::{CWD, Mode, OFlags};
+    let mut cluster = Cluster::start_on(&["sled"]).await;
+    let [_, file] = create(&cluster[0], true).await;
+    cluster[0].stop().await;
+    // A read of an empty pipe blocks, like a read from a file server that is away.
+    fs::remove_file(&file).unwrap();
+    rustix::fs::mkfifoat(CWD, &file, Mode::RWXU).unwrap();
+    cluster.restart(0).await;
+    let open = async || rustix::fs::open(&file, OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty());
+    let _pipe = until("the node reads the pipe", LIMIT, async || open().await.map_err(|error| error.to_string())).await;
+    cluster[0].stop().await;
 }

@@ -7,8 +7,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use super::error::{CheckpointsError, Result};
+use super::threads::{LONG, SHORT, Threads};
 use crate::node::driver::FREE_BYTES_MIN;
-use crate::node::shared::beside_others;
 use crate::store::{CheckpointKeys, durable};
 
 /// A checkpoint leaves this much of its disk free, because the store may be on the same disk.
@@ -23,21 +23,21 @@ pub(super) struct Destination {
 
 #[derive(Debug)]
 enum Storage {
-    Directory(PathBuf),
+    Directory(PathBuf, Threads),
     #[cfg(feature = "s3")]
     S3(super::s3::Bucket),
 }
 
 impl Destination {
     pub fn directory(path: PathBuf) -> Self {
-        Self { storage: Storage::Directory(path), keys: CheckpointKeys::default() }
+        Self { storage: Storage::Directory(path, Threads::default()), keys: CheckpointKeys::default() }
     }
 
     /// Takes a path or `s3://BUCKET/PREFIX`. Does no I/O.
     pub fn parse(location: &str) -> Result<Self> {
         let wrong = |cause: &str| CheckpointsError::Location(format!("{location}: {cause}"));
         let storage = match location.split_once("://") {
-            None => Ok(Storage::Directory(location.into())),
+            None => Ok(Storage::Directory(location.into(), Threads::default())),
             #[cfg(feature = "s3")]
             Some(("s3", rest)) => super::s3::Bucket::new(rest).map(Storage::S3).map_err(|cause| wrong(&cause)),
             #[cfg(not(feature = "s3"))]
@@ -57,7 +57,10 @@ impl Destination {
     /// The names of all files. A directory that does not exist has none.
     pub async fn names(&self) -> Result<Vec<String>> {
         let names = match &self.storage {
-            Storage::Directory(dir) => beside_others(|| names_in(dir)),
+            Storage::Directory(dir, threads) => {
+                let dir = dir.clone();
+                threads.run(SHORT, move || names_in(&dir)).await
+            }
             #[cfg(feature = "s3")]
             Storage::S3(bucket) => bucket.names().await,
         };
@@ -67,7 +70,10 @@ impl Destination {
     /// Reads a file, or only its first `limit` bytes. Also returns the size of the whole file.
     pub async fn read(&self, name: &str, limit: Option<u64>) -> Result<(Vec<u8>, u64)> {
         let read = match &self.storage {
-            Storage::Directory(dir) => beside_others(|| read_file(&dir.join(name), limit)),
+            Storage::Directory(dir, threads) => {
+                let path = dir.join(name);
+                threads.run(if limit.is_some() { SHORT } else { LONG }, move || read_file(&path, limit)).await
+            }
             #[cfg(feature = "s3")]
             Storage::S3(bucket) => bucket.read(name, limit).await,
         };
@@ -83,7 +89,10 @@ impl Destination {
     /// Creates a file, and makes its content durable.
     pub async fn write(&self, name: &str, bytes: Vec<u8>) -> Result<()> {
         let written = match &self.storage {
-            Storage::Directory(dir) => beside_others(|| write_file(dir, name, &bytes, RESERVE_BYTES)),
+            Storage::Directory(dir, threads) => {
+                let (dir, name) = (dir.clone(), name.to_owned());
+                threads.run(LONG, move || write_file(&dir, &name, &bytes, RESERVE_BYTES)).await
+            }
             #[cfg(feature = "s3")]
             Storage::S3(bucket) => bucket.write(name, bytes).await,
         };
@@ -92,8 +101,9 @@ impl Destination {
 
     pub async fn rename(&self, from: &str, to: &str) -> Result<()> {
         let renamed = match &self.storage {
-            Storage::Directory(dir) => {
-                beside_others(|| fs::rename(dir.join(from), dir.join(to)).and_then(|()| durable::sync_dir(dir)))
+            Storage::Directory(dir, threads) => {
+                let (from, to, dir) = (dir.join(from), dir.join(to), dir.clone());
+                threads.run(SHORT, move || fs::rename(from, to).and_then(|()| durable::sync_dir(&dir))).await
             }
             #[cfg(feature = "s3")]
             Storage::S3(bucket) => bucket.rename(from, to).await,
@@ -104,7 +114,10 @@ impl Destination {
     /// Deletes a file if it exists.
     pub async fn delete(&self, name: &str) -> Result<()> {
         let deleted = match &self.storage {
-            Storage::Directory(dir) => beside_others(|| durable::remove_if_present(&dir.join(name))),
+            Storage::Directory(dir, threads) => {
+                let path = dir.join(name);
+                threads.run(SHORT, move || durable::remove_if_present(&path)).await
+            }
             #[cfg(feature = "s3")]
             Storage::S3(bucket) => bucket.delete(name).await,
         };
@@ -114,6 +127,7 @@ impl Destination {
     fn failed(&self, action: &'static str, name: &str) -> impl FnOnce(io::Error) -> CheckpointsError {
         move |error| match error.kind() {
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded => CheckpointsError::Full(format!("{self}: {error}")),
+            ErrorKind::TimedOut => CheckpointsError::NoAnswer(format!("cannot {action} {}: {error}", self.place(name))),
             ErrorKind::ReadOnlyFilesystem => CheckpointsError::ReadOnly(self.place(name)),
             _ => CheckpointsError::Io { action, place: self.place(name), cause: error.to_string() },
         }
@@ -123,7 +137,7 @@ impl Destination {
 impl fmt::Display for Destination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.storage {
-            Storage::Directory(dir) => dir.display().fmt(f),
+            Storage::Directory(dir, _) => dir.display().fmt(f),
             #[cfg(feature = "s3")]
             Storage::S3(bucket) => f.write_str(&bucket.url),
         }

@@ -27,6 +27,8 @@ pub enum CheckpointsError {
     Full(String),
     #[error("cannot write to {0}: it is read-only for the node; {READ_ONLY_ADVICE}")]
     ReadOnly(String),
+    #[error("{0}; check the mount or the server that has the checkpoints")]
+    NoAnswer(String),
     #[error("cannot {action} {place}: {cause}; check that it exists and that this user has access to it")]
     Io { action: &'static str, place: String, cause: String },
 }
