@@ -73,6 +73,13 @@ impl CertificateFiles {
             return Err(CertificateError(format!("the certificate in {} has expired", self.chain.display())));
         }
         if new.key.cert != current.key.cert {
+            let from_s = new.key.cert.first().and_then(start_s).unwrap_or_default();
+            if now_s < from_s && now_s <= current.expires_s {
+                let file = self.chain.display();
+                return Err(CertificateError(format!(
+                    "the certificate in {file} is not valid yet by this host's clock"
+                )));
+            }
             tracing::info!("the API uses the new certificate in {}", self.chain.display());
             *current = new;
         }
@@ -85,7 +92,13 @@ fn read_pair(chain_path: &Path, key_path: &Path) -> Result<Certificate, Certific
     let no_chain = || CertificateError(format!("{chain_file} (tls_cert) is not a complete certificate in PEM format"));
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(chain_path)?).collect();
     let chain = chain.map_err(|_| no_chain())?;
-    let expires_s = chain.first().and_then(expiry_s).ok_or_else(no_chain)?;
+    let first = chain.first().ok_or_else(no_chain)?;
+    let expires_s = expiry_s(first).ok_or_else(|| {
+        CertificateError(format!(
+            "the first certificate in {chain_file} (tls_cert) is not a valid X.509 certificate of version 3. Issue it \
+             again, with the extension subjectAltName"
+        ))
+    })?;
     let key = PrivateKeyDer::from_pem_slice(&read(key_path)?).map_err(|_| {
         CertificateError(format!("{key_file} (tls_key) is not a complete private key in PEM format without a password"))
     })?;
@@ -110,15 +123,25 @@ fn read(path: &Path) -> Result<Vec<u8>, CertificateError> {
     }
 }
 
-/// `rustls` reports the expiry of a certificate only in an error. So this function verifies the certificate for a time
-/// in the far future.
 fn expiry_s(certificate: &CertificateDer<'_>) -> Option<u64> {
+    match error_at(certificate, Duration::MAX)? {
+        rustls::CertificateError::ExpiredContext { not_after, .. } => Some(not_after.as_secs()),
+        _ => None,
+    }
+}
+
+fn start_s(certificate: &CertificateDer<'_>) -> Option<u64> {
+    match error_at(certificate, Duration::ZERO)? {
+        rustls::CertificateError::NotValidYetContext { not_before, .. } => Some(not_before.as_secs()),
+        _ => None,
+    }
+}
+
+/// `rustls` reports the dates of a certificate only in an error. So the callers verify it for an extreme time.
+fn error_at(certificate: &CertificateDer<'_>, time: Duration) -> Option<rustls::CertificateError> {
     let (parsed, roots) = (ParsedCertificate::try_from(certificate).ok()?, rustls::RootCertStore::empty());
-    let never = UnixTime::since_unix_epoch(Duration::MAX);
-    match verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], never, &[]) {
-        Err(rustls::Error::InvalidCertificate(rustls::CertificateError::ExpiredContext { not_after, .. })) => {
-            Some(not_after.as_secs())
-        }
+    match verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], UnixTime::since_unix_epoch(time), &[]) {
+        Err(rustls::Error::InvalidCertificate(error)) => Some(error),
         _ => None,
     }
 }
@@ -133,9 +156,10 @@ mod tests {
     const EXPIRIES_S: [u64; 2] = [2_208_988_800, 2_240_611_200];
     const NOW_S: u64 = 1_800_000_000;
 
-    /// A certificate that expires when `year` starts, and its key.
+    /// A certificate that is valid for 20 years and expires when `year` starts, and its key.
     fn pair(year: i32) -> (String, String) {
         let (key, mut params) = (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
+        params.not_before = rcgen::date_time_ymd(year - 20, 1, 1);
         params.not_after = rcgen::date_time_ymd(year, 1, 1);
         (params.self_signed(&key).unwrap().pem(), key.serialize_pem())
     }
@@ -145,7 +169,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (chain, key) = (dir.path().join("chain.pem"), dir.path().join("key.pem"));
         let write = |pair: (&str, &str)| fs::write(&chain, pair.0).and_then(|()| fs::write(&key, pair.1)).unwrap();
-        let (old, new, expired) = (pair(2040), pair(2041), pair(2020));
+        let (old, new, expired, early) = (pair(2040), pair(2041), pair(2020), pair(2070));
         write((&old.0, &old.1));
         let files = CertificateFiles::load(&chain, &key).unwrap();
         let mut now_s = NOW_S;
@@ -156,6 +180,8 @@ mod tests {
             (("", ""), "not a complete certificate"),
             ((&*new.1, &*new.0), "not a complete certificate"),
             ((&*expired.0, &*expired.1), "has expired"),
+            ((&*early.0, &*early.1), "not valid yet"),
+            (("-----BEGIN CERTIFICATE-----\nMAA=\n-----END CERTIFICATE-----\n", &*new.1), "version 3"),
         ] {
             write(pair);
             now_s += 1;
@@ -168,5 +194,7 @@ mod tests {
         fs::remove_file(&key).unwrap();
         assert_eq!(files.certificate(now_s + 2).expires_s, EXPIRIES_S[1]);
         assert!(CertificateFiles::load(&chain, &key).unwrap_err().to_string().starts_with("cannot read"));
+        write((&early.0, &early.1));
+        assert!(files.certificate(EXPIRIES_S[1] + 1).expires_s > EXPIRIES_S[1], "an expired certificate is no better");
     }
 }
