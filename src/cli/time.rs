@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 use jiff::civil::{DateTime, Time};
-use jiff::tz::TimeZone;
+use jiff::tz::{AmbiguousOffset, TimeZone};
 
 use crate::node::past::{Moment, ParseMomentError};
 
@@ -11,12 +11,41 @@ pub fn parse(text: &str) -> Result<String, String> {
     match text.parse::<Moment>() {
         Ok(_) => Ok(text.to_owned()),
         Err(error @ ParseMomentError::EmptyToken) => Err(error.to_string()),
-        Err(error) => local(text, Timestamp::now(), &TimeZone::system())
-            .ok_or_else(|| format!("{error}. Local times are 14:03, yesterday, 'yesterday 14:03', '2026-03-01 14:03'")),
+        Err(error) => {
+            let zone = user_zone()?;
+            let examples = "14:03, yesterday, 'yesterday 14:03', '2026-03-01 14:03'";
+            let time = local(text, Timestamp::now(), &zone).ok_or(format!("{error}. Local times are {examples}"))?;
+            exact(time, &zone)
+        }
     }
 }
 
-fn local(text: &str, now: Timestamp, zone: &TimeZone) -> Option<String> {
+/// A host without any time zone uses UTC. A zone that the user has named must exist.
+fn user_zone() -> Result<TimeZone, String> {
+    TimeZone::try_system().or_else(|_| match std::env::var_os("TZ") {
+        None => Ok(TimeZone::UTC),
+        Some(name) => Err(format!(
+            "this host does not know the time zone TZ={}. Correct it, or give a time with an offset, such as \
+             2026-03-01T14:03:00+01:00",
+            name.display()
+        )),
+    })
+}
+
+/// Refuses a time that a change of the clocks repeats or skips. A guess could undo one more hour of writes.
+fn exact(time: DateTime, zone: &TimeZone) -> Result<String, String> {
+    let (problem, before, after) = match zone.to_ambiguous_timestamp(time).offset() {
+        AmbiguousOffset::Unambiguous { offset } => {
+            return offset.to_timestamp(time).map(|time| format!("{time:.3}")).map_err(|error| error.to_string());
+        }
+        AmbiguousOffset::Fold { before, after } => ("happens twice", before, after),
+        AmbiguousOffset::Gap { before, after } => ("does not exist", after, before),
+    };
+    let [earlier, later] = [before, after].map(|offset| offset.to_timestamp(time).unwrap_or_default());
+    Err(format!("this time {problem} in your time zone, because the clocks change. Write {earlier} or {later}"))
+}
+
+fn local(text: &str, now: Timestamp, zone: &TimeZone) -> Option<DateTime> {
     // The parsers of local times would ignore a zone such as `[Asia/Tokyo]`.
     if text.contains('[') {
         return None;
@@ -27,15 +56,14 @@ fn local(text: &str, now: Timestamp, zone: &TimeZone) -> Option<String> {
         let (hour, rest) = text.trim().split_once(':').filter(|_| !text.contains(['+', '-']))?;
         format!("{hour:0>2}:{rest}").parse::<Time>().ok()
     };
-    let civil = match text.strip_prefix("yesterday") {
+    Some(match text.strip_prefix("yesterday") {
         Some("") => now.yesterday().ok()?,
         Some(rest) => now.date().yesterday().ok()?.to_datetime(time(rest)?),
         None => {
             let today = || Some(now.date().to_datetime(time(text.strip_prefix("today ").unwrap_or(text))?));
             text.parse::<DateTime>().ok().or_else(today)?
         }
-    };
-    Some(format!("{:.3}", zone.to_timestamp(civil).ok()?))
+    })
 }
 
 #[cfg(test)]
@@ -56,10 +84,18 @@ mod tests {
             ("2026-01-05 14:03", "2026-01-05T12:03"),
             ("2026-01-05", "2026-01-04T22:00"),
         ] {
-            assert_eq!(local(text, now, &zone), Some(format!("{utc}:00.000Z")), "{text}");
+            assert_eq!(exact(local(text, now, &zone).unwrap(), &zone), Ok(format!("{utc}:00.000Z")), "{text}");
         }
         for text in ["2026", "25:00", "14:03+05:00", "yesterdays", "2026-01-05T10:00[Asia/Tokyo]"] {
             assert_eq!(local(text, now, &zone), None, "{text}");
         }
+    }
+
+    #[test]
+    fn a_time_that_the_change_of_the_clocks_repeats_or_skips_is_refused() {
+        let zone = TimeZone::posix("EST5EDT,M3.2.0,M11.1.0").unwrap();
+        let error = |text: &str| exact(text.parse().unwrap(), &zone).unwrap_err();
+        assert!(error("2026-11-01 01:30").ends_with("2026-11-01T05:30:00Z or 2026-11-01T06:30:00Z"));
+        assert!(error("2026-03-08 02:30").contains("does not exist"));
     }
 }

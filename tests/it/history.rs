@@ -318,3 +318,10 @@ async fn a_history_that_cannot_be_saved_raises_an_alarm_until_it_is_saved() {
     let read = node.http.document(&format!("notes/a?at={at}")).await;
     assert_eq!((&read["fields"]["n"], &read["coverage"]["complete"]), (&json!(1), &json!(true)));
 }
+
+#[tokio::test]
+async fn a_local_time_in_an_unknown_zone_is_not_read_as_utc() {
+    let (args, zone) = (["restore", "notes/", "--at", "14:03"], [("TZ", "Europe/Berlim")]);
+    let ended = crate::harness::run_with_input(&args, &zone, "", crate::harness::LIMIT).await;
+    assert!(ended.failed(2).contains("TZ=Europe/Berlim"), "{}", ended.stderr);
+}
