@@ -136,6 +136,9 @@ impl Store {
             batch_bytes += (write.key.len() + sealed.as_ref().map_or(0, Vec::len)) as u64;
             writes.insert(flat_key(write.tree, &write.key), sealed);
         }
+        if let Some(watermark) = &self.watermark {
+            watermark.link.check().map_err(|cause| StoreError::from_io(cause, Changed::Nothing))?;
+        }
         self.check_space(batch_bytes)?;
         if self.stopped || self.backend.is_none() {
             self.reopen()?;

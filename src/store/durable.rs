@@ -2,8 +2,10 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use rustix::io::Errno;
 
 /// Replaces a file. After a power cut, the file has either its complete old content or its complete new content.
 pub(crate) fn write_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
@@ -25,7 +27,11 @@ pub(crate) fn remove_if_present(path: &Path) -> io::Result<()> {
 
 /// Makes the names in a directory durable. The sync of a file does not cover its name.
 pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
+    File::open(dir)?.sync_all().or_else(|error| match Errno::from_io_error(&error) {
+        // Some network file systems have no sync for directories.
+        Some(Errno::INVAL | Errno::NOTSUP) => Ok(()),
+        _ => Err(error),
+    })
 }
 
 /// Creates a directory and makes its name durable. Does not change an existing one.
@@ -46,8 +52,48 @@ pub(crate) fn create_dir(dir: &Path, mode: u32) -> io::Result<()> {
     sync_dir(parent)
 }
 
-/// The space that an ordinary user can still use on the disk that holds `path`.
+/// The space that an ordinary user can still use on the disk that holds `path`. Some file systems report no size at
+/// all. Their space counts as unlimited.
 pub(crate) fn free_bytes(path: &Path) -> io::Result<u64> {
     let disk = rustix::fs::statvfs(path)?;
-    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+    Ok(if disk.f_blocks == 0 { u64::MAX } else { disk.f_bavail.saturating_mul(disk.f_frsize) })
+}
+
+/// The path and the inode of an open file. Writes to a deleted file succeed, but the next start does not find them.
+#[derive(Debug)]
+pub(super) struct Link {
+    pub path: PathBuf,
+    inode: (u64, u64),
+}
+
+impl Link {
+    /// Keep `file` open. Otherwise a new file can get its inode.
+    pub fn of(file: &File, path: PathBuf) -> io::Result<Self> {
+        file.metadata().map(|file| Self { path, inode: (file.dev(), file.ino()) })
+    }
+
+    /// Fails if the path no longer leads to the file.
+    pub fn check(&self) -> io::Result<()> {
+        match fs::metadata(&self.path) {
+            Ok(found) if (found.dev(), found.ino()) == self.inode => Ok(()),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Err(io::Error::other(format!(
+                "{} was deleted, moved or replaced while the node ran. If no other member has the data, save it now \
+                 with `folkmoot export`. Then restart the node",
+                self.path.display()
+            ))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// In these two points, `/proc` behaves like some CIFS and FUSE mounts.
+    #[test]
+    fn a_file_system_needs_no_size_and_no_sync_for_directories() {
+        sync_dir(Path::new("/proc")).unwrap();
+        assert_eq!(free_bytes(Path::new("/proc")).unwrap(), u64::MAX);
+    }
 }

@@ -154,7 +154,9 @@ impl Log {
             self.start_file(append.number).map_err(unchanged)?;
         }
         let current = self.current.as_mut().ok_or_else(|| unchanged(io::Error::other("no log file is open")))?;
-        current.link.check().map_err(unchanged)?;
+        if current.link.check().is_err() {
+            self.watermark.link.check().and_then(|()| current.write_again()).map_err(unchanged)?;
+        }
         let bytes = append.sectors_with(self.dir.cipher());
         let (end, mut len) = (current.end + bytes.len() as u64, current.len);
         let unknown = |cause| StoreError::from_io(cause, Changed::Unknown);
@@ -180,9 +182,22 @@ impl Log {
         // A crash or a failed write can leave a file with this name. It contains no durable record.
         let path = self.dir.path(first);
         durable::remove_if_present(&path)?;
-        let file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
+        let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
         durable::sync_dir(&self.dir.0)?;
         self.current = Some(OpenFile { link: Link::of(&file, path)?, file, end: 0, len: 0 });
+        Ok(())
+    }
+}
+
+impl OpenFile {
+    /// Puts the file back after somebody has deleted it, such as a script that cleans up `*.log`.
+    fn write_again(&mut self) -> io::Result<()> {
+        let (path, mut bytes) = (self.link.path.clone(), vec![0; self.end as usize]);
+        self.file.read_exact_at(&mut bytes, 0)?;
+        durable::write_file(&path, &bytes, 0o600)?;
+        tracing::warn!(path = %path.display(), "a file of the write-ahead log was deleted. The node wrote it again");
+        let file = File::options().read(true).write(true).open(&path)?;
+        *self = Self { link: Link::of(&file, path)?, file, end: self.end, len: self.end };
         Ok(())
     }
 }

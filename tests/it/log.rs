@@ -305,18 +305,19 @@ async fn the_log_stays_bounded_while_60_mib_are_written() {
 }
 
 #[tokio::test]
-async fn a_node_acknowledges_no_write_after_its_files_were_deleted() {
-    let faults: [fn(&Path); 2] = [
-        |data_dir| fs::remove_file(files::newest_log(data_dir).unwrap()).unwrap(),
-        |data_dir| fs::rename(data_dir.join("store"), data_dir.join("moved")).unwrap(),
-    ];
-    for fault in faults {
-        let cluster = Cluster::start_on(&["sled"]).await;
-        write(&cluster[0], &NOTES).await;
-        fault(&cluster[0].launch.data_dir);
-        let refused = cluster[0].cli(&["put", "other/late", "{\"n\":1}"]).await;
-        assert!(refused.failed(1).contains("was deleted, moved or replaced"), "{}", refused.stderr);
-        assert_eq!(cluster[0].http.get("/readyz").await.status, 503);
-        assert!(cluster[0].cli(&["export"]).await.ok().contains("<newest>"), "the advice of the error works");
-    }
+async fn a_node_acknowledges_no_write_that_is_only_in_a_deleted_file() {
+    let mut cluster = Cluster::start_on(&["sled"]).await;
+    let data_dir = cluster[0].launch.data_dir.clone();
+    write(&cluster[0], &NOTES[..2]).await;
+    fs::remove_file(files::newest_log(&data_dir).unwrap()).unwrap();
+    write(&cluster[0], &NOTES[2..]).await;
+    cluster[0].kill();
+    cluster.restart(0).await;
+    has_all_notes(&cluster[0]).await;
+
+    fs::rename(data_dir.join("store"), data_dir.join("moved")).unwrap();
+    let refused = cluster[0].cli(&["put", "other/late", r#"{"n":1}"#]).await;
+    assert!(refused.failed(1).contains("was deleted, moved or replaced"), "{}", refused.stderr);
+    assert_eq!(cluster[0].http.get("/readyz").await.status, 503);
+    assert!(cluster[0].cli(&["export"]).await.ok().contains("<newest>"), "the advice of the error works");
 }

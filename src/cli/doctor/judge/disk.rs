@@ -17,6 +17,9 @@ const OF_CONTAINERS: [&str; 2] = ["overlay", "fuse.fuse-overlayfs"];
 pub fn space(mount: &Probe<Mount>) -> Finding {
     let check = Check("disk.space");
     let mount = match mount {
+        Ok(mount) if (mount.free_bytes, mount.total_bytes) == (0, 0) => {
+            return check.unknown(format!("{} reports no size", mount.point.display()), "Watch its space yourself");
+        }
         Ok(mount) => mount,
         Err(error) => return check.unknown(error, AS_NODE_USER),
     };
@@ -131,6 +134,7 @@ mod tests {
         space(&mount("ext4", 1, (48 << 20) - 1)).assert(Level::Failure, &["47 MiB", "refuses writes"]);
         space(&mount("ext4", 1, 48 << 20)).assert(Level::Warning, &["checkpoint forget"]);
         space(&mount("ext4", 1, 20 << 30)).assert(Level::Ok, &["20 GiB"]);
+        space(&mount("fuse", 1, 0)).assert(Level::Unknown, &["no size"]);
         space(&Err("denied".to_owned())).assert(Level::Unknown, &["denied"]);
     }
 
