@@ -27,10 +27,21 @@ pub fn read(path: &Path, what: &str, revoke: Option<&str>, bytes_max: u64) -> Re
     }
     let mut bytes = Vec::new();
     file.take(bytes_max).read_to_end(&mut bytes).map_err(unread)?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    // Some editors on Windows begin a file with an invisible byte order mark.
+    Ok(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').to_owned())
 }
 
 /// The directory in which systemd puts the credentials of a service.
 pub fn credentials_dir() -> Option<PathBuf> {
     variable("CREDENTIALS_DIRECTORY").map(PathBuf::from)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_byte_order_mark_is_not_part_of_the_secret() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "\u{feff}fm1").unwrap();
+        assert_eq!(super::read(file.path(), "", None, 9).unwrap(), "fm1");
+    }
 }
