@@ -14,7 +14,7 @@ use crate::engine::consensus::{Voter, Voters};
 use crate::engine::members::detector::Liveness;
 use crate::engine::members::eviction::{NotAgreed, NotLost, departure};
 use crate::engine::message::Refusal;
-use crate::ordered::{OrderedMap, OrderedSet};
+use crate::ordered::OrderedMap;
 
 /// The number of retries after a peer says that the name of this node is taken. The owner of the name may have died a
 /// moment ago, and the peer needs up to two seconds to notice that.
@@ -44,6 +44,25 @@ pub enum RecoverError {
     Changed { given: u64, now: u64 },
     #[error("this node has not reached its cluster yet, and knows no voters")]
     NoCluster,
+}
+
+/// A copy of this node's data directory announces its own name and addresses under this node's id. This task writes
+/// the right ones again, so that they are right once the copy has stopped.
+pub(super) async fn correct_announcement(node: Node) {
+    /// While both copies run, each of them writes at this interval.
+    const EVERY: Duration = Duration::from_secs(2);
+    let (name, own) = (format!("members/{}", node.id()), node.replica().to_string());
+    let mut due = tokio::time::interval(EVERY);
+    while node.tick(&mut due).await {
+        let is_foreign = |replica: &Replica| {
+            let announcer = replica.view(&name).and_then(|mut view| view.fields.remove("replica"));
+            let may_announce = !replica.is_written_off() && replica.check_fence(1).is_ok();
+            may_announce && announcer.is_some_and(|announcer| announcer != own)
+        };
+        if is_foreign(&node.inner.replica.read()) {
+            node.announce_again();
+        }
+    }
 }
 
 /// If this node was evicted but still runs, it announces itself and becomes a member again.
@@ -104,38 +123,6 @@ fn have_different_names(replica: &Replica, peers: &[NodeId]) -> bool {
     peers.iter().all(is_owner)
 }
 
-/// Evicts a dead member with the same name as this node. This node takes its place. The member must be unreachable for
-/// about ten seconds, so that a restart or a short partition evicts nobody. A member that this node has met alive is
-/// another host with the same name, so only an operator may evict it.
-pub(super) async fn replace_namesakes(node: Node) {
-    const EVERY: Duration = Duration::from_secs(2);
-    const LOOKS: u32 = 5;
-    let mut due = tokio::time::interval(EVERY);
-    let mut seen: OrderedMap<NodeId, u32> = OrderedMap::new();
-    let mut met = OrderedSet::new();
-    while node.tick(&mut due).await {
-        for other in node.live_namesakes().into_iter().filter(|other| met.insert(*other)) {
-            tracing::warn!(%other, "another live member has the name of this node: give one of them another name");
-        }
-        let dead = node.unreachable_namesakes();
-        seen.retain(|member, _| dead.contains(member));
-        for old in dead {
-            let looks = seen.entry(old).or_default();
-            *looks += 1;
-            if *looks == LOOKS && met.contains(&old) {
-                tracing::warn!(%old, "the other member with this name is unreachable; this node does not replace it");
-            }
-            if *looks < LOOKS || met.contains(&old) {
-                continue;
-            }
-            match node.evict(old, &node.inner.name).await {
-                Ok(()) => tracing::warn!(%old, "this node replaces a lost member of the same name"),
-                Err(error) => tracing::debug!(%old, %error, "cannot evict the lost member of the same name yet"),
-            }
-        }
-    }
-}
-
 /// The name of a member, or the id of a node that is no member.
 pub(super) fn name_of(replica: &Replica, node: &NodeId) -> String {
     replica.members().get(node).map_or_else(|| node.to_string(), |member| member.name.clone())
@@ -180,20 +167,6 @@ impl Node {
         if let Some(by) = peers.iter().map(|info| info.peer).filter(|id| *id < self.id()).find(has_name) {
             self.inner.refused.send_replace(Some(Refusal::NameTaken { name: self.inner.name.clone(), by }));
         }
-    }
-
-    fn live_namesakes(&self) -> Vec<NodeId> {
-        let replica = self.inner.replica.read();
-        let mut all = shared_names(&replica).remove(self.inner.name.as_str()).unwrap_or_default();
-        all.retain(|id| *id != self.id());
-        all
-    }
-
-    fn unreachable_namesakes(&self) -> Vec<NodeId> {
-        let replica = self.inner.replica.read();
-        let is_namesake =
-            |id: &&NodeId| replica.members().get(id).is_some_and(|member| *member.name == *self.inner.name);
-        replica.unreachable().iter().filter(is_namesake).copied().collect()
     }
 
     /// Waits up to `wait` to learn whether the cluster refuses this new node. Returns `None` if the node was admitted

@@ -155,3 +155,20 @@ async fn clients_cannot_write_member_documents() {
     }
     cluster.all_joined().await;
 }
+
+#[tokio::test]
+async fn a_node_gets_its_name_back_after_its_copy_has_stopped() {
+    let mut cluster = Cluster::start(2).await;
+    cluster[1].stop().await;
+    let twin = crate::harness::Launch::new(cluster.dir(), "twin", "sled").joining(cluster[0].address());
+    copy(&cluster[1].launch.data_dir, &twin.data_dir);
+    cluster.restart(1).await;
+    cluster.all_joined().await;
+    let member = format!("/v1/docs/members/{}", cluster[1].id());
+    cluster[1].freeze();
+    let mut twin = twin.start().await;
+    cluster[0].http.shows(&member, |member| member["fields"]["name"] == "twin").await;
+    twin.kill();
+    cluster[1].thaw();
+    cluster[0].http.shows(&member, |member| member["fields"]["name"] == cluster[1].launch.name).await;
+}
