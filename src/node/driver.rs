@@ -191,7 +191,9 @@ impl Inner {
             }
             Event::StorageFailed { reason } => tracing::error!(reason, "the store failed; trying again"),
             Event::Liveness { peer, liveness } => {
-                let name = name_of(replica, &peer);
+                // A new peer tells its name before this node has its member document.
+                let name = replica.peer(&peer).map(|peer| peer.name.clone()).filter(|name| !name.is_empty());
+                let name = name.unwrap_or_else(|| name_of(replica, &peer));
                 tracing::info!(peer = %peer.short(), name, ?liveness, "the state of a peer changed")
             }
             Event::Partitioned(unreachable) => {
