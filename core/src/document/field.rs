@@ -132,6 +132,8 @@ impl FieldPlan<'_> {
             None => self.inferred(used, value),
         };
         self.check_value(&field, value)?;
+        let kept = self.kept_value(seen, &field, value)?;
+        let value = kept.as_ref().unwrap_or(value);
         let register = cell_of(seen, FieldKind::Contested);
         let stays = |kind: FieldKind| match field.kind.is_counter() {
             true => continues_from(field.kind, kind, register),
@@ -150,15 +152,33 @@ impl FieldPlan<'_> {
         }
     }
 
+    /// Some types refuse or ignore writes. They also protect a value from before the type was declared. Returns that
+    /// value if it wins over the new one.
+    fn kept_value(&self, seen: &[Seen<'_>], field: &Field, new: &Json) -> Result<Option<Json>, PlanError> {
+        if !matches!(field.kind, FieldKind::Max | FieldKind::Min | FieldKind::Fww | FieldKind::GSet) {
+            return Ok(None);
+        }
+        let used = in_use(seen, Some(field)).filter(|used| used.kind != field.kind);
+        let old = used.and_then(|used| reading::read(seen, &used)).filter(|old| fits(field.kind, old) && old != new);
+        let Some(old) = old else { return Ok(None) };
+        let order = || Value::compare(&Value::from_json(&old), &Value::from_json(new));
+        match field.kind {
+            FieldKind::Max => Ok(order().is_gt().then_some(old)),
+            FieldKind::Min => Ok(order().is_lt().then_some(old)),
+            FieldKind::Fww => Err(PlanError::AlreadyWritten { field: self.path() }),
+            _ if elements::encoded(&old).is_subset(&elements::encoded(new)) => Ok(None),
+            _ => Err(PlanError::GrowOnly { field: self.path() }),
+        }
+    }
+
     pub fn unset(&mut self, seen: &[Seen<'_>], intent: Intent) -> Result<(), PlanError> {
         if self.is_decided(seen) {
             // A write of the whole document may omit this field. The field then keeps its value.
             let is_none = reading::read(seen, &Field::of(FieldKind::Quorum)).is_none();
             return if is_none || intent == Intent::Make { Ok(()) } else { Err(self.by_ballot()) };
         }
-        let used = in_use(seen, self.declared.as_ref()).filter(|used| used.kind == FieldKind::GSet);
-        if used.and_then(|used| reading::read(seen, &used)).is_some_and(|elements| elements != Json::Array(Vec::new()))
-        {
+        let used = self.declared.filter(|it| it.kind == FieldKind::GSet).and_then(|it| in_use(seen, Some(&it)));
+        if matches!(used.and_then(|used| reading::read(seen, &used)), Some(Json::Array(all)) if !all.is_empty()) {
             return Err(PlanError::GrowOnly { field: self.path() });
         }
         self.remove_cells(seen.iter());
@@ -268,7 +288,9 @@ impl FieldPlan<'_> {
         // Write nothing if the counter exists and has this value. A missing counter reads as 0, but must be created.
         let register = cell_of(seen, FieldKind::Contested);
         let counts = |cell: &Seen<'_>| !cell.state.live.is_empty() && continues_from(field.kind, cell.kind, register);
-        if wanted == shown && seen.iter().any(counts) {
+        // A count from before the type was declared can be outside the range of this type.
+        let reads_so = || in_use(seen, Some(field)).and_then(|used| reading::read(seen, &used)).as_ref() == Some(value);
+        if wanted == shown && seen.iter().any(counts) && reads_so() {
             return Ok(());
         }
         // With the policy `reset`, a sum past the bound reads as 0. So count from 0, not from the stored sum.

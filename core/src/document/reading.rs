@@ -73,11 +73,13 @@ pub fn state<'a>(cell: CellRef<'a>, replica_table: &ReplicaTable) -> State<'a> {
 /// kind uses its default rules. Returns `None` if there are no live entries.
 pub fn in_use(seen: &[Seen<'_>], declared: Option<&Field>) -> Option<Field> {
     let has = |kind| seen.iter().any(|cell| cell.kind == kind && !cell.state.live.is_empty());
-    if let Some(declared) = declared.filter(|declared| has(declared.kind)) {
+    let continuing = || continued(&live_kinds(seen), cell_of(seen, FieldKind::Contested));
+    // If a counter or a set continues from the register, then the register has only an old value.
+    let is_old = |kind| kind == FieldKind::Contested && seen.len() > 1 && continuing().is_some_and(|it| it != kind);
+    if let Some(declared) = declared.filter(|declared| has(declared.kind) && !is_old(declared.kind)) {
         return Some(*declared);
     }
-    let kinds = live_kinds(seen);
-    if let Some(kind) = continued(&kinds, cell_of(seen, FieldKind::Contested)) {
+    if let Some(kind) = continuing() {
         return Some(Field::of(kind));
     }
     seen.iter().filter_map(|cell| newest(cell).map(|rank| (rank, cell.kind))).max().map(|(_, kind)| Field::of(kind))
@@ -193,8 +195,10 @@ fn read_cell(seen: &[Seen<'_>], field: &Field) -> Option<Json> {
     let live = &cell_of(seen, field.kind)?.live;
     match field.kind {
         FieldKind::GCounter | FieldKind::PnCounter => {
-            let counter = Counter::new(field.kind, field.overflow);
-            Some(integer_to_json(counter.read(sum_with_base(seen))))
+            // A gcounter can continue from a negative number. Readers still see that number.
+            let sum = sum_with_base(seen);
+            let kind = if sum < 0 { FieldKind::PnCounter } else { field.kind };
+            Some(integer_to_json(Counter::new(kind, field.overflow).read(sum)))
         }
         FieldKind::Flag => flag::read(live, field.disable_wins).map(Json::from),
         FieldKind::Max => extreme::read(live, End::Largest).map(Value::into_json),

@@ -38,7 +38,7 @@ impl FieldPlan<'_> {
     }
 
     pub(super) fn set_elements(&mut self, seen: &[Seen<'_>], field: &Field, value: &Json) -> Result<(), PlanError> {
-        let wanted: OrderedSet<Vec<u8>> = value.as_array().into_iter().flatten().map(Value::encode_json).collect();
+        let wanted = encoded(value);
         for element in &wanted {
             self.check_len("an element", element.len(), SUB_BYTES_MAX)?;
         }
@@ -65,7 +65,7 @@ impl FieldPlan<'_> {
     }
 
     /// Prepares an edit of one element. Returns the type of the set and the cell key of the element. Such an edit turns
-    /// an undeclared list into a set.
+    /// an undeclared list or gset into an orset.
     fn element(
         &mut self,
         document: &Document,
@@ -76,7 +76,7 @@ impl FieldPlan<'_> {
         let mut kind = self.kind_for(document, &live, FieldKind::OrSet);
         let register = contested_cell(document, self.name, None, self.planner.replica_table);
         if self.declared.is_none() && continues_from(FieldKind::OrSet, kind, register.as_ref()) {
-            kind = if kind == FieldKind::GSet { kind } else { FieldKind::OrSet };
+            kind = FieldKind::OrSet;
         }
         if !kind.is_set() {
             return Err(self.wrong_edit(kind, edit, "a gset or an orset"));
@@ -87,4 +87,9 @@ impl FieldPlan<'_> {
         self.remove_other_kinds(document, &live, kind, register.as_ref());
         Ok((kind, CellKey { field: self.name, tag: kind.tag(), sub: &sub }.encode()))
     }
+}
+
+/// The encoded elements of a list.
+pub(super) fn encoded(list: &Json) -> OrderedSet<Vec<u8>> {
+    list.as_array().into_iter().flatten().map(Value::encode_json).collect()
 }

@@ -1,6 +1,7 @@
 //! Tests of fields whose type changes, or that have values of several types.
 
 use super::*;
+use crate::crdt::FieldKind;
 
 #[test]
 fn a_type_that_is_declared_later_takes_over_the_value() {
@@ -38,6 +39,50 @@ fn a_type_no_longer_restricts_writes_after_its_declaration_is_removed() {
     world.schema = Schema::parse("").unwrap();
     world.put(0, json!({"peak": 12, "served": 12})).unwrap();
     assert_eq!(world.fields(0), json!({"peak": 12, "served": 12}));
+}
+
+#[test]
+fn a_former_gset_can_shrink_and_can_be_removed() {
+    let schema = "[fields]\na = { type = \"gset\" }\nb = { type = \"gset\" }\nc = { type = \"gset\" }";
+    let mut world = ReplicatedDocument::with_schema(1, schema).holding(json!({"a": [1], "b": [1], "c": [1, 2]}));
+    world.schema = Schema::parse("[fields.a]\ntype = \"orset\"").unwrap();
+    world.write(0, Write::Edits(vec![unset("a"), unset("b"), remove("c", json!(1))])).unwrap();
+    assert_eq!(world.fields(0), json!({"c": [2]}));
+}
+
+#[test]
+fn no_declaration_changes_a_value_that_continues_from_an_older_one() {
+    let mut world = ReplicatedDocument::with_schema(1, "[fields.down]\ntype = \"gcounter\"")
+        .holding(json!({"n": 5, "l": ["a", "b"], "m": {"k": 5}, "down": 5}));
+    world.schema = Schema::parse("[fields.down]\ntype = \"pncounter\"").unwrap();
+    let key = Edit::IncrKey { field: "m".into(), key: "k".into(), by: 3 };
+    world.write(0, Write::Edits(vec![incr("n", 3), remove("l", json!("a")), key, incr("down", -9)])).unwrap();
+    let before = json!({"n": 8, "l": ["b"], "m": {"k": 8}, "down": -4});
+    for kind in FieldKind::DECLARABLE {
+        let inner = if kind.fits_map() { kind } else { FieldKind::Lww };
+        let (own, map) = (json!({"type": kind.name()}), json!({"type": "map", "inner": inner.name()}));
+        let schema = json!({"fields": {"n": own, "l": own, "m": map, "down": own}});
+        world.schema = Schema::from_json(&schema.to_string()).unwrap();
+        assert_eq!(world.fields(0), before, "{kind}");
+    }
+    world.schema = Schema::parse("[fields]\nn = { type = \"contested\" }\ndown = { type = \"gcounter\" }").unwrap();
+    world.put(0, json!({"n": 5, "down": 0})).unwrap();
+    assert_eq!(world.fields(0), json!({"n": 5, "down": 0}));
+}
+
+#[test]
+fn a_type_that_restricts_writes_also_protects_the_value_from_before_its_declaration() {
+    let before = json!({"max": 7, "min": 7, "fww": 7, "gset": [1, 2]});
+    let mut world = ReplicatedDocument::with_schema(1, "").holding(before.clone());
+    let text = ["max", "min", "fww", "gset"].map(|kind| format!("[fields.{kind}]\ntype = \"{kind}\"\n")).concat();
+    world.schema = Schema::parse(&text).unwrap();
+    world.write(0, Write::Edits(vec![set("max", json!(3)), set("min", json!(9))])).unwrap();
+    assert_eq!(world.edit(0, set("fww", json!(8))), Err(PlanError::AlreadyWritten { field: "fww".into() }));
+    assert_eq!(world.edit(0, set("gset", json!([1, 3]))), Err(PlanError::GrowOnly { field: "gset".into() }));
+    assert_eq!(world.fields(0), before);
+    let after = json!({"max": 8, "min": 6, "fww": 7, "gset": [1, 2, 3]});
+    world.put(0, after.clone()).unwrap();
+    assert_eq!(world.fields(0), after);
 }
 
 #[test]
