@@ -49,7 +49,7 @@ pub(super) async fn search(ask: &Ask, bytes_max: usize) -> Outcome<Page> {
     let query = query(ask)?;
     // A search can take long. It must not hold a permit that writes need.
     ask.wait_for_others().await?;
-    let _permit = ask.api.rooms.searches.enter().await?;
+    let _permit = ask.api.rooms.searches.enter_as(ask.caller.token().map(|token| token.id.as_str())).await?;
     let paging = Paging { after: ask.params.after().map(str::to_owned), bytes_max };
     let Found { items, after_items, next, groups, warning, explanation, coverage } =
         ask.node.find(ask.name(), &query, paging).await?;

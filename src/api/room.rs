@@ -119,6 +119,12 @@ impl RequestLimit {
         Ok(counted)
     }
 
+    /// Like [`RequestLimit::enter`]. Also counts the request for the token with this id.
+    pub async fn enter_as(&self, token: Option<&str>) -> Result<Place, Problem> {
+        let of_token = token.map(|token| self.count(token)).transpose()?;
+        Ok(Place { _permit: self.enter().await?, _of_token: of_token })
+    }
+
     /// Waits up to a second for a permit. Returns a `busy` problem if no permit becomes free.
     pub async fn enter(&self) -> Result<OwnedSemaphorePermit, Problem> {
         let entering = tokio::time::timeout(ENTER_TIME_MAX, Arc::clone(&self.free).acquire_owned());
@@ -146,8 +152,7 @@ impl RequestPermit {
     /// Releases the current permit, and waits for a permit from `room`.
     pub async fn enter(&self, room: &RequestLimit) -> Result<(), Problem> {
         self.leave();
-        let of_token = self.token.as_deref().map(|token| room.count(token)).transpose()?;
-        let place = Place { _permit: room.enter().await?, _of_token: of_token };
+        let place = room.enter_as(self.token.as_deref()).await?;
         *self.room.lock() = Some(place);
         if let Some(activity) = &self.activity {
             activity.set_has_permit(true);

@@ -9,7 +9,7 @@ use crate::cli::ask::Ask;
 use crate::cli::input;
 use crate::client::{Client, WriteOptions};
 use crate::contract::{CollectionSchema, Document};
-use crate::document::{Address, Schema};
+use crate::document::{Address, Schema, builtin};
 use crate::engine::schemas::COLLECTION;
 use crate::node::schemas::{self, Trial};
 use crate::query;
@@ -91,7 +91,10 @@ pub async fn schema(Ask { api, command }: Ask<SchemaCommand>, output: Output) ->
         }
         SchemaCommand::Rm(CollectionArg { collection }) => {
             let address = Address::new(COLLECTION, &collection).map_err(|error| Error::Usage(error.to_string()))?;
-            let receipt = api.client()?.documents().delete(&address, &WriteOptions::default()).await?;
+            let receipt = match api.client()?.documents().delete(&address, &WriteOptions::default()).await {
+                Err(error) if error.status() == Some(404) => return Err(not_declared(&collection)),
+                deleted => deleted?,
+            };
             output.either(&receipt, || format!("the schema of {collection} is removed"))
         }
         SchemaCommand::Check { schema: file, offline } => {
@@ -115,6 +118,13 @@ impl SchemaFile {
         let checked = Schema::parse(&text).and_then(|it| schemas::check(&self.collection, &it, &text).map(|()| it));
         checked.map_err(|error| Error::Usage(format!("{place}:{}:{}: {}", error.line, error.column, error.cause)))
     }
+}
+
+fn not_declared(collection: &str) -> Error {
+    Error::Nothing(match builtin(collection) {
+        Some(_) => format!("{collection} has only its built-in schema, which cannot be removed"),
+        None => format!("{collection} has no schema: `folkmoot schema ls` lists the schemas"),
+    })
 }
 
 fn show(

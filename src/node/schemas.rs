@@ -12,6 +12,7 @@ use crate::document::infer::{expected, fits};
 use crate::document::schema::line_of;
 use crate::document::{DocumentView, Field, Schema, SchemaError, builtin};
 use crate::engine::conflicts::SYSTEM;
+use crate::query::Path;
 
 /// Checks that a schema works for its collection. `text` is the source of the schema: errors name a line in it.
 pub fn check(collection: &str, schema: &Schema, text: &str) -> Result<(), SchemaError> {
@@ -24,6 +25,17 @@ pub fn check(collection: &str, schema: &Schema, text: &str) -> Result<(), Schema
         return Err(error(None, cause));
     }
     builtin::check(collection, schema).map_err(|bad| error(line_of(text, &bad.field), bad.to_string()))?;
+    // A filter cannot use such an index, unless a field really has this name.
+    let is_mistake = |name: &&String| {
+        !name.starts_with("doc[") && Path::dotted(name).field().is_some_and(|field| field.contains([',', '[']))
+    };
+    if let Some(name) = schema.index.iter().find(is_mistake) {
+        let cause = format!(
+            "`index` has `{name}`, but an index has one field or member: write index = [\"host\", \"labels.env\"]. If \
+             a field has this name, write doc[\"NAME\"]"
+        );
+        return Err(error(line_of(text, "index"), cause));
+    }
     if schema.ttl_delete {
         check_ttl_delete(collection, schema).map_err(|cause| error(line_of(text, "ttl_delete"), cause))?;
     }

@@ -51,7 +51,10 @@ async fn a_schema_can_be_checked_put_shown_and_put_again() {
     assert!(node.cli(&["schema", "ls"]).await.ok().contains("jobs\tdeclared\t2 fields, 1 rule, index on owner\n"));
     assert!(schema(node, "put", "jobs", "").await.failed(2).contains("stdin is empty"));
     assert!(schema(node, "put", "jobs", "[fields.a]\n\ntype = \"lwx\"").await.failed(2).contains("stdin:3:"));
+    assert!(schema(node, "put", "jobs", "index = [\"a,b\"]").await.failed(2).contains("an index has one field"));
     node.cli(&["schema", "rm", "jobs"]).await.ok();
+    assert!(node.cli(&["schema", "rm", "jobs"]).await.failed(4).contains("jobs has no schema"));
+    assert!(node.cli(&["schema", "rm", "tasks"]).await.failed(4).contains("only its built-in schema"));
     node.cli(&["schema", "show", "jobs"]).await.failed(4);
 
     let (timed, decided) = (json!({ "type": "lww", "ttl_ms": 1 }), json!({ "type": "quorum" }));

@@ -16,6 +16,7 @@ use serde_json::Value as Json;
 use smallvec::{SmallVec, smallvec};
 
 use super::cost::{self, Cost};
+use super::failure;
 use super::variables::{STEP_NS, Seen, Variables};
 use crate::ordered::OrderedSet;
 
@@ -145,7 +146,7 @@ impl Expression {
             Ok(Ok(value)) => {
                 to_json(&value).ok_or_else(|| format!("the result of `{}` is not JSON", shortened(&self.text)))
             }
-            Ok(Err(error)) => Err(format!("`{}`: {}", shortened(&self.text), shortened(&error.to_string()))),
+            Ok(Err(error)) => Err(format!("`{}`: {}", shortened(&self.text), failure::describe(&error))),
             Err(_) => Err(format!("`{}` cannot be evaluated", shortened(&self.text))),
         }
     }
@@ -282,7 +283,7 @@ fn unknown<'e>(expression: &'e IdedExpr, known: &mut Vec<&'e str>) -> Option<&'e
     }
 }
 
-fn shortened(text: &str) -> String {
+pub(super) fn shortened(text: &str) -> String {
     const SHOWN_MAX: usize = 80;
     match text.char_indices().nth(SHOWN_MAX) {
         Some((end, _)) => format!("{}…", &text[..end]),

@@ -19,6 +19,7 @@ mod cost;
 pub mod decisions;
 pub mod detect;
 pub mod expression;
+mod failure;
 pub mod judge;
 pub mod merge;
 pub mod merging;

@@ -5,7 +5,7 @@ use cel::common::ast::{CallExpr, EntryExpr, Expr, LiteralValue, SelectExpr, Sour
 use serde_json::{Map, Value as Json};
 
 use super::condition::{Condition, Undecided, variable};
-use super::{Fields, Mention, Path, QueryError, Ranges, hints};
+use super::{Fields, Mention, Path, QueryError, Ranges, TypeCheck, hints};
 use crate::conflict::expression::{ExpressionError, parse_untrusted};
 use crate::conflict::variables::Spent;
 use crate::document::settings::EXPRESSION_BYTES_MAX;
@@ -78,11 +78,14 @@ impl Filter {
     /// Like [`Filter::matches`], but reads only the fields that it needs, and says why a result is undecided. A filter
     /// can take up to 50 ms for one document.
     pub fn test(&self, document: &dyn Fields) -> Result<bool, Undecided> {
-        // All parts of the filter share one budget.
-        let spent = Spent::default();
-        let Some(names) = &self.read_first else { return self.condition.test(document, &spent) };
+        self.test_within(document, &Spent::default())
+    }
+
+    /// Like [`Filter::test`]. All parts of the filter share the budget `spent`, which then shows their cost.
+    pub fn test_within(&self, document: &dyn Fields, spent: &Spent) -> Result<bool, Undecided> {
+        let Some(names) = &self.read_first else { return self.condition.test(document, spent) };
         let fields = names.iter().filter_map(|name| Some((name.clone(), document.field(name)?.into_owned())));
-        self.condition.test(&(document.id(), &fields.collect::<Map<_, _>>()), &spent)
+        self.condition.test(&(document.id(), &fields.collect::<Map<_, _>>()), spent)
     }
 
     /// True if the filter needs no CEL interpreter. Such a filter is about as fast as a read of the document.
@@ -100,6 +103,11 @@ impl Filter {
         self.condition.ranges(path)
     }
 
+    /// Starts a check of the types that the filter expects.
+    pub fn type_check(&self) -> TypeCheck<'_> {
+        TypeCheck::of(&self.condition)
+    }
+
     /// The path, if the filter consists of nothing else.
     pub(super) fn into_path(self) -> Option<Path> {
         if let Condition::IsTrue(path) = self.condition { Some(path) } else { None }
@@ -112,8 +120,9 @@ fn syntax_error(text: &str, error: &ExpressionError) -> QueryError {
     let mut offset = text[start..].char_indices().nth(error.column - 1).map_or(text.len(), |(at, _)| start + at);
     let rest = &text[offset..];
     let cause = if let Some(name) = error.cause.strip_prefix("there is no function `") {
-        offset = text.find(&format!("{}(", name.trim_end_matches('`'))).unwrap_or(0);
-        format!("{}: {}", error.cause, hints::FUNCTIONS)
+        let name = name.trim_end_matches('`');
+        offset = text.find(&format!("{name}(")).unwrap_or(0);
+        hints::for_function(name)
     } else if error.cause.contains("has()") {
         "`has` needs a name with a dot: write has(doc.host), or host != null".to_owned()
     } else if error.cause.contains("reserved identifier") {

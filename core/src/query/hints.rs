@@ -1,8 +1,26 @@
 //! Advice for mistakes that come from the habits of SQL, Python and the shell.
 
 /// The functions that most filters need.
-pub(super) const FUNCTIONS: &str =
+const FUNCTIONS: &str =
     "filters have `startsWith`, `endsWith`, `contains`, `size`, `exists` and `all`, as in host.startsWith(\"a\")";
+
+/// The cause of the error for a call of an unknown function.
+pub(super) fn for_function(name: &str) -> String {
+    let advice = match name {
+        // With the right arguments, the parser turns these names into loops.
+        "exists" | "all" | "exists_one" | "map" | "filter" => {
+            return format!("`{name}` needs a list, a name and an expression, as in tags.{name}(t, t == \"gpu\")");
+        }
+        "matches" => "filters have no regular expressions. Use `startsWith`, `endsWith` or `contains`",
+        "timestamp" | "duration" | "now" | "date" => {
+            "filters have no type for times. Compare numbers, or strings with the same format and time zone, as in \
+             created >= \"2026-01-31T00:00:00Z\""
+        }
+        "len" | "length" | "count" => "write size(tags) for the length of a list or a string",
+        _ => FUNCTIONS,
+    };
+    format!("there is no function `{name}`: {advice}")
+}
 
 /// Advice for a syntax error. `before` is the text before the error, and `rest` starts at the error.
 pub(super) fn for_syntax(before: &str, rest: &str) -> &'static str {
@@ -37,6 +55,8 @@ pub(super) fn for_name(before: &str, name: &str) -> Option<&'static str> {
         Some("write `null`, `true` or `false`, in lower case")
     } else if matches!(direction, Some("desc" | "asc")) {
         Some("write only the name. A minus before the name puts the largest value first")
+    } else if before.contains("type(") && ["int", "double", "string", "bool", "list", "map"].contains(&name.as_str()) {
+        Some("a filter cannot name a type. Compare with a value of that type, as in type(a) == type(1)")
     } else if name == "*" {
         Some("name the fields. Without `select`, you get all fields")
     } else if ["==", "!=", "["].iter().any(|end| before.trim_end().ends_with(end)) {

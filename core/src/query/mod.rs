@@ -16,6 +16,7 @@ mod path;
 mod reader;
 #[cfg(test)]
 mod tests;
+mod types;
 
 pub use condition::Undecided;
 pub use error::QueryError;
@@ -24,3 +25,4 @@ pub use index::Index;
 pub use key::{KEY_TEXT_BYTES_MAX, Key, Ranges};
 pub use path::{Column, Fields, Mention, Path, shorthands};
 pub use reader::{Reader, Resolve, Source};
+pub use types::TypeCheck;

@@ -59,9 +59,12 @@ pub fn shorthands(collection: &str) -> &'static [(&'static str, &'static str)] {
 pub struct Path(pub(super) Vec<String>);
 
 impl Path {
-    /// Splits a name such as `labels.env` at its dots.
+    /// Parses the name of a field or a member: `labels.env`, `labels["a.b"]` or `doc.host`. Any other text is split at
+    /// its dots.
     pub fn dotted(name: &str) -> Self {
-        Self(name.split('.').map(str::to_owned).collect())
+        let is_expression = name.contains('[') || name.starts_with("doc.");
+        let parsed = is_expression.then(|| Filter::parse(name).ok()?.into_path()).flatten();
+        parsed.unwrap_or_else(|| Self(name.split('.').map(str::to_owned).collect()))
     }
 
     /// `None` for the id.
@@ -157,9 +160,7 @@ impl Column {
         } else if name.split('.').any(str::is_empty) {
             return Err("the name of a field is missing: write a list like host,memory_mb");
         } else {
-            // The key of a member can contain dots: `labels["a.b"]`.
-            let bracketed = name.contains('[').then(|| Filter::parse(name).ok()?.into_path()).flatten();
-            let (path, offset) = (bracketed.unwrap_or_else(|| Path::dotted(name)), offset + item.len() - name.len());
+            let (path, offset) = (Path::dotted(name), offset + item.len() - name.len());
             let mention = path.field().map(|field| Mention { field: field.to_owned(), offset });
             (path, mention)
         };

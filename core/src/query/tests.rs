@@ -88,7 +88,10 @@ fn a_habit_of_another_language_gets_its_translation() {
         ("a in ('x', 'y')", "write a list"),
         ("a LIKE 'x%'", "startsWith"),
         ("a =~ 'x'", "startsWith"),
-        ("a.matches('x')", "startsWith"),
+        ("a.matches('x')", "no regular expressions. Use `startsWith`"),
+        ("timestamp(a) > now()", "no type for times"),
+        ("len(a) > 1", "write size("),
+        ("a.exists(t)", "as in tags.exists(t, "),
         ("a > 1GB", "without a unit"),
         ("a == “x”", "straight quotes"),
         ("a > 1 ORDER BY a", "only the condition"),
@@ -104,6 +107,27 @@ fn a_habit_of_another_language_gets_its_translation() {
         let error = Column::parse_list(text).unwrap()[0].mention.as_ref().unwrap().unknown(text);
         assert!(error.cause.contains(words), "{error}");
     }
+}
+
+#[test]
+fn a_comparison_is_a_mistake_if_its_field_only_has_other_types() {
+    let documents = [json!({"n": 1, "s": "a", "l": ["a"], "mixed": 1}), json!({"n": 2, "mixed": "a"})];
+    let mistake = |text: &str| {
+        let filter = Filter::parse(text).unwrap();
+        let mut check = filter.type_check();
+        documents.iter().for_each(|fields| check.see(&("a", fields.as_object().unwrap())));
+        check.mistake()
+    };
+    for (text, words) in [
+        ("s == 'b' && n == '1'", "`n` is a number, but the filter compares it with a string: remove the quotes"),
+        ("!(s in [1, null])", "put the value in quotes"),
+        ("n > '1'", "`n` is a number"),
+        ("l == 'a'", "in list"),
+        ("l.length > 0", "`l` is a list, so it has no member `length`"),
+    ] {
+        assert!(mistake(text).is_some_and(|cause| cause.contains(words)), "{text}: {:?}", mistake(text));
+    }
+    assert_eq!(mistake("n == 1.5 && n in ['a', 7] && s == null && mixed == 'b' && gone.x == 1"), None);
 }
 
 #[test]

@@ -13,6 +13,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::mirror::Mirror;
 use super::stream::FilterEvent;
+use crate::conflict::variables::{STEPS_MAX, Spent};
 use crate::document::Address;
 use crate::node::{Node, Shown, WatchError};
 use crate::query::Filter;
@@ -21,6 +22,9 @@ use crate::query::Filter;
 pub(super) const NAMES_AT_ONCE: usize = 1_024;
 /// After this time without an event, the watch lets other tasks run.
 const BUSY_MAX: Duration = Duration::from_millis(2);
+/// A filter is costly if it needs more steps than this for one document. That is about 1 ms. Unlike a measured time,
+/// the steps do not grow on a busy host.
+const CHEAP_STEPS_MAX: u64 = STEPS_MAX / 50;
 
 /// The documents that a reader wants to watch.
 #[derive(Clone)]
@@ -52,6 +56,8 @@ pub(super) struct Session {
     rule_changes: Option<u64>,
     /// Counts how often the watch was resumed. Only the last stream may continue.
     pub resumes: u64,
+    /// The most steps that the filter needed for a recent document. The number shrinks with each cheaper document.
+    steps: u64,
 }
 
 /// The progress of a scan. Each part continues after a name.
@@ -78,7 +84,12 @@ pub(super) enum Progress {
 impl Session {
     pub fn new(node: &Node, interest: Interest) -> Self {
         let mirror = Mirror::new(node.inner.filtered.usage.clone());
-        Self { interest, mirror, due: VecDeque::new(), scan: Scan::Done, count: 0, rule_changes: None, resumes: 0 }
+        let due = VecDeque::new();
+        Self { interest, mirror, due, scan: Scan::Done, count: 0, rule_changes: None, resumes: 0, steps: 0 }
+    }
+
+    pub fn is_costly(&self) -> bool {
+        self.steps > CHEAP_STEPS_MAX
     }
 
     /// Goes back to the event `number`. Returns false and changes nothing if this is not possible.
@@ -140,9 +151,10 @@ impl Session {
         let Interest { filter, may_read, .. } = &self.interest;
         let Some(address) = Address::parse(&name).ok().filter(|_| may_read(&name)) else { return Ok(None) };
         let (id, document) = (address.id().to_owned(), node.read(&address).document);
-        let deleted = document.is_none();
-        let document =
-            document.filter(|shown| filter.test(&(address.collection(), &*id, &shown.view.fields)) == Ok(true));
+        let (deleted, spent) = (document.is_none(), Spent::default());
+        let test = |shown: &Shown| filter.test_within(&(address.collection(), &*id, &shown.view.fields), &spent);
+        let document = document.filter(|shown| test(shown) == Ok(true));
+        self.steps = spent.steps().max(self.steps * 7 / 8);
         let (before, hash) = (self.mirror.hash_of(&name), document.as_ref().map(hash_of));
         let event = match document {
             _ if before == hash => return Ok(None),

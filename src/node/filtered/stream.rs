@@ -111,11 +111,13 @@ fn with_session<R>(session: &Mutex<Session>, resumes: u64, step: impl FnOnce(&mu
 }
 
 /// The CEL interpreter can take 50 ms for one document. It must not occupy a thread that also serves requests.
+/// Costly watches have their own queue, so that they cannot delay cheap ones.
 async fn advance(reader: &Reader, resumes: u64, filter: &Filter) -> Option<Result<Progress, WatchError>> {
     let session = reader.session.clone();
     let step = move |node: &Node| with_session(&session, resumes, |session| session.advance(node));
     if filter.is_native() {
         return step(&reader.node);
     }
-    reader.node.on_watch_thread(move |node, _| Ok(step(node))).await.ok()?
+    let is_costly = reader.session.lock().is_costly();
+    reader.node.on_watch_thread(is_costly, move |node, _| Ok(step(node))).await.ok()?
 }

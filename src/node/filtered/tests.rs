@@ -163,3 +163,19 @@ async fn only_a_filter_that_can_be_slow_needs_its_own_thread() {
     drop(all);
     expect(&mut slow, &["enter a"]).await;
 }
+
+#[tokio::test]
+async fn costly_and_cheap_watches_do_not_wait_for_each_other() {
+    let node = Node::builder().start().await.unwrap();
+    let mut watches = ["l.all(a, l.all(b, a == b))", "size(l) > 0"].map(|filter| watch(&node, filter, None).unwrap());
+    put(&node, "c/a", json!({ "l": vec![0; 100] })).await;
+    for events in &mut watches {
+        expect(events, &["enter a", "synced 1"]).await;
+    }
+    put(&node, "c/b", json!({ "l": vec![0; 100] })).await;
+    // Each watch gets its event while the turns of the other kind are taken.
+    for (events, turns) in watches.iter_mut().zip([&node.inner.searches.watches, &node.inner.searches.slow_watches]) {
+        let _all = turns.acquire_many(turns.available_permits() as u32).await.unwrap();
+        expect(events, &["enter b"]).await;
+    }
+}

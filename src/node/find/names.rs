@@ -1,4 +1,6 @@
-//! Parses the texts of a query, and refuses the name of a field that does not exist.
+//! Parses the texts of a query, and refuses the name of a field that does not exist. Also warns of wrong types.
+
+use std::ops::ControlFlow;
 
 use super::walk::Walk;
 use super::{FindError, Query};
@@ -10,6 +12,8 @@ use crate::query::{Column, Filter, Mention, Path, QueryError, shorthands};
 const SAMPLE_DOCUMENTS: usize = 256;
 /// An error has at most this many fields from documents.
 const SAMPLE_FIELDS_MAX: usize = 200;
+/// A check of types reads at most this many documents. It usually ends at the first one.
+const TYPED_DOCUMENTS_MAX: usize = 64;
 
 /// The lists of fields in a query.
 #[derive(Default)]
@@ -70,6 +74,24 @@ impl Walk<'_> {
             unknown.retain(|(_, _, Mention { field, .. })| {
                 !slice.iter().any(|(_, document)| document.cells_of(field).any(|cell| cell.valued().next().is_some()))
             });
+        }
+        Ok(())
+    }
+
+    /// Explains an empty result, if the filter compares a field with a value of another type.
+    pub fn check_types(&self) -> Result<(), FindError> {
+        let Some(mut check) = self.filter.as_ref().map(Filter::type_check).filter(|check| !check.is_done()) else {
+            return Ok(());
+        };
+        let (selection, mut count) = (self.selection(None), 0);
+        self.read(self.slices(&selection, &[]), &mut |_, reader| {
+            check.see(reader);
+            count += 1;
+            let is_done = check.is_done() || count == TYPED_DOCUMENTS_MAX;
+            Ok(if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        })?;
+        if let Some(mistake) = check.mistake() {
+            self.warning.replace(Some(format!("no document matches. In the first documents, {mistake}")));
         }
         Ok(())
     }

@@ -84,7 +84,7 @@ pub struct Found {
     pub next: Option<String>,
     /// The result of [`Query::count_by`], with the largest count first.
     pub groups: Option<Vec<Group>>,
-    /// Names a document that does not match because the filter failed for it.
+    /// Names a document for which the filter failed, or a wrong type that explains an empty result.
     pub warning: Option<String>,
     pub explanation: Explanation,
     /// Present if the query has a moment. Read the next pages at `coverage.at`, so that all show the same state.
@@ -127,14 +127,14 @@ impl Node {
             None => None,
         };
         let (collection, query) = (collection.to_owned(), query.clone());
-        self.on_thread(move |node, stopped| search(node, &collection, &query, &paging, past.as_ref(), stopped)).await
+        self.on_thread(move |node, turn| search(node, &collection, &query, &paging, past.as_ref(), turn)).await
     }
 
     /// Parses a filter, and checks its field names against the documents whose ids start with `prefix`.
     pub async fn check_filter(&self, collection: &str, prefix: &str, filter: &str) -> Result<(), FindError> {
         let (collection, query) = (collection.to_owned(), Query { prefix: prefix.to_owned(), ..Query::filter(filter) });
-        self.on_thread(move |node, stopped| {
-            let mut walk = Walk::new(node, &collection, &query.prefix, None, stopped);
+        self.on_thread(move |node, turn| {
+            let mut walk = Walk::new(node, &collection, &query.prefix, None, turn);
             let columns = walk.parse(&query)?;
             walk.check_names(&query, &columns)
         })
@@ -149,9 +149,9 @@ impl Node {
         after: Option<Arc<str>>,
         limit: usize,
     ) -> Result<(Vec<Arc<str>>, Option<Arc<str>>), FindError> {
-        self.on_watch_thread(move |node, stopped| {
+        self.on_watch_thread(true, move |node, turn| {
             let (collection, prefix) = prefix.split_once('/').unwrap_or_default();
-            let walk = Walk::new(node, collection, prefix, None, stopped);
+            let walk = Walk::new(node, collection, prefix, None, turn);
             let (start, mut names, mut next) = (Instant::now(), Vec::new(), None);
             walk.each_within(after.as_deref(), &walk.restrictions(&filter), &mut |(name, _), reader| {
                 // The filter must not see other documents: its running time would reveal their values.

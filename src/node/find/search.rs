@@ -1,9 +1,9 @@
 //! Runs one search, and makes a page of documents or a list of counts.
 
 use std::ops::ControlFlow;
-use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
+use super::turns::Turn;
 use super::walk::{Copied, Walk};
 use super::{FindError, Found, Paging, Query};
 use crate::conflict::judge::id_of;
@@ -40,17 +40,17 @@ impl Page {
     }
 }
 
-/// Blocks until the page is complete, or until `stopped` is true.
+/// Blocks until the page is complete, or until the search is stopped.
 pub(super) fn search(
     node: &Node,
     collection: &str,
     query: &Query,
     paging: &Paging,
     state: Option<&State>,
-    stopped: &AtomicBool,
+    turn: &Turn,
 ) -> Result<Found, FindError> {
     let start = Instant::now();
-    let mut walk = Walk::new(node, collection, &query.prefix, state.map(State::reader), stopped);
+    let mut walk = Walk::new(node, collection, &query.prefix, state.map(State::reader), turn);
     let columns = walk.parse(query)?;
     if paging.after.is_none() {
         walk.check_names(query, &columns)?;
@@ -60,6 +60,9 @@ pub(super) fn search(
         (Some(column), None) => Found { groups: Some(walk.count(&column.path, query.limit)?), ..Found::default() },
         (None, _) => walk.page(query, &columns.sort, paging)?,
     };
+    if paging.after.is_none() && found.items.is_empty() && found.groups.as_ref().is_none_or(Vec::is_empty) {
+        walk.check_types()?;
+    }
     if !columns.select.is_empty() {
         found.items.iter_mut().for_each(|(id, shown)| select(collection, id, shown, &columns.select));
     }
@@ -111,7 +114,7 @@ impl Walk<'_> {
     }
 
     fn why_no_index(&self) -> String {
-        let replica = self.node.inner.replica.read();
+        let replica = self.node.inner.replica.read_indexed();
         match &replica.schema(self.collection).0.index[..] {
             _ if self.past.is_some() => "indexes have only the current values".to_owned(),
             [] => "the schema declares no index".to_owned(),

@@ -20,6 +20,8 @@ use crate::query::{Column, Key, Reader};
 /// The memory for the keys and names of one sort. A document takes about 60 bytes if its key is a number or a short
 /// text, so this is enough for 2 million documents.
 pub(super) const SORT_BYTES_MAX: usize = 128 << 20;
+/// A sort that needs more memory than this waits for one of the few places for large sorts.
+const SMALL_SORT_BYTES: usize = 1 << 20;
 /// A filter rejects some documents. So the first page takes this many times its size from the index.
 const SPARE: usize = 8;
 
@@ -93,12 +95,15 @@ impl Walk<'_> {
     /// The names in `first`, followed by all other documents in order.
     fn all(&self, sort: &[Column], first: &[Arc<str>]) -> Result<Order, FindError> {
         let known: OrderedSet<&str> = first.iter().map(|name| &**name).collect();
-        let (mut others, mut bytes) = (Vec::new(), 0);
+        let (mut others, mut bytes, mut place) = (Vec::new(), 0, None);
         self.each(None, None, &mut |(name, _), reader| {
             if !known.contains(&**name) {
                 let key = key_of(sort, reader);
                 bytes += key.bytes() + Order::bytes_of(name);
                 others.push((key, name.clone()));
+            }
+            if bytes > SMALL_SORT_BYTES && place.is_none() {
+                place = Some(self.turn.wait_for(&self.node.inner.searches.large_sorts)?);
             }
             if bytes > SORT_BYTES_MAX { Err(FindError::TooManyToSort) } else { Ok(ControlFlow::Continue(())) }
         })?;

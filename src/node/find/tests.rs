@@ -50,7 +50,7 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
 
 async fn declare(node: &Node, schema: Json) {
     write(node, vec![put("schemas/c", json!({ "definition": schema }))]).await;
-    until("the indexes are built", || !node.inner.replica.read().indexes("c").is_empty()).await;
+    until("the indexes are built", || !node.inner.replica.read_indexed().indexes("c").is_empty()).await;
 }
 
 async fn first_page(node: &Node, query: &Query) -> Found {
@@ -179,6 +179,22 @@ async fn later_pages_of_a_sort_read_only_their_own_documents_and_can_be_repeated
 }
 
 #[tokio::test]
+async fn an_index_has_each_earlier_write() {
+    let node = node_with(100).await;
+    declare(&node, json!({"index": ["host"]})).await;
+    let mut moved = 0;
+    // Writes are indexed in groups. These counts leave a part of a group, a whole group, and both.
+    for count in [1, 64, 70] {
+        for _ in 0..count {
+            write(&node, vec![put(&format!("c/{moved:04}"), json!({"host": "new"}))]).await;
+            moved += 1;
+        }
+        let Found { explanation, .. } = first_page(&node, &"host == 'new' && id == ''".into()).await;
+        assert_eq!((explanation.examined, explanation.reason), (moved, None));
+    }
+}
+
+#[tokio::test]
 async fn an_index_has_resolved_values_and_finds_large_ones() {
     let node = node_with(0).await;
     declare(&node, json!({"index": ["size", "note"], "fields": {"size": {"type": "contested"}}})).await;
@@ -189,7 +205,7 @@ async fn an_index_has_resolved_values_and_finds_large_ones() {
     let policy = json!({"rules": [{"name": "sum", "resolver": "expr", "expr": "size(siblings) + 40"}]});
     write(&node, vec![put("policies/p", json!({ "definition": policy }))]).await;
     assert_eq!(ids(&node, &"size == 42".into()).await, ["a"], "also while the index is behind");
-    until("the index follows", || !node.inner.replica.read().indexes("c").is_empty()).await;
+    until("the index follows", || !node.inner.replica.read_indexed().indexes("c").is_empty()).await;
     for (filter, id) in [("size == 42", "a"), ("note > 'x'", "b")] {
         let found = first_page(&node, &filter.into()).await;
         assert_eq!((found.items[0].0.as_str(), found.explanation.examined, found.explanation.reason), (id, 1, None));
@@ -213,6 +229,34 @@ async fn a_typo_is_refused_but_a_rare_or_future_field_is_not() {
     assert!(warning.contains("c/0001") && warning.contains("`size` is a string"), "{warning}");
 }
 
+#[tokio::test]
+async fn an_empty_result_names_a_wrong_type_also_with_an_index() {
+    let node = node_with(0).await;
+    write(&node, vec![put("c/a", json!({"size": 2, "labels": {"a.b": "x"}}))]).await;
+    declare(&node, json!({"index": ["doc.size", "labels['a.b']"]})).await;
+    for (filter, warns) in
+        [("size == '2'", true), ("size > '1'", true), ("size == 3", false), ("labels['a.b'] == 1", true)]
+    {
+        let Found { warning, explanation, .. } = first_page(&node, &filter.into()).await;
+        assert_eq!((warning.is_some(), explanation.indexes.len()), (warns, 1), "{filter}: {warning:?}");
+    }
+}
+
+#[tokio::test]
+async fn only_a_large_sort_needs_one_of_the_few_places() {
+    let node = node_with(0).await;
+    let text = "x".repeat(256);
+    for first in [0, 500, 1_000] {
+        write(&node, (first..first + 500).map(|n| put(&format!("c/{n}"), json!({"a": text, "n": n}))).collect()).await;
+    }
+    // A search that asks for a place now fails, and does not wait.
+    node.inner.searches.large_sorts.close();
+    assert_eq!(ids(&node, &Query::default().sort("n")).await.len(), 1_500);
+    let large = Query::default().sort("a,a,a,a,a,a,a,a,a,a,a,a");
+    let after = first_page(&node, &large).await.next;
+    assert!(matches!(node.find("c", &large, Paging { after, ..Paging::default() }).await, Err(FindError::Stopped)));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_search_stops_when_nobody_waits_for_it() {
     let node = node_with(0).await;
@@ -221,7 +265,7 @@ async fn a_search_stops_when_nobody_waits_for_it() {
             .await;
     }
     let (running, searcher) = (node.inner.searches.slow.clone(), node.clone());
-    let free = running.available_permits();
+    let (free, threads) = (running.available_permits(), node.inner.searches.threads.available_permits());
     // Each document takes about 10 ms, so the whole search would take far longer than this test waits.
     let slow = Query::filter("l.exists(a, l.exists(b, a != b))");
     let search = tokio::spawn(async move { searcher.find("c", &slow, Paging::default()).await });
@@ -229,7 +273,7 @@ async fn a_search_stops_when_nobody_waits_for_it() {
     write(&node, vec![put("c/other", json!({}))]).await;
     search.abort();
     assert!(search.await.unwrap_err().is_cancelled());
-    let ended = until("the search ends", || running.available_permits() == free);
+    let ended = until("the search ends", || node.inner.searches.threads.available_permits() == threads);
     tokio::time::timeout(Duration::from_secs(10), ended).await.unwrap();
 }
 

@@ -1,45 +1,108 @@
-//! Gives searches their threads, so that slow searches cannot keep quick searches or watches waiting.
+//! Gives searches their threads and their turns, so that no search or watch has to wait until a slow one ends.
 //!
-//! Every search starts with a *quick* turn. If it takes longer, it needs a *slow* turn. If none is free, the search
-//! stops, waits for one, and starts again. Filtered watches have their own turns, and each of their steps is short.
+//! Every search starts with a *quick* turn. If it takes longer, it queues for a *slow* turn. After each slow turn, it
+//! goes to the end of this queue again. Filtered watches have their own two queues, and each of their steps is short.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 
 use super::FindError;
 use super::cursors::Cursors;
 use crate::node::Node;
 
-/// The number of turns of each kind. Each turn may use a processor, and a slow one also memory for sorting.
+/// The number of turns of each kind. Each turn may use a processor.
 const TURNS_MAX: usize = 4;
-/// The length of a quick turn.
-const QUICK_TIME_MAX: Duration = Duration::from_millis(100);
+/// The length of a search's turn.
+const TURN_TIME_MAX: Duration = Duration::from_millis(100);
+/// A search keeps its thread while it waits for its next turn. Searches may take a quarter of Tokio's 512 threads.
+const THREADS_MAX: usize = 128;
+/// The number of large sorts at the same time. Each can take 128 MiB.
+const LARGE_SORTS_MAX: usize = 4;
 
 /// The state that all searches of a node share.
 #[derive(Debug)]
 pub(in crate::node) struct Searches {
+    pub(super) threads: Arc<Semaphore>,
     quick: Arc<Semaphore>,
     pub(super) slow: Arc<Semaphore>,
+    pub(super) large_sorts: Arc<Semaphore>,
+    /// For the watches whose filters were cheap for their last documents.
     pub watches: Arc<Semaphore>,
+    /// For the other watches, and for the scans of all watches.
+    pub slow_watches: Arc<Semaphore>,
     pub(super) cursors: Arc<Cursors>,
 }
 
 impl Default for Searches {
     fn default() -> Self {
-        let turns = || Arc::new(Semaphore::new(TURNS_MAX));
-        Self { quick: turns(), slow: turns(), watches: turns(), cursors: Arc::default() }
+        let places = |count| Arc::new(Semaphore::new(count));
+        Self {
+            threads: places(THREADS_MAX),
+            quick: places(TURNS_MAX),
+            slow: places(TURNS_MAX),
+            large_sorts: places(LARGE_SORTS_MAX),
+            watches: places(TURNS_MAX),
+            slow_watches: places(TURNS_MAX),
+            cursors: Arc::default(),
+        }
     }
 }
 
-/// The thread shares this value, so the turn lasts until the thread ends.
-struct Turn {
-    permit: Mutex<OwnedSemaphorePermit>,
-    stopped: AtomicBool,
+/// The right of a thread to use a processor. The thread shares this value, so the turn lasts until the thread ends.
+pub(in crate::node) struct Turn {
+    permit: Mutex<Option<OwnedSemaphorePermit>>,
+    /// The queue for the next turn.
+    slow: Arc<Semaphore>,
+    is_over: AtomicBool,
+    is_stopped: AtomicBool,
+    stop: Notify,
+}
+
+impl Turn {
+    /// Fails if the search must stop. Blocks if the turn is over, so never call this while you hold a lock.
+    pub(super) fn check(&self) -> Result<(), FindError> {
+        if self.is_stopped.load(Ordering::Relaxed) {
+            return Err(FindError::Stopped);
+        }
+        if self.is_over.load(Ordering::Relaxed) { self.queue_again() } else { Ok(()) }
+    }
+
+    /// Blocks until `places` has a free place. Other searches can use the turn in the meantime.
+    pub(super) fn wait_for(&self, places: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, FindError> {
+        if let Ok(place) = places.clone().try_acquire_owned() {
+            return Ok(place);
+        }
+        self.permit.lock().take();
+        let place = self.block_for(places)?;
+        self.queue_again().map(|()| place)
+    }
+
+    fn queue_again(&self) -> Result<(), FindError> {
+        self.permit.lock().take();
+        let permit = self.block_for(&self.slow)?;
+        *self.permit.lock() = Some(permit);
+        self.is_over.store(false, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn block_for(&self, places: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, FindError> {
+        Handle::current().block_on(async {
+            tokio::select! {
+                place = take(places) => place,
+                () = self.stop.notified() => Err(FindError::Stopped),
+            }
+        })
+    }
+}
+
+async fn take(places: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, FindError> {
+    places.clone().acquire_owned().await.map_err(|_| FindError::Stopped)
 }
 
 /// A search on its thread. Dropping this value stops the search.
@@ -50,13 +113,15 @@ struct Run<R> {
 
 impl<R: Send + 'static> Run<R> {
     async fn start(
+        node: &Node,
         turns: &Arc<Semaphore>,
-        work: impl FnOnce(&AtomicBool) -> Result<R, FindError> + Send + 'static,
+        work: impl FnOnce(&Node, &Turn) -> Result<R, FindError> + Send + 'static,
     ) -> Result<Self, FindError> {
-        let permit = turns.clone().acquire_owned().await.map_err(|_| FindError::Stopped)?;
-        let turn = Arc::new(Turn { permit: Mutex::new(permit), stopped: AtomicBool::new(false) });
-        let shared = turn.clone();
-        Ok(Self { turn, thread: tokio::task::spawn_blocking(move || work(&shared.stopped)) })
+        let permit = Mutex::new(Some(take(turns).await?));
+        let (slow, is_over, is_stopped) = (node.inner.searches.slow.clone(), false.into(), false.into());
+        let turn = Arc::new(Turn { permit, slow, is_over, is_stopped, stop: Notify::new() });
+        let (node, shared) = (node.clone(), turn.clone());
+        Ok(Self { turn, thread: tokio::task::spawn_blocking(move || work(&node, &shared)) })
     }
 
     async fn result(&mut self) -> Result<R, FindError> {
@@ -66,73 +131,76 @@ impl<R: Send + 'static> Run<R> {
 
 impl<R> Drop for Run<R> {
     fn drop(&mut self) {
-        self.turn.stopped.store(true, Ordering::Relaxed);
+        self.turn.is_stopped.store(true, Ordering::Relaxed);
+        self.turn.stop.notify_one();
     }
 }
 
 impl Node {
-    /// Runs a search on a thread that may block. `work` must end soon when its flag is true, and may run twice.
+    /// Runs a search on a thread that may block. `work` must call [`Turn::check`] often.
     pub(super) async fn on_thread<R: Send + 'static>(
         &self,
-        work: impl Fn(&Node, &AtomicBool) -> Result<R, FindError> + Send + Sync + 'static,
+        work: impl FnOnce(&Node, &Turn) -> Result<R, FindError> + Send + 'static,
     ) -> Result<R, FindError> {
-        let (Searches { quick, slow, .. }, node, work) = (&self.inner.searches, self.clone(), Arc::new(work));
-        let work = move |stopped: &AtomicBool| work(&node, stopped);
-        let mut run = Run::start(quick, work.clone()).await?;
-        if let Ok(result) = tokio::time::timeout(QUICK_TIME_MAX, run.result()).await {
-            return result;
+        let thread = take(&self.inner.searches.threads).await?;
+        let work = move |node: &Node, turn: &Turn| {
+            let _thread = thread;
+            work(node, turn)
+        };
+        let mut run = Run::start(self, &self.inner.searches.quick, work).await?;
+        loop {
+            match tokio::time::timeout(TURN_TIME_MAX, run.result()).await {
+                Ok(result) => return result,
+                Err(_) => run.turn.is_over.store(true, Ordering::Relaxed),
+            }
         }
-        if let Ok(permit) = slow.clone().try_acquire_owned() {
-            *run.turn.permit.lock() = permit;
-            return run.result().await;
-        }
-        drop(run);
-        Run::start(slow, work).await?.result().await
     }
 
     /// Runs one short step of a filtered watch on a thread that may block.
     pub(in crate::node) async fn on_watch_thread<R: Send + 'static>(
         &self,
-        step: impl FnOnce(&Node, &AtomicBool) -> Result<R, FindError> + Send + 'static,
+        is_slow: bool,
+        step: impl FnOnce(&Node, &Turn) -> Result<R, FindError> + Send + 'static,
     ) -> Result<R, FindError> {
-        let node = self.clone();
-        Run::start(&self.inner.searches.watches, move |stopped| step(&node, stopped)).await?.result().await
+        let Searches { watches, slow_watches, .. } = &self.inner.searches;
+        Run::start(self, if is_slow { slow_watches } else { watches }, step).await?.result().await
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::AtomicUsize;
-
     use super::*;
 
     #[tokio::test]
-    async fn a_quick_search_overtakes_slow_ones_and_all_of_them_finish() {
+    async fn a_slow_search_finishes_while_endless_ones_want_all_turns() {
         let node = Node::builder().start().await.unwrap();
-        let (started, may_end) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
-        let slow = (0..2 * TURNS_MAX).map(|_| {
-            let (started, may_end) = (started.clone(), may_end.clone());
-            node.on_thread(move |_, stopped| {
-                started.fetch_add(1, Ordering::Relaxed);
-                while !may_end.load(Ordering::Relaxed) {
-                    if stopped.load(Ordering::Relaxed) {
-                        return Err(FindError::Stopped);
-                    }
-                    std::thread::sleep(Duration::from_millis(2));
-                }
-                Ok(())
-            })
-        });
-        let quick = async {
-            while started.load(Ordering::Relaxed) < 2 * TURNS_MAX {
+        let forever = |_: &Node, turn: &Turn| -> Result<(), FindError> {
+            loop {
+                turn.check()?;
+                std::thread::sleep(Duration::from_millis(2));
+            }
+        };
+        let endless = (0..2 * TURNS_MAX).map(|_| node.on_thread(forever));
+        let slow = async {
+            while node.inner.searches.slow.available_permits() > 0 {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
-            // On a busy host, even this search can be slow. So it ends the others as soon as it has a thread.
-            let may_end = may_end.clone();
-            let work = move |_: &Node, _: &AtomicBool| Ok(may_end.swap(true, Ordering::Relaxed));
-            node.on_thread(work).await.map(drop)
+            let three_turns = move |_: &Node, turn: &Turn| {
+                (0..3).try_for_each(|_| {
+                    while !turn.is_over.load(Ordering::Relaxed) && !turn.is_stopped.load(Ordering::Relaxed) {
+                        std::thread::sleep(Duration::from_millis(2));
+                    }
+                    turn.check()
+                })
+            };
+            node.on_thread(three_turns).await
         };
-        let all = async { tokio::try_join!(futures::future::try_join_all(slow), quick) };
-        tokio::time::timeout(Duration::from_secs(20), all).await.unwrap().unwrap();
+        tokio::select! {
+            _ = futures::future::select_all(endless.map(Box::pin)) => panic!("an endless search has ended"),
+            result = tokio::time::timeout(Duration::from_secs(20), slow) => result.unwrap().unwrap(),
+        }
+        // The searches that wait for a turn stop too.
+        let all_threads = node.inner.searches.threads.acquire_many(THREADS_MAX as u32);
+        drop(tokio::time::timeout(Duration::from_secs(20), all_threads).await.unwrap());
     }
 }

@@ -9,15 +9,16 @@
 use std::cell::RefCell;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::FindError;
+use super::turns::Turn;
 use crate::conflict::judge::id_of;
 use crate::contract::Explanation;
 use crate::document::{Document, exists};
 use crate::engine::Replica;
 use crate::history::archive::Selection;
 use crate::node::past::{self, PastError};
+use crate::node::shared::Reading;
 use crate::node::{Node, Shown};
 use crate::query::{Filter, Index, Path, Ranges, Reader, Source, Undecided};
 
@@ -44,7 +45,7 @@ pub(super) struct Walk<'a> {
     pub filter: Option<Filter>,
     /// `None` for the live state.
     pub past: Option<past::Reader<'a>>,
-    pub stopped: &'a AtomicBool,
+    pub turn: &'a Turn,
     pub explanation: RefCell<Explanation>,
     pub warning: RefCell<Option<String>>,
 }
@@ -56,10 +57,10 @@ impl<'a> Walk<'a> {
         collection: &'a str,
         prefix: &str,
         past: Option<past::Reader<'a>>,
-        stopped: &'a AtomicBool,
+        turn: &'a Turn,
     ) -> Self {
         let (scope, explanation, warning) = (format!("{collection}/{prefix}"), RefCell::default(), RefCell::default());
-        Self { node, collection, scope, filter: None, past, stopped, explanation, warning }
+        Self { node, collection, scope, filter: None, past, turn, explanation, warning }
     }
 
     /// Visits the matching documents with names after `after`. It may leave out those that `narrowed` excludes.
@@ -85,6 +86,13 @@ impl<'a> Walk<'a> {
 
     /// Visits those documents of `slices` that match.
     pub fn test(&self, slices: Slices<'_>, visit: Visit<'_>) -> Result<(), FindError> {
+        self.read(slices, &mut |copy, reader| {
+            if self.matches(&copy.0, reader) { visit(copy, reader) } else { Ok(ControlFlow::Continue(())) }
+        })
+    }
+
+    /// Visits all documents of `slices`.
+    pub fn read(&self, slices: Slices<'_>, visit: Visit<'_>) -> Result<(), FindError> {
         let resolve = |name: &str, document: &Document| Some(self.node.show_copy(name, document)?.view);
         let mut replica_table = crate::clock::ReplicaTable::default();
         for slice in slices {
@@ -97,9 +105,9 @@ impl<'a> Walk<'a> {
             drop(replica);
             let source = Source { schema: &schema, replica_table: &replica_table, resolve: &resolve };
             for copy in &slice {
-                self.check_running()?;
+                self.turn.check()?;
                 let reader = Reader::new(source, &copy.0, &copy.1);
-                if self.matches(&copy.0, &reader) && visit(copy, &reader)?.is_break() {
+                if visit(copy, &reader)?.is_break() {
                     return Ok(());
                 }
             }
@@ -116,14 +124,14 @@ impl<'a> Walk<'a> {
     pub fn slices<'s>(&'s self, selection: &'s Selection, restrictions: &'s [Restriction]) -> Slices<'s> {
         if let Some(past) = &self.past {
             return Box::new(past.documents(selection).map(|found| {
-                self.check_running()?;
+                self.turn.check()?;
                 let (name, document) = found.map_err(PastError::from)?;
                 Ok(exists(&document).then(|| (name.into(), document)).into_iter().collect())
             }));
         }
         let mut after: Option<Arc<str>> = selection.after.as_deref().map(Arc::from);
         Box::new(std::iter::from_fn(move || {
-            let replica = self.node.inner.replica.read();
+            let replica = self.lock_for(restrictions);
             let sieve = self.sieve(&replica, restrictions);
             let (mut copies, mut cost, mut last) = (Vec::new(), 0, None);
             for (name, number) in replica.state().numbers(&selection.prefix, after.as_deref()) {
@@ -138,7 +146,9 @@ impl<'a> Walk<'a> {
                 }
             }
             after = Some(last?.clone());
-            Some(self.check_running().map(|()| copies))
+            drop(sieve);
+            drop(replica);
+            Some(self.turn.check().map(|()| copies))
         }))
     }
 
@@ -151,7 +161,7 @@ impl<'a> Walk<'a> {
             }
             None => self.node.inner.replica.read().state().document(name).cloned(),
         };
-        self.check_running()?;
+        self.turn.check()?;
         Ok(document.filter(exists).map(|document| (name.clone(), document)).into_iter().collect())
     }
 
@@ -170,7 +180,7 @@ impl<'a> Walk<'a> {
         if self.past.is_some() || self.has_prefix() {
             return None;
         }
-        let replica = self.node.inner.replica.read();
+        let replica = self.node.inner.replica.read_indexed();
         read(&replica.indexes(self.collection).iter().find(|field| field.path == *path)?.index)
     }
 
@@ -188,7 +198,7 @@ impl<'a> Walk<'a> {
         if self.past.is_some() {
             return Vec::new();
         }
-        let replica = self.node.inner.replica.read();
+        let replica = self.node.inner.replica.read_indexed();
         let paths: Vec<Path> = replica.indexes(self.collection).iter().map(|field| field.path.clone()).collect();
         drop(replica);
         paths.into_iter().filter_map(|path| filter.ranges(&path).map(|ranges| (path, ranges))).collect()
@@ -196,11 +206,13 @@ impl<'a> Walk<'a> {
 
     /// Copies all candidates, sorted by name. `None` if there are too many.
     fn lookup(&self, restrictions: &[Restriction], after: Option<&str>) -> Option<Vec<Copied>> {
-        let replica = self.node.inner.replica.read();
+        let replica = self.lock_for(restrictions);
         let sieve = self.sieve(&replica, restrictions);
-        let numbers = sieve.iter().find_map(|(index, ranges)| index.lookup(ranges, LOOKUP_MAX))?;
+        let mut numbers = sieve.iter().find_map(|(index, ranges)| index.lookup(ranges, LOOKUP_MAX))?;
+        numbers.retain(|number| passes(&sieve, *number));
+        replica.state().prefetch(&numbers);
         let (mut copies, mut pages) = (Vec::with_capacity(numbers.len()), 0);
-        for number in numbers.into_iter().filter(|number| passes(&sieve, *number)) {
+        for number in numbers {
             let Some((name, document)) = replica.state().numbered(number) else { continue };
             if name.starts_with(&self.scope) && Some(&**name) > after {
                 pages = Some(pages + document.pages().len()).filter(|pages| *pages <= 2 * LOOKUP_MAX)?;
@@ -211,6 +223,11 @@ impl<'a> Walk<'a> {
         drop(replica);
         copies.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         Some(copies)
+    }
+
+    fn lock_for(&self, restrictions: &[Restriction]) -> Reading<'_> {
+        let replica = &self.node.inner.replica;
+        if restrictions.is_empty() { replica.read() } else { replica.read_indexed() }
     }
 
     fn sieve<'r>(&self, replica: &'r Replica, restrictions: &'r [Restriction]) -> Vec<(&'r Index, &'r Ranges)> {
@@ -230,10 +247,6 @@ impl<'a> Walk<'a> {
                 false
             }
         }
-    }
-
-    fn check_running(&self) -> Result<(), FindError> {
-        if self.stopped.load(Ordering::Relaxed) { Err(FindError::Stopped) } else { Ok(()) }
     }
 }
 
