@@ -224,6 +224,7 @@ async fn only_the_larger_side_of_a_partition_restores_a_counter() {
         let restored = cluster[node].cli(&["restore", "notes/", "--at", &at]).await;
         let warning = format!("does not reach {}", cluster[other].launch.name);
         assert!(restored.ok().contains(changed) && restored.stderr.contains(&warning), "{restored:?}");
+        assert!(restored.stderr.contains("or the clock there is behind"), "{restored:?}");
     }
     cluster.heal().await;
     cluster.agree().await;
