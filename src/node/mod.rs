@@ -53,6 +53,7 @@ pub mod keys;
 pub mod knowledge;
 pub mod lock;
 pub mod membership;
+mod namesakes;
 pub mod open;
 pub mod past;
 mod patch;

@@ -16,8 +16,8 @@ use crate::ordered::OrderedMap;
 const MARK: u8 = 0xff;
 /// The engine knows at most this many peers.
 const ROWS_MAX: usize = 4_096;
-/// A peer that can connect lacks only a few rotations, so its key numbers are close to this node's. A much higher
-/// number is forged. If nodes followed it, they could run out of numbers, and never rotate again.
+/// A key number is forged if it is higher than the seconds since 1970 plus this margin. Without a limit, a forger could
+/// use up all numbers. The limit grows with time, because the next rotation must be able to exceed a forged number.
 const NUMBERS_AHEAD_MAX: u64 = 1_000;
 
 /// The keys that a node has on its disk.
@@ -31,6 +31,11 @@ pub(super) struct Holding {
 impl Holding {
     pub fn of(ring: &Keyring) -> Option<Self> {
         Some(Self { current: ring.current.as_ref()?.id(), newest: ring.keys().last()?.id() })
+    }
+
+    /// In a forged row, the current key can be the higher one.
+    fn number_max(&self) -> u64 {
+        self.current.number.max(self.newest.number)
     }
 
     /// True if the node has this key, or already uses a newer one.
@@ -83,7 +88,7 @@ impl Gossip {
 
     /// The highest key number that any node is known to have.
     pub fn number_max(&self) -> u64 {
-        self.table.values().map(|(holding, _)| holding.newest.number).max().unwrap_or(0)
+        self.table.values().map(|(holding, _)| holding.number_max()).max().unwrap_or(0)
     }
 
     /// Merges a row into the table. A node only ever gets newer keys, so the higher ids win.
@@ -97,20 +102,19 @@ impl Gossip {
         }
     }
 
-    /// Drops the rows of former members, but only from a full table. A former member can come back, and its row would
-    /// not be sent again.
-    pub fn make_room(&mut self, has_left: impl Fn(&NodeId) -> bool) {
+    /// Drops the rows of nodes that are not members, but only from a full table. Such a node can still become a member,
+    /// and its row would not be sent again.
+    pub fn make_room(&mut self, is_member: impl Fn(&NodeId) -> bool) {
         if self.table.len() >= ROWS_MAX {
-            self.table.retain(|node, _| !has_left(node));
+            self.table.retain(|node, _| is_member(node));
         }
     }
 
-    /// `own` is the number of this node's current key.
-    pub fn on_message(&mut self, message: Message, own: u64) {
-        let is_forged = |number: u64| number.saturating_sub(own) > NUMBERS_AHEAD_MAX;
+    pub fn on_message(&mut self, message: Message, wall_ms: u64) {
+        let is_forged = |number: u64| number > wall_ms / 1_000 + NUMBERS_AHEAD_MAX;
         match message {
             Message::Holdings(mut rows) => {
-                rows.retain(|(_, holding)| !is_forged(holding.current.number.max(holding.newest.number)));
+                rows.retain(|(_, holding)| !is_forged(holding.number_max()));
                 rows.into_iter().for_each(|(node, holding)| self.note(node, holding));
             }
             Message::Key(key) if is_forged(key.number) => {}
@@ -136,6 +140,8 @@ impl Gossip {
 
     /// The messages that are due on `links`. `ring` must be on the disk.
     pub fn due(&mut self, ring: &Keyring, links: &[(NodeId, LinkId)]) -> Vec<(NodeId, LinkId, Message)> {
+        // Keys that the ring refuses must not keep the places of later keys.
+        self.received.retain(|key| ring.wants(key));
         let keys: Vec<(KeyId, &Key)> = ring.keys().map(|key| (key.id(), key)).collect();
         let (mut before, mut due) = (std::mem::take(&mut self.sent), Vec::new());
         for &(peer, link) in links {
@@ -166,6 +172,8 @@ mod tests {
     /// Nodes in a row. Each has links only with its two neighbours.
     struct Row(Vec<(Keyring, Gossip)>);
 
+    const NOW_MS: u64 = 1_800_000_000_000;
+
     fn id(index: usize) -> NodeId {
         NodeId([index as u8; 32])
     }
@@ -190,13 +198,14 @@ mod tests {
             gossip.note(id(index), Holding::of(ring).unwrap());
             let due = gossip.due(ring, &links);
             for (_, link, message) in &due {
-                self.0[link.0 as usize].1.on_message(Message::decode(&message.encode()).unwrap(), 1);
+                self.0[link.0 as usize].1.on_message(Message::decode(&message.encode()).unwrap(), NOW_MS);
             }
             !due.is_empty()
         }
 
         fn offer(&mut self, recipients: usize) -> KeyId {
-            let key = Key { number: 2, recipients: (0..recipients).map(id).collect(), ..Key::generate([0; 32]) };
+            let number = self.0[0].1.number_max().max(1) + 1;
+            let key = Key { number, recipients: (0..recipients).map(id).collect(), ..Key::generate([0; 32]) };
             self.0[0].0.add_next(key.clone());
             self.settle();
             key.id()
@@ -225,6 +234,31 @@ mod tests {
         row.0[1].0.take(Key { number: u64::MAX, recipients: vec![id(0)], ..Key::generate([0; 32]) });
         row.settle();
         assert_eq!((row.0[0].1.number_max(), row.numbers()[0]), (1, (1, 1)));
+    }
+
+    #[test]
+    fn no_forged_message_blocks_a_later_rotation() {
+        let (old, highest) = (Key::generate([0; 32]), (NOW_MS - 1_000) / 1_000 + NUMBERS_AHEAD_MAX);
+        let forged = |number| Key { number, ..old.clone() };
+        let row_of = |current, newest| Message::Holdings(vec![(id(1), Holding { current, newest })]);
+        for messages in [
+            vec![row_of(KeyId::default(), forged(highest).id())],
+            vec![row_of(forged(500).id(), KeyId::default())],
+            (500..).take(NEXT_MAX).map(|number| Message::Key(forged(number))).collect(),
+        ] {
+            let mut row = Row::new(3);
+            let current = Key { number: 2, ..Key::generate([0; 32]) };
+            for (ring, _) in &mut row.0 {
+                ring.current = Some(old.clone());
+                ring.take(current.clone());
+            }
+            messages.into_iter().for_each(|message| row.0[2].1.on_message(message, NOW_MS - 1_000));
+            row.settle();
+            let key = row.offer(3);
+            row.0[0].0.switch_to(key);
+            row.settle();
+            assert_eq!(row.numbers(), [(key.number, key.number); 3]);
+        }
     }
 
     #[test]

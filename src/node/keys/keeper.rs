@@ -15,7 +15,7 @@ use crate::clock::NodeId;
 use crate::engine::Replica;
 use crate::engine::message::Message as EngineMessage;
 use crate::net::LinkId;
-use crate::node::handle::{Inner, Node};
+use crate::node::handle::{Inner, Node, wall_ms};
 use crate::store::DataDir;
 
 /// The interval for finding new links, and for retrying a failed write.
@@ -105,7 +105,7 @@ impl Node {
         let peers = replica.peers().filter(|(id, _)| !has_left(&replica, id));
         let links: Vec<_> = peers.filter_map(|(id, peer)| Some((*id, peer.established()?.id))).collect();
         let mut gossip = self.inner.keeper.gossip.lock();
-        gossip.make_room(|id| has_left(&replica, id));
+        gossip.make_room(|id| replica.members().get(id).is_some_and(|member| !member.left));
         drop(replica);
         Holding::of(&ring).into_iter().for_each(|own| gossip.note(self.id(), own));
         let due = gossip.due(&ring, &links);
@@ -168,8 +168,7 @@ impl Inner {
         };
         // The holdings can arrive before this node has joined, and they are sent only once.
         if is_in_cluster || matches!(message, Message::Holdings(_)) {
-            let own = self.keeper.ring.read().current.as_ref().map_or(0, |key| key.number);
-            self.keeper.gossip.lock().on_message(message, own);
+            self.keeper.gossip.lock().on_message(message, wall_ms());
             self.keeper.wake.notify_one();
             self.moved();
         }

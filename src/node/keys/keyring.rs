@@ -70,15 +70,18 @@ impl Keyring {
         self.replace_current(key);
     }
 
+    /// True if the key is newer than the current key, and this node has never had it.
+    pub fn wants(&self, key: &Key) -> bool {
+        let is_newer = self.current.as_ref().is_some_and(|current| current.id() < key.id());
+        is_newer && !self.retired.contains(&key.secret) && self.next.iter().all(|next| next.id() != key.id())
+    }
+
     /// Adds the key of a rotation. The node accepts the key from now on, but does not use it yet.
     pub fn add_next(&mut self, key: Key) {
-        let is_newer = self.current.as_ref().is_some_and(|current| current.id() < key.id());
-        if !is_newer || self.retired.contains(&key.secret) {
+        if !self.wants(&key) {
             return;
         }
-        if let Err(at) = self.next.binary_search_by_key(&key.id(), Key::id) {
-            self.next.insert(at, key);
-        }
+        self.next.insert(self.next.partition_point(|next| next.id() < key.id()), key);
         if self.next.len() > NEXT_MAX {
             let oldest = self.next.remove(0);
             self.retire(&oldest);

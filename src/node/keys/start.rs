@@ -97,6 +97,17 @@ impl Start {
         Ok(())
     }
 
+    /// Call this if the store is empty, and the node has nobody to join. A second cluster would have the key of the
+    /// first one, and would give out the same locks.
+    pub fn check_never_member(&self) -> Result<(), RunError> {
+        let Some(cluster) = self.ring.cluster else { return Ok(()) };
+        Err(RunError::Denied(format!(
+            "this node was a member of cluster {cluster}, but its store is empty. To get the data back, start it with \
+             --join and the string of `folkmoot invite` on another member. If no member is left, use --restore. To \
+             create a new cluster, start with an empty --data-dir"
+        )))
+    }
+
     /// A node that had a join string continues to join. With an empty store, it must not create a second cluster.
     fn remembered_target(&self) -> Option<Target> {
         let target = self.ring.target.clone()?;

@@ -50,6 +50,19 @@ async fn hosts_join_with_a_string_from_an_argument_a_variable_or_a_file_and_rest
 }
 
 #[tokio::test]
+async fn a_first_host_that_lost_its_store_creates_no_second_cluster() {
+    let (mut cluster, _) = keyed(3).await;
+    cluster[0].http.put("vms/1", json!({ "n": 1 })).await.ok();
+    cluster.agree().await;
+    cluster[0].stop().await;
+    fs::remove_dir_all(cluster[0].launch.data_dir.join("store")).unwrap();
+    assert!(cluster[0].launch.refused().await.failed(DENIED).contains("its store is empty"));
+    let string = invite(&cluster[1]).await;
+    restart(&mut cluster[0], &[&string]).await;
+    cluster[0].http.shows("/v1/docs/vms/1", |document| document["fields"]["n"] == 1).await;
+}
+
+#[tokio::test]
 async fn a_restored_cluster_gets_a_new_key() {
     let (mut cluster, old) = keyed(1).await;
     cluster[0].http.put("vms/1", json!({ "n": 1 })).await.ok();

@@ -1,0 +1,77 @@
+//! Lets a new host take the place of a lost member with the same name.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use super::handle::Node;
+use super::membership::shared_names;
+use crate::clock::NodeId;
+use crate::ordered::{OrderedMap, OrderedSet};
+use crate::store::durable;
+
+/// A file in the data directory. Each line has the id of a member with this node's name that this node has met alive.
+const MET_FILE: &str = "namesakes";
+
+/// Evicts a dead member with the same name as this node. This node takes its place. The member must be unreachable for
+/// about ten seconds, so that a restart or a short partition evicts nobody. A member that this node has met alive is
+/// another host with the same name, so only an operator may evict it.
+pub(super) async fn replace_namesakes(node: Node, data_dir: Option<PathBuf>) {
+    const EVERY: Duration = Duration::from_secs(2);
+    const LOOKS: u32 = 5;
+    let mut due = tokio::time::interval(EVERY);
+    let mut seen: OrderedMap<NodeId, u32> = OrderedMap::new();
+    let path = data_dir.map(|dir| dir.join(MET_FILE));
+    let stored = path.as_ref().and_then(|path| std::fs::read_to_string(path).ok()).unwrap_or_default();
+    let mut met: OrderedSet<NodeId> = stored.lines().filter_map(|line| line.parse().ok()).collect();
+    while node.tick(&mut due).await {
+        for other in node.live_namesakes() {
+            if !met.insert(other) {
+                continue;
+            }
+            if let Some(path) = &path {
+                save(path, &met).await;
+            }
+            tracing::warn!(%other, "another live member has the name of this node: give one of them another name");
+        }
+        let dead = node.unreachable_namesakes();
+        seen.retain(|member, _| dead.contains(member));
+        for old in dead {
+            let looks = seen.entry(old).or_default();
+            *looks += 1;
+            if *looks == LOOKS && met.contains(&old) {
+                tracing::warn!(%old, "the other member with this name is unreachable; this node does not replace it");
+            }
+            if *looks < LOOKS || met.contains(&old) {
+                continue;
+            }
+            match node.evict(old, &node.inner.name).await {
+                Ok(()) => tracing::warn!(%old, "this node replaces a lost member of the same name"),
+                Err(error) => tracing::debug!(%old, %error, "cannot evict the lost member of the same name yet"),
+            }
+        }
+    }
+}
+
+async fn save(path: &Path, met: &OrderedSet<NodeId>) {
+    let (path, text) = (path.to_owned(), met.iter().map(|id| id.to_string() + "\n").collect::<String>());
+    let saved = tokio::task::spawn_blocking(move || durable::write_file(&path, text.as_bytes(), 0o600)).await;
+    if let Ok(Err(error)) = saved {
+        tracing::error!(%error, "cannot write `{MET_FILE}`: after a restart, this node may replace that member");
+    }
+}
+
+impl Node {
+    fn live_namesakes(&self) -> Vec<NodeId> {
+        let replica = self.inner.replica.read();
+        let mut all = shared_names(&replica).remove(self.inner.name.as_str()).unwrap_or_default();
+        all.retain(|id| *id != self.id());
+        all
+    }
+
+    fn unreachable_namesakes(&self) -> Vec<NodeId> {
+        let replica = self.inner.replica.read();
+        let is_namesake =
+            |id: &&NodeId| replica.members().get(id).is_some_and(|member| *member.name == *self.inner.name);
+        replica.unreachable().iter().filter(is_namesake).copied().collect()
+    }
+}
