@@ -55,7 +55,7 @@ pub(super) fn with_peer(address: &Multiaddr, peer: &NodeId) -> String {
     format!("{}/p2p/{peer}", without_peer(address))
 }
 
-fn ip(address: &Multiaddr) -> Option<IpAddr> {
+pub(super) fn ip(address: &Multiaddr) -> Option<IpAddr> {
     match address.iter().next()? {
         Protocol::Ip4(ip) => Some(ip.into()),
         Protocol::Ip6(ip) => Some(ip.into()),

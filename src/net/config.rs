@@ -24,7 +24,8 @@ pub struct Config {
     pub keys: Option<NetworkKeys>,
     /// Only these nodes are dialled and accepted. `None` accepts every node. The pre-shared key still applies.
     pub allow: Option<OrderedSet<NodeId>>,
-    /// Find nodes on the local network by multicast. This has no effect if the node listens only on loopback addresses.
+    /// Find nodes on the local network by multicast. This has no effect if the node listens only on loopback addresses,
+    /// or if the host has more than 64 IPv4 addresses.
     pub mdns: bool,
     /// Find nodes beyond the local network through the nodes that are already connected.
     pub kademlia: bool,
@@ -60,8 +61,8 @@ pub(super) const CONNECTIONS_MAX: u32 = 512;
 /// The maximum number of connections to one peer. It must be above 1, because a restarted peer can dial before this
 /// node notices that the old connection is dead.
 pub(super) const CONNECTIONS_PER_PEER_MAX: u32 = 4;
-/// The maximum number of concurrent handshakes in each direction. A lower limit would protect better against a flood of
-/// unknown peers. But it would cause delays when many members reconnect at once.
+/// The maximum number of concurrent handshakes in each direction. Each needs a file descriptor. A lower limit would
+/// cause delays when many members reconnect at once.
 pub(super) const PENDING_MAX: u32 = 128;
 /// The maximum number of events in the node's inbox. When the inbox is full, the links stop reading, and TCP slows the
 /// senders down.

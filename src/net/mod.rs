@@ -11,8 +11,8 @@
 //!
 //! Read in this order: [`event`] and [`handle`] (the interface for the node), [`frame`] (bytes on the wire), [`link`]
 //! (the life of one link), [`pairing`] (the connection that carries a link), [`dial`] (which peers to dial, and when),
-//! [`names`] (host names in addresses), [`private`] (the pre-shared key), [`swarm`] (the loop that owns everything),
-//! [`supervisor`] (restarts that loop).
+//! [`names`] (host names in addresses), [`private`] (the pre-shared key), [`handshakes`] (their limit), [`swarm`] (the
+//! loop that owns everything), [`supervisor`] (restarts that loop).
 
 mod address;
 mod backoff;
@@ -22,6 +22,7 @@ mod dial;
 mod event;
 mod frame;
 mod handle;
+mod handshakes;
 mod hello;
 mod inbox;
 mod key;

@@ -265,6 +265,10 @@ impl Loop {
         {
             *configured = address::with_port(configured, port);
         }
+        // The host can get more addresses after the start.
+        if self.swarm.behaviour().mdns.is_enabled() && transport::is_too_large_for_mdns() {
+            self.swarm.behaviour_mut().mdns = None.into();
+        }
         let mut listening = self.shared.listening.lock();
         listening.push(with_peer(address, &self.shared.local));
         self.owes_listening |= listening.len() <= address::OWN_ADDRESSES_MAX;

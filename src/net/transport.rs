@@ -17,6 +17,7 @@ use libp2p::{PeerId, StreamProtocol, connection_limits, identify, kad, mdns, noi
 
 use super::address::is_loopback;
 use super::config::{CONNECTIONS_MAX, CONNECTIONS_PER_PEER_MAX, Error, PENDING_MAX};
+use super::handshakes::Limited;
 use super::link::Run;
 use super::names::Named;
 use super::network_keys::SharedKeys;
@@ -36,6 +37,9 @@ const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 const STREAMS_MAX: usize = 64;
 const PING_EVERY: Duration = Duration::from_secs(2);
 const PING_MAX: Duration = Duration::from_secs(5);
+/// mDNS opens two sockets for each IPv4 address of the host, and each address answers the queries of all others. A host
+/// in Kubernetes can have thousands of addresses.
+const MDNS_ADDRESSES_MAX: usize = 64;
 
 #[derive(NetworkBehaviour)]
 #[behaviour(prelude = "libp2p::swarm::derive_prelude")]
@@ -46,14 +50,15 @@ pub(super) struct Behaviour {
     pub pairing: Pairing,
     ping: ping::Behaviour,
     identify: identify::Behaviour,
-    mdns: Toggle<mdns::tokio::Behaviour>,
+    pub mdns: Toggle<mdns::tokio::Behaviour>,
     pub kad: Toggle<kad::Behaviour<MemoryStore>>,
 }
 
 pub(super) fn build(run: Run) -> Result<Swarm<Behaviour>, Error> {
     let keypair = key::keypair(&run.shared.config.secret_key).ok_or(Error::SecretKey)?;
     let setup = |error: io::Error| Error::Setup { reason: error.to_string() };
-    let transport = Named::new(addressed(&keypair, run.shared.keys.clone()).map_err(setup)?).boxed();
+    let addressed = addressed(&keypair, run.shared.keys.clone()).map_err(setup)?;
+    let transport = Named::new(Limited::new(addressed).boxed()).boxed();
     let peer = keypair.public().to_peer_id();
     let swarm_config = swarm::Config::with_tokio_executor()
         .with_idle_connection_timeout(HANDSHAKE_MAX)
@@ -130,7 +135,8 @@ fn behaviour(run: Run, keypair: &Keypair) -> Behaviour {
     let limits = connection_limits::ConnectionLimits::default()
         .with_max_established(Some(CONNECTIONS_MAX))
         .with_max_established_per_peer(Some(CONNECTIONS_PER_PEER_MAX))
-        .with_max_pending_incoming(Some(PENDING_MAX))
+        // This also counts the handshakes that `Limited` has ended, until their tasks have closed the sockets.
+        .with_max_pending_incoming(Some(2 * PENDING_MAX))
         .with_max_pending_outgoing(Some(PENDING_MAX));
     let identify = identify::Config::new("/folkmoot/1".to_owned(), keypair.public())
         .with_agent_version(concat!("folkmoot/", env!("CARGO_PKG_VERSION")).to_owned())
@@ -148,13 +154,22 @@ fn behaviour(run: Run, keypair: &Keypair) -> Behaviour {
 }
 
 fn mdns_behaviour(shared: &Shared, peer: PeerId) -> Option<mdns::tokio::Behaviour> {
-    if !shared.config.mdns || shared.listen.lock().iter().all(is_loopback) {
+    if !shared.config.mdns || shared.listen.lock().iter().all(is_loopback) || is_too_large_for_mdns() {
         return None;
     }
     // Only log the error, because a node must be able to start on a host without multicast.
     mdns::tokio::Behaviour::new(mdns::Config::default(), peer)
         .inspect_err(|error| tracing::warn!(%error, "no peers will be found by multicast"))
         .ok()
+}
+
+/// True if the host has too many addresses for mDNS. Logs a warning in that case.
+pub(super) fn is_too_large_for_mdns() -> bool {
+    let addresses = if_addrs::get_if_addrs().unwrap_or_default().iter().filter(|it| it.ip().is_ipv4()).count();
+    if addresses > MDNS_ADDRESSES_MAX {
+        tracing::warn!(addresses, "this host has too many addresses for mDNS, so this node does not use it");
+    }
+    addresses > MDNS_ADDRESSES_MAX
 }
 
 /// Kademlia only finds peers. This node accepts no records.
