@@ -1,5 +1,6 @@
 //! The options that name a node, and the variables with the credentials of a command.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -8,14 +9,19 @@ use clap::Args;
 use crate::api::SocketFile;
 use crate::client::{API_DEFAULT, Client, Target, Trust};
 use crate::contract::{CLIENT_STRING_BYTES_MAX, ClientString};
+use crate::node::RunError;
 use crate::telemetry::has_secret;
 use crate::terminal::exit::Error;
-use crate::terminal::local::{self, variable};
+use crate::terminal::local::{self, LocalNode, variable};
 use crate::terminal::private;
 
 /// Says where secrets belong. The message that includes it must not quote the secret.
 const SECRET_ADVICE: &str = "Put a client string in FOLKMOOT_CONNECT or in a file for --connect-file, and a token \
                              in FOLKMOOT_TOKEN. Other users of this host can see the arguments of a command";
+
+const NEEDS_TOKEN: &str = "the node on this host needs a token: set FOLKMOOT_CONNECT to the output of `folkmoot token \
+                           create NAME --role read` (or `write`). If the node has a socket, you can instead run the \
+                           command with `sudo`";
 
 /// A request waits this long in total for the rate limit of its token. A rate counts per second.
 const RATE_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -79,15 +85,19 @@ impl ApiArg {
 }
 
 /// The address of the node on this host. Every user can listen on the default port while no node runs. So a token goes
-/// there only if the user names that port.
+/// there only if the user names that port. The same holds for all requests if the node distrusts the users of its host.
 fn local_address(has_token: bool) -> Result<String, Error> {
-    match local::socket()?.filter(|path| SocketFile::probe(path).is_ok()) {
-        Some(path) => Ok(format!("unix:{}", path.display())),
-        None if has_token => Err(Error::Usage(format!(
+    let LocalNode { socket, trusts_loopback } = local::node()?;
+    match socket.map(|path| (format!("unix:{}", path.display()), SocketFile::probe(&path))) {
+        Some((address, Ok(()))) => Ok(address),
+        _ if has_token => Err(Error::Usage(format!(
             "FOLKMOOT_TOKEN is set, but no node is named, so the token was not sent. Name the node with FOLKMOOT_API \
              or --api. Use {API_DEFAULT} only if you trust all users of this host"
         ))),
-        None => Ok(API_DEFAULT.to_owned()),
+        _ if trusts_loopback => Ok(API_DEFAULT.to_owned()),
+        // The request reports that the node is down.
+        Some((address, Err(error))) if error.kind() != ErrorKind::PermissionDenied => Ok(address),
+        _ => Err(Error::Node(RunError::Denied(NEEDS_TOKEN.to_owned()))),
     }
 }
 

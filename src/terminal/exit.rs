@@ -45,7 +45,10 @@ fn hint(error: &client::Error) -> &'static str {
         client::Error::Unreachable { api, .. } if api.starts_with("https://") => {
             ". A node serves other hosts only if it runs with --api 0.0.0.0:7117"
         }
-        client::Error::Unreachable { api, .. } if api == client::API_DEFAULT && local::has_service() => {
+        client::Error::Unreachable { api, .. }
+            if api == client::API_DEFAULT && local::has_service()
+                || api.starts_with("unix:") && local::means_service() =>
+        {
             ". `systemctl status folkmoot` shows if the service runs. To ask another node, use --api URL"
         }
         client::Error::Refused(problem) if problem.kind.ends_with(":no-token") && local::needs_sudo() => {

@@ -1,12 +1,13 @@
 //! Finds the files of the node on this host. `folkmoot run` and the other commands must agree on these paths.
 
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use crate::terminal::exit::Error;
 
 /// The settings file, unless `--config` or `FOLKMOOT_CONFIG` names another.
-pub const CONFIG_FILE_DEFAULT: &str = "folkmoot.toml";
+const CONFIG_FILE_DEFAULT: &str = "folkmoot.toml";
 /// The settings of the service. `folkmoot run` reads them only if it is told to, so that a demo never joins the cluster
 /// of its host.
 pub const SERVICE_CONFIG_FILE: &str = "/etc/folkmoot/folkmoot.toml";
@@ -37,15 +38,38 @@ pub fn socket_path(setting: Option<&str>, data_dir: &Path) -> Option<PathBuf> {
     }
 }
 
-/// The socket that `folkmoot run` would create with the same variables, in the same working directory. If the user has
-/// named no node and has no node of their own, this is the socket of the service.
-pub fn socket() -> Result<Option<PathBuf>, Error> {
-    let path = variable("FOLKMOOT_CONFIG").unwrap_or_else(|| CONFIG_FILE_DEFAULT.to_owned());
-    let own = socket_in(&path, data_dir_default())?;
-    if is_named() || own.as_ref().is_some_and(|own| own.exists()) || !has_service() {
+/// The settings file of the working directory. It may be missing. Fails if it belongs to another user: in a directory
+/// like `/tmp`, that user could turn off the protection of a node, or get the token of a command.
+pub fn config_file_default() -> Result<&'static str, Error> {
+    let user = rustix::process::geteuid();
+    let of_sudo = variable("SUDO_UID").filter(|_| user.is_root()).and_then(|id| id.parse().ok());
+    match std::fs::symlink_metadata(CONFIG_FILE_DEFAULT).map(|file| file.uid()) {
+        Ok(owner) if ![Some(0), Some(user.as_raw()), of_sudo].contains(&Some(owner)) => Err(Error::Usage(format!(
+            "{CONFIG_FILE_DEFAULT} in the working directory belongs to the user with the id {owner}. Change to another \
+             directory. If you trust the file, set FOLKMOOT_CONFIG={CONFIG_FILE_DEFAULT}"
+        ))),
+        _ => Ok(CONFIG_FILE_DEFAULT),
+    }
+}
+
+/// The ways to reach a node on this host, according to its settings.
+#[derive(Debug)]
+pub struct LocalNode {
+    pub socket: Option<PathBuf>,
+    pub trusts_loopback: bool,
+}
+
+/// The node that `folkmoot run` would start with the same variables, in the same working directory. If the user has
+/// named no node and has no node of their own, this is the service.
+pub fn node() -> Result<LocalNode, Error> {
+    let own = match variable("FOLKMOOT_CONFIG") {
+        Some(path) => node_in(&path, data_dir_default())?,
+        None => node_in(config_file_default()?, data_dir_default())?,
+    };
+    if is_named() || own.socket.as_ref().is_some_and(|own| own.exists()) || !has_service() {
         return Ok(own);
     }
-    socket_in(SERVICE_CONFIG_FILE, SERVICE_DATA_DIR.into())
+    node_in(SERVICE_CONFIG_FILE, SERVICE_DATA_DIR.into())
 }
 
 /// True if a variable or the working directory names a node.
@@ -69,11 +93,11 @@ pub fn has_service() -> bool {
 /// True if this command would use the socket of the service, but this user lacks the permission to open it.
 pub fn needs_sudo() -> bool {
     let is_denied = |path: PathBuf| path.metadata().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
-    has_service() && socket().ok().flatten().is_some_and(is_denied)
+    has_service() && node().ok().and_then(|node| node.socket).is_some_and(is_denied)
 }
 
-/// The socket of a node with the settings in this file. Variables override the file.
-fn socket_in(path: &str, data_dir_default: PathBuf) -> Result<Option<PathBuf>, Error> {
+/// The node with the settings in this file. Variables override the file.
+fn node_in(path: &str, data_dir_default: PathBuf) -> Result<LocalNode, Error> {
     // A user who cannot read the settings of a node usually cannot use its socket either.
     let file = std::fs::read_to_string(path).unwrap_or_default().parse::<toml::Table>();
     // The full error quotes a line of the file, which may contain a secret.
@@ -81,5 +105,6 @@ fn socket_in(path: &str, data_dir_default: PathBuf) -> Result<Option<PathBuf>, E
     let in_file = |key: &str| file.get(key).map(|value| value.as_str().map_or_else(|| value.to_string(), String::from));
     let setting = |key: &str| variable(&format!("FOLKMOOT_{}", key.to_ascii_uppercase())).or_else(|| in_file(key));
     let data_dir = setting("data_dir").map_or(data_dir_default, PathBuf::from);
-    Ok(socket_path(setting("socket").as_deref(), &data_dir))
+    let trusts_loopback = !matches!(setting("trust_loopback").as_deref(), Some("off" | "false" | "no" | "0"));
+    Ok(LocalNode { socket: socket_path(setting("socket").as_deref(), &data_dir), trusts_loopback })
 }

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::harness::{Cluster, LIMIT, Launch, Reaped, run, until};
+use crate::harness::{Cluster, LIMIT, Launch, Reaped, eventually, program, run, run_with_input, until};
 
 /// Waits for a message that contains `wanted`, and returns it. Skips other messages.
 async fn message(systemd: &UnixDatagram, wanted: &str) -> String {
@@ -132,4 +132,57 @@ async fn a_signal_ends_a_command_that_is_the_first_process_of_a_container() {
         parent.0.try_wait().unwrap().ok_or_else(String::new)
     });
     assert_eq!(status.await.code(), Some(130));
+}
+
+#[tokio::test]
+async fn a_host_with_many_addresses_uses_no_mdns() {
+    let unshare = |script: &str| {
+        let mut command = Command::new("unshare");
+        command.args(["--net", "sh", "-ec", script]).stdin(Stdio::piped()).stdout(Stdio::null());
+        command
+    };
+    let addresses = "ip link add d0 type veth peer name d1; ip link set lo up
+        for n in $(seq 100); do echo addr add 10.96.0.$n/32 dev d0; done | ip -batch -";
+    if !unshare(addresses).stderr(Stdio::null()).status().is_ok_and(|status| status.success()) {
+        return eprintln!("skipped: this test needs root, `unshare` and `ip`, to create a network namespace");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let run = r#"exec "$0" run --exit-with-parent --config /dev/null --listen /ip4/0.0.0.0/tcp/7118 --data-dir data"#;
+    let mut command = unshare(&format!("{addresses}\n{run}"));
+    let log = dir.path().join("log");
+    command.arg(env!("CARGO_BIN_EXE_folkmoot")).current_dir(dir.path()).stderr(std::fs::File::create(&log).unwrap());
+    let node = Reaped(command.spawn().unwrap());
+    eventually("the start", async || std::fs::read_to_string(&log).unwrap(), |log| log.contains("is a member")).await;
+    assert!(std::fs::read_to_string(&log).unwrap().contains("too many addresses for mDNS"));
+    assert!(std::fs::read_dir(format!("/proc/{}/fd", node.0.id())).unwrap().count() < 100);
+}
+
+#[tokio::test]
+async fn the_settings_of_another_user_in_the_working_directory_are_refused() {
+    if !rustix::process::geteuid().is_root() {
+        return eprintln!("skipped: this test needs root, to give a file to another user");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("folkmoot.toml"), "name = 'planted'").unwrap();
+    std::os::unix::fs::chown(dir.path().join("folkmoot.toml"), Some(4_242), None).unwrap();
+    let output = |args: [&str; 2], (name, value)| {
+        let output = program().args(args).current_dir(dir.path()).env_remove("SUDO_UID").env(name, value).output();
+        output.map(|output| String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()).unwrap()
+    };
+    for args in [["config", "show"], ["get", "vms/1"]] {
+        assert!(output(args, ("SUDO_UID", "1000")).contains("belongs to the user with the id 4242"));
+    }
+    for trust in [("SUDO_UID", "4242"), ("FOLKMOOT_CONFIG", "folkmoot.toml")] {
+        assert!(output(["config", "show"], trust).contains("planted"));
+    }
+}
+
+/// Every user can listen on the default port while the node is down.
+#[tokio::test]
+async fn a_command_does_not_try_the_loopback_port_of_a_node_that_distrusts_its_users() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = dir.path().join("settings.toml");
+    std::fs::write(&config, format!("data_dir = {:?}\ntrust_loopback = 'off'", dir.path())).unwrap();
+    let ended = run_with_input(&["get", "vms/1"], &[("FOLKMOOT_CONFIG", config.to_str().unwrap())], "", LIMIT).await;
+    assert!(ended.failed(3).contains("api.sock"), "{ended:?}");
 }
