@@ -80,12 +80,8 @@ async fn list(ask: Ask) -> Outcome<contract::Conflicts> {
     };
     let limit = ask.params.limit();
     let behind = !ask.node.judged(JUDGED_WAIT).await;
-    let (items, next) = ask.node.conflicts(&filter, limit);
-    let items = items
-        .into_iter()
-        .filter(|conflict| ask.caller.has_collection_of(&conflict.document))
-        .map(contract::Conflict::from)
-        .collect();
+    let (items, next) = ask.node.conflicts_of(|name| ask.caller.has_collection_of(name), &filter, limit);
+    let items = items.into_iter().map(contract::Conflict::from).collect();
     Ok(contract::Conflicts { items, next, behind })
 }
 
@@ -158,12 +154,12 @@ async fn undo(ask: Ask, body: contract::Undo) -> Outcome {
 }
 
 async fn ledger(ask: Ask) -> Outcome {
-    ask.params.text(&DOCUMENT).map_or(Ok(()), |document| ask.caller.check_document(document))?;
-    let limit = ask.params.limit();
-    let mut items = ask.node.ledger(ask.params.text(&DOCUMENT), ask.params.integer(&BEFORE), limit + 1);
+    let (document, limit) = (ask.params.text(&DOCUMENT), ask.params.limit());
+    document.map_or(Ok(()), |document| ask.caller.check_document(document))?;
+    let wanted = |name: &str| document.map_or_else(|| ask.caller.has_document(name), |document| name == document);
+    let mut items = ask.node.ledger_of(wanted, ask.params.integer(&BEFORE), limit + 1);
     let next = (items.len() > limit).then(|| items[limit - 1].number);
     items.truncate(limit);
-    items.retain(|item| ask.caller.has_document(&item.document));
     Ok(answer(&ask.clock_now(), &contract::Ledger { items, next }))
 }
 

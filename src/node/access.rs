@@ -11,7 +11,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, json};
+use serde_json::{Map, Value, json};
 
 use super::{DocumentWrite, Durability, Node, Shown, WriteBody, WriteError};
 use crate::contract::{AccessToken, MemberView, NewToken, RevokedTokens, Role, Scope, TokenState};
@@ -22,6 +22,8 @@ use crate::engine::members::fence;
 use crate::engine::partition;
 
 const SECRET_PREFIX: &str = "fmt1_";
+/// The field of a token's document that is false until the token is revoked.
+const REVOKED: &str = "revoked";
 const NAME_BYTES_MAX: usize = 48;
 /// Each request compares its documents with all scopes of its token.
 const SCOPES_MAX: usize = 64;
@@ -39,6 +41,11 @@ const MEMBERS_WAIT: Duration = Duration::from_secs(2);
 pub fn is_system(collection: &str) -> bool {
     SYSTEM.contains(&collection)
         || [fence::COLLECTION, conflicts::escalation::COLLECTION, partition::COLLECTION].contains(&collection)
+}
+
+/// True if this field of a document holds the revocation of a token. An import or a restore must not take it back.
+pub(super) fn is_revocation(address: &Address, field: &str, fields: &Map<String, Value>) -> bool {
+    address.collection() == TOKENS && field == REVOKED && fields.get(REVOKED) == Some(&json!(true))
 }
 
 /// The reason why a token was not created or revoked.
@@ -116,7 +123,7 @@ impl AccessTokens<'_> {
         let expires_ms = ttl_ms.map(|ttl_ms| created_ms.saturating_add(ttl_ms));
         let grant = Grant { hash: hash.to_string(), role, collections, rate, created_ms, expires_ms };
         let id = id_of(&name, &hash);
-        let fields = Map::from_iter([("grant".to_owned(), json!(grant)), ("revoked".to_owned(), json!(false))]);
+        let fields = Map::from_iter([("grant".to_owned(), json!(grant)), (REVOKED.to_owned(), json!(false))]);
         if self.0.create(address(&id).ok_or(TokensError::NotFound)?, fields).await?.is_none() {
             return Err(TokensError::Invalid("by chance, another token has the same id: try again".to_owned()));
         }
@@ -131,7 +138,7 @@ impl AccessTokens<'_> {
         if revoked.is_empty() {
             return Err(TokensError::NotFound);
         }
-        let edit = || vec![Edit::Set { field: "revoked".to_owned(), value: true.into() }];
+        let edit = || vec![Edit::Set { field: REVOKED.to_owned(), value: true.into() }];
         let writes = revoked.iter().filter_map(|id| address(id)).map(|address| DocumentWrite::edit(address, edit()));
         self.0.write(writes.collect(), Durability::Local).await?;
         tracing::info!(name_or_id, tokens = revoked.len(), "revoked tokens");
@@ -220,7 +227,7 @@ fn parse(id: &str, shown: Shown, now_ms: u64) -> Option<(AccessToken, blake3::Ha
     let mut fields = shown.view.fields;
     let grant: Grant = serde_json::from_value(fields.remove("grant")?).ok()?;
     let state = match grant.expires_ms {
-        _ if fields.get("revoked") != Some(&json!(false)) => TokenState::Revoked,
+        _ if fields.get(REVOKED) != Some(&json!(false)) => TokenState::Revoked,
         Some(expires_ms) if expires_ms <= now_ms => TokenState::Expired,
         _ => TokenState::Active,
     };
@@ -298,6 +305,22 @@ mod tests {
         assert_eq!(tokens.revoke("ci").await.unwrap().revoked.len(), 2);
         assert_eq!(accepted(), [false, false, true]);
         assert!(matches!(tokens.revoke("c").await, Err(TokensError::NotFound)));
+    }
+
+    #[tokio::test]
+    async fn an_import_or_a_restore_leaves_a_token_revoked() {
+        let dir = tempfile::tempdir().unwrap();
+        let node = Node::builder().data_dir(dir.path()).start().await.unwrap();
+        let tokens = node.access_tokens();
+        let Issued { token, secret, .. } = tokens.create(request("ci")).await.unwrap();
+        let address = address(&token.id).unwrap();
+        let (exported, at) = (node.fields_here(&address), crate::node::past::tests::now(&node));
+        tokens.revoke("ci").await.unwrap();
+        assert_eq!(node.import(&address, exported).await.unwrap(), [REVOKED]);
+        let request = serde_json::from_value(json!({ "documents": "tokens/", "at": at })).unwrap();
+        assert_eq!(node.restore_at(&request).await.unwrap().left_alone[0].fields, [REVOKED]);
+        assert_eq!(tokens.check(&secret), Err(TokenRefusal::Revoked(token.id)));
+        node.shutdown().await;
     }
 
     #[tokio::test]

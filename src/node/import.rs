@@ -8,6 +8,7 @@ use crate::ordered::OrderedSet;
 
 use serde_json::{Map, Value as Json};
 
+use super::access::is_revocation;
 use super::capacity::EscrowError;
 use super::decide::{DecideError, Decision};
 use super::handle::Node;
@@ -123,7 +124,7 @@ impl Node {
                 vms::COLLECTION => is_run && vms::OF_ITS_HOST.contains(&field),
                 // A heartbeat from a backup would make a dead worker look alive.
                 workers::COLLECTION => field == "heartbeat" || !here.is_empty() && workers::is_own(field),
-                _ => false,
+                _ => is_revocation(address, field, &here),
             };
             let stay = |field: &str| stays.contains(field) || untouched.contains(field) || is_own(field);
             let has_changed = |old: &Map<String, Json>| {

@@ -233,6 +233,9 @@ async fn lists_of_conflicts_and_locks_show_only_the_documents_of_the_token() {
         let text = text(&holder.get(path).await);
         assert!(text.contains("\"open") && !text.contains("closed"), "{path}: {text}");
     }
+    // The entries of other documents take no place in a page, and `next` does not reveal them.
+    assert_eq!(holder.get("/v1/ledger?limit=1").await.value()["items"][0]["document"], "open/a");
+    assert_eq!(holder.get("/v1/conflicts?limit=1").await.value()["next"], Value::Null);
     let resolve = async |id| {
         holder.ask("POST", &format!("/v1/conflicts/{id}/resolve"), json!({ "value": 1, "by": "root" })).await
     };

@@ -49,10 +49,21 @@ impl Node {
 
     /// Returns at most `limit` conflicts, sorted by id. Also returns the cursor of the next page.
     pub fn conflicts(&self, filter: &ConflictFilter, limit: usize) -> (Vec<Conflict>, Option<String>) {
+        self.conflicts_of(|_| true, filter, limit)
+    }
+
+    /// Like [`Node::conflicts`], only for the documents whose names `wanted` accepts.
+    pub(crate) fn conflicts_of(
+        &self,
+        wanted: impl Fn(&str) -> bool,
+        filter: &ConflictFilter,
+        limit: usize,
+    ) -> (Vec<Conflict>, Option<String>) {
         let now_ms = self.now().wall_ms;
         let replica = self.inner.replica.read();
         let listed = replica.conflicts().above(filter.after.as_deref());
-        page(listed.filter(|conflict| filter.takes(conflict, now_ms)).cloned(), limit, |conflict| &conflict.id)
+        let listed = listed.filter(|conflict| filter.takes(conflict, now_ms) && wanted(&conflict.document));
+        page(listed.cloned(), limit, |conflict| &conflict.id)
     }
 
     pub fn conflict(&self, id: &str) -> Option<Conflict> {
@@ -61,11 +72,21 @@ impl Node {
 
     /// The concurrent values that this node saw, the newest first.
     pub fn ledger(&self, document: Option<&str>, before: Option<u64>, limit: usize) -> Vec<LedgerItem> {
+        self.ledger_of(|name| document.is_none_or(|document| name == document), before, limit)
+    }
+
+    /// Like [`Node::ledger`], for the documents whose names `wanted` accepts.
+    pub(crate) fn ledger_of(
+        &self,
+        wanted: impl Fn(&str) -> bool,
+        before: Option<u64>,
+        limit: usize,
+    ) -> Vec<LedgerItem> {
         let replica = self.inner.replica.read();
         let ledger = replica.conflicts().ledger();
-        let asked = ledger.iter().filter(|(number, entry)| {
-            before.is_none_or(|before| *number < before) && document.is_none_or(|document| entry.document == document)
-        });
+        let asked = ledger
+            .iter()
+            .filter(|(number, entry)| before.is_none_or(|before| *number < before) && wanted(&entry.document));
         let waits = |entry: &Entry| {
             let mut within = replica.conflicts().of(&entry.document).iter().filter(|conflict| conflict.status.waits());
             within.any(|conflict| conflict.siblings.iter().any(|sibling| sibling.dot == entry.dot))

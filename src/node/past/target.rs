@@ -5,7 +5,7 @@ use serde_json::{Map, Value as Json};
 use crate::crdt::{FieldKind, Value};
 use crate::document::{Address, DocumentView, Field, Schema};
 use crate::domain::{capacity, tasks, vms, workers};
-use crate::node::access::is_system;
+use crate::node::access::{is_revocation, is_system};
 use crate::ordered::OrderedSet;
 
 /// A document in the past and now. A state is `None` if the document does not exist in it.
@@ -76,6 +76,7 @@ impl Comparison<'_> {
             (self.omitted.contains(name), "the field has no history"),
             (is_declared || self.views().any(|view| view.decided.contains(name)), "only a quorum can change the field"),
             (vms::OF_ITS_HOST.contains(&name.as_str()) && self.runs(), "the VM is running"),
+            (self.live.is_some_and(|live| is_revocation(self.address, name, &live.fields)), "a revocation is final"),
             (
                 self.address.collection() == workers::COLLECTION && workers::is_own(name),
                 "only the worker can change the field",
