@@ -71,6 +71,17 @@ impl Shared {
         Access { replica, _watch: Stopwatch { held: &self.held, by, writes: false, since: Instant::now() } }
     }
 
+    /// Like [`Shared::read`], but the indexes include all earlier writes.
+    #[track_caller]
+    pub fn read_indexed(&self) -> Reading<'_> {
+        if let Some(replica) = Some(self.read()).filter(|replica| !replica.has_touched()) {
+            return replica;
+        }
+        let Access { mut replica, _watch: watch } = self.write(Holder::Code(Location::caller()));
+        replica.index_touched();
+        Access { replica: RwLockWriteGuard::downgrade(replica), _watch: watch }
+    }
+
     pub fn write(&self, by: Holder) -> Writing<'_> {
         let replica = self.replica.try_write_for(LONG).unwrap_or_else(|| front_thread::block(|| self.replica.write()));
         Access { replica, _watch: Stopwatch { held: &self.held, by, writes: true, since: Instant::now() } }

@@ -20,6 +20,7 @@ use crate::ordered::{OrderedMap, OrderedSet};
 /// Variables by name, with their values.
 #[derive(Debug)]
 pub struct Variables<'a> {
+    /// Sorted by name. A filter can have hundreds of variables.
     given: SmallVec<[Variable<'a>; 8]>,
     /// The budget for all expressions that use these variables.
     pub(super) spent: &'a Spent,
@@ -27,7 +28,7 @@ pub struct Variables<'a> {
 
 #[derive(Debug)]
 struct Variable<'a> {
-    name: &'static str,
+    name: &'a str,
     whole: LazyValue<'a>,
     /// The members of an object, by name.
     members: OnceLock<OrderedMap<&'a str, LazyValue<'a>>>,
@@ -129,12 +130,17 @@ impl<'a> Variables<'a> {
     }
 
     pub fn with(mut self, name: &'static str, source: impl Into<Source<'a>>) -> Self {
-        self.given.push(Variable { name, whole: LazyValue::of(source.into()), members: OnceLock::new() });
+        self.add(name, source);
         self
     }
 
+    pub fn add(&mut self, name: &'a str, source: impl Into<Source<'a>>) {
+        let at = self.given.partition_point(|variable| variable.name <= name);
+        self.given.insert(at, Variable { name, whole: LazyValue::of(source.into()), members: OnceLock::new() });
+    }
+
     fn find(&self, name: &str, member: Option<&str>) -> Option<&LazyValue<'a>> {
-        let variable = self.given.iter().find(|variable| variable.name == name)?;
+        let variable = &self.given[self.given.binary_search_by(|variable| variable.name.cmp(name)).ok()?];
         match (member, variable.whole.source.members()) {
             (None, _) => Some(&variable.whole),
             (Some(member), Some(members)) => variable.members.get_or_init(|| parts(members)).get(member),
@@ -146,7 +152,12 @@ impl<'a> Variables<'a> {
     /// The size of a variable, or of one of its members. The flag is true if the value was already copied.
     pub(super) fn size(&self, name: &str, member: Option<&str>) -> Option<(Size, bool)> {
         let found = self.find(name, member).or_else(|| self.find(name, Some(Self::NAMES)))?;
-        Some((*found.size.get_or_init(|| found.source.size()), found.made.get().is_some()))
+        let size = match found.source {
+            // This is faster to measure than to remember.
+            Source::Json(Json::Null | Json::Bool(_) | Json::Number(_) | Json::String(_)) => found.source.size(),
+            source => *found.size.get_or_init(|| source.size()),
+        };
+        Some((size, found.made.get().is_some()))
     }
 }
 

@@ -1,10 +1,13 @@
 //! Keeps the indexes that schemas declare. They are in memory only, and hold the values that readers see.
 //!
-//! A write updates the indexes in the same step. A start, a new schema or a large catch-up affects too many documents
-//! for one step. These documents are indexed in portions, between other inputs. In the meantime the indexes of the
-//! collection are *behind*, and no search uses them.
+//! A write only notes its document. The noted documents are indexed together when there are enough of them, or when a
+//! search needs the indexes. Indexing mostly waits for memory, and the documents of a group wait at the same time.
+//!
+//! A start, a new schema or a large catch-up affects too many documents for one step. These documents are indexed in
+//! portions, between other inputs. In the meantime the indexes of the collection are *behind*, and no search uses them.
 
 use std::fmt;
+use std::hint::black_box;
 use std::sync::Arc;
 
 use super::conflicts::collection_of;
@@ -15,6 +18,10 @@ use crate::query::{Index, Path, Reader, Source};
 
 /// Reading a contested field takes as long as reading this many plain fields.
 const CONTESTED_COST: usize = 32;
+/// Decoding this many bytes of a list or an object takes as long as reading one plain field.
+const BYTES_PER_COST: usize = 32;
+/// A group of changed documents is complete at this size. So one step can index the whole group.
+const GROUP_BYTES_MAX: usize = 16 << 10;
 
 /// One index of a collection.
 #[derive(Debug)]
@@ -28,6 +35,8 @@ pub(super) struct Indexes {
     tables: OrderedMap<Box<str>, Table>,
     /// True if a table is new. A small collection then gets its indexes in the same step.
     has_new: bool,
+    /// About the size of the documents that wait for [`Replica::index_touched`].
+    group_bytes: usize,
     dropped: Vec<Dropped>,
     /// Counts the steps that changed an index.
     version: u64,
@@ -56,12 +65,17 @@ struct Pending {
 struct Dropped(Box<dyn Iterator<Item = ()> + Send + Sync>);
 
 impl Replica {
-    /// The indexes of a collection that a search may use. Empty while they are behind.
+    /// The indexes of a collection that a search may use. Empty while they are behind, so call
+    /// [`Replica::index_touched`] first.
     pub fn indexes(&self, collection: &str) -> &[FieldIndex] {
-        // The list of touched documents is empty between two steps. But the simulator also looks within a step.
-        let is_settled = self.state.touched.as_ref().is_none_or(Vec::is_empty);
+        let is_settled = !self.has_touched();
         let is_ready = |table: &&Table| is_settled && !table.has_work() && !self.conflicts.is_behind_in(&table.prefix);
         self.indexes.tables.get(collection).filter(is_ready).map_or(&[], |table| &table.indexes)
+    }
+
+    /// True if [`Replica::index_touched`] has work to do.
+    pub fn has_touched(&self) -> bool {
+        self.state.touched.as_ref().is_some_and(|touched| !touched.is_empty())
     }
 
     /// All indexes by collection, also those that are behind. The simulator checks them.
@@ -115,21 +129,37 @@ impl Replica {
         }
     }
 
-    /// Indexes the documents that changed in this step. Call this after they were judged.
-    pub(super) fn index_changed(&mut self) {
+    /// Indexes the documents that changed since the last call. Call this only between two steps.
+    pub fn index_touched(&mut self) {
         let Some(mut touched) = self.state.touched.take() else { return };
         let mut tables = std::mem::take(&mut self.indexes.tables);
         let mut left = self.config.limits.indexed_at_once;
-        for (name, number) in touched.drain(..) {
-            let Some(table) = tables.get_mut(collection_of(&name)) else { continue };
+        for group in touched.chunk_by(|a, b| collection_of(&a.0) == collection_of(&b.0)) {
+            let Some(table) = tables.get_mut(collection_of(&group[0].0)) else { continue };
             self.indexes.version += 1;
-            match left {
-                0 => table.pending.push(number),
-                _ => left = left.saturating_sub(self.index_document(table, number)),
+            let numbers = group.iter().map(|(_, number)| *number);
+            table.prefetch(numbers.clone().take(left));
+            for number in numbers {
+                match left {
+                    0 => table.pending.push(number),
+                    _ => left = left.saturating_sub(self.index_document(table, number)),
+                }
             }
         }
+        self.indexes.group_bytes = 0;
+        touched.clear();
         touched.shrink_to(self.config.limits.indexed_at_once);
         (self.indexes.tables, self.state.touched) = (tables, Some(touched));
+    }
+
+    /// Does the indexing that is due at the end of a step. Call this after the changed documents were judged.
+    pub(super) fn index_changed(&mut self) {
+        let Some(touched) = &self.state.touched else { return };
+        let last = touched.last().and_then(|(_, number)| self.state.numbered(*number));
+        self.indexes.group_bytes += last.map_or(0, |(_, document)| document.bytes());
+        if touched.len() >= self.config.limits.indexed_together || self.indexes.group_bytes >= GROUP_BYTES_MAX {
+            self.index_touched();
+        }
         // Extra ticks would change the simulator's runs. So its own indexes catch up in every step instead.
         if std::mem::take(&mut self.indexes.has_new) || self.config.hooks.indexed().next().is_some() {
             self.index_backlog();
@@ -192,12 +222,19 @@ impl Replica {
         let source = Source { schema: &table.schema, replica_table: &self.state.replica_table, resolve: &resolve };
         let reader = Reader::new(source, name, document);
         table.indexes.iter_mut().for_each(|field| field.index.set(number, Some(reader.index_key(&field.path))));
-        let pages = document.pages().len();
-        table.indexes.len() + if reader.was_resolved() { pages * CONTESTED_COST } else { 0 }
+        let resolving = if reader.was_resolved() { document.pages().len() * CONTESTED_COST } else { 0 };
+        table.indexes.len() + reader.decoded_bytes() / BYTES_PER_COST + resolving
     }
 }
 
 impl Table {
+    /// Loads the places of these documents into the CPU's cache. The loads do not depend on each other, so they overlap.
+    fn prefetch(&self, numbers: impl Iterator<Item = u32> + Clone) {
+        for field in &self.indexes {
+            numbers.clone().for_each(|number| _ = black_box(field.index.key_of(number)));
+        }
+    }
+
     fn has_work(&self) -> bool {
         self.built_to.is_some() || !self.pending.numbers.is_empty()
     }
@@ -226,5 +263,28 @@ impl Pending {
 impl fmt::Debug for Dropped {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Dropped")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use crate::engine::test_cluster::TestCluster;
+
+    #[test]
+    fn a_step_indexes_fewer_documents_if_their_fields_are_large() {
+        for (list, is_built_at_once) in [(vec![0; 1], true), (vec![0; 1_900], false)] {
+            let mut cluster = TestCluster::new(1);
+            (0..40).for_each(|n| cluster.put(0, &format!("c/{n}"), json!({ "x": list })));
+            let replica = &mut cluster.nodes[0].replica;
+            let index = ["x.a", "x.b"]
+                .map(|name| super::FieldIndex { path: super::Path::dotted(name), index: super::Index::default() });
+            let (prefix, built_to) = ("c/".to_owned(), Some("".into()));
+            let table = super::Table { prefix, built_to, indexes: index.into(), ..Default::default() };
+            replica.indexes.tables.insert("c".into(), table);
+            replica.index_backlog();
+            assert_eq!(!replica.indexes("c").is_empty(), is_built_at_once);
+        }
     }
 }

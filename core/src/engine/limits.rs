@@ -88,6 +88,8 @@ pub struct Limits {
     /// The maximum number of values to index in one step. Each takes 0.2 to 1 µs, so a step takes up to 2 ms by
     /// default. The default covers the largest batch of the API in a collection with two indexes.
     pub indexed_at_once: usize,
+    /// Changed documents are indexed when there are this many, or when a search needs the indexes.
+    pub indexed_together: usize,
     /// The maximum number of alarms to keep.
     pub alarms: usize,
     /// The target number of voters. It must be odd. A cluster with too few members uses the highest possible odd
@@ -140,6 +142,7 @@ impl Default for Limits {
             peers: 4096,
             judged_at_once: 256,
             indexed_at_once: 2_048,
+            indexed_together: 64,
             alarms: 64,
             voters: 5,
             registers: 16_384,

@@ -4,16 +4,17 @@
 use std::cmp::Ordering;
 
 use cel::IdedExpr;
-use cel::common::ast::{CallExpr, Expr, LiteralValue, SelectExpr, operators};
-use serde_json::{Map, Number, Value as Json};
+use cel::common::ast::{CallExpr, Expr, LiteralValue, operators};
+use serde_json::{Number, Value as Json};
+use smallvec::SmallVec;
 
 use super::{Fields, Path, Ranges};
 use crate::conflict::Expression;
 use crate::conflict::expression::parts;
 use crate::conflict::variables::{Spent, Variables};
 
-/// The variable whose members are the values of the paths. No filter can contain this name.
-const VALUES: &str = "@values";
+/// The names of the variables that stand for paths start with this character. No filter can contain such a name.
+const VARIABLE: char = '@';
 
 /// The reason why a filter is neither true nor false for a document. Such a document does not match.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,8 +48,7 @@ pub(super) enum Condition {
 
 /// The expression that stands for the path with this number.
 pub(super) fn variable(number: usize) -> IdedExpr {
-    let operand = Box::new(IdedExpr { id: 0, expr: Expr::Ident(VALUES.to_owned()) });
-    IdedExpr { id: 0, expr: Expr::Select(SelectExpr { operand, field: number.to_string(), test: false }) }
+    IdedExpr { id: 0, expr: Expr::Ident(format!("{VARIABLE}{number}")) }
 }
 
 impl Condition {
@@ -66,6 +66,8 @@ impl Condition {
             read.extend(path_of(node, paths).filter(|path| !read.contains(path)));
             open.extend(parts(node));
         }
+        // Variables are fastest to add in the order of their names.
+        read.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         Self::Cel(Box::new(Expression::of_tree(text, node.clone())), read)
     }
 
@@ -172,11 +174,13 @@ fn interpret(
     document: &dyn Fields,
     spent: &Spent,
 ) -> Result<bool, Undecided> {
-    let values: Map<_, _> = paths.iter().map(|(name, path)| (name.clone(), path.read(document).into_owned())).collect();
+    let values: SmallVec<[_; 4]> = paths.iter().map(|(_, path)| path.read(document)).collect();
+    let mut variables = Variables::new(spent);
+    paths.iter().zip(&values).for_each(|((name, _), value)| variables.add(name, &**value));
     let before = spent.steps();
-    expression.holds(&Variables::new(spent).with(VALUES, &values)).map_err(|cause| {
+    expression.holds(&variables).map_err(|cause| {
         // An evaluation that costs too much does not start, and so it takes no steps.
-        let lacks_value = spent.steps() > before && values.values().any(Json::is_null);
+        let lacks_value = spent.steps() > before && values.iter().any(|value| value.is_null());
         if lacks_value { Undecided::Null } else { Undecided::Failed(cause) }
     })
 }
@@ -201,7 +205,7 @@ fn wrong_type(path: &Path, value: &Json, needed: &str) -> Undecided {
     }
 }
 
-fn type_of(value: &Json) -> &'static str {
+pub(super) fn type_of(value: &Json) -> &'static str {
     match value {
         Json::Null => "null",
         Json::Bool(_) => "a boolean",
@@ -214,10 +218,9 @@ fn type_of(value: &Json) -> &'static str {
 
 /// The name and the path of a node that [`variable`] made.
 fn path_of(node: &IdedExpr, paths: &[Path]) -> Option<(String, Path)> {
-    let Expr::Select(select) = &node.expr else { return None };
-    let is_variable = matches!(&select.operand.expr, Expr::Ident(name) if name == VALUES);
-    let path = paths.get(select.field.parse::<usize>().ok().filter(|_| is_variable)?)?;
-    Some((select.field.clone(), path.clone()))
+    let Expr::Ident(name) = &node.expr else { return None };
+    let path = paths.get(name.strip_prefix(VARIABLE)?.parse::<usize>().ok()?)?;
+    Some((name.clone(), path.clone()))
 }
 
 fn literal(node: &IdedExpr) -> Option<Json> {

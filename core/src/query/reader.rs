@@ -1,7 +1,7 @@
 //! Reads single fields of a stored document. This is much faster than reading all of its fields.
 
 use std::borrow::Cow;
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 
 use serde_json::Value as Json;
 
@@ -10,6 +10,9 @@ use crate::clock::ReplicaTable;
 use crate::conflict::judge::id_of;
 use crate::crdt::collaborative::WHOLE_BYTES_MAX;
 use crate::document::{Document, DocumentView, FieldValue, Schema};
+
+/// A string of up to this many bytes is as fast to read as a number.
+const SHORT_MAX: usize = 64;
 
 /// Returns a document with its conflicts resolved. The first argument is its name.
 pub type Resolve<'a> = &'a dyn Fn(&str, &Document) -> Option<DocumentView>;
@@ -28,16 +31,22 @@ pub struct Reader<'a> {
     name: &'a str,
     document: &'a Document,
     resolved: OnceCell<Option<DocumentView>>,
+    decoded: Cell<usize>,
 }
 
 impl<'a> Reader<'a> {
     pub fn new(source: Source<'a>, name: &'a str, document: &'a Document) -> Self {
-        Self { source, name, document, resolved: OnceCell::new() }
+        Self { source, name, document, resolved: OnceCell::new(), decoded: Cell::new(0) }
     }
 
     /// True if a read needed the whole document.
     pub fn was_resolved(&self) -> bool {
         self.resolved.get().is_some()
+    }
+
+    /// The stored bytes of the lists, objects and long strings that were read.
+    pub fn decoded_bytes(&self) -> usize {
+        self.decoded.get()
     }
 
     /// The key of the document in an index. A large field is not read, because every write would have to wait for it.
@@ -70,7 +79,13 @@ impl Fields for Reader<'_> {
     fn field(&self, name: &str) -> Option<Cow<'_, Json>> {
         match FieldValue::of(self.document, name, self.source.schema, self.source.replica_table) {
             FieldValue::Missing => None,
-            FieldValue::Plain(value) => Some(Cow::Owned(value)),
+            FieldValue::Plain(value) => {
+                if value.is_array() || value.is_object() || value.as_str().is_some_and(|text| text.len() > SHORT_MAX) {
+                    let cells = self.document.cells_of(name).map(|cell| cell.key.len() + cell.packed.len());
+                    self.decoded.set(self.decoded.get() + cells.sum::<usize>());
+                }
+                Some(Cow::Owned(value))
+            }
             FieldValue::Contested => {
                 let view = self.resolved.get_or_init(|| (self.source.resolve)(self.name, self.document));
                 view.as_ref()?.fields.get(name).map(Cow::Borrowed)

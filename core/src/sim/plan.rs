@@ -38,6 +38,8 @@ impl Plan {
             Limits { flush_bytes: 64 << 10, flush_ms: 2_000, kept_log_bytes: 256 << 10, ..Limits::default() };
         // Small portions let the indexes fall behind. This limit changes nothing else in a run.
         limits.indexed_at_once = 8 << (self.seed % 4);
+        // Most runs index after every step, as if a search came each time.
+        limits.indexed_together = if self.seed % 5 == 4 { 8 } else { 1 };
         for (name, value) in &self.scenario.limits {
             set_limit(&mut limits, name, *value);
         }

@@ -2,6 +2,7 @@
 //!
 //! A document keeps its number while it exists. Later, another document of any collection may get the number.
 
+use std::hint::black_box;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -13,6 +14,15 @@ impl State {
     pub fn numbered(&self, number: u32) -> Option<(&Arc<str>, &Document)> {
         let stored = self.stored.get(number as usize).filter(|stored| stored.visible)?;
         Some((&stored.name, &stored.document))
+    }
+
+    /// Loads the names and the first pages of these documents into the CPU's cache. Copying a document waits for each
+    /// of its loads, but in this loop the loads of many documents overlap.
+    pub fn prefetch(&self, numbers: &[u32]) {
+        for (name, document) in numbers.iter().filter_map(|number| self.numbered(*number)) {
+            let page = document.pages().first().and_then(|page| page.bytes().first());
+            black_box((name.bytes().next(), page.copied()));
+        }
     }
 
     /// The names that start with `prefix` and come after `after`, in order, with their numbers. Includes hidden
