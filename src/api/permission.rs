@@ -79,7 +79,7 @@ impl Permission {
             Caller::Token(token) => token,
         };
         if token.role < role {
-            // An admin can become a member, so a program should rarely get this role.
+            // The holder of an admin token can join the cluster as a member. So do not advise such a token.
             let advice = match role {
                 Role::Admin => "Ask an admin to do this".to_owned(),
                 _ => format!("Ask an admin to run `folkmoot token create {} --role {role}`", token.name),

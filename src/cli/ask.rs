@@ -4,10 +4,10 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 
 use crate::client;
+use crate::clock::Millis;
 use crate::contract::Page;
 use crate::engine::consensus::LeaseState;
 use crate::node::IdempotencyKey;
-use crate::sim::duration::Millis;
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Output, Text};

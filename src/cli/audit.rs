@@ -11,11 +11,11 @@ use jiff::Timestamp;
 use crate::cli::ask::Ask;
 use crate::cli::input;
 use crate::client::Client;
+use crate::clock::Millis;
 use crate::contract::AuditQuery;
 use crate::history::audit::RecordLine;
 use crate::history::audit::mark::Summary;
 use crate::history::audit::patterns::Patterns;
-use crate::sim::duration::Millis;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Block, Output, Table, many, word};
 

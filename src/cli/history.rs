@@ -258,9 +258,9 @@ impl Warnings {
         self.say(&report.coverage);
         if !report.unreached_members.is_empty() {
             self.say_once(format!(
-                "this node does not reach {}, or the clock there is behind (`folkmoot doctor` tells which). A restore \
-                 misses writes whose times are too early. In a partition, restore on one side only: a second restore \
-                 would change counters and texts twice",
+                "this node does not reach {}, or the clock there is behind: check with `folkmoot doctor`. If a clock \
+                 is behind, a restore may not undo the writes of that host. In a partition, restore on one side only: \
+                 a second restore would change counters and texts twice",
                 report.unreached_members.join(", ")
             ));
         }

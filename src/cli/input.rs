@@ -9,6 +9,7 @@ use serde_json::{Map, Value};
 
 use crate::document::address::{AddressError, check_collection};
 use crate::document::number::check_numbers;
+use crate::query::type_of;
 use crate::terminal::exit::Error;
 
 /// The largest body that a node accepts.
@@ -61,7 +62,7 @@ pub fn operations(argument: &str) -> Result<Vec<Value>, Error> {
 }
 
 fn in_form<T: DeserializeOwned>(body: Value, form: &str) -> Result<T, Error> {
-    let kind = kind(&body);
+    let kind = type_of(&body);
     serde_json::from_value(body).map_err(|_| Error::Usage(format!("the body is {kind}; give {form}")))
 }
 
@@ -77,17 +78,6 @@ pub fn stdin() -> Result<String, Error> {
         return Err(Error::Usage(format!("the body on stdin is over {BODY_BYTES_MAX} bytes")));
     }
     Ok(text)
-}
-
-fn kind(value: &Value) -> &'static str {
-    match value {
-        Value::Null => "null",
-        Value::Bool(_) => "a boolean",
-        Value::Number(_) => "a number",
-        Value::String(_) => "a string",
-        Value::Array(_) => "an array",
-        Value::Object(_) => "an object",
-    }
 }
 
 #[cfg(test)]
@@ -122,7 +112,7 @@ mod tests {
 
     #[test]
     fn the_error_for_a_wrong_body_names_its_type() {
-        assert!(fields("[1]").unwrap_err().to_string().contains("an array"));
+        assert!(fields("[1]").unwrap_err().to_string().contains("is a list"));
         assert!(operations("{}").unwrap_err().to_string().contains("an object"));
         assert!(body("{bad").unwrap_err().to_string().contains("line 1"));
     }

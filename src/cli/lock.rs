@@ -4,8 +4,8 @@ use clap::Subcommand;
 
 use crate::cli::ask::{self, Ask, HoldArgs, Id, each};
 use crate::cli::conflicts::actor_name;
+use crate::clock::Millis;
 use crate::contract::{Lock, LockRequest, Page};
-use crate::sim::duration::Millis;
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Output, word};

@@ -1,7 +1,7 @@
 //! `ls`: lists, finds and counts documents.
 
 use clap::Args;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::cli::history::Warnings;
 use crate::cli::read::{collections, line};
@@ -9,7 +9,7 @@ use crate::cli::{input, time};
 use crate::contract::{Explanation, Findings, Search};
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
-use crate::terminal::output::{Output, many, word_of};
+use crate::terminal::output::{Output, many, word};
 
 /// List the collections, or find documents in one collection.
 #[derive(Debug, Clone, Args)]
@@ -83,8 +83,7 @@ pub async fn ls(args: LsArgs, output: Output) -> Result<(), Error> {
         pages.coverage().into_iter().for_each(|coverage| warnings.say(coverage));
         add(&mut all, pages.findings());
         for group in pages.findings().groups.iter().flatten().take(left as usize) {
-            let value = if group.value.is_null() { "null".to_owned() } else { word_of(&group.value) };
-            output.either(group, || format!("{value}\t{}", group.count))?;
+            output.either(group, || format!("{}\t{}", label(&group.value), group.count))?;
         }
         for document in documents {
             left = left.saturating_sub(1);
@@ -96,6 +95,14 @@ pub async fn ls(args: LsArgs, output: Output) -> Result<(), Error> {
     }
     all.warning.into_iter().chain(all.explain.as_ref().map(explained)).for_each(|text| output.say(text));
     Ok(())
+}
+
+/// The value of a group as JSON. A string loses its quotes, unless it would then look like another value.
+fn label(value: &Value) -> String {
+    match value {
+        Value::String(text) if serde_json::from_str::<Value>(text).is_err() => word(text).into_owned(),
+        other => word(&other.to_string()).into_owned(),
+    }
 }
 
 /// Adds the warning and the explanation of a page to those of the earlier pages.

@@ -10,14 +10,13 @@ use tracing_subscriber::filter::Targets;
 
 use crate::api::ApiName;
 use crate::cli::encryption::key_path;
-use crate::clock::NodeId;
-use crate::node::past::duration_ms;
+use crate::clock::{Millis, NodeId};
 use crate::node::{Join, NodeSettings};
 use crate::ordered::OrderedMap;
-use crate::sim::duration::Millis;
 use crate::store::StoreKind;
 use crate::telemetry::has_secret;
 use crate::terminal::exit::Error;
+use crate::terminal::local::on_off;
 
 /// The keys and their defaults. `config show` prints them in this order. The first two defaults depend on the host.
 pub const DEFAULTS: [(&str, Option<&str>); 33] = [
@@ -160,20 +159,12 @@ fn region(text: &str) -> Result<String, String> {
 }
 
 fn key_age(text: &str) -> Result<Millis, String> {
-    let age = duration_ms(text).filter(|ms| *ms >= 1_000).map(Millis);
+    let age = text.parse::<Millis>().ok().filter(|age| age.0 >= 1_000);
     age.ok_or_else(|| format!("`{text}` is not a time of at least 1s: write it like 30m or 24h"))
 }
 
 fn key_count(text: &str) -> Result<usize, String> {
     text.parse().ok().filter(|count| *count > 0).ok_or_else(|| format!("`{text}` is not a whole number above 0"))
-}
-
-fn on_off(text: &str) -> Result<bool, String> {
-    match text {
-        "on" | "true" | "yes" | "1" => Ok(true),
-        "off" | "false" | "no" | "0" => Ok(false),
-        _ => Err(format!("`{text}` is neither `on` nor `off`")),
-    }
 }
 
 fn on_off_auto(text: &str) -> Result<Option<bool>, String> {
@@ -217,7 +208,10 @@ fn store(text: &str) -> Result<String, String> {
 }
 
 pub fn age_ms(text: &str) -> Result<u64, String> {
-    duration_ms(text).filter(|ms| *ms > 0).ok_or_else(|| format!("`{text}` is not an age: write it as 12h or 7d"))
+    match text.parse() {
+        Ok(Millis(ms @ 1..)) => Ok(ms),
+        _ => Err(format!("`{text}` is not an age: write it as 12h or 7d")),
+    }
 }
 
 pub fn size_bytes(text: &str) -> Result<u64, String> {
@@ -248,9 +242,9 @@ fn patience(text: &str) -> Result<u64, String> {
 }
 
 fn interval(text: &str) -> Result<Option<Millis>, String> {
-    match duration_ms(text) {
+    match text.parse() {
         _ if text == "off" => Ok(None),
-        Some(ms @ 1_000..) => Ok(Some(Millis(ms))),
+        Ok(time @ Millis(1_000..)) => Ok(Some(time)),
         _ => Err(format!("`{text}` is not valid: give `off`, or a time of 1s or more, such as 5m")),
     }
 }

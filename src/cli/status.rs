@@ -32,7 +32,7 @@ pub async fn status(api: ApiArg, output: Output) -> Result<(), Error> {
 
 fn headline(view: &ClusterView) -> String {
     let away = view.members.iter().filter(|member| !matches!(member.state.as_str(), "alive" | "left"));
-    // A new host has the name of the lost host that it replaces.
+    // A new host can have the name of the lost host that it replaces. The id then tells them apart.
     let is_shared = |name: &str| view.members.iter().any(|other| other.name == name && other.state == "alive");
     let label = |member: &MemberView| match is_shared(&member.name) {
         true => format!("the other {} ({})", word(&member.name), short(&member.node)),

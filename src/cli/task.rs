@@ -4,11 +4,11 @@ use clap::{Args, Subcommand};
 
 use crate::cli::ask::{self, Ask, ClaimArgs, HoldArgs, Id, KeyArg};
 use crate::cli::input;
+use crate::clock::Millis;
 use crate::contract::{
     Queue, QueueClaim, QueueClaimRequest, TaskClaimRequest, TaskFailure, TaskGivenBack, TaskProgress, TaskResult,
 };
 use crate::domain::tasks::{Task, TaskSpec, TaskState};
-use crate::sim::duration::Millis;
 use crate::terminal::exit::Error;
 use crate::terminal::output::Output;
 

@@ -5,10 +5,10 @@ use serde_json::json;
 
 use crate::cli::ask::{Ask, ClaimArgs, HoldArgs, Id, KeyArg, amount};
 use crate::cli::input;
+use crate::clock::Millis;
 use crate::contract::{Vm, VmDisk, VmMigration, VmRunRequest, VmSnapshot, VmStopRequest, VmStopped};
 use crate::domain::vms::VmSpec;
 use crate::engine::consensus::LeaseState;
-use crate::sim::duration::Millis;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Output, word_of};
 

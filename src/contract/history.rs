@@ -20,7 +20,7 @@ pub struct Coverage {
     /// False if the history lacks writes that may matter at this time.
     pub complete: bool,
     /// The history is complete from this time on. A time in 1970 stands for the start of the cluster. Null while the
-    /// node still catches up, or fetches recent history.
+    /// node is still catching up, or fetching recent history.
     pub complete_from: Option<Time>,
     /// The members that have not confirmed their writes up to this time. The answer may change when they do.
     pub missing_members: Vec<String>,
@@ -43,7 +43,7 @@ impl Coverage {
         let is_only_ahead = *clock_ahead && complete_from.is_some_and(|from| from <= *at);
         let incomplete = (!complete && !is_only_ahead).then(|| match complete_from {
             Some(from) => format!("the history is incomplete at {at}: it is complete from {from}"),
-            None => format!("the history is incomplete at {at}: this node still catches up, or closes a gap"),
+            None => format!("the history is incomplete at {at}: this node is still catching up, or repairing a gap"),
         });
         let members = missing_members.join(", ");
         let unheard = (!members.is_empty()).then(|| format!("writes of {members} up to {at} may still arrive"));

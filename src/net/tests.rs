@@ -224,7 +224,7 @@ async fn a_wrong_pre_shared_key_never_links() {
 async fn idle_connections_of_a_stranger_do_not_keep_a_peer_out() {
     use tokio::io::AsyncReadExt;
     let alice = Node::start(Config { keys: Some(key(1)), ..config(1) }).await;
-    let mut idle = Vec::new();
+    let (started, mut idle) = (std::time::Instant::now(), Vec::new());
     for _ in 0..super::config::PENDING_MAX {
         let mut socket = tokio::net::TcpStream::connect(alice.socket()).await.unwrap();
         // The nonce shows that the handshake has begun.
@@ -233,8 +233,8 @@ async fn idle_connections_of_a_stranger_do_not_keep_a_peer_out() {
     }
     let mut friend = Node::start(Config { keys: Some(key(1)), ..with_seed(2, &alice) }).await;
     friend.link_up(alice.id).await;
-    assert!(idle.iter().any(|socket| socket.peek(&mut [0]).is_err()), "the peer waited until the handshakes timed out");
     wait_until(|| idle[0].peek(&mut [0]).is_ok()).await;
+    assert!(started.elapsed() < super::transport::HANDSHAKE_MAX, "only the timeout has ended the oldest handshake");
 }
 
 #[tokio::test]

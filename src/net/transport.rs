@@ -30,7 +30,7 @@ use super::{key, private};
 /// second, even if the partition lasts long.
 const CONNECT_MAX: Duration = Duration::from_millis(1_500);
 /// The time limit for setting up an authenticated, multiplexed connection.
-const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
+pub(super) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 /// The maximum number of streams on one connection. The link, `ping`, `identify` and Kademlia queries all use streams.
 /// Streams that are being closed also count. Each stream may buffer 256 KiB of unread data. Half of the streams may be
 /// new streams whose greeting is not complete.

@@ -43,7 +43,7 @@ pub fn is_system(collection: &str) -> bool {
         || [fence::COLLECTION, conflicts::escalation::COLLECTION, partition::COLLECTION].contains(&collection)
 }
 
-/// True if this field of a document holds the revocation of a token. An import or a restore must not take it back.
+/// True if this field of a document holds the revocation of a token. An import or a restore must not undo it.
 pub(super) fn is_revocation(address: &Address, field: &str, fields: &Map<String, Value>) -> bool {
     address.collection() == TOKENS && field == REVOKED && fields.get(REVOKED) == Some(&json!(true))
 }

@@ -391,17 +391,17 @@ impl Builder {
 
 impl Node {
     /// Starts the background tasks that every node has. Each ends when the node stops.
-    fn spawn_tasks(&self, ages_dir: Weak<DataDir>) {
+    fn spawn_tasks(&self, dir: Weak<DataDir>) {
         tokio::spawn(super::keys::keep(self.clone()));
         tokio::spawn(super::knowledge::follow(self.clone()));
         tokio::spawn(super::membership::come_back(self.clone()));
         tokio::spawn(super::membership::correct_announcement(self.clone()));
-        let data_dir = ages_dir.upgrade().map(|dir| dir.path().to_owned());
-        tokio::spawn(super::namesakes::replace_namesakes(self.clone(), data_dir));
+        let path = dir.upgrade().map(|dir| dir.path().to_owned());
+        tokio::spawn(super::namesakes::replace_namesakes(self.clone(), path));
         tokio::spawn(super::ballots::tidy(self.clone()));
         tokio::spawn(super::capacity::tend(self.clone()));
         tokio::spawn(super::idempotency::delete_expired(self.clone()));
-        tokio::spawn(super::expiry::mark_expired(self.clone(), ages_dir));
+        tokio::spawn(super::expiry::mark_expired(self.clone(), dir));
         tokio::spawn(super::expiry::clean_up(self.clone()));
         tokio::spawn(super::filtered::forget_idle(self.clone()));
     }

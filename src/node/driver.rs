@@ -172,7 +172,7 @@ impl Inner {
     }
 
     fn on_event(&self, event: Event, replica: &Replica) {
-        if self.awaits_contact.load(Ordering::Relaxed) && has_caught_up(replica, &event) {
+        if self.awaits_contact.load(Ordering::Relaxed) && has_found_cluster(replica, &event) {
             self.awaits_contact.store(false, Ordering::Relaxed);
         }
         match event {
@@ -263,8 +263,9 @@ impl Inner {
     }
 }
 
-/// A node that knows no other member may still wait for its first catch-up, unless it decides alone.
-fn has_caught_up(replica: &Replica, event: &Event) -> bool {
+/// True if a new or rebuilt node can stop waiting for the data of its cluster. [`Replica::has_met`] is not enough,
+/// because it is also true for a node that knows no other member yet.
+fn has_found_cluster(replica: &Replica, event: &Event) -> bool {
     let knows_members = || replica.members().present().count() > 1;
     replica.has_met() && (matches!(event, Event::CaughtUp { .. }) || knows_members() || replica.has_quorum())
 }

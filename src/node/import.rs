@@ -36,7 +36,7 @@ pub enum ImportError {
 }
 
 impl Node {
-    /// Restores one exported document, and returns the names of the fields that differ from the backup. The document is
+    /// Imports one exported document, and returns the names of the fields that differ from the backup. The document is
     /// in memory when this returns. To wait for the disk, call [`Node::write`] with an empty list.
     pub async fn import(&self, address: &Address, exported: Map<String, Json>) -> Result<Vec<String>, ImportError> {
         if address.collection() == capacity::COLLECTION {

@@ -46,8 +46,8 @@ pub enum RecoverError {
     NoCluster,
 }
 
-/// A copy of this node's data directory announces its own name and addresses under this node's id. This task writes
-/// the right ones again, so that they are right once the copy has stopped.
+/// A copy of this node's data directory announces its own name and addresses under this node's id. This task announces
+/// this node again. So the member document is correct soon after the copy has stopped.
 pub(super) async fn correct_announcement(node: Node) {
     /// While both copies run, each of them writes at this interval.
     const EVERY: Duration = Duration::from_secs(2);
@@ -108,7 +108,7 @@ pub(super) async fn found_with_others(node: Node) {
         node.inner.with_replica(|replica, now| {
             looks = if replica.founds_for(listed.as_deref()) { looks + 1 } else { 0 };
             if looks == LOOKS {
-                tracing::info!("no host in the --join list has a cluster, so this node creates one");
+                tracing::info!("no host that this node joins has a cluster, so this node creates one");
                 replica.found(target.map_or_else(|| ClusterId(rand::random()), |target| target.draw_cluster()), now);
             }
         });
@@ -123,7 +123,7 @@ fn have_different_names(replica: &Replica, peers: &[NodeId]) -> bool {
     peers.iter().all(is_owner)
 }
 
-/// The name of a member, or the id of a node that is no member.
+/// The name of a member, or the id of a node that is not a member.
 pub(super) fn name_of(replica: &Replica, node: &NodeId) -> String {
     replica.members().get(node).map_or_else(|| node.to_string(), |member| member.name.clone())
 }

@@ -9,7 +9,7 @@ use crate::clock::NodeId;
 use crate::ordered::{OrderedMap, OrderedSet};
 use crate::store::durable;
 
-/// A file in the data directory. Each line has the id of a member with this node's name that this node has met alive.
+/// A file in the data directory. It lists the ids of other members that this node has seen alive under its own name.
 const MET_FILE: &str = "namesakes";
 
 /// Evicts a dead member with the same name as this node. This node takes its place. The member must be unreachable for

@@ -19,7 +19,7 @@ use crate::store::{
 /// The maximum number of bytes to recover from one tree of a damaged store.
 const SALVAGED_BYTES_MAX: usize = 256 << 20;
 
-/// An empty file in a store that was set aside because its writes were discarded.
+/// This empty file marks a store that was set aside because its writes were discarded. They must not be recovered.
 const DISCARDED: &str = "DISCARDED";
 
 /// An intact store, or a new one that replaces a damaged store.
@@ -58,10 +58,10 @@ pub(super) fn open(data_dir: &DataDir, kind: StoreKind, node: &NodeId, can_rebui
     if !can_rebuild {
         return Err(RunError::Integrity(format!(
             "the store in {0} {state} ({reason}); nothing was changed. Start this node with --join and the string of \
-             `folkmoot invite` to set the store aside and rebuild it from the cluster. If no other member has the data, save \
-             what is readable with `folkmoot checkpoint rescue {0}/store FILE`. Then start a new cluster with \
-             `folkmoot run --data-dir NEW_DIR --restore FILE`. If the rescue fails, give {0}/checkpoints or your \
-             `checkpoint_to` instead of FILE",
+             `folkmoot invite`. It then sets the store aside, and rebuilds it from the cluster. If no other member has \
+             the data, save the readable data with `folkmoot checkpoint rescue {0}/store FILE`. Then start a new \
+             cluster with `folkmoot run --data-dir NEW_DIR --restore FILE`. If the rescue fails, give {0}/checkpoints \
+             or your `checkpoint_to` instead of FILE",
             dir.display()
         )));
     }
@@ -147,7 +147,7 @@ fn damaged(error: LoadError) -> StoreError {
     StoreError::Damaged { what: error.to_string() }
 }
 
-/// Reads and checks all rows. The result takes the files of the log.
+/// Reads and checks all rows. The caller then passes the files of the log to the returned [`Replay`].
 pub(super) fn read_store(store: &Store) -> Result<Replay, StoreError> {
     let mut loader = Loader::default();
     for tree in Tree::LOADED {

@@ -25,7 +25,7 @@ pub fn check(collection: &str, schema: &Schema, text: &str) -> Result<(), Schema
         return Err(error(None, cause));
     }
     builtin::check(collection, schema).map_err(|bad| error(line_of(text, &bad.field), bad.to_string()))?;
-    // A filter cannot use such an index, unless a field really has this name.
+    // A name like `host,size` is nearly always a mistake: the index would be on one field with a comma in its name.
     let is_mistake = |name: &&String| {
         !name.starts_with("doc[") && Path::dotted(name).field().is_some_and(|field| field.contains([',', '[']))
     };

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use serde::Serialize;
 
 use super::keys::{JoinString, JoinStringError};
+use crate::clock::Millis;
 use crate::store::{DataDirError, KeyError};
 
 /// The settings of a node, already validated.
@@ -53,7 +54,7 @@ pub struct NodeSettings {
     /// The maximum size of the history, as in `2GiB`.
     pub history_size: String,
     /// Remember idempotency keys for this long.
-    pub idempotency_age: crate::sim::duration::Millis,
+    pub idempotency_age: Millis,
     /// The maximum number of idempotency keys to remember.
     pub idempotency_keys: usize,
     /// The location of the host, as free text. Optional.
@@ -69,7 +70,7 @@ pub struct NodeSettings {
     /// A directory or an S3 URL for checkpoints. With `None`, they are in the data directory.
     pub checkpoint_to: Option<String>,
     /// The time between two checkpoints. With `None`, the node writes them only on demand.
-    pub checkpoint_every: Option<crate::sim::duration::Millis>,
+    pub checkpoint_every: Option<Millis>,
     /// Keep this many of the newest checkpoints.
     pub keep_last: usize,
     /// Keep one checkpoint for each of this many hours.

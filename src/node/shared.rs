@@ -74,9 +74,11 @@ impl Shared {
     /// Like [`Shared::read`], but the indexes include all earlier writes.
     #[track_caller]
     pub fn read_indexed(&self) -> Reading<'_> {
-        if let Some(replica) = Some(self.read()).filter(|replica| !replica.has_touched()) {
+        let replica = self.read();
+        if !replica.has_touched() {
             return replica;
         }
+        drop(replica);
         let Access { mut replica, _watch: watch } = self.write(Holder::Code(Location::caller()));
         replica.index_touched();
         Access { replica: RwLockWriteGuard::downgrade(replica), _watch: watch }

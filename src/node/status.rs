@@ -34,7 +34,7 @@ impl Node {
 
     /// Leaves `bytes` at 0, because counting them visits every document.
     pub(crate) fn cluster_without_size(&self) -> ClusterView {
-        // This takes the lock of the replica, too.
+        // `cluster_key` takes the replica's lock, so it must run before this function takes the lock.
         let key = self.cluster_key().ok();
         let replica = self.inner.replica.read();
         let (state, digests, counts) = (replica.state(), replica.digests(), replica.state().counts());
@@ -82,7 +82,7 @@ impl Node {
             bytes: 0,
             parked_batches: replica.parked().len() as u64,
             replicas: state.clock.iter().count() as u64,
-            lacks_data: self.inner.awaits_contact.load(std::sync::atomic::Ordering::Relaxed),
+            lacks_data: self.lacks_data().is_some(),
             pulling: replica.puller().current().is_some(),
             serving: replica.server().len() as u64,
             storage_failed: replica.storage_failed(),

@@ -137,7 +137,7 @@ impl Store {
             writes.insert(flat_key(write.tree, &write.key), sealed);
         }
         if let Some(watermark) = &self.watermark {
-            watermark.link.check().map_err(|cause| StoreError::from_io(cause, Changed::Nothing))?;
+            watermark.open_path.check().map_err(|cause| StoreError::from_io(cause, Changed::Nothing))?;
         }
         self.check_space(batch_bytes)?;
         if self.stopped || self.backend.is_none() {

@@ -61,12 +61,12 @@ pub(crate) fn free_bytes(path: &Path) -> io::Result<u64> {
 
 /// The path and the inode of an open file. Writes to a deleted file succeed, but the next start does not find them.
 #[derive(Debug)]
-pub(super) struct Link {
+pub(super) struct OpenPath {
     pub path: PathBuf,
     inode: (u64, u64),
 }
 
-impl Link {
+impl OpenPath {
     /// Keep `file` open. Otherwise a new file can get its inode.
     pub fn of(file: &File, path: PathBuf) -> io::Result<Self> {
         file.metadata().map(|file| Self { path, inode: (file.dev(), file.ino()) })
@@ -90,7 +90,7 @@ impl Link {
 mod tests {
     use super::*;
 
-    /// In these two points, `/proc` behaves like some CIFS and FUSE mounts.
+    /// Like some CIFS and FUSE mounts, `/proc` reports no size and cannot sync a directory.
     #[test]
     fn a_file_system_needs_no_size_and_no_sync_for_directories() {
         sync_dir(Path::new("/proc")).unwrap();

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use super::checked::{RESERVE_BYTES, check_free};
 use super::contract::{Changed, StoreError};
-use super::durable::{self, Link};
+use super::durable::{self, OpenPath};
 use super::encryption::Cipher;
 use super::open::store_dir;
 use super::watermark::{self, Watermark};
@@ -91,7 +91,7 @@ pub struct Log {
 #[derive(Debug)]
 struct OpenFile {
     file: File,
-    link: Link,
+    open_path: OpenPath,
     /// The end of the last durable record.
     end: u64,
     /// The length of the file, including the zeros at its end.
@@ -154,8 +154,8 @@ impl Log {
             self.start_file(append.number).map_err(unchanged)?;
         }
         let current = self.current.as_mut().ok_or_else(|| unchanged(io::Error::other("no log file is open")))?;
-        if current.link.check().is_err() {
-            self.watermark.link.check().and_then(|()| current.write_again()).map_err(unchanged)?;
+        if current.open_path.check().is_err() {
+            self.watermark.open_path.check().and_then(|()| current.write_again()).map_err(unchanged)?;
         }
         let bytes = append.sectors_with(self.dir.cipher());
         let (end, mut len) = (current.end + bytes.len() as u64, current.len);
@@ -175,7 +175,7 @@ impl Log {
 
     fn start_file(&mut self, first: u64) -> io::Result<()> {
         // If the directory was replaced, its files may belong to another process.
-        self.watermark.link.check()?;
+        self.watermark.open_path.check()?;
         if let Some(previous) = self.current.take() {
             previous.file.set_len(previous.end)?;
         }
@@ -184,20 +184,20 @@ impl Log {
         durable::remove_if_present(&path)?;
         let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
         durable::sync_dir(&self.dir.0)?;
-        self.current = Some(OpenFile { link: Link::of(&file, path)?, file, end: 0, len: 0 });
+        self.current = Some(OpenFile { open_path: OpenPath::of(&file, path)?, file, end: 0, len: 0 });
         Ok(())
     }
 }
 
 impl OpenFile {
-    /// Puts the file back after somebody has deleted it, such as a script that cleans up `*.log`.
+    /// Writes the file again after it was deleted, for example by a script that cleans up `*.log`.
     fn write_again(&mut self) -> io::Result<()> {
-        let (path, mut bytes) = (self.link.path.clone(), vec![0; self.end as usize]);
+        let (path, mut bytes) = (self.open_path.path.clone(), vec![0; self.end as usize]);
         self.file.read_exact_at(&mut bytes, 0)?;
         durable::write_file(&path, &bytes, 0o600)?;
         tracing::warn!(path = %path.display(), "a file of the write-ahead log was deleted. The node wrote it again");
         let file = File::options().read(true).write(true).open(&path)?;
-        *self = Self { link: Link::of(&file, path)?, file, end: self.end, len: self.end };
+        *self = Self { open_path: OpenPath::of(&file, path)?, file, end: self.end, len: self.end };
         Ok(())
     }
 }

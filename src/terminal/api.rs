@@ -85,7 +85,7 @@ impl ApiArg {
 }
 
 /// The address of the node on this host. Every user can listen on the default port while no node runs. So a token goes
-/// there only if the user names that port. The same holds for all requests if the node distrusts the users of its host.
+/// there only if the user names that port. With `trust_loopback = "off"`, this rule applies to every request.
 fn local_address(has_token: bool) -> Result<String, Error> {
     let LocalNode { socket, trusts_loopback } = local::node()?;
     match socket.map(|path| (format!("unix:{}", path.display()), SocketFile::probe(&path))) {
@@ -95,7 +95,7 @@ fn local_address(has_token: bool) -> Result<String, Error> {
              or --api. Use {API_DEFAULT} only if you trust all users of this host"
         ))),
         _ if trusts_loopback => Ok(API_DEFAULT.to_owned()),
-        // The request reports that the node is down.
+        // The node is down. A request to its socket fails with the right message.
         Some((address, Err(error))) if error.kind() != ErrorKind::PermissionDenied => Ok(address),
         _ => Err(Error::Node(RunError::Denied(NEEDS_TOKEN.to_owned()))),
     }

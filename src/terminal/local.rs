@@ -38,8 +38,17 @@ pub fn socket_path(setting: Option<&str>, data_dir: &Path) -> Option<PathBuf> {
     }
 }
 
-/// The settings file of the working directory. It may be missing. Fails if it belongs to another user: in a directory
-/// like `/tmp`, that user could turn off the protection of a node, or get the token of a command.
+/// Parses a setting that is on or off.
+pub fn on_off(text: &str) -> Result<bool, String> {
+    match text {
+        "on" | "true" | "yes" | "1" => Ok(true),
+        "off" | "false" | "no" | "0" => Ok(false),
+        _ => Err(format!("`{text}` is neither `on` nor `off`")),
+    }
+}
+
+/// The name of the settings file in the working directory. The file may be missing. Fails if the file belongs to
+/// another user. In a directory like `/tmp`, that user could turn off the protection of a node, or steal a token.
 pub fn config_file_default() -> Result<&'static str, Error> {
     let user = rustix::process::geteuid();
     let of_sudo = variable("SUDO_UID").filter(|_| user.is_root()).and_then(|id| id.parse().ok());
@@ -105,6 +114,6 @@ fn node_in(path: &str, data_dir_default: PathBuf) -> Result<LocalNode, Error> {
     let in_file = |key: &str| file.get(key).map(|value| value.as_str().map_or_else(|| value.to_string(), String::from));
     let setting = |key: &str| variable(&format!("FOLKMOOT_{}", key.to_ascii_uppercase())).or_else(|| in_file(key));
     let data_dir = setting("data_dir").map_or(data_dir_default, PathBuf::from);
-    let trusts_loopback = !matches!(setting("trust_loopback").as_deref(), Some("off" | "false" | "no" | "0"));
+    let trusts_loopback = setting("trust_loopback").is_none_or(|text| on_off(&text) != Ok(false));
     Ok(LocalNode { socket: socket_path(setting("socket").as_deref(), &data_dir), trusts_loopback })
 }

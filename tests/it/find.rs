@@ -83,3 +83,13 @@ async fn the_benchmark_measures_every_target() {
         eprintln!("skipped the comparison with SQLite: sqlite3 is not installed");
     }
 }
+
+#[tokio::test]
+async fn a_count_tells_a_string_from_the_value_that_it_looks_like() {
+    let cluster = Cluster::start(1).await;
+    for (id, value) in [json!(null), json!("null"), json!(4), json!("4"), json!("four")].into_iter().enumerate() {
+        cluster[0].http.put(&format!("things/{id}"), json!({ "v": value })).await.ok();
+    }
+    let counted = cluster[0].cli(&["ls", "things", "--count-by", "v"]).await;
+    assert_eq!(counted.ok(), "null\t1\n4\t1\n\"4\"\t1\nfour\t1\n\"null\"\t1\n");
+}

@@ -170,7 +170,7 @@ impl Page {
 
     /// Describes the first command marked `Ctrl-C` that has ended by itself.
     fn ended_early(&self) -> Option<String> {
-        // No event shows that a command will keep running. So the last one gets the time to fail.
+        // No event shows that a command will keep running. So wait until the last one has had time to fail.
         let last_start = fs::metadata(self.dir.path().join("beside")).and_then(|file| file.modified()).ok()?;
         std::thread::sleep(FAILS_WITHIN.saturating_sub(last_start.elapsed().unwrap_or_default()));
         let killed = self.pids("killed");

@@ -31,12 +31,12 @@ pub(super) fn describe(error: &ExecutionError) -> String {
     }
 }
 
-/// An operator or a function got values of the wrong types.
+/// The message for an operator or a function that got values of the wrong types.
 fn misuse(name: &str, types: &[&str]) -> String {
     let name = as_written(name);
     let advice = match (name, types) {
         ("+" | "-" | "*" | "/", [INTEGER, FLOAT] | [FLOAT, INTEGER]) => ": convert the integer with double(…)",
-        ("contains", [LIST, _]) => ": write \"x\" in list",
+        ("contains", [LIST, _]) => ": use `in`, as in \"gpu\" in tags",
         _ => "",
     };
     format!("`{name}` does not work with {}{advice}", types.join(" and "))
@@ -99,7 +99,7 @@ mod tests {
             ("doc.n * 1.5", "`*` does not work with an integer and a float: convert the integer with double(…)"),
             ("doc.s < doc.n", "`<` does not work with a string and an integer"),
             ("doc.s in doc.s", "`in` does not work with a string and a string"),
-            ("doc.l.contains('a')", "`contains` does not work with a list and a string: write \"x\" in list"),
+            ("doc.l.contains('a')", "`contains` does not work with a list and a string: use `in`"),
             ("doc.n.all(a, a)", "it needs a list or an object, but gets an integer"),
             ("doc.n / 0", "it divides by zero"),
             ("doc.l[5]", "the list has no such element"),

@@ -134,6 +134,7 @@ impl<'a> Variables<'a> {
         self
     }
 
+    /// Each name must be added only once.
     pub fn add(&mut self, name: &'a str, source: impl Into<Source<'a>>) {
         let at = self.given.partition_point(|variable| variable.name <= name);
         self.given.insert(at, Variable { name, whole: LazyValue::of(source.into()), members: OnceLock::new() });
@@ -153,7 +154,7 @@ impl<'a> Variables<'a> {
     pub(super) fn size(&self, name: &str, member: Option<&str>) -> Option<(Size, bool)> {
         let found = self.find(name, member).or_else(|| self.find(name, Some(Self::NAMES)))?;
         let size = match found.source {
-            // This is faster to measure than to remember.
+            // Measuring a simple value is faster than caching its size.
             Source::Json(Json::Null | Json::Bool(_) | Json::Number(_) | Json::String(_)) => found.source.size(),
             source => *found.size.get_or_init(|| source.size()),
         };

@@ -152,8 +152,8 @@ impl FieldPlan<'_> {
         }
     }
 
-    /// Some types refuse or ignore writes. They also protect a value from before the type was declared. Returns that
-    /// value if it wins over the new one.
+    /// The types `max`, `min`, `fww` and `gset` also protect a value that was written before their declaration. Returns
+    /// this old value if it wins over `new`. Fails if the type forbids the change.
     fn kept_value(&self, seen: &[Seen<'_>], field: &Field, new: &Json) -> Result<Option<Json>, PlanError> {
         if !matches!(field.kind, FieldKind::Max | FieldKind::Min | FieldKind::Fww | FieldKind::GSet) {
             return Ok(None);
@@ -289,8 +289,8 @@ impl FieldPlan<'_> {
         let register = cell_of(seen, FieldKind::Contested);
         let counts = |cell: &Seen<'_>| !cell.state.live.is_empty() && continues_from(field.kind, cell.kind, register);
         // A count from before the type was declared can be outside the range of this type.
-        let reads_so = || in_use(seen, Some(field)).and_then(|used| reading::read(seen, &used)).as_ref() == Some(value);
-        if wanted == shown && seen.iter().any(counts) && reads_so() {
+        let read = || in_use(seen, Some(field)).and_then(|used| reading::read(seen, &used));
+        if wanted == shown && seen.iter().any(counts) && read().as_ref() == Some(value) {
             return Ok(());
         }
         // With the policy `reset`, a sum past the bound reads as 0. So count from 0, not from the stored sum.

@@ -1,7 +1,7 @@
 //! Keeps the indexes that schemas declare. They are in memory only, and hold the values that readers see.
 //!
 //! A write only notes its document. The noted documents are indexed together when there are enough of them, or when a
-//! search needs the indexes. Indexing mostly waits for memory, and the documents of a group wait at the same time.
+//! search needs the indexes. This is faster, because the cache misses of the documents in a group overlap.
 //!
 //! A start, a new schema or a large catch-up affects too many documents for one step. These documents are indexed in
 //! portions, between other inputs. In the meantime the indexes of the collection are *behind*, and no search uses them.
@@ -20,7 +20,7 @@ use crate::query::{Index, Path, Reader, Source};
 const CONTESTED_COST: usize = 32;
 /// Decoding this many bytes of a list or an object takes as long as reading one plain field.
 const BYTES_PER_COST: usize = 32;
-/// A group of changed documents is complete at this size. So one step can index the whole group.
+/// The changed documents are indexed when they reach this size together. So one step can index the whole group.
 const GROUP_BYTES_MAX: usize = 16 << 10;
 
 /// One index of a collection.
@@ -35,7 +35,7 @@ pub(super) struct Indexes {
     tables: OrderedMap<Box<str>, Table>,
     /// True if a table is new. A small collection then gets its indexes in the same step.
     has_new: bool,
-    /// About the size of the documents that wait for [`Replica::index_touched`].
+    /// The approximate size of the documents that wait for [`Replica::index_touched`].
     group_bytes: usize,
     dropped: Vec<Dropped>,
     /// Counts the steps that changed an index.
@@ -153,7 +153,7 @@ impl Replica {
     }
 
     /// Does the indexing that is due at the end of a step. Call this after the changed documents were judged.
-    pub(super) fn index_changed(&mut self) {
+    pub(super) fn index_if_due(&mut self) {
         let Some(touched) = &self.state.touched else { return };
         let last = touched.last().and_then(|(_, number)| self.state.numbered(*number));
         self.indexes.group_bytes += last.map_or(0, |(_, document)| document.bytes());
@@ -228,7 +228,7 @@ impl Replica {
 }
 
 impl Table {
-    /// Loads the places of these documents into the CPU's cache. The loads do not depend on each other, so they overlap.
+    /// Loads the index keys of these documents into the CPU's cache. The loads are independent, so they overlap.
     fn prefetch(&self, numbers: impl Iterator<Item = u32> + Clone) {
         for field in &self.indexes {
             numbers.clone().for_each(|number| _ = black_box(field.index.key_of(number)));

@@ -299,7 +299,7 @@ impl Replica {
         self.note_cluster_state(now);
         self.state.note_clock();
         self.tell_changes(now);
-        self.index_changed();
+        self.index_if_due();
         self.flush_group_if_due(now);
         self.persist_if_due(now);
         self.schedule(now);

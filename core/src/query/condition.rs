@@ -66,7 +66,7 @@ impl Condition {
             read.extend(path_of(node, paths).filter(|path| !read.contains(path)));
             open.extend(parts(node));
         }
-        // Variables are fastest to add in the order of their names.
+        // `Variables::add` is fastest if the names come in sorted order.
         read.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         Self::Cel(Box::new(Expression::of_tree(text, node.clone())), read)
     }
@@ -205,7 +205,8 @@ fn wrong_type(path: &Path, value: &Json, needed: &str) -> Undecided {
     }
 }
 
-pub(super) fn type_of(value: &Json) -> &'static str {
+/// The type of a value, with its article, for messages.
+pub fn type_of(value: &Json) -> &'static str {
     match value {
         Json::Null => "null",
         Json::Bool(_) => "a boolean",

@@ -81,7 +81,7 @@ impl Filter {
         self.test_within(document, &Spent::default())
     }
 
-    /// Like [`Filter::test`]. All parts of the filter share the budget `spent`, which then shows their cost.
+    /// Like [`Filter::test`]. All parts of the filter share the budget in `spent`, and add their cost to it.
     pub fn test_within(&self, document: &dyn Fields, spent: &Spent) -> Result<bool, Undecided> {
         let Some(names) = &self.read_first else { return self.condition.test(document, spent) };
         let fields = names.iter().filter_map(|name| Some((name.clone(), document.field(name)?.into_owned())));

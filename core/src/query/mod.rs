@@ -18,7 +18,7 @@ mod reader;
 mod tests;
 mod types;
 
-pub use condition::Undecided;
+pub use condition::{Undecided, type_of};
 pub use error::QueryError;
 pub use filter::{FILTER_BYTES_MAX, Filter};
 pub use index::Index;

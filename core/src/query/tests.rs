@@ -122,7 +122,7 @@ fn a_comparison_is_a_mistake_if_its_field_only_has_other_types() {
         ("s == 'b' && n == '1'", "`n` is a number, but the filter compares it with a string: remove the quotes"),
         ("!(s in [1, null])", "put the value in quotes"),
         ("n > '1'", "`n` is a number"),
-        ("l == 'a'", "in list"),
+        ("l == 'a'", "with `in`"),
         ("l.length > 0", "`l` is a list, so it has no member `length`"),
     ] {
         assert!(mistake(text).is_some_and(|cause| cause.contains(words)), "{text}: {:?}", mistake(text));

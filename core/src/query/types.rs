@@ -7,7 +7,7 @@ use serde_json::Value as Json;
 use super::condition::{Condition, type_of};
 use super::{Fields, Path};
 
-/// The comparisons of a filter for which no document had a value of the right type so far.
+/// Checks the types in a filter against documents. It keeps each comparison until a document has the right type for it.
 #[derive(Debug, Default)]
 pub struct TypeCheck<'f>(Vec<Comparison<'f>>);
 
@@ -70,7 +70,7 @@ impl Comparison<'_> {
     fn wrong_type(&self, value: &Json) -> String {
         let (path, wanted) = (self.path, self.wanted[0]);
         let advice = match value {
-            Json::Array(_) => ": write \"x\" in list to look for an element",
+            Json::Array(_) => ": look for an element with `in`, as in \"gpu\" in tags",
             Json::Object(_) => ": name one of its members",
             Json::String(_) => ": put the value in quotes",
             _ if wanted == "a string" => ": remove the quotes",
@@ -79,7 +79,7 @@ impl Comparison<'_> {
         format!("`{path}` is {}, but the filter compares it with {wanted}{advice}", type_of(value))
     }
 
-    /// Finds mistakes such as `tags.length`.
+    /// Describes a path that asks a list or a string for a member, such as `tags.length`.
     fn no_object(&self, document: &dyn Fields) -> Option<String> {
         let (member, parent) = self.path.0.split_last().filter(|(_, parent)| !parent.is_empty())?;
         let parent = Path(parent.to_vec());

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::duration::Millis;
+use crate::clock::Millis;
 
 /// The longest time from the loss of a host until its replacement starts, ms.
 pub(super) const REPLACE_MS_MAX: u64 = 3_000;

@@ -4,13 +4,13 @@
 use std::sync::Arc;
 
 use super::disk::{DiskFault, Image};
-use super::duration::Millis;
 use super::fault::{Attack, Fault, FaultKind, REPLACE_MS_MAX};
 use super::host::{Fork, Host};
 use super::keys::SimKeys;
 use super::probe::Probe;
 use super::trace::What;
 use super::world::{Next, World};
+use crate::clock::Millis;
 use crate::engine::Input;
 use crate::ordered::{OrderedMap, OrderedSet};
 

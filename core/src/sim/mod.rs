@@ -24,7 +24,7 @@
 //!
 //! | | |
 //! |---|---|
-//! | [`scenario`], [`fault`], [`duration`] | the scenario file |
+//! | [`scenario`], [`fault`] | the scenario file |
 //! | [`plan`] | the choices that a seed makes |
 //! | [`mod@run`] | the phases of a run (faults, then healing) and its result |
 //! | `world`, `events` | the event queue; the events that replicas emit |
@@ -48,7 +48,6 @@ mod conflict_actions;
 pub mod decisions;
 pub mod disk;
 mod disputes;
-pub mod duration;
 mod events;
 mod evictions;
 pub mod fault;

@@ -3,10 +3,10 @@
 
 use std::fmt::Display;
 
-use super::duration::Millis;
 use super::fault::{Attack, Fault, FaultKind};
 use super::rng::Rng;
 use super::scenario::{Expectation, Scenario};
+use crate::clock::Millis;
 use crate::engine::Limits;
 use crate::ordered::OrderedMap;
 

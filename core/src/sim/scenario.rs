@@ -5,10 +5,10 @@ use std::ops::RangeInclusive;
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
-use super::duration::Millis;
 use super::fault::{Fault, FaultKind, REPLACE_MS_MAX};
 use super::plan::set_limit;
 use super::workload::{Durability, Kind, Recording};
+use crate::clock::Millis;
 use crate::engine::Limits;
 use crate::ordered::OrderedMap;
 

@@ -5,11 +5,11 @@
 //! `RUNS_MAX` runs. It follows delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing
 //! Input", 2002).
 
-use super::duration::Millis;
 use super::plan::Plan;
 use super::run::{RunOptions, run_plan};
 use super::scenario::Scenario;
 use super::workload::Kind;
+use crate::clock::Millis;
 
 /// Maximum number of runs for one search.
 const RUNS_MAX: usize = 400;

@@ -6,12 +6,12 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
-use super::duration::Millis;
 use super::probe::{Probe, Probes};
 use super::run::{RunOptions, run};
 use super::scenario::Scenario;
 use super::workload::{Recording, WorkloadGenerator};
 use super::world::HookChoice;
+use crate::clock::Millis;
 use crate::document::Address;
 use crate::document::plan::{Edit, Write};
 use crate::engine::hooks::Mutant;

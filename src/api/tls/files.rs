@@ -137,7 +137,7 @@ fn start_s(certificate: &CertificateDer<'_>) -> Option<u64> {
     }
 }
 
-/// `rustls` reports the dates of a certificate only in an error. So the callers verify it for an extreme time.
+/// `rustls` reports the dates of a certificate only in an error. So the callers pass a `time` that is out of range.
 fn error_at(certificate: &CertificateDer<'_>, time: Duration) -> Option<rustls::CertificateError> {
     let (parsed, roots) = (ParsedCertificate::try_from(certificate).ok()?, rustls::RootCertStore::empty());
     match verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], UnixTime::since_unix_epoch(time), &[]) {

@@ -1,7 +1,7 @@
 //! Makes a checkpoint from a store whose log is damaged.
 //!
-//! The node must not continue on such a store. The lost records may contain its promises as a voter, so it could grant a
-//! lock or a token twice. A restore of the checkpoint starts a new cluster, with new voters and higher tokens.
+//! The node must not continue on such a store. The lost records may contain its promises as a voter, so it could grant
+//! a lock twice. A restore of the checkpoint starts a new cluster, with new voters and higher fencing tokens.
 
 use std::path::Path;
 
@@ -17,12 +17,12 @@ use crate::store::{self, Cipher, DataDir, LogDir, OpenError};
 #[derive(Debug)]
 pub struct Rescued {
     pub snapshot: Snapshot,
-    /// The number of acknowledged commits that the snapshot lacks, at least. `None` if the log no longer tells.
+    /// The snapshot lacks at least this many acknowledged commits. `None` if the watermark of the log is damaged.
     pub lost_commits: Option<u64>,
 }
 
 /// Reads the store in `dir`, and its log up to the first damage that cannot be corrected. Changes nothing in `dir`.
-/// Its parent must be the data directory. `key` is the encryption key of the node.
+/// The parent of `dir` must be the data directory. `key` is the encryption key of the node.
 pub fn rescue(dir: &Path, key: Option<[u8; 32]>) -> Result<Rescued, RunError> {
     let shown = dir.display();
     let unusable = |cause: &dyn std::fmt::Display| {
@@ -47,7 +47,7 @@ pub fn rescue(dir: &Path, key: Option<[u8; 32]>) -> Result<Rescued, RunError> {
     Ok(Rescued { snapshot, lost_commits })
 }
 
-/// The replay refuses a file that does not follow on the previous one. So it applies no record after a lost record.
+/// The replay refuses a file if records are missing before it. So it applies no record after a lost one.
 fn replay_until_damage(replay: &mut Replay, log: &LogDir) {
     let needed_from = replay.needed_from();
     for first in log.files().unwrap_or_default().into_iter().filter(|first| *first >= needed_from) {

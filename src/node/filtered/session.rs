@@ -22,8 +22,8 @@ use crate::query::Filter;
 pub(super) const NAMES_AT_ONCE: usize = 1_024;
 /// After this time without an event, the watch lets other tasks run.
 const BUSY_MAX: Duration = Duration::from_millis(2);
-/// A filter is costly if it needs more steps than this for one document. That is about 1 ms. Unlike a measured time,
-/// the steps do not grow on a busy host.
+/// A filter is costly if it needs more steps than this for one document. That is about 1 ms. A measured time would not
+/// work here, because every filter is slow on a busy host.
 const CHEAP_STEPS_MAX: u64 = STEPS_MAX / 50;
 
 /// The documents that a reader wants to watch.

@@ -22,7 +22,7 @@ const TURNS_MAX: usize = 4;
 const TURN_TIME_MAX: Duration = Duration::from_millis(100);
 /// A search keeps its thread while it waits for its next turn. Searches may take a quarter of Tokio's 512 threads.
 const THREADS_MAX: usize = 128;
-/// The number of large sorts at the same time. Each can take 128 MiB.
+/// The maximum number of large sorts at the same time. Each can take 128 MiB.
 const LARGE_SORTS_MAX: usize = 4;
 
 /// The state that all searches of a node share.
@@ -54,7 +54,8 @@ impl Default for Searches {
     }
 }
 
-/// The right of a thread to use a processor. The thread shares this value, so the turn lasts until the thread ends.
+/// The right of a search to use a processor. Its thread also owns this value. So a stopped search keeps its turn until
+/// the thread has really ended.
 pub(in crate::node) struct Turn {
     permit: Mutex<Option<OwnedSemaphorePermit>>,
     /// The queue for the next turn.

@@ -16,8 +16,8 @@ use crate::ordered::OrderedMap;
 const MARK: u8 = 0xff;
 /// The engine knows at most this many peers.
 const ROWS_MAX: usize = 4_096;
-/// A key number is forged if it is higher than the seconds since 1970 plus this margin. Without a limit, a forger could
-/// use up all numbers. The limit grows with time, because the next rotation must be able to exceed a forged number.
+/// Key numbers have a limit: the seconds since 1970, plus this margin. A higher number is forged. Without a limit, a
+/// forger could use up all numbers. The limit grows every second, so the next rotation can exceed any forged number.
 const NUMBERS_AHEAD_MAX: u64 = 1_000;
 
 /// The keys that a node has on its disk.
@@ -102,8 +102,8 @@ impl Gossip {
         }
     }
 
-    /// Drops the rows of nodes that are not members, but only from a full table. Such a node can still become a member,
-    /// and its row would not be sent again.
+    /// Drops the rows of nodes that are not members, if the table is full. Until then they stay, because such a node
+    /// can still become a member, and nobody sends its row again.
     pub fn make_room(&mut self, is_member: impl Fn(&NodeId) -> bool) {
         if self.table.len() >= ROWS_MAX {
             self.table.retain(|node, _| is_member(node));
@@ -140,7 +140,7 @@ impl Gossip {
 
     /// The messages that are due on `links`. `ring` must be on the disk.
     pub fn due(&mut self, ring: &Keyring, links: &[(NodeId, LinkId)]) -> Vec<(NodeId, LinkId, Message)> {
-        // Keys that the ring refuses must not keep the places of later keys.
+        // Drop the keys that the ring refuses. Otherwise they would fill the list, and keep later keys out.
         self.received.retain(|key| ring.wants(key));
         let keys: Vec<(KeyId, &Key)> = ring.keys().map(|key| (key.id(), key)).collect();
         let (mut before, mut due) = (std::mem::take(&mut self.sent), Vec::new());

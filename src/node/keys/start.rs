@@ -97,8 +97,8 @@ impl Start {
         Ok(())
     }
 
-    /// Call this if the store is empty, and the node has nobody to join. A second cluster would have the key of the
-    /// first one, and would give out the same locks.
+    /// Fails if this node was a member of a cluster. Call this before a node with an empty store creates a cluster. A
+    /// second cluster would have the key of the first one, and would grant the same locks.
     pub fn check_never_member(&self) -> Result<(), RunError> {
         let Some(cluster) = self.ring.cluster else { return Ok(()) };
         Err(RunError::Denied(format!(

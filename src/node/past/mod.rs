@@ -18,7 +18,7 @@ pub(super) mod tests;
 mod versions;
 
 pub use error::PastError;
-pub use moment::{Moment, ParseMomentError, duration_ms};
+pub use moment::{Moment, ParseMomentError};
 pub use state::{PastPage, selection};
 pub(super) use state::{Reader, State};
 pub use versions::PastChange;

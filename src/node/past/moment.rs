@@ -3,12 +3,11 @@
 use std::str::FromStr;
 
 use super::PastError;
-use crate::clock::{Clock, HybridTime};
+use crate::clock::{Clock, HybridTime, Millis};
 use crate::contract::{NOW, Time};
 use crate::history::archive::Selection;
 use crate::node::shared::beside_others;
 use crate::node::{Node, Token};
-use crate::sim::duration::Millis;
 
 /// A point in the history of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,7 +45,7 @@ impl FromStr for Moment {
         if text.starts_with("cp-") {
             return Ok(Self::Checkpoint(text.to_owned()));
         }
-        if let Some(ms) = text.strip_prefix('-').and_then(duration_ms) {
+        if let Some(Ok(Millis(ms))) = text.strip_prefix('-').map(str::parse) {
             return Ok(Self::Ago(ms));
         }
         if let Ok(Time(at)) = text.parse() {
@@ -57,14 +56,6 @@ impl FromStr for Moment {
             Some(_) if !text.is_empty() => Err(ParseMomentError::EmptyToken),
             _ => Err(ParseMomentError::Unknown(text.chars().take(80).collect())),
         }
-    }
-}
-
-/// Parses a length of time, such as `90s`, `1.5h` or `7d`.
-pub fn duration_ms(text: &str) -> Option<u64> {
-    match text.strip_suffix('d') {
-        Some(days) => Some(format!("{days}h").parse::<Millis>().ok()?.0 * 24),
-        None => Some(text.parse::<Millis>().ok()?.0),
     }
 }
 

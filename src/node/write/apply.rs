@@ -24,7 +24,7 @@ const LOCKED_BYTES_MAX: usize = 256 << 10;
 /// The maximum number of attempts to plan a large write if its documents change in the meantime.
 const DRAFTS_MAX: usize = 8;
 
-/// The state that must become durable after a transaction.
+/// The result of applying a transaction. It names the ops that must become durable.
 #[derive(Debug)]
 pub(in crate::node) enum Applied {
     /// The seq of the last op.

@@ -94,7 +94,8 @@ impl Replica {
 }
 
 impl Loaded {
-    /// A full snapshot of a store whose node does not run. It has no registers, because one voter may not be a majority.
+    /// A full snapshot of a store whose node does not run. It has no registers, because the votes of one node do not
+    /// show what a majority has decided.
     pub fn into_snapshot(self, node: &str, at_ms: u64) -> Result<Snapshot, CheckpointError> {
         let (state, cluster) = (self.state, self.cluster.ok_or(CheckpointError::NoCluster)?);
         let consensus = Consensus::load(self.ballots, 0, ReplicaId::from_bytes(&[0; 48]), std::iter::empty());

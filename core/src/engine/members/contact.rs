@@ -21,7 +21,7 @@ impl Replica {
         self.cluster().is_some() && self.has_state && (self.met || alone())
     }
 
-    /// Takes the batches of a damaged store again, if the node restarted before it could apply them.
+    /// Sets the batches that were recovered from a damaged store. Call this if the node restarted during its rebuild.
     pub fn resume_salvage(&mut self, batches: Vec<(ReplicaId, Vec<u8>)>) {
         self.salvaged = batches;
     }
@@ -34,7 +34,7 @@ impl Replica {
         }
     }
 
-    /// Each voter has written its member document, except a founder that has just started.
+    /// Every voter has written at least its member document. A new founder has not, so this store needs no own ops.
     fn has_ops_of(&self, voters: &Voters) -> bool {
         let (state, own) = (&self.state, Voter { node: self.id.node, store: self.consensus.store() });
         let has_written =

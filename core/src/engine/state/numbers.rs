@@ -16,8 +16,8 @@ impl State {
         Some((&stored.name, &stored.document))
     }
 
-    /// Loads the names and the first pages of these documents into the CPU's cache. Copying a document waits for each
-    /// of its loads, but in this loop the loads of many documents overlap.
+    /// Loads the names and the first pages of these documents into the CPU's cache. The cache misses of this loop
+    /// overlap. Without it, the copy of each document would wait for its own misses.
     pub fn prefetch(&self, numbers: &[u32]) {
         for (name, document) in numbers.iter().filter_map(|number| self.numbered(*number)) {
             let page = document.pages().first().and_then(|page| page.bytes().first());

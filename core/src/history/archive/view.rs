@@ -72,9 +72,11 @@ impl View {
         Self { missing, live, wanted, all: segments.to_vec(), ops, bases, horizon, kept, trusted_until }
     }
 
-    /// Declares that later stamps come from a clock that was ahead. If a base closed a gap that may hide such stamps,
-    /// reads up to `stamp` then count as complete from the time of the base. The base shows all writes that were really
-    /// made until then, except values with later stamps. Ask [`View::base_is_ahead`] for these values.
+    /// Declares that all stamps after `stamp` come from a clock that was ahead.
+    ///
+    /// A base that closed a gap can contain such stamps. Normally it is exact only from its highest stamp. After this
+    /// call, it counts as exact from its own time, for reads up to `stamp`. These reads still lack the values with
+    /// wrong stamps. [`View::base_is_ahead`] tells whether a read lacks such a value.
     pub fn trust_until(&mut self, stamp: HybridTime) {
         self.trusted_until = stamp;
     }
@@ -87,7 +89,7 @@ impl View {
         }
     }
 
-    /// True if a read at `at` relies on [`View::trust_until`], and lacks ops of the selected documents that its base has.
+    /// True if the base for `at` has ops of the selected documents with later stamps. See [`View::trust_until`].
     pub fn base_is_ahead(&self, selection: &Selection, at: HybridTime) -> Result<bool> {
         let (base, is_complete) = self.base_for(at, at);
         let Some(base) = base.filter(|base| is_complete && base.summary.exact_from > at) else { return Ok(false) };

@@ -14,8 +14,9 @@ mod versions;
 pub use all::judge;
 
 /// The fix for a node that has missed a rotation of the cluster key.
-const NEW_JOIN_STRING: &str = "Restart that node with the output of `folkmoot invite` on another member. With the \
-                               package, write it into /etc/folkmoot/join, and run `sudo systemctl restart folkmoot`";
+const NEW_JOIN_STRING: &str = "Run `folkmoot invite` on a member with the new key, and restart the affected node with \
+                               that string. With the package, write the string into /etc/folkmoot/join, and run `sudo \
+                               systemctl restart folkmoot`";
 
 /// The fix if this user lacks the permission for a check.
 const AS_NODE_USER: &str =

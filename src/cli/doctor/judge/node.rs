@@ -98,8 +98,8 @@ pub fn ready(not_ready: &Probe<Option<String>>) -> Finding {
     }
 }
 
-/// A cluster that does not exist yet has not lost its voters. Neither has a node with an old key: the advice for lost
-/// voters would make it split the cluster.
+/// Skips the check if the cluster does not exist yet, or if the node has an old key. In both cases no voter is lost,
+/// and the advice for lost voters would split the cluster.
 pub fn quorum_of(live: &Live) -> Option<Finding> {
     (live.view.has_cluster() && !live.has_old_key()).then(|| quorum(&live.voters))
 }

@@ -1,27 +1,28 @@
-//! Times in scenarios: `"2s"`, `"500ms"`, `"2m"`, `"1h"`, or a bare number of milliseconds.
+//! Lengths of time as a person writes them: `500ms`, `2s`, `1.5m`, `1h` or `7d`. Flags, settings and scenarios all use
+//! this parser.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-/// Milliseconds of virtual time.
+/// A length of time in milliseconds. In a scenario, it can also be a bare number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Millis(pub u64);
 
 impl Millis {
     pub fn us(self) -> u64 {
-        self.0 * 1_000
+        self.0.saturating_mul(1_000)
     }
 }
 
-const UNITS: [(&str, u64); 4] = [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000)];
+const UNITS: [(&str, u64); 5] = [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
 
 impl FromStr for Millis {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("`{text}` is not a time: write a number and a unit, like 500ms, 2s, 1.5m or 1h");
+        let wrong = || format!("`{text}` is not a time: write a number and a unit, like 500ms, 2s, 1.5m, 1h or 7d");
         let digits = text.find(|c: char| c.is_ascii_alphabetic()).ok_or_else(wrong)?;
         let (number, unit) = text.split_at(digits);
         let (_, ms) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(wrong)?;
@@ -71,6 +72,7 @@ mod tests {
     fn a_time_is_a_number_and_a_unit() {
         let parsed = |text: &str| text.parse::<Millis>().map(|ms| ms.0).ok();
         assert_eq!(["500ms", "2s", "1.5m", "1h"].map(parsed), [500, 2_000, 90_000, 3_600_000].map(Some));
+        assert_eq!(parsed("1.5d"), parsed("36h"));
         assert_eq!(["", "2", "s", "2 days", "-1s", "1e300s"].map(parsed), [None; 6]);
         assert_eq!((Millis(2_000).to_string(), Millis(1_500).to_string()), ("2s".into(), "1500ms".into()));
     }
