@@ -14,7 +14,7 @@ use super::reading::{
     self, Seen, base, cell_of, collaborative_cells, continued, continues_from, in_use, state_of, sum_with_base,
 };
 use super::schema::Field;
-use crate::crdt::counter::{self, Counter, Step};
+use crate::crdt::counter::{self, CountError, Counter, Step};
 use crate::crdt::extreme::{self, End};
 use crate::crdt::text::TextEdit;
 use crate::crdt::value::VALUE_BYTES_MAX;
@@ -155,10 +155,11 @@ impl FieldPlan<'_> {
     /// The types `max`, `min`, `fww` and `gset` also protect a value that was written before their declaration. Returns
     /// this old value if it wins over `new`. Fails if the type forbids the change.
     fn kept_value(&self, seen: &[Seen<'_>], field: &Field, new: &Json) -> Result<Option<Json>, PlanError> {
-        if !matches!(field.kind, FieldKind::Max | FieldKind::Min | FieldKind::Fww | FieldKind::GSet) {
+        if !restricts_writes(field.kind) || seen.iter().all(|cell| cell.kind == field.kind) {
             return Ok(None);
         }
-        let used = in_use(seen, Some(field)).filter(|used| used.kind != field.kind);
+        // After an `add`, a gset is in use. But its older elements are still in cells of other kinds.
+        let used = in_use(seen, Some(field)).filter(|used| used.kind != field.kind || used.kind == FieldKind::GSet);
         let old = used.and_then(|used| reading::read(seen, &used)).filter(|old| fits(field.kind, old) && old != new);
         let Some(old) = old else { return Ok(None) };
         let order = || Value::compare(&Value::from_json(&old), &Value::from_json(new));
@@ -166,6 +167,10 @@ impl FieldPlan<'_> {
             FieldKind::Max => Ok(order().is_gt().then_some(old)),
             FieldKind::Min => Ok(order().is_lt().then_some(old)),
             FieldKind::Fww => Err(PlanError::AlreadyWritten { field: self.path() }),
+            FieldKind::GCounter => match integer_of(new) - integer_of(&old) {
+                0.. => Ok(None),
+                by => Err(PlanError::Count { field: self.path(), cause: CountError::Shrinks(by) }),
+            },
             _ if elements::encoded(&old).is_subset(&elements::encoded(new)) => Ok(None),
             _ => Err(PlanError::GrowOnly { field: self.path() }),
         }
@@ -269,8 +274,7 @@ impl FieldPlan<'_> {
     fn inferred(&self, used: Option<Field>, value: &Json) -> Field {
         let fresh = || if self.key.is_some() { infer_key() } else { infer(value) };
         let keeps = |used: &Field| {
-            let refuses = matches!(used.kind, FieldKind::GCounter | FieldKind::Max | FieldKind::Min | FieldKind::Fww);
-            fits(used.kind, value) && !used.kind.is_set() && !refuses
+            fits(used.kind, value) && !used.kind.is_set() && !restricts_writes(used.kind)
                 || (self.key.is_some() && used.kind == infer_key())
         };
         let kind = used.filter(keeps).map_or_else(fresh, |used| used.kind);
@@ -282,9 +286,9 @@ impl FieldPlan<'_> {
     }
 
     fn set_count(&mut self, seen: &[Seen<'_>], field: &Field, value: &Json) -> Result<(), PlanError> {
-        let wanted = value.as_i64().map(i128::from).or_else(|| value.as_u64().map(i128::from)).unwrap_or(0);
-        let sum = sum_with_base(seen);
-        let shown = Counter::new(field.kind, field.overflow).read(sum);
+        let (wanted, sum) = (integer_of(value), sum_with_base(seen));
+        let counter = counter_of(field, sum);
+        let shown = counter.read(sum);
         // Write nothing if the counter exists and has this value. A missing counter reads as 0, but must be created.
         let register = cell_of(seen, FieldKind::Contested);
         let counts = |cell: &Seen<'_>| !cell.state.live.is_empty() && continues_from(field.kind, cell.kind, register);
@@ -294,15 +298,14 @@ impl FieldPlan<'_> {
             return Ok(());
         }
         // With the policy `reset`, a sum past the bound reads as 0. So count from 0, not from the stored sum.
-        let restarts = field.overflow == Overflow::Reset && sum != shown;
+        let restarts = counter.overflow == Overflow::Reset && sum != shown;
         self.count(seen, field, if restarts { wanted } else { wanted - sum })
     }
 
     fn count(&mut self, seen: &[Seen<'_>], field: &Field, by: i128) -> Result<(), PlanError> {
-        let counter = Counter::new(field.kind, field.overflow);
-        let state = state_of(seen, field.kind, b"");
-        let base = sum_with_base(seen) - counter::sum(&state.live);
-        let step = counter.increment(&state, self.planner.id(), base, by);
+        let (state, sum) = (state_of(seen, field.kind, b""), sum_with_base(seen));
+        let base = sum - counter::sum(&state.live);
+        let step = counter_of(field, sum).increment(&state, self.planner.id(), base, by);
         match step.map_err(|cause| PlanError::Count { field: self.path(), cause })? {
             Step::Share(change) => self.push(field.kind, Some(change)),
             // Create the counter, even if its value is 0.
@@ -444,6 +447,21 @@ impl FieldPlan<'_> {
     fn path(&self) -> String {
         self.key.map_or_else(|| self.name.to_owned(), |key| format!("{}.{key}", self.name))
     }
+}
+
+/// True if this type refuses or ignores some values that fit it.
+fn restricts_writes(kind: FieldKind) -> bool {
+    matches!(kind, FieldKind::GCounter | FieldKind::GSet | FieldKind::Max | FieldKind::Min | FieldKind::Fww)
+}
+
+/// A gcounter can continue from a negative number. That is not an overflow, so it does not reset the count.
+fn counter_of(field: &Field, sum: i128) -> Counter {
+    let is_below = field.kind == FieldKind::GCounter && sum < 0;
+    Counter::new(field.kind, if is_below { Overflow::Saturate } else { field.overflow })
+}
+
+fn integer_of(value: &Json) -> i128 {
+    value.as_number().and_then(serde_json::Number::as_i128).unwrap_or(0)
 }
 
 fn within_depth(value: &Json, left: usize) -> bool {

@@ -86,6 +86,31 @@ fn a_type_that_restricts_writes_also_protects_the_value_from_before_its_declarat
 }
 
 #[test]
+fn a_gset_protects_older_elements_also_after_an_add() {
+    for old in ["contested", "orset"] {
+        let schema = |kind: &str| format!("[fields.l]\ntype = \"{kind}\"");
+        let mut world = ReplicatedDocument::with_schema(1, &schema(old)).holding(json!({"l": [1, 2]}));
+        world.schema = Schema::parse(&schema("gset")).unwrap();
+        world.edit(0, add("l", json!(3))).unwrap();
+        assert_eq!(world.edit(0, set("l", json!([3]))), Err(PlanError::GrowOnly { field: "l".into() }), "{old}");
+        world.put(0, json!({"l": [4, 3, 2, 1]})).unwrap();
+        assert_eq!(world.fields(0), json!({"l": [1, 2, 3, 4]}));
+    }
+}
+
+#[test]
+fn a_gcounter_counts_up_from_any_older_number() {
+    let mut world = ReplicatedDocument::with_schema(1, "[fields.n]\ntype = \"lww\"")
+        .holding(json!({"n": 7, "below": -5, "other": -5}));
+    let reset = json!({"type": "gcounter", "overflow": "reset"});
+    let schema = json!({"fields": {"n": reset, "below": reset, "other": reset}});
+    world.schema = Schema::from_json(&schema.to_string()).unwrap();
+    assert!(matches!(world.edit(0, set("n", json!(3))), Err(PlanError::Count { .. })));
+    world.write(0, Write::Edits(vec![set("n", json!(8)), incr("below", 1), set("other", json!(2))])).unwrap();
+    assert_eq!(world.fields(0), json!({"n": 8, "below": -4, "other": 2}));
+}
+
+#[test]
 fn a_partial_edit_is_refused_if_the_value_does_not_fit_its_new_type() {
     let mut world = ReplicatedDocument::with_schema(1, "").holding(json!({"n": "five", "owner": "ada"}));
     world.schema = Schema::parse("[fields.n]\ntype = \"pncounter\"").unwrap();
