@@ -32,7 +32,7 @@ fn user_zone() -> Result<TimeZone, String> {
     })
 }
 
-/// Refuses a time that a change of the clocks repeats or skips. A guess could undo one more hour of writes.
+/// Refuses a time that daylight saving time repeats or skips. With a wrong guess, a restore would undo an extra hour.
 fn exact(time: DateTime, zone: &TimeZone) -> Result<String, String> {
     let (problem, before, after) = match zone.to_ambiguous_timestamp(time).offset() {
         AmbiguousOffset::Unambiguous { offset } => {

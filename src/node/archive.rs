@@ -51,7 +51,7 @@ pub(super) struct History {
     health: Mutex<Health>,
 }
 
-/// The troubles of the history. The times of the alarms are wall-clock milliseconds.
+/// The current problems of the history. The times of the alarms are wall-clock milliseconds.
 #[derive(Default)]
 struct Health {
     /// The error of the last save, and the time for the next attempt.

@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, oneshot};
 pub(super) const SHORT: Duration = Duration::from_secs(60);
 /// The time limit for reading or writing a whole file, as for S3.
 pub(super) const LONG: Duration = Duration::from_secs(600);
-/// Enough for two listings at once. A blocked thread counts until it returns.
+/// This many threads are enough to list the checkpoints twice at once. A blocked thread counts until it returns.
 const THREADS_MAX: usize = 32;
 
 #[derive(Debug)]

@@ -33,7 +33,7 @@ impl Holding {
         Some(Self { current: ring.current.as_ref()?.id(), newest: ring.keys().last()?.id() })
     }
 
-    /// In a forged row, the current key can be the higher one.
+    /// The higher of the two key numbers. In a forged row, `current` can be higher than `newest`.
     fn number_max(&self) -> u64 {
         self.current.number.max(self.newest.number)
     }
