@@ -123,15 +123,18 @@ async fn read(ask: Ask) -> Outcome {
     if ask.params.text(&READ_CONSISTENCY) == Some("quorum") {
         ask.node.read_decided(&address).await?;
     }
-    let (warning, read) = (ask.node.lacks_data(), ask.node.read(&address));
+    let (lacks_data, read) = (ask.node.lacks_data().is_some(), ask.node.read(&address));
     let clock = ask.clock_with(&read.token);
     let Some(shown) = read.document else {
         if if_match.is_some() {
             let detail = format!("{address} does not exist, but If-Match requires an existing document");
             return Err(Problem::new(Kind::PreconditionFailed, detail).with("etag", Value::Null).seen(clock));
         }
-        let advice = "create it with `folkmoot put`, or find a deleted version with `folkmoot history`";
-        let detail = format!("{address} does not exist on this node: {}", warning.unwrap_or(advice));
+        let advice = match lacks_data {
+            true => "another node may have it",
+            false => "create it with `folkmoot put`, or find a deleted version with `folkmoot history`",
+        };
+        let detail = format!("{address} does not exist on this node: {advice}");
         return Err(Problem::new(Kind::NotFound, detail).seen(clock));
     };
     let etag = quoted(&shown.etag);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use axum::extract::Request;
-use axum::http::Method;
+use axum::http::{HeaderValue, Method};
 use axum::response::Response;
 use futures::{FutureExt, TryFutureExt};
 
@@ -16,6 +16,7 @@ use super::operation::{Outcome, clock_of, with_clock};
 use super::problem::{Kind, Problem};
 use super::routes::Route;
 use super::serve::Api;
+use crate::contract::WARNING_HEADER;
 
 /// An id has at most 512 bytes. Percent-encoding can triple this size. The rest of the limit is for parameters.
 const URL_BYTES_MAX: usize = 8 << 10;
@@ -27,13 +28,18 @@ pub(super) async fn gate(api: Arc<Api>, route: Route, request: Request) -> Respo
     let clock = clock_of(request.headers()).unwrap_or_default();
     let (uri, method) = (request.uri().clone(), method_of(request.method()));
     let instance = &uri.path()[..uri.path().floor_char_boundary(512)];
+    // Ask before the read, because the data can arrive after it. `/v1/cluster` reports this in its body.
+    let warning = api.node.lacks_data().filter(|_| method == "GET" && route.label() != "/v1/cluster");
     let outcome = match admit(&api, &request).map(|caller| (route.operation(request.method()), caller)) {
         Ok((Some(operation), caller)) => without_panic(operation.serve(api.clone(), caller, request)).await,
         Ok((None, Caller::Anonymous)) => Err(no_token()),
         Ok((None, _)) => Ok(route.refuse(request.method(), instance)),
         Err(problem) => Err(problem),
     };
-    let (response, route) = (outcome.unwrap_or_else(|problem| problem.render(instance)), route.label());
+    let (mut response, route) = (outcome.unwrap_or_else(|problem| problem.render(instance)), route.label());
+    if let Some(warning) = warning {
+        response.headers_mut().insert(WARNING_HEADER, HeaderValue::from_static(warning));
+    }
     let (status, took) = (response.status().as_u16(), started.elapsed());
     api.metrics.on_request(route, method, status, took);
     tracing::debug!(route, method, status, took_us = took.as_micros() as u64, "answered");

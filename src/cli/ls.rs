@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::cli::history::Warnings;
 use crate::cli::read::{collections, line};
 use crate::cli::{input, time};
-use crate::contract::{Explanation, Findings, Search};
+use crate::contract::{Explanation, Findings, LACKS_DATA, Search};
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Output, many, word};
@@ -107,7 +107,8 @@ fn label(value: &Value) -> String {
 
 /// Adds the warning and the explanation of a page to those of the earlier pages.
 fn add(all: &mut Findings, page: &Findings) {
-    all.warning = all.warning.take().or_else(|| page.warning.clone());
+    // The client has already printed `LACKS_DATA`.
+    all.warning = all.warning.take().or_else(|| page.warning.clone().filter(|warning| warning != LACKS_DATA));
     match (&mut all.explain, &page.explain) {
         (Some(all), Some(page)) => {
             (all.examined, all.took_us) = (all.examined + page.examined, all.took_us + page.took_us)

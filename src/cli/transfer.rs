@@ -88,7 +88,7 @@ pub async fn export(args: ExportArgs, output: Output) -> Result<(), Error> {
     }
     output.say(many(documents, "document"));
     match too_long {
-        _ if is_empty_node => Err(Error::Failed(
+        _ if is_empty_node || client.warning().is_some() => Err(Error::Failed(
             "the export is incomplete, because this node has not yet received the data of its cluster. Export from \
              another node, or wait until this node is ready"
                 .to_owned(),

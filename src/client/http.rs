@@ -1,9 +1,10 @@
 //! Sends requests to one node's HTTP API. All clients use this module.
 
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::body::Bytes;
-use reqwest::{Method, RequestBuilder, Response};
+use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -13,7 +14,7 @@ use super::connection::{Connection, failure, read_body};
 use super::error::{Error, Problem};
 use super::target::Target;
 use crate::api::WAIT_MS_MAX;
-use crate::contract::ClientString;
+use crate::contract::{ClientString, WARNING_HEADER};
 use crate::document::address::has_dot_segment;
 use crate::node::IdempotencyKey;
 
@@ -33,6 +34,9 @@ pub struct Client {
     connection: Connection,
     idempotency_key: Option<IdempotencyKey>,
     rate_wait: Duration,
+    /// The first warning of a node.
+    warning: Arc<OnceLock<String>>,
+    on_warning: fn(&str),
 }
 
 #[derive(Debug, Clone)]
@@ -109,7 +113,18 @@ impl Client {
     }
 
     pub fn of(target: &Target) -> Result<Self, Error> {
-        Ok(Self { connection: Connection::new(target)?, idempotency_key: None, rate_wait: Duration::ZERO })
+        let (connection, warning) = (Connection::new(target)?, Arc::default());
+        Ok(Self { connection, idempotency_key: None, rate_wait: Duration::ZERO, warning, on_warning: |_| () })
+    }
+
+    /// Set if a node has answered a read although it lacks the data of its cluster.
+    pub fn warning(&self) -> Option<&str> {
+        self.warning.get().map(String::as_str)
+    }
+
+    /// Calls `report` once, when [`Client::warning`] is set.
+    pub fn on_warning(self, report: fn(&str)) -> Self {
+        Self { on_warning: report, ..self }
     }
 
     /// After the answer 429, waits as `Retry-After` says, and repeats the request. The node has changed nothing in this
@@ -259,11 +274,23 @@ impl Client {
     }
 
     async fn accepted(&self, response: Response) -> Result<Response, Error> {
+        // Other refusals do not depend on the data.
+        if response.status().is_success() || response.status() == StatusCode::NOT_FOUND {
+            self.note_warning(&response);
+        }
         if response.status().is_success() {
             return Ok(response);
         }
         let status = response.status().as_u16();
         Err(Error::Refused(Problem::parse(status, &read_body(self.api(), response).await?)))
+    }
+
+    fn note_warning(&self, response: &Response) {
+        if let Some(warning) = response.headers().get(WARNING_HEADER).and_then(|value| value.to_str().ok())
+            && self.warning.set(warning.to_owned()).is_ok()
+        {
+            (self.on_warning)(warning);
+        }
     }
 }
 
@@ -276,7 +303,6 @@ fn rate_wait(response: &Response) -> Option<Duration> {
 #[cfg(test)]
 pub(super) mod tests {
     use axum::Router;
-    use axum::http::StatusCode;
     use axum::routing::get;
     use serde_json::json;
     use tokio::net::TcpListener;
@@ -334,7 +360,7 @@ pub(super) mod tests {
     #[tokio::test]
     async fn only_the_answer_429_is_repeated_and_only_within_the_limit() {
         for (status, seconds, expected) in [(429, "0", 2), (429, "2", 1), (503, "1", 1)] {
-            let count = std::sync::Arc::new(parking_lot::Mutex::new(0));
+            let count = Arc::new(parking_lot::Mutex::new(0));
             let counted = count.clone();
             let refuse = move || async move {
                 *counted.lock() += 1;

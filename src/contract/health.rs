@@ -9,6 +9,11 @@ pub const NO_CLUSTER: &str =
 /// Like [`NO_CLUSTER`], for a node that knows its cluster.
 pub const CATCHING_UP: &str = "catching up: this node has not yet received the cluster's state";
 
+/// A node without the data of its cluster adds this header to the answers of reads. Its value is [`LACKS_DATA`].
+pub const WARNING_HEADER: &str = "folkmoot-warning";
+pub const LACKS_DATA: &str =
+    "this node has not received the data of its cluster yet. Ask another node, or wait: `folkmoot status` says why";
+
 /// The process is running and responds to requests.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Health {

@@ -245,6 +245,7 @@ impl Builder {
         }
         let dir = self.data_dir.as_deref().map(|dir| DataDir::lock(dir, self.encryption_key.as_ref())).transpose()?;
         let dir = dir.map(Arc::new);
+        dir.iter().try_for_each(|dir| super::second_cluster::check_marker(dir.path()))?;
         let checkpoint_keys =
             CheckpointKeys::new(self.encryption_key.clone(), dir.as_deref().and_then(DataDir::cipher));
         let seed = match &dir {
@@ -289,15 +290,12 @@ impl Builder {
         dir.iter().try_for_each(|dir| start.save(dir))?;
         let founds = restores || !known && !joins && !searches;
         let config = self.config(dir.as_deref(), founds, set_aside.is_some());
-        let mut replica = match checkpoint {
+        let replica = match checkpoint {
             Some(checkpoint) => disaster::restore(checkpoint, config, keys.clone()).await?,
             None => Replica::new(config, keys.clone(), loaded, Now { wall_ms: wall_ms(), mono_us: 0 }),
         };
         // A node must first hear from the cluster, unless its store has the cluster's data.
         let awaits_contact = set_aside.is_some() || (known || joins) && !replica.has_cluster_state();
-        if let Some(dir) = dir.as_deref().filter(|_| awaits_contact && set_aside.is_none()) {
-            open::resume_rebuild(dir, &mut replica);
-        }
         let keeper = Keeper::new(start, dir.as_ref());
         let inner = Arc::new(Inner::new(replica, effects, keeper, self.chaos, awaits_contact, self.key_retention));
         let data_dir = dir.as_ref().map(|dir| dir.path().to_owned());
@@ -339,6 +337,8 @@ impl Builder {
             node.inner.wait_until(WAIT, || node.inner.replica.read().cluster().is_some()).await;
         }
         node.wait_listening(self.network.listen.len().min(net::OWN_ADDRESSES_MAX)).await;
+        let store_dir = self.data_dir.filter(|_| self.store != StoreKind::Memory);
+        node.watch_for_second_cluster(!known && !joins, &self.network.listen, store_dir);
         node.announce("");
         Ok(node)
     }

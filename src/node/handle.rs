@@ -16,11 +16,12 @@ use super::drafting::Drafting;
 use super::driver::{Effects, FREE_BYTES_MIN};
 use super::idempotency::{KeyRetention, KeyedRequest};
 use super::keys::Keeper;
+use super::second_cluster::SecondCluster;
 use super::shared::{Holder, Shared};
 use super::token::{Token, replica_key};
 use super::watch::Ring;
 use crate::clock::{Clock, NodeId, ReplicaId, ReplicaTable, Slot};
-use crate::contract::{CATCHING_UP, NO_CLUSTER};
+use crate::contract::{CATCHING_UP, LACKS_DATA, NO_CLUSTER};
 use crate::domain::Host;
 use crate::domain::capacity::Accounts;
 use crate::domain::tasks::queue_index::QueueIndex;
@@ -75,6 +76,7 @@ pub(super) struct Inner {
     pub trouble: Mutex<Option<StorageTrouble>>,
     pub disk_is_full: AtomicBool,
     pub refused: watch::Sender<Option<Refusal>>,
+    pub second_cluster: SecondCluster,
     /// The address of the API in this node's member document. It is `None` before the first announcement.
     pub announced_api: Mutex<Option<String>>,
     /// Held while the ages of ops are saved. The data directory stays locked for that time.
@@ -149,6 +151,7 @@ impl Inner {
             trouble: Mutex::default(),
             disk_is_full: AtomicBool::new(false),
             refused: watch::channel(None).0,
+            second_cluster: SecondCluster::default(),
             announced_api: Mutex::default(),
             saving_ages: tokio::sync::Mutex::default(),
             awaits_contact: AtomicBool::new(awaits_contact),
@@ -321,9 +324,7 @@ impl Node {
 
     /// A warning for readers, until a new or rebuilt node has the data of its cluster.
     pub(crate) fn lacks_data(&self) -> Option<&'static str> {
-        let warning = "this node has not received the data of its cluster yet. Ask another node, or wait: `folkmoot \
-                       status` says why";
-        self.inner.awaits_contact.load(Ordering::Relaxed).then_some(warning)
+        self.inner.awaits_contact.load(Ordering::Relaxed).then_some(LACKS_DATA)
     }
 
     /// The reasons why this node should not get requests yet. Empty if it is ready.
@@ -339,6 +340,7 @@ impl Node {
         } else if self.inner.awaits_contact.load(Ordering::Relaxed) {
             reasons.push(CATCHING_UP.to_owned());
         }
+        reasons.extend(self.inner.second_cluster.reason().cloned());
         if let Some(trouble) = self.inner.storage_trouble() {
             reasons.push(trouble.to_string());
         }

@@ -4,14 +4,13 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use super::settings::RunError;
-use crate::clock::NodeId;
+use crate::clock::{ClusterId, NodeId, ReplicaId};
 use crate::engine::audit::{Loss, ReadBack};
 use crate::engine::disk::persist::{Tree, WriteBatch};
 use crate::engine::disk::replay::Replay;
-use crate::engine::disk::rows::CLUSTER;
 use crate::engine::disk::salvage::Salvage;
 use crate::engine::hooks::Hooks;
-use crate::engine::{LoadError, Loaded, Loader, Replica};
+use crate::engine::{LoadError, Loaded, Loader};
 use crate::store::{
     self, Cipher, DataDir, Durability, Log, LogDir, OpenError, Salvaged, Store, StoreError, StoreKind, durable,
 };
@@ -21,6 +20,12 @@ const SALVAGED_BYTES_MAX: usize = 256 << 20;
 
 /// This empty file marks a store that was set aside because its writes were discarded. They must not be recovered.
 const DISCARDED: &str = "DISCARDED";
+
+/// This empty file marks a store that was set aside, until the new store has its cluster id and its audit.
+const UNREAD: &str = "UNREAD";
+
+/// Each start reads the logs of at most this many damaged stores. A log usually has a few MiB.
+const DAMAGED_LOGS_MAX: usize = 8;
 
 /// An intact store, or a new one that replaces a damaged store.
 pub(super) struct Opened {
@@ -48,7 +53,7 @@ pub(super) fn open(data_dir: &DataDir, kind: StoreKind, node: &NodeId, can_rebui
     let (dir, cipher) = (data_dir.path(), data_dir.cipher());
     let (reason, discarded) = match open_and_load(data_dir, kind, &WriteBatch::default()) {
         Ok((store, loaded)) => match loaded.discarded(node) {
-            None => return Ok(Opened { store: Some(store), loaded, set_aside: None }),
+            None => return resume(data_dir, kind, node, store, loaded),
             Some(reason) => (reason, true),
         },
         Err(LoadFailure::Fatal(error)) => return Err(error),
@@ -65,48 +70,95 @@ pub(super) fn open(data_dir: &DataDir, kind: StoreKind, node: &NodeId, can_rebui
             dir.display()
         )));
     }
-    let failed = |error: &dyn std::fmt::Display| {
-        RunError::Integrity(format!(
-            "the store in {} {state} ({reason}) and could not be set aside: {error}",
-            dir.display()
-        ))
+    let failed = |error: std::io::Error| {
+        let dir = dir.display();
+        RunError::Integrity(format!("the store in {dir} {state} ({reason}) and could not be set aside: {error}"))
     };
+    // The marks come before the rename, because the process can end at any time.
+    if discarded {
+        store::mark(dir, DISCARDED).map_err(failed)?;
+    }
+    if let Err(error) = store::mark(dir, UNREAD) {
+        tracing::warn!(%error, "cannot write into the damaged store");
+    }
     // The reason can name a document, and its file is not encrypted.
     let note =
         if cipher.is_some() { "the store is encrypted, so only the log of the node has the reason" } else { &reason };
-    let set_aside = store::quarantine(dir, note).map_err(|error| failed(&error))?;
+    let set_aside = store::quarantine(dir, note).map_err(failed)?;
     tracing::error!(reason, set_aside = %set_aside.display(), "the store {state}: set aside, rebuilding from peers");
-    if discarded {
-        durable::write_file(&set_aside.join(DISCARDED), b"", 0o600).map_err(|error| failed(&error))?;
-    }
-    let mut salvage = Salvage::new(*node);
-    let mut trees = Salvage::TREES.map(|tree| salvage_tree(&set_aside, kind, cipher, tree, &mut salvage)).to_vec();
-    trees.push(salvage_log(&LogDir::of(&set_aside, cipher), &mut salvage));
-    let name = set_aside.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let loss = Loss { reason: reason.clone(), set_aside: name, trees };
-    match open_and_load(data_dir, kind, &salvage.take_rows()) {
-        Ok((store, mut loaded)) => {
-            // Discarded writes must not be sent again.
-            loaded.salvaged = if discarded { Vec::new() } else { salvage.batches };
-            loaded.loss = Some(loss);
-            tracing::warn!(batches = loaded.salvaged.len(), "recovered this node's own batches from the damaged store");
-            Ok(Opened { store: Some(store), loaded, set_aside: Some(set_aside) })
-        }
-        Err(LoadFailure::Fatal(error)) => Err(error),
-        Err(LoadFailure::Damaged(again)) => Err(failed(&format!("a new store fails too: {again}"))),
-    }
+    replace(data_dir, kind, node, set_aside, reason)
 }
 
-/// Recovers the node's own batches from the newest damaged store again. Until the rebuild ends, they exist only there.
-pub(super) fn resume_rebuild(data_dir: &DataDir, replica: &mut Replica) {
-    let damaged = store::last_quarantined(data_dir.path()).filter(|dir| !dir.join(DISCARDED).exists());
-    let (Some(damaged), Some(cluster)) = (damaged, replica.cluster()) else { return };
-    let mut salvage = Salvage::new(replica.id().node);
-    // The salvage then ignores the files of other clusters.
-    salvage.row(Tree::Meta, CLUSTER, &cluster.0);
-    salvage_log(&LogDir::of(&damaged, data_dir.cipher()), &mut salvage);
-    tracing::warn!(batches = salvage.batches.len(), set_aside = %damaged.display(), "the rebuild continues");
-    replica.resume_salvage(salvage.batches);
+/// Continues the rebuilds of earlier starts.
+fn resume(
+    data_dir: &DataDir,
+    kind: StoreKind,
+    node: &NodeId,
+    store: (Store, Log),
+    mut loaded: Loaded,
+) -> Result<Opened, RunError> {
+    let damaged = store::quarantined(data_dir.path());
+    if let Some(cluster) = loaded.cluster {
+        loaded.salvaged = own_batches(&damaged, data_dir.cipher(), node, cluster);
+    } else if let Some(unread) = damaged.into_iter().rfind(|dir| dir.join(UNREAD).exists()) {
+        drop(store);
+        tracing::warn!(set_aside = %unread.display(), "the rebuild continues");
+        return replace(data_dir, kind, node, unread, "an earlier start found the damage, and logged it".to_owned());
+    }
+    Ok(Opened { store: Some(store), loaded, set_aside: None })
+}
+
+/// Creates the new store, with the data from `set_aside` that peers cannot provide.
+fn replace(
+    data_dir: &DataDir,
+    kind: StoreKind,
+    node: &NodeId,
+    set_aside: PathBuf,
+    reason: String,
+) -> Result<Opened, RunError> {
+    let (mut salvage, cipher) = (Salvage::new(*node), data_dir.cipher());
+    let mut trees = Salvage::TREES.map(|tree| salvage_tree(&set_aside, kind, cipher, tree, &mut salvage)).to_vec();
+    trees.push(salvage_log(&LogDir::of(&set_aside, cipher), &mut salvage));
+    let (store, mut loaded) = open_and_load(data_dir, kind, &salvage.take_rows()).map_err(|failure| match failure {
+        LoadFailure::Fatal(error) => error,
+        LoadFailure::Damaged(again) => RunError::Integrity(format!(
+            "the store was set aside as {} ({reason}), but a new store fails too: {again}. Check the disk",
+            set_aside.display()
+        )),
+    })?;
+    if let Err(error) = durable::remove_if_present(&set_aside.join(UNREAD)) {
+        tracing::warn!(%error, "cannot write into the damaged store");
+    }
+    if !set_aside.join(DISCARDED).exists() {
+        let mut older = store::quarantined(data_dir.path());
+        older.retain(|dir| *dir != set_aside);
+        loaded.salvaged = loaded.cluster.map_or_else(Vec::new, |cluster| own_batches(&older, cipher, node, cluster));
+        loaded.salvaged.extend(salvage.batches);
+    }
+    let name = set_aside.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    loaded.loss = Some(Loss { reason, set_aside: name, trees });
+    tracing::warn!(batches = loaded.salvaged.len(), "recovered this node's own batches from the damaged store");
+    Ok(Opened { store: Some(store), loaded, set_aside: Some(set_aside) })
+}
+
+/// The node's batches in the logs of damaged stores, oldest first. A batch may wait for a member that is away, so it
+/// can exist only there for a long time. Leaves out the batches from before a discard.
+fn own_batches(
+    damaged: &[PathBuf],
+    cipher: Option<&Cipher>,
+    node: &NodeId,
+    cluster: ClusterId,
+) -> Vec<(ReplicaId, Vec<u8>)> {
+    let newest = damaged.iter().rev().take(DAMAGED_LOGS_MAX).take_while(|dir| !dir.join(DISCARDED).exists());
+    let mut batches = Vec::new();
+    for dir in &damaged[damaged.len() - newest.count()..] {
+        let mut salvage = Salvage::new(*node);
+        salvage_log(&LogDir::of(dir, cipher), &mut salvage);
+        if salvage.belongs_to(cluster) {
+            batches.extend(salvage.batches);
+        }
+    }
+    batches
 }
 
 /// Opens the store, writes the `salvaged` rows into it, and reads everything.

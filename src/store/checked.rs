@@ -6,13 +6,15 @@
 //! example on a full disk.
 
 use std::fmt;
+use std::fs::File;
+use std::io;
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use super::contract::{Changed, Durability, KEY_BYTES_MAX, StoreError, Visit};
-use super::durable;
+use super::durable::{self, OpenPath};
 use super::encryption::{Cipher, rows};
 use super::record::{NUMBER_KEY, checksum_of, end_of, flat_key, seal, tally_key, tree_of, unseal};
 use super::tally::Tally;
@@ -73,6 +75,8 @@ pub struct Store {
     /// The number of the last batch.
     number: u64,
     watermark: Option<Watermark>,
+    /// The backend's file with the records. The handle keeps the inode in use.
+    records_file: Option<(File, OpenPath)>,
     /// True if a write failed inside the backend. The backend must be reopened before the next write. Until it is
     /// reopened, the tallies may lack the last batch.
     stopped: bool,
@@ -97,7 +101,8 @@ impl Store {
         let (backend, tallies, number) = open_backend(&opener)?;
         let backend = Some(backend);
         let (damaged, cipher) = (OnceLock::new(), cipher.cloned());
-        Ok(Self { backend, opener, cipher, dir, tallies, number, watermark: None, stopped: false, damaged })
+        let (watermark, records_file) = (None, None);
+        Ok(Self { backend, opener, cipher, dir, tallies, number, watermark, records_file, stopped: false, damaged })
     }
 
     /// Refuses a store that has lost its last durable batch. `watermark` contains the number of that batch. The check
@@ -105,6 +110,20 @@ impl Store {
     pub(super) fn keep(&mut self, watermark: Watermark) -> Result<(), StoreError> {
         self.watermark = Some(watermark);
         self.check_age()
+    }
+
+    /// Refuses all writes while `path` does not lead to the file that the backend has open. A flush into a deleted file
+    /// would succeed, and the node would then delete its log.
+    pub(super) fn watch_records_file(&mut self, path: PathBuf) -> io::Result<()> {
+        let file = File::open(&path)?;
+        let open_path = OpenPath::of(&file, path)?;
+        self.records_file = Some((file, open_path));
+        Ok(())
+    }
+
+    fn check_paths(&self) -> io::Result<()> {
+        self.watermark.iter().try_for_each(|watermark| watermark.open_path.check())?;
+        self.records_file.iter().try_for_each(|(_, open_path)| open_path.check())
     }
 
     fn check_age(&self) -> Result<(), StoreError> {
@@ -136,9 +155,7 @@ impl Store {
             batch_bytes += (write.key.len() + sealed.as_ref().map_or(0, Vec::len)) as u64;
             writes.insert(flat_key(write.tree, &write.key), sealed);
         }
-        if let Some(watermark) = &self.watermark {
-            watermark.open_path.check().map_err(|cause| StoreError::from_io(cause, Changed::Nothing))?;
-        }
+        self.check_paths().map_err(|cause| StoreError::from_io(cause, Changed::Nothing))?;
         self.check_space(batch_bytes)?;
         if self.stopped || self.backend.is_none() {
             self.reopen()?;
@@ -358,6 +375,6 @@ fn wrong_checksum(tree: Tree, key: &[u8]) -> StoreError {
 }
 
 fn closed() -> StoreError {
-    let cause = std::io::Error::other("the store could not be reopened after a failed write");
+    let cause = io::Error::other("the store could not be reopened after a failed write");
     StoreError::Io { cause, changed: Changed::Nothing }
 }

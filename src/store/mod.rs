@@ -53,4 +53,4 @@ pub use encryption::{CheckpointKeys, Cipher, EnvelopeError, KeyError};
 pub use history::HistoryDir;
 pub use log::{Log, LogDir};
 pub use open::{OpenError, StoreFormat, StoreKind, disk_id, format_of, open, read_format};
-pub use quarantine::{Salvaged, last_quarantined, open_copy, quarantine, salvage, set_history_aside};
+pub use quarantine::{Salvaged, mark, open_copy, quarantine, quarantined, salvage, set_history_aside};

@@ -23,8 +23,8 @@ use super::contract::StoreError;
 use super::durable;
 use super::encryption::Cipher;
 use super::log::{self, LogDir};
-use super::redb::Redb;
-use super::sled::Sled;
+use super::redb::{self, Redb};
+use super::sled::{self, Sled};
 use super::watermark::{self, Watermark};
 
 /// The version of the store format. The format covers the file layout, the tree tags and the record checksums. The
@@ -62,6 +62,7 @@ pub fn open(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result
         _ => OpenError::Io { cause },
     })?;
     store.keep(watermark)?;
+    store.watch_records_file(dir.join(if kind == StoreKind::Redb { redb::FILE } else { sled::FILE })).map_err(io)?;
     if found.is_some_and(|found| found.version < VERSION) {
         add_log(&dir, kind, cipher).map_err(io)?;
     }

@@ -32,10 +32,18 @@ pub fn quarantine(data_dir: &Path, reason: &str) -> io::Result<PathBuf> {
     }
 }
 
-/// The store that [`quarantine`] has moved last.
-pub fn last_quarantined(data_dir: &Path) -> Option<PathBuf> {
-    let names = fs::read_dir(data_dir).ok()?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
-    names.filter(|name| name.starts_with(DAMAGED)).max().map(|name| data_dir.join(name))
+/// The stores that [`quarantine`] has moved, oldest first.
+pub fn quarantined(data_dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(data_dir).into_iter().flatten().flatten();
+    let damaged = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(DAMAGED));
+    let mut paths: Vec<_> = damaged.map(|entry| entry.path()).collect();
+    paths.sort();
+    paths
+}
+
+/// Creates an empty file in the store. It moves with the store in [`quarantine`].
+pub fn mark(data_dir: &Path, name: &str) -> io::Result<()> {
+    durable::write_file(&store_dir(data_dir).join(name), b"", 0o600)
 }
 
 /// Opens a temporary copy of the store in `dir`, and ignores its watermark. Drop the store before the directory.

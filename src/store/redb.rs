@@ -12,7 +12,7 @@ use super::contract::{Changed, Durability, StoreError, Visit};
 use super::durable;
 use super::record::checksum_of;
 
-const FILE: &str = "records.redb";
+pub(super) const FILE: &str = "records.redb";
 const RECORDS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("records");
 const CACHE_BYTES: usize = 32 << 20;
 /// When a buffered commit replaces pages, the old pages stay in memory and in the file until the next durable commit.

@@ -28,6 +28,8 @@ use super::contract::{Changed, Durability, StoreError, Visit};
 use super::durable;
 use super::record::checksum_of;
 
+/// sled chooses this name.
+pub(super) const FILE: &str = "db";
 const SEGMENT_BYTES: usize = 2 << 20;
 const PART_BYTES: usize = 16 << 10;
 const HEAD_LEN: usize = 4;
@@ -59,7 +61,7 @@ impl Sled {
             }
         };
         let io = |cause| StoreError::from_io(cause, Changed::Nothing);
-        let file = File::options().read(true).write(true).open(dir.join("db")).map_err(io)?;
+        let file = File::options().read(true).write(true).open(dir.join(FILE)).map_err(io)?;
         // Opening may have created the log, the configuration and a snapshot. Make their names durable.
         file.sync_all().map_err(io)?;
         File::open(dir.join("conf")).and_then(|conf| conf.sync_all()).map_err(io)?;

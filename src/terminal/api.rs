@@ -13,6 +13,7 @@ use crate::node::RunError;
 use crate::telemetry::has_secret;
 use crate::terminal::exit::Error;
 use crate::terminal::local::{self, LocalNode, variable};
+use crate::terminal::output::Output;
 use crate::terminal::private;
 
 /// Says where secrets belong. The message that includes it must not quote the secret.
@@ -63,7 +64,8 @@ impl ApiArg {
             public("--ca-file or FOLKMOOT_CA_FILE", &path.to_string_lossy())?;
             target.trust = Trust::File(path);
         }
-        Ok(Client::of(&target)?.with_rate_wait(RATE_WAIT_MAX))
+        let warn = |warning: &str| Output { json: false }.say(format!("warning: {warning}"));
+        Ok(Client::of(&target)?.with_rate_wait(RATE_WAIT_MAX).on_warning(warn))
     }
 
     /// The flags that were given, each with its value.

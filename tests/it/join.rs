@@ -144,10 +144,11 @@ async fn a_node_whose_join_address_is_wrong_says_that_it_has_no_cluster() {
 
     let (node, warning) = (&cluster[alone], "has not received the data of its cluster");
     assert!(node.cli(&["get", "vms/a"]).await.failed(4).contains(warning));
-    for line in [&["ls", "vms"][..], &["ls", "jobs", "--count-by", "owner"]] {
+    for line in [&["ls", "vms"][..], &["ls", "jobs", "--count-by", "owner"], &["vm", "ls"], &["task", "ls"]] {
         let listed = node.cli(line).await;
-        assert!(listed.ok().is_empty() && listed.stderr.contains(warning), "{listed:?}");
+        assert!(listed.ok().is_empty() && listed.stderr.matches(warning).count() == 1, "{listed:?}");
     }
+    assert!(node.cli(&["worker", "ls"]).await.stderr.contains(warning));
     for line in [&["token", "ls"][..], &["token", "revoke", "ci"]] {
         assert!(node.cli(line).await.failed(1).contains("has not met its cluster"), "{line:?}");
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 
 use crate::harness::files::{self, FLUSH_BYTES};
-use crate::harness::{Cluster, LIMIT, Launch, Node, eventually, run};
+use crate::harness::{Cluster, LIMIT, Launch, Node, eventually, run, until};
 
 const INTEGRITY: i32 = 8;
 const SECTOR_BYTES: usize = 512;
@@ -193,6 +193,16 @@ async fn a_single_node_with_a_damaged_log_is_rescued() {
         let node = launch.with(format!("--restore={}", file.display())).start().await;
         assert_eq!(node.http.list("notes").await, NOTES.map(|id| (id.to_owned(), note(id)))[..kept]);
     }
+
+    // With `--join`, the node sets the store aside. Its new store is intact, but empty.
+    cluster[0].launch.join = vec!["/ip4/127.0.0.1/tcp/1".to_owned()];
+    cluster.restart(0).await;
+    cluster[0].stop().await;
+    let (damaged, file) = (files::set_aside(&dir).remove(0), cluster.dir().join("last.checkpoint"));
+    let warning = rescue(&dir.join("store"), &file).await.stderr;
+    assert!(warning.contains(&format!("{} instead", damaged.file_name().unwrap().display())), "{warning}");
+    fs::remove_file(&file).unwrap();
+    assert!(!rescue(&damaged, &file).await.stderr.contains("has replaced"));
 }
 
 #[tokio::test]
@@ -211,6 +221,7 @@ async fn a_rebuild_outlasts_a_restart_and_a_peer_that_is_empty_too() {
         fs::write(files::log_dir(&cluster[node].launch.data_dir).join("WATERMARK"), "damaged").unwrap();
     }
     let knows_that_it_is_empty = async |node: &Node| {
+        assert!(node.cli(&["cluster", "recover", "--version", "0"]).await.failed(5).contains("checkpoint rescue"));
         assert_eq!(node.http.get("/readyz").await.status, 503);
         assert_eq!(node.http.get("/v1/docs/notes?at=-0s").await.ok()["coverage"]["complete"], false);
         assert!(node.cli(&["export"]).await.failed(1).contains("the export is incomplete"));
@@ -230,6 +241,40 @@ async fn a_rebuild_outlasts_a_restart_and_a_peer_that_is_empty_too() {
     for node in &cluster.nodes {
         has_all_notes(node).await;
         eventually("a ready node", async || node.http.get("/readyz").await.status, |status| *status == 200).await;
+    }
+}
+
+#[tokio::test]
+async fn recovered_writes_outlast_a_failed_start_and_wait_for_the_member_that_they_need() {
+    let mut cluster = Cluster::voting(3).await;
+    write(&cluster[0], &NOTES[..2]).await;
+    cluster.agree().await;
+    cluster[2].stop().await;
+    // Node 2 misses this value, and the replica that writes it.
+    cluster[0].stop().await;
+    cluster.restart(0).await;
+    cluster[0].http.put("notes/newest", json!({ "text": "a draft" })).await.ok();
+    eventually("the draft", async || cluster[1].http.list("notes").await, |notes| notes.len() == 3).await;
+    cluster[0].stop().await;
+    write(&cluster[1], &NOTES[2..]).await;
+    cluster[1].kill();
+    let dir = cluster[1].launch.data_dir.clone();
+    fs::write(files::log_dir(&dir).join("WATERMARK"), "damaged").unwrap();
+    // The start fails after the rename, because it cannot write this file.
+    fs::create_dir(dir.join("store/REASON.txt")).unwrap();
+    cluster[1].launch.refused().await.failed(INTEGRITY);
+    assert!(!dir.join("store").exists());
+
+    cluster.restart(2).await;
+    cluster[1].launch.join = vec![cluster[2].address().to_owned()];
+    cluster.restart(1).await;
+    eventually("a ready node", async || cluster[1].http.get("/readyz").await.status, |status| *status == 200).await;
+    assert!(cluster[1].cli(&["audit", "query", "--json"]).await.ok().contains("store_rebuilt"));
+    cluster[1].stop().await;
+    cluster.restart(1).await;
+    cluster.restart(0).await;
+    for node in &cluster.nodes {
+        has_all_notes(node).await;
     }
 }
 
@@ -320,4 +365,25 @@ async fn a_node_acknowledges_no_write_that_is_only_in_a_deleted_file() {
     assert!(refused.failed(1).contains("was deleted, moved or replaced"), "{}", refused.stderr);
     assert_eq!(cluster[0].http.get("/readyz").await.status, 503);
     assert!(cluster[0].cli(&["export"]).await.ok().contains("<newest>"), "the advice of the error works");
+}
+
+#[tokio::test]
+async fn a_node_refuses_writes_if_the_file_of_its_store_is_deleted() {
+    for (store, file) in [("sled", "db"), ("redb", "records.redb")] {
+        let mut cluster = Cluster::start_on(&[store]).await;
+        fs::remove_file(cluster[0].launch.data_dir.join("store").join(file)).unwrap();
+        // The node finds out at its next flush.
+        let put = async || {
+            cluster[0]
+                .http
+                .put("notes/large", json!({ "text": format!("{:016x}", rand::random::<u64>()).repeat(32 << 10) }))
+                .await
+        };
+        let refused = until("a refused write", LIMIT, async || {
+            let reply = put().await;
+            if reply.status < 300 { Err(store.to_owned()) } else { Ok(reply) }
+        });
+        assert!(String::from_utf8_lossy(&refused.await.body).contains("was deleted, moved or replaced"));
+        cluster[0].kill();
+    }
 }

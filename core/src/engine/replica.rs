@@ -14,6 +14,7 @@ use super::consensus::Consensus;
 use super::disk::persistence::Persistence;
 use super::gossip::live::Parked;
 use super::gossip::outgoing::Group;
+use super::gossip::salvaged::Salvaged;
 use super::gossip::tree::Tree;
 use super::hooks::Hooks;
 use super::indexes::Indexes;
@@ -137,9 +138,7 @@ pub struct Replica {
     pub(super) server: Server,
     pub(super) checker: Checker,
     pub(super) persistence: Persistence,
-    /// The batches of this node that were recovered from a damaged store. The node applies them again when it has
-    /// caught up with its cluster.
-    pub(super) salvaged: Vec<(ReplicaId, Vec<u8>)>,
+    pub(super) salvaged: Salvaged,
     /// Replicas whose further batches are refused, because this node detected a fork or a forged signature.
     pub(super) frozen: OrderedMap<Slot, ()>,
     pub(super) fences: Fences,
@@ -199,7 +198,7 @@ impl Replica {
             server: Server::default(),
             checker: Checker::new(now),
             persistence,
-            salvaged,
+            salvaged: Salvaged::new(salvaged),
             frozen: OrderedMap::new(),
             fences: Fences::load(quarantine, wrote, config.incarnation),
             stable: Clock::new(),
@@ -296,7 +295,8 @@ impl Replica {
 
     /// Runs after every input. Emits changes, sends and stores what is due, and schedules the next tick.
     pub(super) fn settle(&mut self, now: Now) {
-        self.note_cluster_state(now);
+        self.note_cluster_state();
+        self.offer_salvaged_if_due(now);
         self.state.note_clock();
         self.tell_changes(now);
         self.index_if_due();

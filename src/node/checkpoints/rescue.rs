@@ -3,7 +3,7 @@
 //! The node must not continue on such a store. The lost records may contain its promises as a voter, so it could grant
 //! a lock twice. A restore of the checkpoint starts a new cluster, with new voters and higher fencing tokens.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::engine::checkpoint::Snapshot;
 use crate::engine::disk::log::intact_start;
@@ -19,6 +19,8 @@ pub struct Rescued {
     pub snapshot: Snapshot,
     /// The snapshot lacks at least this many acknowledged commits. `None` if the watermark of the log is damaged.
     pub lost_commits: Option<u64>,
+    /// The damaged store that the rescued store has replaced. If the rebuild did not end, the data is there.
+    pub replaced: Option<PathBuf>,
 }
 
 /// Reads the store in `dir`, and its log up to the first damage that cannot be corrected. Changes nothing in `dir`.
@@ -44,7 +46,8 @@ pub fn rescue(dir: &Path, key: Option<[u8; 32]>) -> Result<Rescued, RunError> {
     let loaded = replay.finish(0).map_err(|error| unusable(&error))?;
     let lost_commits = log.durable().map(|durable| durable.saturating_sub(flushed + loaded.log.replayed));
     let snapshot = loaded.into_snapshot("rescue", wall_ms()).map_err(|_| unusable(&"it has no data"))?;
-    Ok(Rescued { snapshot, lost_commits })
+    let replaced = store::quarantined(data_dir.path()).into_iter().take_while(|damaged| *damaged != dir).last();
+    Ok(Rescued { snapshot, lost_commits, replaced })
 }
 
 /// The replay refuses a file if records are missing before it. So it applies no record after a lost one.

@@ -41,7 +41,7 @@ impl Replica {
         });
         let detail = json!({
             "alarm": "store_rebuilt", "text": TEXT, "reason": loss.reason, "set_aside": loss.set_aside,
-            "read_back": trees, "own_batches": self.salvaged.len(),
+            "read_back": trees, "own_batches": self.salvaged.count(),
             "audit": {
                 "records": self.audit.at_start.records, "missing": missing.sum::<u64>(),
                 "findings": self.audit.at_start.findings.len() as u64 + self.audit.at_start.more_findings,

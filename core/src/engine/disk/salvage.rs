@@ -7,7 +7,7 @@ use super::log::{Contents, Header, RecordCipher, corrected};
 use super::persist::{StoreWrite, Tree, WriteBatch};
 use super::replay::SideRows;
 use super::rows::{CLUSTER, POSITION};
-use crate::clock::{NodeId, ReplicaId};
+use crate::clock::{ClusterId, NodeId, ReplicaId};
 use crate::engine::audit::ReadBack;
 
 /// Takes the intact rows of [`Salvage::TREES`], and then the files of the log, oldest first.
@@ -66,6 +66,11 @@ impl Salvage {
                 _ => {}
             }
         }
+    }
+
+    /// True if the store or its log has named this cluster.
+    pub fn belongs_to(&self, cluster: ClusterId) -> bool {
+        self.rows.get(&(Tree::Meta, CLUSTER.to_vec())).is_some_and(|found| *found == cluster.0)
     }
 
     /// The rows for the new store: the cluster id, and the readable part of the audit.

@@ -5,6 +5,7 @@ use serde_json::json;
 use super::persist::DiskWrite;
 use super::salvage::Salvage;
 use crate::document::{Address, Write};
+use crate::engine::consensus::BallotMessage;
 use crate::engine::test_cluster::{TestCluster, load, load_with};
 use crate::engine::{Limits, Loaded};
 
@@ -90,6 +91,29 @@ fn own_writes_that_nobody_else_has_survive_a_damaged_store() {
     world.settle();
     assert!(world.agree());
     assert_eq!((world.get(0, "vms/1"), world.get(1, "vms/3")), (json!({"a": 1, "n": 20}), json!({"a": 3})));
+}
+
+#[test]
+fn the_only_voter_does_not_take_its_new_writes_for_the_data_of_its_cluster() {
+    let mut world = cluster(2);
+    world.put(0, "vms/1", json!({"a": 1}));
+    world.settle();
+    let voters = world.replica(1).ballots().voters().cloned().unwrap();
+    assert_eq!(Vec::from_iter(voters.nodes()), [world.id(0)]);
+    world.partition(&[0], &[1]);
+    world.damaged = Some(Loaded { cluster: world.replica(1).cluster(), ..Loaded::default() });
+    world.restart(0, Some(Default::default()));
+    // The voters arrive before the catch-up ends.
+    let (peer, now) = (world.id(1), world.now);
+    world.nodes[0]
+        .replica
+        .drive(now, |consensus, cx| consensus.handle_message(peer, BallotMessage::Voters(voters), cx));
+    world.put(0, "vms/2", json!({"a": 2}));
+    world.restart(0, None);
+    assert!(world.replica(0).ballots().voters().is_some() && !world.replica(0).has_cluster_state());
+    world.heal();
+    world.settle();
+    assert!(world.replica(0).has_met());
 }
 
 #[test]

@@ -271,20 +271,6 @@ impl Replica {
         done == Some(true)
     }
 
-    /// Applies the batches that were recovered from a damaged store, unless a catch-up already brought them. The other
-    /// members then pull them from this node.
-    pub(in crate::engine) fn offer_salvaged(&mut self, now: Now) {
-        for (replica, row) in std::mem::take(&mut self.salvaged) {
-            self.park_portable(self.id.node, replica, &row, now);
-            // Apply the batch now if it is the next one. There can be too many batches to park them all.
-            let covered = self.state.replica_table.slot(&replica).map_or(0, |slot| self.state.clock.get(slot));
-            if PortableBatch::decode(&row).is_ok_and(|batch| batch.first == covered + 1) {
-                self.unpark(now);
-            }
-        }
-        self.unpark(now);
-    }
-
     /// Applies the parked batches that no longer wait for anything. Drops those that a catch-up has brought meanwhile.
     pub(in crate::engine) fn unpark(&mut self, now: Now) {
         let mut progress = !self.parked.is_empty();

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`outgoing`] | batches written here, until every member has them |
 //! | [`live`] | batches from other nodes, as they arrive |
+//! | [`salvaged`] | this node's batches from a damaged store |
 //! | [`tree`], [`relay`] | which node forwards to which, when not every pair is linked |
 //!
 //! A node that missed batches catches up through [`sync`](super::sync).
@@ -11,4 +12,5 @@
 pub mod live;
 pub mod outgoing;
 pub mod relay;
+pub mod salvaged;
 pub mod tree;

@@ -3,9 +3,8 @@
 //! A catch-up alone does not prove it, because the peer may have lost its store too. The cluster id does not prove it
 //! either: a node stores the id before its first catch-up, and recovers it from a damaged store.
 
-use crate::clock::ReplicaId;
-use crate::engine::consensus::{Voter, Voters};
-use crate::engine::{Now, Replica};
+use crate::engine::Replica;
+use crate::engine::consensus::Voters;
 
 impl Replica {
     /// True if this node knows the voters, and has ops of each of them. A new or rebuilt store gets both only from a
@@ -21,24 +20,22 @@ impl Replica {
         self.cluster().is_some() && self.has_state && (self.met || alone())
     }
 
-    /// Sets the batches that were recovered from a damaged store. Call this if the node restarted during its rebuild.
-    pub fn resume_salvage(&mut self, batches: Vec<(ReplicaId, Vec<u8>)>) {
-        self.salvaged = batches;
-    }
-
-    pub(in crate::engine) fn note_cluster_state(&mut self, now: Now) {
+    pub(in crate::engine) fn note_cluster_state(&mut self) {
         self.has_state = self.has_state || self.consensus.voters().is_some_and(|voters| self.has_ops_of(voters));
-        // Salvaged batches can replace ops of any member, so they need the whole state.
-        if self.has_state && self.met && !self.salvaged.is_empty() {
-            self.offer_salvaged(now);
-        }
     }
 
     /// Every voter has written at least its member document. A new founder has not, so this store needs no own ops.
     fn has_ops_of(&self, voters: &Voters) -> bool {
-        let (state, own) = (&self.state, Voter { node: self.id.node, store: self.consensus.store() });
-        let has_written =
-            |node| state.clock.iter().any(|(slot, seq)| seq > 0 && state.replica_table.id(slot).node == node);
-        voters.all().iter().all(|voter| *voter == own || has_written(voter.node))
+        let writers = || {
+            let slots = self.state.clock.iter().filter(|(_, seq)| *seq > 0);
+            slots.map(|(slot, _)| self.state.replica_table.id(slot))
+        };
+        voters.all().iter().all(|voter| match voter.node == self.id.node {
+            false => writers().any(|writer| writer.node == voter.node),
+            true if voter.store == self.consensus.store() => true,
+            // The store was copied or rebuilt, and the node has written since. So only other ops count. A store has
+            // the id of the incarnation that created it.
+            true => writers().any(|writer| writer.node != voter.node || writer.incarnation.0 == voter.store.0),
+        })
     }
 }

@@ -163,6 +163,7 @@ impl Replica {
         }
         self.judge_peers(now);
         self.ask_for_missing(now);
+        self.salvaged.is_due = true;
         if self.cluster().is_some() {
             self.drive(now, Consensus::adjust_voters);
         }

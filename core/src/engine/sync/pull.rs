@@ -355,6 +355,7 @@ impl Replica {
         self.forget_taken_quarantined();
         self.persistence.touch();
         self.met = true;
+        self.salvaged.is_due = true;
         self.tally.cells_pulled += cells as u64;
         self.tally.bytes_pulled += pull.staged_bytes as u64;
         self.unpark(now);

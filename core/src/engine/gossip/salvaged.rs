@@ -1,0 +1,66 @@
+//! Applies the node's own batches that were recovered from a damaged store. The other members then pull them.
+//!
+//! A batch can replace ops of a member that is away. So the node keeps each batch until its clock covers it.
+
+use std::collections::VecDeque;
+
+use crate::clock::ReplicaId;
+use crate::engine::disk::rows::PortableBatch;
+use crate::engine::members::fence::FenceState;
+use crate::engine::{Now, Replica};
+
+/// The recovered batches that the node has not applied yet. The size of the damaged logs limits them.
+#[derive(Debug)]
+pub struct Salvaged {
+    /// The batches of each replica, oldest first. Only the first batch of a queue can be applied.
+    queues: Vec<(ReplicaId, VecDeque<Vec<u8>>)>,
+    /// True if the node should try again. Each catch-up and each heartbeat sets this.
+    pub is_due: bool,
+}
+
+impl Salvaged {
+    pub fn new(batches: Vec<(ReplicaId, Vec<u8>)>) -> Self {
+        let mut queues: Vec<(ReplicaId, VecDeque<_>)> = Vec::new();
+        for (replica, row) in batches {
+            match queues.last_mut().filter(|(last, _)| *last == replica) {
+                Some((_, rows)) => rows.push_back(row),
+                None => queues.push((replica, [row].into())),
+            }
+        }
+        Self { queues, is_due: true }
+    }
+
+    pub fn count(&self) -> usize {
+        self.queues.iter().map(|(_, rows)| rows.len()).sum()
+    }
+}
+
+impl Replica {
+    /// Waits for the cluster's state first, because the state has the fences.
+    pub(in crate::engine) fn offer_salvaged_if_due(&mut self, now: Now) {
+        if !self.has_state || !self.met || !std::mem::take(&mut self.salvaged.is_due) {
+            return;
+        }
+        let mut queues = std::mem::take(&mut self.salvaged.queues);
+        for (replica, rows) in &mut queues {
+            while rows.front().is_some_and(|row| self.offer_salvaged(*replica, row, now)) {
+                rows.pop_front();
+            }
+        }
+        queues.retain(|(_, rows)| !rows.is_empty());
+        self.salvaged.queues = queues;
+    }
+
+    /// Returns true if the node no longer needs the batch.
+    fn offer_salvaged(&mut self, replica: ReplicaId, row: &[u8], now: Now) -> bool {
+        let (Ok(batch), Some(slot)) = (PortableBatch::decode(row), self.state.intern(replica)) else { return true };
+        if self.fences.bars(slot, batch.last()) == Some(FenceState::Discarded) || self.frozen.contains_key(&slot) {
+            return true;
+        }
+        if batch.first == self.state.clock.get(slot) + 1 {
+            self.park_portable(self.id.node, replica, row, now);
+            self.unpark(now);
+        }
+        batch.last() <= self.state.clock.get(slot)
+    }
+}
