@@ -56,7 +56,7 @@ enum ClusterCommand {
     /// Use this only if the lost voters will never come back. If they still run on the other side of a network
     /// partition, both sides decide independently: for example, two holders can get the same lock. Run this command on
     /// a voter, if one is left. The cluster forgets decisions that this node did not take part in. New tokens are
-    /// higher than all old ones. The audit records the recovery.
+    /// higher than all old ones. The audit records the recovery. A node without the cluster's data refuses.
     Recover {
         /// The version of the list of voters, as `folkmoot --json voters` shows it
         #[arg(long, value_name = "N")]

@@ -44,6 +44,11 @@ pub enum RecoverError {
     Changed { given: u64, now: u64 },
     #[error("this node has not reached its cluster yet, and knows no voters")]
     NoCluster,
+    #[error(
+        "this node does not have the data of its cluster, so it would serve an empty cluster. Start a member that has \
+         the data. If no member has it, read `folkmoot checkpoint rescue --help`, or restore a checkpoint"
+    )]
+    NoData,
 }
 
 /// A copy of this node's data directory announces its own name and addresses under this node's id. This task announces
@@ -269,6 +274,9 @@ impl Node {
             let now_at = known.as_ref().map_or(0, |voters| voters.version);
             if replica.cluster().is_none() {
                 return Err(RecoverError::NoCluster);
+            }
+            if self.lacks_data().is_some() {
+                return Err(RecoverError::NoData);
             }
             if now_at != version {
                 return Err(RecoverError::Changed { given: version, now: now_at });

@@ -48,7 +48,7 @@ fn of_node(facts: &NodeFacts, synchronized: Finding) -> Vec<Finding> {
     findings.extend(files.iter().map(|files| versions::store(&files.format, &settings.store, has_key, presence)));
     match live {
         Ok(live) => {
-            findings.push(node::ready(&live.not_ready));
+            findings.push(node::ready(&live.not_ready, live.view.has_cluster() && live.view.lacks_data));
             findings.extend(node::quorum_of(live));
             findings.extend(node::alarms(&live.view.alarms));
         }

@@ -114,7 +114,8 @@ pub fn damaged_stores(files: &Files) -> Option<Finding> {
         paths.find(|path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("store.damaged-")))?;
     Some(Check("disk.damage").warning(
         format!("the node has moved a damaged store aside: {}", path.display()),
-        "Check the disk and the memory of this host. Delete that directory when the node is ready",
+        "Check the disk and the memory of this host. That directory may have the only copy of some writes. Delete it \
+         only when the node is ready and reaches all members",
     ))
 }
 

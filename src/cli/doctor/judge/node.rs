@@ -86,22 +86,24 @@ pub fn failed(reason: &str) -> Finding {
     )
 }
 
-pub fn ready(not_ready: &Probe<Option<String>>) -> Finding {
+pub fn ready(not_ready: &Probe<Option<String>>, lacks_data: bool) -> Finding {
     let check = Check("cluster.ready");
+    let fix = match lacks_data {
+        true => "Wait for a member that has the data. If no member has it, read `folkmoot checkpoint rescue --help`",
+        false => "Fix the other findings. If the node is catching up, wait until it has finished",
+    };
     match not_ready {
         Ok(None) => check.ok("the node is ready for requests"),
-        Ok(Some(reason)) => check.failure(
-            format!("the node is not ready: {}", reason.trim_end_matches(": ask another node, or wait")),
-            "Fix the other findings. If the node is catching up, wait until it has finished",
-        ),
+        Ok(Some(reason)) => check
+            .failure(format!("the node is not ready: {}", reason.trim_end_matches(": ask another node, or wait")), fix),
         Err(error) => check.unknown(error, ASK_AGAIN),
     }
 }
 
-/// Skips the check if the cluster does not exist yet, or if the node has an old key. In both cases no voter is lost,
-/// and the advice for lost voters would split the cluster.
+/// Skips the check if the node has no cluster yet, lacks its data, or has an old key. In these cases no voter has to be
+/// lost, and the advice for lost voters is wrong.
 pub fn quorum_of(live: &Live) -> Option<Finding> {
-    (live.view.has_cluster() && !live.has_old_key()).then(|| quorum(&live.voters))
+    (live.view.has_cluster() && !live.view.lacks_data && !live.has_old_key()).then(|| quorum(&live.voters))
 }
 
 fn quorum(voters: &Probe<Voters>) -> Finding {
@@ -144,8 +146,9 @@ fn advice(kind: &str) -> (Level, &'static str) {
         "forked" => (Failure, "Restart the node of this replica. If it happens again, do not trust that host"),
         "forged" => (Failure, "Find out which program runs on that host. Then run `folkmoot peers evict NAME --force`"),
         "skewed" | "clock_behind" => (Warning, "Check the time service of this host, and of the host in this alarm"),
-        "voter_lost" => (Warning, "Start that host. If it never comes back, add a new host with the same name"),
+        "voter_lost" => (Warning, "See ports.members. If the host never comes back, add a new host with the same name"),
         "not_voting" => (Failure, "Start the other voters. If there are none, read `folkmoot cluster recover --help`"),
+        "second_cluster" => (Failure, "Join that cluster with an empty data directory, or evict its lost member"),
         "key_rotated" => (Failure, NEW_JOIN_STRING),
         "checkpoint_failed" => (Failure, "Remove the cause, and run `folkmoot checkpoint create`"),
         "history_failed" => (Failure, "Free some space, or remove the cause. Do this before you restart the node"),
@@ -215,6 +218,13 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn a_host_that_is_being_replaced_is_not_told_to_evict_itself() {
+        let nodes = [("old", "down"), ("new", "alive")];
+        let nodes = nodes.map(|(node, state)| json!({ "node": node, "name": "h1", "state": state }));
+        members(&live(json!(nodes), json!([])))[0].assert(Level::Warning, &["has replaced the old one"]);
+    }
+
+    #[test]
     fn the_finding_about_the_settings_names_their_file() {
         let (denied, stranger) = (Err("Permission denied".to_owned()), Presence::Unknown(String::new()));
         settings(&config(""), &denied, &stranger).assert(Level::Unknown, &["as root"]);
@@ -249,8 +259,16 @@ pub(super) mod tests {
         judge(false, 3).assert(Level::Failure, &["cluster recover"]);
         judge(true, 2).assert(Level::Warning, &["third host"]);
         judge(true, 3).assert(Level::Ok, &[]);
-        ready(&Ok(Some("catching up".to_owned()))).assert(Level::Failure, &["catching up"]);
-        ready(&Err("late".to_owned())).assert(Level::Unknown, &["late"]);
+        ready(&Ok(Some("catching up".to_owned())), false).assert(Level::Failure, &["catching up"]);
+        ready(&Err("late".to_owned()), false).assert(Level::Unknown, &["late"]);
+    }
+
+    #[test]
+    fn a_node_without_data_is_told_to_rescue_and_not_to_recover() {
+        let mut live = live(json!([]), json!([]));
+        live.view.lacks_data = true;
+        assert!(quorum_of(&live).is_none());
+        ready(&Ok(Some("catching up".to_owned())), true).assert(Level::Failure, &["checkpoint rescue"]);
     }
 
     #[test]

@@ -70,6 +70,10 @@ pub fn members(live @ Live { view, peers, key, .. }: &Live) -> Vec<Finding> {
                 format!("cannot reach {name}: it has missed a rotation of the cluster key"),
                 format!("{NEW_JOIN_STRING}. If the host is lost, replace it, or run `folkmoot peers evict {name}`"),
             )),
+            _ if view.members.iter().any(|other| other.name == *name && other.state == "alive") => Some(check.warning(
+                format!("cannot reach the old node of {name}, and a new node has the same name"),
+                "Wait until the new node has replaced the old one. A majority of the voters must run",
+            )),
             _ => Some(check.warning(
                 format!("cannot reach {name}: {error}"),
                 format!("{OPEN_THE_PORT}. If the host is lost, replace it, or run `folkmoot peers evict {name}`"),
