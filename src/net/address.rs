@@ -75,6 +75,11 @@ pub fn is_open(listen: &str) -> bool {
     parse(listen).map_or(true, |(address, _)| !is_loopback(&address))
 }
 
+/// False if the system chooses the port of this listen address.
+pub fn has_fixed_port(listen: &str) -> bool {
+    parse(listen).is_ok_and(|(address, _)| port(&address) != Some(0))
+}
+
 /// Returns the address without the id of its node. Returns `None` if no node can dial it.
 pub fn dialable(text: &str) -> Option<String> {
     let address = worth_dialling([parse(text).ok()?.0], None).pop()?;

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::watch;
 
 use super::address;
+use super::claim::Claimed;
 use super::event::{LinkId, PeerInfo, PeerState};
 use super::link_sender::{Closing, ask_to_close};
 use super::network_keys::{NetworkKeys, SharedKeys};
@@ -131,6 +132,11 @@ impl Handle {
     /// True if a peer has recently answered that the current key is retired.
     pub fn is_key_retired(&self) -> bool {
         self.shared.keys.as_ref().is_some_and(SharedKeys::is_retired)
+    }
+
+    /// Follows the claims that other hosts send to the addresses of this node.
+    pub fn claims(&self) -> watch::Receiver<Claimed> {
+        self.shared.claimed.subscribe()
     }
 
     /// Turns urgent mode on or off. In this mode, a failed dial is retried within 1 s. The node uses the mode while it

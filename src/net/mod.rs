@@ -11,11 +11,12 @@
 //!
 //! Read in this order: [`event`] and [`handle`] (the interface for the node), [`frame`] (bytes on the wire), [`link`]
 //! (the life of one link), [`pairing`] (the connection that carries a link), [`dial`] (which peers to dial, and when),
-//! [`names`] (host names in addresses), [`private`] (the pre-shared key), [`handshakes`] (their limit), [`swarm`] (the
-//! loop that owns everything), [`supervisor`] (restarts that loop).
+//! [`names`] (host names in addresses), [`private`] (the pre-shared key), [`handshakes`] (their limit), [`claim`] (a
+//! message without a key), [`swarm`] (the loop that owns everything), [`supervisor`] (restarts that loop).
 
 mod address;
 mod backoff;
+mod claim;
 mod compress;
 mod config;
 mod dial;
@@ -41,7 +42,8 @@ mod transport;
 #[cfg(test)]
 mod tests;
 
-pub use address::{OWN_ADDRESSES_MAX, dialable, is_open};
+pub use address::{OWN_ADDRESSES_MAX, dialable, has_fixed_port, is_open};
+pub use claim::{Claim, Claimed};
 pub use config::{Config, Error, Limits};
 pub use event::{Event, LinkId, PeerInfo, PeerState};
 pub use handle::{Handle, SendError};

@@ -8,8 +8,9 @@ use std::time::Instant;
 
 use libp2p::Multiaddr;
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
+use super::claim::Claimed;
 use super::config::{Config, PEERS_KNOWN_MAX};
 use super::dial::Planner;
 use super::event::LinkId;
@@ -34,6 +35,7 @@ pub(super) struct Shared {
     /// The addresses where this node listens now, each ending in `/p2p/<id>`.
     pub listening: Mutex<Vec<String>>,
     pub counters: Counters,
+    pub claimed: watch::Sender<Claimed>,
     /// Wakes the loop after a setting here has changed.
     pub wake: Notify,
     pub stop: AtomicBool,
@@ -67,6 +69,7 @@ impl Shared {
             listen: Mutex::new(listen),
             listening: Mutex::default(),
             counters: Counters::default(),
+            claimed: watch::Sender::default(),
             wake: Notify::new(),
             stop: AtomicBool::new(false),
             crash: AtomicBool::new(false),

@@ -222,11 +222,12 @@ async fn a_wrong_pre_shared_key_never_links() {
 
 #[tokio::test]
 async fn idle_connections_of_a_stranger_do_not_keep_a_peer_out() {
-    use tokio::io::AsyncReadExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let alice = Node::start(Config { keys: Some(key(1)), ..config(1) }).await;
     let (started, mut idle) = (std::time::Instant::now(), Vec::new());
     for _ in 0..super::config::PENDING_MAX {
         let mut socket = tokio::net::TcpStream::connect(alice.socket()).await.unwrap();
+        socket.write_all(&[0]).await.unwrap();
         // The nonce shows that the handshake has begun.
         socket.read_exact(&mut [0; 24]).await.unwrap();
         idle.push(socket.into_std().unwrap());

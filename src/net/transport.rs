@@ -14,8 +14,10 @@ use libp2p::kad::store::MemoryStore;
 use libp2p::swarm::behaviour::toggle::Toggle;
 use libp2p::swarm::{self, NetworkBehaviour, Swarm};
 use libp2p::{PeerId, StreamProtocol, connection_limits, identify, kad, mdns, noise, ping, tcp, yamux};
+use tokio::sync::watch;
 
 use super::address::is_loopback;
+use super::claim::{self, Claimed};
 use super::config::{CONNECTIONS_MAX, CONNECTIONS_PER_PEER_MAX, Error, PENDING_MAX};
 use super::handshakes::Limited;
 use super::link::Run;
@@ -57,7 +59,7 @@ pub(super) struct Behaviour {
 pub(super) fn build(run: Run) -> Result<Swarm<Behaviour>, Error> {
     let keypair = key::keypair(&run.shared.config.secret_key).ok_or(Error::SecretKey)?;
     let setup = |error: io::Error| Error::Setup { reason: error.to_string() };
-    let addressed = addressed(&keypair, run.shared.keys.clone()).map_err(setup)?;
+    let addressed = addressed(&keypair, run.shared.keys.clone(), run.shared.claimed.clone()).map_err(setup)?;
     let transport = Named::new(Limited::new(addressed).boxed()).boxed();
     let peer = keypair.public().to_peer_id();
     let swarm_config = swarm::Config::with_tokio_executor()
@@ -67,10 +69,20 @@ pub(super) fn build(run: Run) -> Result<Swarm<Behaviour>, Error> {
 }
 
 /// The transport below [`names`](super::names). It accepts only IP addresses.
-fn addressed(keypair: &Keypair, keys: Option<SharedKeys>) -> io::Result<Boxed<(PeerId, StreamMuxerBox)>> {
+fn addressed(
+    keypair: &Keypair,
+    keys: Option<SharedKeys>,
+    claimed: watch::Sender<Claimed>,
+) -> io::Result<Boxed<(PeerId, StreamMuxerBox)>> {
     let tcp = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true));
     let tcp = TransportTimeout::with_outgoing_timeout(tcp, CONNECT_MAX)
         .map_err(|error| in_time(error, "no answer to the attempt to connect".to_owned()));
+    let tcp = tcp.and_then(move |socket: tcp::tokio::TcpStream, endpoint: ConnectedPoint| async move {
+        if endpoint.is_listener() {
+            claim::intercept(&socket.0, &claimed).await?;
+        }
+        io::Result::Ok(socket)
+    });
     #[cfg(feature = "quic")]
     let is_private = keys.is_some();
     let secured = match keys {

@@ -55,6 +55,7 @@ impl Asks {
 impl Inner {
     /// Sends a request and returns its outcome.
     pub async fn ask(&self, ask: impl FnOnce(&mut Replica, Now) -> AskId) -> Outcome {
+        self.may_decide().await?;
         let (told, outcome) = oneshot::channel();
         // Delivering the answer also needs the replica's lock. So the waiter is always registered before the answer
         // arrives.

@@ -205,8 +205,16 @@ impl Node {
         true
     }
 
-    /// Returns when a peer refuses this node permanently.
+    /// Returns when a peer refuses this node permanently, or when this node learns that it has created a second cluster.
+    /// The caller must then stop the node.
     pub async fn refused(&self) -> RunError {
+        tokio::select! {
+            error = self.refused_by_peer() => error,
+            error = self.inner.second_cluster.stopped() => error,
+        }
+    }
+
+    async fn refused_by_peer(&self) -> RunError {
         let mut refused = self.inner.refused.subscribe();
         loop {
             let refusal = refused.borrow_and_update().clone();

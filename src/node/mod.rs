@@ -17,7 +17,7 @@
 //! | built-in collections | [`vms`], [`tasks`], [`workers`], [`host`], [`capacity`], [`agents`], [`knowledge`] |
 //! | history | `archive` (its thread), [`past`] (`get --at`, `diff`, `restore`) |
 //! | backups | [`checkpoints`], `disaster` (`run --restore`), [`import`] |
-//! | members | [`membership`], [`replicas`], [`keys`] (the cluster key) |
+//! | members | [`membership`], `second_cluster`, [`replicas`], [`keys`] (the cluster key) |
 //! | clients | [`access`] (their tokens) |
 //! | monitoring | [`status`], [`figures`] |
 //!
@@ -61,6 +61,7 @@ mod plan;
 pub mod read;
 pub mod replicas;
 pub mod schemas;
+mod second_cluster;
 pub mod settings;
 mod shared;
 pub mod status;

@@ -92,6 +92,7 @@ impl Node {
                 .map(alarm)
                 .chain(of_peers)
                 .chain(name_alarms(&replica, now))
+                .chain(self.inner.second_cluster.alarm(now))
                 .chain(self.checkpoints().alarm())
                 .chain(self.inner.effects.history.alarms())
                 .collect(),

@@ -193,8 +193,11 @@ async fn a_lost_majority_is_recovered_only_at_the_voter_that_is_left() {
 async fn a_member_continues_if_another_cluster_gets_the_address_of_its_only_peer() {
     let mut cluster = Cluster::start(2).await;
     cluster.nodes[0].kill();
-    cluster.nodes[0].launch.join.clear();
+    cluster.nodes[0].launch.name = "stranger".to_owned();
     replace(&mut cluster, 0).await;
+    let has_alarm = |view: &Value| view["alarms"].as_array().unwrap().iter().any(|it| it["kind"] == "second_cluster");
+    cluster[0].http.shows("/v1/cluster", has_alarm).await;
+    cluster[0].http.post("/v1/locks/l", json!({ "holder": "h", "lease_ms": 1_000 })).await.ok();
     let logged = || Some(cluster[1].stderr()).filter(|log| !log.contains("OtherCluster")).map_or(Ok(()), Err);
     until("the refusal", JOIN_TIMEOUT, async || logged()).await;
     stays(Duration::from_secs(1), async || drop(cluster[1].http.put("notes/n", json!({})).await.ok())).await;

@@ -63,6 +63,28 @@ async fn a_first_host_that_lost_its_store_creates_no_second_cluster() {
 }
 
 #[tokio::test]
+async fn a_first_host_that_lost_its_directory_stops_when_the_members_look_for_it() {
+    let (mut cluster, _) = keyed(2).await;
+    cluster.agree().await;
+    cluster[0].kill();
+    let launch = cluster[0].launch.clone();
+    fs::remove_dir_all(&launch.data_dir).unwrap();
+    assert!(launch.refused().await.failed(DENIED).contains("has created a second cluster"));
+    // A restart fails too, even if no member runs.
+    cluster[1].stop().await;
+    let marker = launch.data_dir.join("second-cluster");
+    assert!(launch.refused().await.failed(DENIED).contains(&format!("delete {}", marker.display())));
+
+    // The operator keeps the new cluster. It is no longer new, so a claim only raises an alarm.
+    fs::remove_file(marker).unwrap();
+    restart(&mut cluster[1], &[]).await;
+    let kept = launch.start().await;
+    let has_alarm = |view: &serde_json::Value| view["alarms"].to_string().contains("second_cluster");
+    kept.http.shows("/v1/cluster", has_alarm).await;
+    kept.http.post("/v1/locks/l", json!({ "holder": "h", "lease_ms": 1_000 })).await.ok();
+}
+
+#[tokio::test]
 async fn a_restored_cluster_gets_a_new_key() {
     let (mut cluster, old) = keyed(1).await;
     cluster[0].http.put("vms/1", json!({ "n": 1 })).await.ok();

@@ -39,7 +39,7 @@ pub fn join_string(joins: &[Join], key: &ClusterKey) -> Option<Finding> {
     let check = Check("settings.join");
     if joins.is_empty() && key.members.len() > 1 {
         return Some(check.warning(
-            "the settings have no join string. If this host loses its disk, it creates a second cluster",
+            "the settings have no join string. If this host loses its disk, it may create a second cluster",
             "Set join_file, and write the output of `folkmoot invite` into that file",
         ));
     }

@@ -1,0 +1,89 @@
+//! Claims. A member tells the host at the address of an unreachable member: "this address belongs to my cluster".
+//!
+//! That host may have lost its disk, and with it the cluster key. So a claim cannot use a handshake. It is the only
+//! content of a plain TCP connection, it gets no answer, and anybody can forge it.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+
+use super::address;
+use crate::clock::ClusterId;
+
+/// No handshake without a key begins like this. A nonce does so once in 2^64 connections.
+const MAGIC: Part = *b"fmclaim1";
+
+type Part = [u8; 8];
+
+/// Says that a cluster has a member with this name. It has only hashes, because a stranger may receive it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Claim {
+    cluster: Part,
+    name: Part,
+}
+
+/// The newest claim that arrived, and the host that sent it.
+pub type Claimed = Option<(Claim, IpAddr)>;
+
+impl Claim {
+    pub fn new(cluster: ClusterId, name: &str) -> Self {
+        Self { cluster: hash(&cluster.0), name: hash(name.as_bytes()) }
+    }
+
+    pub fn is_from(&self, cluster: ClusterId) -> bool {
+        self.cluster == hash(&cluster.0)
+    }
+
+    pub fn is_for(&self, name: &str) -> bool {
+        self.name == hash(name.as_bytes())
+    }
+
+    /// Waits as long as the system tries to connect, so the caller needs a timeout.
+    pub async fn send(self, to: SocketAddr) -> io::Result<()> {
+        TcpStream::connect(to).await?.write_all([MAGIC, self.cluster, self.name].as_flattened()).await
+    }
+
+    /// The sockets that get the claims for a member with these multiaddrs. If the member is on another host, its
+    /// loopback addresses would lead to this host.
+    pub fn sockets(addresses: &[String]) -> Vec<SocketAddr> {
+        let socket = |text: &String| address::tcp_socket(&address::dialable(text)?.parse().ok()?);
+        let mut sockets: Vec<SocketAddr> = addresses.iter().filter_map(socket).take(address::ADDRESSES_MAX).collect();
+        if sockets.iter().any(|socket| !socket.ip().is_loopback()) {
+            sockets.retain(|socket| !socket.ip().is_loopback());
+        }
+        sockets
+    }
+}
+
+/// Waits for the first bytes of an incoming connection, and leaves them unread. Fails if they are a claim.
+pub(super) async fn intercept(socket: &TcpStream, claimed: &watch::Sender<Claimed>) -> io::Result<()> {
+    let mut parts = [Part::default(); 3];
+    let count = socket.peek(parts.as_flattened_mut()).await?;
+    let [magic, cluster, name] = parts;
+    if count < size_of_val(&parts) || magic != MAGIC {
+        return Ok(());
+    }
+    claimed.send_replace(Some((Claim { cluster, name }, socket.peer_addr()?.ip())));
+    Err(io::Error::other("the peer looks for an unreachable member at this address"))
+}
+
+fn hash(bytes: &[u8]) -> Part {
+    let hash = blake3::derive_key("folkmoot claim 1", bytes);
+    std::array::from_fn(|index| hash[index])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_loopback_address_is_claimed_only_if_the_member_has_no_other() {
+        let addresses =
+            ["/ip4/127.0.0.1/tcp/1", "/ip4/10.0.0.1/udp/1/quic-v1", "/ip4/10.0.0.1/tcp/1"].map(String::from);
+        assert_eq!(Claim::sockets(&addresses), [SocketAddr::from(([10, 0, 0, 1], 1))]);
+        assert_eq!(Claim::sockets(&addresses[..1]), [SocketAddr::from(([127, 0, 0, 1], 1))]);
+    }
+}

@@ -1,0 +1,213 @@
+//! Detects a second cluster: a host lost its data directory, had nothing to join, and so created a cluster.
+//!
+//! Such a host cannot know its past, but the other members do. They send a [`Claim`] to the addresses of each member
+//! that they cannot reach. Anybody can forge a claim. So a claim stops only a node that has just created its cluster
+//! and has the name of that member. At an older cluster of one node, it only raises an alarm.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use parking_lot::Mutex;
+use rand::seq::SliceRandom;
+use tokio::sync::watch;
+
+use super::handle::{Inner, Node};
+use super::settings::RunError;
+use crate::contract::AlarmView;
+use crate::engine::consensus::AskError;
+use crate::engine::{Now, Replica};
+use crate::net::{self, Claim};
+use crate::store::durable;
+
+/// The interval between two claims for one address. It is also the time limit for sending a claim.
+const CLAIM_EVERY: Duration = Duration::from_millis(500);
+/// The most claims in one interval. Each needs a file descriptor.
+const CLAIMS_MAX: usize = 32;
+/// A new cluster that other hosts can reach decides nothing for this long. Each member sends two claims in this time.
+const UNDECIDED: Duration = CLAIM_EVERY.saturating_mul(2);
+/// A claim stops a node for this long after it has created its cluster. The network of a host can be late after a boot.
+/// With a longer time, a stranger could stop a node that is in use.
+const YOUNG: Duration = Duration::from_secs(60);
+/// The alarm ends this long after the last claim.
+const ALARM_MS: u64 = 10_000;
+/// A file in the data directory of a node that a claim has stopped. It has the address of the host that sent the claim.
+const MARKER: &str = "second-cluster";
+
+const ADVICE: &str = "If this host has lost its data, empty its data directory. Then start it with the string of \
+                      `folkmoot invite` from that cluster, in its join file or with --join";
+
+/// The knowledge of a node about claims from another cluster.
+#[derive(Debug, Default)]
+pub(super) struct SecondCluster {
+    decides_from: OnceLock<Instant>,
+    /// The sender of the last claim, and its arrival in monotonic time.
+    last: Mutex<Option<(IpAddr, u64)>>,
+    /// Set when a claim stops this node.
+    reason: OnceLock<String>,
+    /// Becomes true after `reason` is set and the marker is written.
+    may_exit: watch::Sender<bool>,
+}
+
+impl SecondCluster {
+    pub fn reason(&self) -> Option<&String> {
+        self.reason.get()
+    }
+
+    /// Returns when a claim has stopped this node.
+    pub async fn stopped(&self) -> RunError {
+        let _ = self.may_exit.subscribe().wait_for(|may_exit| *may_exit).await;
+        RunError::Denied(self.reason().cloned().unwrap_or_default())
+    }
+
+    pub fn alarm(&self, now: Now) -> Option<AlarmView> {
+        let (host, _) = (*self.last.lock()).filter(|(_, at_ms)| now.mono_ms() < at_ms + ALARM_MS)?;
+        let text = format!(
+            "another cluster, with a node at {host}, looks for one of its members at the address of this node. \
+             {ADVICE}. Otherwise evict that member in that cluster"
+        );
+        Some(AlarmView::new("second_cluster", now.wall_ms, text))
+    }
+}
+
+/// Fails if a claim has stopped the node of this directory. After a restart, its cluster would no longer count as new.
+pub(super) fn check_marker(data_dir: &Path) -> Result<(), RunError> {
+    let marker = data_dir.join(MARKER);
+    match std::fs::read_to_string(&marker) {
+        Ok(host) => Err(RunError::Denied(reason(&host, Some(&marker)))),
+        Err(_) => Ok(()),
+    }
+}
+
+fn reason(host: &str, marker: Option<&Path>) -> String {
+    let way_out = marker.map_or("give this node another name".to_owned(), |path| format!("delete {}", path.display()));
+    format!(
+        "this node has created a second cluster, so it stops. Another cluster, with a node at {host}, has a member \
+         with the name and the address of this node. {ADVICE}. If you want a separate cluster, {way_out}"
+    )
+}
+
+impl Node {
+    /// Starts to send and to receive claims. `is_new` is true if this start has created an empty cluster. `store_dir` is
+    /// the data directory, unless the store is in memory.
+    pub(super) fn watch_for_second_cluster(&self, is_new: bool, listen: &[String], store_dir: Option<PathBuf>) {
+        let Some(net) = &self.inner.effects.net else { return };
+        // A port that the system chose is the port of a lost member only by chance.
+        let fixed = || listen.iter().filter(|address| is_new && net::has_fixed_port(address));
+        if fixed().any(|address| net::is_open(address)) {
+            self.inner.second_cluster.decides_from.get_or_init(|| Instant::now() + UNDECIDED);
+        }
+        let young_until = Instant::now() + if fixed().next().is_some() { YOUNG } else { Duration::ZERO };
+        tokio::spawn(receive_claims(self.clone(), net.claims(), young_until, store_dir));
+        tokio::spawn(send_claims(self.clone()));
+    }
+}
+
+impl Inner {
+    /// Waits until the claims of another cluster had time to arrive. Fails if a claim has stopped this node.
+    pub(super) async fn may_decide(&self) -> Result<(), AskError> {
+        let SecondCluster { decides_from, reason, .. } = &self.second_cluster;
+        if let Some(wait) = decides_from.get().and_then(|from| from.checked_duration_since(Instant::now())) {
+            self.wait_until(wait, || reason.get().is_some() || !self.is_alone(&self.replica.read())).await;
+        }
+        reason.get().map_or(Ok(()), |_| Err(AskError::NoVoters))
+    }
+
+    fn is_alone(&self, replica: &Replica) -> bool {
+        self.has_caught_up(replica) && replica.members().present().all(|id| id == self.id.node)
+    }
+}
+
+async fn send_claims(node: Node) {
+    let mut due = tokio::time::interval(CLAIM_EVERY);
+    due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    while node.tick(&mut due).await {
+        let mut claims = claims(&node.inner.replica.read());
+        claims.shuffle(&mut rand::rng());
+        claims.truncate(CLAIMS_MAX);
+        // Most claims fail, because the host is down.
+        let _ = tokio::time::timeout(CLAIM_EVERY, join_all(claims.into_iter().map(|(claim, to)| claim.send(to)))).await;
+    }
+}
+
+fn claims(replica: &Replica) -> Vec<(Claim, SocketAddr)> {
+    let Some(cluster) = replica.cluster() else { return Vec::new() };
+    let mut claims = Vec::new();
+    for member in replica.unreachable().iter().filter_map(|id| replica.members().get(id)) {
+        let claim = Claim::new(cluster, &member.name);
+        claims.extend(Claim::sockets(&member.addresses).into_iter().map(|to| (claim, to)));
+    }
+    claims
+}
+
+async fn receive_claims(
+    node: Node,
+    mut claims: watch::Receiver<net::Claimed>,
+    young_until: Instant,
+    store_dir: Option<PathBuf>,
+) {
+    let inner = &node.inner;
+    loop {
+        let is_foreign = |(claim, _): &(Claim, IpAddr)| {
+            let replica = inner.replica.read();
+            inner.is_alone(&replica) && replica.cluster().is_some_and(|own| !claim.is_from(own))
+        };
+        let newest = *claims.borrow_and_update();
+        if let Some((claim, host)) = newest.filter(is_foreign) {
+            *inner.second_cluster.last.lock() = Some((host, inner.now().mono_ms()));
+            if claim.is_for(&inner.name) && Instant::now() < young_until {
+                return stop(inner, host.to_string(), store_dir.map(|dir| dir.join(MARKER))).await;
+            }
+        }
+        tokio::select! {
+            Ok(()) = claims.changed() => {}
+            () = node.stopping() => return,
+        }
+    }
+}
+
+async fn stop(inner: &Inner, host: String, marker: Option<PathBuf>) {
+    inner.second_cluster.reason.get_or_init(|| reason(&host, marker.as_deref()));
+    inner.moved();
+    if let Some(marker) = marker {
+        let written = tokio::task::spawn_blocking(move || durable::write_file(&marker, host.as_bytes(), 0o600)).await;
+        if let Ok(Err(error)) = written {
+            tracing::error!(%error, "cannot write `{MARKER}`: after a restart, this node serves its second cluster");
+        }
+    }
+    inner.second_cluster.may_exit.send_replace(true);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A new node that other hosts can reach, as if its port were fixed.
+    async fn new_node() -> (Node, SocketAddr) {
+        let node = Node::builder().name("ash").listen("/ip4/127.0.0.1/tcp/0").start().await.unwrap();
+        node.watch_for_second_cluster(true, &["/ip4/0.0.0.0/tcp/7118".to_owned()], None);
+        let socket = Claim::sockets(&node.listen_addresses())[0];
+        (node, socket)
+    }
+
+    #[tokio::test]
+    async fn a_new_cluster_grants_no_lock_before_the_claims_had_time_to_arrive() {
+        let lock = async |node: &Node| node.lock("l").acquire("holder", YOUNG, Duration::ZERO).await;
+        let started = Instant::now();
+        let (node, socket) = new_node().await;
+        let own = node.inner.replica.read().cluster().unwrap();
+        Claim::new(own, "ash").send(socket).await.unwrap();
+        lock(&node).await.unwrap();
+        assert!(started.elapsed() >= UNDECIDED);
+        node.shutdown().await;
+
+        let (node, socket) = new_node().await;
+        Claim::new(own, "ash").send(socket).await.unwrap();
+        let error = tokio::time::timeout(YOUNG, node.refused()).await.unwrap();
+        assert_eq!(node.readiness(), [error.to_string()]);
+        assert!(lock(&node).await.unwrap_err().to_string().contains("no quorum"));
+        node.shutdown().await;
+    }
+}
