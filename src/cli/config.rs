@@ -13,7 +13,7 @@ use crate::cli::secrets::read_join_file;
 use crate::cli::settings::{self, DEFAULTS, Given, Layer, keys};
 use crate::node::{Join, LISTEN_FOR_OTHER_HOSTS, NodeSettings, has_remote_peers};
 use crate::terminal::exit::Error;
-use crate::terminal::local::{config_file_default, data_dir_default};
+use crate::terminal::local::{CONFIG_FILE_DEFAULT, data_dir_default, read_default_config};
 
 const VARIABLE_PREFIX: &str = "FOLKMOOT_";
 /// This program uses these environment variables, but they are not settings of a node.
@@ -38,8 +38,11 @@ pub fn load(flags: Layer, file: Option<&Path>) -> Result<Config, Error> {
         let path = variables.iter().find(|(name, _)| name == "FOLKMOOT_CONFIG").map(|(_, path)| path);
         path.filter(|path| !path.is_empty()).map(PathBuf::from)
     });
-    let path = named.as_deref().map_or_else(|| config_file_default().map(Path::new), Ok)?;
-    let file = match std::fs::read_to_string(path) {
+    let (path, text) = match named.as_deref() {
+        Some(path) => (path, std::fs::read_to_string(path)),
+        None => (Path::new(CONFIG_FILE_DEFAULT), read_default_config()?),
+    };
+    let file = match text {
         Ok(text) => from_file(path, &text)?,
         Err(error) if named.is_none() && error.kind() == std::io::ErrorKind::NotFound => Layer::new(),
         Err(error) => return Err(Error::Usage(format!("cannot read {}: {error}", path.display()))),

@@ -1,13 +1,15 @@
 //! Finds the files of the node on this host. `folkmoot run` and the other commands must agree on these paths.
 
-use std::io::ErrorKind;
+use std::fs::{File, Metadata};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use crate::api::SocketFile;
 use crate::terminal::exit::Error;
 
 /// The settings file, unless `--config` or `FOLKMOOT_CONFIG` names another.
-const CONFIG_FILE_DEFAULT: &str = "folkmoot.toml";
+pub const CONFIG_FILE_DEFAULT: &str = "folkmoot.toml";
 /// The settings of the service. `folkmoot run` reads them only if it is told to, so that a demo never joins the cluster
 /// of its host.
 pub const SERVICE_CONFIG_FILE: &str = "/etc/folkmoot/folkmoot.toml";
@@ -47,18 +49,30 @@ pub fn on_off(text: &str) -> Result<bool, String> {
     }
 }
 
-/// The name of the settings file in the working directory. The file may be missing. Fails if the file belongs to
-/// another user. In a directory like `/tmp`, that user could turn off the protection of a node, or steal a token.
-pub fn config_file_default() -> Result<&'static str, Error> {
+/// Reads the settings file of the working directory. The inner result is that of reading. Fails if the file belongs to
+/// another user: in a directory like `/tmp`, that user could turn off the protection of a node, or get the token of a
+/// command.
+pub fn read_default_config() -> Result<io::Result<String>, Error> {
+    let check = |file: io::Result<Metadata>| match file {
+        Ok(file) if !is_trusted(&file) => Err(Error::Usage(format!(
+            "{CONFIG_FILE_DEFAULT} in the working directory belongs to the user with the id {}. Change to another \
+             directory. If you trust the file, set FOLKMOOT_CONFIG={CONFIG_FILE_DEFAULT}",
+            file.uid()
+        ))),
+        file => Ok(file),
+    };
+    // Check the name first, because opening a planted pipe would block. Check the open file too, because the other user
+    // can create or replace the file at any moment.
+    match check(std::fs::symlink_metadata(CONFIG_FILE_DEFAULT))?.and_then(|_| File::open(CONFIG_FILE_DEFAULT)) {
+        Ok(file) => Ok(check(file.metadata())?.and_then(|_| io::read_to_string(file))),
+        Err(error) => Ok(Err(error)),
+    }
+}
+
+fn is_trusted(file: &Metadata) -> bool {
     let user = rustix::process::geteuid();
     let of_sudo = variable("SUDO_UID").filter(|_| user.is_root()).and_then(|id| id.parse().ok());
-    match std::fs::symlink_metadata(CONFIG_FILE_DEFAULT).map(|file| file.uid()) {
-        Ok(owner) if ![Some(0), Some(user.as_raw()), of_sudo].contains(&Some(owner)) => Err(Error::Usage(format!(
-            "{CONFIG_FILE_DEFAULT} in the working directory belongs to the user with the id {owner}. Change to another \
-             directory. If you trust the file, set FOLKMOOT_CONFIG={CONFIG_FILE_DEFAULT}"
-        ))),
-        _ => Ok(CONFIG_FILE_DEFAULT),
-    }
+    [Some(0), Some(user.as_raw()), of_sudo].contains(&Some(file.uid()))
 }
 
 /// The ways to reach a node on this host, according to its settings.
@@ -72,19 +86,27 @@ pub struct LocalNode {
 /// named no node and has no node of their own, this is the service.
 pub fn node() -> Result<LocalNode, Error> {
     let own = match variable("FOLKMOOT_CONFIG") {
-        Some(path) => node_in(&path, data_dir_default())?,
-        None => node_in(config_file_default()?, data_dir_default())?,
+        Some(path) => node_in(&path, std::fs::read_to_string(&path), data_dir_default())?,
+        None => node_in(CONFIG_FILE_DEFAULT, read_default_config()?, data_dir_default())?,
     };
-    if is_named() || own.socket.as_ref().is_some_and(|own| own.exists()) || !has_service() {
-        return Ok(own);
+    if means_service() { own.or_service(std::fs::read_to_string(SERVICE_CONFIG_FILE)) } else { Ok(own) }
+}
+
+impl LocalNode {
+    /// Root has the same data directory as the service. So a dead socket there is no sign of a node of root's own.
+    fn or_service(self, settings: io::Result<String>) -> Result<Self, Error> {
+        if self.socket.as_ref().is_some_and(|socket| SocketFile::probe(socket).is_ok()) {
+            return Ok(self);
+        }
+        node_in(SERVICE_CONFIG_FILE, settings, SERVICE_DATA_DIR.into())
     }
-    node_in(SERVICE_CONFIG_FILE, SERVICE_DATA_DIR.into())
 }
 
 /// True if a variable or the working directory names a node.
 fn is_named() -> bool {
     let variables = ["FOLKMOOT_CONFIG", "FOLKMOOT_DATA_DIR", "FOLKMOOT_SOCKET"];
-    variables.into_iter().find_map(variable).is_some() || Path::new(CONFIG_FILE_DEFAULT).exists()
+    let has_file = std::fs::symlink_metadata(CONFIG_FILE_DEFAULT).is_ok_and(|file| is_trusted(&file));
+    has_file || variables.into_iter().find_map(variable).is_some()
 }
 
 /// True if the host has a service, and the user has named no node and runs no node of their own.
@@ -106,9 +128,9 @@ pub fn needs_sudo() -> bool {
 }
 
 /// The node with the settings in this file. Variables override the file.
-fn node_in(path: &str, data_dir_default: PathBuf) -> Result<LocalNode, Error> {
+fn node_in(path: &str, text: io::Result<String>, data_dir_default: PathBuf) -> Result<LocalNode, Error> {
     // A user who cannot read the settings of a node usually cannot use its socket either.
-    let file = std::fs::read_to_string(path).unwrap_or_default().parse::<toml::Table>();
+    let file = text.unwrap_or_default().parse::<toml::Table>();
     // The full error quotes a line of the file, which may contain a secret.
     let file = file.map_err(|error| Error::Usage(format!("{path}: {}; repair it, or use --api", error.message())))?;
     let in_file = |key: &str| file.get(key).map(|value| value.as_str().map_or_else(|| value.to_string(), String::from));
@@ -116,4 +138,23 @@ fn node_in(path: &str, data_dir_default: PathBuf) -> Result<LocalNode, Error> {
     let data_dir = setting("data_dir").map_or(data_dir_default, PathBuf::from);
     let trusts_loopback = setting("trust_loopback").is_none_or(|text| on_off(&text) != Ok(false));
     Ok(LocalNode { socket: socket_path(setting("socket").as_deref(), &data_dir), trusts_loopback })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_socket_of_a_crashed_service_does_not_hide_the_settings_of_the_service() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("api.sock");
+        let own = || LocalNode { socket: Some(socket.clone()), trusts_loopback: true };
+        let trusts_loopback = || own().or_service(Ok("trust_loopback = 'off'".to_owned())).unwrap().trusts_loopback;
+        // This leaves the file of a socket that nobody listens on.
+        std::os::unix::net::UnixDatagram::bind(&socket).unwrap();
+        assert!(!trusts_loopback());
+        std::fs::remove_file(&socket).unwrap();
+        let _listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
+        assert!(trusts_loopback());
+    }
 }
