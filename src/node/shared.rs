@@ -18,6 +18,9 @@ use crate::engine::{Input, Replica};
 const LONG: Duration = Duration::from_millis(10);
 /// The minimum time between two warnings about the lock. Each warning says how many warnings were skipped.
 const LINE_EVERY: Duration = Duration::from_secs(1);
+/// A search indexes at most this many portions before it scans instead. That takes up to 64 ms, and covers a whole
+/// group of the largest fields.
+const INDEX_PORTIONS_MAX: usize = 32;
 
 #[derive(Debug)]
 pub struct Shared {
@@ -71,17 +74,21 @@ impl Shared {
         Access { replica, _watch: Stopwatch { held: &self.held, by, writes: false, since: Instant::now() } }
     }
 
-    /// Like [`Shared::read`], but the indexes include all earlier writes.
+    /// Like [`Shared::read`], but first indexes the recent writes to a collection. It releases the lock after each
+    /// portion. The indexes stay behind if too much work is left.
     #[track_caller]
-    pub fn read_indexed(&self) -> Reading<'_> {
-        let replica = self.read();
-        if !replica.has_touched() {
-            return replica;
+    pub fn read_indexed(&self, collection: &str) -> Reading<'_> {
+        let mut reading = self.read();
+        for _ in 0..INDEX_PORTIONS_MAX {
+            if !reading.lacks_recent(collection) {
+                break;
+            }
+            drop(reading);
+            let Access { mut replica, _watch: watch } = self.write(Holder::Code(Location::caller()));
+            replica.index_recent(collection);
+            reading = Access { replica: RwLockWriteGuard::downgrade(replica), _watch: watch };
         }
-        drop(replica);
-        let Access { mut replica, _watch: watch } = self.write(Holder::Code(Location::caller()));
-        replica.index_touched();
-        Access { replica: RwLockWriteGuard::downgrade(replica), _watch: watch }
+        reading
     }
 
     pub fn write(&self, by: Holder) -> Writing<'_> {

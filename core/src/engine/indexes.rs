@@ -20,7 +20,7 @@ use crate::query::{Index, Path, Reader, Source};
 const CONTESTED_COST: usize = 32;
 /// Decoding this many bytes of a list or an object takes as long as reading one plain field.
 const BYTES_PER_COST: usize = 32;
-/// The changed documents are indexed when they reach this size together. So one step can index the whole group.
+/// The changed documents are indexed when they reach this size together. So a few portions cover the whole group.
 const GROUP_BYTES_MAX: usize = 16 << 10;
 
 /// One index of a collection.
@@ -66,15 +66,32 @@ struct Dropped(Box<dyn Iterator<Item = ()> + Send + Sync>);
 
 impl Replica {
     /// The indexes of a collection that a search may use. Empty while they are behind, so call
-    /// [`Replica::index_touched`] first.
+    /// [`Replica::index_recent`] first.
     pub fn indexes(&self, collection: &str) -> &[FieldIndex] {
         let is_settled = !self.has_touched();
         let is_ready = |table: &&Table| is_settled && !table.has_work() && !self.conflicts.is_behind_in(&table.prefix);
         self.indexes.tables.get(collection).filter(is_ready).map_or(&[], |table| &table.indexes)
     }
 
-    /// True if [`Replica::index_touched`] has work to do.
-    pub fn has_touched(&self) -> bool {
+    /// True if the indexes of a collection lack only recent writes. [`Replica::index_recent`] then has work to do.
+    pub fn lacks_recent(&self, collection: &str) -> bool {
+        let few = self.config.limits.indexed_at_once;
+        let is_near = |table: &&Table| table.built_to.is_none() && table.pending.numbers.len() <= few;
+        self.indexes.tables.get(collection).filter(is_near).is_some_and(|table| table.has_work() || self.has_touched())
+    }
+
+    /// Indexes one portion of the recent writes, for a search of this collection. Call this only between two steps.
+    pub fn index_recent(&mut self, collection: &str) {
+        let mut left = self.index_touched();
+        let mut tables = std::mem::take(&mut self.indexes.tables);
+        if let Some(table) = tables.get_mut(collection) {
+            self.indexes.version += 1;
+            self.index_pending(table, &mut left);
+        }
+        self.indexes.tables = tables;
+    }
+
+    fn has_touched(&self) -> bool {
         self.state.touched.as_ref().is_some_and(|touched| !touched.is_empty())
     }
 
@@ -129,11 +146,12 @@ impl Replica {
         }
     }
 
-    /// Indexes the documents that changed since the last call. Call this only between two steps.
-    pub fn index_touched(&mut self) {
-        let Some(mut touched) = self.state.touched.take() else { return };
-        let mut tables = std::mem::take(&mut self.indexes.tables);
+    /// Indexes one portion of the documents that changed since the last call. The others become pending. Returns the
+    /// unused part of the portion.
+    fn index_touched(&mut self) -> usize {
         let mut left = self.config.limits.indexed_at_once;
+        let Some(mut touched) = self.state.touched.take() else { return left };
+        let mut tables = std::mem::take(&mut self.indexes.tables);
         for group in touched.chunk_by(|a, b| collection_of(&a.0) == collection_of(&b.0)) {
             let Some(table) = tables.get_mut(collection_of(&group[0].0)) else { continue };
             self.indexes.version += 1;
@@ -150,6 +168,7 @@ impl Replica {
         touched.clear();
         touched.shrink_to(self.config.limits.indexed_at_once);
         (self.indexes.tables, self.state.touched) = (tables, Some(touched));
+        left
     }
 
     /// Does the indexing that is due at the end of a step. Call this after the changed documents were judged.
@@ -182,14 +201,18 @@ impl Replica {
         let mut tables = std::mem::take(&mut self.indexes.tables);
         for table in tables.values_mut().filter(|table| table.has_work()) {
             self.indexes.version += 1;
-            while left > 0
-                && let Some(number) = table.pending.pop()
-            {
-                left = left.saturating_sub(self.index_document(table, number));
-            }
+            self.index_pending(table, &mut left);
             self.build(table, &mut left);
         }
         self.indexes.tables = tables;
+    }
+
+    fn index_pending(&self, table: &mut Table, left: &mut usize) {
+        while *left > 0
+            && let Some(number) = table.pending.pop()
+        {
+            *left = left.saturating_sub(self.index_document(table, number));
+        }
     }
 
     fn build(&self, table: &mut Table, left: &mut usize) {

@@ -114,11 +114,11 @@ impl Walk<'_> {
     }
 
     fn why_no_index(&self) -> String {
-        let replica = self.node.inner.replica.read_indexed();
+        let replica = self.node.inner.replica.read();
         match &replica.schema(self.collection).0.index[..] {
             _ if self.past.is_some() => "indexes have only the current values".to_owned(),
             [] => "the schema declares no index".to_owned(),
-            _ if replica.indexes(self.collection).is_empty() => "the indexes are still being built".to_owned(),
+            _ if self.missed_indexes.get() => "the indexes are still being built".to_owned(),
             names => format!("no index fits this query; the indexes are on {}", names.join(", ")),
         }
     }

@@ -50,7 +50,7 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
 
 async fn declare(node: &Node, schema: Json) {
     write(node, vec![put("schemas/c", json!({ "definition": schema }))]).await;
-    until("the indexes are built", || !node.inner.replica.read_indexed().indexes("c").is_empty()).await;
+    until("the indexes are built", || !node.inner.replica.read_indexed("c").indexes("c").is_empty()).await;
 }
 
 async fn first_page(node: &Node, query: &Query) -> Found {
@@ -195,6 +195,18 @@ async fn an_index_has_each_earlier_write() {
 }
 
 #[tokio::test]
+async fn a_search_uses_its_index_directly_after_writes_that_are_slow_to_index() {
+    let node = node_with(0).await;
+    declare(&node, json!({"index": (0..8).map(|n| format!("labels.k{n}")).collect::<Vec<_>>()})).await;
+    for round in 0..3 {
+        let labels: serde_json::Map<_, _> = (0..30).map(|n| (format!("k{n}"), json!(round))).collect();
+        write(&node, (0..30).map(|n| put(&format!("c/{round}-{n}"), json!({ "labels": labels }))).collect()).await;
+        let found = first_page(&node, &Query::filter(&format!("labels.k0 == {round}"))).await;
+        assert_eq!((found.items.len(), found.explanation.examined, found.explanation.reason), (30, 30, None));
+    }
+}
+
+#[tokio::test]
 async fn an_index_has_resolved_values_and_finds_large_ones() {
     let node = node_with(0).await;
     declare(&node, json!({"index": ["size", "note"], "fields": {"size": {"type": "contested"}}})).await;
@@ -205,7 +217,7 @@ async fn an_index_has_resolved_values_and_finds_large_ones() {
     let policy = json!({"rules": [{"name": "sum", "resolver": "expr", "expr": "size(siblings) + 40"}]});
     write(&node, vec![put("policies/p", json!({ "definition": policy }))]).await;
     assert_eq!(ids(&node, &"size == 42".into()).await, ["a"], "also while the index is behind");
-    until("the index follows", || !node.inner.replica.read_indexed().indexes("c").is_empty()).await;
+    until("the index follows", || !node.inner.replica.read_indexed("c").indexes("c").is_empty()).await;
     for (filter, id) in [("size == 42", "a"), ("note > 'x'", "b")] {
         let found = first_page(&node, &filter.into()).await;
         assert_eq!((found.items[0].0.as_str(), found.explanation.examined, found.explanation.reason), (id, 1, None));

@@ -6,7 +6,7 @@
 //! None of them walks an index in several steps. Between two steps, a write could move a document into the part that is
 //! already read, and the search would miss it.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -48,6 +48,8 @@ pub(super) struct Walk<'a> {
     pub turn: &'a Turn,
     pub explanation: RefCell<Explanation>,
     pub warning: RefCell<Option<String>>,
+    /// True if the walk wanted an index while none was ready.
+    pub missed_indexes: Cell<bool>,
 }
 
 impl<'a> Walk<'a> {
@@ -60,7 +62,7 @@ impl<'a> Walk<'a> {
         turn: &'a Turn,
     ) -> Self {
         let (scope, explanation, warning) = (format!("{collection}/{prefix}"), RefCell::default(), RefCell::default());
-        Self { node, collection, scope, filter: None, past, turn, explanation, warning }
+        Self { node, collection, scope, filter: None, past, turn, explanation, warning, missed_indexes: false.into() }
     }
 
     /// Visits the matching documents with names after `after`. It may leave out those that `narrowed` excludes.
@@ -180,7 +182,7 @@ impl<'a> Walk<'a> {
         if self.past.is_some() || self.has_prefix() {
             return None;
         }
-        let replica = self.node.inner.replica.read_indexed();
+        let replica = self.read_indexed();
         read(&replica.indexes(self.collection).iter().find(|field| field.path == *path)?.index)
     }
 
@@ -198,7 +200,7 @@ impl<'a> Walk<'a> {
         if self.past.is_some() {
             return Vec::new();
         }
-        let replica = self.node.inner.replica.read_indexed();
+        let replica = self.read_indexed();
         let paths: Vec<Path> = replica.indexes(self.collection).iter().map(|field| field.path.clone()).collect();
         drop(replica);
         paths.into_iter().filter_map(|path| filter.ranges(&path).map(|ranges| (path, ranges))).collect()
@@ -226,8 +228,13 @@ impl<'a> Walk<'a> {
     }
 
     fn lock_for(&self, restrictions: &[Restriction]) -> Reading<'_> {
-        let replica = &self.node.inner.replica;
-        if restrictions.is_empty() { replica.read() } else { replica.read_indexed() }
+        if restrictions.is_empty() { self.node.inner.replica.read() } else { self.read_indexed() }
+    }
+
+    fn read_indexed(&self) -> Reading<'_> {
+        let replica = self.node.inner.replica.read_indexed(self.collection);
+        self.missed_indexes.set(self.missed_indexes.get() || replica.indexes(self.collection).is_empty());
+        replica
     }
 
     fn sieve<'r>(&self, replica: &'r Replica, restrictions: &'r [Restriction]) -> Vec<(&'r Index, &'r Ranges)> {
