@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
 use rustix::io::Errno;
 
 /// Replaces a file. After a power cut, the file has either its complete old content or its complete new content.
@@ -74,8 +75,8 @@ impl OpenPath {
 
     /// Fails if the path no longer leads to the file.
     pub fn check(&self) -> io::Result<()> {
-        match fs::metadata(&self.path) {
-            Ok(found) if (found.dev(), found.ino()) == self.inode => Ok(()),
+        match inode_at(&self.path) {
+            Ok(found) if found == self.inode => Ok(()),
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Err(io::Error::other(format!(
                 "{} was deleted, moved or replaced while the node ran. If no other member has the data, save it now \
@@ -83,6 +84,16 @@ impl OpenPath {
                 self.path.display()
             ))),
         }
+    }
+}
+
+/// The device and the inode of a file. This does not ask for the file's times: after such a question, Linux 6.13 and
+/// later give the next write a new time. Its sync then also writes the inode, which took 60 µs longer.
+fn inode_at(path: &Path) -> io::Result<(u64, u64)> {
+    match statx(CWD, path, AtFlags::empty(), StatxFlags::INO) {
+        Ok(file) => Ok((makedev(file.stx_dev_major, file.stx_dev_minor), file.stx_ino)),
+        Err(Errno::NOSYS) => fs::metadata(path).map(|file| (file.dev(), file.ino())),
+        Err(error) => Err(error.into()),
     }
 }
 
