@@ -64,8 +64,9 @@ async fn a_first_host_that_lost_its_store_creates_no_second_cluster() {
 
 #[tokio::test]
 async fn a_first_host_that_lost_its_directory_stops_when_the_members_look_for_it() {
-    let (mut cluster, _) = keyed(2).await;
+    let (mut cluster, _) = keyed(3).await;
     cluster.agree().await;
+    cluster[2].kill();
     cluster[0].kill();
     let launch = cluster[0].launch.clone();
     fs::remove_dir_all(&launch.data_dir).unwrap();
