@@ -94,7 +94,9 @@ impl Page {
         // `--base-port` needs consecutive ports.
         let ports = loop {
             let ports: Vec<u16> = PORTS.iter().map(|_| free_port()).collect();
-            if ports.windows(2).all(|pair| pair[0] + 1 == pair[1]) {
+            // `script` would replace a port such as 17200 a second time.
+            let is_replaced = |port: &u16| PORTS.iter().any(|said| port.to_string().contains(said));
+            if ports.windows(2).all(|pair| pair[0] + 1 == pair[1]) && !ports.iter().any(is_replaced) {
                 break ports;
             }
         };

@@ -175,16 +175,10 @@ async fn the_settings_of_another_user_in_the_working_directory_are_refused() {
     for trust in [("SUDO_UID", "4242"), ("FOLKMOOT_CONFIG", "folkmoot.toml")] {
         assert!(output(["config", "show"], trust).contains("planted"));
     }
-    // The other user moves the file in and out, so that it is missing at the check, and present for the read.
-    let (planted, away) = (dir.path().join("folkmoot.toml"), dir.path().join("away"));
-    std::thread::scope(|scope| {
-        let runs =
-            scope.spawn(|| (0..50).any(|_| output(["config", "show"], ("SUDO_UID", "1000")).contains("planted")));
-        while !runs.is_finished() {
-            std::fs::rename(&planted, &away).and_then(|()| std::fs::rename(&away, &planted)).unwrap();
-        }
-        assert!(!runs.join().unwrap());
-    });
+    // The name can lead to another file after its check. So the owner of the open file counts too.
+    std::fs::rename(dir.path().join("folkmoot.toml"), dir.path().join("other")).unwrap();
+    std::os::unix::fs::symlink("other", dir.path().join("folkmoot.toml")).unwrap();
+    assert!(output(["config", "show"], ("SUDO_UID", "1000")).contains("belongs to the user with the id 4242"));
 }
 
 /// Every user can listen on the default port while the node is down.
