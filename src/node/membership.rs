@@ -205,7 +205,7 @@ impl Node {
         true
     }
 
-    /// Returns when a peer refuses this node permanently, or when this node learns that it has created a second cluster.
+    /// Returns when a peer refuses this node permanently, or when this node has created a second cluster.
     /// The caller must then stop the node.
     pub async fn refused(&self) -> RunError {
         tokio::select! {
