@@ -36,8 +36,10 @@ const ALARM_MS: u64 = 10_000;
 /// A file in the data directory of a node that a claim has stopped. It has the address of the host that sent the claim.
 const MARKER: &str = "second-cluster";
 
-const ADVICE: &str = "If this host has lost its data, empty its data directory. Then start it with the string of \
-                      `folkmoot invite` from that cluster, in its join file or with --join";
+/// Never says to delete data. The directory may have the only copy of some writes, and the claim may be forged.
+const ADVICE: &str = "If this host belongs to that cluster, check the setting data_dir, and that its disk is mounted. \
+                      If the old data is lost, move the data directory away, and join again: run `folkmoot invite` in \
+                      that cluster, write the output into a file, and name this file in the setting join_file";
 
 /// The knowledge of a node about claims from another cluster.
 #[derive(Debug, Default)]
@@ -66,7 +68,8 @@ impl SecondCluster {
         let (host, _) = (*self.last.lock()).filter(|(_, at_ms)| now.mono_ms() < at_ms + ALARM_MS)?;
         let text = format!(
             "another cluster, with a node at {host}, looks for one of its members at the address of this node. \
-             {ADVICE}. Otherwise evict that member in that cluster"
+             {ADVICE}. That cluster does not get the documents of this node, so first save them with `folkmoot \
+             export`. If this host does not belong to that cluster, evict the member there, or stop that cluster"
         );
         Some(AlarmView::new("second_cluster", now.wall_ms, text))
     }

@@ -70,7 +70,11 @@ async fn a_first_host_that_lost_its_directory_stops_when_the_members_look_for_it
     cluster[0].kill();
     let launch = cluster[0].launch.clone();
     fs::remove_dir_all(&launch.data_dir).unwrap();
-    assert!(launch.refused().await.failed(DENIED).contains("has created a second cluster"));
+    let refused = launch.refused().await;
+    let message = refused.failed(DENIED);
+    assert!(message.contains("has created a second cluster"), "{message}");
+    // The settings of this host name no join file. So it is not enough to fill that file.
+    assert!(message.contains("the setting join_file"), "{message}");
     // A restart fails too, even if no member runs.
     cluster[1].stop().await;
     let marker = launch.data_dir.join("second-cluster");
@@ -82,6 +86,8 @@ async fn a_first_host_that_lost_its_directory_stops_when_the_members_look_for_it
     let kept = launch.start().await;
     let has_alarm = |view: &serde_json::Value| view["alarms"].to_string().contains("second_cluster");
     kept.http.shows("/v1/cluster", has_alarm).await;
+    // This node may have the only copy of its documents.
+    kept.http.shows("/v1/cluster", |view| view["alarms"].to_string().contains("`folkmoot export`")).await;
     kept.http.post("/v1/locks/l", json!({ "holder": "h", "lease_ms": 1_000 })).await.ok();
 }
 
