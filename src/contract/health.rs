@@ -9,7 +9,7 @@ pub const NO_CLUSTER: &str =
 /// Like [`NO_CLUSTER`], for a node that knows its cluster.
 pub const CATCHING_UP: &str = "catching up: this node has not yet received the cluster's state";
 
-/// A node without the data of its cluster adds this header to the answers of reads. Its value is [`LACKS_DATA`].
+/// A node without the data of its cluster adds this header to its answers. Its value is [`LACKS_DATA`].
 pub const WARNING_HEADER: &str = "folkmoot-warning";
 pub const LACKS_DATA: &str =
     "this node has not received the data of its cluster yet. Ask another node, or wait: `folkmoot status` says why";

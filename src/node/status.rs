@@ -92,6 +92,7 @@ impl Node {
                 .map(alarm)
                 .chain(of_peers)
                 .chain(name_alarms(&replica, now))
+                .chain(writes_waiting(&replica, now))
                 .chain(self.inner.second_cluster.alarm(now))
                 .chain(self.checkpoints().alarm())
                 .chain(self.inner.effects.history.alarms())
@@ -189,6 +190,15 @@ fn lost_voters(replica: &Replica, key: Option<&ClusterKey>, now: Now) -> impl It
         let at = now.wall_ms.saturating_sub(now.mono_ms().saturating_sub(*since_ms));
         AlarmView { at, text, details: details.as_object().cloned().unwrap_or_default() }
     })
+}
+
+/// An alarm while the log of a damaged store has the only copy of some writes.
+fn writes_waiting(replica: &Replica, now: Now) -> Option<AlarmView> {
+    let text = "some writes of this node are only in its directory store.damaged-<time>, so keep that directory. They \
+                depend on writes that this node lacks. Start the members that are away. If the alarm stays, see \"The \
+                store is damaged\" in docs/operate.md";
+    let started_ms = now.wall_ms.saturating_sub(now.mono_ms());
+    replica.has_waiting_salvage().then(|| AlarmView::new("writes_waiting", started_ms, text))
 }
 
 /// An alarm for each name that several live members have.

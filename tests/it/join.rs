@@ -143,7 +143,9 @@ async fn a_node_whose_join_address_is_wrong_says_that_it_has_no_cluster() {
     assert!(log.lines().any(|line| line.contains("WARN") && line.contains("could not connect")), "{log}");
 
     let (node, warning) = (&cluster[alone], "has not received the data of its cluster");
-    assert!(node.cli(&["get", "vms/a"]).await.failed(4).contains(warning));
+    for line in [&["get", "vms/a"][..], &["schema", "rm", "jobs"]] {
+        assert!(node.cli(line).await.failed(4).contains(warning), "{line:?}");
+    }
     for line in [&["ls", "vms"][..], &["ls", "jobs", "--count-by", "owner"], &["vm", "ls"], &["task", "ls"]] {
         let listed = node.cli(line).await;
         assert!(listed.ok().is_empty() && listed.stderr.matches(warning).count() == 1, "{listed:?}");

@@ -270,12 +270,15 @@ async fn recovered_writes_outlast_a_failed_start_and_wait_for_the_member_that_th
     cluster.restart(1).await;
     eventually("a ready node", async || cluster[1].http.get("/readyz").await.status, |status| *status == 200).await;
     assert!(cluster[1].cli(&["audit", "query", "--json"]).await.ok().contains("store_rebuilt"));
+    let waits = async |node: &Node| node.cli(&["status"]).await.ok().contains("only in its directory store.damaged");
+    assert!(waits(&cluster[1]).await);
     cluster[1].stop().await;
     cluster.restart(1).await;
     cluster.restart(0).await;
     for node in &cluster.nodes {
         has_all_notes(node).await;
     }
+    eventually("the end of the alarm", async || waits(&cluster[1]).await, |waits| !waits).await;
 }
 
 #[tokio::test]

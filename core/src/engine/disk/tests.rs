@@ -111,9 +111,17 @@ fn the_only_voter_does_not_take_its_new_writes_for_the_data_of_its_cluster() {
     world.put(0, "vms/2", json!({"a": 2}));
     world.restart(0, None);
     assert!(world.replica(0).ballots().voters().is_some() && !world.replica(0).has_cluster_state());
+    // A new node learns the voters from node 0, and each of the two gets the ops of the other.
+    world.partition(&[2], &[1]);
+    let new = world.join_as("new");
+    world.put(new, "vms/3", json!({"a": 3}));
+    world.settle();
+    assert_eq!((world.get(new, "vms/2"), world.get(0, "vms/3")), (json!({"a": 2}), json!({"a": 3})));
+    assert!(world.replica(new).ballots().voters().is_some());
+    assert_eq!([0, new].map(|node| world.replica(node).has_cluster_state()), [false; 2]);
     world.heal();
     world.settle();
-    assert!(world.replica(0).has_met());
+    assert_eq!([0, 1, new].map(|node| world.replica(node).has_met()), [true; 3]);
 }
 
 #[test]
