@@ -93,7 +93,7 @@ fn reason(host: &str, marker: Option<&Path>) -> String {
 }
 
 impl Node {
-    /// Starts to send and to receive claims. `is_new` is true if this start has created an empty cluster. `store_dir` is
+    /// Starts to send and receive claims. `is_new` is true if this start has created an empty cluster. `store_dir` is
     /// the data directory, unless the store is in memory.
     pub(super) fn watch_for_second_cluster(&self, is_new: bool, listen: &[String], store_dir: Option<PathBuf>) {
         let Some(net) = &self.inner.effects.net else { return };
