@@ -201,7 +201,7 @@ async fn a_search_uses_its_index_directly_after_writes_that_are_slow_to_index() 
     for round in 0..3 {
         let labels: serde_json::Map<_, _> = (0..30).map(|n| (format!("k{n}"), json!(round))).collect();
         write(&node, (0..30).map(|n| put(&format!("c/{round}-{n}"), json!({ "labels": labels }))).collect()).await;
-        let found = first_page(&node, &Query::filter(&format!("labels.k0 == {round}"))).await;
+        let found = first_page(&node, &Query::filter(format!("labels.k0 == {round}"))).await;
         assert_eq!((found.items.len(), found.explanation.examined, found.explanation.reason), (30, 30, None));
     }
 }
