@@ -350,9 +350,15 @@ mod tests {
         let node = Node::builder().start().await.unwrap();
         assert!(node.wait_for(&Token::default(), Duration::from_secs(20)).await.is_ok());
         // A joining node is in this state during its first catch-up: it knows its cluster, but no other member.
-        node.inner.awaits_contact.store(true, Ordering::Relaxed);
-        assert!(node.wait_for(&Token::default(), Duration::ZERO).await.is_err());
-        assert_eq!(node.member_count(), None);
+        // This node has created its cluster, so each of its events ends the state. Repeat until none came between.
+        let answers = loop {
+            node.inner.awaits_contact.store(true, Ordering::Relaxed);
+            let answers = (node.wait_for(&Token::default(), Duration::ZERO).await.is_ok(), node.member_count());
+            if node.inner.awaits_contact.load(Ordering::Relaxed) {
+                break answers;
+            }
+        };
+        assert_eq!(answers, (false, None));
         node.shutdown().await;
     }
 }
