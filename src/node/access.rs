@@ -157,7 +157,7 @@ impl AccessTokens<'_> {
         let found = name.and_then(|(name, _)| self.read(&id_of(name, &hash)));
         // The comparison of two `blake3::Hash` takes constant time.
         match found.filter(|(_, stored)| *stored == hash).map(|(token, _)| token) {
-            None if self.0.inner.awaits_contact.load(Ordering::Relaxed) => Err(TokenRefusal::NotMet),
+            None if self.0.lacks_data().is_some() => Err(TokenRefusal::NotMet),
             None => Err(TokenRefusal::Unknown),
             Some(token) => match token.state {
                 TokenState::Active => Ok(token),

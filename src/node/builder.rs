@@ -294,10 +294,8 @@ impl Builder {
             Some(checkpoint) => disaster::restore(checkpoint, config, keys.clone()).await?,
             None => Replica::new(config, keys.clone(), loaded, Now { wall_ms: wall_ms(), mono_us: 0 }),
         };
-        // A node must first hear from the cluster, unless its store has the cluster's data.
-        let awaits_contact = set_aside.is_some() || (known || joins) && !replica.has_cluster_state();
         let keeper = Keeper::new(start, dir.as_ref());
-        let inner = Arc::new(Inner::new(replica, effects, keeper, self.chaos, awaits_contact, self.key_retention));
+        let inner = Arc::new(Inner::new(replica, effects, keeper, self.chaos, self.key_retention));
         let data_dir = dir.as_ref().map(|dir| dir.path().to_owned());
         let ages_dir = dir.as_ref().map(Arc::downgrade).unwrap_or_default();
         engines.start(&inner, store, dir, keys);

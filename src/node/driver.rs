@@ -172,9 +172,6 @@ impl Inner {
     }
 
     fn on_event(&self, event: Event, replica: &Replica) {
-        if self.awaits_contact.load(Ordering::Relaxed) && has_found_cluster(replica, &event) {
-            self.awaits_contact.store(false, Ordering::Relaxed);
-        }
         match event {
             Event::Changed(names) => {
                 if names.iter().any(|name| name.starts_with("members/")) {
@@ -261,11 +258,4 @@ impl Inner {
         net.set_book(book);
         net.set_spared(spared.into_keys().collect());
     }
-}
-
-/// True if a new or rebuilt node can stop waiting for the data of its cluster. [`Replica::has_met`] is not enough,
-/// because it is also true for a node that knows no other member yet.
-fn has_found_cluster(replica: &Replica, event: &Event) -> bool {
-    let knows_members = || replica.members().present().count() > 1;
-    replica.has_met() && (matches!(event, Event::CaughtUp { .. }) || knows_members() || replica.has_quorum())
 }

@@ -81,8 +81,8 @@ pub(super) struct Inner {
     pub announced_api: Mutex<Option<String>>,
     /// Held while the ages of ops are saved. The data directory stays locked for that time.
     pub saving_ages: tokio::sync::Mutex<()>,
-    /// True if the node must first hear from its cluster, because it is new or its store was rebuilt.
-    pub awaits_contact: AtomicBool,
+    /// A copy of [`Replica::has_data`]. Every request reads it, so it needs no lock.
+    pub has_data: AtomicBool,
     pub known: super::knowledge::Known,
     /// The index of waiting tasks.
     pub queue_index: std::sync::Mutex<QueueIndex>,
@@ -118,14 +118,7 @@ pub enum LeaveError {
 }
 
 impl Inner {
-    pub fn new(
-        replica: Replica,
-        effects: Effects,
-        keeper: Keeper,
-        chaos: bool,
-        awaits_contact: bool,
-        key_retention: KeyRetention,
-    ) -> Self {
+    pub fn new(replica: Replica, effects: Effects, keeper: Keeper, chaos: bool, key_retention: KeyRetention) -> Self {
         let id = replica.id();
         let (low, _) = id.incarnation.0.split_first_chunk().unwrap_or((&[0; 4], &[]));
         Self {
@@ -154,7 +147,7 @@ impl Inner {
             second_cluster: SecondCluster::default(),
             announced_api: Mutex::default(),
             saving_ages: tokio::sync::Mutex::default(),
-            awaits_contact: AtomicBool::new(awaits_contact),
+            has_data: AtomicBool::new(replica.has_data()),
             known: super::knowledge::Known::default(),
             queue_index: std::sync::Mutex::default(),
             accounts: Accounts::default(),
@@ -183,6 +176,7 @@ impl Inner {
     pub fn with_replica_for<R>(&self, holder: Holder, step: impl FnOnce(&mut Replica, Now) -> R) -> R {
         let mut replica = self.replica.write(holder);
         let result = step(&mut replica, self.now());
+        self.has_data.store(replica.has_data(), Ordering::Relaxed);
         if let Some(write) = replica.take_disk_write() {
             self.carry_out(write, &replica);
         }
@@ -197,12 +191,6 @@ impl Inner {
 
     pub fn is_stopping(&self) -> bool {
         *self.stopping.borrow()
-    }
-
-    /// True if this node has the writes that the cluster had at the node's start. [`Replica::has_met`] alone is true
-    /// too early: a node with an empty store knows no other member, so it counts as the only one.
-    pub fn has_caught_up(&self, replica: &Replica) -> bool {
-        replica.has_met() && !self.awaits_contact.load(Ordering::Relaxed)
     }
 
     pub fn moved(&self) {
@@ -319,12 +307,12 @@ impl Node {
     pub fn member_count(&self) -> Option<usize> {
         let replica = self.inner.replica.read();
         let others = replica.members().present().filter(|member| *member != self.inner.id.node);
-        self.inner.has_caught_up(&replica).then(|| 1 + others.count())
+        replica.has_caught_up().then(|| 1 + others.count())
     }
 
     /// A warning for readers, until a new or rebuilt node has the data of its cluster.
     pub(crate) fn lacks_data(&self) -> Option<&'static str> {
-        self.inner.awaits_contact.load(Ordering::Relaxed).then_some(LACKS_DATA)
+        (!self.inner.has_data.load(Ordering::Relaxed)).then_some(LACKS_DATA)
     }
 
     /// The reasons why this node should not get requests yet. Empty if it is ready.
@@ -337,7 +325,7 @@ impl Node {
             reasons.push("this node is not a member: it was evicted, or it has left".to_owned());
         } else if replica.cluster().is_none() {
             reasons.push(NO_CLUSTER.to_owned());
-        } else if self.inner.awaits_contact.load(Ordering::Relaxed) {
+        } else if !replica.has_data() {
             reasons.push(CATCHING_UP.to_owned());
         }
         reasons.extend(self.inner.second_cluster.reason().cloned());

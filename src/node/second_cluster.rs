@@ -119,7 +119,7 @@ impl Inner {
     }
 
     fn is_alone(&self, replica: &Replica) -> bool {
-        self.has_caught_up(replica) && replica.members().present().all(|id| id == self.id.node)
+        replica.has_caught_up() && replica.members().present().all(|id| id == self.id.node)
     }
 }
 

@@ -89,7 +89,8 @@ pub enum Message<'a> {
     /// The ops that became durable at the sender since its last report on this link.
     Report(Vec<(Slot, u64)>),
     /// Sent regularly. `report`: as in [`Message::Report`]. `voters`: the version of the voters that the sender knows.
-    Heartbeat { digests: Digests, report: Vec<(Slot, u64)>, voters: u64 },
+    /// `has_data`: see [`Replica::has_data`](super::Replica::has_data).
+    Heartbeat { digests: Digests, report: Vec<(Slot, u64)>, voters: u64, has_data: bool },
     /// Asks for a catch-up. `resume`: the chunk to continue with, after the session's link broke. `repair`: the shards
     /// to repair; only these are sent.
     SyncRequest { session: u64, resume: Option<u32>, repair: Option<Shards>, clock: Vec<AskEntry> },
@@ -217,12 +218,13 @@ impl Message<'_> {
                 w.u8(REPORT);
                 write_pairs(&mut w, report);
             }
-            Message::Heartbeat { digests, report, voters } => {
+            Message::Heartbeat { digests, report, voters, has_data } => {
                 w.u8(HEARTBEAT);
                 w.raw(&digests.clock.to_le_bytes());
                 w.raw(&digests.state.to_le_bytes());
                 write_pairs(&mut w, report);
                 w.varint(*voters);
+                w.u8(u8::from(*has_data));
             }
             Message::SyncRequest { session, resume, repair, clock } => {
                 begin(&mut w, SYNC_REQUEST, *session);
@@ -323,7 +325,8 @@ impl Message<'_> {
             HEARTBEAT => {
                 let digests =
                     Digests { clock: u128::from_le_bytes(r.array()?), state: u128::from_le_bytes(r.array()?) };
-                Message::Heartbeat { digests, report: read_pairs(&mut r, names)?, voters: r.varint()? }
+                let report = read_pairs(&mut r, names)?;
+                Message::Heartbeat { digests, report, voters: r.varint()?, has_data: r.u8()? != 0 }
             }
             SYNC_REQUEST => {
                 let session = r.u64()?;

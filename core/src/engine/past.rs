@@ -122,7 +122,7 @@ impl Replica {
         let at = self.hybrid.stamp(now.wall_ms);
         // A node that has not caught up may not know all members.
         let final_until = self.heard().map(|(_, heard)| heard.min(at)).min();
-        let final_until = final_until.filter(|_| self.met && self.has_state).unwrap_or_default();
+        let final_until = final_until.filter(|_| self.met && self.has_data()).unwrap_or_default();
         let message = Message::Word(Word { asks, at, final_until, clock: self.state.clock.clone() }).encode().into();
         to.iter().for_each(|peer| self.send_bytes(*peer, std::sync::Arc::clone(&message)));
     }

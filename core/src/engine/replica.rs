@@ -20,6 +20,7 @@ use super::hooks::Hooks;
 use super::indexes::Indexes;
 use super::keys::Keys;
 use super::members::fence::Fences;
+use super::members::has_data::DataFlag;
 use super::members::member::Members;
 use super::members::peer::{Link, Peer};
 use super::message::{Digests, Founding, Message};
@@ -146,8 +147,7 @@ pub struct Replica {
     pub(super) stable: Clock,
     /// True if this node has caught up with another member since this start.
     pub(super) met: bool,
-    /// See [`Replica::has_cluster_state`].
-    pub(super) has_state: bool,
+    pub(super) data: DataFlag,
     pub(super) founding: Founding,
     pub(super) unreachable: Vec<NodeId>,
     pub(super) heartbeat_due_us: u64,
@@ -161,7 +161,8 @@ pub struct Replica {
 impl Replica {
     /// Starts a new incarnation from the contents of a store. `keys`: the keys of the node that owns the store.
     pub fn new(config: Config, keys: Arc<dyn Keys>, loaded: Loaded, now: Now) -> Self {
-        let Loaded { mut state, cluster, log, salvaged, ledger, audit, ballots, quarantine, wrote, loss } = loaded;
+        let data = DataFlag::load(&loaded);
+        let Loaded { mut state, cluster, log, salvaged, ledger, audit, ballots, quarantine, wrote, loss, .. } = loaded;
         let id = ReplicaId { node: keys.node(), incarnation: config.incarnation };
         let persistence = Persistence::new(&mut state, log, id.node, &config.limits);
         // The replica table grows by one entry at each start. No node starts 2^24 times.
@@ -204,7 +205,7 @@ impl Replica {
             stable: Clock::new(),
             founding: Founding::Never,
             met: false,
-            has_state: false,
+            data,
             unreachable: Vec::new(),
             heartbeat_due_us: now.mono_us,
             collect_due_us: now.mono_us,
@@ -224,8 +225,7 @@ impl Replica {
         if replica.cluster.is_none()
             && let Some(cluster) = replica.config.found
         {
-            replica.adopt(cluster);
-            replica.consensus.found();
+            replica.create_cluster(cluster);
         }
         replica.consensus.watch_all_accepted(now);
         replica.grow_tree();
@@ -295,7 +295,6 @@ impl Replica {
 
     /// Runs after every input. Emits changes, sends and stores what is due, and schedules the next tick.
     pub(super) fn settle(&mut self, now: Now) {
-        self.note_cluster_state();
         self.offer_salvaged_if_due(now);
         self.state.note_clock();
         self.tell_changes(now);
@@ -418,9 +417,9 @@ impl Replica {
             _ if !established => self.tally.refused += 1,
             Message::Batch { batch, prompt } => return self.on_batch(peer, &batch, prompt, table, now),
             Message::Report(report) => self.on_report(peer, &report, now),
-            Message::Heartbeat { digests, report, voters } => {
+            Message::Heartbeat { digests, report, voters, has_data } => {
                 self.peers.get_mut(&peer).into_iter().for_each(|record| record.voters = voters);
-                self.on_heartbeat(peer, digests, &report, now);
+                self.on_heartbeat(peer, digests, &report, has_data, now);
                 self.drive(now, |consensus, _| consensus.handle_version(peer, voters));
             }
             Message::SyncRequest { session, resume, repair, clock } => {

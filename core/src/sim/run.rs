@@ -17,7 +17,7 @@ use super::scenario::{Expectation, Scenario};
 use super::trace::{Entry, Trace};
 use super::workload::COUNTER;
 use super::world::{HookChoice, Tally, World};
-use crate::engine::Loaded;
+use crate::engine::{Loaded, Replica};
 
 /// The nodes must agree within this time, unless the scenario sets `within`.
 const CONVERGED_WITHIN_MS: u64 = 30_000;
@@ -136,7 +136,9 @@ impl World {
         let replicas = self.staying_replicas();
         let up = replicas.clone().count() == self.stayers().len();
         let members = replicas.clone().all(|replica| replica.cluster().is_some());
-        up && members && agreement::agree(replicas)
+        // If one node has the data of the cluster, all nodes must get it.
+        let data_spread = replicas.clone().all(Replica::has_data) || !replicas.clone().any(Replica::has_data);
+        up && members && data_spread && agreement::agree(replicas)
     }
 
     fn disagreement(&self, within_ms: u64) -> String {
@@ -148,7 +150,8 @@ impl World {
                 Some(replica) if replica.cluster().is_none() => "without a cluster".to_owned(),
                 Some(replica) => {
                     let digests = replica.digests();
-                    format!("clock {:08x} state {:08x}", digests.clock as u32, digests.state as u32)
+                    let lack = if replica.has_data() { "" } else { ", no data" };
+                    format!("clock {:08x} state {:08x}{lack}", digests.clock as u32, digests.state as u32)
                 }
             };
             text.push_str(&format!(" n{host} {shown};"));

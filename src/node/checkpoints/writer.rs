@@ -250,7 +250,7 @@ impl Node {
     /// A restore takes the newest checkpoint. So a node must not write one with old or rejected data.
     pub(super) fn may_checkpoint(&self) -> Result<()> {
         let replica = self.inner.replica.read();
-        let reason = if !self.inner.has_caught_up(&replica) {
+        let reason = if !replica.has_caught_up() {
             "this node has not caught up with its cluster since it started. Ask another node, or save this node's \
              documents with `folkmoot export`"
         } else if replica.check_fence(1).is_err() {

@@ -301,7 +301,7 @@ mod tests {
         let b = start("b").join(&a.listen_addresses()[0]).start().await.unwrap();
         let both =
             |holds: fn(&crate::engine::Replica) -> bool| [&a, &b].iter().all(|it| holds(&it.inner.replica.read()));
-        until("the join", || both(|replica| replica.has_met() && replica.members().present().count() == 2)).await;
+        until("the join", || both(|replica| replica.has_caught_up() && replica.members().present().count() == 2)).await;
         a.set_blocked([b.id()]);
         b.set_blocked([a.id()]);
         until("the partition", || both(|replica| !replica.unreachable().is_empty())).await;

@@ -69,7 +69,7 @@ impl Cleanup {
             return false;
         }
         let is_waiting = self.round.as_ref().is_some_and(|(start, _)| replica.unheard(*start).next().is_some());
-        if is_waiting || !replica.has_met() || !replica.unreachable().is_empty() {
+        if is_waiting || !replica.has_caught_up() || !replica.unreachable().is_empty() {
             return false;
         }
         drop(replica);

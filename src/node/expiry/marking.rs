@@ -101,7 +101,7 @@ fn pause(schema: &Schema) -> Duration {
 /// Selects the expired documents among the next ones after the name `after`.
 pub(super) fn next_expired(replica: &Replica, ages: &Ages, collection: &str, after: Option<&str>, now: Now) -> Step {
     // A node that has met no member since its start may have an old schema.
-    let Some(schema) = expiring_schema(replica, collection).filter(|_| replica.has_met()) else {
+    let Some(schema) = expiring_schema(replica, collection).filter(|_| replica.has_caught_up()) else {
         return Step::default();
     };
     let delay_ms = MARGIN_MS + turn(replica) * (TURN_MS + 2 * pause(schema).as_millis() as u64);

@@ -186,7 +186,7 @@ async fn a_renewal_beats_an_expiry_but_not_a_deletion_and_the_cleanup_waits_for_
     }
     let elm = listening("elm").join(&oak.listen_addresses()[0]).start().await.unwrap();
     wait(&elm, |replica| replica.state().is_visible("c/permanent") && replica.members().len() == 2).await;
-    wait(&oak, |replica| replica.members().len() == 2 && replica.has_met()).await;
+    wait(&oak, |replica| replica.members().len() == 2 && replica.has_caught_up()).await;
     assert!(expired(&elm, 99 * HOUR_MS, 0).is_empty(), "after a catch-up, old stamps do not count");
     oak.set_blocked([elm.id()]);
     for node in [&oak, &elm] {

@@ -78,7 +78,7 @@ fn is_expired(replica: &Replica, name: &str, record: &Document, age_ms: u64, now
 /// True if the clocks of this host and of all reachable members are past `ms`. A node that is cut off from all other
 /// members does not trust its own clock.
 fn have_clocks_passed(replica: &Replica, ms: u64, now: Now) -> bool {
-    if now.wall_ms < ms || !replica.has_met() {
+    if now.wall_ms < ms || !replica.has_caught_up() {
         return false;
     }
     let others = replica.members().present().filter(|member| *member != replica.id().node).count();

@@ -142,7 +142,7 @@ impl Node {
 
     async fn catch_up_after_start(&self) {
         let Some(wait) = CATCH_UP_WAIT.checked_sub(self.inner.started.elapsed()) else { return };
-        self.inner.wait_until(wait, || self.inner.has_caught_up(&self.inner.replica.read())).await;
+        self.inner.wait_until(wait, || self.inner.replica.read().has_caught_up()).await;
     }
 
     /// Returns the first answer when the first write has reached `durability`. Returns `None` if the key is unused.

@@ -160,12 +160,11 @@ impl Node {
         // Wait for the members first, so that the view has all writes that they confirmed.
         let missing_members = self.hear_members(at, if future { Duration::ZERO } else { MEMBERS_WAIT }).await;
         // Before its first catch-up, a node knows neither the missing writes nor the missing members.
-        let has_cluster = self.inner.replica.read().cluster().is_some();
-        let has_caught_up = has_cluster && !self.inner.awaits_contact.load(Ordering::Relaxed);
+        let has_data = self.lacks_data().is_none();
         let mut view = self.history_view(selection, from).await?;
         view.trust_until(self.last_trusted_stamp(at));
-        let complete = has_caught_up && view.at(at).is_complete();
-        let complete_from = view.complete_from().filter(|_| has_caught_up).map(Time);
+        let complete = has_data && view.at(at).is_complete();
+        let complete_from = view.complete_from().filter(|_| has_data).map(Time);
         Ok((view, Coverage { at: Time(at), complete, complete_from, missing_members, future, clock_ahead: false }))
     }
 

@@ -265,7 +265,7 @@ impl<H: Host> Capacities<H> {
         self.drop_released(read)?;
         // This node must first catch up with the other members. Otherwise `reclaim` would invalidate all placements
         // that this node does not know yet.
-        if !self.host.look(|replica| replica.has_quorum() && replica.has_met()) {
+        if !self.host.look(|replica| replica.has_quorum() && replica.has_caught_up()) {
             return Ok(());
         }
         let replicas = || read.escrow.rights.keys().filter_map(|replica| replica.parse::<ReplicaId>().ok());

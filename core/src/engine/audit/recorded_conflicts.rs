@@ -211,7 +211,7 @@ impl Replica {
     /// Returns true while a rebuilt store waits for its documents. Missing documents do not mean that their conflicts
     /// have ended.
     fn lacks_documents(&self) -> bool {
-        self.config.rebuilt && !(self.met && self.has_state)
+        self.config.rebuilt && !(self.met && self.has_data())
     }
 
     /// A collection may have lost its last rule across documents. Such a collection is no longer checked. So this

@@ -195,6 +195,7 @@ impl Replica {
         let audit = self.audit.rows.take().into_iter();
         rows.writes.extend(audit.map(|(key, value)| StoreWrite { tree: Tree::Audit, key, value }));
         self.fences.take_rows(&mut rows);
+        self.data.take_rows(&mut rows);
         let answers = self.consensus.take_rows(&mut rows);
         (rows, answers)
     }
@@ -325,10 +326,15 @@ impl Replica {
     /// Creates a cluster while the node is running. Does nothing if the node already has a cluster.
     pub fn found(&mut self, cluster: ClusterId, now: Now) {
         if self.cluster.is_none() {
-            self.adopt(cluster);
-            self.consensus.found();
+            self.create_cluster(cluster);
             self.settle(now);
         }
+    }
+
+    pub(in crate::engine) fn create_cluster(&mut self, cluster: ClusterId) {
+        self.adopt(cluster);
+        self.consensus.found();
+        self.data.is_set = true;
     }
 
     /// The size of the log. Files that a running flush will delete do not count.

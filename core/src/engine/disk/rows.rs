@@ -35,6 +35,7 @@ use crate::document::page::Page;
 use crate::engine::audit::Loss;
 use crate::engine::hooks::Hooks;
 use crate::engine::members::fence::WROTE;
+use crate::engine::members::has_data::LACKS_DATA;
 use crate::engine::state::State;
 use crate::history::ledger::{self, Ledger};
 use crate::ordered::{OrderedMap, OrderedSet};
@@ -262,6 +263,8 @@ pub struct Loaded {
     pub(in crate::engine) quarantine: OrderedMap<(Slot, u64), Vec<u8>>,
     /// The incarnations of this node that wrote into this store.
     pub(in crate::engine) wrote: OrderedSet<Incarnation>,
+    /// True if the store has not got the data of its cluster yet.
+    pub(in crate::engine) lacks_data: bool,
     /// The batches of this node that were recovered from a damaged store. The node applies them again after it has
     /// caught up.
     pub salvaged: Vec<(ReplicaId, Vec<u8>)>,
@@ -274,6 +277,7 @@ impl Loaded {
     pub(super) fn side_row(&mut self, tree: Tree, key: Vec<u8>, value: Vec<u8>) -> Result<(), LoadError> {
         let invalid = |error| LoadError::of_row(tree, &key, error);
         match tree {
+            Tree::Quarantine if key == LACKS_DATA => self.lacks_data = true,
             Tree::Quarantine => self.quarantine_row(&key, value).map_err(invalid)?,
             Tree::History if ledger::is_key(&key) => self.ledger.load(&key, &value).map_err(invalid)?,
             // The audit reports its own damage.

@@ -4,8 +4,10 @@ use serde_json::json;
 
 use super::persist::DiskWrite;
 use super::salvage::Salvage;
+use crate::clock::ClusterId;
 use crate::document::{Address, Write};
 use crate::engine::consensus::BallotMessage;
+use crate::engine::members::has_data::DataFlag;
 use crate::engine::test_cluster::{TestCluster, load, load_with};
 use crate::engine::{Limits, Loaded};
 
@@ -110,7 +112,8 @@ fn the_only_voter_does_not_take_its_new_writes_for_the_data_of_its_cluster() {
         .drive(now, |consensus, cx| consensus.handle_message(peer, BallotMessage::Voters(voters), cx));
     world.put(0, "vms/2", json!({"a": 2}));
     world.restart(0, None);
-    assert!(world.replica(0).ballots().voters().is_some() && !world.replica(0).has_cluster_state());
+    assert!(world.replica(0).ballots().voters().is_some() && !world.replica(0).has_data());
+    assert!(!world.replica(0).has_caught_up(), "it knows no other member, but it is not the only one");
     // A new node learns the voters from node 0, and each of the two gets the ops of the other.
     world.partition(&[2], &[1]);
     let new = world.join_as("new");
@@ -118,10 +121,49 @@ fn the_only_voter_does_not_take_its_new_writes_for_the_data_of_its_cluster() {
     world.settle();
     assert_eq!((world.get(new, "vms/2"), world.get(0, "vms/3")), (json!({"a": 2}), json!({"a": 3})));
     assert!(world.replica(new).ballots().voters().is_some());
-    assert_eq!([0, new].map(|node| world.replica(node).has_cluster_state()), [false; 2]);
-    world.heal();
+    assert_eq!([0, new].map(|node| world.replica(node).has_data()), [false; 2]);
+    // After a second rebuild, the voter gets the ops of its first rebuild back.
+    world.damaged = Some(Loaded { cluster: world.replica(1).cluster(), ..Loaded::default() });
+    world.restart(0, Some(Default::default()));
     world.settle();
-    assert_eq!([0, 1, new].map(|node| world.replica(node).has_met()), [true; 3]);
+    assert_eq!(world.get(0, "vms/2"), json!({"a": 2}));
+    assert_eq!([0, new].map(|node| world.replica(node).has_data()), [false; 2]);
+    // The new node gets the data through node 0.
+    world.heal_but(&[(1, new)]);
+    world.run(3_000);
+    assert_eq!([0, 1, new].map(|node| world.replica(node).has_caught_up()), [true; 3]);
+    world.partition(&[0], &[1, new]);
+    world.restart(0, None);
+    assert!(world.replica(0).has_data());
+}
+
+#[test]
+fn a_node_keeps_its_data_if_it_stores_newer_voters_and_restarts_alone() {
+    let mut world = cluster(2);
+    world.partition(&[1], &[0, 2, 3]);
+    ["ash", "elm"].into_iter().for_each(|name| _ = world.join_as(name));
+    world.run(30_000);
+    let voters = world.replica(0).ballots().voters().cloned().unwrap();
+    assert_eq!(voters.nodes().len(), 3);
+    let (peer, now) = (world.id(0), world.now);
+    world.nodes[1]
+        .replica
+        .drive(now, |consensus, cx| consensus.handle_message(peer, BallotMessage::Voters(voters.clone()), cx));
+    world.put(1, "vms/1", json!({"a": 1}));
+    world.restart(1, None);
+    assert_eq!(world.replica(1).ballots().voters(), Some(&voters));
+    assert!(world.replica(1).has_data());
+}
+
+#[test]
+fn the_creator_of_a_cluster_has_the_data_after_a_crash_before_its_first_op() {
+    let mut world = TestCluster::without_cluster(1);
+    assert!(!world.replica(0).has_data());
+    let now = world.now;
+    world.nodes[0].replica.found(ClusterId([7; 16]), now);
+    world.carry_out(0);
+    let loaded = load_with(&world.disk(0), &world.nodes[0].log).unwrap();
+    assert!(loaded.state.clock.is_empty() && DataFlag::load(&loaded).is_set);
 }
 
 #[test]

@@ -42,12 +42,12 @@ impl Replica {
             let applied = self.state.replica_table.slot(replica).map_or(0, |slot| self.state.clock.get(slot));
             rows.back().is_some_and(|row| PortableBatch::decode(row).is_ok_and(|batch| batch.last() > applied))
         };
-        self.has_state && self.salvaged.queues.iter().any(waits)
+        self.has_data() && self.salvaged.queues.iter().any(waits)
     }
 
     /// Waits for the cluster's state first, because the state has the fences.
     pub(in crate::engine) fn offer_salvaged_if_due(&mut self, now: Now) {
-        if !self.has_state || !self.met || !std::mem::take(&mut self.salvaged.is_due) {
+        if !self.has_data() || !self.met || !std::mem::take(&mut self.salvaged.is_due) {
             return;
         }
         let mut queues = std::mem::take(&mut self.salvaged.queues);

@@ -172,7 +172,7 @@ impl Replica {
     fn send_heartbeat(&mut self, peer: NodeId) {
         let (digests, report) = (self.digests(), self.report_for(peer));
         let voters = self.consensus.version_to_report(&self.persistence.durable, &self.peers);
-        self.send(peer, &Message::Heartbeat { digests, report, voters });
+        self.send(peer, &Message::Heartbeat { digests, report, voters, has_data: self.has_data() });
     }
 
     /// The ops that became durable here since the last report to this peer.
@@ -231,9 +231,17 @@ impl Replica {
         self.emit(Event::Reported { peer });
     }
 
-    pub(in crate::engine) fn on_heartbeat(&mut self, peer: NodeId, digests: Digests, report: &[(Slot, u64)], now: Now) {
+    pub(in crate::engine) fn on_heartbeat(
+        &mut self,
+        peer: NodeId,
+        digests: Digests,
+        report: &[(Slot, u64)],
+        has_data: bool,
+        now: Now,
+    ) {
         let Some(record) = self.peers.get_mut(&peer) else { return };
         record.detector.heartbeat(now.mono_ms());
+        record.link.iter_mut().for_each(|link| link.has_data = has_data);
         let contact = record.link.as_mut().is_some_and(|link| !std::mem::replace(&mut link.contacted, true));
         self.on_report(peer, report, now);
         self.on_heard(peer, contact, now);
@@ -242,8 +250,9 @@ impl Replica {
         if own.clock == digests.clock && own.state != digests.state {
             self.on_diverged(peer, now);
         }
-        // Catch up at once on the first contact.
-        if contact && own != digests {
+        // Catch up at once on the first contact. A node without the data needs a catch-up even if it lacks no op.
+        let needs_data = has_data && !self.has_data() && self.puller.current.is_none();
+        if contact && own != digests || needs_data {
             self.want_pull(peer, now);
         }
         // Liveness is normally updated when this node sends its heartbeats. Update it at once if a silent peer is back.

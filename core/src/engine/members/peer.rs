@@ -83,6 +83,8 @@ pub struct Link {
     pub founding: Founding,
     /// The peer sent its first heartbeat on this link. This node compares digests as soon as that heartbeat arrives.
     pub contacted: bool,
+    /// The peer has the data of the cluster, according to its last heartbeat.
+    pub has_data: bool,
     /// Number of our slots that were announced to the peer.
     pub announced: usize,
     /// Our slot for each slot of the peer.
@@ -115,6 +117,7 @@ impl Link {
             greeted: false,
             founding: Founding::Never,
             contacted: false,
+            has_data: false,
             announced: 0,
             table: Vec::new(),
             told: Clock::new(),

@@ -21,7 +21,7 @@ fn samples() -> Vec<Message<'static>> {
             prompt: true,
         },
         Message::Report(vec![(Slot(0), 5)]),
-        Message::Heartbeat { digests, report: vec![(Slot(1), 300)], voters: 7 },
+        Message::Heartbeat { digests, report: vec![(Slot(1), 300)], voters: 7, has_data: true },
         Message::SyncRequest {
             session: 8,
             resume: Some(0),

@@ -16,6 +16,7 @@ use crate::clock::{Clock, Dot, HybridTime, Incarnation, NodeId, ReplicaId, Slot}
 use crate::document::codec::DecodeError;
 use crate::engine::disk::journal::Change;
 use crate::engine::fingerprint::Shards;
+use crate::engine::members::peer::Peer;
 use crate::engine::message::{AskEntry, ClockEntry, Message, Mode};
 use crate::engine::{Event, Limits, LinkId, Mutant, Now, Replica};
 use crate::ordered::{OrderedMap, OrderedSet};
@@ -72,6 +73,8 @@ pub(in crate::engine) struct Pull {
 pub(in crate::engine) struct Start {
     /// The sender sends every cell that it has.
     pub complete: bool,
+    /// The sender had the data of the cluster before it took its snapshot.
+    has_data: bool,
     clock: Clock,
     heads: Vec<ClockEntry>,
     pub floor: Clock,
@@ -224,6 +227,7 @@ impl Replica {
             self.check_own_replica(peer, entry.slot, entry.seq, now);
         }
         let whole = self.config.hooks.planted(Mutant::PartialTakenForWhole);
+        let has_data = self.peers.get(&peer).and_then(Peer::established).is_some_and(|link| link.has_data);
         let Some(pull) = self.pull_mut(peer, session).filter(|pull| pull.start.is_none()) else { return };
         let mut clock = pull.asked.clone();
         entries.iter().for_each(|entry| clock.set(entry.slot, entry.seq));
@@ -238,7 +242,7 @@ impl Replica {
             let scope = Scope { salt: session, meet, records_above, shards };
             pull.compared = Some((scope, OrderedSet::new()));
         }
-        pull.start = Some(Start { complete, clock, heads: entries.to_vec(), floor });
+        pull.start = Some(Start { complete, has_data, clock, heads: entries.to_vec(), floor });
         self.tally.pulls_full += u64::from(mode != Mode::Incremental || whole);
         if self.puller.current.as_ref().is_some_and(|pull| self.is_barred(pull)) {
             self.puller.current = None;
@@ -355,6 +359,7 @@ impl Replica {
         self.forget_taken_quarantined();
         self.persistence.touch();
         self.met = true;
+        self.data.is_set |= start.has_data;
         self.salvaged.is_due = true;
         self.tally.cells_pulled += cells as u64;
         self.tally.bytes_pulled += pull.staged_bytes as u64;

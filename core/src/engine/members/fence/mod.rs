@@ -145,11 +145,6 @@ impl Fences {
         Self { quarantine: Quarantine::load(quarantine), wrote, untold, ..Self::default() }
     }
 
-    /// True if this incarnation ran on this store, or on the store from which it was copied.
-    pub(in crate::engine) fn wrote_here(&self, incarnation: Incarnation) -> bool {
-        self.wrote.contains(&incarnation)
-    }
-
     /// Adds the rows that the disk lacks.
     pub(in crate::engine) fn take_rows(&mut self, rows: &mut WriteBatch) {
         if let Some(own) = self.untold.take() {
