@@ -12,10 +12,11 @@
 
 pub mod across;
 
-use std::collections::HashSet;
+use std::mem::discriminant;
 
 use serde::Serialize;
 use serde_json::Value as Json;
+use smallvec::SmallVec;
 
 use super::advice::Advised;
 use super::case::{Case, Lost, Verdict, WaitsFor};
@@ -165,7 +166,12 @@ impl Conflict {
 /// Scores how complex a conflict is. Each sibling adds one point. Each other contested field of the document adds
 /// three. Each JSON type among the values adds two, except for the first type. A schema with invariants adds four.
 pub fn score(case: &Case<'_>, contested: usize, invariants: bool) -> u32 {
-    let kinds: HashSet<_> = case.values().map(std::mem::discriminant).collect();
+    let mut kinds = SmallVec::<[_; 6]>::new();
+    for kind in case.values().map(discriminant) {
+        if !kinds.contains(&kind) {
+            kinds.push(kind);
+        }
+    }
     let further = |n: usize, points: usize| n.saturating_sub(1) * points;
     let points = case.siblings.len() + further(contested, 3) + further(kinds.len(), 2) + if invariants { 4 } else { 0 };
     u32::try_from(points).unwrap_or(u32::MAX)

@@ -153,7 +153,9 @@ impl Judge {
     }
 
     fn settlement(&self, document: &str, field: &str, view: &DocumentView, in_force: InForce<'_>) -> Settlement {
-        if let Some((kind, shown)) = self.declared_type(field).zip(read(view, field)) {
+        if let Some(kind) = self.declared_type(field)
+            && let Some(shown) = read(view, field)
+        {
             return Settlement {
                 field: field.to_owned(),
                 resolver: Resolver::default(),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use super::cell::CellRef;
-use super::page::{Page, Place};
+use super::page::{Page, Place, is_before};
 
 /// The cells of a document, sorted by key.
 ///
@@ -98,25 +98,24 @@ impl Document {
         self.pages[first..]
             .iter()
             .flat_map(|page| page.cells())
-            .skip_while(move |cell| cell.key < prefix.as_slice())
+            .skip_while(move |cell| is_before(cell.key, &prefix))
             .take_while(move |cell| cell.key.starts_with(&within))
     }
 
     /// Returns the cells whose key is at least `bound`, sorted by key.
     pub fn cells_from<'a>(&'a self, bound: &[u8]) -> impl Iterator<Item = CellRef<'a>> {
-        let below = |page: &Arc<Page>| page.first_key().is_some_and(|first| first <= bound);
-        let first = self.pages.partition_point(below).saturating_sub(1);
-        self.pages[first..].iter().flat_map(|page| page.cells()).skip_while(move |cell| cell.key < bound)
+        let first = self.page_for(bound).unwrap_or(0);
+        self.pages[first..].iter().flat_map(|page| page.cells()).skip_while(move |cell| is_before(cell.key, bound))
     }
 
     pub fn cell(&self, key: &[u8]) -> Option<CellRef<'_>> {
-        let (page, place) = self.seek(key).0?;
-        self.pages[page].cell_at(place, key.len())
+        let page = &self.pages[self.page_for(key)?];
+        page.cell_at(page.find(key)?, key.len())
     }
 
     /// The packed entries of a cell. Empty if there is no such cell.
     pub fn entries_of(&self, key: &[u8]) -> &[u8] {
-        self.entries_at(self.seek(key), key)
+        self.cell(key).map_or(&[], |cell| cell.packed)
     }
 
     /// Replaces all entries of the cell `key`. If `entries` is empty, the cell is removed.
@@ -176,10 +175,11 @@ impl Document {
     /// Returns the page in which `key` belongs. This is the last page that starts at or before `key`. If all pages
     /// start after `key`, it is the first page. Returns `None` if there are no pages.
     fn page_for(&self, key: &[u8]) -> Option<usize> {
+        let starts_early = |page: &Arc<Page>| page.first_key().is_none_or(|first| !is_before(key, first));
         match self.pages.len() {
             0 => None,
             1 => Some(0),
-            _ => Some(self.pages.partition_point(|page| page.first_key() <= Some(key)).saturating_sub(1)),
+            _ => Some(self.pages.partition_point(starts_early).saturating_sub(1)),
         }
     }
 }
@@ -230,6 +230,15 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn keys_are_ordered_like_byte_strings(
+            shared in prop::collection::vec(any::<u8>(), 0..20),
+            ends in [prop::collection::vec(0u8..3, 0..12), prop::collection::vec(0u8..3, 0..12)],
+        ) {
+            let [a, b] = ends.map(|end| [shared.as_slice(), &end].concat());
+            prop_assert_eq!(is_before(&a, &b), a < b);
+        }
+
         /// Applies the same edits to a document and to an ordered map, and compares the results. Some edits split a
         /// page or leave it empty. At the end, the document must load from its stored rows.
         #[test]

@@ -75,12 +75,12 @@ impl Page {
         if let Some(found) = self.find(key) {
             return found;
         }
-        let before = self.cells().take_while(|cell| cell.key < key);
+        let before = self.cells().take_while(|cell| is_before(cell.key, key));
         Place::Vacant { at: before.map(|cell| packed_len(&cell)).sum() }
     }
 
     /// The place of an existing cell. Keys differ most at their ends, so the ends are compared first.
-    fn find(&self, key: &[u8]) -> Option<Place> {
+    pub(super) fn find(&self, key: &[u8]) -> Option<Place> {
         let end_of_key = key.last_chunk::<8>();
         let mut rest = self.bytes.as_slice();
         while let Some((header, cell)) = rest.split_first_chunk::<CELL_HEADER>() {
@@ -162,6 +162,17 @@ impl Page {
         self.bytes.shrink_to_fit();
         upper
     }
+}
+
+/// The same as `key < bound`. Keys are short, so the call of `memcmp` behind `<` costs more than the comparison.
+pub(super) fn is_before(mut key: &[u8], mut bound: &[u8]) -> bool {
+    while let (Some((a, key_rest)), Some((b, bound_rest))) = (key.split_first_chunk(), bound.split_first_chunk()) {
+        if a != b {
+            return u64::from_be_bytes(*a) < u64::from_be_bytes(*b);
+        }
+        (key, bound) = (key_rest, bound_rest);
+    }
+    key.iter().lt(bound)
 }
 
 fn packed_len(cell: &CellRef<'_>) -> usize {

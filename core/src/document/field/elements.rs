@@ -4,7 +4,7 @@ use super::*;
 
 impl FieldPlan<'_> {
     pub fn add(&mut self, document: &Document, value: &Json) -> Result<(), PlanError> {
-        let (kind, cell_key) = self.element(document, value, "add")?;
+        let (kind, cell_key) = self.element(document, &kinds_of(document, self.name), value, "add")?;
         let state = self.state_at(document, &cell_key);
         let change = if kind == FieldKind::GSet { set::ensure(&state) } else { Some(set::add(&state)) };
         self.mark(document, kind);
@@ -13,17 +13,19 @@ impl FieldPlan<'_> {
     }
 
     pub fn remove(&mut self, document: &Document, value: &Json) -> Result<(), PlanError> {
-        let (kind, cell_key) = self.element(document, value, "remove")?;
+        let live = kinds_of(document, self.name);
+        let (kind, cell_key) = self.element(document, &live, value, "remove")?;
         if kind == FieldKind::GSet {
             return Err(PlanError::GrowOnly { field: self.path() });
         }
         let state = self.state_at(document, &cell_key);
-        let register = contested_cell(document, self.name, None, self.planner.replica_table);
+        let register = self.register(document, &live);
         let lists = register.as_ref().and_then(reading::lists).unwrap_or_default();
         let listed: Vec<_> = lists.iter().filter(|(_, items)| items.contains(value)).map(|(list, _)| list).collect();
         let grown_key =
             CellKey { field: self.name, tag: FieldKind::GSet.tag(), sub: &Value::encode_json(value) }.encode();
-        let grown = self.state_at(document, &grown_key);
+        let grown =
+            if live.contains(&FieldKind::GSet) { self.state_at(document, &grown_key) } else { State::default() };
         let is_listed = listed.iter().any(|list| !set::is_hidden(&state, list));
         if is_listed || set::has(&state) || !grown.live.is_empty() {
             self.mark(document, kind);
@@ -69,12 +71,12 @@ impl FieldPlan<'_> {
     fn element(
         &mut self,
         document: &Document,
+        live: &[FieldKind],
         value: &Json,
         edit: &'static str,
     ) -> Result<(FieldKind, Vec<u8>), PlanError> {
-        let live = kinds_of(document, self.name);
-        let mut kind = self.kind_for(document, &live, FieldKind::OrSet);
-        let register = contested_cell(document, self.name, None, self.planner.replica_table);
+        let mut kind = self.kind_for(document, live, FieldKind::OrSet);
+        let register = self.register(document, live);
         if self.declared.is_none() && continues_from(FieldKind::OrSet, kind, register.as_ref()) {
             kind = FieldKind::OrSet;
         }
@@ -84,8 +86,14 @@ impl FieldPlan<'_> {
         self.check_depth(value)?;
         let sub = Value::encode_json(value);
         self.check_len("an element", sub.len(), SUB_BYTES_MAX)?;
-        self.remove_other_kinds(document, &live, kind, register.as_ref());
+        self.remove_other_kinds(document, live, kind, register.as_ref());
         Ok((kind, CellKey { field: self.name, tag: kind.tag(), sub: &sub }.encode()))
+    }
+
+    /// The contested cell of the field, if it is live. Checks `live` first, because a failed search reads a whole page.
+    fn register<'d>(&self, document: &'d Document, live: &[FieldKind]) -> Option<State<'d>> {
+        let find = || contested_cell(document, self.name, None, self.planner.replica_table);
+        live.contains(&FieldKind::Contested).then(find).flatten()
     }
 }
 
