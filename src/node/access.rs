@@ -5,7 +5,6 @@
 //! the same name.
 
 use std::num::NonZeroU32;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use base64::Engine;

@@ -6,7 +6,7 @@ use super::disk::persist::Tree;
 use super::message::Refusal;
 use super::test_cluster::{TestCluster, load};
 use super::write::{Planned, WriteError};
-use super::{Alarm, Event, Loaded, Replica};
+use super::{Alarm, Awaited, Event, Loaded, Replica};
 use crate::clock::NodeId;
 use crate::document::batch::OPS_MAX;
 use crate::document::draft::Drafts;
@@ -297,7 +297,7 @@ fn a_write_that_was_planned_without_the_lock_is_applied_as_planned() {
     let now = world.now;
     let replica = &mut world.nodes[1].replica;
     assert!(planned.is_current(replica));
-    replica.write_planned(&writes, planned, false, now).unwrap();
+    replica.write_planned(&writes, planned, Awaited::Here, now).unwrap();
     assert!(!late.is_current(replica));
     world.carry_out(1);
     world.settle();
@@ -317,7 +317,7 @@ fn a_batch_that_writes_a_document_twice_is_applied_after_another_write() {
     let now = world.now;
     let replica = &mut world.nodes[0].replica;
     assert!(planned.is_current(replica));
-    replica.write_planned(&twice, planned, false, now).unwrap();
+    replica.write_planned(&twice, planned, Awaited::Here, now).unwrap();
     world.carry_out(0);
     world.settle();
     for node in 0..2 {
@@ -348,7 +348,7 @@ fn an_edit_of_a_large_text_is_prepared_in_advance_and_merges_with_concurrent_edi
     let now = world.now;
     let replica = &mut world.nodes[0].replica;
     let before = replica.own_seq();
-    let refused = replica.write_drafted(&writes, &Drafts::quick(), false, now).unwrap_err();
+    let refused = replica.write_drafted(&writes, &Drafts::quick(), Awaited::Here, now).unwrap_err();
     assert!(matches!(refused, WriteError::Plan { cause: PlanError::Undrafted, .. }), "{refused}");
     assert_eq!(replica.own_seq(), before);
 
@@ -358,7 +358,7 @@ fn an_edit_of_a_large_text_is_prepared_in_advance_and_merges_with_concurrent_edi
     world.settle();
     assert!(!planned.is_current(&world.nodes[0].replica));
     let drafts = planned.into_drafts();
-    world.nodes[0].replica.write_drafted(&writes, &drafts, false, now).unwrap();
+    world.nodes[0].replica.write_drafted(&writes, &drafts, Awaited::Here, now).unwrap();
     world.carry_out(0);
     world.settle();
     for node in 0..2 {

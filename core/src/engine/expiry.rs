@@ -1,7 +1,7 @@
 //! Writes the ops of an [expiry](crate::document::expiry). The caller decides when a document has expired.
 
 use super::write::WriteError;
-use super::{Now, Replica};
+use super::{Awaited, Now, Replica};
 use crate::document::expiry::{plan_cleanup, plan_mark};
 use crate::document::{Address, PlannedOp};
 
@@ -28,7 +28,7 @@ impl Replica {
 
     fn commit_any(&mut self, planned: &[(&Address, PlannedOp)], now: Now) -> Result<(), WriteError> {
         if !planned.is_empty() {
-            self.commit(planned, now)?;
+            self.commit(planned, Awaited::Here, now)?;
             self.settle(now);
         }
         Ok(())

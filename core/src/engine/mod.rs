@@ -62,3 +62,4 @@ pub use hooks::Mutant;
 pub use io::{Event, Input, LinkId, Now, Output, Ticket};
 pub use limits::Limits;
 pub use replica::{Config, Replica};
+pub use write::Awaited;

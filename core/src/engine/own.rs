@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::conflicts::escalation;
 use super::members::member;
-use super::{Now, Replica};
+use super::{Awaited, Now, Replica};
 use crate::document::{Edit, Write};
 
 /// A write that a node makes by itself. Each is one transaction.
@@ -68,6 +68,6 @@ impl Replica {
         let Ok(address) = self.member_address(self.id.node) else { return };
         let set = Edit::Set { field: "acceptor".into(), value: json!(self.consensus.store().to_string()) };
         // The write fails if this node is fenced. The next tick tries again.
-        let _ = self.write(&[(address, Write::Edits(vec![set]))], false, now);
+        let _ = self.write(&[(address, Write::Edits(vec![set]))], Awaited::Here, now);
     }
 }

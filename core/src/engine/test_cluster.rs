@@ -9,7 +9,7 @@ use serde_json::{Value as Json, json};
 use super::disk::persist::{DiskWrite, Tree};
 use super::hooks::Hooks;
 use super::keys::{Ed25519, Keys};
-use super::{Config, Event, Input, Limits, LinkId, Loaded, Loader, Now, Output, Replica, Ticket};
+use super::{Awaited, Config, Event, Input, Limits, LinkId, Loaded, Loader, Now, Output, Replica, Ticket};
 use crate::clock::{ClusterId, Incarnation, NodeId};
 use crate::document::{Address, Edit, Write};
 use crate::ordered::{OrderedMap, OrderedSet};
@@ -221,7 +221,7 @@ impl TestCluster {
     pub fn write(&mut self, node: usize, document: &str, write: Write) {
         let now = self.now;
         let address = Address::parse(document).unwrap();
-        self.nodes[node].replica.write(&[(address, write)], false, now).unwrap();
+        self.nodes[node].replica.write(&[(address, write)], Awaited::Here, now).unwrap();
         self.carry_out(node);
     }
 

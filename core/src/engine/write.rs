@@ -160,11 +160,22 @@ impl Basis<'_> {
     }
 }
 
+/// The disks for which a writer waits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Awaited {
+    /// The writer does not wait. The commit starts when the group of writes is sent, so many writes share it.
+    No,
+    /// The disk of this node. The commit starts at once.
+    Here,
+    /// Also the disks of other members. Each member reports as soon as the writes are on its disk.
+    Members,
+}
+
 impl Replica {
     /// Applies `writes` as one transaction: either all succeed or none does. They are visible on this node when the
-    /// call returns. If `prompt` is true, each member reports as soon as the writes are on its disk.
-    pub fn write(&mut self, writes: &[(Address, Write)], prompt: bool, now: Now) -> Result<Written, WriteError> {
-        self.write_drafted(writes, &Drafts::patient(), prompt, now)
+    /// call returns.
+    pub fn write(&mut self, writes: &[(Address, Write)], awaited: Awaited, now: Now) -> Result<Written, WriteError> {
+        self.write_drafted(writes, &Drafts::patient(), awaited, now)
     }
 
     /// Like [`Replica::write`], but uses the edits in `drafts`. Fails with [`PlanError::Undrafted`] if a slow edit is
@@ -173,11 +184,11 @@ impl Replica {
         &mut self,
         writes: &[(Address, Write)],
         drafts: &Drafts,
-        prompt: bool,
+        awaited: Awaited,
         now: Now,
     ) -> Result<Written, WriteError> {
         let planned = self.plan_all(writes, drafts)?;
-        self.commit_all(writes, planned, prompt, now)
+        self.commit_all(writes, planned, awaited, now)
     }
 
     /// Applies writes that were planned on a [`WriteSnapshot`]. Call this only if [`Planned::is_current`] is true.
@@ -185,28 +196,25 @@ impl Replica {
         &mut self,
         writes: &[(Address, Write)],
         planned: Planned,
-        prompt: bool,
+        awaited: Awaited,
         now: Now,
     ) -> Result<Written, WriteError> {
         let ops = planned.ops_from(self.own_seq() + 1);
-        self.commit_all(writes, ops, prompt, now)
+        self.commit_all(writes, ops, awaited, now)
     }
 
     fn commit_all(
         &mut self,
         writes: &[(Address, Write)],
         planned: Vec<(usize, PlannedOp)>,
-        prompt: bool,
+        awaited: Awaited,
         now: Now,
     ) -> Result<Written, WriteError> {
         if planned.is_empty() {
             return Ok(Written { seq: None });
         }
         let planned: Vec<(&Address, PlannedOp)> = planned.into_iter().map(|(n, op)| (&writes[n].0, op)).collect();
-        let seq = self.commit(&planned, now)?;
-        if prompt {
-            self.group.prompt = true;
-        }
+        let seq = self.commit(&planned, awaited, now)?;
         self.settle(now);
         Ok(Written { seq: Some(seq) })
     }
@@ -228,7 +236,12 @@ impl Replica {
     }
 
     /// Gives the planned ops a timestamp, then applies and sends them as one transaction. Returns the last op's seq.
-    pub(super) fn commit(&mut self, planned: &[(&Address, PlannedOp)], now: Now) -> Result<u64, WriteError> {
+    pub(super) fn commit(
+        &mut self,
+        planned: &[(&Address, PlannedOp)],
+        awaited: Awaited,
+        now: Now,
+    ) -> Result<u64, WriteError> {
         let op_bytes = |(address, op): &(&Address, PlannedOp)| {
             let value = op.value.as_ref().map_or(0, Vec::len);
             address.as_str().len() + op.key.len() + value + 16 + op.supersedes.len() * 60
@@ -247,7 +260,12 @@ impl Replica {
         if is_large || !self.group.has_room_for(planned.len(), &self.config.limits) {
             self.flush_group(now);
         }
-        Ok(self.apply_own(planned, is_large, at, now))
+        let seq = self.apply_own(planned, is_large, at, now);
+        self.group.prompt |= awaited == Awaited::Members;
+        if awaited != Awaited::No {
+            self.persistence.touch();
+        }
+        Ok(seq)
     }
 
     /// The latest stamp of the entries that the ops replace. In the history, a value must not end before it begins.
@@ -309,7 +327,6 @@ impl Replica {
         self.state.clock.set(self.slot, seq);
         self.arrivals.note(self.slot, seq, true, now);
         self.tally.ops_written += planned.len() as u64;
-        self.persistence.touch();
         seq
     }
 

@@ -15,7 +15,7 @@ use super::workload::{COUNTER, Durability, Kind, Transaction, WorkloadGenerator}
 use super::world::{Next, World};
 use crate::conflict::Conflict;
 use crate::engine::write::WriteError;
-use crate::engine::{Now, Replica};
+use crate::engine::{Awaited, Now, Replica};
 
 #[derive(Debug, Default)]
 pub struct Clients {
@@ -89,9 +89,13 @@ impl World {
 
     /// Returns false if nothing was written, for example because the write was refused.
     fn transact(&mut self, home: usize, client: usize, transaction: Transaction, documents: &[String]) -> bool {
-        let prompt = matches!(transaction.durability, Durability::Replicas(_));
+        let awaited = match transaction.durability {
+            Durability::Memory => Awaited::No,
+            Durability::Local => Awaited::Here,
+            Durability::Replicas(_) => Awaited::Members,
+        };
         let mut written = None;
-        self.locally(home, documents, |replica, now| written = Some(replica.write(&transaction.writes, prompt, now)));
+        self.locally(home, documents, |replica, now| written = Some(replica.write(&transaction.writes, awaited, now)));
         let seq = match written {
             Some(Ok(written)) => written.seq,
             Some(Err(WriteError::Fenced { .. })) => {

@@ -26,7 +26,7 @@ use crate::domain::{capacity, tasks, vms};
 use crate::engine::consensus::lock::RequestId;
 use crate::engine::consensus::{Ask, AskId, AskReply, Outcome};
 use crate::engine::hooks::Mutant;
-use crate::engine::{Now, Replica};
+use crate::engine::{Awaited, Now, Replica};
 use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The workflows of all hosts.
@@ -87,7 +87,7 @@ struct HostState {
 type Changed = (Vec<Arc<str>>, Vec<Waker>);
 
 enum Answer {
-    Awaited(Waker),
+    OpenAsk(Waker),
     Received(Box<Outcome>),
 }
 
@@ -110,9 +110,9 @@ impl fmt::Debug for SimHost {
 
 /// A question of a workflow. Dropping this value removes the question from `answers`, so a cancelled workflow leaks no
 /// memory.
-struct Awaited(SimHost, AskId);
+struct OpenAsk(SimHost, AskId);
 
-impl Drop for Awaited {
+impl Drop for OpenAsk {
     fn drop(&mut self) {
         locked(&self.0.0.answers).remove(&self.1);
     }
@@ -176,7 +176,7 @@ impl SimHost {
         let mut answers = locked(&self.0.answers);
         // The workflow that asked may be gone.
         if let Some(answer) = answers.get_mut(&id)
-            && let Answer::Awaited(waker) = std::mem::replace(answer, Answer::Received(Box::new(outcome)))
+            && let Answer::OpenAsk(waker) = std::mem::replace(answer, Answer::Received(Box::new(outcome)))
         {
             waker.wake();
         }
@@ -245,14 +245,14 @@ impl Host for SimHost {
             let replica = lent.as_deref_mut().expect("a workflow asks only while it is polled");
             replica.ask_about(name, ask.clone(), self.now())
         };
-        let (host, name, _awaited) = (self.index(), name.to_owned(), Awaited(self.clone(), id));
+        let (host, name, _awaited) = (self.index(), name.to_owned(), OpenAsk(self.clone(), id));
         self.report(move |world| world.record_flow_question(host, id, name, ask));
         poll_fn(|context| {
             let mut answers = locked(&self.0.answers);
             if let Some(Answer::Received(outcome)) = answers.remove(&id) {
                 return Poll::Ready(*outcome);
             }
-            answers.insert(id, Answer::Awaited(context.waker().clone()));
+            answers.insert(id, Answer::OpenAsk(context.waker().clone()));
             Poll::Pending
         })
         .await
@@ -262,7 +262,7 @@ impl Host for SimHost {
         let mut lent = locked(&self.0.lent);
         let replica = lent.as_deref_mut().expect("a workflow writes only while it is polled");
         let writes = [(address.clone(), Write::Edits(edits(replica)))];
-        replica.write(&writes, false, self.now()).map(drop).map_err(|error| WriteError::of(&writes, error))
+        replica.write(&writes, Awaited::Here, self.now()).map(drop).map_err(|error| WriteError::of(&writes, error))
     }
 
     async fn durable(&self) -> Result<(), WriteError> {

@@ -6,7 +6,7 @@ use super::oracle::ledger::copies;
 use super::world::World;
 use crate::document::Address;
 use crate::document::plan::Write;
-use crate::engine::{Input, Loaded, Output, Replica};
+use crate::engine::{Awaited, Input, Loaded, Output, Replica};
 
 impl World {
     /// Lets the first host record all members, and copies its disk to every host. The hosts then start as if they had
@@ -25,7 +25,7 @@ impl World {
             let fields = Map::from_iter(fields.map(|(field, value)| (field.to_owned(), value)));
             let Ok(address) = Address::new("members", &self.hosts[host].node.to_string()) else { continue };
             let (before, from) = (copies(&replica, &[address.as_str().to_owned()]), replica.own_seq());
-            let _ = replica.write(&[(address, Write::Put(fields))], false, now);
+            let _ = replica.write(&[(address, Write::Put(fields))], Awaited::Here, now);
             let verdict = self.ledger.record(&replica, from, &before, 0);
             self.judge(0, verdict);
             self.persist(&mut replica);

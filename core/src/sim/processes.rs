@@ -15,7 +15,7 @@ use crate::document::Address;
 use crate::document::plan::Write;
 use crate::engine::disk::persist::DiskWrite;
 use crate::engine::hooks::{Hooks, Mutant};
-use crate::engine::{Config, Input, LoadError, Loaded, Replica, Ticket};
+use crate::engine::{Awaited, Config, Input, LoadError, Loaded, Replica, Ticket};
 
 /// The id of the cluster. The first host creates the cluster at its first start. Later starts must not create another
 /// cluster, even with an empty disk.
@@ -262,7 +262,7 @@ impl World {
     pub(super) fn write(&mut self, host: usize, writes: &[(Address, Write)]) {
         let documents: Vec<String> = writes.iter().map(|(address, _)| address.as_str().to_owned()).collect();
         self.locally(host, &documents, |replica, now| {
-            let _ = replica.write(writes, false, now);
+            let _ = replica.write(writes, Awaited::Here, now);
         });
     }
 

@@ -14,7 +14,7 @@ use crate::clock::HybridTime;
 use crate::document::{Document, Write};
 use crate::engine::conflicts::IDEMPOTENCY;
 use crate::engine::members::detector::Liveness;
-use crate::engine::{Now, Replica};
+use crate::engine::{Awaited, Now, Replica};
 use crate::node::Node;
 use crate::node::sweep::{STEP_EVERY, Step, held_ms, turn};
 
@@ -55,7 +55,7 @@ pub(in crate::node) async fn delete_expired(node: Node) {
         let select = |replica: &Replica, now| next_expired(replica, after.as_deref(), age, now);
         after = node.sweep(select, |replica, expired, now| {
             let deletions: Vec<_> = expired.iter().map(|address| (address.clone(), Write::Delete)).collect();
-            replica.write(&deletions, false, now).map(drop)
+            replica.write(&deletions, Awaited::Here, now).map(drop)
         });
     }
 }

@@ -1,7 +1,6 @@
 //! Reads documents as they were at a moment.
 
 use std::ops::Bound;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::{Moment, PAGE_BYTES_MAX, PastError};

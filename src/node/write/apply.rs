@@ -6,9 +6,9 @@ use crate::clock::Clock;
 use crate::crdt::FieldKind;
 use crate::document::draft::Drafts;
 use crate::document::{Address, Document, Edit, Field, PlanError, Write};
-use crate::engine::Replica;
 use crate::engine::consensus::LeaseState;
 use crate::engine::write::{Planned, Written};
+use crate::engine::{Awaited, Replica};
 use crate::node::Node;
 use crate::node::plan::{Before, refuse_frozen, resolve};
 use crate::node::read::Copied;
@@ -101,7 +101,7 @@ impl Node {
             let planned = planned.take_if(|planned| planned.is_current(replica))?;
             let write = || {
                 refuse_all_frozen(replica, writes)?;
-                let written = replica.write_planned(&plain, planned, durability.is_prompt(), now);
+                let written = replica.write_planned(&plain, planned, durability.awaited(), now);
                 Ok(Applied::of(replica, written.map_err(|error| WriteError::of(&plain, error))?))
             };
             Some(write())
@@ -129,7 +129,7 @@ impl Node {
             let (write, body) = (&writes[0], writes[0].body.clone());
             let write = resolve(&Before::here(replica, address.as_str(), now), 0, write, body, false)?;
             let plain = [(address.clone(), write)];
-            replica.write(&plain, false, now).map(drop).map_err(|error| WriteError::of(&plain, error))
+            replica.write(&plain, Awaited::Here, now).map(drop).map_err(|error| WriteError::of(&plain, error))
         })
     }
 
@@ -191,7 +191,7 @@ impl Node {
             refuse_all_frozen(replica, writes)?;
             let before = |n: usize| Before::here(replica, writes[n].address.as_str(), now);
             let plain = resolve_all(writes, bodies, before)?;
-            let written = replica.write_drafted(&plain, drafts, durability.is_prompt(), now);
+            let written = replica.write_drafted(&plain, drafts, durability.awaited(), now);
             Ok(Applied::of(replica, written.map_err(|error| WriteError::of(&plain, error))?))
         })
     }

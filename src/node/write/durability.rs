@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::WriteError;
 use crate::clock::Clock;
-use crate::engine::Replica;
+use crate::engine::{Awaited, Replica};
 use crate::node::Node;
 
 /// The maximum time to wait for the disks of other nodes.
@@ -29,9 +29,12 @@ pub enum Durability {
 }
 
 impl Durability {
-    /// True if other nodes must confirm the write as soon as they have it on disk.
-    pub(super) fn is_prompt(self) -> bool {
-        matches!(self, Self::Replicas(n) if n > 1)
+    pub(super) fn awaited(self) -> Awaited {
+        match self {
+            Self::Memory => Awaited::No,
+            Self::Replicas(2..) => Awaited::Members,
+            Self::Local | Self::Replicas(_) | Self::Quorum => Awaited::Here,
+        }
     }
 }
 

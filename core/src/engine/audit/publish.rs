@@ -4,7 +4,7 @@ use serde_json::Value as Json;
 
 use crate::clock::NodeId;
 use crate::document::{Edit, Write};
-use crate::engine::{Now, Replica};
+use crate::engine::{Awaited, Now, Replica};
 use crate::history::audit::Anchor;
 use crate::history::audit::chain::ANCHOR_MS;
 
@@ -41,7 +41,7 @@ impl Replica {
         let Some(anchor) = self.audit.marked else { return };
         let Ok(address) = self.member_address(self.id.node) else { return };
         let set = Edit::Set { field: FIELD.into(), value: anchor.to_hex().into() };
-        match self.write(&[(address, Write::Edits(vec![set]))], false, now) {
+        match self.write(&[(address, Write::Edits(vec![set]))], Awaited::Here, now) {
             Ok(_) => (self.audit.published, self.audit.marked) = (Some(anchor), None),
             Err(_) => self.audit.due_ms = now.mono_ms() + AGAIN_MS,
         }

@@ -3,6 +3,7 @@
 use serde_json::{Value as Json, json};
 
 use crate::document::{Edit, Write};
+use crate::engine::Awaited;
 use crate::engine::disk::persist::Tree;
 use crate::engine::test_cluster::TestCluster;
 use crate::history::audit::retention::Retention;
@@ -38,7 +39,7 @@ fn decide(world: &mut TestCluster, node: usize, status: &str) {
     ];
     let writes = writes.map(|(name, write)| (crate::document::Address::parse(&name).unwrap(), write));
     let now = world.now;
-    world.nodes[node].replica.write(&writes, false, now).unwrap();
+    world.nodes[node].replica.write(&writes, Awaited::Here, now).unwrap();
     world.settle();
 }
 

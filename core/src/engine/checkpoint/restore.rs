@@ -22,7 +22,7 @@ use crate::engine::hooks::Hooks;
 use crate::engine::keys::{Ed25519, Keys};
 use crate::engine::members::eviction::departure;
 use crate::engine::write::WriteError;
-use crate::engine::{Config, Limits, Loaded, Now, Replica};
+use crate::engine::{Awaited, Config, Limits, Loaded, Now, Replica};
 use crate::ordered::OrderedSet;
 
 /// The documents of a checkpoint, as a node with the checkpoint's schemas and policies reads them.
@@ -67,7 +67,7 @@ impl Checkpoint {
         replica.record_restore(&header, &voters, now);
         let lost: Vec<NodeId> = replica.members.present().filter(|node| *node != replica.id.node).collect();
         for node in lost {
-            replica.write(&[(replica.member_address(node)?, Write::Edits(vec![departure()]))], false, now)?;
+            replica.write(&[(replica.member_address(node)?, Write::Edits(vec![departure()]))], Awaited::Here, now)?;
         }
         Ok(Restoring { replica, now })
     }
@@ -143,7 +143,7 @@ impl Restoring {
             Some(value) => Edit::Set { field: field.to_owned(), value: value.clone() },
             None => Edit::Unset { field: field.to_owned() },
         };
-        self.replica.write(&[(address, Write::Edits(vec![edit]))], false, self.now).map(drop)
+        self.replica.write(&[(address, Write::Edits(vec![edit]))], Awaited::Here, self.now).map(drop)
     }
 
     fn set_decided(&mut self, address: &Address, field: &str, value: Option<&Json>) -> Result<(), WriteError> {
@@ -153,6 +153,6 @@ impl Restoring {
         let decided = Decided { version: consensus.voters().map_or(0, Voters::floor), value: value.as_deref() };
         let plan = |document| plan_decided(document, &state.replica_table, field, &decided);
         let Some(op) = state.document(address.as_str()).and_then(plan) else { return Ok(()) };
-        self.replica.commit(&[(address, op)], self.now).map(drop)
+        self.replica.commit(&[(address, op)], Awaited::Here, self.now).map(drop)
     }
 }

@@ -9,7 +9,7 @@ use crate::clock::{Dot, HybridTime};
 use crate::conflict::Conflict;
 use crate::conflict::policy::To;
 use crate::document::{Address, Sibling, Write};
-use crate::engine::{Now, Replica};
+use crate::engine::{Awaited, Now, Replica};
 
 /// The collection of notes about conflicts.
 pub const COLLECTION: &str = "conflicts";
@@ -36,7 +36,7 @@ impl Replica {
         let writes: Vec<(Address, Write)> = due.into_iter().filter_map(doing).collect();
         if !writes.is_empty() {
             // The write fails if this node is fenced. The next check tries again.
-            let _ = self.write(&writes, false, now);
+            let _ = self.write(&writes, Awaited::Here, now);
         }
     }
 

@@ -6,8 +6,8 @@ use serde_json::{Value as Json, json};
 
 use crate::conflict::Conflict;
 use crate::document::{Edit, Write};
-use crate::engine::Input;
 use crate::engine::test_cluster::TestCluster;
+use crate::engine::{Awaited, Input};
 
 /// Activates a policy on both nodes.
 fn policy(world: &mut TestCluster, rules: Json) {
@@ -91,7 +91,7 @@ fn a_new_policy_is_judged_in_portions_but_applies_to_reads_at_once() {
     let definition = json!({ "definition": { "rules": priority } }).as_object().unwrap().clone();
     let (address, now) = (crate::document::Address::parse("policies/p").unwrap(), world.now);
     let replica = &mut world.nodes[0].replica;
-    replica.write(&[(address, Write::Put(definition))], false, now).unwrap();
+    replica.write(&[(address, Write::Put(definition))], Awaited::Here, now).unwrap();
     assert!(replica.conflicts().is_behind(), "a thousand documents are not judged in one step");
     let by_policy = |replica: &crate::engine::Replica| {
         replica.conflicts().within().filter(|conflict| conflict.policy.is_some()).count()

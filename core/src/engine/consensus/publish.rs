@@ -12,6 +12,7 @@ use crate::document::Address;
 use crate::document::decided::plan_decided;
 use crate::document::plan::PlannedOp;
 use crate::document::view::exists;
+use crate::engine::Awaited;
 use crate::engine::io::Now;
 use crate::engine::replica::Replica;
 
@@ -24,7 +25,7 @@ impl Replica {
             self.unpublished(name, fields).into_iter().map(|op| (&address, op)).collect();
         if !planned.is_empty() {
             // This fails if this node is fenced. A voter then writes the fields later.
-            let _ = self.commit(&planned, now);
+            let _ = self.commit(&planned, Awaited::Here, now);
         }
     }
 

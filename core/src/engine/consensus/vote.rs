@@ -5,6 +5,7 @@
 //! conflict. The first decided value is the outcome, even if other nodes proposed different values. The outcome then
 //! replaces the siblings, as if a person had resolved the conflict.
 
+use crate::engine::Awaited;
 use crate::ordered::OrderedMap;
 
 use serde_json::{Value as Json, json};
@@ -178,7 +179,7 @@ impl Replica {
         if let Ok(writes) = self.settlement_of(conflict, value, now) {
             // This write can fail, for example if this node is fenced. The vote is then repeated, with the same
             // outcome.
-            let _ = self.write(&writes, false, now);
+            let _ = self.write(&writes, Awaited::Here, now);
         }
     }
 

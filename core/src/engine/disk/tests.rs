@@ -7,9 +7,8 @@ use super::salvage::Salvage;
 use crate::clock::ClusterId;
 use crate::document::{Address, Write};
 use crate::engine::consensus::BallotMessage;
-use crate::engine::members::has_data::DataFlag;
 use crate::engine::test_cluster::{TestCluster, load, load_with};
-use crate::engine::{Limits, Loaded};
+use crate::engine::{Awaited, Limits, Loaded};
 
 fn cluster(nodes: usize) -> TestCluster {
     TestCluster::with_limits(nodes, Limits::default())
@@ -163,7 +162,7 @@ fn the_creator_of_a_cluster_has_the_data_after_a_crash_before_its_first_op() {
     world.nodes[0].replica.found(ClusterId([7; 16]), now);
     world.carry_out(0);
     let loaded = load_with(&world.disk(0), &world.nodes[0].log).unwrap();
-    assert!(loaded.state.clock.is_empty() && DataFlag::load(&loaded).is_set);
+    assert!(loaded.state.clock.is_empty() && loaded.has_data());
 }
 
 #[test]
@@ -182,12 +181,29 @@ fn log_files_of_earlier_starts_stay_until_every_member_has_their_batches() {
 }
 
 #[test]
+fn writes_that_nobody_awaits_share_one_commit_within_the_time_of_a_group() {
+    let mut world = cluster(1);
+    world.put(0, "vms/0", json!({"a": 1}));
+    let commits = world.replica(0).tally().commits;
+    for n in 1..10 {
+        let (write, now) = ((Address::new("vms", &n.to_string()).unwrap(), Write::Put(Default::default())), world.now);
+        world.nodes[0].replica.write(&[write], Awaited::No, now).unwrap();
+        world.carry_out(0);
+    }
+    assert_eq!(world.replica(0).tally().commits, commits);
+    world.pass(1);
+    assert_eq!(world.replica(0).tally().commits, commits + 1);
+    world.restart(0, None);
+    assert_eq!(world.get(0, "vms/9"), json!({}));
+}
+
+#[test]
 fn a_peer_reports_an_awaited_batch_that_arrived_during_a_commit() {
     let mut world = cluster(2);
     world.slow_disks = true;
     world.put(1, "vms/1", json!({"a": 1}));
     let (write, now) = ((Address::parse("vms/2").unwrap(), Write::Put(Default::default())), world.now);
-    let seq = world.nodes[0].replica.write(&[write], true, now).unwrap().seq.unwrap();
+    let seq = world.nodes[0].replica.write(&[write], Awaited::Members, now).unwrap().seq.unwrap();
     world.carry_out(0);
     for node in 0..2 {
         world.sync(node);

@@ -107,6 +107,7 @@ impl Replica {
         };
         self.group.sealed = Some(Sealed { first, count, ops, head, prompt: group.prompt });
         self.group.sent_us = now.mono_us;
+        self.persistence.touch();
         self.tally.batches_sent += 1;
     }
 

@@ -19,9 +19,7 @@ pub(in crate::engine) struct DataFlag {
 
 impl DataFlag {
     pub fn load(loaded: &Loaded) -> Self {
-        // A new or rebuilt store has had no commit, so it cannot have the row yet.
-        let is_new = loaded.cluster.is_none() || loaded.wrote.is_empty() && loaded.state.clock.is_empty();
-        Self { is_set: !is_new && !loaded.lacks_data, has_row: loaded.lacks_data }
+        Self { is_set: loaded.has_data(), has_row: loaded.lacks_data }
     }
 
     /// Adds or removes the row, if the flag has changed.
@@ -32,6 +30,15 @@ impl DataFlag {
             _ => {}
         }
         self.has_row = !self.is_set;
+    }
+}
+
+impl Loaded {
+    /// Like [`Replica::has_data`], for a store.
+    pub fn has_data(&self) -> bool {
+        // A new or rebuilt store has had no commit, so it cannot have the row yet.
+        let is_new = self.cluster.is_none() || self.wrote.is_empty() && self.state.clock.is_empty();
+        !is_new && !self.lacks_data
     }
 }
 

@@ -251,7 +251,7 @@ impl Replica {
             self.on_diverged(peer, now);
         }
         // Catch up at once on the first contact. A node without the data needs a catch-up even if it lacks no op.
-        let needs_data = has_data && !self.has_data() && self.puller.current.is_none();
+        let needs_data = has_data && !self.has_data() && !self.puller.is_running();
         if contact && own != digests || needs_data {
             self.want_pull(peer, now);
         }

@@ -11,6 +11,7 @@ use crate::clock::{Clock, NodeId, ReplicaId};
 use crate::document::plan::Write;
 use crate::document::view::DocumentView;
 use crate::document::{Address, AddressError, builtin};
+use crate::engine::Awaited;
 use crate::engine::audit::FIELD;
 use crate::engine::consensus::StoreId;
 use crate::engine::disk::rows::Loaded;
@@ -120,13 +121,13 @@ impl Replica {
             fields.insert(FIELD.into(), json!(anchor.to_hex()));
         }
         let address = self.member_address(self.id.node)?;
-        self.write(&[(address, Write::Put(fields))], false, now).map(|_| ())
+        self.write(&[(address, Write::Put(fields))], Awaited::Here, now).map(|_| ())
     }
 
     /// Records that this node leaves permanently, so that nobody waits for it.
     pub fn announce_leaving(&mut self, now: Now) -> Result<Option<u64>, WriteError> {
         let address = self.member_address(self.id.node)?;
-        self.write(&[(address, Write::Edits(vec![departure()]))], true, now).map(|written| written.seq)
+        self.write(&[(address, Write::Edits(vec![departure()]))], Awaited::Members, now).map(|written| written.seq)
     }
 
     pub(in crate::engine) fn member_address(&self, node: NodeId) -> Result<Address, AddressError> {

@@ -11,7 +11,7 @@ use crate::crdt::FieldKind;
 use crate::document::{Address, Document, Write};
 use crate::engine::conflicts::collection_of;
 use crate::engine::members::detector::Liveness;
-use crate::engine::{Mutant, Now, Replica};
+use crate::engine::{Awaited, Mutant, Now, Replica};
 use crate::ordered::OrderedMap;
 
 /// The maximum number of reports to keep for each node. A report is rarely larger than 4 KB. In a full mesh of 32
@@ -65,7 +65,7 @@ impl Replica {
             self.outdated().into_iter().filter_map(|name| Some((Address::parse(&name).ok()?, Write::Delete)));
         let mut writes: Vec<(Address, Write)> = outdated.collect();
         writes.push((address, Write::Put(self.observation(now).fields())));
-        if self.write(&writes, false, now).is_err() {
+        if self.write(&writes, Awaited::Here, now).is_err() {
             // The write fails if this node is fenced.
             self.cuts.not_before_ms = now.mono_ms() + AGAIN_MS;
             return;

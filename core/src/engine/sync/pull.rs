@@ -51,6 +51,8 @@ pub(in crate::engine) struct Pull {
     replica: Option<ReplicaId>,
     /// `None` while the link is down and the session waits for it.
     link: Option<LinkId>,
+    /// The peer had the data of the cluster before this session began.
+    has_data: bool,
     pub session: u64,
     asked: Clock,
     pub start: Option<Start>,
@@ -73,8 +75,6 @@ pub(in crate::engine) struct Pull {
 pub(in crate::engine) struct Start {
     /// The sender sends every cell that it has.
     pub complete: bool,
-    /// The sender had the data of the cluster before it took its snapshot.
-    has_data: bool,
     clock: Clock,
     heads: Vec<ClockEntry>,
     pub floor: Clock,
@@ -95,6 +95,11 @@ impl Puller {
     /// Returns the peer of the current session, and the number of bytes staged so far.
     pub fn current(&self) -> Option<(NodeId, usize)> {
         self.current.as_ref().map(|pull| (pull.peer, pull.staged_bytes))
+    }
+
+    /// False if there is no session, or if the session waits for its link.
+    pub(in crate::engine) fn is_running(&self) -> bool {
+        self.current.as_ref().is_some_and(|pull| pull.link.is_some())
     }
 
     pub fn waiting(&self) -> usize {
@@ -154,7 +159,7 @@ impl Replica {
 
     pub(in crate::engine) fn start_pull(&mut self, now: Now) {
         // A session that waits for its link does not hold up others.
-        if self.puller.current.as_ref().is_some_and(|pull| pull.link.is_some()) {
+        if self.puller.is_running() {
             return;
         }
         while let Some((peer, aim)) = self.puller.next() {
@@ -183,6 +188,7 @@ impl Replica {
             aim,
             replica,
             link: Some(link),
+            has_data: self.peers.get(&peer).and_then(Peer::established).is_some_and(|link| link.has_data),
             session: self.puller.next_session,
             asked: self.state.clock.clone(),
             start: None,
@@ -227,7 +233,6 @@ impl Replica {
             self.check_own_replica(peer, entry.slot, entry.seq, now);
         }
         let whole = self.config.hooks.planted(Mutant::PartialTakenForWhole);
-        let has_data = self.peers.get(&peer).and_then(Peer::established).is_some_and(|link| link.has_data);
         let Some(pull) = self.pull_mut(peer, session).filter(|pull| pull.start.is_none()) else { return };
         let mut clock = pull.asked.clone();
         entries.iter().for_each(|entry| clock.set(entry.slot, entry.seq));
@@ -242,7 +247,7 @@ impl Replica {
             let scope = Scope { salt: session, meet, records_above, shards };
             pull.compared = Some((scope, OrderedSet::new()));
         }
-        pull.start = Some(Start { complete, has_data, clock, heads: entries.to_vec(), floor });
+        pull.start = Some(Start { complete, clock, heads: entries.to_vec(), floor });
         self.tally.pulls_full += u64::from(mode != Mode::Incremental || whole);
         if self.puller.current.as_ref().is_some_and(|pull| self.is_barred(pull)) {
             self.puller.current = None;
@@ -359,7 +364,7 @@ impl Replica {
         self.forget_taken_quarantined();
         self.persistence.touch();
         self.met = true;
-        self.data.is_set |= start.has_data;
+        self.data.is_set |= pull.has_data;
         self.salvaged.is_due = true;
         self.tally.cells_pulled += cells as u64;
         self.tally.bytes_pulled += pull.staged_bytes as u64;

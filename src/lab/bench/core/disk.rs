@@ -8,7 +8,7 @@ use super::fixture;
 use super::meter::Meter;
 use crate::document::{Edit, Write};
 use crate::engine::disk::persist::{DiskWrite, Flush};
-use crate::engine::{Input, Limits, Output, Replica, Ticket};
+use crate::engine::{Awaited, Input, Limits, Output, Replica, Ticket};
 use crate::lab::bench::figure::Target;
 use crate::lab::documents::address;
 use crate::lab::processes::spawn_all;
@@ -88,7 +88,7 @@ fn fill_log(replica: &mut Replica, log: &mut Log) -> Result<()> {
     for round in 0..Limits::default().flush_bytes / 6_400 {
         let edit = Edit::Set { field: "text".into(), value: format!("{round:0100}").into() };
         let write = |n| (address(&fixture::document((round * 64 + n) % 10_000)), Write::Upsert(vec![edit.clone()]));
-        replica.write(&(0..64).map(write).collect::<Vec<_>>(), false, fixture::now())?;
+        replica.write(&(0..64).map(write).collect::<Vec<_>>(), Awaited::Here, fixture::now())?;
         if append_until_flush(replica, log)?.is_some() {
             return Ok(());
         }

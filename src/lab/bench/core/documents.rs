@@ -6,6 +6,7 @@ use super::fixture::{self, Disk, document, field, field_key, now};
 use super::meter::Meter;
 use crate::crdt::Value;
 use crate::document::{Address, CellRef, Edit, Write};
+use crate::engine::Awaited;
 use crate::lab::bench::figure::Target;
 use crate::lab::documents::{address, put};
 use crate::sim::rng::Rng;
@@ -68,11 +69,11 @@ pub fn writes(meter: &mut Meter) {
         (address(&document(rng.index(DOCUMENTS))), Write::Upsert(vec![edit]))
     };
     // The fixture's own rows go to the disk first.
-    let _ = replica.write(&[set(&mut rng, 0)], false, now());
+    let _ = replica.write(&[set(&mut rng, 0)], Awaited::No, now());
     disk.serve(&mut replica, now());
     let mut write = |write: &mut (Address, Write)| {
         let now = now();
-        let written = replica.write(std::slice::from_ref(write), false, now);
+        let written = replica.write(std::slice::from_ref(write), Awaited::No, now);
         assert!(written.is_ok_and(|written| written.seq.is_some()), "every write changes a cell");
         disk.serve(&mut replica, now);
     };

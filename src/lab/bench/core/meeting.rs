@@ -10,7 +10,7 @@ use super::meter::{Meter, timed};
 use crate::clock::{NodeId, Slot};
 use crate::document::{Edit, Write};
 use crate::engine::message::Message;
-use crate::engine::{Input, LinkId, Now, Output, Replica};
+use crate::engine::{Awaited, Input, LinkId, Now, Output, Replica};
 use crate::lab::bench::figure::{Target, median};
 use crate::lab::documents::address;
 
@@ -149,7 +149,7 @@ impl Pair {
 
     /// Changes a field of a document on one side.
     pub fn write(&mut self, side: usize, document: &str, edit: Edit) {
-        let _ = self.replicas[side].write(&[(address(document), Write::Upsert(vec![edit]))], false, now());
+        let _ = self.replicas[side].write(&[(address(document), Write::Upsert(vec![edit]))], Awaited::Here, now());
         self.collect(side);
     }
 

@@ -5,6 +5,7 @@ use serde_json::{Value as Json, json};
 use super::{acquire, acquire_briefly};
 use crate::crdt::Value;
 use crate::document::{Edit, PlanError, Write};
+use crate::engine::Awaited;
 use crate::engine::consensus::lock::RequestId;
 use crate::engine::consensus::{Ask, AskError, AskId, AskReply, FieldsChange, FieldsOutcome};
 use crate::engine::test_cluster::TestCluster;
@@ -83,7 +84,7 @@ fn a_plain_write_cannot_change_a_decided_field() {
     let mut world = world();
     world.outcome(0, set(1, "ash"));
     let address = crate::document::Address::parse(VM).unwrap();
-    let mut write = |write: Write| world.nodes[0].replica.write(&[(address.clone(), write)], false, world.now);
+    let mut write = |write: Write| world.nodes[0].replica.write(&[(address.clone(), write)], Awaited::Here, world.now);
     let set = |value: Json| Write::Edits(vec![Edit::Set { field: "host".into(), value }]);
     let unset = Write::Edits(vec![Edit::Unset { field: "host".into() }]);
     let put = |fields: Json| Write::Put(fields.as_object().unwrap().clone());

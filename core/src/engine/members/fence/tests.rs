@@ -6,6 +6,7 @@ use super::{Fence, FenceState, ReplicaStatus};
 use crate::clock::ReplicaId;
 use crate::document::plan::Write;
 use crate::document::{Address, Edit};
+use crate::engine::Awaited;
 use crate::engine::alarm::Alarm;
 use crate::engine::consensus::FieldsOutcome;
 use crate::engine::consensus::lock::RequestId;
@@ -81,7 +82,7 @@ impl TestCluster {
     fn try_incr(&mut self) -> Result<(), WriteError> {
         let write = Write::Upsert(vec![Edit::Incr { field: "n".into(), by: 1 }]);
         let writes = [(Address::parse("docs/a").unwrap(), write)];
-        let written = self.nodes[FENCED].replica.write(&writes, false, self.now).map(|_| ());
+        let written = self.nodes[FENCED].replica.write(&writes, Awaited::Here, self.now).map(|_| ());
         self.carry_out(FENCED);
         written
     }
