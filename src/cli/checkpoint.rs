@@ -245,18 +245,17 @@ async fn export(api: &ApiArg, named: &Named, path: &Path, output: Output) -> Res
 }
 
 fn rescue(store: &Path, path: &Path, key: Option<[u8; 32]>, output: Output) -> Result<(), Error> {
-    let Rescued { snapshot, lost_commits, replaced } = checkpoints::rescue(store, key)?;
+    let Rescued { snapshot, lost_commits, has_data, replaced } = checkpoints::rescue(store, key)?;
     save(&snapshot, path, key, output)?;
     let advice = "A checkpoint of the node may be newer: compare them with `folkmoot checkpoint diff`";
-    if let Some(replaced) = &replaced {
+    if !has_data {
+        let other = replaced.map_or_else(|| "the store of another node".to_owned(), |dir| dir.display().to_string());
         output.say(format!(
-            "warning: this store has replaced a damaged one. If the node did not get the data from its cluster \
-             afterwards, this checkpoint lacks it. Then rescue {} instead",
-            replaced.display()
+            "warning: this store never got the data of its cluster, so the checkpoint lacks it. Rescue {other} instead"
         ));
+        return Ok(());
     }
     output.say(match lost_commits {
-        Some(0) if replaced.is_some() => return Ok(()),
         Some(0) => "no acknowledged write is known to be lost".to_owned(),
         Some(lost) => format!("warning: the newest writes are lost: at least {}. {advice}", many(lost, "commit")),
         None => format!("warning: the log does not tell whether the newest writes are lost. {advice}"),

@@ -202,7 +202,7 @@ async fn a_single_node_with_a_damaged_log_is_rescued() {
     let warning = rescue(&dir.join("store"), &file).await.stderr;
     assert!(warning.contains(&format!("{} instead", damaged.file_name().unwrap().display())), "{warning}");
     fs::remove_file(&file).unwrap();
-    assert!(!rescue(&damaged, &file).await.stderr.contains("has replaced"));
+    assert!(!rescue(&damaged, &file).await.stderr.contains("never got"));
 }
 
 #[tokio::test]

@@ -19,7 +19,9 @@ pub struct Rescued {
     pub snapshot: Snapshot,
     /// The snapshot lacks at least this many acknowledged commits. `None` if the watermark of the log is damaged.
     pub lost_commits: Option<u64>,
-    /// The damaged store that the rescued store has replaced. If the rebuild did not end, the data is there.
+    /// False if the store never got the data of its cluster.
+    pub has_data: bool,
+    /// The damaged store that the rescued store has replaced.
     pub replaced: Option<PathBuf>,
 }
 
@@ -45,9 +47,10 @@ pub fn rescue(dir: &Path, key: Option<[u8; 32]>) -> Result<Rescued, RunError> {
     replay_until_damage(&mut replay, &log);
     let loaded = replay.finish(0).map_err(|error| unusable(&error))?;
     let lost_commits = log.durable().map(|durable| durable.saturating_sub(flushed + loaded.log.replayed));
+    let has_data = loaded.has_data();
     let snapshot = loaded.into_snapshot("rescue", wall_ms()).map_err(|_| unusable(&"it has no data"))?;
     let replaced = store::quarantined(data_dir.path()).into_iter().take_while(|damaged| *damaged != dir).last();
-    Ok(Rescued { snapshot, lost_commits, replaced })
+    Ok(Rescued { snapshot, lost_commits, has_data, replaced })
 }
 
 /// The replay refuses a file if records are missing before it. So it applies no record after a lost one.
