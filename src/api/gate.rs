@@ -28,7 +28,7 @@ pub(super) async fn gate(api: Arc<Api>, route: Route, request: Request) -> Respo
     let clock = clock_of(request.headers()).unwrap_or_default();
     let (uri, method) = (request.uri().clone(), method_of(request.method()));
     let instance = &uri.path()[..uri.path().floor_char_boundary(512)];
-    // Ask before the read, because the data can arrive after it. `/v1/cluster` reports this in its body.
+    // Check before the read, because the data can arrive just after it. `/v1/cluster` has the warning in its body.
     let warning = api.node.lacks_data().filter(|_| route.label() != "/v1/cluster");
     let outcome = match admit(&api, &request).map(|caller| (route.operation(request.method()), caller)) {
         Ok((Some(operation), caller)) => without_panic(operation.serve(api.clone(), caller, request)).await,

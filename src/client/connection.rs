@@ -123,7 +123,7 @@ fn addressed(request: &Request, endpoint: &Endpoint) -> Result<Request, Error> {
     Ok(copy)
 }
 
-/// One error for all addresses. A node's refusal or a bad certificate wins over failed connections: it says more.
+/// One error for all addresses. Prefers a node's refusal or a bad certificate, which say more than a failed connection.
 fn summary(failures: Vec<Error>) -> Error {
     let (mut apis, mut causes) = (Vec::new(), Vec::new());
     for failure in failures {

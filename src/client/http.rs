@@ -117,7 +117,7 @@ impl Client {
         Ok(Self { connection, idempotency_key: None, rate_wait: Duration::ZERO, warning, on_warning: |_| () })
     }
 
-    /// Set if a node has answered although it lacks the data of its cluster.
+    /// The warning of the first node that answered without having the data of its cluster.
     pub fn warning(&self) -> Option<&str> {
         self.warning.get().map(String::as_str)
     }

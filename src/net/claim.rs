@@ -13,7 +13,8 @@ use tokio::sync::watch;
 use super::address;
 use crate::clock::ClusterId;
 
-/// No handshake without a key begins like this. A nonce does so once in 2^64 connections.
+/// The first bytes of a claim. A handshake without a key never begins with them. A handshake with a key begins with a
+/// random nonce, which matches once in 2^64 connections.
 const MAGIC: Part = *b"fmclaim1";
 
 type Part = [u8; 8];
@@ -41,13 +42,13 @@ impl Claim {
         self.name == hash(name.as_bytes())
     }
 
-    /// Waits as long as the system tries to connect, so the caller needs a timeout.
+    /// Sends the claim. The caller needs a timeout, because this waits as long as the system tries to connect.
     pub async fn send(self, to: SocketAddr) -> io::Result<()> {
         TcpStream::connect(to).await?.write_all([MAGIC, self.cluster, self.name].as_flattened()).await
     }
 
-    /// The sockets that get the claims for a member with these multiaddrs. If the member is on another host, its
-    /// loopback addresses would lead to this host.
+    /// The sockets that get the claims for a member with these multiaddrs. Leaves out loopback addresses if the member
+    /// has other addresses, because they would lead to this host.
     pub fn sockets(addresses: &[String]) -> Vec<SocketAddr> {
         let socket = |text: &String| address::tcp_socket(&address::dialable(text)?.parse().ok()?);
         let mut sockets: Vec<SocketAddr> = addresses.iter().filter_map(socket).take(address::ADDRESSES_MAX).collect();

@@ -1,4 +1,4 @@
-//! Limits the incoming handshakes. Anyone can start one, so strangers must not be able to keep members out this way.
+//! Limits the incoming handshakes. Anyone can start a handshake, so the limit must not let strangers keep members out.
 //!
 //! At the limit, a new connection is still accepted. It replaces the oldest handshake of the host that has the most.
 

@@ -81,7 +81,7 @@ pub(super) struct Inner {
     pub announced_api: Mutex<Option<String>>,
     /// Held while the ages of ops are saved. The data directory stays locked for that time.
     pub saving_ages: tokio::sync::Mutex<()>,
-    /// A copy of [`Replica::has_data`]. Every request reads it, so it needs no lock.
+    /// A copy of [`Replica::has_data`]. Every request reads this copy, so that it does not need the replica's lock.
     pub has_data: AtomicBool,
     pub known: super::knowledge::Known,
     /// The index of waiting tasks.

@@ -21,7 +21,8 @@ const SALVAGED_BYTES_MAX: usize = 256 << 20;
 /// This empty file marks a store that was set aside because its writes were discarded. They must not be recovered.
 const DISCARDED: &str = "DISCARDED";
 
-/// This empty file marks a store that was set aside, until the new store has its cluster id and its audit.
+/// This empty file marks a store that was set aside. The node deletes the file when it has copied the cluster id and
+/// the audit into the new store.
 const UNREAD: &str = "UNREAD";
 
 /// Each start reads the logs of at most this many damaged stores. A log usually has a few MiB.
@@ -74,7 +75,7 @@ pub(super) fn open(data_dir: &DataDir, kind: StoreKind, node: &NodeId, can_rebui
         let dir = dir.display();
         RunError::Integrity(format!("the store in {dir} {state} ({reason}) and could not be set aside: {error}"))
     };
-    // The marks come before the rename, because the process can end at any time.
+    // Write the marker files before the rename, because the process can end at any time.
     if discarded {
         store::mark(dir, DISCARDED).map_err(failed)?;
     }
@@ -142,7 +143,7 @@ fn replace(
 }
 
 /// The node's batches in the logs of damaged stores, oldest first. A batch may wait for a member that is away, so it
-/// can exist only there for a long time. Leaves out the batches from before a discard.
+/// can exist only there for a long time. Leaves out batches that are older than a discard.
 fn own_batches(
     damaged: &[PathBuf],
     cipher: Option<&Cipher>,

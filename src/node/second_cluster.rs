@@ -24,24 +24,25 @@ use crate::store::durable;
 
 /// The interval between two claims for one address. It is also the time limit for sending a claim.
 const CLAIM_EVERY: Duration = Duration::from_millis(500);
-/// The most claims in one interval. Each needs a file descriptor.
+/// The maximum number of claims in one interval. Each needs a file descriptor.
 const CLAIMS_MAX: usize = 32;
 /// A new cluster that other hosts can reach decides nothing for this long. Each member sends two claims in this time.
 const UNDECIDED: Duration = CLAIM_EVERY.saturating_mul(2);
-/// A claim stops a node for this long after it has created its cluster. The network of a host can be late after a boot.
-/// With a longer time, a stranger could stop a node that is in use.
+/// A claim stops a node only if its cluster is younger than this. After a boot, the network may need this long to
+/// start. With a longer time, a stranger could stop a node that is in use.
 const YOUNG: Duration = Duration::from_secs(60);
 /// The alarm ends this long after the last claim.
 const ALARM_MS: u64 = 10_000;
 /// A file in the data directory of a node that a claim has stopped. It has the address of the host that sent the claim.
 const MARKER: &str = "second-cluster";
 
-/// Never says to delete data. The directory may have the only copy of some writes, and the claim may be forged.
+/// This advice must never tell the user to delete data. The directory may have the only copy of some writes, and the
+/// claim may be forged.
 const ADVICE: &str = "If this host belongs to that cluster, check the setting data_dir, and that its disk is mounted. \
                       If the old data is lost, move the data directory away, and join again: run `folkmoot invite` in \
                       that cluster, write the output into a file, and name this file in the setting join_file";
 
-/// The knowledge of a node about claims from another cluster.
+/// The state of a node that receives claims from another cluster.
 #[derive(Debug, Default)]
 pub(super) struct SecondCluster {
     decides_from: OnceLock<Instant>,
@@ -97,7 +98,7 @@ impl Node {
     /// the data directory, unless the store is in memory.
     pub(super) fn watch_for_second_cluster(&self, is_new: bool, listen: &[String], store_dir: Option<PathBuf>) {
         let Some(net) = &self.inner.effects.net else { return };
-        // A port that the system chose is the port of a lost member only by chance.
+        // Ignore ports that the system chose. Such a port equals the port of a lost member only by chance.
         let fixed = || listen.iter().filter(|address| is_new && net::has_fixed_port(address));
         if fixed().any(|address| net::is_open(address)) {
             self.inner.second_cluster.decides_from.get_or_init(|| Instant::now() + UNDECIDED);

@@ -75,7 +75,7 @@ pub struct Store {
     /// The number of the last batch.
     number: u64,
     watermark: Option<Watermark>,
-    /// The backend's file with the records. The handle keeps the inode in use.
+    /// The backend's file with the records. It stays open, so that no new file can get its inode.
     records_file: Option<(File, OpenPath)>,
     /// True if a write failed inside the backend. The backend must be reopened before the next write. Until it is
     /// reopened, the tallies may lack the last batch.

@@ -87,8 +87,8 @@ impl OpenPath {
     }
 }
 
-/// The device and the inode of a file. This does not ask for the file's times: after such a question, Linux 6.13 and
-/// later give the next write a new time. Its sync then also writes the inode, which took 60 µs longer.
+/// The device and the inode of a file. Do not read the file's timestamps here. If a program reads them, Linux 6.13 and
+/// later give the next write a new timestamp. The sync must then also write the inode, which took 60 µs longer.
 fn inode_at(path: &Path) -> io::Result<(u64, u64)> {
     match statx(CWD, path, AtFlags::empty(), StatxFlags::INO) {
         Ok(file) => Ok((makedev(file.stx_dev_major, file.stx_dev_minor), file.stx_ino)),

@@ -28,7 +28,7 @@ use super::contract::{Changed, Durability, StoreError, Visit};
 use super::durable;
 use super::record::checksum_of;
 
-/// sled chooses this name.
+/// The file with the records. sled chooses this name.
 pub(super) const FILE: &str = "db";
 const SEGMENT_BYTES: usize = 2 << 20;
 const PART_BYTES: usize = 16 << 10;

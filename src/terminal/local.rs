@@ -49,9 +49,10 @@ pub fn on_off(text: &str) -> Result<bool, String> {
     }
 }
 
-/// Reads the settings file of the working directory. The inner result is that of reading. Fails if the file belongs to
-/// another user: in a directory like `/tmp`, that user could turn off the protection of a node, or get the token of a
-/// command.
+/// Reads the settings file of the working directory. The inner result has the text, or the error of the read.
+///
+/// Fails if the file belongs to another user. In a directory like `/tmp`, that user could turn off the protection of a
+/// node, or get the token of a command.
 pub fn read_default_config() -> Result<io::Result<String>, Error> {
     let check = |file: io::Result<Metadata>| match file {
         Ok(file) if !is_trusted(&file) => Err(Error::Usage(format!(
@@ -93,7 +94,8 @@ pub fn node() -> Result<LocalNode, Error> {
 }
 
 impl LocalNode {
-    /// Root has the same data directory as the service. So a dead socket there is no sign of a node of root's own.
+    /// Returns the service, unless this node listens on its socket. It is not enough that the socket exists: root has
+    /// the same data directory as the service, so a crashed service may have left the socket.
     fn or_service(self, settings: io::Result<String>) -> Result<Self, Error> {
         if self.socket.as_ref().is_some_and(|socket| SocketFile::probe(socket).is_ok()) {
             return Ok(self);

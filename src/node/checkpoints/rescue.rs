@@ -53,7 +53,7 @@ pub fn rescue(dir: &Path, key: Option<[u8; 32]>) -> Result<Rescued, RunError> {
     Ok(Rescued { snapshot, lost_commits, has_data, replaced })
 }
 
-/// The replay refuses a file if records are missing before it. So it applies no record after a lost one.
+/// The replay refuses a file if earlier records are missing. So it never applies a record that follows a lost one.
 fn replay_until_damage(replay: &mut Replay, log: &LogDir) {
     let needed_from = replay.needed_from();
     for first in log.files().unwrap_or_default().into_iter().filter(|first| *first >= needed_from) {

@@ -20,7 +20,8 @@ use crate::node::Node;
 const TURNS_MAX: usize = 4;
 /// The length of a search's turn.
 const TURN_TIME_MAX: Duration = Duration::from_millis(100);
-/// A search keeps its thread while it waits for its next turn. This is a quarter of Tokio's 512 threads.
+/// A search keeps its thread while it waits for its next turn. So searches get at most a quarter of Tokio's 512
+/// threads.
 const THREADS_MAX: usize = 128;
 /// The maximum number of large sorts at the same time. Each can take 128 MiB.
 const LARGE_SORTS_MAX: usize = 4;
