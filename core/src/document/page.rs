@@ -164,7 +164,7 @@ impl Page {
     }
 }
 
-/// The same as `key < bound`. Keys are short, so the call of `memcmp` behind `<` costs more than the comparison.
+/// The same as `key < bound`, but faster for short keys, because it does not call `memcmp`.
 pub(super) fn is_before(mut key: &[u8], mut bound: &[u8]) -> bool {
     while let (Some((a, key_rest)), Some((b, bound_rest))) = (key.split_first_chunk(), bound.split_first_chunk()) {
         if a != b {

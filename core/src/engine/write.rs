@@ -163,7 +163,7 @@ impl Basis<'_> {
 /// The disks for which a writer waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Awaited {
-    /// The writer does not wait. The commit starts when the group of writes is sent, so many writes share it.
+    /// The writer does not wait. In a burst of such writes, the commit starts only when their group is sent.
     No,
     /// The disk of this node. The commit starts at once.
     Here,
@@ -260,9 +260,10 @@ impl Replica {
         if is_large || !self.group.has_room_for(planned.len(), &self.config.limits) {
             self.flush_group(now);
         }
+        let is_burst = self.group.is_burst(&self.config.limits, now);
         let seq = self.apply_own(planned, is_large, at, now);
         self.group.prompt |= awaited == Awaited::Members;
-        if awaited != Awaited::No {
+        if awaited != Awaited::No || !is_burst {
             self.persistence.touch();
         }
         Ok(seq)

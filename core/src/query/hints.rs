@@ -7,7 +7,7 @@ const FUNCTIONS: &str =
 /// The cause of the error for a call of an unknown function.
 pub(super) fn for_function(name: &str) -> String {
     let advice = match name {
-        // These loops exist. The parser treats one as an unknown function only if its arguments are wrong.
+        // CEL knows these loops. The parser treats one as an unknown function only if its arguments are wrong.
         "exists" | "all" | "exists_one" | "map" | "filter" => {
             return format!("`{name}` needs a list, a name and an expression, as in tags.{name}(t, t == \"gpu\")");
         }

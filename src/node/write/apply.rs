@@ -100,6 +100,7 @@ impl Node {
         let applied = self.inner.with_replica(|replica, now| {
             let planned = planned.take_if(|planned| planned.is_current(replica))?;
             let write = || {
+                self.refuse_if_stopping()?;
                 refuse_all_frozen(replica, writes)?;
                 let written = replica.write_planned(&plain, planned, durability.awaited(), now);
                 Ok(Applied::of(replica, written.map_err(|error| WriteError::of(&plain, error))?))
@@ -124,6 +125,7 @@ impl Node {
     ) -> Result<(), WriteError> {
         self.check_writable()?;
         self.inner.with_replica(|replica, now| {
+            self.refuse_if_stopping()?;
             let writes = [DocumentWrite::edit(address.clone(), edits(replica))];
             refuse_frozen(replica, 0, &writes[0], &writes)?;
             let (write, body) = (&writes[0], writes[0].body.clone());
@@ -134,10 +136,13 @@ impl Node {
     }
 
     pub(in crate::node) fn check_writable(&self) -> Result<(), WriteError> {
-        if self.inner.is_stopping() {
-            return Err(WriteError::ShuttingDown);
-        }
+        self.refuse_if_stopping()?;
         self.inner.storage_trouble().map_or(Ok(()), |trouble| Err(WriteError::Storage(trouble)))
+    }
+
+    /// Writes check this again under the replica's lock. Otherwise a write could come after the last flush.
+    fn refuse_if_stopping(&self) -> Result<(), WriteError> {
+        if self.inner.is_stopping() { Err(WriteError::ShuttingDown) } else { Ok(()) }
     }
 
     fn refuse_running(&self, writes: &[DocumentWrite]) -> Result<(), WriteError> {
@@ -183,6 +188,7 @@ impl Node {
         let growth = writes.iter().map(|write| write.body.growth_max()).max().unwrap_or(1);
         let bodies = copies_of(writes);
         self.inner.with_replica(|replica, now| {
+            self.refuse_if_stopping()?;
             let document = |write: &DocumentWrite| replica.state().document(write.address.as_str());
             let concerned = writes.iter().map(|write| document(write).map_or(0, |document| write.concerns(document)));
             if bytes + concerned.sum::<usize>() >= bytes_max / growth {

@@ -90,7 +90,7 @@ impl FieldPlan<'_> {
         Ok((kind, CellKey { field: self.name, tag: kind.tag(), sub: &sub }.encode()))
     }
 
-    /// The contested cell of the field, if it is live. Checks `live` first, because a failed search reads a whole page.
+    /// The field's contested cell. Checks `live` first, because a search for a missing cell reads a whole page.
     fn register<'d>(&self, document: &'d Document, live: &[FieldKind]) -> Option<State<'d>> {
         let find = || contested_cell(document, self.name, None, self.planner.replica_table);
         live.contains(&FieldKind::Contested).then(find).flatten()

@@ -15,6 +15,7 @@
 //! | `ballots` | see [`consensus`](crate::engine::consensus) | the promises and votes of this node as a voter |
 //! | `aside` | slot u32 BE, first seq u64 BE | a signed batch beyond a fence, with full replica ids |
 //! | `aside` | `wrote/` incarnation | empty. This incarnation of the node wrote into this store |
+//! | `aside` | `lacks-data` | empty. The store does not have the data of its cluster yet |
 //!
 //! The digests are written in the same atomic step as the pages. So if the disk silently loses a page, the node notices
 //! the loss at its next start.

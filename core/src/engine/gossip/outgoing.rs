@@ -18,6 +18,7 @@ pub struct Group {
     first: u64,
     count: usize,
     ops: OpWriter<OwnSlots>,
+    /// True if a writer waits for the disks of other members.
     pub prompt: bool,
     sent_us: u64,
     /// The previous group, if it is not sent yet.
@@ -45,6 +46,11 @@ impl Group {
         }
         self.ops.push(dot.seq(), op);
         self.count += 1;
+    }
+
+    /// True if a new write belongs to a burst: other ops wait already, or the last group was sent a moment ago.
+    pub fn is_burst(&self, limits: &Limits, now: Now) -> bool {
+        self.count > 0 || now.mono_us < self.sent_us + limits.group_us / 10
     }
 
     /// Returns true if a transaction still fits into the group. `ops` is the number of its ops. A transaction is never

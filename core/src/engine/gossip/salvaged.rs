@@ -45,7 +45,7 @@ impl Replica {
         self.has_data() && self.salvaged.queues.iter().any(waits)
     }
 
-    /// Waits for the cluster's state first, because the state has the fences.
+    /// Waits until the node has the data of its cluster, because that data contains the fences.
     pub(in crate::engine) fn offer_salvaged_if_due(&mut self, now: Now) {
         if !self.has_data() || !self.met || !std::mem::take(&mut self.salvaged.is_due) {
             return;

@@ -1,7 +1,8 @@
 //! Tells whether a node has the data of its cluster.
 //!
 //! The node that creates a cluster has the data. Every other node gets it by a catch-up from a node that has it.
-//! Nothing else proves it: a peer may have lost its store too, and a node stores the cluster id before it catches up.
+//! A catch-up from another node is no proof, because that node may have lost its store too. The cluster id is no proof
+//! either, because a node stores the id before it catches up.
 
 use crate::engine::Replica;
 use crate::engine::disk::persist::{Tree, WriteBatch};
@@ -10,10 +11,11 @@ use crate::engine::disk::rows::Loaded;
 /// A store has this row from its first commit until the commit that brings the data.
 pub(in crate::engine) const LACKS_DATA: &[u8] = b"lacks-data";
 
-/// Whether this node has the data, and what its store says about that.
 #[derive(Debug)]
 pub(in crate::engine) struct DataFlag {
+    /// This node has the data.
     pub is_set: bool,
+    /// The store has the row [`LACKS_DATA`].
     has_row: bool,
 }
 
