@@ -64,5 +64,6 @@ pub use proposal::{Applied, Change, Promise, Proposal, Step};
 pub use rollback::DurabilityEvidence;
 pub(in crate::engine) use state::Context;
 pub use state::{AskError, AskId, BallotTally, Consensus, Due, Outcome};
+pub(in crate::engine) use storage::VOTERS;
 pub use survey::Registers;
 pub use voters::{StoreId, Voter, Voters};

@@ -28,7 +28,7 @@ const REMOVED_AT_ONCE: usize = 2_048;
 const WAITING_MAX: usize = 65_536;
 
 const STORE: &[u8] = b"store";
-const VOTERS: &[u8] = b"voters";
+pub(in crate::engine) const VOTERS: &[u8] = b"voters";
 const EVIDENCE: &[u8] = b"heard/";
 const REGISTER: u8 = b'/';
 

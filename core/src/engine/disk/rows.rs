@@ -15,7 +15,7 @@
 //! | `ballots` | see [`consensus`](crate::engine::consensus) | the promises and votes of this node as a voter |
 //! | `aside` | slot u32 BE, first seq u64 BE | a signed batch beyond a fence, with full replica ids |
 //! | `aside` | `wrote/` incarnation | empty. This incarnation of the node wrote into this store |
-//! | `aside` | `lacks-data` | empty. The store does not have the data of its cluster yet |
+//! | `aside` | `has-data` | u8. 1 if the store has got the data of its cluster, otherwise 0 |
 //!
 //! The digests are written in the same atomic step as the pages. So if the disk silently loses a page, the node notices
 //! the loss at its next start.
@@ -36,7 +36,7 @@ use crate::document::page::Page;
 use crate::engine::audit::Loss;
 use crate::engine::hooks::Hooks;
 use crate::engine::members::fence::WROTE;
-use crate::engine::members::has_data::LACKS_DATA;
+use crate::engine::members::has_data::HAS_DATA;
 use crate::engine::state::State;
 use crate::history::ledger::{self, Ledger};
 use crate::ordered::{OrderedMap, OrderedSet};
@@ -264,8 +264,8 @@ pub struct Loaded {
     pub(in crate::engine) quarantine: OrderedMap<(Slot, u64), Vec<u8>>,
     /// The incarnations of this node that wrote into this store.
     pub(in crate::engine) wrote: OrderedSet<Incarnation>,
-    /// True if the store has not got the data of its cluster yet.
-    pub(in crate::engine) lacks_data: bool,
+    /// See [`Loaded::has_data`].
+    pub(in crate::engine) data_flag: Option<bool>,
     /// The batches of this node that were recovered from a damaged store. The node applies them again after it has
     /// caught up.
     pub salvaged: Vec<(ReplicaId, Vec<u8>)>,
@@ -278,7 +278,7 @@ impl Loaded {
     pub(super) fn side_row(&mut self, tree: Tree, key: Vec<u8>, value: Vec<u8>) -> Result<(), LoadError> {
         let invalid = |error| LoadError::of_row(tree, &key, error);
         match tree {
-            Tree::Quarantine if key == LACKS_DATA => self.lacks_data = true,
+            Tree::Quarantine if key == HAS_DATA => self.data_flag = Some(value == [1]),
             Tree::Quarantine => self.quarantine_row(&key, value).map_err(invalid)?,
             Tree::History if ledger::is_key(&key) => self.ledger.load(&key, &value).map_err(invalid)?,
             // The audit reports its own damage.

@@ -5,42 +5,39 @@
 //! either, because a node stores the id before it catches up.
 
 use crate::engine::Replica;
+use crate::engine::consensus::VOTERS;
 use crate::engine::disk::persist::{Tree, WriteBatch};
 use crate::engine::disk::rows::Loaded;
 
-/// A store has this row from its first commit until the commit that brings the data.
-pub(in crate::engine) const LACKS_DATA: &[u8] = b"lacks-data";
+/// The key of the row that stores the flag, as one byte. The row changes in the commit that brings the data.
+pub(in crate::engine) const HAS_DATA: &[u8] = b"has-data";
 
 #[derive(Debug)]
 pub(in crate::engine) struct DataFlag {
     /// This node has the data.
     pub is_set: bool,
-    /// The store has the row [`LACKS_DATA`].
-    has_row: bool,
+    /// The value of the row [`HAS_DATA`].
+    stored: Option<bool>,
 }
 
 impl DataFlag {
     pub fn load(loaded: &Loaded) -> Self {
-        Self { is_set: loaded.has_data(), has_row: loaded.lacks_data }
+        Self { is_set: loaded.has_data(), stored: loaded.data_flag }
     }
 
-    /// Adds or removes the row, if the flag has changed.
+    /// Adds the row, if the flag has changed.
     pub fn take_rows(&mut self, rows: &mut WriteBatch) {
-        match (self.is_set, self.has_row) {
-            (false, false) => rows.put(Tree::Quarantine, LACKS_DATA, Vec::new()),
-            (true, true) => rows.remove(Tree::Quarantine, LACKS_DATA.to_vec()),
-            _ => {}
+        if self.stored.replace(self.is_set) != Some(self.is_set) {
+            rows.put(Tree::Quarantine, HAS_DATA, vec![u8::from(self.is_set)]);
         }
-        self.has_row = !self.is_set;
     }
 }
 
 impl Loaded {
     /// Like [`Replica::has_data`], for a store.
     pub fn has_data(&self) -> bool {
-        // A new or rebuilt store has had no commit, so it cannot have the row yet.
-        let is_new = self.cluster.is_none() || self.wrote.is_empty() && self.state.clock.is_empty();
-        !is_new && !self.lacks_data
+        // The row is missing in a new store, and in the store of an older version. A new store knows no voters.
+        self.data_flag.unwrap_or_else(|| self.ballots.contains_key(VOTERS))
     }
 }
 
