@@ -79,6 +79,12 @@ fuzz-api venv="target/schemathesis":
     cargo build --locked
     {{venv}}/bin/python fuzz/api.py "${CARGO_TARGET_DIR:-target}/debug/folkmoot"
 
+# Check the types of the Python client. Then test all three clients under random faults. Installs mypy from PyPI.
+clients faults="1000" seed="1" venv="target/mypy":
+    test -x {{venv}}/bin/mypy || { python3 -m venv {{venv}} && {{venv}}/bin/pip install mypy==2.5.0 -r clients/conformance/requirements.txt; }
+    {{venv}}/bin/mypy --strict clients/python/folkmoot_client clients/conformance/*.py
+    FOLKMOOT_FAULTS={{faults}} FOLKMOOT_SEED={{seed}} cargo test --locked --test it clients::
+
 # Run the example that embeds two nodes.
 embed:
     cargo run --release --example embed

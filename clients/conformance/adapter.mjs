@@ -1,0 +1,69 @@
+// The adapter of the TypeScript client. driver.py describes the protocol.
+
+import { once } from "node:events";
+import { createInterface } from "node:readline";
+
+import * as fm from "folkmoot-client";
+
+const ERRORS = {
+  Refused: "refused",
+  Unavailable: "unavailable",
+  Untrusted: "untrusted",
+  OutcomeUnknown: "outcome-unknown",
+  QueueFull: "queue-full",
+};
+const say = (n, message) => console.log(JSON.stringify({ n, ...message }));
+let client;
+
+const verbs = {
+  open({ nodes, token, ca_file, queue_max, failover_wait_ms, timeout_ms, first_ms, max_ms }) {
+    const backoff = { firstMs: first_ms, maxMs: max_ms };
+    const times = { failoverWaitMs: failover_wait_ms, timeoutMs: timeout_ms, backoff };
+    client = new fm.Client({ nodes, token, caFile: ca_file, queueMax: queue_max, onWarning() {}, ...times });
+  },
+  put: ({ name, fields }) => client.put(name, fields),
+  patch: ({ name, patch, upsert, if_match }) => client.patch(name, patch, { upsert, ifMatch: if_match }),
+  delete: ({ name }) => client.delete(name),
+  get: ({ name }) => client.get(name),
+  write: ({ method, path, body }) => client.write(method, path, { body }),
+  request: ({ method, path }) => client.request(method, path),
+  queued: () => client.queued,
+  flush: () => client.flush(),
+  close: () => client.close(),
+  async find({ collection, where }) {
+    const ids = [];
+    for await (const { id } of client.find(collection, { where })) ids.push(id);
+    return ids;
+  },
+  async subscribe({ n, prefix, where }) {
+    for await (const { event, id, document } of client.subscribe(prefix, { where })) {
+      say(n, { event, id, fields: document?.fields });
+    }
+  },
+  push: ({ queue, payload }) => client.queue(queue).push(payload, { maxAttempts: 2, backoffMs: 1 }),
+  work({ n, queue, lease_ms }) {
+    async function handle(task, signal) {
+      await task.progress(task.attempt);
+      if (task.payload === "raise") throw new Error("raised");
+      if (task.payload === "hang") {
+        if (!signal.aborted) await once(signal, "abort");
+        say(n, { event: "stopped" });
+      }
+      return "returned";
+    }
+    return client.queue(queue).work(handle, { leaseMs: lease_ms });
+  },
+};
+
+async function answer(command) {
+  try {
+    say(command.n, { ok: (await verbs[command.do](command)) ?? null });
+  } catch (error) {
+    say(command.n, { error: ERRORS[error.name] ?? error.stack, code: error.code, detail: error.message });
+  }
+}
+
+for await (const line of createInterface({ input: process.stdin })) {
+  void answer(Object.fromEntries(Object.entries(JSON.parse(line)).filter(([, value]) => value !== null)));
+}
+process.exit();

@@ -1,0 +1,86 @@
+"""Checks the clients against three real nodes: first in fixed scenes, and then under random faults.
+
+`cargo test --test it clients` runs this script for all three clients. It needs only Python 3.11, and installs the
+packages of the clients into a cache.
+"""
+
+import argparse
+import asyncio
+import random
+import shlex
+import sys
+import tempfile
+import time
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import manual
+import scenes
+import tools
+from cluster import Cluster
+from driver import Driver
+from faults import DECK, Faults
+from network import Network
+
+
+def arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("program", help="the path of the program `folkmoot`")
+    parser.add_argument("--faults", type=int, default=len(DECK), help="the number of random faults")
+    parser.add_argument("--seed", type=int, default=1, help="chooses the faults")
+    parser.add_argument("--clients", default="python,typescript", help="the clients to check, besides Rust")
+    parser.add_argument("--rust", metavar="COMMAND", help="the command of the Rust adapter")
+    parser.add_argument("--cache", type=Path, default=tools.HERE / "../../target/clients", help="keeps the packages")
+    parser.add_argument("--may-skip", action="store_true", help="skip a client whose tools cannot be installed")
+    return parser.parse_args()
+
+
+async def adapters(args: argparse.Namespace, directory: Path) -> dict[str, tools.Adapter]:
+    found: dict[str, tools.Adapter] = {"rust": (shlex.split(args.rust), {})} if args.rust else {}
+    for name in filter(None, args.clients.split(",")):
+        try:
+            found[name] = await asyncio.to_thread(getattr(tools, name), args.cache, directory)
+        except tools.Missing as missing:
+            if not args.may_skip:
+                raise
+            print(f"skipped the {name} client: {missing}")
+    return found
+
+
+async def check(args: argparse.Namespace, directory: Path, cleanup: AsyncExitStack) -> None:
+    cluster = Cluster(str(Path(args.program).resolve()), directory)
+    for node in cluster.nodes:
+        cleanup.push_async_callback(node.stop)
+    found, _ = await asyncio.gather(adapters(args, directory), cluster.start())
+    (directory / "ca.pem").write_text(await cluster.command("ca"))
+    clients = [Driver(name, Network(cluster, random.Random(f"{args.seed} {name}"))) for name in found]
+    for client in clients:
+        await client.start(*found[client.name])
+        cleanup.push_async_callback(client.stop)
+
+    async def play(client: Driver) -> None:
+        for scene in scenes.OF_ONE_CLIENT:
+            await scene(cluster, client)
+
+    await asyncio.gather(manual.check(cluster, found), *map(play, clients))
+    await scenes.lagging_node(cluster, clients)
+    await scenes.lost_node(cluster, clients)
+    summary = await Faults(cluster, clients, args.seed).run(args.faults)
+    print(f"passed: {', '.join(found)}; seed {args.seed}; {summary}")
+
+
+async def main() -> None:
+    args, start = arguments(), time.monotonic()
+    async with AsyncExitStack() as cleanup:
+        directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
+        try:
+            await check(args, directory, cleanup)
+        except Exception:
+            for log in directory.glob("*.log"):
+                print(f"the end of {log.name}:\n{log.read_text()[-1500:]}", file=sys.stderr)
+            print(f"failed with the seed {args.seed}", file=sys.stderr)
+            raise
+    print(f"took {time.monotonic() - start:.0f} s")
+
+
+asyncio.run(main())

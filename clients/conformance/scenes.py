@@ -1,0 +1,212 @@
+"""Fixed scenes. Each checks one promise of docs/clients.md, with each client."""
+
+import asyncio
+from typing import Any
+
+from cluster import Cluster, expect, until
+from driver import Driver
+from view import View
+
+INCREMENT = [{"field": "count", "incr": 1}]
+
+
+async def documents(cluster: Cluster, client: Driver) -> None:
+    await client.open()
+    name = f"{client.name}/a b/ü?x#y%z"
+    await client.ok("put", name=name, fields={"owner": "ada", "note": "x"})
+    first = await client.ok("get", name=name)
+    await client.ok("patch", name=name, patch={"note": None}, if_match=first["etag"])
+    await client.fails("precondition-failed", "patch", name=name, patch={"note": "y"}, if_match=first["etag"])
+    await client.ok("patch", name=name, patch=INCREMENT)
+    expect((await client.ok("get", name=name))["fields"], {"owner": "ada", "count": 1}, client.name)
+    await client.ok("delete", name=name)
+    expect(await client.ok("get", name=name), None, client.name)
+    refused = await client.fails("not-found", "patch", name=name, patch=INCREMENT)
+    assert "upsert" in refused["detail"], refused
+
+    # More documents than one page holds.
+    writes = [{"op": "put", "collection": client.name, "id": f"{n:03}", "fields": {"n": n}} for n in range(120)]
+    await client.ok("write", method="POST", path="/v1/batch", body={"writes": writes})
+    found = await client.ok("find", collection=client.name, where="n + 1 > 5 && n != 7")
+    expect(found, [f"{n:03}" for n in range(5, 120) if n != 7], client.name)
+    await client.fails("bad-query", "find", collection=client.name, where="n >")
+    await client.fails("bad-query", "subscribe", prefix=client.name, where="n >")
+    await client.fails("no-such-path", "request", method="GET", path="/v1/nothing")
+
+
+async def tokens_and_tls(cluster: Cluster, client: Driver) -> None:
+    collection, ca_file = f"tls-{client.name}", str(cluster.directory / "ca.pem")
+    grant = ["--role=write", f"--collections={collection}", "--bearer"]
+    token = await cluster.command("token", "create", client.name, *grant)
+    nodes = [client.network.urls[0].replace("http:", "https:")]
+    await client.open(nodes=nodes, token=token, ca_file=ca_file)
+    view = View(client, collection)
+    await client.ok("put", name=f"{collection}/a", fields={"version": 1})
+    await view.reaches({"a": {"version": 1}})
+    await client.fails("forbidden", "put", name="other/a", fields={})
+    await client.fails("forbidden", "subscribe", prefix="other", where=None)
+    await client.ok("close")
+
+    await client.open(nodes=nodes, token=token[:-4] + "0000", ca_file=ca_file)
+    await client.fails("invalid-token", "subscribe", prefix=collection, where=None)
+    # Without a cluster key, each node has its own CA.
+    await client.open(nodes=[client.network.urls[1].replace("http:", "https:")], token=token, ca_file=ca_file)
+    await client.fails("untrusted", "put", name=f"{collection}/a", fields={})
+    await client.fails("untrusted", "subscribe", prefix=collection, where=None)
+
+
+async def offline(cluster: Cluster, client: Driver) -> None:
+    """The queue keeps its bounds and its order. The client fails over to the only node that returns."""
+    collection = f"offline-{client.name}"
+    client.network.down(0, 1, 2)
+    await client.open()
+    large = [client.send("put", name=f"{collection}/large", fields={"text": "x" * (6 << 20)}) for _ in range(2)]
+    await client.fails("queue-full", "put", name=f"{collection}/large", fields={"text": "x" * (6 << 20)})
+    await client.ok("close")
+    expect((await client.result(large[1])).get("error"), "unavailable", f"{client.name}: an unsent write")
+
+    await client.open(queue_max=3)
+    sent = [client.send("put", name=f"{collection}/a", fields={"version": n}) for n in (1, 2, 3)]
+    await client.fails("queue-full", "put", name=f"{collection}/b", fields={})
+    await client.fails("unavailable", "get", name=f"{collection}/a")
+    expect(await client.ok("queued"), 3, client.name)
+    await client.network.up(2)
+    await client.ok("flush")
+    expect(["ok" in await client.result(write) for write in sent], [True] * 3, client.name)
+    expect(await cluster.nodes[2].documents(collection), {"a": {"version": 3}}, client.name)
+    await client.network.up()
+
+
+async def backoff(cluster: Cluster, client: Driver) -> None:
+    """A write whose answers are lost stays with its node, and the pauses grow."""
+    await client.open(first_ms=40, max_ms=60_000)
+    client.network.writes.clear()
+    for _ in range(6):
+        client.network.trap("answer")
+    await client.ok("patch", name=f"backoff/{client.name}", patch=INCREMENT, upsert=True)
+    times, nodes, _ = zip(*client.network.writes)
+    expect((len(times), len(set(nodes))), (7, 1), f"{client.name}: attempts, and their nodes")
+    # The first repeat is immediate. A busy machine makes pauses longer, so only their minimum is checked.
+    short = [n for n in range(5) if times[n + 2] - times[n + 1] < 0.040 * 1.5**n / 2 - 0.002]
+    expect(short, [], f"{client.name}: pauses that were too short")
+    expect((await client.ok("get", name=f"backoff/{client.name}"))["fields"], {"count": 1}, client.name)
+
+
+async def resume(cluster: Cluster, client: Driver) -> None:
+    """At the same node, a subscription continues without a new copy of the state. It reads more than one window."""
+    collection, node = f"resume-{client.name}", cluster.nodes[0]
+    wanted = {id: {"version": 1, "text": "x" * 40_000} for id in "abcd"}
+    for id, fields in wanted.items():
+        await node.ask("PUT", f"/v1/docs/{collection}/{id}", fields)
+    await client.open(nodes=client.network.urls[:1])
+    view = View(client, collection)
+    await view.reaches(wanted)
+    client.network.down(0)
+    await node.ask("DELETE", f"/v1/docs/{collection}/a")
+    await node.ask("PUT", f"/v1/docs/{collection}/b", {"version": 2})
+    await client.network.up()
+    await view.reaches({"b": {"version": 2}, "c": wanted["c"], "d": wanted["d"]})
+    # This event comes after a second `synced`, if there is one.
+    await node.ask("DELETE", f"/v1/docs/{collection}/c")
+    await view.reaches({"b": {"version": 2}, "d": wanted["d"]})
+    expect((view.events, view.synced), (7, 1), f"{view.name}: events, and `synced`")
+    await client.ok("close")
+
+
+async def worker(cluster: Cluster, client: Driver) -> None:
+    """The handler of the adapter reports its attempt. Then it does what the payload says."""
+    if client.name == "rust":
+        return
+    await client.open()
+    client.network.trap("answer")
+    ids = [await client.ok("push", queue=client.name, payload=what) for what in ("return", "raise")]
+    stopped: list[Any] = []
+    client.send("work", stopped.append, queue=client.name, lease_ms=9_000)
+
+    async def reaches(id: str, **wanted: Any) -> None:
+        async def task() -> Any:
+            task = await cluster.nodes[0].ask("GET", f"/v1/tasks/{id}")
+            return {name: task.get(name) for name in wanted}
+
+        await until(f"{client.name}: the task {id}", task, wanted)
+
+    await reaches(ids[0], state="done", progress=1, result="returned")
+    await reaches(ids[1], state="failed", progress=2, attempt=2)
+    ids.append(await client.ok("push", queue=client.name, payload="hang"))
+    await reaches(ids[2], state="claimed", progress=1)
+    await cluster.nodes[0].ask("POST", f"/v1/tasks/{ids[2]}/cancel")
+    await reaches(ids[2], state="cancelled")
+    await until(f"{client.name}: the handler stops", lambda: len(stopped), 1)
+    lines = [line for _, _, line in client.network.writes]
+    assert f"DELETE /v1/tasks/{ids[2]}/claim" in lines, f"{client.name} did not give the task back: {lines}"
+    tasks = await cluster.nodes[0].ask("GET", f"/v1/tasks?queue={client.name}")
+    expect(len(tasks["items"]), 3, f"{client.name}: tasks")
+    await client.ok("close")
+
+
+async def lagging_node(cluster: Cluster, clients: list[Driver]) -> None:
+    """A client loses its node, and reaches only nodes that lack its write. It neither writes nor reads there."""
+    same, gone = {"shared-same": {"version": 1}}, {"shared-gone": {"version": 1}}
+    for id in ("shared", *same, *gone):
+        await cluster.nodes[0].ask("PUT", f"/v1/docs/lagging/{id}", {"version": 1})
+    for node in cluster.nodes[1:]:
+        await cluster.share(cluster.nodes[0], node)
+    await cluster.isolate(cluster.nodes[0])
+    await cluster.nodes[0].ask("PUT", "/v1/docs/lagging/shared", {"version": 2})
+
+    async def move(client: Driver) -> tuple[View, asyncio.Future[Any]]:
+        client.network.down(1, 2)
+        await client.open()
+        view = View(client, "lagging/shared")
+        await view.reaches({"shared": {"version": 2}} | same | gone)
+        await client.ok("put", name=f"lagging/{client.name}", fields={"version": 1})
+        client.network.streams.clear()
+        client.network.down(0)
+        await client.network.up(1, 2)
+        read = await client.result(client.send("request", method="GET", path="/v1/docs/lagging?wait_ms=0"))
+        assert "error" in read, f"{client.name} read at a node that lacks its write"
+        path = f"/v1/docs/lagging/{client.name}?wait_ms=0"
+        write = client.send("write", method="PUT", path=path, body={"version": 2})
+        await until(f"{client.name} tries both nodes", lambda: client.network.streams >= {1, 2} or view.synced > 1)
+        return view, write
+
+    moved = await asyncio.gather(*map(move, clients))
+    await cluster.nodes[0].ask("DELETE", "/v1/docs/lagging/shared-gone")
+    await cluster.nodes[0].ask("PUT", "/v1/docs/lagging/shared", {"version": 3})
+    await cluster.heal()
+    for client, (view, write) in zip(clients, moved):
+        await view.reaches({"shared": {"version": 3}} | same)
+        await client.network.up()
+        assert "ok" in await client.result(write), write
+        await client.ok("close")
+    wanted = {client.name: {"version": 2} for client in clients} | {"shared": {"version": 3}} | same
+    await until("no write is concurrent with an earlier one", lambda: cluster.nodes[1].documents("lagging"), wanted)
+
+
+async def lost_node(cluster: Cluster, clients: list[Driver]) -> None:
+    """A node applies a write behind a partition, and the client loses both the answer and the node."""
+    await cluster.isolate(cluster.nodes[0])
+
+    async def write(client: Driver) -> None:
+        await client.open(failover_wait_ms=200)
+        client.network.trap("answer", goes_down=True)
+        await client.fails("outcome-unknown", "patch", name=f"lost/{client.name}", patch=INCREMENT, upsert=True)
+        await client.network.up()
+
+        await client.open(failover_wait_ms=200)
+        await client.ok("put", name=f"lost/first-{client.name}", fields={"count": 1})
+        client.network.trap("answer", goes_down=True)
+        await client.fails("outcome-unknown", "patch", name=f"lost/first-{client.name}", patch={"count": 1})
+        # The other nodes lack the first write. After `failover_wait`, the client uses them anyway.
+        await client.ok("write", method="PUT", path=f"/v1/docs/lost/next-{client.name}?wait_ms=0", body={"count": 1})
+        await client.network.up()
+
+    await asyncio.gather(*map(write, clients))
+    await cluster.heal()
+    for source, target in [(1, 0), (2, 0), (0, 1), (0, 2)]:
+        await cluster.share(cluster.nodes[source], cluster.nodes[target])
+    wanted = {f"{kind}{client.name}": {"count": 1} for client in clients for kind in ("", "first-", "next-")}
+    expect(await cluster.nodes[1].documents("lost"), wanted, "after the partition")
+
+
+OF_ONE_CLIENT = [documents, tokens_and_tls, offline, backoff, resume, worker]

@@ -1,0 +1,163 @@
+"""The client: documents, subscriptions, queues, and all other requests."""
+
+import os
+from asyncio import Future
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from typing import Any, Self
+
+from .documents import Document, Receipt, path_of
+from .errors import Refused
+from .nodes import Nodes, Request, segment
+from .retry import Backoff, Session
+from .subscription import Change, changes, events
+from .tasks import Queue
+from .writes import Writes
+
+
+class Client:
+    """A client of one cluster. It connects when it needs to. Use it with `async with`.
+
+    A method that writes puts the write into a queue at once, or raises `QueueFull`. Await its result to learn that a
+    node has saved the write. If you stop waiting, the write stays in the queue.
+
+    Args:
+        nodes: The URLs of the nodes. The default is `FOLKMOOT_API`, or else the node on this host.
+        token: The default is `FOLKMOOT_TOKEN`.
+        ca_file: A file with the output of `folkmoot ca`. The default is `FOLKMOOT_CA_FILE`, or else the system's CAs.
+        queue_max: The number of writes that can wait for a node.
+        failover_wait: The seconds to wait for the only node that has the latest write, while other nodes answer.
+        timeout: The seconds to wait for one answer. The default is longer than the timeouts of a node.
+    """
+
+    def __init__(
+        self,
+        nodes: str | Sequence[str] | None = None,
+        *,
+        token: str | None = None,
+        ca_file: str | None = None,
+        queue_max: int = 1_000,
+        failover_wait: float = 30,
+        timeout: float = 45,
+        backoff: Backoff = Backoff(),
+    ) -> None:
+        if nodes is None:
+            nodes = os.getenv("FOLKMOOT_API") or "http://127.0.0.1:7117"
+        token = token or os.getenv("FOLKMOOT_TOKEN") or None
+        ca_file = ca_file or os.getenv("FOLKMOOT_CA_FILE") or None
+        self._nodes = Nodes([nodes] if isinstance(nodes, str) else nodes, token, ca_file, backoff, timeout)
+        self._session, self._failover_wait = Session(failover_wait), failover_wait
+        self._writes = Writes(self._nodes, self._session, queue_max, failover_wait)
+
+    async def get(self, name: str) -> Document | None:
+        """Reads the document `collection/id`. Returns None if it does not exist."""
+        try:
+            answer = await self._nodes.ask(Request.of("GET", path_of(name)), self._session)
+        except Refused as error:
+            if error.code == "not-found":
+                return None
+            raise
+        return Document.of({**answer.body, "etag": answer.headers.get("etag")})
+
+    async def find(
+        self, collection: str, where: str | None = None, *, prefix: str | None = None, sort: str | None = None
+    ) -> AsyncGenerator[Document, None]:
+        """Reads the documents that match a filter, such as `host == "ash"`, page by page."""
+        params = {"where": where, "prefix": prefix, "sort": sort}
+        while True:
+            page = await self.request("GET", f"/v1/docs/{segment(collection)}", params=params)
+            for item in page["items"]:
+                yield Document.of({**item, "collection": collection})
+            if page["next"] is None:
+                return
+            params["after"] = page["next"]
+
+    def put(
+        self, name: str, fields: Mapping[str, Any], *, if_match: str | None = None, durability: str | None = None
+    ) -> Future[Receipt]:
+        """Creates or replaces a document."""
+        return self._change("PUT", name, dict(fields), "json", if_match, durability=durability)
+
+    def patch(
+        self,
+        name: str,
+        patch: Mapping[str, Any] | Sequence[Mapping[str, Any]],
+        *,
+        upsert: bool = False,
+        if_match: str | None = None,
+        durability: str | None = None,
+    ) -> Future[Receipt]:
+        """Changes some fields, as in `{"owner": "ada"}`. A list has operations, as in `[{"field": "n", "incr": 1}]`."""
+        media = "merge-patch+json" if isinstance(patch, Mapping) else "vnd.folkmoot.ops+json"
+        return self._change("PATCH", name, patch, media, if_match, durability=durability, upsert=upsert or None)
+
+    def delete(self, name: str, *, if_match: str | None = None, durability: str | None = None) -> Future[Receipt]:
+        return self._change("DELETE", name, None, "json", if_match, durability=durability)
+
+    def subscribe(self, prefix: str, where: str | None = None) -> AsyncGenerator[Change, None]:
+        """Gives `Enter` for each document under `prefix`, such as `vms` or `vms/eu-`, then `Synced`, then each change.
+
+        It continues after a broken connection, also at another node. It ends when the client is closed.
+        """
+        return changes(self.events({"kind": "docs", "prefix": prefix, "where": where}))
+
+    def events(self, options: Mapping[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
+        """Gives the events of any subscription unchanged, as for `{"kind": "conflicts"}`. You must handle `gap`."""
+        return events(self._nodes, Session(self._failover_wait, self._session.clock), options)
+
+    def queue(self, name: str) -> Queue:
+        return Queue(self._nodes, self._writes, name)
+
+    async def request(
+        self,
+        method: str,
+        path: str,
+        body: Any = None,
+        *,
+        params: Mapping[str, Any] | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Any:
+        """Sends any request of the HTTP API now, and returns the answer. It is applied at most once."""
+        return (await self._nodes.ask(Request.of(method, path, body, params, headers), self._session)).body
+
+    def write(
+        self,
+        method: str,
+        path: str,
+        body: Any = None,
+        *,
+        params: Mapping[str, Any] | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Future[Any]:
+        """Queues any request that takes an idempotency key, such as `POST /v1/batch`."""
+        return self._writes.add(Request.of(method, path, body, params, headers), lambda answer: answer)
+
+    @property
+    def queued(self) -> int:
+        """The number of writes that have no result yet."""
+        return len(self._writes)
+
+    async def flush(self) -> None:
+        """Waits until each queued write has its result."""
+        await self._writes.flush()
+
+    async def close(self) -> None:
+        """Closes the client now. Queued writes fail."""
+        await self._writes.close()
+        await self._nodes.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, error: type[BaseException] | None, *_: object) -> None:
+        try:
+            if error is None:
+                await self.flush()
+        finally:
+            await self.close()
+
+    def _change(
+        self, method: str, name: str, body: Any, media: str, if_match: str | None, **params: Any
+    ) -> Future[Receipt]:
+        headers = {} if body is None else {"content-type": f"application/{media}"}
+        headers |= {} if if_match is None else {"if-match": if_match}
+        return self._writes.add(Request.of(method, path_of(name), body, params, headers), Receipt.of)

@@ -1,0 +1,39 @@
+"""The errors of the client. Each says whether anything was changed."""
+
+from typing import Any
+
+
+class FolkmootError(Exception):
+    """The base of all errors of the client."""
+
+
+class Refused(FolkmootError):
+    """A node answered with a problem. Nothing was changed. Programs can rely on `code`, such as `not-found`."""
+
+    def __init__(self, status: int, problem: dict[str, Any]) -> None:
+        self.status = status
+        self.code = str(problem.get("type", "")).rpartition(":")[2]
+        self.detail = str(problem.get("detail", ""))
+        self.problem = problem
+        super().__init__(f"{self.code or status}: {self.detail}")
+
+
+class Unavailable(FolkmootError):
+    """No node could serve the request. Nothing was changed."""
+
+
+class Untrusted(Unavailable):
+    """The certificate of a node was refused. Nothing was sent."""
+
+
+class OutcomeUnknown(FolkmootError):
+    """The request may have been applied, or may be applied later. Read the state before you repeat it."""
+
+
+class QueueFull(FolkmootError):
+    """Too many writes wait for a node. This write was not queued, and will not be sent."""
+
+
+def is_temporary(error: FolkmootError) -> bool:
+    """True if another node, or a later attempt, may succeed."""
+    return not isinstance(error, Refused) or error.status in (408, 429, 503)

@@ -1,0 +1,201 @@
+"""Sends requests to the nodes, and moves to the next node after a failure."""
+
+import asyncio
+import ipaddress
+import json
+import re
+import ssl
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+from urllib.parse import quote, urlencode, urlsplit
+
+import httpx
+from websockets.asyncio.client import ClientConnection
+
+from .errors import FolkmootError, OutcomeUnknown, Refused, Unavailable, Untrusted, is_temporary
+from .retry import Backoff, Retry, Session
+
+CLOCK = "folkmoot-clock"
+CONNECT_TIMEOUT = 3.0
+
+
+@dataclass(frozen=True)
+class Request:
+    method: str
+    path: str
+    body: bytes = b""
+    headers: Mapping[str, str] = field(default_factory=dict)
+
+    @staticmethod
+    def of(
+        method: str,
+        path: str,
+        body: Any = None,
+        params: Mapping[str, Any] | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> "Request":
+        """Encodes the body now, so that each repeat has the same bytes. Leaves out parameters that are None."""
+        if not path.startswith("/") or {".", ".."} & set(path.split("/")):
+            raise ValueError(f"a path must start with a slash, and cannot have `.` or `..` between slashes: {path!r}")
+        given = {name: value for name, value in (params or {}).items() if value is not None}
+        texts = {name: value if isinstance(value, str) else json.dumps(value) for name, value in given.items()}
+        path += f"?{urlencode(texts, quote_via=quote)}" if texts else ""
+        named = {name.lower(): value for name, value in (headers or {}).items()}
+        if not all(re.fullmatch(r"[!-~]+: ([!-~]+( +[!-~]+)*)?", f"{name}: {value}") for name, value in named.items()):
+            raise ValueError("a header can have only printable ASCII characters")
+        if body is None:
+            return Request(method.upper(), path, b"", named)
+        encoded = json.dumps(body, allow_nan=False, separators=(",", ":")).encode()
+        return Request(method.upper(), path, encoded, {"content-type": "application/json", **named})
+
+
+@dataclass(frozen=True)
+class Answer:
+    body: Any
+    headers: Mapping[str, str]
+
+
+class Nodes:
+    def __init__(
+        self, urls: Sequence[str], token: str | None, ca_file: str | None, backoff: Backoff, timeout: float
+    ) -> None:
+        if not urls:
+            raise ValueError("a client needs the URL of at least one node")
+        if token is not None and not re.fullmatch(r"fmt1_[!-~]+", token):
+            raise ValueError("a token starts with `fmt1_`: `folkmoot token create` prints one if you add --bearer")
+        self.urls = [_checked(url, has_token=token is not None) for url in urls]
+        self.current = 0
+        self.timeout = timeout
+        self.headers = {"authorization": f"Bearer {token}"} if token else {}
+        # Loading the CAs of the system is slow, and plain HTTP does not need them.
+        uses_tls = any(url.startswith("https:") for url in self.urls)
+        self.tls = ssl.create_default_context(cafile=ca_file) if uses_tls else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self.sockets: set[ClientConnection] = set()
+        self._backoff, self._closed = backoff, asyncio.Event()
+        self._http = httpx.AsyncClient(verify=self.tls, headers=self.headers, trust_env=False)
+
+    @property
+    def is_closed(self) -> bool:
+        return self._closed.is_set()
+
+    def retry(self) -> Retry:
+        return Retry(self._backoff, len(self.urls), self._closed)
+
+    def leave(self, node: int) -> int:
+        """Returns the node after `node`. New requests start there too."""
+        following = (node + 1) % len(self.urls)
+        if self.current == node:
+            self.current = following
+        return following
+
+    async def send(self, node: int, request: Request, clock: str | None = None, timeout: float | None = None) -> Answer:
+        """One attempt at one node."""
+        url, headers = self.urls[node], {**request.headers, **({} if clock is None else {CLOCK: clock})}
+        if self.is_closed:
+            raise Unavailable("the client is closed")
+        limits = httpx.Timeout(timeout or self.timeout, connect=CONNECT_TIMEOUT)
+        try:
+            response = await self._http.request(
+                request.method, url + request.path, content=request.body, headers=headers, timeout=limits
+            )
+        except (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout) as error:
+            raise unreachable(url, error) from error
+        except (httpx.RequestError, OSError) as error:
+            raise OutcomeUnknown(f"{url} did not answer: {error!r}") from error
+        if not response.is_success:
+            raise refusal(response.status_code, response.content)
+        try:
+            is_json = response.headers.get("content-type", "").startswith("application/json")
+            return Answer(response.json() if is_json else response.text or None, response.headers)
+        except ValueError as error:
+            raise OutcomeUnknown(f"{url} answered with malformed JSON") from error
+
+    async def ask(self, request: Request, session: Session) -> Answer:
+        """Tries each node, without a pause. Only a GET is repeated after a node may have received it."""
+        node, reads = self.current, request.method == "GET"
+        # One more attempt than nodes, because an idle connection may be broken.
+        for _ in range(len(self.urls) + 1):
+            try:
+                answer = await self.send(node, request, session.clock)
+            except FolkmootError as error:
+                if not is_temporary(error):
+                    raise
+                session.failed(error)
+                node, last = self.leave(node), error
+                if isinstance(error, OutcomeUnknown) and not reads:
+                    raise
+            else:
+                session.succeeded()
+                return answer
+        raise Unavailable(str(last)) if isinstance(last, OutcomeUnknown) else last
+
+    async def insist(self, request: Request, timeout: float) -> Any:
+        """Repeats a request at any node until it gets a final answer. A repeat of this request must do no harm."""
+        node, retry = self.current, self.retry()
+        while True:
+            try:
+                return (await self.send(node, request, timeout=timeout)).body
+            except FolkmootError as error:
+                if not is_temporary(error) or self.is_closed:
+                    raise
+                node = self.leave(node)
+                await retry.after(error)
+
+    async def any_answers(self) -> bool:
+        """False if this client seems to be offline."""
+        probe = Request("GET", "/healthz")
+        probes = (self.send(node, probe, timeout=CONNECT_TIMEOUT) for node in range(len(self.urls)))
+        return any(isinstance(result, Answer) for result in await asyncio.gather(*probes, return_exceptions=True))
+
+    async def close(self) -> None:
+        self._closed.set()
+        await self._http.aclose()
+        await asyncio.gather(*(socket.close() for socket in self.sockets))
+
+
+def segment(name: str) -> str:
+    """Encodes a name as one part of a path."""
+    if not name:
+        raise ValueError("a name is empty")
+    return quote(name, safe="")
+
+
+def refusal(status: int, body: bytes) -> FolkmootError:
+    try:
+        problem = dict(json.loads(body))
+    except (ValueError, TypeError):
+        problem = {"detail": body[:200].decode(errors="replace")}
+    refused = Refused(status, problem)
+    # A node answers 503 only before it changes anything. The 503 of a proxy has no code, and proves nothing.
+    if status < 500 or (status == 503 and refused.code):
+        return refused
+    unknown = OutcomeUnknown(str(refused))
+    unknown.__cause__ = refused
+    return unknown
+
+
+def unreachable(url: str, error: BaseException) -> Unavailable:
+    cause: BaseException | None = error
+    while cause and not isinstance(cause, ssl.SSLCertVerificationError):
+        cause = cause.__cause__ or cause.__context__
+    if cause:
+        return Untrusted(f"cannot trust {url}: {cause}. Save the output of `folkmoot ca`, and pass it as `ca_file`")
+    return Unavailable(f"cannot reach {url}: {str(error) or type(error).__name__}")
+
+
+def _checked(url: str, has_token: bool) -> str:
+    parts = urlsplit(url)
+    # The message does not quote the URL, because it may contain a secret.
+    if parts.scheme not in ("http", "https") or not parts.hostname or parts.port == 0 or re.search("[@?#]", url):
+        raise ValueError("the URL of a node must look like https://host:7117 or http://127.0.0.1:7117")
+    if has_token and parts.scheme == "http" and not _is_loopback(parts.hostname):
+        raise ValueError(f"{url} is not encrypted, so others could read the token: use https://")
+    return parts.geturl().rstrip("/")
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"

@@ -1,0 +1,70 @@
+"""Decides when and where to try again."""
+
+import asyncio
+import logging
+import random
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+
+from .errors import FolkmootError, Refused, Untrusted
+
+log = logging.getLogger("folkmoot_client")
+
+
+@dataclass(frozen=True)
+class Backoff:
+    """The pauses between attempts, in seconds. Each pause is shortened at random by up to a half."""
+
+    first: float = 1.0
+    factor: float = 1.5
+    max: float = 60.0
+
+
+class Retry:
+    """The failed attempts of one operation. It tries each node once, and then pauses."""
+
+    def __init__(self, backoff: Backoff, nodes: int, closed: asyncio.Event) -> None:
+        self._backoff, self._nodes, self._closed = backoff, nodes, closed
+        self._round: list[FolkmootError] = []
+        self._pause = backoff.first
+
+    async def after(self, error: FolkmootError) -> None:
+        """Waits until the next attempt is due. Raises if no node is trusted, because waiting cannot fix that."""
+        self._round.append(error)
+        if len(self._round) < self._nodes:
+            return
+        if all(isinstance(failure, Untrusted) for failure in self._round):
+            raise error
+        await self.pause(error)
+
+    async def pause(self, error: FolkmootError) -> None:
+        # The jitter keeps clients from returning to a restarted node all at once.
+        pause = min(self._pause, self._backoff.max) * random.uniform(0.5, 1.0)
+        self._round, self._pause = [], min(self._pause * self._backoff.factor, self._backoff.max)
+        log.warning("trying again in %.1f s: %s", pause, error)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(pause):
+                await self._closed.wait()
+
+
+class Session:
+    """The clock of what a client has written or seen. A node that lacks any of it answers `behind`."""
+
+    def __init__(self, failover_wait: float, clock: str | None = None) -> None:
+        self.clock = clock
+        self._failover_wait = failover_wait
+        self._behind_since: float | None = None
+
+    def succeeded(self, clock: str | None = None) -> None:
+        self.clock, self._behind_since = clock or self.clock, None
+
+    def failed(self, error: FolkmootError) -> None:
+        """Forgets the clock if the nodes stay behind. The only node that has this data may be lost forever."""
+        if not (isinstance(error, Refused) and error.code == "behind"):
+            return
+        if self._behind_since is None:
+            self._behind_since = time.monotonic()
+        elif time.monotonic() - self._behind_since >= self._failover_wait:
+            log.warning("no reachable node has the latest data of this client: continuing with older data")
+            self.clock = self._behind_since = None

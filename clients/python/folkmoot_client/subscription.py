@@ -1,0 +1,160 @@
+"""Subscriptions. Each has its own WebSocket, so a slow reader never delays another subscription."""
+
+import hashlib
+import json
+from collections.abc import AsyncGenerator, Iterator, Mapping
+from contextlib import aclosing
+from dataclasses import dataclass
+from typing import Any
+
+from websockets.asyncio.client import ClientConnection, connect
+from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketException
+
+from .documents import Document
+from .errors import FolkmootError, Refused, Unavailable, is_temporary
+from .nodes import CONNECT_TIMEOUT, Nodes, refusal, unreachable
+from .retry import Session
+
+# An event is as large as its document.
+EVENT_BYTES_MAX = 64 << 20
+
+
+@dataclass(frozen=True)
+class Enter:
+    """A document is now part of the subscription."""
+
+    document: Document
+
+
+@dataclass(frozen=True)
+class Update:
+    """A document has changed."""
+
+    document: Document
+
+
+@dataclass(frozen=True)
+class Leave:
+    """A document was deleted, or no longer matches the filter."""
+
+    id: str
+
+
+@dataclass(frozen=True)
+class Synced:
+    """You now have all documents. This event comes again after the client had to compare them with another node."""
+
+
+Change = Enter | Update | Leave | Synced
+
+
+async def changes(source: AsyncGenerator[dict[str, Any], None]) -> AsyncGenerator[Change, None]:
+    view = _View()
+    async with aclosing(source):
+        async for event in source:
+            for change in view.apply(event):
+                yield change
+
+
+class _View:
+    """The documents that the caller has. After a gap, the node sends all documents, and only differences pass."""
+
+    def __init__(self) -> None:
+        self._hashes: dict[str, bytes] = {}
+        self._unconfirmed: set[str] = set()
+
+    def apply(self, event: dict[str, Any]) -> Iterator[Change]:
+        match event["event"]:
+            case "gap":
+                self._unconfirmed = set(self._hashes)
+            case "enter" | "update":
+                document = Document.of(event)
+                text = json.dumps([document.fields, document.siblings], sort_keys=True)
+                before, now = self._hashes.get(document.id), hashlib.sha256(text.encode()).digest()
+                self._hashes[document.id] = now
+                self._unconfirmed.discard(document.id)
+                if before != now:
+                    yield Enter(document) if before is None else Update(document)
+            case "leave":
+                yield from self._leave(event["id"])
+            case "synced":
+                for id in sorted(self._unconfirmed):
+                    yield from self._leave(id)
+                yield Synced()
+
+    def _leave(self, id: str) -> Iterator[Change]:
+        self._unconfirmed.discard(id)
+        if self._hashes.pop(id, None):
+            yield Leave(id)
+
+
+async def events(nodes: Nodes, session: Session, options: Mapping[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
+    node, retry, position = nodes.current, nodes.retry(), None
+    while not nodes.is_closed:
+        is_subscribed = False
+        subscribe = {**options, "type": "subscribe", "sub": "s", "since": position, "clock": session.clock}
+        try:
+            async with aclosing(_frames(nodes, node, subscribe)) as frames:
+                async for frame in frames:
+                    if frame["type"] == "subscribed":
+                        is_subscribed = True
+                        session.succeeded()
+                    elif frame["type"] == "event":
+                        position = frame["position"]
+                        session.succeeded(frame.get("clock"))
+                        yield frame
+        except FolkmootError as error:
+            if nodes.is_closed:
+                return
+            if not is_temporary(error):
+                raise
+            if is_subscribed and not isinstance(error, Refused):
+                # Only the same node can resume without sending all documents again.
+                retry = nodes.retry()
+                await retry.pause(error)
+            else:
+                session.failed(error)
+                node = (node + 1) % len(nodes.urls)
+                await retry.after(error)
+
+
+async def _frames(nodes: Nodes, node: int, subscribe: dict[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
+    """The frames of one connection. An event is acknowledged when the caller asks for the next frame."""
+    socket = await _open(nodes, nodes.urls[node])
+    nodes.sockets.add(socket)
+    try:
+        await socket.send(json.dumps({name: value for name, value in subscribe.items() if value is not None}))
+        while not nodes.is_closed:
+            frame = json.loads(await socket.recv())
+            if frame["type"] == "error":
+                raise refusal(frame["problem"]["status"], json.dumps(frame["problem"]).encode())
+            yield frame
+            if frame["type"] == "event":
+                await socket.send(json.dumps({"type": "ack", "seq": frame["seq"]}))
+    except ConnectionClosed as error:
+        raise Unavailable(f"the connection to {nodes.urls[node]} broke: {error}") from error
+    finally:
+        nodes.sockets.discard(socket)
+        await socket.close()
+
+
+async def _open(nodes: Nodes, url: str) -> ClientConnection:
+    try:
+        return await connect(
+            f"ws{url.removeprefix('http')}/v1/ws",
+            ssl=nodes.tls if url.startswith("https:") else None,
+            additional_headers=nodes.headers,
+            proxy=None,
+            compression=None,
+            open_timeout=CONNECT_TIMEOUT,
+            close_timeout=1,
+            ping_interval=nodes.timeout / 2,
+            ping_timeout=nodes.timeout / 2,
+            max_size=EVENT_BYTES_MAX,
+            # The node sends only 64 KiB ahead of the acknowledgements. A limit here would hold up its pings.
+            max_queue=None,
+        )
+    except InvalidStatus as error:
+        raise refusal(error.response.status_code, bytes(error.response.body or b"")) from error
+    except (OSError, WebSocketException) as error:
+        raise unreachable(url, error) from error

@@ -1,0 +1,148 @@
+"""Task queues, and the loop of a worker."""
+
+import asyncio
+import os
+import socket
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from .errors import FolkmootError, Refused, Unavailable
+from .nodes import Nodes, Request, segment
+from .retry import log
+from .writes import Writes
+
+# The longest time that a node waits for a task, in seconds.
+CLAIM_WAIT_MAX = 30.0
+# The characters of an error that a worker reports. Each takes up to 4 bytes.
+ERROR_LEN_MAX = 1_000
+
+
+class Task:
+    """A task that this worker has claimed. Pass `token` to every system that the work writes to."""
+
+    def __init__(self, nodes: Nodes, claim: dict[str, Any], lease: float) -> None:
+        self.id: str = claim["task"]["id"]
+        self.payload: Any = claim["task"]["payload"]
+        self.attempt: int = claim["task"]["attempt"]
+        self.token: int = claim["token"]
+        self._nodes, self._lease = nodes, lease
+        self._expires: float = _now() + claim["expires_in_ms"] / 1000
+
+    async def progress(self, progress: Any) -> None:
+        """Reports any JSON value. If no node takes it soon, the report is dropped: the next one replaces it anyway."""
+        try:
+            await self._call("POST", "progress", {"progress": progress}, min(self._expires, _now() + self._lease / 3))
+        except Unavailable as error:
+            log.warning("dropped a progress report: %s", error)
+
+    async def extend(self) -> bool:
+        """Renews the lease. Returns True if somebody has cancelled the task."""
+        asked = _now()
+        answer = await self._call("PUT", "claim", {"token": self.token}, self._expires)
+        self._expires = asked + answer["expires_in_ms"] / 1000
+        return bool(answer["cancel"])
+
+    async def complete(self, result: Any = None) -> None:
+        """Reports that the task is done. Tries until a node accepts or refuses the report."""
+        await self._call("POST", "complete", {"token": self.token, "result": result})
+
+    async def fail(self, error: str, *, retry: bool = True) -> None:
+        """Ends this attempt. With `retry`, the task returns to its queue if it has attempts left."""
+        await self._call("POST", "fail", {"token": self.token, "error": error[:ERROR_LEN_MAX], "retry": retry})
+
+    async def give_back(self, *, cancelled: bool = False) -> None:
+        """Returns the task to its queue, and the attempt does not count. With `cancelled`, the task ends instead."""
+        await self._call("DELETE", "claim", {"token": self.token, "cancelled": cancelled})
+
+    async def _call(self, method: str, action: str, body: Any, deadline: float | None = None) -> Any:
+        request = Request.of(method, f"/v1/tasks/{segment(self.id)}/{action}", body)
+        try:
+            async with asyncio.timeout_at(deadline):
+                # A node that hangs must leave enough of the lease to ask another node.
+                return await self._nodes.insist(request, min(self._nodes.timeout, max(self._lease / 4, 1.0)))
+        except TimeoutError:
+            raise Unavailable(f"no node confirmed `{action}` for the task {self.id} in time") from None
+
+    async def _keep(self) -> None:
+        """Renews the lease until the task is cancelled. Raises if the lease is lost."""
+        while True:
+            await asyncio.sleep(self._expires - _now() - self._lease * 2 / 3)
+            if await self.extend():
+                return
+
+
+Handler = Callable[[Task], Awaitable[Any]]
+
+
+class Queue:
+    """A queue of tasks. `Client.queue` returns one."""
+
+    def __init__(self, nodes: Nodes, writes: Writes, name: str) -> None:
+        self._nodes, self._writes, self._path = nodes, writes, f"/v1/queues/{segment(name)}"
+
+    def push(self, payload: Any, **options: int) -> asyncio.Future[str]:
+        """Adds a task, like any other write, and gives its id.
+
+        The options are `priority`, `max_attempts`, `backoff_ms` and `delay_ms`.
+        """
+        request = Request.of("POST", self._path, {"payload": payload, **options})
+        return self._writes.add(request, lambda body: str(body["id"]))
+
+    async def claim(self, *, worker: str | None = None, lease: float = 30, wait: float = CLAIM_WAIT_MAX) -> Task | None:
+        """Waits for a node with a quorum, and then up to `wait` seconds for a task. You must keep its lease."""
+        worker = worker or f"{socket.gethostname()}-{os.getpid()}"
+        body = {"worker": worker, "lease_ms": round(lease * 1000), "wait_ms": round(wait * 1000)}
+        claim = await self._nodes.insist(Request.of("POST", f"{self._path}/claim", body), wait + self._nodes.timeout)
+        return Task(self._nodes, claim, lease) if claim["task"] else None
+
+    async def work(self, handler: Handler, *, worker: str | None = None, lease: float = 30) -> None:
+        """Runs `handler` for one task after the other, and keeps the lease meanwhile. Ends when the client is closed.
+
+        The value that the handler returns completes the task. An exception fails the attempt. The handler is
+        cancelled if the task is cancelled or the lease is lost. It must not block the event loop.
+        """
+        while not self._nodes.is_closed:
+            task = None
+            try:
+                if task := await self.claim(worker=worker, lease=lease):
+                    await _run(handler, task)
+            except FolkmootError as error:
+                if task:
+                    log.warning("lost the task %s: %s", task.id, error)
+                elif not self._nodes.is_closed:
+                    raise
+
+
+async def _run(handler: Handler, task: Task) -> None:
+    async def handle() -> Any:
+        return await handler(task)
+
+    working, keeping = asyncio.create_task(handle()), asyncio.create_task(task._keep())
+    try:
+        done, _ = await asyncio.wait([working, keeping], return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        working.cancel()
+        keeping.cancel()
+        await asyncio.gather(working, keeping, return_exceptions=True)
+    if working not in done:
+        keeping.result()
+        await task.give_back(cancelled=True)
+    elif error := asyncio.CancelledError() if working.cancelled() else working.exception():
+        log.warning("the task %s failed", task.id, exc_info=error)
+        await task.fail(repr(error))
+    else:
+        await _complete(task, working.result())
+
+
+async def _complete(task: Task, result: Any) -> None:
+    try:
+        await task.complete(result)
+    except (TypeError, ValueError, Refused) as error:
+        if isinstance(error, Refused) and error.status not in (400, 413, 422):
+            raise
+        log.warning("cannot store the result of the task %s: %s", task.id, error)
+        await task.fail(f"cannot store the result: {error}")
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

@@ -1,0 +1,131 @@
+"""Sends writes one at a time, in order. Each is applied at most once.
+
+A node recognises the repeat of a write by its idempotency key, but only if it has the first write. So after a lost
+answer, the write is repeated only at the same node. Any other node could be on the other side of a partition.
+"""
+
+import asyncio
+import time
+import uuid
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any, TypeVar
+
+from .errors import FolkmootError, OutcomeUnknown, QueueFull, Refused, Unavailable, is_temporary
+from .nodes import CLOCK, Answer, Nodes, Request
+from .retry import Session
+
+T = TypeVar("T")
+
+# The bodies of all queued writes. This is twice the largest request that a node accepts.
+QUEUE_BYTES_MAX = 16 << 20
+# A write is never repeated later than this, in seconds. By default, the nodes forget its key after twice this time.
+REPEAT_AGE_MAX = 12 * 3600
+
+
+@dataclass
+class _Write:
+    request: Request
+    parse: Callable[[Any], Any]
+    result: asyncio.Future[Any]
+
+
+class Writes:
+    def __init__(self, nodes: Nodes, session: Session, queue_max: int, failover_wait: float) -> None:
+        self._nodes, self._session = nodes, session
+        self._queue_max, self._failover_wait = queue_max, failover_wait
+        self._queue: deque[_Write] = deque()
+        self._bytes = 0
+        self._sender: asyncio.Task[None] | None = None
+
+    def __len__(self) -> int:
+        return len(self._queue)
+
+    def add(self, request: Request, parse: Callable[[Any], T]) -> asyncio.Future[T]:
+        if self._nodes.is_closed:
+            raise Unavailable("the client is closed")
+        if len(self._queue) >= self._queue_max or self._bytes + len(request.body) > QUEUE_BYTES_MAX:
+            raise QueueFull(
+                f"{len(self._queue)} writes with {self._bytes} bytes wait for a node, and the limits are "
+                f"{self._queue_max} writes and {QUEUE_BYTES_MAX} bytes. This write was not queued: call flush() first"
+            )
+        keyed = replace(request, headers={"idempotency-key": uuid.uuid4().hex, **request.headers})
+        write = _Write(keyed, parse, asyncio.get_running_loop().create_future())
+        self._queue.append(write)
+        self._bytes += len(request.body)
+        if self._sender is None or self._sender.done():
+            self._sender = asyncio.create_task(self._send_all())
+        return write.result
+
+    async def flush(self) -> None:
+        if self._sender:
+            await asyncio.wait([self._sender])
+
+    async def close(self) -> None:
+        if self._sender:
+            self._sender.cancel()
+        if self._queue:
+            self._finish(OutcomeUnknown("the client was closed while it tried to send this write"))
+        while self._queue:
+            self._finish(Unavailable("the client was closed before it sent this write"))
+        await self.flush()
+
+    async def _send_all(self) -> None:
+        while self._queue:
+            write = self._queue[0]
+            try:
+                answer = await self._deliver(write.request)
+                self._session.succeeded(answer.headers.get(CLOCK))
+                self._finish(None, write.parse(answer.body))
+            except Exception as error:
+                self._finish(error)
+
+    def _finish(self, error: Exception | None, value: Any = None) -> None:
+        write = self._queue.popleft()
+        self._bytes -= len(write.request.body)
+        if write.result.cancelled():
+            return
+        if error:
+            write.result.set_exception(error)
+        else:
+            write.result.set_result(value)
+
+    async def _deliver(self, request: Request) -> Answer:
+        """Tries the nodes in turn, until one may have received the write."""
+        node, retry = self._nodes.current, self._nodes.retry()
+        while True:
+            try:
+                return await self._nodes.send(node, request, self._session.clock)
+            except OutcomeUnknown:
+                return await self._repeat(node, request)
+            except FolkmootError as error:
+                if not is_temporary(error):
+                    raise
+                self._session.failed(error)
+                node = self._nodes.leave(node)
+                await retry.after(error)
+
+    async def _repeat(self, node: int, request: Request) -> Answer:
+        # The wall clock also runs while the host is suspended.
+        since, retry = time.time(), self._nodes.retry()
+        cause = "the node may have forgotten its idempotency key"
+        while time.time() - since < REPEAT_AGE_MAX:
+            try:
+                # With a clock, even an empty one, a restarted node first fetches the writes that it lost in the crash.
+                return await self._nodes.send(node, request, self._session.clock or "")
+            except FolkmootError as error:
+                cause = str(error)
+                # The node checks the token before the key, so this refusal says nothing about the first attempt.
+                if isinstance(error, Refused) and error.status in (401, 403):
+                    break
+                if not is_temporary(error):
+                    raise
+                if time.time() - since >= self._failover_wait and await self._nodes.any_answers():
+                    break
+                await retry.pause(error)
+        self._nodes.leave(node)
+        raise OutcomeUnknown(
+            f"{self._nodes.urls[node]} may have applied this write, but has not confirmed it. Read the state before "
+            f"you repeat the write. The cause: {cause}"
+        )

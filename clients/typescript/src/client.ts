@@ -1,0 +1,144 @@
+import { type Document, type Fields, type Operation, type Receipt, type WriteOptions, pathOf } from "./documents.js";
+import { Refused } from "./errors.js";
+import { Nodes, type Platform, type RequestOptions, request, segment } from "./nodes.js";
+import { type Backoff, Session } from "./retry.js";
+import { type Change, type Frame, changes, events } from "./subscription.js";
+import { Queue } from "./tasks.js";
+import { Writes } from "./writes.js";
+
+export interface ClientOptions {
+  /** The URLs of the nodes. The default is the origin of the page. In Node, it is `FOLKMOOT_API`, or this host. */
+  nodes?: string | string[];
+  /** In Node, the default is `FOLKMOOT_TOKEN`. */
+  token?: string;
+  /** The number of writes that can wait for a node. The default is 1,000. */
+  queueMax?: number;
+  /** The time to wait for the only node that has the latest write, while other nodes answer. The default is 30 s. */
+  failoverWaitMs?: number;
+  /** The time to wait for one answer. The default, 45 s, is longer than the timeouts of a node. */
+  timeoutMs?: number;
+  /** By default, the pauses start at 1 s, and grow by the factor 1.5 up to 60 s. */
+  backoff?: Partial<Backoff>;
+  /** Gets a message before each pause, and for each failed task. The default is `console.warn`. */
+  onWarning?: (message: string) => void;
+}
+
+const BROWSER: Platform = {
+  fetch: (url, init) => fetch(url, init),
+  // A browser does not say whether a failed request was sent.
+  unsent: () => undefined,
+  socket: (url) => new WebSocket(url),
+  needsLogin: true,
+};
+
+/**
+ * A client of one cluster. It connects when it needs to.
+ *
+ * A method that writes puts the write into a queue at once, or rejects with `QueueFull`. Await its result to learn that
+ * a node has saved the write.
+ */
+export class Client {
+  #nodes: Nodes;
+  #session: Session;
+  #writes: Writes;
+
+  constructor(options: ClientOptions = {}, platform = BROWSER) {
+    const { nodes = location.origin, queueMax = 1_000, failoverWaitMs = 30_000, timeoutMs = 45_000 } = options;
+    const { firstMs = 1_000, factor = 1.5, maxMs = 60_000 } = options.backoff ?? {};
+    const warn = options.onWarning ?? ((message) => console.warn(`folkmoot: ${message}`));
+    this.#nodes = new Nodes(platform, [nodes].flat(), options.token, { firstMs, factor, maxMs }, timeoutMs, warn);
+    this.#session = new Session(failoverWaitMs, warn);
+    this.#writes = new Writes(this.#nodes, this.#session, queueMax);
+    platform.attach?.(this.#nodes.closing.signal);
+  }
+
+  /** Reads the document `collection/id`. Returns undefined if it does not exist. */
+  async get<F = Fields>(name: string): Promise<Document<F> | undefined> {
+    try {
+      const { body, headers } = await this.#nodes.ask(request("GET", pathOf(name)), this.#session);
+      return { ...body, etag: headers.get("etag") ?? undefined };
+    } catch (error) {
+      if (error instanceof Refused && error.code === "not-found") return undefined;
+      throw error;
+    }
+  }
+
+  /** Reads the documents that match a filter, such as `host == "ash"`, page by page. */
+  async *find<F = Fields>(
+    collection: string,
+    options: { where?: string; prefix?: string; sort?: string } = {},
+  ): AsyncGenerator<Document<F>, void> {
+    let after: string | undefined;
+    do {
+      const page = await this.request("GET", `/v1/docs/${segment(collection)}`, { params: { ...options, after } });
+      for (const item of page.items) yield { ...item, collection };
+      after = page.next ?? undefined;
+    } while (after !== undefined);
+  }
+
+  /** Creates or replaces a document. */
+  async put(name: string, fields: object, { ifMatch, durability }: WriteOptions = {}): Promise<Receipt> {
+    return this.write("PUT", pathOf(name), { body: fields, params: { durability }, headers: { "if-match": ifMatch } });
+  }
+
+  /** Changes some fields, as in `{ owner: "ada" }`. An array has operations, as in `[{ field: "n", incr: 1 }]`. */
+  async patch(
+    name: string,
+    patch: Fields | Operation[],
+    { ifMatch, durability, upsert }: WriteOptions & { upsert?: boolean } = {},
+  ): Promise<Receipt> {
+    const media = Array.isArray(patch) ? "application/vnd.folkmoot.ops+json" : "application/merge-patch+json";
+    const headers = { "content-type": media, "if-match": ifMatch };
+    return this.write("PATCH", pathOf(name), { body: patch, params: { durability, upsert }, headers });
+  }
+
+  async delete(name: string, { ifMatch, durability }: WriteOptions = {}): Promise<Receipt> {
+    return this.write("DELETE", pathOf(name), { params: { durability }, headers: { "if-match": ifMatch } });
+  }
+
+  /**
+   * Gives `enter` for each document under `prefix`, such as `vms` or `vms/eu-`, then `synced`, then each change.
+   * It continues after a broken connection, also at another node. It ends when `signal` aborts or the client is closed.
+   */
+  subscribe<F = Fields>(
+    prefix: string,
+    { where, signal }: { where?: string; signal?: AbortSignal } = {},
+  ): AsyncGenerator<Change<F>, void> {
+    return changes<F>(this.events({ kind: "docs", prefix, where }, signal));
+  }
+
+  /** Gives the events of any subscription unchanged, as for `{ kind: "conflicts" }`. You must handle `gap`. */
+  events(options: { kind: string } & Fields, signal?: AbortSignal): AsyncGenerator<Frame, void> {
+    return events(this.#nodes, this.#session.fork(), options, signal);
+  }
+
+  queue<P = unknown>(name: string): Queue<P> {
+    return new Queue<P>(this.#nodes, this.#writes, name);
+  }
+
+  /** Sends any request of the HTTP API now, and returns the answer. It is not queued, and is applied at most once. */
+  async request<T = any>(method: string, path: string, options?: RequestOptions): Promise<T> {
+    return (await this.#nodes.ask(request(method, path, options), this.#session)).body;
+  }
+
+  /** Queues any request that takes an idempotency key, such as `POST /v1/batch`. */
+  async write<T = any>(method: string, path: string, options?: RequestOptions): Promise<T> {
+    return this.#writes.add(request(method, path, options));
+  }
+
+  /** The number of writes that have no result yet. */
+  get queued(): number {
+    return this.#writes.length;
+  }
+
+  /** Waits until each queued write has its result. */
+  flush(): Promise<void> {
+    return this.#writes.last;
+  }
+
+  /** Closes the client now. Queued writes fail. */
+  async close(): Promise<void> {
+    this.#nodes.closing.abort();
+    await this.flush();
+  }
+}

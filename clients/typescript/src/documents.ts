@@ -1,0 +1,43 @@
+import { segment } from "./nodes.js";
+
+export type Fields = Record<string, unknown>;
+
+export interface Document<F = Fields> {
+  collection: string;
+  id: string;
+  fields: F;
+  /** The concurrent values of each field that has a conflict. */
+  siblings: Record<string, { value: unknown; dot: string; replica: string; at: number }[]>;
+  /** Pass it as `ifMatch`, to write only if the document has not changed. */
+  etag?: string;
+}
+
+export interface Receipt {
+  /** The id of the write. */
+  dot: string;
+  clock: string;
+  durability: string;
+}
+
+/** An edit of one field, as in `{ field: "attempts", incr: 1 }`. */
+export type Operation = { field: string; key?: string } & (
+  | { set: unknown }
+  | { unset: true }
+  | { incr: number }
+  | { add: unknown }
+  | { remove: unknown }
+  | { splice: { at: number; delete?: number; insert?: string } }
+);
+
+export interface WriteOptions {
+  ifMatch?: string;
+  durability?: "memory" | "local" | `replicas:${number}`;
+}
+
+export function pathOf(name: string): string {
+  const [collection, ...id] = name.split("/");
+  if (!collection || !id.join("/")) {
+    throw new TypeError(`the name of a document is \`collection/id\`, such as \`vms/vm-1\`, and not "${name}"`);
+  }
+  return `/v1/docs/${segment(collection)}/${id.map(encodeURIComponent).join("/")}`;
+}

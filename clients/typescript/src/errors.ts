@@ -1,0 +1,53 @@
+/** The base of all errors of the client. Each error says whether anything was changed. */
+export class FolkmootError extends Error {
+  override name = this.constructor.name;
+}
+
+/** A node answered with a problem. Nothing was changed. Programs can rely on `code`, such as `not-found`. */
+export class Refused extends FolkmootError {
+  readonly code: string;
+  readonly detail: string;
+
+  constructor(
+    readonly status: number,
+    readonly problem: Record<string, unknown>,
+  ) {
+    const code = String(problem.type ?? "").replace(/.*:/, "");
+    super(`${code || status}: ${problem.detail}`);
+    this.code = code;
+    this.detail = String(problem.detail);
+  }
+}
+
+/** No node could serve the request. Nothing was changed. */
+export class Unavailable extends FolkmootError {}
+
+/** The certificate of a node was refused. Nothing was sent. */
+export class Untrusted extends Unavailable {}
+
+/** The request may have been applied, or may be applied later. Read the state before you repeat it. */
+export class OutcomeUnknown extends FolkmootError {}
+
+/** Too many writes wait for a node. This write was not queued, and will not be sent. */
+export class QueueFull extends FolkmootError {}
+
+/** Returns the error if another node, or a later attempt, may succeed. Throws any other error. */
+export function temporary(error: unknown): FolkmootError {
+  if (error instanceof Refused ? [408, 429, 503].includes(error.status) : error instanceof FolkmootError) {
+    return error as FolkmootError;
+  }
+  throw error;
+}
+
+export function refusal(status: number, body: string): FolkmootError {
+  let problem: Record<string, unknown> = { detail: body.slice(0, 200) };
+  try {
+    problem = { ...problem, ...JSON.parse(body) };
+  } catch {
+    // The error page of a proxy.
+  }
+  const refused = new Refused(status, problem);
+  // A node answers 503 only before it changes anything. The 503 of a proxy has no code, and proves nothing.
+  const isCertain = status < 500 || (status === 503 && refused.code);
+  return isCertain ? refused : new OutcomeUnknown(refused.message, { cause: refused });
+}

@@ -1,0 +1,173 @@
+// Sends requests to the nodes, and moves to the next node after a failure.
+
+import { type FolkmootError, OutcomeUnknown, Unavailable, refusal, temporary } from "./errors.js";
+import { type Backoff, Retry, type Session, type Warn, scope } from "./retry.js";
+
+export const CLOCK = "folkmoot-clock";
+export const CONNECT_TIMEOUT_MS = 3_000;
+
+/** The parts that differ between a browser and Node. */
+export interface Platform {
+  fetch(url: string, init: RequestInit): Promise<Response>;
+  /** Returns an error if `failure` proves that nothing was sent. */
+  unsent(url: string, failure: unknown): Unavailable | undefined;
+  socket(url: string, headers: Record<string, string>): WebSocket;
+  /** True if `socket` cannot send headers. */
+  needsLogin: boolean;
+  /** Gets the signal that aborts when the client is closed. */
+  attach?(closing: AbortSignal): void;
+}
+
+export interface RequestOptions {
+  body?: unknown;
+  params?: Record<string, string | number | boolean | undefined>;
+  headers?: Record<string, string | undefined>;
+}
+
+export interface Request {
+  method: string;
+  path: string;
+  body?: Uint8Array<ArrayBuffer>;
+  headers: Record<string, string>;
+}
+
+export interface Answer {
+  body: any;
+  headers: Headers;
+}
+
+/** Encodes the body now, so that each repeat has the same bytes. Leaves out parameters that are undefined. */
+export function request(method: string, path: string, { body, params, headers }: RequestOptions = {}): Request {
+  if (!path.startsWith("/") || /\/\.\.?(\/|$)/.test(path)) {
+    throw new TypeError(`a path must start with a slash, and cannot have \`.\` or \`..\` between slashes: ${path}`);
+  }
+  const given = (all = {}) => Object.entries(all).filter(([, value]) => value !== undefined) as [string, string][];
+  const query = given(params).map(([name, value]) => `${name}=${encodeURIComponent(value)}`);
+  const named: Record<string, string> = body === undefined ? {} : { "content-type": "application/json" };
+  new Headers(given(headers)).forEach((value, name) => (named[name] = value));
+  if (body !== undefined && /^(GET|HEAD)$/i.test(method)) throw new TypeError("a GET cannot have a body: use `params`");
+  return {
+    method: method.toUpperCase(),
+    path: query.length ? `${path}?${query.join("&")}` : path,
+    body: body === undefined ? undefined : new TextEncoder().encode(JSON.stringify(body)),
+    headers: named,
+  };
+}
+
+/** Encodes a name as one part of a path. */
+export function segment(name: string): string {
+  if (!name) throw new TypeError("a name is empty");
+  return encodeURIComponent(name);
+}
+
+export class Nodes {
+  readonly urls: string[];
+  readonly headers: Record<string, string>;
+  readonly closing = new AbortController();
+  current = 0;
+
+  constructor(
+    readonly platform: Platform,
+    urls: string[],
+    token: string | undefined,
+    private backoff: Backoff,
+    readonly timeoutMs: number,
+    readonly warn: Warn,
+  ) {
+    if (!urls.length) throw new TypeError("a client needs the URL of at least one node");
+    if (token && !/^fmt1_[!-~]+$/.test(token)) {
+      throw new TypeError("a token starts with `fmt1_`: `folkmoot token create` prints one if you add --bearer");
+    }
+    this.urls = urls.map((url) => checked(url, Boolean(token)));
+    this.headers = token ? { authorization: `Bearer ${token}` } : {};
+  }
+
+  get isClosed(): boolean {
+    return this.closing.signal.aborted;
+  }
+
+  retry(signal = this.closing.signal): Retry {
+    return new Retry(this.backoff, this.urls.length, this.warn, signal);
+  }
+
+  /** Returns the node after `node`. New requests start there too. */
+  leave(node: number): number {
+    const following = (node + 1) % this.urls.length;
+    if (this.current === node) this.current = following;
+    return following;
+  }
+
+  /** One attempt at one node. */
+  async send(node: number, request: Request, clock?: string, timeoutMs = this.timeoutMs, signal?: AbortSignal) {
+    if (this.isClosed) throw new Unavailable("the client is closed");
+    const [url, attempt] = [this.urls[node]!, scope([this.closing.signal, signal], timeoutMs)];
+    const headers = { ...this.headers, ...request.headers, ...(clock === undefined ? {} : { [CLOCK]: clock }) };
+    const init = { method: request.method, body: request.body, headers, signal: attempt.signal };
+    let response: Response, body: any;
+    try {
+      response = await this.platform.fetch(url + request.path, { ...init, redirect: "manual", cache: "no-store" });
+      body = await response.text();
+      if (response.ok && response.headers.get("content-type")?.startsWith("application/json")) body = JSON.parse(body);
+    } catch (cause) {
+      throw this.platform.unsent(url, cause) ?? new OutcomeUnknown(`${url} did not answer: ${cause}`, { cause });
+    } finally {
+      attempt.abort();
+    }
+    if (!response.ok) throw refusal(response.status, body);
+    return { body, headers: response.headers } satisfies Answer;
+  }
+
+  /** Tries each node, without a pause. Only a GET is repeated after a node may have received it. */
+  async ask(request: Request, session: Session): Promise<Answer> {
+    let [node, last] = [this.current, undefined as FolkmootError | undefined];
+    // One more attempt than nodes, because an idle connection may be broken.
+    for (let attempt = 0; attempt <= this.urls.length; attempt++) {
+      try {
+        const answer = await this.send(node, request, session.clock);
+        session.succeeded();
+        return answer;
+      } catch (error) {
+        session.failed((last = temporary(error)));
+        node = this.leave(node);
+        if (error instanceof OutcomeUnknown && request.method !== "GET") throw error;
+      }
+    }
+    throw last instanceof OutcomeUnknown ? new Unavailable(last.message) : last;
+  }
+
+  /** Repeats a request at any node until it gets a final answer. A repeat of this request must do no harm. */
+  async insist(request: Request, timeoutMs: number, signal?: AbortSignal, totalMs?: number): Promise<any> {
+    const all = scope([this.closing.signal, signal], totalMs);
+    const retry = this.retry(all.signal);
+    try {
+      for (let node = this.current; !all.signal.aborted; node = this.leave(node)) {
+        try {
+          return (await this.send(node, request, undefined, timeoutMs, all.signal)).body;
+        } catch (error) {
+          await retry.after(temporary(error));
+        }
+      }
+    } finally {
+      all.abort();
+    }
+    throw new Unavailable(`no node confirmed ${request.method} ${request.path} in time`);
+  }
+
+  /** False if this client seems to be offline. */
+  async anyAnswers(): Promise<boolean> {
+    const probes = this.urls.map((_, node) => this.send(node, request("GET", "/healthz"), "", CONNECT_TIMEOUT_MS));
+    return (await Promise.allSettled(probes)).some(({ status }) => status === "fulfilled");
+  }
+}
+
+function checked(text: string, hasToken: boolean): string {
+  // The message does not quote the URL, because it may contain a secret.
+  if (!/^https?:\/\/[^@?#]+$/.test(text) || !URL.canParse(text)) {
+    throw new TypeError("the URL of a node must look like https://host:7117 or http://127.0.0.1:7117");
+  }
+  const url = new URL(text);
+  if (hasToken && url.protocol === "http:" && !/^(localhost|127(\.\d+){3}|\[::1\])$/.test(url.hostname)) {
+    throw new TypeError(`${text} is not encrypted, so others could read the token: use https://`);
+  }
+  return url.href.replace(/\/+$/, "");
+}

@@ -1,0 +1,99 @@
+// Decides when and where to try again.
+
+import { type FolkmootError, Refused, Untrusted } from "./errors.js";
+
+/** The pauses between attempts. Each pause is shortened at random by up to a half. */
+export interface Backoff {
+  firstMs: number;
+  factor: number;
+  maxMs: number;
+}
+
+export type Warn = (message: string) => void;
+
+/** The failed attempts of one operation. It tries each node once, and then pauses. */
+export class Retry {
+  private round: FolkmootError[] = [];
+  private pauseMs: number;
+
+  constructor(
+    private backoff: Backoff,
+    private nodes: number,
+    private warn: Warn,
+    private signal: AbortSignal,
+  ) {
+    this.pauseMs = Math.min(backoff.firstMs, backoff.maxMs);
+  }
+
+  /** Waits until the next attempt is due. Throws if no node is trusted, because waiting cannot fix that. */
+  async after(error: FolkmootError): Promise<void> {
+    if (this.round.push(error) < this.nodes) return;
+    if (this.round.every((failure) => failure instanceof Untrusted)) throw error;
+    await this.pause(error);
+  }
+
+  async pause(error: FolkmootError): Promise<void> {
+    if (this.signal.aborted) return;
+    // The jitter keeps clients from returning to a restarted node all at once.
+    const pauseMs = (this.pauseMs * (1 + Math.random())) / 2;
+    this.round = [];
+    this.pauseMs = Math.min(this.pauseMs * this.backoff.factor, this.backoff.maxMs);
+    this.warn(`trying again in ${(pauseMs / 1000).toFixed(1)} s: ${error.message}`);
+    await sleep(pauseMs, this.signal);
+  }
+}
+
+/** The clock of what a client has written or seen. A node that lacks any of it answers `behind`. */
+export class Session {
+  private behindSince?: number;
+
+  constructor(
+    readonly failoverWaitMs: number,
+    private warn: Warn,
+    public clock?: string,
+  ) {}
+
+  /** A session that starts with this one's clock. */
+  fork(): Session {
+    return new Session(this.failoverWaitMs, this.warn, this.clock);
+  }
+
+  succeeded(clock?: string | null): void {
+    this.clock = clock || this.clock;
+    this.behindSince = undefined;
+  }
+
+  /** Forgets the clock if the nodes stay behind. The only node that has this data may be lost forever. */
+  failed(error: FolkmootError): void {
+    if (!(error instanceof Refused && error.code === "behind")) return;
+    if (this.behindSince === undefined) {
+      this.behindSince = performance.now();
+    } else if (performance.now() - this.behindSince >= this.failoverWaitMs) {
+      this.warn("no reachable node has the latest data of this client: continuing with older data");
+      this.clock = this.behindSince = undefined;
+    }
+  }
+}
+
+/** Ends early, without an error, if `signal` aborts. */
+export async function sleep(ms: number, signal: AbortSignal): Promise<void> {
+  const timer = scope([signal], ms);
+  if (!timer.signal.aborted) await new Promise((resolve) => timer.signal.addEventListener("abort", resolve));
+}
+
+/**
+ * A controller that also aborts with any of `parents`, or after `ms`. Abort it when you are done.
+ * `AbortSignal.any` would do the same, but it leaks memory in Node 20.
+ */
+export function scope(parents: (AbortSignal | undefined)[], ms?: number): AbortController {
+  const controller = new AbortController();
+  const abort = () => controller.abort();
+  const timer = ms === undefined ? undefined : setTimeout(abort, Math.max(ms, 0));
+  controller.signal.addEventListener("abort", () => {
+    clearTimeout(timer);
+    for (const parent of parents) parent?.removeEventListener("abort", abort);
+  });
+  for (const parent of parents) parent?.addEventListener("abort", abort);
+  if (parents.some((parent) => parent?.aborted)) abort();
+  return controller;
+}

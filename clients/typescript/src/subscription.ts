@@ -1,0 +1,133 @@
+// Subscriptions. Each has its own WebSocket, so a slow reader never delays another subscription.
+
+import type { Document, Fields } from "./documents.js";
+import { Refused, Unavailable, Untrusted, refusal, temporary } from "./errors.js";
+import { CONNECT_TIMEOUT_MS, type Nodes, request } from "./nodes.js";
+import { type Session, scope } from "./retry.js";
+
+/** `synced` says that you now have all documents. It comes again after the client had to compare them with a node. */
+export type Change<F = Fields> =
+  | { event: "enter" | "update"; id: string; document: Document<F> }
+  | { event: "leave"; id: string }
+  | { event: "synced" };
+
+/** A frame of the node, as docs/websocket.md describes it. */
+export type Frame = Record<string, any>;
+
+/** After a gap, the node sends all documents again. Only the differences reach the caller. */
+export async function* changes<F>(source: AsyncIterable<Frame>): AsyncGenerator<Change<F>, void> {
+  const texts = new Map<string, string>();
+  let unconfirmed = new Set<string>();
+  for await (const { event, collection, id, fields, siblings } of source) {
+    unconfirmed.delete(id);
+    if (event === "gap") {
+      unconfirmed = new Set(texts.keys());
+    } else if (event === "enter" || event === "update") {
+      const [before, now] = [texts.get(id), JSON.stringify([fields, siblings])];
+      texts.set(id, now);
+      const document = { collection, id, fields, siblings };
+      if (before !== now) yield { event: before ? "update" : "enter", id, document };
+    } else if (event === "leave" && texts.delete(id)) {
+      yield { event, id };
+    } else if (event === "synced") {
+      for (const id of unconfirmed) if (texts.delete(id)) yield { event: "leave", id };
+      unconfirmed.clear();
+      yield { event };
+    }
+  }
+}
+
+export async function* events(nodes: Nodes, session: Session, options: object, signal?: AbortSignal) {
+  const life = scope([nodes.closing.signal, signal]);
+  let [node, retry, since] = [nodes.current, nodes.retry(life.signal), undefined as string | undefined];
+  try {
+    while (!life.signal.aborted) {
+      let isSubscribed = false;
+      const subscribe = { ...options, type: "subscribe", sub: "s", since, clock: session.clock };
+      try {
+        for await (const frame of frames(nodes, node, subscribe, life.signal)) {
+          if (frame.type !== "subscribed" && frame.type !== "event") continue;
+          isSubscribed = true;
+          session.succeeded(frame.clock);
+          since = frame.position ?? since;
+          if (frame.type === "event") yield frame;
+        }
+      } catch (error) {
+        const failure = temporary(error);
+        if (isSubscribed && !(error instanceof Refused)) {
+          // Only the same node can resume without sending all documents again.
+          await (retry = nodes.retry(life.signal)).pause(failure);
+        } else {
+          session.failed(failure);
+          node = (node + 1) % nodes.urls.length;
+          await retry.after(failure);
+        }
+      }
+    }
+  } finally {
+    life.abort();
+  }
+}
+
+/** The frames of one connection. An event is acknowledged when the caller asks for the next frame. */
+async function* frames(nodes: Nodes, node: number, subscribe: object, signal: AbortSignal): AsyncGenerator<Frame> {
+  const ask = (method: string, path: string) => nodes.send(node, request(method, path), "", CONNECT_TIMEOUT_MS, signal);
+  if (nodes.platform.needsLogin && nodes.headers.authorization) await ask("POST", "/v1/login");
+  const socket = new Socket(nodes, nodes.urls[node]!, signal);
+  try {
+    if (!(await socket.next(CONNECT_TIMEOUT_MS))) {
+      // A WebSocket does not say why it failed. A plain request does.
+      await ask("GET", "/v1/ws").catch((error) => {
+        if (error instanceof Refused ? [401, 403, 404].includes(error.status) : error instanceof Untrusted) throw error;
+      });
+      throw new Unavailable(`cannot open a WebSocket to ${nodes.urls[node]}`);
+    }
+    socket.send(subscribe);
+    for (let frame; (frame = await socket.next(nodes.timeoutMs)); ) {
+      if (frame.type === "error") throw refusal(frame.problem.status, JSON.stringify(frame.problem));
+      yield frame;
+      if (frame.type === "event") socket.send({ type: "ack", seq: frame.seq });
+    }
+    throw new Unavailable(`the connection to ${nodes.urls[node]} broke`);
+  } finally {
+    socket.life.abort();
+  }
+}
+
+class Socket {
+  readonly life: AbortController;
+  private socket: WebSocket;
+  /** The node sends only 64 KiB ahead of the acknowledgements. That is the bound of this list. */
+  private received: string[] = [];
+  private wake = () => {};
+
+  constructor(nodes: Nodes, url: string, signal: AbortSignal) {
+    this.socket = nodes.platform.socket(`${url.replace("http", "ws")}/v1/ws`, nodes.headers);
+    this.life = scope([signal]);
+    this.socket.onclose = this.socket.onerror = () => this.life.abort();
+    this.socket.onmessage = ({ data }) => {
+      this.received.push(data);
+      this.wake();
+    };
+    const close = () => {
+      this.socket.close();
+      this.wake();
+    };
+    this.life.signal.aborted ? close() : this.life.signal.addEventListener("abort", close);
+  }
+
+  send(frame: object): void {
+    if (this.socket.readyState === this.socket.OPEN) this.socket.send(JSON.stringify(frame));
+  }
+
+  /** Returns nothing if the connection has ended, or if the node does not answer a ping. */
+  async next(timeoutMs: number): Promise<Frame | undefined> {
+    for (let half = 0; half < 2 && !this.received.length && !this.life.signal.aborted; half++) {
+      if (half) this.send({ type: "ping" });
+      let timer: ReturnType<typeof setTimeout> | undefined;
+      await new Promise<void>((resolve) => (timer = setTimeout((this.wake = resolve), timeoutMs / 2)));
+      clearTimeout(timer);
+    }
+    return this.received.length ? JSON.parse(this.received.shift()!) : undefined;
+  }
+}

@@ -1,0 +1,176 @@
+// Task queues, and the loop of a worker.
+
+import { FolkmootError, Refused, Unavailable } from "./errors.js";
+import { type Nodes, request, segment } from "./nodes.js";
+import { scope, sleep } from "./retry.js";
+import type { Writes } from "./writes.js";
+
+/** The longest time that a node waits for a task. */
+const CLAIM_WAIT_MS_MAX = 30_000;
+/** The characters of an error that a worker reports. Each takes up to 4 bytes. */
+const ERROR_LENGTH_MAX = 1_000;
+
+export interface PushOptions {
+  priority?: number;
+  maxAttempts?: number;
+  backoffMs?: number;
+  delayMs?: number;
+}
+
+export interface WorkOptions {
+  /** The name of this worker. The default is random. */
+  worker?: string;
+  /** The default is 30 s. */
+  leaseMs?: number;
+  /** Stops the worker. */
+  signal?: AbortSignal;
+}
+
+/** `signal` aborts if the task is cancelled, if the lease is lost, or if the worker stops. */
+export type Handler<P> = (task: Task<P>, signal: AbortSignal) => unknown;
+
+/** A task that this worker has claimed. Pass `token` to every system that the work writes to. */
+export class Task<P = unknown> {
+  readonly id: string;
+  readonly payload: P;
+  readonly attempt: number;
+  readonly token: number;
+  // These are hidden at run time too, so that a log of the task does not show the access token.
+  #nodes: Nodes;
+  #leaseMs: number;
+  #expires: number;
+
+  constructor(nodes: Nodes, claim: any, leaseMs: number) {
+    ({ id: this.id, payload: this.payload, attempt: this.attempt } = claim.task);
+    this.token = claim.token;
+    this.#nodes = nodes;
+    this.#leaseMs = leaseMs;
+    this.#expires = performance.now() + claim.expires_in_ms;
+  }
+
+  /** Reports any JSON value. If no node takes it soon, the report is dropped: the next one replaces it anyway. */
+  async progress(progress: unknown): Promise<void> {
+    try {
+      await this.#call("POST", "progress", { progress }, Math.min(this.#leftMs(), this.#leaseMs / 3));
+    } catch (error) {
+      if (!(error instanceof Unavailable)) throw error;
+      this.#nodes.warn(`dropped a progress report: ${error.message}`);
+    }
+  }
+
+  /** Renews the lease. Returns true if somebody has cancelled the task. */
+  async extend(signal?: AbortSignal): Promise<boolean> {
+    const asked = performance.now();
+    const answer = await this.#call("PUT", "claim", { token: this.token }, this.#leftMs(), signal);
+    this.#expires = asked + answer.expires_in_ms;
+    return answer.cancel;
+  }
+
+  /** Renews the lease until `signal` aborts, or until somebody cancels the task. Throws if the lease is lost. */
+  async keep(signal: AbortSignal): Promise<void> {
+    do await sleep(this.#leftMs() - (this.#leaseMs * 2) / 3, signal);
+    while (!signal.aborted && !(await this.extend(signal)));
+  }
+
+  /** Reports that the task is done. Tries until a node accepts or refuses the report. */
+  async complete(result?: unknown): Promise<void> {
+    await this.#call("POST", "complete", { token: this.token, result });
+  }
+
+  /** Ends this attempt. With `retry`, the task returns to its queue if it has attempts left. */
+  async fail(error: string, { retry = true } = {}): Promise<void> {
+    error = [...error].slice(0, ERROR_LENGTH_MAX).join("");
+    await this.#call("POST", "fail", { token: this.token, error, retry });
+  }
+
+  /** Returns the task to its queue, and the attempt does not count. With `cancelled`, the task ends instead. */
+  async giveBack({ cancelled = false } = {}): Promise<void> {
+    await this.#call("DELETE", "claim", { token: this.token, cancelled });
+  }
+
+  #leftMs(): number {
+    return this.#expires - performance.now();
+  }
+
+  #call(method: string, action: string, body: object, totalMs?: number, signal?: AbortSignal) {
+    // A node that hangs must leave enough of the lease to ask another node.
+    const timeoutMs = Math.min(this.#nodes.timeoutMs, Math.max(this.#leaseMs / 4, 1_000));
+    const call = request(method, `/v1/tasks/${segment(this.id)}/${action}`, { body });
+    return this.#nodes.insist(call, timeoutMs, signal, totalMs);
+  }
+}
+
+/** A queue of tasks. `Client.queue` returns one. */
+export class Queue<P = unknown> {
+  #nodes: Nodes;
+  #writes: Writes;
+  #path: string;
+  #worker = `worker-${Math.random().toString(36).slice(2, 10)}`;
+
+  constructor(nodes: Nodes, writes: Writes, name: string) {
+    this.#nodes = nodes;
+    this.#writes = writes;
+    this.#path = `/v1/queues/${segment(name)}`;
+  }
+
+  /** Adds a task, like any other write, and gives its id. */
+  async push(payload: P, { priority, maxAttempts, backoffMs, delayMs }: PushOptions = {}): Promise<string> {
+    const body = { payload, priority, max_attempts: maxAttempts, backoff_ms: backoffMs, delay_ms: delayMs };
+    return (await this.#writes.add(request("POST", this.#path, { body }))).id;
+  }
+
+  /** Waits for a node with a quorum, and then up to `waitMs` for a task. You must keep its lease. */
+  async claim(options: WorkOptions & { waitMs?: number } = {}): Promise<Task<P> | undefined> {
+    const { worker = this.#worker, leaseMs = 30_000, waitMs = CLAIM_WAIT_MS_MAX, signal } = options;
+    const call = request("POST", `${this.#path}/claim`, { body: { worker, lease_ms: leaseMs, wait_ms: waitMs } });
+    const claim = await this.#nodes.insist(call, waitMs + this.#nodes.timeoutMs, signal);
+    return claim.task ? new Task<P>(this.#nodes, claim, leaseMs) : undefined;
+  }
+
+  /**
+   * Runs `handler` for one task after the other, and keeps the lease meanwhile. Ends when the client is closed.
+   * The value that the handler returns completes the task. An exception fails the attempt.
+   */
+  async work(handler: Handler<P>, options: WorkOptions = {}): Promise<void> {
+    const life = scope([this.#nodes.closing.signal, options.signal]);
+    try {
+      while (!life.signal.aborted) {
+        const task = await this.claim(options);
+        if (!task) continue;
+        await this.#run(handler, task, life.signal).catch((error) => {
+          if (!(error instanceof FolkmootError)) throw error;
+          this.#nodes.warn(`lost the task ${task.id}: ${error.message}`);
+        });
+      }
+    } catch (error) {
+      if (!life.signal.aborted) throw error;
+    } finally {
+      life.abort();
+    }
+  }
+
+  async #run(handler: Handler<P>, task: Task<P>, life: AbortSignal): Promise<void> {
+    const attempt = scope([life]);
+    const [working, keeping] = [(async () => handler(task, attempt.signal))(), task.keep(attempt.signal)];
+    const outcome = await Promise.race([Promise.allSettled([working]), keeping.catch(() => {})]);
+    attempt.abort();
+    await Promise.allSettled([working, keeping]);
+    // The task of a worker that stops returns to its queue at the end of the lease.
+    if (life.aborted) return;
+    if (!outcome) return keeping.then(() => task.giveBack({ cancelled: true }));
+    const [result] = outcome;
+    try {
+      if (result.status === "fulfilled") return await task.complete(result.value);
+    } catch (error) {
+      const isBad = error instanceof Refused ? [400, 413, 422].includes(error.status) : error instanceof TypeError;
+      if (!isBad) throw error;
+      return this.#fail(task, `cannot store the result: ${error}`);
+    }
+    await this.#fail(task, String(result.reason));
+  }
+
+  #fail(task: Task<P>, error: string): Promise<void> {
+    this.#nodes.warn(`the task ${task.id} failed: ${error}`);
+    return task.fail(error);
+  }
+}
