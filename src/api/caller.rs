@@ -116,7 +116,7 @@ pub(super) struct Rates(Mutex<HashMap<(String, NonZeroU32), DefaultDirectRateLim
 
 impl Rates {
     /// A token may send all requests of one second in one burst.
-    fn admit(&self, token: &AccessToken) -> Result<(), Problem> {
+    pub fn admit(&self, token: &AccessToken) -> Result<(), Problem> {
         let Some(rate) = token.rate else { return Ok(()) };
         let mut limiters = self.0.lock();
         // The map also has tokens that were deleted since. Clearing it grants each token one more burst.

@@ -12,6 +12,7 @@ use std::time::Duration;
 use axum::http::Version;
 use hyper::body::{Body, Incoming};
 use hyper::server::conn::http1;
+use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Interest, ReadBuf};
@@ -30,7 +31,7 @@ const IDLE_TIME_MAX: Duration = Duration::from_secs(60);
 const STALL_TIME_MAX: Duration = Duration::from_secs(30);
 /// A client must read an answer within this time. It gets one more second per `ANSWER_BYTES_PER_S` bytes.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(30);
-const ANSWER_BYTES_PER_S: u64 = 256 << 10;
+pub(super) const ANSWER_BYTES_PER_S: u64 = 256 << 10;
 /// The maximum size of a request head. It covers the limits for the URL and the headers in `gate.rs`, plus separators.
 const HEAD_BYTES_MAX: usize = 48 << 10;
 /// Most requests have at most this size.
@@ -82,7 +83,7 @@ pub(super) async fn serve<S, B>(
     let mut builder = http1::Builder::new();
     // `Guard` enforces the deadlines.
     builder.half_close(true).max_buf_size(HEAD_BYTES_MAX).header_read_timeout(None::<Duration>);
-    let mut http = std::pin::pin!(builder.serve_connection(TokioIo::new(socket.clone()), service));
+    let mut http = std::pin::pin!(builder.serve_connection(TokioIo::new(socket.clone()), service).with_upgrades());
     let mut ending = false;
     loop {
         tokio::select! {
@@ -102,10 +103,19 @@ pub(super) async fn serve<S, B>(
             }
         }
     }
+    if activity.state.lock().is_upgraded {
+        return;
+    }
     tokio::select! {
         () = linger(socket) => {}
         _ = stopping.wait_for(|stopping| *stopping), if !ending => {}
     }
+}
+
+/// Takes a connection out of HTTP. Also returns the bytes that came after the last request.
+pub(super) fn take_over(upgraded: Upgraded) -> Option<(Arc<Stream>, Vec<u8>)> {
+    let parts = upgraded.downcast::<TokioIo<Socket>>().ok()?;
+    Some((parts.io.into_inner().stream, parts.read_buf.to_vec()))
 }
 
 /// Waits for the first byte. If the client asks for TLS, runs the handshake.
@@ -167,6 +177,8 @@ struct State {
     takes_probes: bool,
     /// True if `hyper` has written all answers, and no new request has begun.
     is_answered: bool,
+    /// True if a WebSocket takes the connection over after the current answer.
+    is_upgraded: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -188,7 +200,14 @@ enum ConnectionState {
 impl Activity {
     pub fn new(stream: &Arc<Stream>) -> Arc<Self> {
         let (doing, since) = (ConnectionState::Idle, Instant::now());
-        let state = Mutex::new(State { doing, since, stalled: None, takes_probes: false, is_answered: true });
+        let state = Mutex::new(State {
+            doing,
+            since,
+            stalled: None,
+            takes_probes: false,
+            is_answered: true,
+            is_upgraded: false,
+        });
         Arc::new(Self { stream: Arc::downgrade(stream), state })
     }
 
@@ -270,6 +289,11 @@ impl Activity {
 pub(super) struct Exchange(Arc<Activity>);
 
 impl Exchange {
+    /// Records that the connection stays open when HTTP ends. See [`take_over`].
+    pub fn upgrade(&self) {
+        self.0.state.lock().is_upgraded = true;
+    }
+
     /// Records that an answer of `len` bytes is being sent. If `len` is `None`, the answer is a stream of events.
     pub fn answer(&self, len: Option<u64>, holds_room: bool) {
         let time = |len: u64| ANSWER_TIME_MAX + Duration::from_secs(len / ANSWER_BYTES_PER_S);
@@ -393,15 +417,13 @@ impl Socket {
         cx: &mut Context<'_>,
         write: impl Fn(&Stream) -> io::Result<T>,
     ) -> Poll<io::Result<T>> {
-        loop {
-            let ready = self.stream.poll_write_ready(cx);
-            self.activity.on_write(ready.is_pending());
-            ready!(ready)?;
-            match write(&self.stream) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                outcome => return Poll::Ready(outcome),
-            }
-        }
+        // Space in the socket shows that the client reads, even if the space is too small for this write.
+        let written = self.stream.poll_write_with(cx, |stream| {
+            self.activity.on_write(false);
+            write(stream)
+        });
+        self.activity.on_write(written.is_pending());
+        written
     }
 }
 

@@ -18,7 +18,7 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use axum::body::{Body, Bytes, HttpBody};
-use axum::http::{Method, Request, Response};
+use axum::http::{Method, Request, Response, StatusCode};
 use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -107,7 +107,10 @@ async fn accept((tcp, unix): Detached, dispatch: Arc<Dispatch>) -> io::Result<()
         }
     }
     drop((tcp, unix));
-    let drained = async { while connections.tasks.join_next().await.is_some() {} };
+    let drained = async {
+        while connections.tasks.join_next().await.is_some() {}
+        dispatch.api.sockets.connections.drained().await;
+    };
     if tokio::time::timeout(DRAIN_TIME_MAX, drained).await.is_err() {
         tracing::warn!("requests were still running {} s after the API was told to stop", DRAIN_TIME_MAX.as_secs());
     }
@@ -240,6 +243,9 @@ impl Outgoing {
     fn of(mut answer: Response<Body>, exchange: Exchange) -> Response<Self> {
         let share = answer.extensions_mut().remove::<Arc<Share>>();
         exchange.answer(answer.body().size_hint().exact(), share.as_ref().is_some_and(|share| !share.is_small()));
+        if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
+            exchange.upgrade();
+        }
         let held = Arc::new(AnswerPermits { _exchange: exchange, _share: share });
         answer.map(|body| Self { body, held })
     }

@@ -9,7 +9,8 @@
 //! handler. Every step reports errors as [`Problem`](problem::Problem)s.
 //! [`room`] limits what all clients together can use.
 //!
-//! A connection is a [`stream`]: TCP with or without [`tls`], or a [`unix`] socket.
+//! A connection is a [`stream`]: TCP with or without [`tls`], or a [`unix`] socket. A request can turn it into a
+//! WebSocket ([`socket`]).
 //!
 //! The API does not decide what a write means. The node does. To learn this layer, read [`docs`] first.
 
@@ -51,6 +52,7 @@ mod room;
 mod routes;
 mod schemas;
 mod serve;
+mod socket;
 mod stream;
 mod tasks;
 mod tls;

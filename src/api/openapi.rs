@@ -10,7 +10,7 @@ use super::operation::{Ask, Operation, Operations, Outcome, answer};
 use super::permission::Permission;
 use super::problem::{Kind, MEDIA_TYPE};
 use super::query::{Parameter, Takes};
-use super::routes;
+use super::{routes, socket};
 
 /// Where the description keeps the schemas of all types.
 const PLACE: &str = "/components/schemas";
@@ -152,8 +152,12 @@ fn responses(operation: &Operation, generator: &mut SchemaGenerator) -> Value {
         });
     }
     let mut responses = Map::new();
-    let good = json!({ "description": "Done.", "headers": good_headers, "content": { media: { "schema": shape(generator) } } });
-    responses.insert("200".into(), good);
+    if operation.id == socket::OPEN {
+        responses.insert("101".into(), json!({ "description": "The WebSocket is open.", "headers": clock }));
+    } else {
+        let content = json!({ media: { "schema": shape(generator) } });
+        responses.insert("200".into(), json!({ "description": "Done.", "headers": good_headers, "content": content }));
+    }
     if operation.id == "readDocument" {
         responses.insert(
             "304".into(),

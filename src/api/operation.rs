@@ -10,6 +10,7 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use axum::response::Response;
 use futures::future::BoxFuture;
+use hyper::upgrade::OnUpgrade;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -293,6 +294,8 @@ pub(super) struct Asked {
     /// The body, if the operation takes one.
     body: Option<Received>,
     pub turn: RequestPermit,
+    /// Set if the client asks for another protocol on this connection.
+    pub upgrade: Option<OnUpgrade>,
     path: Vec<String>,
 }
 
@@ -447,8 +450,8 @@ impl Operation {
         }
         // A client can delay its body or wait for a clock, to act after its token was revoked.
         caller.check_current(&api.node)?;
-        let (node, headers) = (api.node.clone(), parts.headers);
-        let asked = Asked { operation: self, node, api, caller, params, headers, clock, body, turn, path };
+        let (node, headers, upgrade) = (api.node.clone(), parts.headers, parts.extensions.get().cloned());
+        let asked = Asked { operation: self, node, api, caller, params, headers, clock, body, turn, upgrade, path };
         match asked.headers.contains_key(idempotency::KEY) {
             true => Box::pin(self.handle_with_key(asked)).await,
             false => (self.handler)(Arc::new(asked)).await,

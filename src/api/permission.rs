@@ -50,7 +50,7 @@ impl Permission {
             ["login"] if method == Method::DELETE => return Self::Public,
             ["metrics" | "openapi.json" | "login"] => (Role::Read, Nothing),
             ["docs" | "history", _, _] => (by_method, Document),
-            ["docs", _] | ["batch" | "import" | "diff" | "restore" | "watch"] => (by_method, Handler),
+            ["docs", _] | ["batch" | "import" | "diff" | "restore" | "watch" | "ws"] => (by_method, Handler),
             ["conflicts" | "ledger" | "locks"] | ["conflicts", _] | ["conflicts", _, "resolve"] => (by_method, Handler),
             ["locks", _] => (by_method, Lock),
             ["vms"] => (by_method, Collection(vms::COLLECTION)),

@@ -199,7 +199,7 @@ impl Problem {
         self
     }
 
-    fn body(&self, instance: &str) -> String {
+    pub(super) fn body(&self, instance: &str) -> String {
         let mut body = self.members.clone();
         body.insert("type".into(), self.kind.urn().into());
         body.insert("title".into(), self.kind.title().into());

@@ -16,9 +16,16 @@ use super::body::{BODIES_BYTES_MAX, BodyRoom};
 use super::caller::Caller;
 use super::connection::Activity;
 use super::problem::{Kind, Problem};
+use crate::ordered::OrderedMap;
 
 /// The maximum number of open connections.
 const CONNECTIONS_MAX: usize = 2_048;
+/// The maximum number of open WebSockets. They do not count as connections.
+const SOCKETS_MAX: usize = 16_384;
+/// The node accepts this many WebSockets even if it may open few files.
+const SOCKETS_MIN: usize = 16;
+/// WebSockets leave at least this many file descriptors for 512 peers and the store.
+const OWN_DESCRIPTORS_MIN: usize = 1_024;
 /// The maximum total size of the answers that are being sent. It is enough for four pages of the maximum size.
 const ANSWERS_BYTES_MAX: usize = 64 << 20;
 /// An answer up to this size needs no permit. So slow readers of large answers cannot block small answers.
@@ -30,6 +37,7 @@ const ENTER_TIME_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone)]
 pub(super) struct RequestLimits {
     pub connections: usize,
+    pub sockets: usize,
     /// Limits the requests that need only this node.
     pub work: RequestLimit,
     /// Limits the requests that wait for other nodes to vote or to store a write.
@@ -47,18 +55,24 @@ pub(super) struct RequestLimits {
 }
 
 impl RequestLimits {
-    /// Derives the limits from the number of files that this process may open. Clients get at most half of the file
-    /// descriptors. The rest is for the node's peers and its store.
+    /// Derives the limits from the number of files that this process may open. HTTP gets at most half of the file
+    /// descriptors. At least a quarter is for the node's peers and its store. WebSockets get the rest.
     pub fn of_this_process() -> Self {
         let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-        let spare = descriptors.map_or(CONNECTIONS_MAX, |most| usize::try_from(most / 2).unwrap_or(usize::MAX));
+        Self::of_descriptors(descriptors.and_then(|most| usize::try_from(most).ok()).unwrap_or(usize::MAX))
+    }
+
+    fn of_descriptors(descriptors: usize) -> Self {
+        let spare = descriptors / 2;
         if spare < CONNECTIONS_MAX {
             tracing::warn!(
                 connections = spare,
                 "the API accepts fewer connections than usual: raise the limit of open files (ulimit -n)"
             );
         }
-        Self::of(spare.min(CONNECTIONS_MAX))
+        let connections = spare.min(CONNECTIONS_MAX);
+        let sockets = (descriptors - connections).saturating_sub((descriptors / 4).max(OWN_DESCRIPTORS_MIN));
+        Self { sockets: sockets.clamp(SOCKETS_MIN, SOCKETS_MAX), ..Self::of(connections) }
     }
 
     /// At most three quarters of the connections can hold a permit. The server can close the others to accept new
@@ -67,6 +81,7 @@ impl RequestLimits {
         let share = |sixteenths: usize| (connections * sixteenths / 16).max(1);
         Self {
             connections,
+            sockets: connections,
             work: RequestLimit::new(share(2), "requests are running"),
             others: RequestLimit::new(share(2), "requests wait for other nodes"),
             patient: RequestLimit::new(share(4), "requests wait for a lock, a task or a clock"),
@@ -83,7 +98,7 @@ impl RequestLimits {
 #[derive(Debug, Clone)]
 pub(super) struct RequestLimit {
     free: Arc<Semaphore>,
-    max: usize,
+    pub max: usize,
     /// Describes these requests in the error message that a client gets when no permit is free.
     full: &'static str,
     /// For each token, a marker that all its requests in this pool share. So the marker counts these requests.
@@ -98,8 +113,24 @@ pub(super) struct Place {
 }
 
 impl RequestLimit {
-    fn new(max: usize, full: &'static str) -> Self {
+    pub fn new(max: usize, full: &'static str) -> Self {
         Self { free: Arc::new(Semaphore::new(max)), max, full, of_tokens: Arc::default() }
+    }
+
+    pub fn taken(&self) -> usize {
+        self.max - self.free.available_permits()
+    }
+
+    /// The number of requests of each token that has any.
+    pub fn by_token(&self) -> OrderedMap<String, usize> {
+        let markers = self.of_tokens.lock();
+        let counts = markers.iter().map(|(token, marker)| (token.clone(), marker.strong_count()));
+        counts.filter(|(_, count)| *count > 0).collect()
+    }
+
+    /// Waits until all permits are free.
+    pub async fn drained(&self) {
+        let _ = self.free.acquire_many(self.max as u32).await;
     }
 
     /// Counts a request of a token. One token gets at most half of the permits, so that it cannot lock the others out.
@@ -297,5 +328,12 @@ mod tests {
         let refused = room.enter().await.unwrap_err();
         assert_eq!(refused.kind(), Kind::Busy);
         assert!(format!("{refused:?}").contains("1 requests are running already"), "{refused:?}");
+    }
+
+    #[test]
+    fn websockets_leave_file_descriptors_for_http_and_the_node() {
+        let limits = [1_024, 4_096, 20_000, 65_536, usize::MAX].map(RequestLimits::of_descriptors);
+        let expected = [(512, 16), (2_048, 1_024), (2_048, 12_952), (2_048, 16_384), (2_048, 16_384)];
+        assert_eq!(limits.map(|limits| (limits.connections, limits.sockets)), expected);
     }
 }

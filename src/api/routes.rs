@@ -9,7 +9,7 @@ use super::operation::{Operation, Operations};
 use super::problem::{Kind, Problem};
 use super::{
     advisor, agents, audit, batch, ca, capacity, checkpoints, cluster, conflicts, docs, health, history, import, keys,
-    knowledge, locks, openapi, partitions, policies, replicas, schemas, tasks, tokens, vms, watch, workers,
+    knowledge, locks, openapi, partitions, policies, replicas, schemas, socket, tasks, tokens, vms, watch, workers,
 };
 use crate::ordered::OrderedSet;
 
@@ -43,6 +43,7 @@ static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
     for add in [
         audit::operations,
         tokens::operations,
+        socket::operations,
         locks::operations,
         cluster::operations,
         keys::operations,

@@ -11,6 +11,7 @@ use super::caller::Rates;
 use super::front;
 use super::host::Hosts;
 use super::room::RequestLimits;
+use super::socket::Sockets;
 use super::tls::{CertificateFiles, Tls};
 use super::urls::ApiName;
 use crate::node::Node;
@@ -55,6 +56,7 @@ pub(super) struct Api {
     pub metrics: Metrics,
     pub rooms: RequestLimits,
     pub rates: Rates,
+    pub sockets: Arc<Sockets>,
     /// Becomes true when the API stops. This signal also ends the open streams.
     pub stopping: watch::Receiver<bool>,
 }
@@ -75,14 +77,18 @@ impl Api {
         };
         let names = hosts.configured.iter().chain(&hosts.own).cloned();
         let tls = Arc::new(Tls::new(&node, names, options.certificate.clone()));
-        let measured = (node.clone(), tls.clone());
-        let metrics = Metrics::new(move || measured.0.figures().into_iter().chain(measured.1.expiry()).collect());
-        Self { node, options, bound, hosts, tls, metrics, rooms, rates: Rates::default(), stopping }
+        let sockets = Arc::new(Sockets::new(rooms.sockets));
+        let measured = (node.clone(), tls.clone(), sockets.clone());
+        let metrics = Metrics::new(move || {
+            let (node, tls, sockets) = &measured;
+            node.figures().into_iter().chain(tls.expiry()).chain(sockets.figures()).collect()
+        });
+        Self { node, options, bound, hosts, tls, metrics, rooms, rates: Rates::default(), sockets, stopping }
     }
 }
 
 /// Serves the API of `node` until `shutdown` completes. After that, the server accepts no new requests and ends all
-/// watches. It waits up to five seconds for running requests to finish.
+/// watches and WebSockets. It waits up to five seconds for running requests to finish.
 ///
 /// The TCP listener accepts TLS. It accepts plain HTTP only on loopback addresses, unless [`Options::insecure`] is set.
 pub async fn serve(

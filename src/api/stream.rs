@@ -117,6 +117,21 @@ impl Stream {
         either!(&self.transport, socket => socket.poll_write_ready(cx))
     }
 
+    /// Calls `write` whenever the socket has space, until it does not fail with `WouldBlock`.
+    pub fn poll_write_with<T>(
+        &self,
+        cx: &mut Context<'_>,
+        write: impl Fn(&Self) -> io::Result<T>,
+    ) -> Poll<io::Result<T>> {
+        loop {
+            ready!(self.poll_write_ready(cx))?;
+            match write(self) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                outcome => return Poll::Ready(outcome),
+            }
+        }
+    }
+
     pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         self.try_write_with(|writer| writer.write(bytes))
     }

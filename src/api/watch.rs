@@ -33,9 +33,11 @@ use crate::node::past::PastChange;
 use crate::node::{Change, FilterEvent, Moment, Node, Position, Shown, WatchError, WatchEvent};
 use crate::query::{FILTER_BYTES_MAX, Filter};
 
+pub(super) const PREFIX_BYTES_MAX: usize = COLLECTION_BYTES_MAX + 1 + ID_BYTES_MAX;
+
 static PREFIX: Parameter = Parameter::text(
     "prefix",
-    COLLECTION_BYTES_MAX + 1 + ID_BYTES_MAX,
+    PREFIX_BYTES_MAX,
     "Only documents whose `collection/id` starts with this, e.g. `vms/` or `vms/eu-`.",
 );
 static SINCE: Parameter = Parameter::text(
@@ -185,16 +187,12 @@ impl Subject {
         Ok(Self { node: ask.node.clone(), caller: ask.caller.clone(), prefix, conflicts, interest })
     }
 
-    /// Refuses a new watch if its filter names an unknown field. The error lists the fields of the documents, so the
-    /// caller needs access to all of them.
     async fn check_typos(&self, ask: &Ask) -> Result<(), Problem> {
         let is_new = ask.params.text(&SINCE).is_none() && !ask.headers.contains_key(LAST_EVENT_ID);
-        let Some(interest) = self.interest.as_ref().filter(|_| is_new && self.caller.check_all(&self.prefix).is_ok())
-        else {
-            return Ok(());
-        };
-        let (collection, prefix) = self.prefix.split_once('/').unwrap_or_default();
-        Ok(self.node.check_filter(collection, prefix, interest.filter.text()).await?)
+        match &self.interest {
+            Some(interest) if is_new => check_typos(&self.node, &self.caller, interest).await,
+            _ => Ok(()),
+        }
     }
 
     /// Returns the start position and the stream of later changes. The start is `since`, or by default the newest
@@ -233,10 +231,25 @@ fn interest(ask: &Ask, prefix: &str, filter: &str) -> Result<Interest, Problem> 
     if ask.params.flag(&CONFLICTS) {
         return refuse("a filtered watch does not report conflicts: open a second watch for them");
     }
+    interest_of(&ask.caller, prefix, filter)
+}
+
+/// The documents under `prefix` that match `filter`, and that the caller may read.
+pub(super) fn interest_of(caller: &Caller, prefix: &str, filter: &str) -> Result<Interest, Problem> {
     let filter = Filter::parse(filter).map_err(|error| FindError::Query { part: WHERE.name, error })?;
-    let caller = ask.caller.clone();
+    let caller = caller.clone();
     let reader = format!("{:?}", caller.token().map(|token| (&token.id, token.role, &token.collections)));
     Ok(Interest { reader, may_read: Arc::new(move |name| caller.has_document(name)), ..Interest::new(prefix, filter)? })
+}
+
+/// Refuses a filter that names an unknown field. The error lists the fields of the documents, so only a caller with
+/// access to all of them gets this check.
+pub(super) async fn check_typos(node: &Node, caller: &Caller, interest: &Interest) -> Result<(), Problem> {
+    if caller.check_all(&interest.prefix).is_err() {
+        return Ok(());
+    }
+    let (collection, prefix) = interest.prefix.split_once('/').unwrap_or_default();
+    Ok(node.check_filter(collection, prefix, interest.filter.text()).await?)
 }
 
 fn too_slow() -> String {

@@ -6,9 +6,9 @@ use clap::{Parser, Subcommand};
 
 use crate::cli::ask::Ask;
 use crate::cli::{
-    about, advisor, agent, audit, bundle, ca, capacity, checkpoint, conflicts, doctor, history, keys, knowledge, lock,
-    ls, man, overview, partition, policy, read, replica, run as node, schema, secrets, status, task, token, transfer,
-    vm, watch, worker, write,
+    about, advisor, agent, audit, bundle, ca, capacity, checkpoint, conflicts, connections, doctor, history, keys,
+    knowledge, lock, ls, man, overview, partition, policy, read, replica, run as node, schema, secrets, status, task,
+    token, transfer, vm, watch, worker, write,
 };
 use crate::lab::{bench, chaos, cluster, demo, replay, sim};
 use crate::terminal::api::ApiArg;
@@ -114,6 +114,7 @@ Examples:
     Partition(Ask<partition::PartitionCommand>),
     Capacity(Ask<capacity::CapacityCommand>),
     Peers(Ask<status::PeersCommand>),
+    Connections(connections::ConnectionsArgs),
     Replica(Ask<replica::ReplicaCommand>),
     Token(Ask<token::TokenCommand>),
     Leave(status::LeaveArgs),
@@ -215,6 +216,7 @@ async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
         Command::Capacity(args) => capacity::capacity(args, output).await,
         Command::Replica(args) => replica::replica(args, output).await,
         Command::Peers(args) => status::peers(args, output).await,
+        Command::Connections(args) => connections::connections(args, output).await,
         Command::Token(args) => token::token(args, output).await,
         Command::Leave(args) => status::leave(args, output).await,
         Command::Ca(args) => ca::ca(args, output).await,

@@ -17,6 +17,7 @@ mod capacity;
 mod checkpoint;
 mod config;
 mod conflicts;
+mod connections;
 mod daemon;
 mod doctor;
 mod encryption;

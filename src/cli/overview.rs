@@ -14,7 +14,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("Resolve conflicts", &["conflicts", "policy", "advisor"]),
     (
         "Inspect and repair the cluster",
-        &["status", "doctor", "debug", "peers", "voters", "partition", "replica", "audit", "checkpoint"],
+        &["status", "doctor", "debug", "peers", "connections", "voters", "partition", "replica", "audit", "checkpoint"],
     ),
     ("Try, test and measure", &["demo", "cluster", "sim", "chaos", "replay", "bench"]),
     ("Set up this command", &["completions", "man", "version"]),

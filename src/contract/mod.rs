@@ -24,6 +24,7 @@ mod policies;
 mod receipt;
 mod replicas;
 mod schemas;
+mod socket;
 mod tasks;
 mod time;
 mod tokens;
@@ -34,7 +35,7 @@ mod workers;
 pub use self::{
     advisor::*, agents::*, audit::*, capacity::*, checkpoints::*, client_string::*, cluster::*, conflicts::*,
     documents::*, find::*, health::*, history::*, keys::*, knowledge::*, list::*, locks::*, partitions::*, policies::*,
-    receipt::*, replicas::*, schemas::*, tasks::*, time::*, tokens::*, vms::*, watch::*, workers::*,
+    receipt::*, replicas::*, schemas::*, socket::*, tasks::*, time::*, tokens::*, vms::*, watch::*, workers::*,
 };
 
 pub use crate::document::view::{Sibling, present};

@@ -179,6 +179,7 @@ impl Inner {
                     self.members_changed.notify_one();
                 }
                 self.ring.push(&names);
+                self.ring.set_rule_changes(replica.rule_changes());
             }
             Event::Durable { seq } => _ = self.durable.fetch_max(seq, Ordering::Release),
             Event::Reported { .. } => {}

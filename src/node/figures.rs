@@ -224,7 +224,7 @@ fn network_figures(net: &net::Statistics) -> Vec<Figure> {
     ]
 }
 
-pub(super) fn labelled<const N: usize>(figure: Figure, labels: [(&'static str, &str); N]) -> Figure {
+pub(crate) fn labelled<const N: usize>(figure: Figure, labels: [(&'static str, &str); N]) -> Figure {
     Figure { labels: labels.map(|(label, value)| (label, value.to_owned())).into(), ..figure }
 }
 
@@ -232,11 +232,11 @@ fn flag(name: &'static str, help: &'static str, is_on: bool) -> Figure {
     gauge(name, help, f64::from(u8::from(is_on)))
 }
 
-pub(super) fn gauge(name: &'static str, help: &'static str, value: f64) -> Figure {
+pub(crate) fn gauge(name: &'static str, help: &'static str, value: f64) -> Figure {
     Figure { name, help, kind: FigureKind::Gauge, labels: Vec::new(), value }
 }
 
-pub(super) fn counter(name: &'static str, help: &'static str, value: u64) -> Figure {
+pub(crate) fn counter(name: &'static str, help: &'static str, value: u64) -> Figure {
     Figure { name, help, kind: FigureKind::Counter, labels: Vec::new(), value: value as f64 }
 }
 

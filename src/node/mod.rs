@@ -9,7 +9,7 @@
 //! | starting | [`builder`], [`settings`], [`open`] |
 //! | running | `driver` (outputs of the replica), `disk`, `shared` (the lock), `front_thread` |
 //! | reading | [`read`], [`find`], [`collection`] (Rust values), [`token`] (sessions) |
-//! | watching | [`watch`], [`filtered`] |
+//! | watching | [`watch`], [`filtered`], `watchers` (which watch a change wakes) |
 //! | writing | [`write`](mod@write), `plan` and `patch`, [`drafting`] (large writes), [`idempotency`], [`schemas`] |
 //! | deleting old documents | `expiry`, `sweep` |
 //! | conflicts | [`conflicts`], [`advisor`], [`audit`] |
@@ -70,6 +70,7 @@ pub mod tasks;
 pub mod token;
 pub mod vms;
 pub mod watch;
+mod watchers;
 pub mod workers;
 mod workflows;
 pub mod write;

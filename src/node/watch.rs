@@ -8,28 +8,27 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch as signal};
+use tokio::sync::watch as signal;
 
 use super::filtered::WATCHED_MAX;
 use super::handle::Node;
 use super::idempotency::is_record;
 use super::read::Shown;
+use super::watchers::{Wants, Watcher, Watchers};
 use crate::conflict::Conflict;
 pub use crate::contract::ConflictNote;
 use crate::document::Address;
 use crate::domain::host::FellBehind;
-use crate::engine::conflicts::SYSTEM;
 
 /// The number of changes to keep, so that a watch can resume.
 pub const RING_MAX: usize = 65_536;
-/// After this many changes, every watch wakes up. Otherwise the ring would drop the position of a sleeping watch.
-const SKIPPED_MAX: u64 = 256;
 /// The maximum number of watches that can be open at the same time.
-pub const WATCHES_MAX: usize = 1_024;
+pub const WATCHES_MAX: usize = 65_536;
 
 /// A position in a node's sequence of changes. It is valid only at that node, and only until the node restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -86,7 +85,7 @@ pub enum WatchError {
     #[error("a filtered watch needs the name of one collection, such as `vms`, or a prefix such as `vms/eu-`")]
     NoCollection,
     #[error(
-        "the filtered watches of this node hold {WATCHED_MAX} documents, which is the limit: use a narrower filter"
+        "the filtered watches of this node are at or near their limit of {WATCHED_MAX} documents: use a narrower filter"
     )]
     TooLarge,
 }
@@ -116,36 +115,40 @@ impl Entry {
             Entry::Conflict { note, .. } => &note.document,
         }
     }
+
+    fn is_in(&self, wants: Wants) -> bool {
+        match self {
+            Entry::Document(_) => wants != Wants::Conflicts,
+            Entry::Conflict { .. } => matches!(wants, Wants::Conflicts | Wants::DocumentsAndConflicts),
+        }
+    }
 }
+
+/// The number of entries so far, and the last ones.
+type Entries = (u64, VecDeque<Entry>);
 
 /// The last changes, numbered from 1.
 #[derive(Debug)]
 pub(super) struct Ring {
     run: u32,
-    entries: Mutex<(u64, VecDeque<Entry>)>,
+    entries: Mutex<Entries>,
     moved: signal::Sender<u64>,
-    open: Mutex<Vec<Arc<Watcher>>>,
-}
-
-/// An open watch. It sleeps while only documents outside its prefix change.
-#[derive(Debug)]
-struct Watcher {
-    prefix: String,
-    /// If true, the watch also wakes for schemas and policies. They can change the values of its documents.
-    follows_rules: bool,
-    wake: Notify,
-}
-
-impl Watcher {
-    fn wakes_for(&self, name: &str) -> bool {
-        name.starts_with(&self.prefix)
-            || self.follows_rules && name.split_once('/').is_some_and(|(collection, _)| SYSTEM.contains(&collection))
-    }
+    open: Mutex<Watchers>,
+    rule_changes: AtomicU64,
 }
 
 impl Ring {
     pub fn new(run: u32) -> Self {
-        Self { run, entries: Mutex::default(), moved: signal::channel(0).0, open: Mutex::default() }
+        let (entries, open, rule_changes) = Default::default();
+        Self { run, entries, moved: signal::channel(0).0, open, rule_changes }
+    }
+
+    /// Wakes the filtered watches if a schema or a policy has changed.
+    pub fn set_rule_changes(&self, count: u64) {
+        if self.rule_changes.swap(count, Ordering::Relaxed) != count {
+            let open = self.open.lock();
+            open.all().filter(|it| it.wants == Wants::DocumentsAndRules).for_each(|it| it.wake.notify_one());
+        }
     }
 
     pub fn push(&self, changed: &[Arc<str>]) {
@@ -153,63 +156,41 @@ impl Ring {
     }
 
     pub fn push_conflict(&self, conflict: &Conflict, ended: bool) {
-        let note = Arc::new(ConflictNote {
-            id: conflict.id.clone(),
-            document: conflict.document.clone(),
-            field: conflict.field.clone(),
-            rule: conflict.rule.clone(),
-            class: conflict.class.name().to_owned(),
-            severity: conflict.severity.name().to_owned(),
-            status: conflict.status.name().to_owned(),
-            position: String::new(),
-        });
-        self.extend([Entry::Conflict { note, ended }]);
+        self.extend([Entry::Conflict { note: Arc::new(note_of(conflict)), ended }]);
     }
 
     fn extend(&self, new: impl IntoIterator<Item = Entry>) {
-        let mut entries = self.entries.lock();
-        let before = entries.0;
+        let (mut entries, open) = (self.entries.lock(), self.open.lock());
         for entry in new {
             entries.0 += 1;
+            open.visit(entry.name(), |watcher| {
+                if entry.is_in(watcher.wants) {
+                    watcher.on_entry(entries.0);
+                }
+            });
             entries.1.push_back(entry);
             if entries.1.len() > RING_MAX {
                 entries.1.pop_front();
             }
         }
         self.moved.send_replace(entries.0);
-        let wakes_all = before / SKIPPED_MAX != entries.0 / SKIPPED_MAX;
-        let added = || entries.1.iter().rev().take((entries.0 - before) as usize);
-        for watcher in self.open.lock().iter() {
-            if wakes_all || added().any(|entry| watcher.wakes_for(entry.name())) {
-                watcher.wake.notify_one();
-            }
-        }
     }
 
-    /// Returns the next entry after position `count`. Skips entries whose document name does not start with `prefix`.
-    /// Returns an error if the ring has already dropped entries after `count`.
-    fn next(&self, count: &mut u64, prefix: &str, conflicts: bool) -> Result<Option<Entry>, FellBehind> {
+    /// Returns the next entry for a watch after position `count`. If there is none, the watch may sleep until it is
+    /// woken. Returns an error if the ring has dropped an entry that the watch may need.
+    fn next(&self, count: &mut u64, watcher: &Watcher) -> Result<Option<Entry>, FellBehind> {
         let entries = self.entries.lock();
-        let oldest = entries.0 - entries.1.len() as u64;
-        if *count < oldest {
-            return Err(FellBehind);
+        *count = watcher.skip(*count, entries.0);
+        let entry = find(&entries, count, &watcher.prefix, watcher.wants)?;
+        if entry.is_none() {
+            watcher.sleep();
         }
-        for entry in entries.1.iter().skip((*count - oldest) as usize) {
-            *count += 1;
-            let wanted = conflicts || matches!(entry, Entry::Document(_));
-            if wanted && entry.name().starts_with(prefix) {
-                return Ok(Some(entry.clone()));
-            }
-        }
-        Ok(None)
+        Ok(entry)
     }
 
-    /// Like [`Self::next`], but skips conflicts and returns only the name of the document.
+    /// Returns the name of the next changed document after position `count` that starts with `prefix`.
     pub fn next_document(&self, count: &mut u64, prefix: &str) -> Result<Option<Arc<str>>, FellBehind> {
-        match self.next(count, prefix, false)? {
-            Some(Entry::Document(name)) => Ok(Some(name)),
-            _ => Ok(None),
-        }
+        find(&self.entries.lock(), count, prefix, Wants::Documents).map(document_of)
     }
 
     /// The number of changes so far.
@@ -228,17 +209,55 @@ impl Ring {
     }
 }
 
+/// Moves `count` to the next wanted entry whose document starts with `prefix`, or else to the end.
+fn find(entries: &Entries, count: &mut u64, prefix: &str, wants: Wants) -> Result<Option<Entry>, FellBehind> {
+    let oldest = entries.0 - entries.1.len() as u64;
+    if *count < oldest {
+        return Err(FellBehind);
+    }
+    for entry in entries.1.iter().skip((*count - oldest) as usize) {
+        *count += 1;
+        if entry.is_in(wants) && entry.name().starts_with(prefix) {
+            return Ok(Some(entry.clone()));
+        }
+    }
+    Ok(None)
+}
+
+fn document_of(entry: Option<Entry>) -> Option<Arc<str>> {
+    if let Some(Entry::Document(name)) = entry { Some(name) } else { None }
+}
+
+/// The note has no position yet.
+fn note_of(conflict: &Conflict) -> ConflictNote {
+    ConflictNote {
+        id: conflict.id.clone(),
+        document: conflict.document.clone(),
+        field: conflict.field.clone(),
+        rule: conflict.rule.clone(),
+        class: conflict.class.name().to_owned(),
+        severity: conflict.severity.name().to_owned(),
+        status: conflict.status.name().to_owned(),
+        position: String::new(),
+    }
+}
+
 /// Removes the watcher from the ring when the watch ends.
 pub(super) struct Open(Node, Arc<Watcher>);
 
 impl Open {
-    pub fn new(node: &Node, prefix: &str, follows_rules: bool) -> Result<Self, WatchError> {
-        let watcher = Arc::new(Watcher { prefix: prefix.to_owned(), follows_rules, wake: Notify::new() });
+    pub fn new(node: &Node, prefix: &str, wants: Wants) -> Result<Self, WatchError> {
+        let watcher = Arc::new(Watcher::new(prefix, wants));
         match &mut *node.inner.ring.open.lock() {
-            watchers if watchers.len() >= WATCHES_MAX => return Err(WatchError::TooMany),
-            watchers => watchers.push(watcher.clone()),
+            watchers if watchers.count >= WATCHES_MAX => return Err(WatchError::TooMany),
+            watchers => watchers.insert(watcher.clone()),
         }
         Ok(Self(node.clone(), watcher))
+    }
+
+    /// Returns the name of the next changed document of this watch after position `count`.
+    pub fn next_document(&self, count: &mut u64) -> Result<Option<Arc<str>>, FellBehind> {
+        self.0.inner.ring.next(count, &self.1).map(document_of)
     }
 
     /// Returns when the ring may have news for this watch.
@@ -249,7 +268,7 @@ impl Open {
 
 impl Drop for Open {
     fn drop(&mut self) {
-        self.0.inner.ring.open.lock().retain(|watcher| !Arc::ptr_eq(watcher, &self.1));
+        self.0.inner.ring.open.lock().remove(&self.1);
     }
 }
 
@@ -273,6 +292,29 @@ impl Node {
         since: Option<Position>,
         conflicts: bool,
     ) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
+        self.watch_ring(prefix, since, if conflicts { Wants::DocumentsAndConflicts } else { Wants::Documents })
+    }
+
+    /// Like [`Node::watch_all`], but reports only the conflicts.
+    pub(crate) fn watch_conflicts(
+        &self,
+        prefix: &str,
+        since: Position,
+    ) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
+        self.watch_ring(prefix, Some(since), Wants::Conflicts)
+    }
+
+    /// The notes of the next `limit` current conflicts whose ids sort after `after`. They have no positions.
+    pub(crate) fn conflict_notes(&self, after: &str, limit: usize) -> Vec<ConflictNote> {
+        self.inner.replica.read().conflicts().above(Some(after)).take(limit).map(note_of).collect()
+    }
+
+    fn watch_ring(
+        &self,
+        prefix: &str,
+        since: Option<Position>,
+        wants: Wants,
+    ) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
         let ring = &self.inner.ring;
         let (oldest, newest) = ring.bounds();
         let mut count = match since {
@@ -280,10 +322,10 @@ impl Node {
             Some(at) if at.run == ring.run && (oldest..=newest).contains(&at.count) => at.count,
             Some(_) => return Err(WatchError::Expired { oldest: Some(Position { run: ring.run, count: oldest }) }),
         };
-        let open = Open::new(self, prefix, false)?;
+        let open = Open::new(self, prefix, wants)?;
         let told = async_stream::stream! {
             let ring = &open.0.inner.ring;
-            while let Ok(entry) = ring.next(&mut count, &open.1.prefix, conflicts) {
+            while let Ok(entry) = ring.next(&mut count, &open.1) {
                 let position = Position { run: ring.run, count };
                 match entry {
                     Some(Entry::Document(name)) => {
@@ -334,7 +376,8 @@ mod tests {
         ring.push(&names);
         let (mut lost, mut kept) = (9, 10);
         let next = |count: &mut u64, prefix: &str, all: bool| {
-            ring.next(count, prefix, all).map(|entry| entry.map(|entry| entry.name().to_owned()))
+            let watcher = Watcher::new(prefix, if all { Wants::DocumentsAndConflicts } else { Wants::Documents });
+            ring.next(count, &watcher).map(|entry| entry.map(|entry| entry.name().to_owned()))
         };
         assert_eq!(next(&mut lost, "", false), Err(FellBehind));
         assert_eq!(next(&mut kept, "", false).unwrap().as_deref(), Some("vms/10"));
@@ -346,5 +389,23 @@ mod tests {
         assert_eq!(next(&mut newest, "vms/", true).unwrap().as_deref(), Some("vms/a"));
         assert_eq!(next(&mut without, "vms/", false), Ok(None), "a watch without conflicts returns none");
         assert_eq!(without, newest);
+    }
+
+    #[test]
+    fn a_watch_sleeps_through_other_changes_and_keeps_its_place() {
+        use futures::FutureExt;
+        let (ring, watcher, mut count) = (Ring::new(1), Arc::new(Watcher::new("vms/", Wants::Documents)), 0);
+        ring.open.lock().insert(watcher.clone());
+        let mut next = || ring.next(&mut count, &watcher).map(document_of);
+        assert_eq!(next(), Ok(None));
+        let others = vec![Arc::from("other/1"); RING_MAX + 1];
+        ring.push(&others);
+        assert!(watcher.wake.notified().now_or_never().is_none());
+        ring.push(&["vms/a".into(), "other/1".into(), "vms/b".into()]);
+        assert!(watcher.wake.notified().now_or_never().is_some());
+        assert_eq!([next(), next(), next()], [Ok(Some("vms/a".into())), Ok(Some("vms/b".into())), Ok(None)]);
+        ring.push(&["vms/c".into()]);
+        ring.push(&others);
+        assert_eq!(next(), Err(FellBehind));
     }
 }

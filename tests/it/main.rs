@@ -55,6 +55,7 @@ mod secrets;
 mod service;
 mod session;
 mod signals;
+mod socket;
 mod surfaces;
 mod tasks;
 mod texts;

@@ -16,7 +16,7 @@ const PUBLIC: &str = "health readiness readCa logOut";
 const READ: &str = "metrics describe logIn readDocument listDocuments listVersions diffDocuments watch listConflicts \
     readConflict readLedger readLock listLocks listVms readVm listTasks readTask listQueues readQueue listAgents \
     readAgent readInbox listMessages listWorkers readWorker assignWork listCapacity readCapacity listKnowledge \
-    similarKnowledge listFindings";
+    similarKnowledge listFindings openSocket";
 const WRITE: &str = "putDocument patchDocument deleteDocument writeBatch importDocuments restoreDocuments \
     resolveConflict acquireLock renewLock releaseLock createVm runVm renewVm stopVm migrateVm growVmDisk snapshotVm \
     createTask claimTask extendTask giveTaskBack startTask progressTask completeTask failTask cancelTask retryTask \

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::lab::bench::figure::{Figure, table};
-use crate::lab::bench::{cluster, core, find, history, locks, writes};
+use crate::lab::bench::{cluster, core, find, history, locks, sockets, writes};
 use crate::lab::processes::until_signal;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Block, Output};
@@ -27,6 +27,7 @@ Examples:
   folkmoot bench writes
   folkmoot bench history
   folkmoot bench find
+  folkmoot bench sockets
   folkmoot bench --store redb --json > figures.json"
 )]
 pub struct BenchArgs {
@@ -49,6 +50,7 @@ enum What {
     Writes(writes::WritesArgs),
     History(history::HistoryArgs),
     Find(find::FindArgs),
+    Sockets(sockets::SocketsArgs),
 }
 
 pub async fn bench(args: BenchArgs, output: Output) -> Result<(), Error> {
@@ -57,6 +59,7 @@ pub async fn bench(args: BenchArgs, output: Output) -> Result<(), Error> {
         Some(What::Writes(args)) => return writes::writes(args, output).await,
         Some(What::History(args)) => return history::history(args, output).await,
         Some(What::Find(args)) => return find::find(args, output).await,
+        Some(What::Sockets(args)) => return sockets::sockets(args, output).await,
         None => {}
     }
     let profile = profile(output);

@@ -4,7 +4,7 @@
 //! processes over HTTP. `command` runs both. `locks` is a subcommand that compares Folkmoot's locks with etcd's.
 //! `writes` compares durable writes with etcd and Redis. Both comparisons use `etcd` to start etcd, and `sync` to
 //! measure the disk. `history` measures the cost of history and checkpoints. `find` compares searches with
-//! SQLite.
+//! SQLite. `sockets` measures the WebSocket.
 
 mod cluster;
 mod command;
@@ -14,6 +14,7 @@ mod figure;
 mod find;
 mod history;
 mod locks;
+mod sockets;
 mod sync;
 mod writes;
 

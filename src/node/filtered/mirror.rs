@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// A watch can be resumed from this many of its last events. That is more than a broken connection can lose.
 const UNDO_MAX: usize = 65_536;
-/// All watches together keep at most this many events. With many watches, each keeps fewer than `UNDO_MAX`. Each event
+/// While all watches together keep more events than this, each may keep only an equal share of this number. Each event
 /// takes 48 bytes and a name.
 const UNDO_SHARED: usize = 1 << 20;
 
@@ -16,6 +16,8 @@ const UNDO_SHARED: usize = 1 << 20;
 pub(super) struct Usage {
     pub documents: AtomicUsize,
     mirrors: AtomicUsize,
+    /// The events that can be undone.
+    events: AtomicUsize,
 }
 
 #[derive(Debug)]
@@ -77,6 +79,7 @@ impl Mirror {
             true => 0,
             false => self.undo.binary_search_by_key(&number, |(number, _)| *number).ok()? + 1,
         };
+        self.usage.events.fetch_sub(self.undo.len() - kept, Ordering::Relaxed);
         let mut names = Vec::new();
         for (_, undo) in self.undo.split_off(kept).into_iter().rev() {
             match undo {
@@ -104,11 +107,14 @@ impl Mirror {
     fn record(&mut self, undo: Undo) -> u64 {
         self.newest += 1;
         self.undo.push_back((self.newest, undo));
-        let limit = UNDO_MAX.min(UNDO_SHARED / self.usage.mirrors.load(Ordering::Relaxed));
+        let is_scarce = self.usage.events.fetch_add(1, Ordering::Relaxed) >= UNDO_SHARED;
+        let sharers = if is_scarce { self.usage.mirrors.load(Ordering::Relaxed) } else { 1 };
+        let limit = UNDO_MAX.min(UNDO_SHARED / sharers);
         while self.undo.len() > limit
             && let Some((number, _)) = self.undo.pop_front()
         {
             self.oldest = number;
+            self.usage.events.fetch_sub(1, Ordering::Relaxed);
         }
         self.newest
     }
@@ -117,6 +123,7 @@ impl Mirror {
 impl Drop for Mirror {
     fn drop(&mut self) {
         self.usage.documents.fetch_sub(self.documents.len(), Ordering::Relaxed);
+        self.usage.events.fetch_sub(self.undo.len(), Ordering::Relaxed);
         self.usage.mirrors.fetch_sub(1, Ordering::Relaxed);
     }
 }
@@ -137,6 +144,6 @@ mod tests {
         assert!(mirror.rewind(first).is_none() && mirror.rewind(third).is_some());
         assert_eq!((mirror.hash_of("c/a"), usage.documents.load(Ordering::Relaxed)), (Some(1), 2));
         drop(mirror);
-        assert_eq!(usage.documents.load(Ordering::Relaxed), 0);
+        assert_eq!((usage.documents.load(Ordering::Relaxed), usage.events.load(Ordering::Relaxed)), (0, 0));
     }
 }

@@ -15,6 +15,7 @@ use super::mirror::Mirror;
 use super::stream::FilterEvent;
 use crate::conflict::variables::{STEPS_MAX, Spent};
 use crate::document::Address;
+use crate::node::watch::Open;
 use crate::node::{Node, Shown, WatchError};
 use crate::query::Filter;
 
@@ -104,7 +105,7 @@ impl Session {
     }
 
     /// Checks documents until there is an event.
-    pub fn advance(&mut self, node: &Node) -> Result<Progress, WatchError> {
+    pub fn advance(&mut self, node: &Node, open: &Open) -> Result<Progress, WatchError> {
         let start = Instant::now();
         let rule_changes = Some(node.inner.replica.read().rule_changes());
         if std::mem::replace(&mut self.rule_changes, rule_changes) != rule_changes {
@@ -125,7 +126,7 @@ impl Session {
             } else if let Some(number) = self.mirror.sync() {
                 return Ok(Progress::Event(number, FilterEvent::Synced { documents: self.mirror.len() }));
             } else {
-                match node.inner.ring.next_document(&mut self.count, &self.interest.prefix) {
+                match open.next_document(&mut self.count) {
                     Ok(Some(name)) => self.due.push_back(name),
                     Ok(None) => return Ok(Progress::Idle),
                     Err(_) => self.start_scan(node),
@@ -160,7 +161,7 @@ impl Session {
             _ if before == hash => return Ok(None),
             None => FilterEvent::Leave { id, deleted },
             Some(document) if before.is_some() => FilterEvent::Update { id, document },
-            Some(document) if node.inner.filtered.make_room() => FilterEvent::Enter { id, document },
+            Some(document) if node.inner.filtered.make_room(self.mirror.len()) => FilterEvent::Enter { id, document },
             Some(_) => return Err(WatchError::TooLarge),
         };
         Ok(Some((self.mirror.set(name, hash), event)))

@@ -1,6 +1,6 @@
 //! Keeps the sessions of a node's filtered watches, also for a while after their connections broke.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -10,19 +10,29 @@ use parking_lot::Mutex;
 use super::mirror::Usage;
 use super::session::Session;
 use crate::node::Node;
+use crate::node::watch::WATCHES_MAX;
 
 /// All filtered watches of a node can hold this many documents together. Each takes about 50 bytes and a name.
 pub const WATCHED_MAX: usize = 4_000_000;
+/// A watch with this many documents is large. Large watches leave an eighth of [`WATCHED_MAX`] to the others.
+const LARGE_DOCUMENTS: usize = 10_000;
 /// A watch can be resumed for this long. The client gives up after about a minute.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(300);
-/// The node keeps at most this many sessions without a reader. The API serves at most as many watches.
-const IDLE_MAX: usize = 384;
+/// The node keeps at most this many sessions without a reader. The WebSockets have at most as many subscriptions.
+const IDLE_MAX: usize = WATCHES_MAX / 2;
 
 #[derive(Debug, Default)]
 pub(in crate::node) struct Sessions {
     /// Nobody locks a session while holding this lock.
-    all: Mutex<HashMap<u32, Kept>>,
+    all: Mutex<Table>,
     pub(super) usage: Arc<Usage>,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    by_id: HashMap<u32, Kept>,
+    /// The sessions without a reader, the oldest first.
+    idle: BTreeSet<(Instant, u32)>,
 }
 
 #[derive(Debug)]
@@ -47,17 +57,18 @@ impl Reader {
         // The id is random, so that a position of another node or run finds no session. No session has the id 0.
         let id = loop {
             let id = rand::random_range(1..=u32::MAX);
-            if !all.contains_key(&id) {
+            if !all.by_id.contains_key(&id) {
                 break id;
             }
         };
-        all.insert(id, Kept { session: session.clone(), readers: 1, idle_since: Instant::now() });
+        all.by_id.insert(id, Kept { session: session.clone(), readers: 1, idle_since: Instant::now() });
         Self { node: node.clone(), id, session }
     }
 
     pub fn of_kept(node: &Node, id: u32) -> Option<Self> {
-        let mut all = node.inner.filtered.all.lock();
-        let kept = all.get_mut(&id)?;
+        let all = &mut *node.inner.filtered.all.lock();
+        let kept = all.by_id.get_mut(&id)?;
+        all.idle.remove(&(kept.idle_since, id));
         kept.readers += 1;
         Some(Self { node: node.clone(), id, session: kept.session.clone() })
     }
@@ -66,17 +77,27 @@ impl Reader {
 impl Drop for Reader {
     fn drop(&mut self) {
         let sessions = &self.node.inner.filtered;
-        if let Some(kept) = sessions.all.lock().get_mut(&self.id) {
-            (kept.readers, kept.idle_since) = (kept.readers - 1, Instant::now());
-        }
+        sessions.all.lock().release(self.id);
         sessions.forget_oldest(|idle, _| idle > IDLE_MAX);
     }
 }
 
+impl Table {
+    fn release(&mut self, id: u32) {
+        let Some(kept) = self.by_id.get_mut(&id) else { return };
+        (kept.readers, kept.idle_since) = (kept.readers - 1, Instant::now());
+        if kept.readers == 0 {
+            self.idle.insert((kept.idle_since, id));
+        }
+    }
+}
+
 impl Sessions {
-    /// Returns true if one more document may enter a watch. Open watches have priority over broken ones.
-    pub(super) fn make_room(&self) -> bool {
-        while self.usage.documents.load(Ordering::Relaxed) >= WATCHED_MAX {
+    /// Returns true if one more document may enter a watch that holds `len` documents. Open watches have priority over
+    /// broken ones.
+    pub(super) fn make_room(&self, len: usize) -> bool {
+        let limit = if len < LARGE_DOCUMENTS { WATCHED_MAX } else { WATCHED_MAX - WATCHED_MAX / 8 };
+        while self.usage.documents.load(Ordering::Relaxed) >= limit {
             if !self.forget_oldest(|_, _| true) {
                 return false;
             }
@@ -88,9 +109,9 @@ impl Sessions {
     /// the time for which the oldest one had no reader.
     fn forget_oldest(&self, is_due: impl FnOnce(usize, Duration) -> bool) -> bool {
         let mut all = self.all.lock();
-        let idle = || all.iter().filter(|(_, kept)| kept.readers == 0).map(|(id, kept)| (kept.idle_since, *id));
-        let oldest = idle().min().filter(|(since, _)| is_due(idle().count(), since.elapsed()));
-        let forgotten = oldest.and_then(|(_, id)| all.remove(&id));
+        let is_due = all.idle.first().is_some_and(|(since, _)| is_due(all.idle.len(), since.elapsed()));
+        let oldest = if is_due { all.idle.pop_first() } else { None };
+        let forgotten = oldest.and_then(|(_, id)| all.by_id.remove(&id));
         // Freeing a large session takes a while.
         drop(all);
         forgotten.is_some()

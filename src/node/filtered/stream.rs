@@ -10,6 +10,7 @@ use super::session::{Interest, NAMES_AT_ONCE, Progress, Session};
 use super::sessions::Reader;
 use crate::document::address::check_collection;
 use crate::node::watch::Open;
+use crate::node::watchers::Wants;
 use crate::node::{Node, Position, Shown, WatchError};
 use crate::query::Filter;
 
@@ -70,7 +71,7 @@ impl Node {
         interest: &Interest,
         since: Option<Position>,
     ) -> Result<(Position, FilterEvents), WatchError> {
-        let open = Open::new(self, &interest.prefix, true)?;
+        let open = Arc::new(Open::new(self, &interest.prefix, Wants::DocumentsAndRules)?);
         let (reader, resumes) = match since {
             None => (Reader::of_new(self, Session::new(self, interest.clone())), 0),
             Some(since) => self.resume(interest, since).ok_or(WatchError::Forgotten)?,
@@ -78,7 +79,7 @@ impl Node {
         let start = since.unwrap_or(Position { run: reader.id, count: 0 });
         let interest = interest.clone();
         let events = async_stream::try_stream! {
-            while let Some(progress) = advance(&reader, resumes, &interest.filter).await {
+            while let Some(progress) = advance(&reader, &open, resumes, &interest.filter).await {
                 match progress? {
                     Progress::Event(count, event) => yield (Position { run: reader.id, count }, event),
                     Progress::Search(after) => {
@@ -112,9 +113,14 @@ fn with_session<R>(session: &Mutex<Session>, resumes: u64, step: impl FnOnce(&mu
 
 /// The CEL interpreter can take 50 ms for one document. It must not occupy a thread that also serves requests.
 /// Costly watches have their own queue, so that they cannot delay cheap ones.
-async fn advance(reader: &Reader, resumes: u64, filter: &Filter) -> Option<Result<Progress, WatchError>> {
-    let session = reader.session.clone();
-    let step = move |node: &Node| with_session(&session, resumes, |session| session.advance(node));
+async fn advance(
+    reader: &Reader,
+    open: &Arc<Open>,
+    resumes: u64,
+    filter: &Filter,
+) -> Option<Result<Progress, WatchError>> {
+    let (session, open) = (reader.session.clone(), open.clone());
+    let step = move |node: &Node| with_session(&session, resumes, |session| session.advance(node, &open));
     if filter.is_native() {
         return step(&reader.node);
     }

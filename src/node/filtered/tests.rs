@@ -121,6 +121,9 @@ async fn at_the_memory_limit_broken_watches_go_first_and_then_a_watch_fails() {
     assert_eq!(watch(&node, "true", Some(broken)).err(), Some(WatchError::Forgotten));
     put(&node, "c/b", json!({})).await;
     assert_eq!(next(&mut events).await, Some(Err(WatchError::TooLarge)));
+    node.inner.filtered.usage.documents.fetch_sub(10, Ordering::Relaxed);
+    let has_room = |len| node.inner.filtered.make_room(len);
+    assert!(has_room(100) && !has_room(100_000), "large watches leave the last room to small ones");
 }
 
 #[tokio::test]

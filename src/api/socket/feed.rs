@@ -1,0 +1,196 @@
+//! The kinds of subscriptions. Each kind checks its options, and turns a position into a stream of events.
+//!
+//! Only the kind knows what its positions mean. A position that it cannot continue is the problem `position-expired`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::api::caller::Caller;
+use crate::api::permission::{Permission, Subject};
+use crate::api::problem::{Kind, Problem};
+use crate::api::serve::Api;
+use crate::api::watch::{PREFIX_BYTES_MAX, check_typos, interest_of};
+use crate::api::wire;
+use crate::contract::{AlarmView, ConflictNote, DocumentLeft, DocumentPut, Role, Subscribe, SubscriptionEvent};
+use crate::node::filtered::Interest;
+use crate::node::{FilterEvent, Node, Position, WatchError, WatchEvent};
+
+/// Matches all documents. The filter `true` would need the CEL interpreter, and so a change of threads for each event.
+const EVERYTHING: &str = r#"id != """#;
+/// The node reads this many conflicts at once. So it holds the replica's lock briefly, and keeps few notes in memory.
+const CONFLICTS_AT_ONCE: usize = 32;
+/// Most alarms follow from the node's state and the time, and no event announces them. So they are polled.
+const ALARMS_EVERY: Duration = Duration::from_secs(1);
+/// Starts a position of `alerts` before the event `synced`.
+const UNSYNCED: &str = "new-";
+
+/// The stream ends if another connection resumes it, or if the node stops.
+pub(super) type Events = BoxStream<'static, Result<SubscriptionEvent, Problem>>;
+
+pub(super) enum Feed {
+    Docs(Interest),
+    Conflicts { prefix: String },
+    Alerts,
+}
+
+impl Feed {
+    /// Checks the options, and that the caller may subscribe.
+    pub async fn of(api: &Api, caller: &Caller, request: &Subscribe) -> Result<Self, Problem> {
+        let refuse = |detail: &str| Err(Problem::new(Kind::BadParameter, detail));
+        let prefix = request.prefix.as_deref().unwrap_or_default();
+        match (request.kind.as_str(), &request.filter) {
+            _ if prefix.len() > PREFIX_BYTES_MAX => refuse("`prefix` is longer than any name of a document"),
+            ("docs", _) => Self::of_docs(api, caller, request).await,
+            ("conflicts", None) => {
+                caller.check_any(prefix)?;
+                check_has_data(&api.node)?;
+                Ok(Self::Conflicts { prefix: prefix.to_owned() })
+            }
+            ("alerts", None) if prefix.is_empty() => {
+                Permission::Needs(Role::Admin, Subject::Nothing).check(caller, &[])?;
+                Ok(Self::Alerts)
+            }
+            ("conflicts", _) => refuse("`conflicts` takes no filter: leave out `where`"),
+            ("alerts", _) => refuse("`alerts` takes no options: leave out `prefix` and `where`"),
+            _ => refuse("this kind of subscription does not exist: use `docs`, `conflicts` or `alerts`"),
+        }
+    }
+
+    async fn of_docs(api: &Api, caller: &Caller, request: &Subscribe) -> Result<Self, Problem> {
+        let Subscribe { prefix, filter, since, .. } = request;
+        let interest = interest_of(caller, prefix.as_deref().unwrap_or(""), filter.as_deref().unwrap_or(EVERYTHING))?;
+        caller.check_any(&interest.prefix)?;
+        check_has_data(&api.node)?;
+        if filter.is_some() && since.is_none() {
+            let _place = api.sockets.filter_checks.enter_as(caller.token().map(|token| token.id.as_str())).await?;
+            check_typos(&api.node, caller, &interest).await?;
+        }
+        Ok(Self::Docs(interest))
+    }
+
+    /// Returns the position before the first event, and the events. Without `since`, they begin with the state.
+    pub fn follow(&self, api: &Arc<Api>, caller: &Caller, since: Option<&str>) -> Result<(String, Events), Problem> {
+        match self {
+            Self::Docs(interest) => docs(&api.node, interest, since),
+            Self::Conflicts { prefix } => conflicts(api.node.clone(), caller.clone(), prefix.clone(), since),
+            Self::Alerts => Ok(alerts(api.clone(), since)),
+        }
+    }
+}
+
+/// An empty state would make the client believe that everything was deleted.
+fn check_has_data(node: &Node) -> Result<(), Problem> {
+    node.lacks_data().map_or(Ok(()), |reason| Err(Problem::new(Kind::NotReady, reason)))
+}
+
+fn parse(position: &str) -> Result<Position, WatchError> {
+    position.parse().map_err(|_| WatchError::Forgotten)
+}
+
+fn docs(node: &Node, interest: &Interest, since: Option<&str>) -> Result<(String, Events), Problem> {
+    let (start, events) = node.watch_interest(interest, since.map(parse).transpose()?)?;
+    let collection = interest.prefix.split('/').next().unwrap_or_default().to_owned();
+    let convert = move |(position, event): (Position, FilterEvent)| {
+        let (collection, position) = (collection.clone(), position.to_string());
+        match event.map(wire::document) {
+            FilterEvent::Enter { document, .. } => {
+                SubscriptionEvent::Enter(DocumentPut { collection, document, at: None, position })
+            }
+            FilterEvent::Update { document, .. } => {
+                SubscriptionEvent::Update(DocumentPut { collection, document, at: None, position })
+            }
+            FilterEvent::Leave { id, deleted } => {
+                SubscriptionEvent::Leave(DocumentLeft { collection, id, deleted: Some(deleted), position })
+            }
+            FilterEvent::Synced { .. } => SubscriptionEvent::Synced { position },
+        }
+    };
+    Ok((start.to_string(), events.map_ok(convert).map_err(Problem::from).boxed()))
+}
+
+/// A position is that of the watch. During the initial state, a slash and the id of the last conflict follow.
+fn conflicts(node: Node, caller: Caller, prefix: String, since: Option<&str>) -> Result<(String, Events), Problem> {
+    // The watch begins before the list is read, so no change falls between the two.
+    let first = since.map_or_else(|| format!("{}/", node.newest_position()), str::to_owned);
+    let (start, mut after) = match first.split_once('/') {
+        Some((start, after)) => (parse(start)?, Some(after.to_owned())),
+        None => (parse(&first)?, None),
+    };
+    let changes = node.watch_conflicts(&prefix, start)?;
+    let is_wanted =
+        move |note: &ConflictNote| note.document.starts_with(&prefix) && caller.has_collection_of(&note.document);
+    let events = async_stream::stream! {
+        while let Some(last) = after {
+            let notes = node.conflict_notes(&last, CONFLICTS_AT_ONCE);
+            after = notes.last().map(|note| note.id.clone());
+            for note in notes.into_iter().filter(&is_wanted) {
+                let position = format!("{start}/{}", note.id);
+                yield Ok(SubscriptionEvent::Conflict(ConflictNote { position, ..note }));
+            }
+            match after {
+                Some(_) => tokio::task::yield_now().await,
+                None => yield Ok(SubscriptionEvent::Synced { position: start.to_string() }),
+            }
+        }
+        for await change in changes {
+            if let WatchEvent::Conflict { note, ended, .. } = change && is_wanted(&note) {
+                let event = if ended { SubscriptionEvent::ConflictEnded } else { SubscriptionEvent::Conflict };
+                yield Ok(event(note));
+            }
+        }
+        yield Err(Problem::from(WatchError::Expired { oldest: None }));
+    };
+    Ok((first, events.boxed()))
+}
+
+/// A position is the hash of the last list. So it is valid at every node.
+fn alerts(api: Arc<Api>, since: Option<&str>) -> (String, Events) {
+    let first = since.unwrap_or(UNSYNCED).to_owned();
+    let (mut is_synced, mut sent) = (!first.starts_with(UNSYNCED), first.trim_start_matches(UNSYNCED).to_owned());
+    let events = async_stream::stream! {
+        loop {
+            let list = api.sockets.alarms.current(&api.node);
+            if list.hash != sent {
+                sent.clone_from(&list.hash);
+                let position = format!("{}{sent}", if is_synced { "" } else { UNSYNCED });
+                yield Ok(SubscriptionEvent::Alerts { alarms: list.alarms.clone(), position });
+            }
+            if !std::mem::replace(&mut is_synced, true) {
+                yield Ok(SubscriptionEvent::Synced { position: sent.clone() });
+            }
+            tokio::time::sleep_until(list.until).await;
+        }
+    };
+    (first, events.boxed())
+}
+
+/// The node's alarms. All subscriptions share one reading.
+#[derive(Debug, Default)]
+pub(super) struct Alarms(Mutex<Option<Arc<AlarmList>>>);
+
+#[derive(Debug)]
+struct AlarmList {
+    alarms: Vec<AlarmView>,
+    hash: String,
+    until: Instant,
+}
+
+impl Alarms {
+    fn current(&self, node: &Node) -> Arc<AlarmList> {
+        let mut last = self.0.lock();
+        if let Some(list) = last.as_ref().filter(|list| Instant::now() < list.until) {
+            return list.clone();
+        }
+        let alarms = node.cluster_without_size().alarms;
+        // The hash leaves out `at`, because some alarms always have the current time.
+        let texts: Vec<&str> = alarms.iter().map(|alarm| alarm.text.as_str()).collect();
+        let hash = format!("{:016x}", xxh3_64(wire::text(&texts).as_bytes()));
+        last.insert(Arc::new(AlarmList { alarms, hash, until: Instant::now() + ALARMS_EVERY })).clone()
+    }
+}

@@ -1,0 +1,25 @@
+//! `GET /v1/ws`: one WebSocket that carries many subscriptions. docs/websocket.md has the protocol.
+//!
+//! The subscriptions are the node's watches, as for [`super::watch`]. A watch reads the state when it is asked for its
+//! next event. So a slow client makes no queue grow: its subscriptions only wait.
+//!
+//! | file | purpose |
+//! |---|---|
+//! | `upgrade` | the operations, and the handshake. Start reading here |
+//! | `session` | one task for each connection: the client's frames, acknowledgements and timeouts |
+//! | `link` | the bytes of a connection: fragments, the rate of the client, and closing |
+//! | `subscription` | one task for each subscription: builds events, and begins again after a gap |
+//! | `feed` | the kinds of subscriptions, and their positions. Add a new kind here |
+//! | `memory` | limits the memory of unsent events |
+//! | `sockets` | the state that all connections share, and its summary |
+
+mod feed;
+mod link;
+mod memory;
+mod session;
+mod sockets;
+mod subscription;
+mod upgrade;
+
+pub(super) use sockets::Sockets;
+pub(super) use upgrade::{OPEN, operations};

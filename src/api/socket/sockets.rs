@@ -1,0 +1,91 @@
+//! The state that all WebSockets of a node share: their limits, and the numbers for the summary and the metrics.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+
+use super::feed::Alarms;
+use super::memory::Pools;
+use crate::api::room::RequestLimit;
+use crate::contract::{SocketSummary, SocketToken};
+use crate::node::Figure;
+use crate::node::figures::{counter, gauge, labelled};
+use crate::node::watch::WATCHES_MAX;
+use crate::ordered::OrderedMap;
+
+/// The other half of the node's watches is for `/v1/watch` and for programs that embed the node.
+const SUBSCRIPTIONS_MAX: usize = WATCHES_MAX / 2;
+/// The check of a new filter is a search. With more checks at once, searches over HTTP would wait for threads.
+const FILTER_CHECKS_MAX: usize = 32;
+
+#[derive(Debug)]
+pub(in crate::api) struct Sockets {
+    pub connections: RequestLimit,
+    pub(super) subscriptions: RequestLimit,
+    pub(super) filter_checks: RequestLimit,
+    pub(super) pools: Pools,
+    pub(super) alarms: Alarms,
+    /// Each connection holds a clone while its next event waits for an acknowledgement.
+    pub(super) waiting: Arc<()>,
+    pub(super) events: AtomicU64,
+    closed: Mutex<OrderedMap<String, u64>>,
+}
+
+impl Sockets {
+    pub fn new(connections_max: usize) -> Self {
+        Self {
+            connections: RequestLimit::new(connections_max, "WebSockets are open"),
+            subscriptions: RequestLimit::new(SUBSCRIPTIONS_MAX, "subscriptions are open"),
+            filter_checks: RequestLimit::new(FILTER_CHECKS_MAX, "new filters are being checked"),
+            pools: Pools::new(),
+            alarms: Alarms::default(),
+            waiting: Arc::new(()),
+            events: AtomicU64::new(0),
+            closed: Mutex::default(),
+        }
+    }
+
+    pub(super) fn on_close(&self, reason: &str) {
+        *self.closed.lock().entry(reason.to_owned()).or_default() += 1;
+    }
+
+    pub(super) fn summary(&self) -> SocketSummary {
+        let subscriptions = self.subscriptions.by_token();
+        let token = |(id, connections): (String, usize)| SocketToken {
+            connections: connections as u64,
+            subscriptions: subscriptions.get(&id).map_or(0, |count| *count as u64),
+            id,
+        };
+        SocketSummary { tokens: self.connections.by_token().into_iter().map(token).collect(), ..self.totals() }
+    }
+
+    fn totals(&self) -> SocketSummary {
+        SocketSummary {
+            connections: self.connections.taken() as u64,
+            connections_max: self.connections.max as u64,
+            subscriptions: self.subscriptions.taken() as u64,
+            subscriptions_max: self.subscriptions.max as u64,
+            waiting: Arc::strong_count(&self.waiting) as u64 - 1,
+            reserved_bytes: self.pools.reserved_bytes() as u64,
+            events: self.events.load(Ordering::Relaxed),
+            closed: self.closed.lock().clone(),
+            tokens: Vec::new(),
+        }
+    }
+
+    pub fn figures(&self) -> Vec<Figure> {
+        let totals = self.totals();
+        let mut figures = vec![
+            gauge("folkmoot_ws_connections", "Open WebSockets", totals.connections as f64),
+            gauge("folkmoot_ws_subscriptions", "Subscriptions of all WebSockets", totals.subscriptions as f64),
+            gauge("folkmoot_ws_waiting", "WebSockets that wait for an acknowledgement", totals.waiting as f64),
+            gauge("folkmoot_ws_reserved_bytes", "Memory of unsent events over 4 KiB", totals.reserved_bytes as f64),
+            counter("folkmoot_ws_events", "Events sent over WebSockets", totals.events),
+        ];
+        figures.extend(totals.closed.iter().map(|(reason, count)| {
+            labelled(counter("folkmoot_ws_closed", "WebSockets that ended", *count), [("reason", reason.as_str())])
+        }));
+        figures
+    }
+}

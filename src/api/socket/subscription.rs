@@ -1,0 +1,162 @@
+//! One subscription. Its task builds one event at a time, and hands it to the connection.
+//!
+//! The task never pauses in the middle of a step of its watch. Such a step can hold one of the node's turns for
+//! searches, and a slow client would then block the watches of others.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
+
+use super::feed::{Events, Feed};
+use super::memory::{Memory, Reservation};
+use crate::api::caller::Caller;
+use crate::api::problem::{Kind, Problem};
+use crate::api::serve::Api;
+use crate::api::wire;
+use crate::contract::{ServerFrame, Subscribe, SubscriptionEvent};
+use crate::node::Token;
+
+/// How long a new subscription waits for its `clock`. The wait delays the other subscriptions of the connection.
+const CLOCK_WAIT: Duration = Duration::from_millis(250);
+/// A subscription gives reserved memory back if it has no event within this time.
+const RESERVED_TIME_MAX: Duration = Duration::from_secs(1);
+/// The text of an event starts with this, and then `0`.
+const BEFORE_SEQ: &str = r#"{"type":"event","seq":"#;
+
+/// The connection, as its subscriptions see it.
+pub(super) struct Subscriber {
+    pub api: Arc<Api>,
+    pub caller: Caller,
+    pub memory: Memory,
+    pub outbox: mpsc::Sender<Box<Outgoing>>,
+}
+
+/// An event, or the problem that ended a subscription.
+pub(super) struct Outgoing {
+    /// Names the subscription. Unlike `sub`, a connection never uses a key twice.
+    pub key: u64,
+    pub since: Instant,
+    pub content: Result<Unsent, Problem>,
+}
+
+/// An event that has no sequence number yet. Its subscription builds the next event when this value is dropped.
+pub(super) struct Unsent {
+    text: String,
+    _memory: Reservation,
+    _done: oneshot::Sender<()>,
+}
+
+impl Unsent {
+    /// Takes the text out. Keep this value until the text is sent.
+    pub fn take_text(&mut self, seq: u64) -> String {
+        self.text.replace_range(BEFORE_SEQ.len()..=BEFORE_SEQ.len(), &seq.to_string());
+        std::mem::take(&mut self.text)
+    }
+}
+
+pub(super) struct Subscription {
+    subscriber: Arc<Subscriber>,
+    key: u64,
+    sub: String,
+    feed: Feed,
+    events: Events,
+    /// The position of the last event that the connection has got.
+    position: String,
+}
+
+impl Subscription {
+    pub async fn open(subscriber: Arc<Subscriber>, key: u64, request: Subscribe) -> Result<Self, Problem> {
+        let Subscriber { api, caller, .. } = &*subscriber;
+        caller.token().map_or(Ok(()), |token| api.rates.admit(token))?;
+        if let Some(clock) = request.clock.as_deref().filter(|clock| !clock.is_empty()) {
+            api.node.wait_for(&clock.parse::<Token>()?, CLOCK_WAIT).await?;
+        }
+        let feed = Feed::of(api, caller, &request).await?;
+        let since = request.since.as_deref().filter(|since| !since.is_empty());
+        let (position, events) = resume(&subscriber, &feed, since)?;
+        Ok(Self { subscriber, key, sub: request.sub, feed, events, position })
+    }
+
+    /// Runs until the subscription fails, and then tells the connection.
+    pub async fn run(mut self) {
+        let mut reserved = None;
+        let problem = loop {
+            match self.step(reserved).await {
+                Ok(for_next) => reserved = for_next,
+                Err(problem) => break problem,
+            }
+        };
+        // The node can free the watch now, even if the client is slow.
+        self.events = futures::stream::empty().boxed();
+        self.hand_over(Err(problem)).await;
+    }
+
+    /// Sends the next event. If there is no memory for it, drops the event and waits for memory. It then returns this
+    /// memory, and the next step builds the event again.
+    async fn step(&mut self, reserved: Option<Reservation>) -> Result<Option<Reservation>, Problem> {
+        let limit = if reserved.is_some() { RESERVED_TIME_MAX } else { Duration::MAX };
+        let Ok(next) = tokio::time::timeout(limit, self.next()).await else { return Ok(None) };
+        let (position, text) = next?;
+        let (len, memory) = (text.len(), &self.subscriber.memory);
+        let Some(_memory) = reserved.filter(|reserved| reserved.len >= len).or_else(|| memory.try_reserve(len)) else {
+            drop(text);
+            // The document can grow during the wait.
+            let reserved = memory.reserve(len + len / 8).await;
+            (_, self.events) = resume(&self.subscriber, &self.feed, Some(&self.position))?;
+            return Ok(Some(reserved));
+        };
+        let (_done, done) = oneshot::channel();
+        self.position = position;
+        self.hand_over(Ok(Unsent { text, _memory, _done })).await;
+        let _ = done.await;
+        Ok(None)
+    }
+
+    /// Returns the position and the text of the next event.
+    async fn next(&mut self) -> Result<(String, String), Problem> {
+        let event = loop {
+            match self.events.next().await {
+                Some(Ok(event)) => break event,
+                Some(Err(problem)) if problem.kind() == Kind::PositionExpired => {
+                    (_, self.events) = after_gap(&self.subscriber, &self.feed)?;
+                }
+                Some(Err(problem)) => return Err(problem),
+                None => {
+                    let detail = "another connection resumed this subscription, or the node stops: subscribe again";
+                    return Err(Problem::new(Kind::Busy, detail));
+                }
+            }
+        };
+        // The clock is read after the event, so it covers the event.
+        let (position, clock) = (event.position().to_owned(), self.subscriber.api.node.token().to_string());
+        let mut text = wire::text(&ServerFrame::Event { seq: 0, sub: self.sub.clone(), clock, event: Box::new(event) });
+        // Leave room for the digits of `seq`, and no more.
+        text.shrink_to(text.len() + 20);
+        Ok((position, text))
+    }
+
+    async fn hand_over(&mut self, content: Result<Unsent, Problem>) {
+        // This fails only if the connection has ended. Then this task is being cancelled.
+        let _ = self.subscriber.outbox.send(Box::new(Outgoing { key: self.key, since: Instant::now(), content })).await;
+    }
+}
+
+/// Continues after `since` if that is possible.
+fn resume(subscriber: &Subscriber, feed: &Feed, since: Option<&str>) -> Result<(String, Events), Problem> {
+    match feed.follow(&subscriber.api, &subscriber.caller, since) {
+        Err(problem) if problem.kind() == Kind::PositionExpired => after_gap(subscriber, feed),
+        followed => followed,
+    }
+}
+
+/// Begins again with `gap` and the current state.
+fn after_gap(subscriber: &Subscriber, feed: &Feed) -> Result<(String, Events), Problem> {
+    let (start, events) = feed.follow(&subscriber.api, &subscriber.caller, None)?;
+    let detail = "this node cannot continue after the last position: it is too old, or is from another node, an \
+                  earlier run, other options or another token. The current state follows";
+    let gap = SubscriptionEvent::Gap { detail: detail.to_owned(), position: start.clone() };
+    Ok((start, futures::stream::iter([Ok(gap)]).chain(events).boxed()))
+}

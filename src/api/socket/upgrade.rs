@@ -1,0 +1,85 @@
+//! The operations of `/v1/ws`, and the handshake that turns a request into a WebSocket.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::Request;
+use tokio_tungstenite::tungstenite::handshake::server::create_response;
+
+use super::link::Link;
+use super::session::Session;
+use crate::api::connection::take_over;
+use crate::api::operation::{Ask, Operations, Outcome, Raw};
+use crate::api::problem::{Kind, Problem};
+use crate::api::query::{Parameter, Takes};
+use crate::contract::SocketSummary;
+
+/// The id of the operation that opens a WebSocket.
+pub(in crate::api) const OPEN: &str = "openSocket";
+const TIMEOUT_MS_MAX: u64 = 60_000;
+
+static TIMEOUT_MS: Parameter = Parameter {
+    name: "timeout_ms",
+    takes: Takes::Integer { min: 1_000, max: TIMEOUT_MS_MAX },
+    says: "The node closes the connection if the client is silent for this long, or if an event has to wait this long \
+           (default 60000).",
+};
+
+pub(in crate::api) fn operations(api: &mut Operations) {
+    api.on("GET /v1/ws", OPEN, open)
+        .says("Opens a WebSocket with subscriptions to documents, conflicts and alerts. See docs/websocket.md.")
+        .takes(&[&TIMEOUT_MS]);
+    api.on("GET /v1/ws/connections", "summarizeSockets", summary)
+        .says("Counts the WebSocket connections and subscriptions of this node, in total and for each token.");
+}
+
+async fn open(ask: Ask) -> Outcome {
+    let refuse = |cause: String| {
+        let detail = format!("this path needs a WebSocket client ({cause}). For plain HTTP, use /v1/watch");
+        Problem::new(Kind::BadRequest, detail)
+    };
+    let mut request = Request::new(());
+    request.headers_mut().clone_from(&ask.headers);
+    let response = create_response(&request).map_err(|error| refuse(error.to_string()))?;
+    let upgrade = ask.upgrade.clone().ok_or_else(|| refuse("the request is not HTTP/1.1".to_owned()))?;
+    // The wait for a place must not hold a permit that writes need.
+    ask.turn.leave();
+    let place = ask.api.sockets.connections.enter_as(ask.caller.token().map(|token| token.id.as_str())).await?;
+    let (api, caller) = (ask.api.clone(), ask.caller.clone());
+    let timeout = Duration::from_millis(ask.params.integer(&TIMEOUT_MS).unwrap_or(TIMEOUT_MS_MAX));
+    tokio::spawn(async move {
+        let _place = place;
+        let Some((stream, unread)) = upgrade.await.ok().and_then(take_over) else { return };
+        let link = Link::new(stream, unread, timeout).await;
+        Session::new(api, caller, link, timeout).serve().await;
+    });
+    Ok(Raw(response.map(|()| Body::empty())))
+}
+
+async fn summary(ask: Ask) -> Outcome<SocketSummary> {
+    Ok(ask.api.sockets.summary())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+
+    use crate::api::room::RequestLimits;
+    use crate::api::server::Server;
+
+    const HANDSHAKE: &str = "GET /v1/ws HTTP/1.1\r\nhost: HOST\r\nconnection: upgrade\r\nupgrade: websocket\r\n\
+                             sec-websocket-version: 13\r\nsec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
+
+    #[tokio::test]
+    async fn websockets_have_their_own_limit_and_leave_http_its_connections() {
+        let server = Server::within(RequestLimits { sockets: 40, ..RequestLimits::of(32) }).await;
+        let mut clients = Vec::new();
+        for n in 0..=40 {
+            let (mut client, mut status) = (server.begin(HANDSHAKE).await, [0; 12]);
+            client.read_exact(&mut status).await.unwrap();
+            assert_eq!(&status, if n < 40 { b"HTTP/1.1 101" } else { b"HTTP/1.1 503" }, "{n}");
+            clients.push(client);
+        }
+        assert_eq!(server.get("/v1/ws/connections").await.value()["connections"], 40);
+    }
+}

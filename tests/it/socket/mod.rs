@@ -1,0 +1,6 @@
+//! The WebSocket at `/v1/ws`, as docs/websocket.md describes it. `peer` is a client without any logic of its own.
+
+mod access;
+mod hostile;
+mod peer;
+mod subscriptions;

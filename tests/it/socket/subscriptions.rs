@@ -1,0 +1,168 @@
+//! The kinds of subscriptions: their state, their changes, and how they resume.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use super::peer::{Peer, docs, fill, since, summary_shows};
+use crate::harness::Cluster;
+use crate::harness::dispute::{DisputeCluster, MANUAL, WEST, id};
+
+#[tokio::test]
+async fn subscriptions_share_a_connection_and_send_the_state_and_then_changes() {
+    let cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    for (name, host) in [("things/a", "ash"), ("things/b", "oak"), ("jobs/eu-1", "ash"), ("jobs/us-1", "ash")] {
+        http.put(name, json!({ "host": host })).await.ok();
+    }
+    let mut peer = Peer::open(http).await;
+    peer.subscribe(json!({ "sub": "ash", "kind": "docs", "prefix": "things", "where": "host == 'ash'" })).await;
+    peer.expect(&["enter a", "synced"]).await;
+    peer.subscribe(docs("jobs/eu-")).await;
+    peer.expect(&["enter eu-1", "synced"]).await;
+
+    http.put("things/a", json!({ "host": "ash", "n": 1 })).await.ok();
+    let update = peer.expect(&["update a"]).await;
+    assert_eq!(
+        [&update["sub"], &update["collection"], &update["fields"]["n"]],
+        [&json!("ash"), &json!("things"), &json!(1)]
+    );
+    http.put("things/a", json!({ "host": "oak" })).await.ok();
+    assert_eq!(peer.expect(&["leave a"]).await["deleted"], false);
+    for name in ["jobs/us-1", "jobs/eu-1"] {
+        http.delete(name).await.ok();
+    }
+    assert_eq!(peer.expect(&["leave eu-1"]).await["deleted"], true);
+    let shown = cluster[0].cli(&["connections"]).await;
+    assert!(shown.ok().starts_with("connections: 1 of") && shown.ok().contains("subscriptions: 2 of"), "{shown:?}");
+    assert_eq!(http.metric("folkmoot_ws_events_total").await, 7.0);
+
+    peer.send(json!({ "type": "unsubscribe", "sub": "ash" })).await;
+    assert_eq!(peer.frame().await, json!({ "type": "unsubscribed", "sub": "ash" }));
+    for name in ["things/c", "jobs/eu-2"] {
+        http.put(name, json!({ "host": "ash" })).await.ok();
+    }
+    peer.expect(&["enter eu-2"]).await;
+    peer.expect_nothing().await;
+    peer.socket.close(None).await.unwrap();
+    assert_eq!(peer.frame().await, json!({ "closed": null }));
+    summary_shows(http, |it| it["connections"] == 0 && it["subscriptions"] == 0 && it["closed"]["left"] == 1).await;
+}
+
+#[tokio::test]
+async fn a_position_resumes_exactly_at_its_node_and_gives_a_gap_elsewhere() {
+    let mut cluster = Cluster::start(2).await;
+    let (http, things) = (cluster[0].http.clone(), docs("things"));
+    fill(&http, "things", 3, json!({ "n": 0 })).await;
+    let mut first = Peer::open(&http).await;
+    first.subscribe(things.clone()).await;
+    first.expect(&["enter 0000"]).await;
+    let position = first.position.clone();
+    // The client has not processed these events. Its old connection is still open when it returns.
+    first.expect(&["enter 0001", "enter 0002", "synced"]).await;
+    let mut peer = Peer::open(&http).await;
+    peer.subscribe(since(&things, &position)).await;
+    peer.expect(&["enter 0001", "enter 0002", "synced"]).await;
+    let position = std::mem::take(&mut peer.position);
+    drop((first, peer));
+    summary_shows(&http, |summary| summary["connections"] == 0).await;
+
+    http.put("things/0001", json!({ "n": 1 })).await.ok();
+    http.delete("things/0002").await.ok();
+    let mut peer = Peer::open(&http).await;
+    peer.subscribe(since(&things, &position)).await;
+    peer.expect(&["update 0001", "leave 0002"]).await;
+    peer.expect_nothing().await;
+
+    cluster.agree().await;
+    cluster[0].stop().await;
+    assert_eq!(peer.frame().await, json!({ "closed": 1001 }));
+    cluster.restart(0).await;
+    for (node, position) in [(0, peer.position.as_str()), (1, &peer.position), (1, "nonsense")] {
+        let mut again = Peer::open(&cluster[node].http).await;
+        again.subscribe(since(&things, position)).await;
+        again.expect(&["gap", "enter 0000", "enter 0001", "synced"]).await;
+    }
+}
+
+#[tokio::test]
+async fn conflicts_and_alerts_follow_a_partition_and_a_clock_refuses_a_node_that_is_behind() {
+    let cluster = DisputeCluster::start().await;
+    let (http, alerts) = (cluster.http(WEST), json!({ "kind": "alerts" }));
+    cluster.0.voters(3).await;
+    cluster.schema("things", MANUAL).await;
+    let mut alerted = Peer::open(http).await;
+    alerted.subscribe(alerts.clone()).await;
+    assert_eq!(alerted.expect(&["alerts"]).await["alarms"], json!([]));
+    alerted.expect(&["synced"]).await;
+    let (calm, conflicts) = (alerted.position.clone(), json!({ "kind": "conflicts", "prefix": "things/" }));
+    let mut live = Peer::open(http).await;
+    live.subscribe(conflicts.clone()).await;
+    live.expect(&["synced"]).await;
+
+    cluster.cut().await;
+    for (node, name) in [(0, "things/a"), (0, "things/b"), (2, "things/a"), (2, "things/b")] {
+        cluster.http(node).put(name, json!({ "f": node })).await.ok();
+    }
+    assert_eq!(alerted.expect(&["alerts"]).await["alarms"][0]["kind"], "voter_lost");
+    let mut alerted = Peer::open(http).await;
+    alerted.subscribe(since(&alerts, &calm)).await;
+    assert_eq!(alerted.expect(&["alerts"]).await["alarms"][0]["kind"], "voter_lost");
+    let mut west = Peer::open(http).await;
+    west.subscribe(docs("things/a")).await;
+    let moved = json!({ "kind": "docs", "prefix": "things/a", "clock": west.expect(&["enter a"]).await["clock"] });
+    let mut east = Peer::open(cluster.http(2)).await;
+    assert_eq!(east.try_subscribe(moved.clone()).await["problem"]["type"], "urn:folkmoot:problem:behind");
+    cluster.heal().await;
+    east.subscribe(moved).await;
+
+    let mut began = [live.event().await, live.event().await];
+    began.sort_by_key(|conflict| id(conflict).to_owned());
+    let [first, second] = began.each_ref().map(|it| format!("conflict {}", it["document"].as_str().unwrap()));
+    let mut late = Peer::open(http).await;
+    late.subscribe(conflicts.clone()).await;
+    late.expect(&[&first]).await;
+    let mut resumed = Peer::open(http).await;
+    resumed.subscribe(since(&conflicts, &late.position)).await;
+    resumed.expect(&[&second, "synced"]).await;
+    cluster.post(WEST, &format!("/v1/conflicts/{}/resolve", id(&began[0])), json!({ "value": 7 })).await;
+    let mut peer = Peer::open(http).await;
+    peer.subscribe(since(&conflicts, &resumed.position)).await;
+    peer.expect(&[&first.replace("conflict", "conflict-ended")]).await;
+    let mut elsewhere = Peer::open(cluster.http(1)).await;
+    cluster.0.agree().await;
+    elsewhere.subscribe(since(&conflicts, &peer.position)).await;
+    elsewhere.expect(&["gap", &second, "synced"]).await;
+}
+
+/// Together, the events exceed the memory of a connection. So the node drops some, and builds them again.
+#[tokio::test]
+async fn large_events_of_many_subscriptions_arrive_once_and_in_order() {
+    let cluster = Cluster::start(1).await;
+    let (http, text) = (&cluster[0].http, "é".repeat(50_000));
+    fill(http, "large", 3, json!({ "text": text })).await;
+    let mut peer = Peer::open(http).await;
+    for sub in 0..6 {
+        peer.send(json!({ "type": "subscribe", "sub": sub.to_string(), "kind": "docs", "prefix": "large" })).await;
+    }
+    let mut ids: BTreeMap<String, Vec<Value>> = BTreeMap::new();
+    let mut subscribed = 0;
+    while peer.seq < 6 * 4 {
+        let frame = peer.frame().await;
+        if frame["type"] == "subscribed" {
+            subscribed += 1;
+        } else {
+            assert!(frame["event"] == "synced" || frame["fields"]["text"] == text, "{}", frame["event"]);
+            ids.entry(frame["sub"].to_string()).or_default().push(frame["id"].clone());
+        }
+        if subscribed == 6 && peer.seq == 1 {
+            // Only two such events fit, until the client acknowledges the first.
+            summary_shows(http, |it| (200_000..=262_144).contains(&it["reserved_bytes"].as_u64().unwrap())).await;
+        }
+        if subscribed == 6 {
+            peer.ack().await;
+        }
+    }
+    assert!(ids.values().all(|ids| json!(ids) == json!(["0000", "0001", "0002", null])), "{ids:?}");
+    summary_shows(http, |summary| summary["reserved_bytes"] == 0).await;
+}
