@@ -13,7 +13,7 @@ use super::trust::{self, Trust};
 use crate::contract::ClientString;
 
 /// The time limit for a connection to one address. It includes the TLS handshake.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum size of an answer. A page of 1,000 documents is much smaller.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 
@@ -56,6 +56,12 @@ impl Connection {
         let mut header = header.ok_or_else(|| Error::Address(malformed.to_owned()))?;
         header.set_sensitive(true);
         Ok(Self { authorization: Some(header), ..self })
+    }
+
+    /// One connection for each address. They share their open sockets.
+    pub fn for_each_node(&self) -> impl Iterator<Item = Self> {
+        let only = |at: &Endpoint| Self { endpoints: Arc::new([at.clone()]), current: Arc::default(), ..self.clone() };
+        self.endpoints.iter().map(only)
     }
 
     /// The address of the node that gets the next request.

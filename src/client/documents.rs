@@ -25,6 +25,14 @@ pub struct WriteOptions {
     pub terms: Terms,
 }
 
+impl WriteOptions {
+    /// The path and the query of a write.
+    pub(super) fn path(&self, address: &Address) -> String {
+        let durability = self.durability.map(|it| it.to_string());
+        path(address) + &query(&json!({ "upsert": self.upsert, "token": self.token, "durability": durability }))
+    }
+}
+
 impl DocumentClient<'_> {
     /// Reads a document with its ETag. `consistency` is `session`, `local` or `quorum`.
     pub async fn get(self, address: &Address, consistency: Option<String>, terms: &Terms) -> Result<Document, Error> {
@@ -69,10 +77,7 @@ impl DocumentClient<'_> {
         body: Option<Body>,
         options: &WriteOptions,
     ) -> Result<Receipt, Error> {
-        let WriteOptions { durability, upsert, token, terms } = options;
-        let query =
-            query(&json!({ "upsert": upsert, "token": token, "durability": durability.map(|it| it.to_string()) }));
-        let answer = self.0.send(method, &format!("{}{query}", path(address)), body, terms).await?;
+        let answer = self.0.send(method, &options.path(address), body, &options.terms).await?;
         Ok(Receipt { replayed: answer.replayed, ..self.0.parse(&answer)? })
     }
 }

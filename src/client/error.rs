@@ -58,6 +58,64 @@ impl Error {
     }
 }
 
+/// The reason why an operation of a [`Session`](super::Session) failed.
+#[derive(Debug, thiserror::Error)]
+pub enum SessionError {
+    /// A node answered with a problem. Nothing was changed.
+    #[error("{0}")]
+    Refused(Problem),
+    /// No node could serve the request. Nothing was changed.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The certificate of a node was refused. Nothing was sent.
+    #[error("{0}")]
+    Untrusted(String),
+    /// The request may have been applied, or may be applied later.
+    #[error("the request may have been applied, so read the state before you repeat it: {0}")]
+    OutcomeUnknown(String),
+    /// The write was not queued, and will not be sent.
+    #[error("the write was not queued, because the queue holds at most {writes_max} writes and {bytes_max} bytes")]
+    QueueFull { writes_max: usize, bytes_max: usize },
+    /// A name, or the answer to a read, is malformed. Nothing was changed.
+    #[error("{0}")]
+    Invalid(String),
+}
+
+impl SessionError {
+    /// The code of a refusal, such as `not-found`.
+    pub fn code(&self) -> Option<&str> {
+        if let Self::Refused(problem) = self { problem.code() } else { None }
+    }
+
+    /// True if another node, or a later attempt, may succeed.
+    pub(super) fn is_temporary(&self) -> bool {
+        match self {
+            Self::Refused(problem) => matches!(problem.status, 408 | 429 | 503),
+            Self::Unavailable(_) | Self::Untrusted(_) | Self::OutcomeUnknown(_) => true,
+            Self::QueueFull { .. } | Self::Invalid(_) => false,
+        }
+    }
+
+    /// The message without its advice.
+    pub(super) fn cause(self) -> String {
+        if let Self::OutcomeUnknown(cause) = self { cause } else { self.to_string() }
+    }
+}
+
+impl From<Error> for SessionError {
+    fn from(error: Error) -> Self {
+        match error {
+            // A node answers 503 only before it changes anything. The 503 of a proxy has no code, and proves nothing.
+            Error::Refused(it) if it.status < 500 || (it.status == 503 && it.code().is_some()) => Self::Refused(it),
+            Error::NoAnswer { api, cause, .. } => Self::OutcomeUnknown(format!("{api} did not answer: {cause}")),
+            Error::Refused(_) | Error::Answer { .. } => Self::OutcomeUnknown(error.to_string()),
+            Error::Unreachable { .. } => Self::Unavailable(error.to_string()),
+            Error::Untrusted { .. } => Self::Untrusted(error.to_string()),
+            Error::Address(_) | Error::Name(_) | Error::Setup(_) => Self::Invalid(error.to_string()),
+        }
+    }
+}
+
 /// The reason why a node refused a request. The format is problem+json (RFC 9457).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
@@ -70,6 +128,11 @@ pub struct Problem {
 }
 
 impl Problem {
+    /// The end of the type, such as `not-found`. Programs can rely on it. `None` if no node made this problem.
+    pub fn code(&self) -> Option<&str> {
+        self.kind.strip_prefix("urn:folkmoot:problem:")
+    }
+
     /// Parses an error answer. The body may have another format, such as the error page of a proxy. In that case,
     /// `detail` contains the beginning of the body.
     pub fn parse(status: u16, body: &[u8]) -> Self {

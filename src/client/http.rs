@@ -8,6 +8,7 @@ use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use tokio_tungstenite::tungstenite::handshake::client::generate_key;
 
 use super::address::query;
 use super::connection::{Connection, failure, read_body};
@@ -71,6 +72,10 @@ impl Body {
         Self::of("application/vnd.folkmoot.ops+json", value.to_string())
     }
 
+    pub(super) fn size(&self) -> usize {
+        self.text.len()
+    }
+
     /// A body in the JSON Lines format. The text is sent unchanged.
     pub fn lines(text: String) -> Self {
         Self::of("application/x-ndjson", text)
@@ -115,6 +120,12 @@ impl Client {
     pub fn of(target: &Target) -> Result<Self, Error> {
         let (connection, warning) = (Connection::new(target)?, Arc::default());
         Ok(Self { connection, idempotency_key: None, rate_wait: Duration::ZERO, warning, on_warning: |_| () })
+    }
+
+    /// One client for each address. Such a client sends each request once, and only to its node.
+    pub(super) fn for_each_node(&self) -> Vec<Self> {
+        let only = |connection| Self { connection, idempotency_key: None, rate_wait: Duration::ZERO, ..self.clone() };
+        self.connection.for_each_node().map(only).collect()
     }
 
     /// The warning of the first node that answered without having the data of its cluster.
@@ -235,6 +246,17 @@ impl Client {
             return Err(self.silent());
         };
         self.accepted(sent?).await
+    }
+
+    /// Makes the handshake of a WebSocket.
+    pub(super) async fn upgrade(&self, path: &str) -> Result<reqwest::Upgraded, Error> {
+        let request = self.request(Method::GET, path)?.header("connection", "upgrade").header("upgrade", "websocket");
+        let request = request.header("sec-websocket-version", "13").header("sec-websocket-key", generate_key());
+        let mut response = self.connection.send(request).await?;
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            response = self.accepted(response).await?;
+        }
+        response.upgrade().await.map_err(|error| failure(self.api(), &error))
     }
 
     /// Reads the next part of a streamed answer. Returns `None` at the end of the stream.

@@ -2,6 +2,8 @@
 //! `examples/client.rs`.
 //!
 //! `resources` lists the operations, and `http` sends them. `connection` chooses the node, and `trust` verifies it.
+//!
+//! `session` is for programs that keep running: it has a queue of `writes`, and `subscription`s over the WebSocket.
 
 pub mod address;
 mod connection;
@@ -9,19 +11,28 @@ mod documents;
 mod error;
 mod history;
 mod http;
+mod nodes;
 mod resources;
 mod resync;
+mod retry;
+mod session;
+mod subscription;
 mod target;
 mod trust;
 pub mod view;
 pub mod watch;
+mod writes;
 
 pub use documents::{Pages, WriteOptions};
-pub use error::{Error, Problem};
+pub use error::{Error, Problem, SessionError};
 pub use http::{API_DEFAULT, Answer, Body, Client, Terms};
 pub use resources::*;
+pub use retry::Backoff;
+pub use session::{Session, SessionOptions};
+pub use subscription::{Change, Subscription};
 pub use target::Target;
 pub use trust::Trust;
 pub use watch::{Watch, WatchError, WatchOptions};
+pub use writes::Pending;
 
 pub use crate::contract::Document;

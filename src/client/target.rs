@@ -35,7 +35,7 @@ impl fmt::Debug for Target {
 }
 
 /// The checked address of one node.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Endpoint {
     /// The address as messages show it, without a trailing slash.
     pub api: String,

@@ -2,7 +2,7 @@
 //! the product promises.
 //!
 //! The tests do not use the library. They use only the process of a node, its ready line, its HTTP API, its files and
-//! its exit code. The only exception is `hostile`: it uses the transport to act as a hostile peer.
+//! its exit code. `hostile` also uses the transport to act as a hostile peer, and `clients` tests the Rust client.
 //!
 //! Every test has its own cluster. At most two clusters run at the same time. Tests that measure time run alone.
 //! Longer variants: `FOLKMOOT_KILL_ROUNDS=200`, `FOLKMOOT_LONG=1`, `FOLKMOOT_TRACES=<folder>`.
@@ -16,6 +16,7 @@ mod backup;
 mod bundle;
 mod capacity;
 mod checkpoints;
+mod clients;
 mod conflicts;
 mod contract;
 mod crash;

@@ -1,0 +1,105 @@
+//! Sends the requests of a session to its nodes, and moves to the next node after a failure.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use futures::future::join_all;
+use parking_lot::Mutex;
+use reqwest::Method;
+use tokio::sync::watch;
+
+use super::retry::{Retry, Seen};
+use super::{Answer, Body, Client, SessionError, SessionOptions, Terms};
+
+#[derive(Debug)]
+pub(super) struct Request {
+    pub method: Method,
+    pub path: String,
+    pub body: Option<Body>,
+    pub terms: Terms,
+}
+
+impl Request {
+    pub fn get(path: String) -> Self {
+        Self { method: Method::GET, path, body: None, terms: Terms::default() }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Nodes {
+    /// One client for each node. There is at least one.
+    pub clients: Vec<Client>,
+    pub options: SessionOptions,
+    /// The clock of the session's writes.
+    pub seen: Mutex<Seen>,
+    pub is_closed: watch::Sender<bool>,
+    current: AtomicUsize,
+}
+
+impl Nodes {
+    pub fn new(clients: Vec<Client>, options: SessionOptions) -> Self {
+        let is_closed = watch::Sender::new(false);
+        Self { clients, options, seen: Mutex::default(), is_closed, current: AtomicUsize::new(0) }
+    }
+
+    pub fn current(&self) -> usize {
+        self.current.load(Ordering::Relaxed)
+    }
+
+    pub fn clock(&self) -> Option<String> {
+        self.seen.lock().clock.clone()
+    }
+
+    pub fn retry(&self) -> Retry {
+        Retry::new(self.options.backoff, self.clients.len())
+    }
+
+    pub async fn closed(&self) {
+        let _ = self.is_closed.subscribe().wait_for(|is_closed| *is_closed).await;
+    }
+
+    /// Returns the node after `node`. New requests start there too.
+    pub fn leave(&self, node: usize, error: &SessionError) -> usize {
+        self.seen.lock().failed(error, self.options.failover_wait);
+        let following = (node + 1) % self.clients.len();
+        let _ = self.current.compare_exchange(node, following, Ordering::Relaxed, Ordering::Relaxed);
+        following
+    }
+
+    /// One attempt at one node.
+    pub async fn send(&self, node: usize, request: &Request, clock: Option<String>) -> Result<Answer, SessionError> {
+        let (client, terms) = (&self.clients[node], Terms { clock, ..request.terms.clone() });
+        let sent = client.send(request.method.clone(), &request.path, request.body.clone(), &terms);
+        let late = |_| SessionError::OutcomeUnknown(format!("{} did not answer in time", client.api()));
+        Ok(tokio::time::timeout(self.options.timeout, sent).await.map_err(late)??)
+    }
+
+    /// Tries each node, without a pause. Only a GET is repeated after a node may have received it.
+    pub async fn ask(&self, request: &Request) -> Result<Answer, SessionError> {
+        if *self.is_closed.borrow() {
+            return Err(SessionError::Unavailable("the session is closed".to_owned()));
+        }
+        // One more attempt than nodes, because an idle connection may be broken.
+        let (mut node, mut repeats) = (self.current(), self.clients.len());
+        loop {
+            let error = match self.send(node, request, self.clock()).await {
+                Err(SessionError::OutcomeUnknown(cause)) if request.method == Method::GET => {
+                    SessionError::Unavailable(cause)
+                }
+                Err(error) if error.is_temporary() => error,
+                result => return result.inspect(|_| self.seen.lock().succeeded(None)),
+            };
+            node = self.leave(node, &error);
+            if repeats == 0 || matches!(error, SessionError::OutcomeUnknown(_)) {
+                return Err(error);
+            }
+            repeats -= 1;
+        }
+    }
+
+    /// False if this host seems to be offline.
+    pub async fn any_answers(&self) -> bool {
+        let probe = Request::get("/healthz".to_owned());
+        let probes: Vec<_> = (0..self.clients.len()).map(|node| self.send(node, &probe, None)).collect();
+        join_all(probes).await.iter().any(Result::is_ok)
+    }
+}

@@ -1,0 +1,158 @@
+//! A client for programs that keep running while nodes and networks fail. docs/clients.md has its promises.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::BoxStream;
+use reqwest::Method;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value, json};
+
+use super::address::{Address, encode, path, query};
+use super::nodes::{Nodes, Request};
+use super::subscription::{changes, events};
+use super::writes::Writes;
+use super::{Answer, Backoff, Body, Change, Client, Pending, SessionError, Subscription, Terms, WriteOptions};
+use crate::contract::{Document, Listing, Receipt, Search, Subscribe};
+
+#[derive(Debug, Clone, Copy)]
+pub struct SessionOptions {
+    /// The number of writes that can wait for a node.
+    pub queue_max: usize,
+    /// The time to wait for the only node that has the latest write, while other nodes answer. Choose more than a
+    /// restart of a node takes.
+    pub failover_wait: Duration,
+    /// The time to wait for one answer. The default is the maximum, and is longer than the timeouts of a node.
+    pub timeout: Duration,
+    pub backoff: Backoff,
+}
+
+impl Default for SessionOptions {
+    fn default() -> Self {
+        let (failover_wait, timeout) = (Duration::from_secs(30), Duration::from_secs(45));
+        Self { queue_max: 1_000, failover_wait, timeout, backoff: Backoff::default() }
+    }
+}
+
+/// Queues writes while no node answers, repeats them without duplicates, and keeps subscriptions alive.
+///
+/// A method that writes puts the write into the queue at once. Await its [`Pending`] result to learn that a node has
+/// saved the write. Clones share the queue.
+#[derive(Debug, Clone)]
+pub struct Session {
+    nodes: Arc<Nodes>,
+    writes: Writes,
+}
+
+impl Client {
+    /// Starts a session with the nodes of this client. Call it inside a Tokio runtime.
+    pub fn session(&self, options: SessionOptions) -> Session {
+        let nodes = Arc::new(Nodes::new(self.for_each_node(), options));
+        Session { writes: Writes::start(nodes.clone()), nodes }
+    }
+}
+
+impl Session {
+    /// Reads a document with its ETag. Returns `None` if it does not exist.
+    pub async fn get(&self, address: &Address) -> Result<Option<Document>, SessionError> {
+        match self.nodes.ask(&Request::get(path(address))).await {
+            Ok(answer) => Ok(Some(Document { etag: answer.etag.clone(), ..parse(&answer)? })),
+            Err(error) if error.code() == Some("not-found") => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reads the documents that match a search, page by page.
+    pub fn find(&self, collection: &str, search: &Search) -> BoxStream<'static, Result<Document, SessionError>> {
+        let (nodes, mut parameters) = (self.nodes.clone(), json!(search));
+        let path = format!("/v1/docs/{}", encode(collection, false));
+        Box::pin(async_stream::try_stream! {
+            loop {
+                let request = Request::get(format!("{path}{}", query(&parameters)));
+                let answer = nodes.ask(&request).await?;
+                let page: Listing = parse(&answer)?;
+                for document in page.items {
+                    yield document;
+                }
+                let Some(next) = page.next else { break };
+                parameters["after"] = next.into();
+            }
+        })
+    }
+
+    /// Creates or replaces a document.
+    pub fn put(
+        &self,
+        address: &Address,
+        fields: Map<String, Value>,
+        options: &WriteOptions,
+    ) -> Result<Pending<Receipt>, SessionError> {
+        self.change(Method::PUT, address, Some(Body::json(Value::Object(fields))), options)
+    }
+
+    /// Applies a merge patch, a JSON Patch or a list of operations to a document.
+    pub fn patch(
+        &self,
+        address: &Address,
+        patch: Body,
+        options: &WriteOptions,
+    ) -> Result<Pending<Receipt>, SessionError> {
+        self.change(Method::PATCH, address, Some(patch), options)
+    }
+
+    pub fn delete(&self, address: &Address, options: &WriteOptions) -> Result<Pending<Receipt>, SessionError> {
+        self.change(Method::DELETE, address, None, options)
+    }
+
+    /// Gives `Enter` for each document under `prefix`, such as `vms` or `vms/eu-`, then `Synced`, then each change.
+    pub fn subscribe(&self, prefix: &str, filter: Option<&str>) -> Subscription<Change> {
+        let (prefix, filter) = (Some(prefix.to_owned()), filter.map(str::to_owned));
+        changes(self.events(Subscribe { kind: "docs".to_owned(), prefix, filter, ..Subscribe::default() }))
+    }
+
+    /// Gives the events of any subscription unchanged, as docs/websocket.md shows them. You must handle `gap`.
+    pub fn events(&self, subscribe: Subscribe) -> Subscription<Value> {
+        events(self.nodes.clone(), subscribe)
+    }
+
+    /// Sends any request of the HTTP API now. It is not queued, and is applied at most once.
+    pub async fn request(&self, method: Method, path: &str, body: Option<Body>) -> Result<Answer, SessionError> {
+        self.nodes.ask(&Request { method, path: path.to_owned(), body, terms: Terms::default() }).await
+    }
+
+    /// Queues any request that takes an idempotency key, such as `POST /v1/batch`.
+    pub fn write(&self, method: Method, path: &str, body: Option<Body>) -> Result<Pending<Value>, SessionError> {
+        self.writes.add(Request { method, path: path.to_owned(), body, terms: Terms::default() })
+    }
+
+    /// The number of writes that have no result yet.
+    pub fn queued(&self) -> usize {
+        self.writes.queued()
+    }
+
+    /// Waits until each queued write has its result.
+    pub async fn flush(&self) {
+        self.writes.flush().await;
+    }
+
+    /// Closes the session now. Queued writes fail, and subscriptions end.
+    pub async fn close(&self) {
+        self.nodes.is_closed.send_replace(true);
+        self.flush().await;
+    }
+
+    fn change(
+        &self,
+        method: Method,
+        address: &Address,
+        body: Option<Body>,
+        options: &WriteOptions,
+    ) -> Result<Pending<Receipt>, SessionError> {
+        self.writes.add(Request { method, path: options.path(address), body, terms: options.terms.clone() })
+    }
+}
+
+fn parse<T: DeserializeOwned>(answer: &Answer) -> Result<T, SessionError> {
+    let malformed = |error| SessionError::Invalid(format!("cannot understand the answer: {error}"));
+    serde_json::from_slice(&answer.body).map_err(malformed)
+}

@@ -1,0 +1,164 @@
+//! The clients in Rust, Python and TypeScript pass the same script: `clients/conformance/run.py`.
+//!
+//! `FOLKMOOT_FAULTS=1000` makes the run longer, and `FOLKMOOT_SEED` chooses other faults.
+
+use std::io::{ErrorKind, Write};
+use std::process::Command;
+use std::time::Duration;
+
+use folkmoot::client::address::Address;
+use folkmoot::client::{
+    Backoff, Body, Change, Client, Pending, Session, SessionError, SessionOptions, Target, Terms, Trust, WriteOptions,
+};
+use folkmoot::contract::Search;
+use futures::future::{BoxFuture, ready};
+use futures::{FutureExt, TryFutureExt, TryStreamExt};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, BufReader};
+
+use crate::harness::Cluster;
+
+#[tokio::test]
+async fn all_clients_lose_and_repeat_nothing_while_connections_and_nodes_fail() {
+    let _room = Cluster::empty().await;
+    let has_python = Command::new("python3").args(["-c", "import sys; sys.exit(sys.version_info < (3, 11))"]).status();
+    if has_python.map_or_else(|error| error.kind() == ErrorKind::NotFound, |status| !status.success()) {
+        return report("skipped all clients: the script needs python3, in version 3.11 or newer\n");
+    }
+    let adapter = format!("'{}' --ignored --exact clients::adapter", std::env::current_exe().unwrap().display());
+    let mut script = Command::new("python3");
+    script.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/clients/conformance/run.py"));
+    script.args([env!("CARGO_BIN_EXE_folkmoot"), "--may-skip", "--rust", &adapter]);
+    script.args(["--cache", concat!(env!("CARGO_TARGET_TMPDIR"), "/clients")]);
+    for (variable, flag) in [("FOLKMOOT_FAULTS", "--faults"), ("FOLKMOOT_SEED", "--seed")] {
+        script.args(std::env::var(variable).map(|value| format!("{flag}={value}")));
+    }
+    let output = script.output().unwrap();
+    report(&String::from_utf8_lossy(&output.stdout));
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+/// The test harness would hide the output of `eprintln!`, and with it the names of skipped clients.
+fn report(text: &str) {
+    std::io::stderr().write_all(text.as_bytes()).unwrap();
+}
+
+/// The adapter of the Rust client. `clients/conformance/driver.py` describes its protocol. It is a test, and not a
+/// program of its own, so that the build links one program less.
+#[tokio::test]
+#[ignore = "the conformance script starts it"]
+async fn adapter() {
+    let (mut lines, mut session) = (BufReader::new(tokio::io::stdin()).lines(), None);
+    while let Some(line) = lines.next_line().await.unwrap() {
+        let command: Value = serde_json::from_str(&line).unwrap();
+        if command["do"] == "open" {
+            session = Some(open(&command));
+        }
+        let result = start(session.clone().unwrap(), command.clone());
+        tokio::spawn(async move { say(&command, result.await.map_or_else(failure, |value| json!({ "ok": value }))) });
+    }
+}
+
+fn open(command: &Value) -> Session {
+    let time = |name: &str| Duration::from_millis(command[name].as_u64().unwrap());
+    let target = Target {
+        addresses: serde_json::from_value(command["nodes"].clone()).unwrap(),
+        token: command["token"].as_str().map(str::to_owned),
+        trust: command["ca_file"].as_str().map_or(Trust::System, |file| Trust::File(file.into())),
+    };
+    Client::of(&target).unwrap().session(SessionOptions {
+        queue_max: command["queue_max"].as_u64().unwrap() as usize,
+        failover_wait: time("failover_wait_ms"),
+        timeout: time("timeout_ms"),
+        backoff: Backoff { first: time("first_ms"), max: time("max_ms"), ..Backoff::default() },
+    })
+}
+
+type Started = BoxFuture<'static, Result<Value, SessionError>>;
+
+/// Queues a write at once, so that the writes keep the order of the commands.
+fn start(session: Session, command: Value) -> Started {
+    let terms = Terms { if_match: command["if_match"].as_str().map(str::to_owned), ..Terms::default() };
+    let options = WriteOptions { upsert: command["upsert"] == true, terms, ..WriteOptions::default() };
+    match text(&command, "do") {
+        "put" => queued(session.put(&address(&command), command["fields"].as_object().unwrap().clone(), &options)),
+        "patch" => {
+            let body = if command["patch"].is_array() { Body::operations } else { Body::merge_patch };
+            queued(session.patch(&address(&command), body(command["patch"].clone()), &options))
+        }
+        "delete" => queued(session.delete(&address(&command), &options)),
+        "write" => {
+            let (method, body) = (text(&command, "method").parse().unwrap(), Body::json(command["body"].clone()));
+            queued(session.write(method, text(&command, "path"), Some(body)))
+        }
+        _ => run(session, command).boxed(),
+    }
+}
+
+fn queued<T: DeserializeOwned + 'static>(pending: Result<Pending<T>, SessionError>) -> Started {
+    ready(pending).and_then(|pending| pending.map_ok(|_| Value::Null)).boxed()
+}
+
+async fn run(session: Session, command: Value) -> Result<Value, SessionError> {
+    let filter = command["where"].as_str();
+    match text(&command, "do") {
+        "get" => return Ok(json!(session.get(&address(&command)).await?)),
+        "queued" => return Ok(json!(session.queued())),
+        "find" => {
+            let search = Search { filter: filter.map(str::to_owned), ..Search::default() };
+            let found: Vec<_> = session.find(text(&command, "collection"), &search).try_collect().await?;
+            return Ok(found.into_iter().map(|document| document.id).collect());
+        }
+        "subscribe" => {
+            let mut changes = session.subscribe(text(&command, "prefix"), filter);
+            while let Some(change) = changes.try_next().await? {
+                say(&command, event(change));
+            }
+        }
+        "request" => {
+            _ = session.request(text(&command, "method").parse().unwrap(), text(&command, "path"), None).await?
+        }
+        "flush" => session.flush().await,
+        "close" => session.close().await,
+        verb => assert_eq!(verb, "open"),
+    }
+    Ok(Value::Null)
+}
+
+fn text<'c>(command: &'c Value, name: &str) -> &'c str {
+    command[name].as_str().unwrap()
+}
+
+fn address(command: &Value) -> Address {
+    text(command, "name").parse().unwrap()
+}
+
+fn event(change: Change) -> Value {
+    match change {
+        Change::Enter(document) => json!({ "event": "enter", "id": document.id, "fields": document.fields }),
+        Change::Update(document) => json!({ "event": "update", "id": document.id, "fields": document.fields }),
+        Change::Leave { id } => json!({ "event": "leave", "id": id }),
+        Change::Synced => json!({ "event": "synced" }),
+    }
+}
+
+fn failure(error: SessionError) -> Value {
+    let name = match &error {
+        SessionError::Refused(problem) => {
+            return json!({ "error": "refused", "code": problem.code(), "detail": problem.detail });
+        }
+        SessionError::Unavailable(_) => "unavailable",
+        SessionError::Untrusted(_) => "untrusted",
+        SessionError::OutcomeUnknown(_) => "outcome-unknown",
+        SessionError::QueueFull { .. } => "queue-full",
+        SessionError::Invalid(_) => "invalid",
+    };
+    json!({ "error": name, "detail": error.to_string() })
+}
+
+/// Starts with a line break, because the test harness leaves its own line open.
+fn say(command: &Value, mut message: Value) {
+    message["n"] = command["n"].clone();
+    std::io::stdout().write_all(format!("\n{message}\n").as_bytes()).unwrap();
+}
