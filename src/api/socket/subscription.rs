@@ -23,10 +23,10 @@ use crate::node::Token;
 const CLOCK_WAIT: Duration = Duration::from_millis(250);
 /// A subscription gives reserved memory back if it has no event within this time.
 const RESERVED_TIME_MAX: Duration = Duration::from_secs(1);
-/// The text of an event starts with this, and then `0`.
+/// The text of an event starts with this prefix. A `0` follows as the placeholder for `seq`.
 const BEFORE_SEQ: &str = r#"{"type":"event","seq":"#;
 
-/// The connection, as its subscriptions see it.
+/// The parts of a connection that its subscriptions use.
 pub(super) struct Subscriber {
     pub api: Arc<Api>,
     pub caller: Caller,
@@ -36,7 +36,7 @@ pub(super) struct Subscriber {
 
 /// An event, or the problem that ended a subscription.
 pub(super) struct Outgoing {
-    /// Names the subscription. Unlike `sub`, a connection never uses a key twice.
+    /// Identifies the subscription. A client can reuse a `sub`, but a connection never reuses a key.
     pub key: u64,
     pub since: Instant,
     pub content: Result<Unsent, Problem>,
@@ -63,7 +63,7 @@ pub(super) struct Subscription {
     sub: String,
     feed: Feed,
     events: Events,
-    /// The position of the last event that the connection has got.
+    /// The position of the last event that was handed to the connection.
     position: String,
 }
 
@@ -152,11 +152,11 @@ fn resume(subscriber: &Subscriber, feed: &Feed, since: Option<&str>) -> Result<(
     }
 }
 
-/// Begins again with `gap` and the current state.
+/// Begins again with `gap` and the current state. The position before `gap` is invalid, so it leads to `gap` again.
 fn after_gap(subscriber: &Subscriber, feed: &Feed) -> Result<(String, Events), Problem> {
     let (start, events) = feed.follow(&subscriber.api, &subscriber.caller, None)?;
     let detail = "this node cannot continue after the last position: it is too old, or is from another node, an \
                   earlier run, other options or another token. The current state follows";
-    let gap = SubscriptionEvent::Gap { detail: detail.to_owned(), position: start.clone() };
-    Ok((start, futures::stream::iter([Ok(gap)]).chain(events).boxed()))
+    let gap = SubscriptionEvent::Gap { detail: detail.to_owned(), position: start };
+    Ok((String::new(), futures::stream::iter([Ok(gap)]).chain(events).boxed()))
 }

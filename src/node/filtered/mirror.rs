@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// A watch can be resumed from this many of its last events. That is more than a broken connection can lose.
 const UNDO_MAX: usize = 65_536;
-/// While all watches together keep more events than this, each may keep only an equal share of this number. Each event
+/// If all watches together keep more events than this, each watch may keep only an equal share of them. Each event
 /// takes 48 bytes and a name.
 const UNDO_SHARED: usize = 1 << 20;
 
@@ -18,6 +18,26 @@ pub(super) struct Usage {
     mirrors: AtomicUsize,
     /// The events that can be undone.
     events: AtomicUsize,
+}
+
+/// Counts other memory of a watch as a number of documents, until this value is dropped.
+#[derive(Debug)]
+pub(super) struct Weight {
+    documents: usize,
+    usage: Arc<Usage>,
+}
+
+impl Weight {
+    pub fn new(documents: usize, usage: Arc<Usage>) -> Self {
+        usage.documents.fetch_add(documents, Ordering::Relaxed);
+        Self { documents, usage }
+    }
+}
+
+impl Drop for Weight {
+    fn drop(&mut self) {
+        self.usage.documents.fetch_sub(self.documents, Ordering::Relaxed);
+    }
 }
 
 #[derive(Debug)]

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use xxhash_rust::xxh3::Xxh3;
 
-use super::mirror::Mirror;
+use super::mirror::{Mirror, Weight};
 use super::stream::FilterEvent;
 use crate::conflict::variables::{STEPS_MAX, Spent};
 use crate::document::Address;
@@ -47,6 +47,8 @@ impl fmt::Debug for Interest {
 #[derive(Debug)]
 pub(super) struct Session {
     interest: Interest,
+    /// Counts the memory of the filter.
+    _weight: Arc<Weight>,
     mirror: Mirror,
     /// The documents to check first.
     due: VecDeque<Arc<str>>,
@@ -83,10 +85,10 @@ pub(super) enum Progress {
 }
 
 impl Session {
-    pub fn new(node: &Node, interest: Interest) -> Self {
+    pub fn new(node: &Node, interest: Interest, _weight: Arc<Weight>) -> Self {
         let mirror = Mirror::new(node.inner.filtered.usage.clone());
         let due = VecDeque::new();
-        Self { interest, mirror, due, scan: Scan::Done, count: 0, rule_changes: None, resumes: 0, steps: 0 }
+        Self { interest, _weight, mirror, due, scan: Scan::Done, count: 0, rule_changes: None, resumes: 0, steps: 0 }
     }
 
     pub fn is_costly(&self) -> bool {

@@ -7,18 +7,23 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::mirror::Usage;
+use super::mirror::{Usage, Weight};
 use super::session::Session;
-use crate::node::Node;
 use crate::node::watch::WATCHES_MAX;
+use crate::node::{Node, WatchError};
+use crate::query::Filter;
 
 /// All filtered watches of a node can hold this many documents together. Each takes about 50 bytes and a name.
 pub const WATCHED_MAX: usize = 4_000_000;
 /// A watch with this many documents is large. Large watches leave an eighth of [`WATCHED_MAX`] to the others.
 const LARGE_DOCUMENTS: usize = 10_000;
+/// A parsed filter takes up to 230 bytes for each byte of its text. So each byte counts as this many documents.
+const DOCUMENTS_PER_FILTER_BYTE: usize = 2;
+/// The first bytes of a filter do not count. The limits on the number of watches bound their memory.
+const FREE_FILTER_BYTES: usize = 32;
 /// A watch can be resumed for this long. The client gives up after about a minute.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(300);
-/// The node keeps at most this many sessions without a reader. The WebSockets have at most as many subscriptions.
+/// The node keeps at most this many sessions without a reader. The limit of WebSocket subscriptions is no higher.
 const IDLE_MAX: usize = WATCHES_MAX / 2;
 
 #[derive(Debug, Default)]
@@ -93,6 +98,15 @@ impl Table {
 }
 
 impl Sessions {
+    /// Counts the memory of a filter against [`WATCHED_MAX`]. Keep the result as long as the filter.
+    pub(super) fn weigh(&self, filter: &Filter) -> Result<Arc<Weight>, WatchError> {
+        let documents = filter.text().len().saturating_sub(FREE_FILTER_BYTES) * DOCUMENTS_PER_FILTER_BYTE;
+        if documents > 0 && !self.make_room(documents) {
+            return Err(WatchError::TooLarge);
+        }
+        Ok(Arc::new(Weight::new(documents, self.usage.clone())))
+    }
+
     /// Returns true if one more document may enter a watch that holds `len` documents. Open watches have priority over
     /// broken ones.
     pub(super) fn make_room(&self, len: usize) -> bool {

@@ -72,13 +72,16 @@ impl Node {
         since: Option<Position>,
     ) -> Result<(Position, FilterEvents), WatchError> {
         let open = Arc::new(Open::new(self, &interest.prefix, Wants::DocumentsAndRules)?);
+        let weight = self.inner.filtered.weigh(&interest.filter)?;
         let (reader, resumes) = match since {
-            None => (Reader::of_new(self, Session::new(self, interest.clone())), 0),
+            None => (Reader::of_new(self, Session::new(self, interest.clone(), weight.clone())), 0),
             Some(since) => self.resume(interest, since).ok_or(WatchError::Forgotten)?,
         };
         let start = since.unwrap_or(Position { run: reader.id, count: 0 });
         let interest = interest.clone();
         let events = async_stream::try_stream! {
+            // A resumed stream has its own copy of the filter.
+            let _weight = weight;
             while let Some(progress) = advance(&reader, &open, resumes, &interest.filter).await {
                 match progress? {
                     Progress::Event(count, event) => yield (Position { run: reader.id, count }, event),

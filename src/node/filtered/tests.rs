@@ -127,6 +127,22 @@ async fn at_the_memory_limit_broken_watches_go_first_and_then_a_watch_fails() {
 }
 
 #[tokio::test]
+async fn a_long_filter_counts_against_the_memory_limit_until_its_watch_is_forgotten() {
+    let node = Node::builder().start().await.unwrap();
+    let (long, documents) = (format!("s != '{}'", "x".repeat(525)), &node.inner.filtered.usage.documents);
+    documents.fetch_add(WATCHED_MAX - 1, Ordering::Relaxed);
+    let mut first = watch(&node, &long, None).unwrap();
+    let synced = expect(&mut first, &["synced 0"]).await;
+    for since in [None, Some(synced)] {
+        assert_eq!(watch(&node, &long, since).err(), Some(WatchError::TooLarge));
+    }
+    drop(first);
+    assert_eq!(documents.load(Ordering::Relaxed), WATCHED_MAX - 1 + 1_000, "the broken watch keeps its filter");
+    let _second = watch(&node, &long, None).unwrap();
+    assert_eq!(documents.load(Ordering::Relaxed), WATCHED_MAX - 1 + 1_000, "the broken watch made room");
+}
+
+#[tokio::test]
 async fn a_typed_watch_gives_values_and_reports_a_document_of_another_shape() {
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Size {
