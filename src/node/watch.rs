@@ -4,7 +4,7 @@
 //! the document as it is now. So a slow reader gets fewer but newer states. If the ring has dropped a change that a
 //! watch needs, the watch ends. So a reader never misses changes silently.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -159,11 +159,14 @@ impl Ring {
         self.extend([Entry::Conflict { note: Arc::new(note_of(conflict)), ended }]);
     }
 
+    /// All entries must be of one kind.
     fn extend(&self, new: impl IntoIterator<Item = Entry>) {
         let (mut entries, open) = (self.entries.lock(), self.open.lock());
+        // Only its first entry can wake a watch. The replica is locked, so do not visit each watch for each entry.
+        let mut seen = BTreeSet::new();
         for entry in new {
             entries.0 += 1;
-            open.visit(entry.name(), |watcher| {
+            open.visit(entry.name(), &mut seen, |watcher| {
                 if entry.is_in(watcher.wants) {
                     watcher.on_entry(entries.0);
                 }

@@ -1,6 +1,6 @@
-//! The open watches of a node, indexed by prefix. A change costs nothing for the watches that it does not concern.
+//! The open watches of a node, indexed by prefix. A change visits only the watches whose prefix matches it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,7 +26,7 @@ pub(super) struct Watcher {
     pub prefix: String,
     pub wants: Wants,
     pub wake: Notify,
-    /// No unread entry up to this count concerns the watch. So it can sleep while the ring drops such entries.
+    /// The watch needs no unread entry up to this count. So the ring can drop these entries while the watch sleeps.
     quiet_until: AtomicU64,
 }
 
@@ -47,7 +47,7 @@ impl Watcher {
         }
     }
 
-    /// Moves `count` past the entries that arrived while the watch slept, and did not concern it.
+    /// Moves `count` past the irrelevant entries that arrived while the watch slept.
     pub fn skip(&self, count: u64, newest: u64) -> u64 {
         count.max(self.quiet_until.load(Ordering::Relaxed).min(newest))
     }
@@ -79,10 +79,11 @@ impl Watchers {
         self.by_prefix.values().flatten()
     }
 
-    /// Visits the watchers whose prefix starts `name`.
-    pub fn visit(&self, name: &str, mut visit: impl FnMut(&Watcher)) {
+    /// Visits the watchers whose prefix starts `name`, unless `seen` has that prefix. Adds these prefixes to `seen`.
+    pub fn visit<'w>(&'w self, name: &str, seen: &mut BTreeSet<&'w [u8]>, mut visit: impl FnMut(&Watcher)) {
         let mut rest = name.as_bytes();
-        // All prefixes of `rest` sort at or before it. If the last key there is no prefix, they also start that key.
+        // Find the last key that sorts at or before `rest`. If that key is not a prefix of `rest`, each remaining
+        // match is a prefix of both. So the search continues with their common part.
         let last = |rest: &[u8]| self.by_prefix.range::<[u8], _>((Bound::Unbounded, Bound::Included(rest))).next_back();
         while let Some((key, watchers)) = last(rest) {
             let common = key.iter().zip(rest).take_while(|(a, b)| a == b).count();
@@ -90,7 +91,9 @@ impl Watchers {
                 rest = &rest[..common];
                 continue;
             }
-            watchers.iter().for_each(|watcher| visit(watcher));
+            if seen.insert(key.as_slice()) {
+                watchers.iter().for_each(|watcher| visit(watcher));
+            }
             let Some(shorter) = common.checked_sub(1) else { return };
             rest = &rest[..shorter];
         }
@@ -111,10 +114,23 @@ mod tests {
             all.get(left_out).into_iter().for_each(|watcher| watchers.remove(watcher));
             for name in texts.into_iter().chain(["a/1", "vms/ac", "vms/ü", "z/1"]) {
                 let mut visited = Vec::new();
-                watchers.visit(name, |watcher| visited.insert(0, watcher.prefix.clone()));
+                watchers.visit(name, &mut BTreeSet::new(), |watcher| visited.insert(0, watcher.prefix.clone()));
                 let is_due = |prefix: &&str| name.starts_with(*prefix) && texts.get(left_out) != Some(prefix);
                 assert_eq!(visited, texts.into_iter().filter(is_due).collect::<Vec<_>>(), "{name}");
             }
         }
+    }
+
+    #[test]
+    fn many_names_visit_each_watcher_once() {
+        let mut watchers = Watchers::default();
+        for prefix in ["vms/", "vms/", "vms/b"] {
+            watchers.insert(Arc::new(Watcher::new(prefix, Wants::Documents)));
+        }
+        let (mut seen, mut visited) = (BTreeSet::new(), Vec::new());
+        for name in ["vms/a", "vms/b", "vms/bb"] {
+            watchers.visit(name, &mut seen, |watcher| visited.push(watcher.prefix.clone()));
+        }
+        assert_eq!(visited, ["vms/", "vms/", "vms/b"]);
     }
 }
