@@ -1,5 +1,6 @@
 // The adapter of the TypeScript client. driver.py describes the protocol.
 
+import assert from "node:assert/strict";
 import { once } from "node:events";
 import { createInterface } from "node:readline";
 
@@ -62,6 +63,11 @@ async function answer(command) {
     say(command.n, { error: ERRORS[error.name] ?? error.stack, code: error.code, detail: error.message });
   }
 }
+
+// Only JavaScript can misplace an option without an error of the language. So the shared script cannot check this.
+assert.throws(() => new fm.Client("http://127.0.0.1:1"), /as an object/);
+assert.throws(() => new fm.Client().subscribe("vms", 'host == "ash"'), /as an object/);
+assert.throws(() => new fm.Client().subscribe("vms", { filter: "true" }), /unknown option `filter`/);
 
 for await (const line of createInterface({ input: process.stdin })) {
   void answer(Object.fromEntries(Object.entries(JSON.parse(line)).filter(([, value]) => value !== null)));

@@ -62,6 +62,8 @@ class Nodes:
     ) -> None:
         if not urls:
             raise ValueError("a client needs the URL of at least one node")
+        # A token from a file ends with a line break.
+        token = token and token.strip()
         if token is not None and not re.fullmatch(r"fmt1_[!-~]+", token):
             raise ValueError("a token starts with `fmt1_`: `folkmoot token create` prints one if you add --bearer")
         self.urls = [_checked(url, has_token=token is not None) for url in urls]
@@ -114,7 +116,7 @@ class Nodes:
     async def ask(self, request: Request, session: Session) -> Answer:
         """Tries each node, without a pause. Only a GET is repeated after a node may have received it."""
         node, reads = self.current, request.method == "GET"
-        # One more attempt than nodes, because an idle connection may be broken.
+        # Allow one extra attempt, because the first may fail on an idle connection that is broken.
         for _ in range(len(self.urls) + 1):
             try:
                 answer = await self.send(node, request, session.clock)

@@ -1,6 +1,7 @@
 import { type Document, type Fields, type Operation, type Receipt, type WriteOptions, pathOf } from "./documents.js";
 import { Refused } from "./errors.js";
 import { Nodes, type Platform, type RequestOptions, request, segment } from "./nodes.js";
+import { checkOptions } from "./options.js";
 import { type Backoff, Session } from "./retry.js";
 import { type Change, type Frame, changes, events } from "./subscription.js";
 import { Queue } from "./tasks.js";
@@ -23,6 +24,8 @@ export interface ClientOptions {
   onWarning?: (message: string) => void;
 }
 
+export const OPTIONS = ["nodes", "token", "queueMax", "failoverWaitMs", "timeoutMs", "backoff", "onWarning"];
+
 const BROWSER: Platform = {
   fetch: (url, init) => fetch(url, init),
   // A browser does not say whether a failed request was sent.
@@ -34,7 +37,7 @@ const BROWSER: Platform = {
 /**
  * A client of one cluster. It connects when it needs to.
  *
- * A method that writes puts the write into a queue at once, or rejects with `QueueFull`. Await its result to learn that
+ * Each write method adds the write to a queue at once, or rejects with `QueueFull`. Await its result to learn that
  * a node has saved the write.
  */
 export class Client {
@@ -43,6 +46,7 @@ export class Client {
   #writes: Writes;
 
   constructor(options: ClientOptions = {}, platform = BROWSER) {
+    checkOptions("new Client", options, OPTIONS);
     const { nodes = location.origin, queueMax = 1_000, failoverWaitMs = 30_000, timeoutMs = 45_000 } = options;
     const { firstMs = 1_000, factor = 1.5, maxMs = 60_000 } = options.backoff ?? {};
     const warn = options.onWarning ?? ((message) => console.warn(`folkmoot: ${message}`));
@@ -68,6 +72,7 @@ export class Client {
     collection: string,
     options: { where?: string; prefix?: string; sort?: string } = {},
   ): AsyncGenerator<Document<F>, void> {
+    checkOptions("find", options, ["where", "prefix", "sort"]);
     let after: string | undefined;
     do {
       const page = await this.request("GET", `/v1/docs/${segment(collection)}`, { params: { ...options, after } });
@@ -77,7 +82,9 @@ export class Client {
   }
 
   /** Creates or replaces a document. */
-  async put(name: string, fields: object, { ifMatch, durability }: WriteOptions = {}): Promise<Receipt> {
+  async put(name: string, fields: object, options: WriteOptions = {}): Promise<Receipt> {
+    checkOptions("put", options, ["ifMatch", "durability"]);
+    const { ifMatch, durability } = options;
     return this.write("PUT", pathOf(name), { body: fields, params: { durability }, headers: { "if-match": ifMatch } });
   }
 
@@ -85,29 +92,34 @@ export class Client {
   async patch(
     name: string,
     patch: Fields | Operation[],
-    { ifMatch, durability, upsert }: WriteOptions & { upsert?: boolean } = {},
+    options: WriteOptions & { upsert?: boolean } = {},
   ): Promise<Receipt> {
+    checkOptions("patch", options, ["ifMatch", "durability", "upsert"]);
+    const { ifMatch, durability, upsert } = options;
     const media = Array.isArray(patch) ? "application/vnd.folkmoot.ops+json" : "application/merge-patch+json";
     const headers = { "content-type": media, "if-match": ifMatch };
     return this.write("PATCH", pathOf(name), { body: patch, params: { durability, upsert }, headers });
   }
 
-  async delete(name: string, { ifMatch, durability }: WriteOptions = {}): Promise<Receipt> {
+  async delete(name: string, options: WriteOptions = {}): Promise<Receipt> {
+    checkOptions("delete", options, ["ifMatch", "durability"]);
+    const { ifMatch, durability } = options;
     return this.write("DELETE", pathOf(name), { params: { durability }, headers: { "if-match": ifMatch } });
   }
 
   /**
-   * Gives `enter` for each document under `prefix`, such as `vms` or `vms/eu-`, then `synced`, then each change.
+   * Yields `enter` for each document under `prefix`, such as `vms` or `vms/eu-`, then `synced`, then each change.
    * It continues after a broken connection, also at another node. It ends when `signal` aborts or the client is closed.
    */
   subscribe<F = Fields>(
     prefix: string,
-    { where, signal }: { where?: string; signal?: AbortSignal } = {},
+    options: { where?: string; signal?: AbortSignal } = {},
   ): AsyncGenerator<Change<F>, void> {
-    return changes<F>(this.events({ kind: "docs", prefix, where }, signal));
+    checkOptions("subscribe", options, ["where", "signal"]);
+    return changes<F>(this.events({ kind: "docs", prefix, where: options.where }, options.signal));
   }
 
-  /** Gives the events of any subscription unchanged, as for `{ kind: "conflicts" }`. You must handle `gap`. */
+  /** Yields the raw events of any subscription, such as `{ kind: "conflicts" }`. You must handle `gap`. */
   events(options: { kind: string } & Fields, signal?: AbortSignal): AsyncGenerator<Frame, void> {
     return events(this.#nodes, this.#session.fork(), options, signal);
   }

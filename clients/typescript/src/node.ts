@@ -7,6 +7,7 @@ import * as undici from "undici";
 import * as portable from "./client.js";
 import { Unavailable, Untrusted } from "./errors.js";
 import { CONNECT_TIMEOUT_MS, type Platform } from "./nodes.js";
+import { checkOptions } from "./options.js";
 
 export * from "./index.js";
 
@@ -17,9 +18,11 @@ export interface ClientOptions extends portable.ClientOptions {
 
 export class Client extends portable.Client {
   constructor(options: ClientOptions = {}) {
+    checkOptions("new Client", options, [...portable.OPTIONS, "caFile"]);
+    const { caFile, ...rest } = options;
     const { FOLKMOOT_API, FOLKMOOT_TOKEN, FOLKMOOT_CA_FILE } = process.env;
     const nodes = options.nodes ?? (FOLKMOOT_API || "http://127.0.0.1:7117");
-    super({ ...options, nodes, token: options.token ?? FOLKMOOT_TOKEN }, platform(options.caFile ?? FOLKMOOT_CA_FILE));
+    super({ ...rest, nodes, token: options.token ?? FOLKMOOT_TOKEN }, platform(caFile ?? FOLKMOOT_CA_FILE));
   }
 }
 

@@ -75,6 +75,8 @@ export class Nodes {
     readonly warn: Warn,
   ) {
     if (!urls.length) throw new TypeError("a client needs the URL of at least one node");
+    // A token from a file ends with a line break.
+    token = token?.trim();
     if (token && !/^fmt1_[!-~]+$/.test(token)) {
       throw new TypeError("a token starts with `fmt1_`: `folkmoot token create` prints one if you add --bearer");
     }
@@ -120,7 +122,7 @@ export class Nodes {
   /** Tries each node, without a pause. Only a GET is repeated after a node may have received it. */
   async ask(request: Request, session: Session): Promise<Answer> {
     let [node, last] = [this.current, undefined as FolkmootError | undefined];
-    // One more attempt than nodes, because an idle connection may be broken.
+    // Allow one extra attempt, because the first may fail on an idle connection that is broken.
     for (let attempt = 0; attempt <= this.urls.length; attempt++) {
       try {
         const answer = await this.send(node, request, session.clock);
