@@ -1,6 +1,6 @@
 """Drives one client through its adapter.
 
-An adapter reads one JSON command from each line of stdin, and ends with stdin. A command has a number `n` and a verb
+An adapter reads one JSON command from each line of stdin, until stdin ends. A command has a number `n` and a verb
 `do`. The adapter starts the commands in order, without waiting for them. It prints one JSON object on each line:
 
     {"n": 1, "ok": VALUE}

@@ -9,13 +9,13 @@ from cluster import Cluster, expect, until
 from driver import Driver, Message
 from view import View
 
-# The faults are drawn like cards, so each kind occurs once in a run of this length.
+# The faults come in shuffled rounds, so each kind occurs once in a run of this length.
 DECK = ["cut"] * 3 + ["answer"] * 4 + ["request", "late", "stream", "unreachable"] * 2
 DECK += ["offline", "mute", "partition", "crash", "restart"]
 QUEUE_MAX = 12
-# After this many faults, the script waits until everything is right. Later changes would hide a missed one.
+# After this many faults, the script checks all state. Later changes would hide a missed change.
 CHECK_EVERY = 4
-# The `failover_wait` of the subscribers, in seconds. It ends the wait for a change that a crashed node showed and lost.
+# The `failover_wait` of the subscribers, in seconds. They may wait for a change that a node lost in a crash.
 FAILOVER_WAIT = 3
 
 
@@ -134,7 +134,7 @@ class Faults:
         """Isolates a node that a client uses. Then each client loses an answer, and the node that sent it."""
         await self._check()
         await self._cluster.isolate(self._cluster.nodes[node])
-        # Without earlier writes, the client's clock does not keep it from the other side.
+        # A client without earlier writes has no clock, so the other side would accept its requests.
         if self._rng.random() < 0.5:
             await self._write(0.2)
         await self._trap("answer", goes_down=True)
@@ -148,7 +148,7 @@ class Faults:
         await self._write()
         await victim.stop(crash)
         await self._write()
-        # The promise needs this: the member that the restarted node reaches first has all that the others got from it.
+        # The promise holds only if the restarted node first reaches a member that has all writes that it sent.
         one, other = (node for node in self._cluster.nodes if node is not victim)
         await self._cluster.share(one, other)
         await self._cluster.share(other, one)

@@ -417,7 +417,7 @@ impl Socket {
         cx: &mut Context<'_>,
         write: impl Fn(&Stream) -> io::Result<T>,
     ) -> Poll<io::Result<T>> {
-        // Space in the socket shows that the client reads, even if the space is too small for this write.
+        // Any free space in the socket proves that the client reads, even if this write does not fit.
         let written = self.stream.poll_write_with(cx, |stream| {
             self.activity.on_write(false);
             write(stream)

@@ -121,7 +121,7 @@ impl RequestLimit {
         self.max - self.free.available_permits()
     }
 
-    /// The number of requests of each token that has any.
+    /// The number of requests of each token. A token without requests has no entry.
     pub fn by_token(&self) -> OrderedMap<String, usize> {
         let markers = self.of_tokens.lock();
         let counts = markers.iter().map(|(token, marker)| (token.clone(), marker.strong_count()));

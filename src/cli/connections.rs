@@ -9,7 +9,7 @@ use crate::terminal::output::{Output, Table, bytes};
 
 /// Count the WebSocket connections and subscriptions of this node.
 ///
-/// Also shows how many clients are slow, why connections have ended, and the share of each token.
+/// Also shows how many clients are slow, why connections have ended, and the numbers for each token.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:

@@ -128,7 +128,7 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// The end of the type, such as `not-found`. Programs can rely on it. `None` if no node made this problem.
+    /// The end of the type, such as `not-found`. Programs can rely on it. `None` if no node sent this problem.
     pub fn code(&self) -> Option<&str> {
         self.kind.strip_prefix("urn:folkmoot:problem:")
     }

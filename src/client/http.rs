@@ -248,7 +248,7 @@ impl Client {
         self.accepted(sent?).await
     }
 
-    /// Makes the handshake of a WebSocket.
+    /// Opens a WebSocket.
     pub(super) async fn upgrade(&self, path: &str) -> Result<reqwest::Upgraded, Error> {
         let request = self.request(Method::GET, path)?.header("connection", "upgrade").header("upgrade", "websocket");
         let request = request.header("sec-websocket-version", "13").header("sec-websocket-key", generate_key());

@@ -3,7 +3,7 @@
 //!
 //! `resources` lists the operations, and `http` sends them. `connection` chooses the node, and `trust` verifies it.
 //!
-//! `session` is for programs that keep running: it has a queue of `writes`, and `subscription`s over the WebSocket.
+//! `session` is for long-running programs. It queues writes (`writes`), and resumes subscriptions (`subscription`).
 
 pub mod address;
 mod connection;

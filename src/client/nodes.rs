@@ -78,7 +78,7 @@ impl Nodes {
         if *self.is_closed.borrow() {
             return Err(SessionError::Unavailable("the session is closed".to_owned()));
         }
-        // One more attempt than nodes, because an idle connection may be broken.
+        // Allow one extra attempt, because the first may fail on an idle connection that is broken.
         let (mut node, mut repeats) = (self.current(), self.clients.len());
         loop {
             let error = match self.send(node, request, self.clock()).await {

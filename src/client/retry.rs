@@ -57,7 +57,7 @@ impl Retry {
     }
 }
 
-/// The clock of what a session has written or seen. A node that lacks any of it answers `behind`.
+/// The clock of the data that a session has written or seen. A node without all that data answers `behind`.
 #[derive(Debug, Default)]
 pub(super) struct Seen {
     pub clock: Option<String>,

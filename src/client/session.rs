@@ -36,7 +36,7 @@ impl Default for SessionOptions {
 
 /// Queues writes while no node answers, repeats them without duplicates, and keeps subscriptions alive.
 ///
-/// A method that writes puts the write into the queue at once. Await its [`Pending`] result to learn that a node has
+/// Each write method adds the write to the queue at once. Await its [`Pending`] result to learn that a node has
 /// saved the write. Clones share the queue.
 #[derive(Debug, Clone)]
 pub struct Session {
@@ -104,13 +104,13 @@ impl Session {
         self.change(Method::DELETE, address, None, options)
     }
 
-    /// Gives `Enter` for each document under `prefix`, such as `vms` or `vms/eu-`, then `Synced`, then each change.
+    /// Yields `Enter` for each document under `prefix`, such as `vms` or `vms/eu-`, then `Synced`, then each change.
     pub fn subscribe(&self, prefix: &str, filter: Option<&str>) -> Subscription<Change> {
         let (prefix, filter) = (Some(prefix.to_owned()), filter.map(str::to_owned));
         changes(self.events(Subscribe { kind: "docs".to_owned(), prefix, filter, ..Subscribe::default() }))
     }
 
-    /// Gives the events of any subscription unchanged, as docs/websocket.md shows them. You must handle `gap`.
+    /// Yields the raw events of any subscription. docs/websocket.md describes them. You must handle `gap`.
     pub fn events(&self, subscribe: Subscribe) -> Subscription<Value> {
         events(self.nodes.clone(), subscribe)
     }

@@ -27,7 +27,7 @@ pub enum Change {
     Leave {
         id: String,
     },
-    /// You now have all documents. This comes again after the session had to compare them with a node.
+    /// You now have all documents. This event comes again if a node could not resume the subscription.
     Synced,
 }
 

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::nodes::{Nodes, Request};
 use super::{Answer, Body, SessionError};
 
-/// The bodies of all queued writes. This is twice the largest request that a node accepts.
+/// The size limit for the bodies of all queued writes. It is twice the largest request that a node accepts.
 const QUEUE_BYTES_MAX: usize = 16 << 20;
 /// A write is never repeated later than this. By default, the nodes forget its key after twice this time.
 const REPEAT_AGE_MAX: Duration = Duration::from_secs(12 * 3_600);
@@ -62,7 +62,7 @@ impl Writes {
         tokio::spawn(async move {
             while let Some((request, result)) = queued.recv().await {
                 let outcome = deliver_unless_closed(&nodes, &request).await;
-                // Make room first, because the caller may answer the result with the next write.
+                // Make room first, because the caller may queue its next write as soon as it has the result.
                 load.send_modify(|load| *load = Load { writes: load.writes - 1, bytes: load.bytes - size(&request) });
                 let _ = result.send(outcome);
             }
@@ -132,7 +132,7 @@ async fn repeat(nodes: &Nodes, node: usize, request: &Request) -> Outcome {
     let (since, mut retry) = (SystemTime::now(), nodes.retry());
     let age = || since.elapsed().unwrap_or_default();
     let cause = loop {
-        // With a clock, even an empty one, a restarted node first fetches the writes that it lost in the crash.
+        // Send a clock, even an empty one. A restarted node then first fetches the writes that it lost.
         let error = match nodes.send(node, request, Some(nodes.clock().unwrap_or_default())).await {
             // The node checks the token before the key, so this refusal says nothing about the first attempt.
             Err(SessionError::Refused(problem)) if matches!(problem.status, 401 | 403) => break problem.to_string(),

@@ -71,12 +71,12 @@ pub enum ServerFrame {
         /// Counts the events of the connection, from 1.
         seq: u64,
         sub: String,
-        /// A session's clock that covers this event and all earlier ones.
+        /// A clock like the header `Folkmoot-Clock`. It covers this event and all earlier ones.
         clock: String,
         #[serde(flatten)]
         event: Box<SubscriptionEvent>,
     },
-    /// Ends the subscription `sub`. Without `sub`, the node closes the connection next.
+    /// Ends the subscription `sub`. If `sub` is missing, the node then closes the connection.
     Error {
         #[serde(skip_serializing_if = "Option::is_none")]
         sub: Option<String>,
@@ -142,7 +142,7 @@ pub struct SocketSummary {
     pub events: u64,
     /// The connections that have ended since the node's start, by reason.
     pub closed: OrderedMap<String, u64>,
-    /// The tokens that have a connection, in the order of their ids. All other connections have no token.
+    /// The tokens that have a connection, sorted by id. Connections without a token are not listed.
     pub tokens: Vec<SocketToken>,
 }
 

@@ -157,7 +157,7 @@ fn failure(error: SessionError) -> Value {
     json!({ "error": name, "detail": error.to_string() })
 }
 
-/// Starts with a line break, because the test harness leaves its own line open.
+/// Starts with a line break, because the test harness does not end its own line.
 fn say(command: &Value, mut message: Value) {
     message["n"] = command["n"].clone();
     std::io::stdout().write_all(format!("\n{message}\n").as_bytes()).unwrap();

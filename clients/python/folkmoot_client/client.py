@@ -17,7 +17,7 @@ from .writes import Writes
 class Client:
     """A client of one cluster. It connects when it needs to. Use it with `async with`.
 
-    A method that writes puts the write into a queue at once, or raises `QueueFull`. Await its result to learn that a
+    Each write method adds the write to a queue at once, or raises `QueueFull`. Await its result to learn that a
     node has saved the write. If you stop waiting, the write stays in the queue.
 
     Args:
@@ -94,14 +94,14 @@ class Client:
         return self._change("DELETE", name, None, "json", if_match, durability=durability)
 
     def subscribe(self, prefix: str, where: str | None = None) -> AsyncGenerator[Change, None]:
-        """Gives `Enter` for each document under `prefix`, such as `vms` or `vms/eu-`, then `Synced`, then each change.
+        """Yields `Enter` for each document under `prefix`, such as `vms` or `vms/eu-`, then `Synced`, then each change.
 
         It continues after a broken connection, also at another node. It ends when the client is closed.
         """
         return changes(self.events({"kind": "docs", "prefix": prefix, "where": where}))
 
     def events(self, options: Mapping[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
-        """Gives the events of any subscription unchanged, as for `{"kind": "conflicts"}`. You must handle `gap`."""
+        """Yields the raw events of any subscription, such as `{"kind": "conflicts"}`. You must handle `gap`."""
         return events(self._nodes, Session(self._failover_wait, self._session.clock), options)
 
     def queue(self, name: str) -> Queue:

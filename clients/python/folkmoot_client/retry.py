@@ -49,7 +49,7 @@ class Retry:
 
 
 class Session:
-    """The clock of what a client has written or seen. A node that lacks any of it answers `behind`."""
+    """The clock of the data that a client has written or seen. A node without all that data answers `behind`."""
 
     def __init__(self, failover_wait: float, clock: str | None = None) -> None:
         self.clock = clock

@@ -42,7 +42,7 @@ class Leave:
 
 @dataclass(frozen=True)
 class Synced:
-    """You now have all documents. This event comes again after the client had to compare them with another node."""
+    """You now have all documents. This event comes again if a node could not resume the subscription."""
 
 
 Change = Enter | Update | Leave | Synced
@@ -57,7 +57,7 @@ async def changes(source: AsyncGenerator[dict[str, Any], None]) -> AsyncGenerato
 
 
 class _View:
-    """The documents that the caller has. After a gap, the node sends all documents, and only differences pass."""
+    """The documents that the caller has. After a gap, the node sends all again, and the caller gets the changes."""
 
     def __init__(self) -> None:
         self._hashes: dict[str, bytes] = {}
@@ -151,7 +151,7 @@ async def _open(nodes: Nodes, url: str) -> ClientConnection:
             ping_interval=nodes.timeout / 2,
             ping_timeout=nodes.timeout / 2,
             max_size=EVENT_BYTES_MAX,
-            # The node sends only 64 KiB ahead of the acknowledgements. A limit here would hold up its pings.
+            # The node sends only 64 KiB ahead of the acknowledgements. A limit here would delay its pings.
             max_queue=None,
         )
     except InvalidStatus as error:

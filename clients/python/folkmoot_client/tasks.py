@@ -13,7 +13,7 @@ from .writes import Writes
 
 # The longest time that a node waits for a task, in seconds.
 CLAIM_WAIT_MAX = 30.0
-# The characters of an error that a worker reports. Each takes up to 4 bytes.
+# A worker reports at most this many characters of an error. Each takes up to 4 bytes.
 ERROR_LEN_MAX = 1_000
 
 
@@ -29,7 +29,7 @@ class Task:
         self._expires: float = _now() + claim["expires_in_ms"] / 1000
 
     async def progress(self, progress: Any) -> None:
-        """Reports any JSON value. If no node takes it soon, the report is dropped: the next one replaces it anyway."""
+        """Reports any JSON value. The client drops the report if no node accepts it within a third of the lease."""
         try:
             await self._call("POST", "progress", {"progress": progress}, min(self._expires, _now() + self._lease / 3))
         except Unavailable as error:
@@ -81,7 +81,7 @@ class Queue:
         self._nodes, self._writes, self._path = nodes, writes, f"/v1/queues/{segment(name)}"
 
     def push(self, payload: Any, **options: int) -> asyncio.Future[str]:
-        """Adds a task, like any other write, and gives its id.
+        """Adds a task, and returns its id. The write is queued like any other.
 
         The options are `priority`, `max_attempts`, `backoff_ms` and `delay_ms`.
         """
@@ -89,14 +89,14 @@ class Queue:
         return self._writes.add(request, lambda body: str(body["id"]))
 
     async def claim(self, *, worker: str | None = None, lease: float = 30, wait: float = CLAIM_WAIT_MAX) -> Task | None:
-        """Waits for a node with a quorum, and then up to `wait` seconds for a task. You must keep its lease."""
+        """Waits for a node with a quorum, and then up to `wait` seconds for a task. You must renew its lease."""
         worker = worker or f"{socket.gethostname()}-{os.getpid()}"
         body = {"worker": worker, "lease_ms": round(lease * 1000), "wait_ms": round(wait * 1000)}
         claim = await self._nodes.insist(Request.of("POST", f"{self._path}/claim", body), wait + self._nodes.timeout)
         return Task(self._nodes, claim, lease) if claim["task"] else None
 
     async def work(self, handler: Handler, *, worker: str | None = None, lease: float = 30) -> None:
-        """Runs `handler` for one task after the other, and keeps the lease meanwhile. Ends when the client is closed.
+        """Runs `handler` for one task at a time, and renews the lease meanwhile. Ends when the client is closed.
 
         The value that the handler returns completes the task. An exception fails the attempt. The handler is
         cancelled if the task is cancelled or the lease is lost. It must not block the event loop.

@@ -18,7 +18,7 @@ from .retry import Session
 
 T = TypeVar("T")
 
-# The bodies of all queued writes. This is twice the largest request that a node accepts.
+# The size limit for the bodies of all queued writes. It is twice the largest request that a node accepts.
 QUEUE_BYTES_MAX = 16 << 20
 # A write is never repeated later than this, in seconds. By default, the nodes forget its key after twice this time.
 REPEAT_AGE_MAX = 12 * 3600
@@ -112,7 +112,7 @@ class Writes:
         cause = "the node may have forgotten its idempotency key"
         while time.time() - since < REPEAT_AGE_MAX:
             try:
-                # With a clock, even an empty one, a restarted node first fetches the writes that it lost in the crash.
+                # Send a clock, even an empty one. A restarted node then first fetches the writes that it lost.
                 return await self._nodes.send(node, request, self._session.clock or "")
             except FolkmootError as error:
                 cause = str(error)

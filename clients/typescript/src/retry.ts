@@ -43,7 +43,7 @@ export class Retry {
   }
 }
 
-/** The clock of what a client has written or seen. A node that lacks any of it answers `behind`. */
+/** The clock of the data that a client has written or seen. A node without all that data answers `behind`. */
 export class Session {
   private behindSince?: number;
 
@@ -53,7 +53,7 @@ export class Session {
     public clock?: string,
   ) {}
 
-  /** A session that starts with this one's clock. */
+  /** Returns a new session that starts with the same clock. */
   fork(): Session {
     return new Session(this.failoverWaitMs, this.warn, this.clock);
   }

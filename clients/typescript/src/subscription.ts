@@ -5,7 +5,7 @@ import { Refused, Unavailable, Untrusted, refusal, temporary } from "./errors.js
 import { CONNECT_TIMEOUT_MS, type Nodes, request } from "./nodes.js";
 import { type Session, scope } from "./retry.js";
 
-/** `synced` says that you now have all documents. It comes again after the client had to compare them with a node. */
+/** `synced` says that you now have all documents. It comes again if a node could not resume the subscription. */
 export type Change<F = Fields> =
   | { event: "enter" | "update"; id: string; document: Document<F> }
   | { event: "leave"; id: string }
@@ -97,7 +97,7 @@ async function* frames(nodes: Nodes, node: number, subscribe: object, signal: Ab
 class Socket {
   readonly life: AbortController;
   private socket: WebSocket;
-  /** The node sends only 64 KiB ahead of the acknowledgements. That is the bound of this list. */
+  /** The node sends only 64 KiB ahead of the acknowledgements. So this list cannot grow further. */
   private received: string[] = [];
   private wake = () => {};
 

@@ -7,7 +7,7 @@ import type { Writes } from "./writes.js";
 
 /** The longest time that a node waits for a task. */
 const CLAIM_WAIT_MS_MAX = 30_000;
-/** The characters of an error that a worker reports. Each takes up to 4 bytes. */
+/** A worker reports at most this many characters of an error. Each takes up to 4 bytes. */
 const ERROR_LENGTH_MAX = 1_000;
 
 export interface PushOptions {
@@ -48,7 +48,7 @@ export class Task<P = unknown> {
     this.#expires = performance.now() + claim.expires_in_ms;
   }
 
-  /** Reports any JSON value. If no node takes it soon, the report is dropped: the next one replaces it anyway. */
+  /** Reports any JSON value. The client drops the report if no node accepts it within a third of the lease. */
   async progress(progress: unknown): Promise<void> {
     try {
       await this.#call("POST", "progress", { progress }, Math.min(this.#leftMs(), this.#leaseMs / 3));
@@ -113,13 +113,13 @@ export class Queue<P = unknown> {
     this.#path = `/v1/queues/${segment(name)}`;
   }
 
-  /** Adds a task, like any other write, and gives its id. */
+  /** Adds a task, and returns its id. The write is queued like any other. */
   async push(payload: P, { priority, maxAttempts, backoffMs, delayMs }: PushOptions = {}): Promise<string> {
     const body = { payload, priority, max_attempts: maxAttempts, backoff_ms: backoffMs, delay_ms: delayMs };
     return (await this.#writes.add(request("POST", this.#path, { body }))).id;
   }
 
-  /** Waits for a node with a quorum, and then up to `waitMs` for a task. You must keep its lease. */
+  /** Waits for a node with a quorum, and then up to `waitMs` for a task. You must renew its lease. */
   async claim(options: WorkOptions & { waitMs?: number } = {}): Promise<Task<P> | undefined> {
     const { worker = this.#worker, leaseMs = 30_000, waitMs = CLAIM_WAIT_MS_MAX, signal } = options;
     const call = request("POST", `${this.#path}/claim`, { body: { worker, lease_ms: leaseMs, wait_ms: waitMs } });
@@ -128,7 +128,7 @@ export class Queue<P = unknown> {
   }
 
   /**
-   * Runs `handler` for one task after the other, and keeps the lease meanwhile. Ends when the client is closed.
+   * Runs `handler` for one task at a time, and renews the lease meanwhile. Ends when the client is closed.
    * The value that the handler returns completes the task. An exception fails the attempt.
    */
   async work(handler: Handler<P>, options: WorkOptions = {}): Promise<void> {
@@ -155,7 +155,7 @@ export class Queue<P = unknown> {
     const outcome = await Promise.race([Promise.allSettled([working]), keeping.catch(() => {})]);
     attempt.abort();
     await Promise.allSettled([working, keeping]);
-    // The task of a worker that stops returns to its queue at the end of the lease.
+    // If the worker stops, its task returns to the queue when the lease ends.
     if (life.aborted) return;
     if (!outcome) return keeping.then(() => task.giveBack({ cancelled: true }));
     const [result] = outcome;

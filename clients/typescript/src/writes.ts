@@ -7,7 +7,7 @@ import { OutcomeUnknown, QueueFull, Refused, Unavailable, temporary } from "./er
 import { type Answer, CLOCK, type Nodes, type Request } from "./nodes.js";
 import type { Session } from "./retry.js";
 
-/** The bodies of all queued writes. This is twice the largest request that a node accepts. */
+/** The size limit for the bodies of all queued writes. It is twice the largest request that a node accepts. */
 const QUEUE_BYTES_MAX = 16 << 20;
 /** A write is never repeated later than this. By default, the nodes forget its key after twice this time. */
 const REPEAT_AGE_MS_MAX = 12 * 3_600_000;
@@ -69,7 +69,7 @@ export class Writes {
     let cause: unknown = "the client was closed";
     while (Date.now() - since < REPEAT_AGE_MS_MAX && !this.nodes.isClosed) {
       try {
-        // With a clock, even an empty one, a restarted node first fetches the writes that it lost in the crash.
+        // Send a clock, even an empty one. A restarted node then first fetches the writes that it lost.
         return await this.nodes.send(node, request, this.session.clock ?? "");
       } catch (error) {
         cause = error;

@@ -1,6 +1,6 @@
 //! The kinds of subscriptions. Each kind checks its options, and turns a position into a stream of events.
 //!
-//! Only the kind knows what its positions mean. A position that it cannot continue is the problem `position-expired`.
+//! Only the kind knows what its positions mean. If it cannot resume, it returns the problem `position-expired`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,13 +21,13 @@ use crate::contract::{AlarmView, ConflictNote, DocumentLeft, DocumentPut, Role, 
 use crate::node::filtered::Interest;
 use crate::node::{FilterEvent, Node, Position, WatchError, WatchEvent};
 
-/// Matches all documents. The filter `true` would need the CEL interpreter, and so a change of threads for each event.
+/// Matches all documents. The filter `true` would need the CEL interpreter, and a thread switch for each event.
 const EVERYTHING: &str = r#"id != """#;
 /// The node reads this many conflicts at once. So it holds the replica's lock briefly, and keeps few notes in memory.
 const CONFLICTS_AT_ONCE: usize = 32;
 /// Most alarms follow from the node's state and the time, and no event announces them. So they are polled.
 const ALARMS_EVERY: Duration = Duration::from_secs(1);
-/// Starts a position of `alerts` before the event `synced`.
+/// The prefix of an `alerts` position until the event `synced` is sent.
 const UNSYNCED: &str = "new-";
 
 /// The stream ends if another connection resumes it, or if the node stops.
@@ -114,7 +114,7 @@ fn docs(node: &Node, interest: &Interest, since: Option<&str>) -> Result<(String
     Ok((start.to_string(), events.map_ok(convert).map_err(Problem::from).boxed()))
 }
 
-/// A position is that of the watch. During the initial state, a slash and the id of the last conflict follow.
+/// Uses the watch's position. During the initial state, it appends a slash and the id of the last conflict.
 fn conflicts(node: Node, caller: Caller, prefix: String, since: Option<&str>) -> Result<(String, Events), Problem> {
     // The watch begins before the list is read, so no change falls between the two.
     let first = since.map_or_else(|| format!("{}/", node.newest_position()), str::to_owned);

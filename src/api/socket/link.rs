@@ -25,17 +25,17 @@ use crate::contract::{CLOSE_BAD_FRAME, CLOSE_BAD_TOKEN, CLOSE_TIMEOUT, ServerFra
 
 /// The largest frame of a client has a filter of 1 KiB, a prefix, a position and a clock.
 const MESSAGE_BYTES_MAX: usize = 8 << 10;
-/// The limit for a message with the headers of its fragments. Without it, empty fragments could come without end.
+/// The size limit of a message, including its fragment headers. It stops an endless series of empty fragments.
 const MESSAGE_WIRE_BYTES_MAX: usize = 4 * MESSAGE_BYTES_MAX;
 const READ_BYTES: usize = 1 << 10;
 /// The write buffer grows to the largest fragment, and never shrinks.
 const FRAGMENT_BYTES: usize = 8 << 10;
-/// A client may send 100 frames per second, and the frames of two seconds at once.
+/// A client may send 100 frames per second, and 200 at once.
 const FRAME_TIME: Duration = Duration::from_millis(10);
 const BURST_TIME: Duration = Duration::from_secs(2);
 /// This many bytes count as one more frame.
 const BYTES_PER_FRAME: usize = 1 << 10;
-/// An acknowledgement of new events is free up to this size.
+/// Up to this size, an acknowledgement of new events does not count for the rate.
 const ACK_BYTES: usize = 64;
 /// The node waits this long for the client to take the close frame and to close its side.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(1);

@@ -7,7 +7,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// An event up to this size needs no reservation. So no slow client can delay the small events of others.
 const SMALL_BYTES: usize = 4 << 10;
-/// The larger events of one connection share this memory. One event that exceeds it can wait alone.
+/// The larger events of one connection share this memory. An event that exceeds it takes all of it.
 const CONNECTION_BYTES: usize = 256 << 10;
 /// Events up to this size have their own pool. So a few slow readers of huge documents cannot delay them.
 const MEDIUM_BYTES: usize = 64 << 10;

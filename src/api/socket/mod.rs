@@ -1,7 +1,7 @@
 //! `GET /v1/ws`: one WebSocket that carries many subscriptions. docs/websocket.md has the protocol.
 //!
 //! The subscriptions are the node's watches, as for [`super::watch`]. A watch reads the state when it is asked for its
-//! next event. So a slow client makes no queue grow: its subscriptions only wait.
+//! next event. So no queue grows for a slow client: its subscriptions only wait.
 //!
 //! | file | purpose |
 //! |---|---|

@@ -34,11 +34,11 @@ pub(super) struct Session {
     subscriptions: Vec<Running>,
     next_key: u64,
     outbox: mpsc::Receiver<Box<Outgoing>>,
-    /// The next event, while the window is full. The marker counts this connection as waiting.
+    /// The next event, while the window is full. The `Arc` counts this connection as waiting in the metrics.
     waiting: Option<(Box<Outgoing>, Arc<()>)>,
     window: Window,
     heard: Instant,
-    /// The time of a ping, until the client sends anything.
+    /// The time of the unanswered ping. Anything from the client clears it.
     pinged: Option<Instant>,
 }
 
@@ -125,7 +125,7 @@ impl Session {
         match frame {
             ClientFrame::Subscribe(request) => self.subscribe(request).await?,
             ClientFrame::Unsubscribe { sub } => {
-                // An unknown name is no mistake: an `error` may have ended the subscription just now.
+                // An unknown name is allowed: an `error` may have ended the subscription just now.
                 self.subscriptions.retain(|running| running.sub != sub);
                 self.link.send(&ServerFrame::Unsubscribed { sub }).await?;
             }
@@ -147,7 +147,7 @@ impl Session {
             return Err(End::BadFrame(format!("the subscription `{sub}` is open already: choose another `sub`")));
         }
         let started = self.start(request).await;
-        // The answer can show names of fields, and the start can take long.
+        // Check the token again: the start can take a long time, and the answer can reveal field names.
         self.check_token()?;
         let answer = match started {
             Ok(()) => ServerFrame::Subscribed { sub },

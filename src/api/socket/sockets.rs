@@ -16,7 +16,7 @@ use crate::ordered::OrderedMap;
 
 /// The other half of the node's watches is for `/v1/watch` and for programs that embed the node.
 const SUBSCRIPTIONS_MAX: usize = WATCHES_MAX / 2;
-/// The check of a new filter is a search. With more checks at once, searches over HTTP would wait for threads.
+/// Checking a new filter runs a search. More checks at once would take the threads that HTTP searches need.
 const FILTER_CHECKS_MAX: usize = 32;
 
 #[derive(Debug)]

@@ -42,7 +42,7 @@ async fn open(ask: Ask) -> Outcome {
     request.headers_mut().clone_from(&ask.headers);
     let response = create_response(&request).map_err(|error| refuse(error.to_string()))?;
     let upgrade = ask.upgrade.clone().ok_or_else(|| refuse("the request is not HTTP/1.1".to_owned()))?;
-    // The wait for a place must not hold a permit that writes need.
+    // Release the permit before waiting for a place, because writes need it.
     ask.turn.leave();
     let place = ask.api.sockets.connections.enter_as(ask.caller.token().map(|token| token.id.as_str())).await?;
     let (api, caller) = (ask.api.clone(), ask.caller.clone());

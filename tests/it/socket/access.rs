@@ -1,4 +1,4 @@
-//! Who may connect and subscribe, and over which transports.
+//! Access checks for connections and subscriptions, over each transport.
 
 use serde_json::{Value, json};
 
@@ -62,7 +62,7 @@ async fn a_browser_connects_with_its_cookie_but_not_from_a_foreign_page() {
     ask("/v1/ws", &[("x-forwarded-for", "10.0.0.9")]).await.refused(401, "no-token");
     ask("/v1/ws?token=secret", &[]).await.refused(400, "bad-parameter");
     assert!(http.get("/v1/ws").await.refused(400, "bad-request").contains("WebSocket client"));
-    // Other paths ignore the wish for another protocol.
+    // Other paths ignore the header `Upgrade`.
     ask("/v1/cluster", &[]).await.ok();
 }
 

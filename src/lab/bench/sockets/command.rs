@@ -23,10 +23,10 @@ use crate::terminal::output::Output;
 
 const AGREE_TIME_MAX: Duration = Duration::from_secs(120);
 
-/// Measure how fast a change reaches WebSocket subscribers, also beside idle and hostile clients.
+/// Measure how fast a change reaches WebSocket subscribers, with and without idle and hostile clients.
 ///
 /// The subscribers are spread over three local nodes. The first node gets the writes, all idle connections and all
-/// hostile clients. Each idle connection has one subscription that never changes. A delay starts with the write
+/// hostile clients. Each idle connection has one subscription that never changes. Each delay counts from the write
 /// request. The clients run in this process, and compete with the nodes for processors. A run takes about two minutes.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
@@ -54,7 +54,7 @@ pub struct SocketsArgs {
 
 pub async fn sockets(args: &SocketsArgs, output: Output) -> Result<(), Error> {
     let profile = profile(output);
-    // If the limit stays too low, the error of a connection says so.
+    // If the limit stays too low, a connection fails later and reports the cause.
     let limit = getrlimit(Resource::Nofile);
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
     let failed = |error| Error::Failed(format!("the measurement failed: {error}"));
@@ -96,7 +96,7 @@ async fn beside_idle(cluster: &LocalCluster, subscribers: usize, idle: usize, ch
     let (node, mut readers) = (&cluster.processes[0], JoinSet::new());
     let before = resident_bytes(node)?;
     for n in 0..idle {
-        // Reading answers the node's pings.
+        // The client must read, or it does not answer the node's pings.
         readers.spawn(Peer::synced(node.client.api(), &format!("idle/{n}-")).await?.0.count());
     }
     let each_kib = resident_bytes(node)?.saturating_sub(before) as f64 / idle as f64 / 1024.0;
