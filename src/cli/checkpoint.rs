@@ -253,9 +253,9 @@ fn rescue(store: &Path, path: &Path, key: Option<[u8; 32]>, output: Output) -> R
         output.say(format!(
             "warning: this store never got the data of its cluster, so the checkpoint lacks it. Rescue {other} instead"
         ));
-        return Ok(());
     }
     output.say(match lost_commits {
+        Some(0) if !has_data => return Ok(()),
         Some(0) => "no acknowledged write is known to be lost".to_owned(),
         Some(lost) => format!("warning: the newest writes are lost: at least {}. {advice}", many(lost, "commit")),
         None => format!("warning: the log does not tell whether the newest writes are lost. {advice}"),

@@ -68,6 +68,7 @@ pub mod status;
 mod sweep;
 pub mod tasks;
 pub mod token;
+mod upgrade;
 pub mod vms;
 pub mod watch;
 mod watchers;

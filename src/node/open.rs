@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use super::settings::RunError;
+use super::upgrade;
 use crate::clock::{ClusterId, NodeId, ReplicaId};
 use crate::engine::audit::{Loss, ReadBack};
 use crate::engine::disk::persist::{Tree, WriteBatch};
@@ -169,7 +170,10 @@ fn open_and_load(dir: &DataDir, kind: StoreKind, salvaged: &WriteBatch) -> Resul
         store.apply(salvaged, Durability::Durable).map_err(OpenError::from)?;
     }
     let log = Log::open(dir.path(), dir.cipher()).map_err(OpenError::from)?;
-    let loaded = load(&store, &log).map_err(OpenError::from)?;
+    let mut loaded = load(&store, &log).map_err(OpenError::from)?;
+    if upgrade::mark_if_without_data(&mut store, &loaded).map_err(OpenError::from)? {
+        loaded = load(&store, &log).map_err(OpenError::from)?;
+    }
     loaded.log.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     if loaded.log.replayed > 0 {
         tracing::info!(records = loaded.log.replayed, "replayed the write-ahead log");

@@ -28,10 +28,9 @@ use super::sled::{self, Sled};
 use super::watermark::{self, Watermark};
 
 /// The version of the store format. The format covers the file layout, the tree tags and the record checksums. The
-/// content of the values has its own version. Version 1 had no write-ahead log.
-const VERSION: u32 = 2;
-/// An encrypted store has its own version, so that a program without encryption refuses it.
-const ENCRYPTED_VERSION: u32 = 3;
+/// content of the values has its own version. Version 2 added the write-ahead log, version 3 encryption, and version 4
+/// the row `has-data`. Raise the version for each new kind of row, because an older program takes such a row for damage.
+const VERSION: u32 = 4;
 const MAGIC: &str = "folkmoot-store";
 const FORMAT: &str = "FORMAT";
 /// A longer `FORMAT` file counts as damaged.
@@ -54,7 +53,8 @@ pub fn open(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result
     if found.is_none() && kind != StoreKind::Memory {
         durable::create_dir(&dir, 0o700).map_err(io)?;
         watermark::create(&dir).map_err(io)?;
-        add_log(&dir, kind, cipher).map_err(io)?;
+        LogDir::of(&dir, cipher).create().map_err(io)?;
+        write_format(&dir, kind, cipher).map_err(io)?;
     }
     let mut store = open_files(&dir, kind, cipher)?;
     let watermark = Watermark::open(&dir).map_err(|cause| match cause.kind() {
@@ -63,17 +63,19 @@ pub fn open(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result
     })?;
     store.keep(watermark)?;
     store.watch_records_file(dir.join(if kind == StoreKind::Redb { redb::FILE } else { sled::FILE })).map_err(io)?;
-    if found.is_some_and(|found| found.version < VERSION) {
-        add_log(&dir, kind, cipher).map_err(io)?;
+    if let Some(older) = found.filter(|found| found.version < VERSION) {
+        if older.version == 1 {
+            LogDir::of(&dir, cipher).create().map_err(io)?;
+        }
+        write_format(&dir, kind, cipher).map_err(io)?;
     }
     Ok(store)
 }
 
-/// Creates an empty log and writes `FORMAT`. From then on, programs that would ignore the log refuse the store.
-fn add_log(dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> io::Result<()> {
-    LogDir::of(dir, cipher).create()?;
+/// After this call, older programs refuse the store.
+fn write_format(dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> io::Result<()> {
     let line = match cipher {
-        Some(cipher) => format!("{MAGIC} {ENCRYPTED_VERSION} {kind} key-{}\n", cipher.fingerprint()),
+        Some(cipher) => format!("{MAGIC} {VERSION} {kind} key-{}\n", cipher.fingerprint()),
         None => format!("{MAGIC} {VERSION} {kind}\n"),
     };
     durable::write_file(&dir.join(FORMAT), line.as_bytes(), 0o600)
@@ -222,12 +224,12 @@ pub fn read_format(dir: &Path) -> Result<Option<StoreFormat>, OpenError> {
     };
     let version: u32 = version.parse().map_err(|_| damaged("has an invalid version"))?;
     let key = match words.clone().next().and_then(|word| word.strip_prefix("key-")) {
-        Some(key) if version == ENCRYPTED_VERSION => words.next().map(|_| key.to_owned()),
+        Some(key) if version >= 3 => words.next().map(|_| key.to_owned()),
         _ => None,
     };
     match version {
         // Check the version first, because a newer format may have a kind that is unknown here.
-        found if found > VERSION && key.is_none() => Err(OpenError::NewerFormat { dir: dir.to_owned(), found }),
+        found if found > VERSION => Err(OpenError::NewerFormat { dir: dir.to_owned(), found }),
         1.. if words.next().is_none() => kind
             .parse()
             .map(|kind| Some(StoreFormat { version, kind, key }))
@@ -272,9 +274,9 @@ mod tests {
 
     #[test]
     fn a_newer_format_is_refused_by_its_number() {
-        let error = parsed("folkmoot-store 3 granite extra\n").unwrap_err();
-        assert!(matches!(error, OpenError::NewerFormat { found: 3, .. }), "{error}");
-        assert!(error.to_string().contains("has the format 3"));
+        let error = parsed("folkmoot-store 5 granite key-1 extra\n").unwrap_err();
+        assert!(matches!(error, OpenError::NewerFormat { found: 5, .. }), "{error}");
+        assert!(error.to_string().contains("has the format 5"));
     }
 
     #[test]

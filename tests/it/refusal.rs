@@ -50,13 +50,13 @@ async fn a_store_of_a_newer_format_or_another_kind_is_refused_and_left_alone() {
     cluster[0].stop().await;
     let format = cluster[0].launch.data_dir.join("store").join("FORMAT");
     let written = std::fs::read_to_string(&format).unwrap();
-    assert_eq!(written, "folkmoot-store 2 sled\n");
-    std::fs::write(&format, "folkmoot-store 3 sled\n").unwrap();
+    assert_eq!(written, "folkmoot-store 4 sled\n");
+    std::fs::write(&format, "folkmoot-store 5 sled\n").unwrap();
     // The node refuses the store even if it could rebuild it from peers, because a newer store is not damaged.
     let joining = cluster[0].launch.clone().joining("/ip4/127.0.0.1/tcp/9");
     for launch in [&cluster[0].launch, &joining] {
         let words = launch.refused().await.failed(DENIED).to_owned();
-        says(&words, &["has the format 3", "formats up to 2"]);
+        says(&words, &["has the format 5", "formats up to 4"]);
     }
     std::fs::write(&format, written).unwrap();
     let mut other = cluster[0].launch.clone();

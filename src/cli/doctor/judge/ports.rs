@@ -8,7 +8,8 @@ use crate::net::is_open;
 use crate::node::{LISTEN_FOR_OTHER_HOSTS, NodeSettings};
 use crate::terminal::output::many;
 
-const OPEN_THE_PORT: &str = "Start the node on that host. Check its setting listen, and open its port in the firewalls";
+const OPEN_THE_PORT: &str =
+    "Start the node on that host, with the same version. Check its setting listen, and open its port in the firewalls";
 
 pub fn port(Port { setting, address, state }: &Port, presence: &Presence) -> Finding {
     let check = Check(if *setting == "api" { "ports.api" } else { "ports.listen" });

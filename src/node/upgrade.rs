@@ -1,0 +1,83 @@
+//! Upgrades a store that has no row `has-data`. Format 4 added this row.
+//!
+//! Without the row, the replica assumes that a store has the data of its cluster if it knows the voters. But a node
+//! learns the voters before its first catch-up ends.
+
+use std::ops::ControlFlow;
+
+use crate::clock::Incarnation;
+use crate::document::codec::decode_serde;
+use crate::engine::Loaded;
+use crate::engine::consensus::{Voter, Voters};
+use crate::engine::disk::persist::{Tree, WriteBatch};
+use crate::store::{Durability, Store, StoreError};
+
+const HAS_DATA: &[u8] = b"has-data";
+const VOTERS: &[u8] = b"voters";
+
+/// Records that the store lacks the data, if it has no op of any voter. Returns true in that case. The caller must then
+/// load the store again.
+pub(super) fn mark_if_without_data(store: &mut Store, loaded: &Loaded) -> Result<bool, StoreError> {
+    if !loaded.has_data() || row(store, Tree::Quarantine, HAS_DATA)?.is_some() {
+        return Ok(false);
+    }
+    let voters = row(store, Tree::Ballots, VOTERS)?.and_then(|row| decode_serde::<Voters>(&row).ok());
+    if voters.is_some_and(|voters| voters.all().iter().any(|voter| has_ops_of(loaded, voter))) {
+        return Ok(false);
+    }
+    let mut rows = WriteBatch::default();
+    rows.put(Tree::Quarantine, HAS_DATA, [0]);
+    store.apply(&rows, Durability::Durable)?;
+    Ok(true)
+}
+
+/// Only ops from the voter's own store count, because a voter with a rebuilt store writes before it has the data. A
+/// store has the id of the incarnation that created it.
+fn has_ops_of(loaded: &Loaded, voter: &Voter) -> bool {
+    let creator = loaded.state.replica_table.iter().find(|(_, id)| id.incarnation == Incarnation(voter.store.0));
+    creator.is_some_and(|(slot, _)| loaded.state.clock.get(slot) > 0)
+}
+
+fn row(store: &Store, tree: Tree, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
+    let mut found = None;
+    store.scan(tree, &mut |other, value| {
+        found = (other == key).then(|| value.to_vec());
+        if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    })?;
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use crate::node::Node;
+    use crate::store::{self, StoreKind};
+
+    /// Runs a node until its store is flushed. Returns true if the node has the data of its cluster.
+    async fn run(dir: &Path, joins: bool) -> bool {
+        let builder = Node::builder().data_dir(dir).store(StoreKind::Redb);
+        let node = if joins { builder.join("/ip4/127.0.0.1/tcp/1") } else { builder }.start().await.unwrap();
+        let has_data = node.lacks_data().is_none();
+        node.shutdown().await;
+        has_data
+    }
+
+    #[tokio::test]
+    async fn an_older_store_that_knows_only_the_voters_has_no_data() {
+        let [first, second] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        assert_eq!([run(first.path(), false).await, run(second.path(), true).await], [true, false]);
+        let stores = [&first, &second].map(|dir| store::open(dir.path(), StoreKind::Redb, None).unwrap());
+        let mut rows = WriteBatch::default();
+        rows.put(Tree::Ballots, VOTERS, row(&stores[0], Tree::Ballots, VOTERS).unwrap().unwrap());
+        rows.remove(Tree::Quarantine, HAS_DATA.to_vec());
+        for mut store in stores {
+            assert!(row(&store, Tree::Quarantine, HAS_DATA).unwrap().is_some());
+            store.apply(&rows, Durability::Durable).unwrap();
+        }
+        for _ in 0..2 {
+            assert_eq!([run(first.path(), false).await, run(second.path(), true).await], [true, false]);
+        }
+    }
+}
