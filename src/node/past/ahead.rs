@@ -5,8 +5,10 @@
 
 use super::PastError;
 use crate::clock::HybridTime;
+use crate::contract::Coverage;
 use crate::history::archive::{Selection, View};
 use crate::node::Node;
+use crate::node::shared::beside_others;
 
 impl Node {
     /// Returns the latest stamp that can be trusted. A write with a later stamp may really have been made before `at`.
@@ -32,4 +34,11 @@ impl Node {
         Ok(!view.changes(selection, first..=HybridTime::MAX, 1, false)?.is_empty()
             || view.base_is_ahead(selection, at)?)
     }
+}
+
+/// Corrects the coverage of a list of changes. The list lacks a write if only a base has it, with a stamp that is ahead.
+pub(super) fn note_base_ahead(coverage: &mut Coverage, view: &View, selection: &Selection) -> Result<(), PastError> {
+    coverage.clock_ahead = beside_others(|| view.base_is_ahead(selection, coverage.at.0))?;
+    coverage.complete &= !coverage.clock_ahead;
+    Ok(())
 }

@@ -116,6 +116,11 @@ async fn a_gap_after_a_clock_that_was_ahead_blocks_only_the_documents_with_futur
     let at = now(&node);
     put(&node, "c/other", json!({ "v": "mistake" })).await;
     assert!(read_at(&node, "c/other", &at).await.1.complete);
+    for (prefix, is_complete) in [("c/other", true), ("c/ahead", false)] {
+        assert_eq!(node.replay(prefix, &at.parse().unwrap()).await.unwrap().1.complete, is_complete, "{prefix}");
+        let history = node.history(&prefix.parse().unwrap(), None, 10).await.unwrap();
+        assert_eq!(history.coverage.complete, is_complete, "{prefix}");
+    }
     assert_eq!(left_alone(&restore(&node, "c/", &at, false).await.unwrap()), ["c/ahead"]);
     assert_eq!([fields(&node, "c/ahead"), fields(&node, "c/other")], [json!({ "v": 1 }), json!({ "v": "good" })]);
 }

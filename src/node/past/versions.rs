@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 
+use super::ahead::note_base_ahead;
 use super::{Moment, PAGE_BYTES_MAX, PastError};
 use crate::clock::HybridTime;
 use crate::contract::{Coverage, DocumentDiff, DocumentVersion, History, Time};
@@ -37,7 +38,8 @@ impl Node {
     /// Lists up to `limit` versions of a document that are older than `before`, the newest first.
     pub async fn history(&self, address: &Address, before: Option<Time>, limit: usize) -> Result<History, PastError> {
         let selection = Selection::document(address.as_str());
-        let (view, coverage) = self.view_at(&selection, HybridTime(0), self.present()).await?;
+        let (view, mut coverage) = self.view_at(&selection, HybridTime(0), self.present()).await?;
+        note_base_ahead(&mut coverage, &view, &selection)?;
         let mut page = History { items: Vec::new(), next: None, coverage };
         let until = before.map_or(LAST, |before| previous(before.0));
         beside_others(|| self.add_versions(&mut page, &view, address.as_str(), until, limit))?;
@@ -95,6 +97,7 @@ impl Node {
         let (view, mut coverage) = self.view_at(&selection, from, from).await?;
         // A replay needs every later time too.
         coverage.complete = coverage.complete_from.is_some_and(|start| start.0 <= from);
+        note_base_ahead(&mut coverage, &view, &selection)?;
         let changes = async_stream::try_stream! {
             let mut next = Some(from);
             while let Some(from) = next {
