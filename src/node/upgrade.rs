@@ -14,17 +14,23 @@ use crate::store::{Durability, Store, StoreError};
 
 const HAS_DATA: &[u8] = b"has-data";
 const VOTERS: &[u8] = b"voters";
+const WROTE: &[u8] = b"wrote/";
 
-/// Records that the store lacks the data, if it has no op of any voter. Returns true in that case. The caller must then
-/// load the store again.
+/// Records that the store lacks the data, if it is no voter's store and has no op of a voter. Returns true in that
+/// case. The caller must then load the store again.
 pub(super) fn mark_if_without_data(store: &mut Store, loaded: &Loaded) -> Result<bool, StoreError> {
     if !loaded.has_data() || row(store, Tree::Quarantine, HAS_DATA)?.is_some() {
         return Ok(false);
     }
     let voters = row(store, Tree::Ballots, VOTERS)?.and_then(|row| decode_serde::<Voters>(&row).ok());
-    if voters.is_some_and(|voters| voters.all().iter().any(|voter| has_ops_of(loaded, voter))) {
-        return Ok(false);
+    for voter in voters.iter().flat_map(Voters::all) {
+        // The creator of a cluster may have crashed before its first op. Its store has the data all the same.
+        let is_this_store = row(store, Tree::Quarantine, &[WROTE, &voter.store.0].concat())?.is_some();
+        if is_this_store || has_ops_of(loaded, &voter) {
+            return Ok(false);
+        }
     }
+    tracing::warn!("this store of an older version has no write of a voter, so the node waits for a catch-up");
     let mut rows = WriteBatch::default();
     rows.put(Tree::Quarantine, HAS_DATA, [0]);
     store.apply(&rows, Durability::Durable)?;
@@ -53,6 +59,7 @@ mod tests {
 
     use super::*;
     use crate::node::Node;
+    use crate::node::open::read_store;
     use crate::store::{self, StoreKind};
 
     /// Runs a node until its store is flushed. Returns true if the node has the data of its cluster.
@@ -79,5 +86,18 @@ mod tests {
         for _ in 0..2 {
             assert_eq!([run(first.path(), false).await, run(second.path(), true).await], [true, false]);
         }
+    }
+
+    #[tokio::test]
+    async fn the_older_store_of_a_voter_has_the_data_even_without_ops() {
+        let dir = tempfile::tempdir().unwrap();
+        run(dir.path(), false).await;
+        let mut store = store::open(dir.path(), StoreKind::Redb, None).unwrap();
+        let mut rows = WriteBatch::default();
+        rows.remove(Tree::Quarantine, HAS_DATA.to_vec());
+        store.apply(&rows, Durability::Durable).unwrap();
+        let mut loaded = read_store(&store).unwrap().finish(0).unwrap();
+        loaded.state = Default::default();
+        assert!(loaded.has_data() && !mark_if_without_data(&mut store, &loaded).unwrap());
     }
 }

@@ -68,6 +68,7 @@ pub fn open(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result
             LogDir::of(&dir, cipher).create().map_err(io)?;
         }
         write_format(&dir, kind, cipher).map_err(io)?;
+        tracing::info!(from = older.version, to = VERSION, "upgraded the format of the store");
     }
     Ok(store)
 }
