@@ -116,7 +116,7 @@ async fn garbage_from_a_peer_is_counted_and_closes_its_link() {
 /// Acts as a hostile peer that sends garbage. Returns the number of links that the node closed.
 async fn liar(n: u8, cluster: ClusterId, target: NodeId, address: String) -> usize {
     let mut dice = StdRng::seed_from_u64(SEED + u64::from(n));
-    let (mut sent, mut links) = (0, 0);
+    let (mut sent, mut links, mut early_ends) = (0, 0, 0);
     let mut config = net::Config { seeds: vec![address], ..net::Config::loopback([n + 1; 32]) };
     config.limits.backoff_ms_min = 10;
     config.limits.backoff_ms_max = 20;
@@ -132,7 +132,12 @@ async fn liar(n: u8, cluster: ClusterId, target: NodeId, address: String) -> usi
         // Send a valid hello first, so that the node listens. Then send only garbage, some of it cut from valid
         // messages.
         let _ = handle.send(target, link, hello.clone());
-        let heard = message(&mut events, link).await;
+        // A new link can end at once, if it was opened on a connection that the node is closing for the last garbage.
+        let Some(heard) = message(&mut events, link).await else {
+            early_ends += 1;
+            assert!(early_ends <= links, "the node closes links after a valid hello");
+            continue;
+        };
         for _ in 0..100 {
             let lie = match dice.random_range(0..3) {
                 0 => noise(&mut dice, 256),
@@ -157,12 +162,12 @@ async fn link_up(events: &mut net::Events, target: NodeId) -> net::LinkId {
     }
 }
 
-/// The first message of a link. The link must not go down before it.
-async fn message(events: &mut net::Events, of: net::LinkId) -> Vec<u8> {
+/// The first message of a link. `None` if the link goes down before it.
+async fn message(events: &mut net::Events, of: net::LinkId) -> Option<Vec<u8>> {
     loop {
         match events.recv().await.expect("the transport runs") {
-            net::Event::Message { link, bytes, .. } if link == of => return bytes,
-            net::Event::LinkDown { link, .. } if link == of => panic!("the node closed the link after a valid hello"),
+            net::Event::Message { link, bytes, .. } if link == of => return Some(bytes),
+            net::Event::LinkDown { link, .. } if link == of => return None,
             _ => {}
         }
     }
