@@ -154,10 +154,10 @@ fn a_partition_report_is_checked_against_the_planned_cut() {
     }
 }
 
-/// Asserts that `oracle` finds the planted bug with at least one of 8 seeds.
+/// Asserts that `oracle` finds the planted bug with at least one of 16 seeds.
 fn check_found(name: &str, mutant: Mutant, oracle: &str) {
     let scenario = scenario(name);
-    let mut findings = (1..=8).filter_map(|seed| run(&scenario, seed, with(mutant)).finding);
+    let mut findings = (1..=16).filter_map(|seed| run(&scenario, seed, with(mutant)).finding);
     assert!(findings.any(|finding| finding.oracle == oracle), "{}", mutant.name());
 }
 

@@ -212,6 +212,7 @@ fn a_burst_of_writes_that_nobody_awaits_shares_one_commit_but_a_single_write_doe
     let (write, now) = ((Address::parse("vms/0").unwrap(), Write::Delete), world.now);
     let commits = world.replica(0).tally().commits;
     world.nodes[0].replica.write(&[write], Awaited::No, now).unwrap();
+    world.carry_out(0);
     assert_eq!(world.replica(0).tally().commits, commits + 1);
 }
 
