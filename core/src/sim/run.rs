@@ -114,13 +114,14 @@ impl World {
         self.run_all_vms();
         self.ask_past_at_end();
         // The nodes must still agree later, and their disks must have the same state.
-        let agreed = self.clocks();
+        // A node may have written a partition report since they agreed. If its batch was lost, they differ now.
+        let agreed = self.agreed().then(|| self.clocks());
         self.run_until(self.now_us + 1_500_000);
         // Wait for late changes. A disk that was slow may still be busy with an old write. Writes of a frozen replica
         // arrive only by catch-up, so the other nodes may have agreed without them. A new audit anchor may still be in
         // flight. Its arrival changes the clocks.
         let is_settled = |world: &Self| {
-            let may_differ = world.faults.divergence_is_planned() || world.clocks() != agreed;
+            let may_differ = world.faults.divergence_is_planned() || Some(world.clocks()) != agreed;
             !world.disks_write() && (!may_differ || world.agreed()) && !world.has_unreported_partitions()
         };
         self.pursue(self.now_us + 10_000_000, LOOK_MS * 1_000, is_settled, |_| ());
