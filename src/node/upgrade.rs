@@ -16,21 +16,23 @@ const HAS_DATA: &[u8] = b"has-data";
 const VOTERS: &[u8] = b"voters";
 const WROTE: &[u8] = b"wrote/";
 
-/// Records that the store lacks the data, if it is no voter's store and has no op of a voter. Returns true in that
-/// case. The caller must then load the store again.
+/// Records that the store lacks the data, unless it has ops of every other voter. Returns true if it wrote this
+/// row. The caller must then load the store again.
 pub(super) fn mark_if_without_data(store: &mut Store, loaded: &Loaded) -> Result<bool, StoreError> {
     if !loaded.has_data() || row(store, Tree::Quarantine, HAS_DATA)?.is_some() {
         return Ok(false);
     }
     let voters = row(store, Tree::Ballots, VOTERS)?.and_then(|row| decode_serde::<Voters>(&row).ok());
+    let mut has_data = voters.is_some();
     for voter in voters.iter().flat_map(Voters::all) {
-        // The creator of a cluster may have crashed before its first op. Its store has the data all the same.
+        // This store needs no ops of its own: the creator of a cluster may have crashed before its first op.
         let is_this_store = row(store, Tree::Quarantine, &[WROTE, &voter.store.0].concat())?.is_some();
-        if is_this_store || has_ops_of(loaded, &voter) {
-            return Ok(false);
-        }
+        has_data &= is_this_store || has_ops_of(loaded, &voter);
     }
-    tracing::warn!("this store of an older version has no write of a voter, so the node waits for a catch-up");
+    if has_data {
+        return Ok(false);
+    }
+    tracing::warn!("this store of an older version lacks the writes of a voter, so the node waits for a catch-up");
     let mut rows = WriteBatch::default();
     rows.put(Tree::Quarantine, HAS_DATA, [0]);
     store.apply(&rows, Durability::Durable)?;
@@ -58,6 +60,9 @@ mod tests {
     use std::path::Path;
 
     use super::*;
+    use crate::clock::NodeId;
+    use crate::document::codec::encode_serde;
+    use crate::engine::consensus::StoreId;
     use crate::node::Node;
     use crate::node::open::read_store;
     use crate::store::{self, StoreKind};
@@ -89,7 +94,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_older_store_of_a_voter_has_the_data_even_without_ops() {
+    async fn an_older_store_without_ops_has_the_data_only_if_it_is_the_only_voter() {
         let dir = tempfile::tempdir().unwrap();
         run(dir.path(), false).await;
         let mut store = store::open(dir.path(), StoreKind::Redb, None).unwrap();
@@ -99,5 +104,11 @@ mod tests {
         let mut loaded = read_store(&store).unwrap().finish(0).unwrap();
         loaded.state = Default::default();
         assert!(loaded.has_data() && !mark_if_without_data(&mut store, &loaded).unwrap());
+
+        let mut voters: Voters = decode_serde(&row(&store, Tree::Ballots, VOTERS).unwrap().unwrap()).unwrap();
+        voters.set.push(Voter { node: NodeId([255; 32]), store: StoreId([7; 16]) });
+        rows.put(Tree::Ballots, VOTERS, encode_serde(&voters));
+        store.apply(&rows, Durability::Durable).unwrap();
+        assert!(mark_if_without_data(&mut store, &loaded).unwrap());
     }
 }
