@@ -1,0 +1,59 @@
+//! The health score. It is the sum of eight parts, and each part loses points only because of firing alerts.
+
+use super::evaluator::{Alert, State};
+use super::rules::AlertSeverity;
+use crate::crdt::named::named;
+
+named! {
+    /// A part of the health score. Each alert belongs to one area.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum Area {
+        Quorum => "quorum",
+        Replication => "replication",
+        Storage => "storage",
+        Members => "members",
+        Checkpoints => "checkpoints",
+        Clocks => "clocks",
+        Conflicts => "conflicts",
+        /// The user's own rules.
+        Custom => "custom",
+    }
+}
+
+impl Area {
+    /// The points of a healthy area. All areas together have 100.
+    pub fn points(self) -> u32 {
+        match self {
+            Self::Quorum | Self::Replication | Self::Storage => 20,
+            Self::Members | Self::Custom => 10,
+            Self::Checkpoints => 8,
+            Self::Clocks | Self::Conflicts => 6,
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Part {
+    pub area: Area,
+    pub points: u32,
+    /// The kinds of the alerts that cost points.
+    pub causes: Vec<String>,
+}
+
+/// The worst firing alert of an area decides: a warning costs half of the points, and a critical alert costs all.
+pub fn parts(alerts: &[Alert]) -> Vec<Part> {
+    let part = |area: Area| {
+        let costs =
+            |alert: &&Alert| alert.area == area && alert.state == State::Firing && alert.severity > AlertSeverity::Info;
+        let points = match alerts.iter().filter(costs).map(|alert| alert.severity).max() {
+            None => area.points(),
+            Some(AlertSeverity::Critical) => 0,
+            Some(_) => area.points() / 2,
+        };
+        let mut causes: Vec<String> = alerts.iter().filter(costs).map(|alert| alert.condition.kind.clone()).collect();
+        causes.sort();
+        causes.dedup();
+        Part { area, points, causes }
+    };
+    Area::ALL.into_iter().map(part).collect()
+}

@@ -1,0 +1,290 @@
+//! The rules of a node: the built-in alerts with the user's changes, and the user's own rules over metrics.
+
+use serde::{Deserialize, Serialize};
+
+use super::builtin::{BUILT_INS, BuiltIn};
+use super::health::Area;
+use crate::clock::Millis;
+use crate::crdt::named::named;
+use crate::domain::name::shortened;
+use crate::ordered::OrderedMap;
+
+/// The maximum number of the user's own rules.
+const RULES_MAX: usize = 64;
+/// A window holds at most a day of samples at the default interval. A sample has 16 bytes, so the windows of all rules
+/// hold at most 9 MB.
+const SAMPLES_MAX: u64 = 8_640;
+/// A standard deviation needs a window of at least this many samples.
+pub(super) const BASELINE_SAMPLES_MIN: u64 = 20;
+const SAMPLE_EVERY: Millis = Millis(10_000);
+const SAMPLE_EVERY_MIN: Millis = Millis(100);
+const NAME_BYTES_MAX: usize = 64;
+const TEXT_BYTES_MAX: usize = 512;
+/// The defaults of a rule with `deviation`. About one in twenty samples of a normal distribution is beyond 2 σ, so a
+/// single sample must not fire the alert.
+const DEVIATION_WINDOW: Millis = Millis(3_600_000);
+const DEVIATION_FOR_SAMPLES: u64 = 6;
+
+named! {
+    /// How urgent an alert is.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+    #[serde(rename_all = "snake_case")]
+    pub enum AlertSeverity {
+        /// Nobody needs to act.
+        Info => "info",
+        /// Somebody should look at the problem today.
+        #[default]
+        Warning => "warning",
+        /// Somebody must act now.
+        Critical => "critical",
+    }
+}
+
+/// The settings of one alert, as the user writes them. `docs/alerts.md` describes the keys.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct RuleSpec {
+    pub enabled: Option<bool>,
+    pub severity: Option<AlertSeverity>,
+    #[serde(rename = "for")]
+    pub wait: Option<String>,
+    pub keep: Option<String>,
+    pub above: Option<f64>,
+    pub below: Option<f64>,
+    pub deviation: Option<f64>,
+    pub min_change: Option<f64>,
+    pub metric: Option<String>,
+    pub labels: Option<OrderedMap<String, String>>,
+    pub rate: Option<bool>,
+    pub window: Option<String>,
+    pub summary: Option<String>,
+    pub runbook: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct Rule {
+    pub enabled: bool,
+    pub severity: AlertSeverity,
+    pub area: Area,
+    pub summary: String,
+    /// The user's link to instructions.
+    pub runbook: Option<String>,
+    /// The condition must hold for this long before the alert fires.
+    pub for_ms: u64,
+    /// The alert keeps firing for this long after its condition has ended.
+    pub keep_ms: u64,
+    /// The threshold of a built-in alert.
+    pub above: Option<f64>,
+    /// `None` for a built-in alert.
+    pub metric: Option<MetricRule>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct MetricRule {
+    /// The rule watches the sum of all series that have this name and these labels.
+    pub name: String,
+    pub labels: OrderedMap<String, String>,
+    /// If true, the rule watches the change per second.
+    pub rate: bool,
+    pub window_ms: u64,
+    pub check: Check,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Check {
+    /// The mean of the window is above a threshold.
+    Above(f64),
+    Below(f64),
+    /// The latest sample is more than `sigmas` standard deviations away from the mean of the window. It must also
+    /// differ from the mean by more than `min_change`, or by default a tenth of the mean.
+    Deviation {
+        sigmas: f64,
+        min_change: Option<f64>,
+    },
+}
+
+/// The rules by the kind of their alert. The default has the built-in alerts.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Rules {
+    by_kind: OrderedMap<String, Rule>,
+    sample_every: Millis,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RuleError {
+    #[error("the alert `{kind}` is invalid: {cause}")]
+    Invalid { kind: String, cause: String },
+    #[error("a node takes at most {RULES_MAX} rules over metrics: remove some")]
+    TooMany,
+    #[error("`sample_every` must be at least {SAMPLE_EVERY_MIN}")]
+    TooOften,
+}
+
+impl Default for Rules {
+    fn default() -> Self {
+        let by_kind = BUILT_INS.iter().map(|built_in| (built_in.kind.to_owned(), Rule::of(built_in))).collect();
+        Self { by_kind, sample_every: SAMPLE_EVERY }
+    }
+}
+
+impl Rules {
+    /// A spec with the name of a built-in alert changes this alert. Any other spec is a rule over a metric.
+    pub fn new(specs: &OrderedMap<String, RuleSpec>, sample_every: Option<Millis>) -> Result<Self, RuleError> {
+        let mut rules = Self { sample_every: sample_every.unwrap_or(SAMPLE_EVERY), ..Self::default() };
+        if rules.sample_every < SAMPLE_EVERY_MIN {
+            return Err(RuleError::TooOften);
+        }
+        for (kind, spec) in specs.iter() {
+            let rule = match BUILT_INS.iter().find(|built_in| built_in.kind == kind) {
+                Some(built_in) => spec.tune(built_in),
+                None => spec.define(kind, rules.sample_every),
+            };
+            let rule = rule.map_err(|cause| RuleError::Invalid { kind: shortened(kind), cause })?;
+            rules.by_kind.insert(kind.clone(), rule);
+        }
+        if rules.by_kind.len() > BUILT_INS.len() + RULES_MAX { Err(RuleError::TooMany) } else { Ok(rules) }
+    }
+
+    pub fn get(&self, kind: &str) -> Option<&Rule> {
+        self.by_kind.get(kind)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (&String, &Rule)> {
+        self.by_kind.iter()
+    }
+
+    /// The enabled rules over metrics.
+    pub fn over_metrics(&self) -> impl Iterator<Item = (&String, &Rule, &MetricRule)> {
+        let enabled = self.iter().filter(|(_, rule)| rule.enabled);
+        enabled.filter_map(|(kind, rule)| Some((kind, rule, rule.metric.as_ref()?)))
+    }
+
+    /// The time between two samples of the metrics.
+    pub fn sample_every(&self) -> Millis {
+        self.sample_every
+    }
+}
+
+impl Rule {
+    fn of(built_in: &BuiltIn) -> Self {
+        let BuiltIn { severity, area, for_ms, keep_ms, above, .. } = *built_in;
+        let summary = built_in.summary.to_owned();
+        Self { enabled: true, severity, area, summary, runbook: None, for_ms, keep_ms, above, metric: None }
+    }
+}
+
+impl RuleSpec {
+    fn tune(&self, built_in: &BuiltIn) -> Result<Rule, String> {
+        let refused = [
+            ("metric", self.metric.is_some()),
+            ("labels", self.labels.is_some()),
+            ("rate", self.rate.is_some()),
+            ("window", self.window.is_some()),
+            ("below", self.below.is_some()),
+            ("deviation", self.deviation.is_some()),
+            ("min_change", self.min_change.is_some()),
+            ("summary", self.summary.is_some()),
+            ("above", self.above.is_some() && built_in.above.is_none()),
+            ("for", self.wait.is_some() && built_in.is_event),
+        ];
+        if let Some((key, _)) = refused.iter().find(|(_, is_refused)| *is_refused) {
+            return Err(format!("this built-in alert has no `{key}`. Remove the key, or give your rule another name"));
+        }
+        if self.above.is_some_and(|above| above < 0.0) {
+            return Err("`above` must not be negative".to_owned());
+        }
+        self.apply(Rule { above: self.above.or(built_in.above), ..Rule::of(built_in) })
+    }
+
+    fn define(&self, kind: &str, every: Millis) -> Result<Rule, String> {
+        let Some(name) = &self.metric else {
+            return Err("no built-in alert has this name. Correct the name, or add `metric` for your own rule".into());
+        };
+        if !is_name(kind) {
+            return Err(format!("a name has 1 to {NAME_BYTES_MAX} characters from a-z, 0-9 and `_`"));
+        }
+        if !is_name(name) || !name.starts_with("folkmoot_") {
+            return Err("`metric` must be a name from /metrics, like folkmoot_documents. Put labels in `labels`".into());
+        }
+        let check = match (self.above, self.below, self.deviation, self.min_change) {
+            (Some(above), None, None, None) => Check::Above(above),
+            (None, Some(below), None, None) => Check::Below(below),
+            (None, None, Some(sigmas), min_change) => Check::Deviation { sigmas, min_change },
+            (_, _, None, Some(_)) => return Err("`min_change` needs `deviation`".into()),
+            _ => return Err("set exactly one of `above`, `below` and `deviation`".into()),
+        };
+        let (window_ms, for_ms) = match check {
+            Check::Deviation { .. } => (DEVIATION_WINDOW.0, DEVIATION_FOR_SAMPLES.saturating_mul(every.0)),
+            _ => (0, 0),
+        };
+        let window_ms = millis("window", &self.window)?.unwrap_or(window_ms);
+        if window_ms / every.0 > SAMPLES_MAX {
+            return Err(format!("a window holds at most {SAMPLES_MAX} samples. Shorten it, or raise `sample_every`"));
+        }
+        if window_ms > 0 && window_ms / every.0 < 2 {
+            return Err(format!("a window needs two samples, and they are {every} apart. Remove or raise `window`"));
+        }
+        let (labels, rate) = (self.labels.clone().unwrap_or_default(), self.rate.unwrap_or(false));
+        let rule = self.apply(Rule {
+            enabled: true,
+            severity: AlertSeverity::default(),
+            area: Area::Custom,
+            summary: self.summary.clone().unwrap_or_default(),
+            runbook: None,
+            for_ms,
+            keep_ms: 0,
+            above: None,
+            metric: Some(MetricRule { name: name.clone(), labels, rate, window_ms, check }),
+        })?;
+        if let Check::Deviation { sigmas, min_change } = check {
+            check_deviation(sigmas, min_change.unwrap_or_default(), window_ms, rule.for_ms, every)?;
+        }
+        Ok(rule)
+    }
+
+    /// Applies the keys that all alerts have.
+    fn apply(&self, rule: Rule) -> Result<Rule, String> {
+        if [self.above, self.below, self.deviation, self.min_change].iter().flatten().any(|n| !n.is_finite()) {
+            return Err("a threshold must be a finite number".into());
+        }
+        let is_bad = |text: &String| text.len() > TEXT_BYTES_MAX || text.chars().any(char::is_control);
+        if self.summary.iter().chain(&self.runbook).any(is_bad) {
+            return Err(format!("`summary` and `runbook` must be one line of at most {TEXT_BYTES_MAX} bytes"));
+        }
+        Ok(Rule {
+            enabled: self.enabled.unwrap_or(true),
+            severity: self.severity.unwrap_or(rule.severity),
+            for_ms: millis("for", &self.wait)?.unwrap_or(rule.for_ms),
+            keep_ms: millis("keep", &self.keep)?.unwrap_or(rule.keep_ms),
+            runbook: self.runbook.clone(),
+            ..rule
+        })
+    }
+}
+
+/// Refuses a rule that could never fire. If a new level fills the share `p` of the window, it is `sqrt((1 - p) / p)`
+/// standard deviations away from the mean. So it stops being a deviation at `p = 1 / (1 + sigmas²)`.
+fn check_deviation(sigmas: f64, min_change: f64, window_ms: u64, for_ms: u64, every: Millis) -> Result<(), String> {
+    if sigmas <= 0.0 || min_change < 0.0 {
+        return Err("`deviation` must be above 0, and `min_change` must not be negative".into());
+    }
+    let for_samples = for_ms.div_ceil(every.0).saturating_add(2);
+    let samples = ((for_samples as f64 * (1.0 + sigmas * sigmas)).ceil() as u64).max(BASELINE_SAMPLES_MIN);
+    let needed = Millis(samples.saturating_mul(every.0));
+    if window_ms < needed.0 {
+        let for_ms = Millis(for_ms);
+        return Err(format!("with this `deviation` and `for` = {for_ms}, `window` must be at least {needed}"));
+    }
+    Ok(())
+}
+
+fn millis(key: &str, text: &Option<String>) -> Result<Option<u64>, String> {
+    let parse = |text: &String| text.parse::<Millis>().map(|ms| ms.0).map_err(|cause| format!("`{key}`: {cause}"));
+    text.as_ref().map(parse).transpose()
+}
+
+fn is_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
+}

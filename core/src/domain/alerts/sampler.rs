@@ -1,0 +1,262 @@
+//! Finds the conditions of the built-in alerts in a replica. A sample reads no document.
+
+use serde_json::{Value as Json, json};
+
+use super::evaluator::Condition;
+use super::lag::Marks;
+use crate::clock::{NodeId, ReplicaId};
+use crate::engine::alarm::{Alarm, NodeIdText, ReplicaIdText};
+use crate::engine::consensus::AskError;
+use crate::engine::members::detector::Liveness;
+use crate::engine::members::peer::Peer;
+use crate::engine::{Now, Replica};
+use crate::ordered::OrderedMap;
+
+/// Counting visits every conflict, so the sampler counts only at this interval, in ms.
+const COUNT_CONFLICTS_MS: u64 = 5_000;
+/// The lag of a member still counts for this long after its link has ended, in ms. A slow member loses its link again
+/// and again, and that must not hide its lag. After a longer gap, `partition` fires.
+const LINK_GAP_MS: u64 = 10_000;
+/// The maximum number of members that a text names.
+const NAMES_MAX: usize = 8;
+const REPLACE: &str =
+    "If the host is lost for good, add a new host with the same name and the string of `folkmoot invite`";
+const RECOVER: &str = "If a majority of the voters is lost for good, read `folkmoot cluster recover --help`";
+
+/// The facts that the replica does not know.
+#[derive(Clone, Debug, Default)]
+pub struct HostFacts {
+    /// The reason why the disk takes no writes.
+    pub storage_trouble: Option<String>,
+    /// `None` if the node writes no checkpoints on a schedule.
+    pub checkpoint: Option<CheckpointAge>,
+    /// True if this node has an old cluster key.
+    pub is_locked_out: bool,
+    /// The members that have an old cluster key.
+    pub missed_rotation: Vec<NodeId>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct CheckpointAge {
+    /// The age of the last verified checkpoint. Without one, the time since the node started.
+    pub age_ms: u64,
+    pub every_ms: u64,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Sample {
+    pub conditions: Vec<Condition>,
+    /// The highest lag of a connected member.
+    pub lag_ms: u64,
+    /// The highest time by which the clock of a connected member is ahead.
+    pub clock_ahead_ms: u64,
+}
+
+#[derive(Debug, Default)]
+pub struct Sampler {
+    marks: Marks,
+    /// The time of the last sample in which each member was connected, in ms.
+    connected_ms: OrderedMap<NodeId, u64>,
+    /// The replica's findings at the last sample.
+    seen: Vec<(u64, Alarm)>,
+    waiting_conflicts: usize,
+    count_due_ms: u64,
+}
+
+impl Sampler {
+    /// Call it about once a second, and pass all conditions to the evaluator. An event is in only one sample.
+    pub fn sample(&mut self, replica: &Replica, host: &HostFacts, now: Now) -> Sample {
+        let mut sample = Sample { conditions: self.findings(replica), ..Sample::default() };
+        // A node with an old key reaches nobody. The advice for lost voters would make it split the cluster.
+        if !host.is_locked_out {
+            let conditions = [partition(replica), quorum(replica), not_joined(replica)].into_iter().flatten();
+            sample.conditions.extend(conditions.chain(lost_voters(replica, host)));
+        }
+        self.measure_lag(replica, &mut sample, now);
+        measure_clocks(replica, &mut sample, now);
+        let (backlog, stale) = (self.backlog(replica, now), host.checkpoint.map(stale_checkpoint));
+        sample.conditions.extend([storage(replica, host), salvage(replica), backlog, stale].into_iter().flatten());
+        sample
+    }
+
+    /// The replica keeps most findings until it stops. A finding is a condition if it is new, or if its effect lasts.
+    fn findings(&mut self, replica: &Replica) -> Vec<Condition> {
+        let seen = std::mem::replace(&mut self.seen, replica.alarms().cloned().collect());
+        let id = |text: &ReplicaIdText| text.0.parse::<ReplicaId>().ok();
+        let runs =
+            |id: &ReplicaId| *id == replica.id() || connected(replica).any(|(_, peer)| peer.replica == Some(*id));
+        let host = |peer: &NodeIdText| peer.0.parse().map_or_else(|_| peer.0.clone(), |node| name_of(replica, &node));
+        let condition = |raised: &(u64, Alarm)| {
+            let (alarm, is_new) = (&raised.1, !seen.contains(raised));
+            let (subject, holds) = match alarm {
+                // `measure_clocks` reports these. It also works while nobody writes.
+                Alarm::Skewed { .. } | Alarm::ClockBehind { .. } => return None,
+                Alarm::RolledBack { replica: of, .. }
+                | Alarm::SetBack { replica: of, .. }
+                | Alarm::Cloned { replica: of } => (of.0.clone(), is_new),
+                Alarm::Forked { replica: of, .. } | Alarm::Forged { replica: of, .. } => {
+                    (of.0.clone(), is_new || id(of).is_some_and(|id| replica.is_frozen(&id) && runs(&id)))
+                }
+                Alarm::Fenced { replica: of, .. } => (of.0.clone(), true),
+                Alarm::Discarded { replica: of, .. } => (of.0.clone(), id(of).is_some_and(|id| runs(&id))),
+                Alarm::Diverged { peer } | Alarm::Mended { peer, by_majority: true, .. } => (host(peer), is_new),
+                // A later, harmless repair must not hide this one.
+                Alarm::Mended { peer, .. } => (format!("{} (no majority)", host(peer)), is_new),
+            };
+            let mut condition = holds.then(|| of_alarm(alarm, subject))?;
+            // People know a member by its name. The details keep the id.
+            if let Alarm::Diverged { peer } | Alarm::Mended { peer, .. } = alarm {
+                condition.text = condition.text.replace(&peer.0, &host(peer));
+            }
+            Some(condition)
+        };
+        replica.alarms().filter_map(condition).collect()
+    }
+
+    fn measure_lag(&mut self, replica: &Replica, sample: &mut Sample, now: Now) {
+        for (node, _) in connected(replica) {
+            self.connected_ms.insert(*node, now.mono_ms());
+        }
+        self.connected_ms.retain(|_, at_ms| now.mono_ms().saturating_sub(*at_ms) < LINK_GAP_MS);
+        let members: Vec<_> = self.connected_ms.keys().filter_map(|node| Some((node, replica.peer(node)?))).collect();
+        self.marks.advance(replica.durable(), members.iter().map(|(_, peer)| &peer.durable), now.mono_ms());
+        for (node, peer) in members {
+            let lag_ms = self.marks.lag_ms(&peer.durable, now.mono_ms());
+            sample.lag_ms = sample.lag_ms.max(lag_ms);
+            if lag_ms >= 1_000 {
+                let (host, seconds) = (name_of(replica, node), lag_ms / 1_000);
+                let text = format!("the disk of {host} lacks writes that this node had {seconds} s ago");
+                let condition = with(Condition::new("lag", text), json!({ "host": host }));
+                sample.conditions.push(Condition { subject: host, value: Some(lag_ms as f64 / 1e3), ..condition });
+            }
+        }
+    }
+
+    fn backlog(&mut self, replica: &Replica, now: Now) -> Option<Condition> {
+        if now.mono_ms() >= self.count_due_ms {
+            self.count_due_ms = now.mono_ms() + COUNT_CONFLICTS_MS;
+            self.waiting_conflicts = replica.conflicts().iter().filter(|conflict| conflict.status.waits()).count();
+        }
+        let text = match self.waiting_conflicts {
+            0 => return None,
+            1 => "1 conflict waits for a decision. See `folkmoot conflicts ls`".to_owned(),
+            count => format!("{count} conflicts wait for a decision. See `folkmoot conflicts ls`"),
+        };
+        Some(Condition { value: Some(self.waiting_conflicts as f64), ..Condition::new("conflict_backlog", text) })
+    }
+}
+
+/// The members that have sent a heartbeat on their current link, and are not down.
+fn connected(replica: &Replica) -> impl Iterator<Item = (&NodeId, &Peer)> + Clone {
+    let members = replica.members().iter().filter(|(_, member)| !member.left);
+    let peers = members.filter_map(|(node, _)| Some((node, replica.peer(node)?)));
+    peers.filter(|(_, peer)| peer.liveness != Liveness::Down && peer.established().is_some_and(|link| link.contacted))
+}
+
+fn partition(replica: &Replica) -> Option<Condition> {
+    let mut hosts: Vec<String> = replica.unreachable().iter().map(|node| name_of(replica, node)).collect();
+    let count = Some(hosts.len()).filter(|count| *count > 0)?;
+    hosts.sort();
+    hosts.truncate(NAMES_MAX);
+    let more = if count > NAMES_MAX { format!(" and {} more", count - NAMES_MAX) } else { String::new() };
+    let text = format!(
+        "this node cannot reach {}{more}. The network is split, or these members are down. See `folkmoot peers ls`",
+        hosts.join(", ")
+    );
+    Some(Condition { value: Some(count as f64), ..with(Condition::new("partition", text), json!({ "hosts": hosts })) })
+}
+
+fn quorum(replica: &Replica) -> Option<Condition> {
+    match replica.check_quorum() {
+        Err(AskError::NoQuorum { reached, voters }) => {
+            let text = format!(
+                "this node reaches {reached} of {voters} voters, so it cannot grant locks, VMs or tasks. Start the \
+                 other voters, or repair the network. {RECOVER}"
+            );
+            Some(with(Condition::new("no_quorum", text), json!({ "reached": reached, "voters": voters })))
+        }
+        Err(AskError::LostVote) => Some(Condition::new(
+            "not_voting",
+            "this node is no longer a voter, because its disk was restored, copied or replaced. It reaches no other \
+             voter. If none comes back, read `folkmoot cluster recover --help`",
+        )),
+        _ => None,
+    }
+}
+
+fn not_joined(replica: &Replica) -> Option<Condition> {
+    let text = "this node has not received the data of its cluster yet. `folkmoot status` shows what it waits for";
+    (replica.cluster().is_none() || !replica.has_data()).then(|| Condition::new("not_joined", text))
+}
+
+fn lost_voters(replica: &Replica, facts: &HostFacts) -> impl Iterator<Item = Condition> {
+    let (reached, voters) = replica.voters_reached();
+    replica.ballots().gone().keys().filter(|node| replica.liveness(node) == Liveness::Down).map(move |node| {
+        let (host, needed) = (name_of(replica, node), voters / 2 + 1);
+        let advice = if replica.has_quorum() { REPLACE } else { RECOVER };
+        let old_key = match facts.missed_rotation.contains(node) {
+            true => "It has missed a rotation of the key, so it needs a new join string. ",
+            false => "",
+        };
+        let text = format!(
+            "voter {host} is unreachable. This node reaches {reached} of {voters} voters. A decision needs {needed}. \
+             {old_key}{advice}"
+        );
+        let details = json!({ "host": host, "reached": reached, "voters": voters });
+        Condition { subject: host, ..with(Condition::new("voter_lost", text), details) }
+    })
+}
+
+fn measure_clocks(replica: &Replica, sample: &mut Sample, now: Now) {
+    for (node, peer) in connected(replica) {
+        let ahead_ms = replica.clock_ahead_ms(node);
+        sample.clock_ahead_ms = sample.clock_ahead_ms.max(ahead_ms);
+        if let Some(id) = peer.replica.filter(|_| ahead_ms > replica.config().max_clock_skew_ms) {
+            let host = name_of(replica, node);
+            let alarm = Alarm::Skewed { host: host.clone(), replica: (&id).into(), ahead_ms };
+            sample.conditions.push(of_alarm(&alarm, host));
+        }
+    }
+    if let Some(behind_ms) = replica.clock_behind_ms(now) {
+        let alarm = Alarm::ClockBehind { host: replica.config().name.clone(), behind_ms };
+        sample.conditions.push(of_alarm(&alarm, String::new()));
+    }
+}
+
+fn storage(replica: &Replica, host: &HostFacts) -> Option<Condition> {
+    let failed = replica.storage_failed().then_some("a write to the disk failed");
+    let cause = host.storage_trouble.as_deref().or(failed)?;
+    Some(Condition::new("storage_failed", format!("this node cannot store writes: {cause}")))
+}
+
+fn salvage(replica: &Replica) -> Option<Condition> {
+    let text = "some writes of this node are only in its directory store.damaged-<time>, so keep that directory. They \
+                depend on writes that this node lacks. Start the members that are away. If the alert stays, see \"The \
+                store is damaged\" in docs/operate.md";
+    replica.has_waiting_salvage().then(|| Condition::new("writes_waiting", text))
+}
+
+fn stale_checkpoint(CheckpointAge { age_ms, every_ms }: CheckpointAge) -> Condition {
+    let text = format!(
+        "this node has written no checkpoint for {} s, but should write one every {} s. Run `folkmoot checkpoint \
+         create` to see the cause",
+        age_ms / 1_000,
+        every_ms as f64 / 1e3
+    );
+    Condition { value: Some(age_ms as f64 / every_ms.max(1) as f64), ..Condition::new("checkpoint_stale", text) }
+}
+
+fn of_alarm(alarm: &Alarm, subject: String) -> Condition {
+    Condition { subject, ..with(Condition::new(alarm.kind(), alarm.to_string()), json!(alarm)) }
+}
+
+fn with(mut condition: Condition, details: Json) -> Condition {
+    if let Json::Object(details) = details {
+        condition.details = details.into_iter().filter(|(key, _)| key != "kind").collect();
+    }
+    condition
+}
+
+fn name_of(replica: &Replica, node: &NodeId) -> String {
+    replica.members().get(node).map_or_else(|| node.to_string(), |member| member.name.clone())
+}

@@ -1,0 +1,60 @@
+# Alerting rules for Prometheus. Add this file to `rule_files`, and scrape every node in a job called `folkmoot`.
+# docs/alerts.md has a runbook entry for each alert.
+
+groups:
+  - name: folkmoot
+    rules:
+      # Each node evaluates its built-in alerts and your own rules. This rule passes them on, with the labels `kind` and
+      # `severity`. So each threshold is in one place: the node's `alerts_file`.
+      - alert: FolkmootAlert
+        expr: folkmoot_alerts_firing > 0
+        annotations:
+          summary: "{{ $labels.kind }} fires on {{ $labels.instance }}. Run `folkmoot alerts` there."
+          runbook: "docs/alerts.md#{{ $labels.kind }}"
+
+      # The other rules cover problems for which a node has no alert.
+      - alert: FolkmootNodeDown
+        expr: up{job="folkmoot"} == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}."
+          runbook: docs/alerts.md#folkmootnodedown
+
+      - alert: FolkmootSplitBrain
+        expr: increase(folkmoot_split_brain_total[15m]) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} has found a VM that ran on two hosts."
+          runbook: docs/alerts.md#folkmootsplitbrain
+
+      - alert: FolkmootRequestsFail
+        expr: |
+          sum by (job, instance) (rate(folkmoot_http_requests_total{route=~"/v1/.*", status=~"5.."}[5m]))
+            / sum by (job, instance) (rate(folkmoot_http_requests_total{route=~"/v1/.*"}[5m])) > 0.05
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.instance }} fail."
+          runbook: docs/alerts.md#folkmootrequestsfail
+
+      - alert: FolkmootWebhookFails
+        expr: sum by (job, instance) (increase(folkmoot_alert_notifications_total{outcome!="delivered"}[15m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} could not deliver an alert to its webhook."
+          runbook: docs/alerts.md#folkmootwebhookfails
+
+      # A voter accepts no new locks or tasks at 1,048,576 registers.
+      - alert: FolkmootRegistersRunOut
+        expr: folkmoot_ballot_registers > 0.8 * 1048576
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The voter {{ $labels.instance }} uses more than 80 % of its registers."
+          runbook: docs/alerts.md#folkmootregistersrunout

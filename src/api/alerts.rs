@@ -1,0 +1,20 @@
+//! `/v1/alerts`: the alerts of this node. These operations do not wait for a session's clock, because they must answer
+//! while the node is cut off.
+
+use super::operation::{Ask, Operations, Outcome};
+use crate::contract::{AlertList, AlertRules};
+
+pub(super) fn operations(api: &mut Operations) {
+    api.on("GET /v1/alerts", "listAlerts", list)
+        .says("Lists the firing, pending and resolved alerts of this node, and shows its health score.");
+    api.on("GET /v1/alerts/rules", "listAlertRules", rules)
+        .says("Lists the built-in alerts and your own rules, each with its settings and its status.");
+}
+
+async fn list(ask: Ask) -> Outcome<AlertList> {
+    Ok(ask.node.alerts().list())
+}
+
+async fn rules(ask: Ask) -> Outcome<AlertRules> {
+    Ok(ask.node.alerts().rules())
+}

@@ -1,0 +1,245 @@
+//! Evaluates the rules: once a second, and whenever somebody asks for the alerts.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
+
+use super::settings::AlertSettings;
+use super::views::{health, rule_view, view};
+use super::webhook::Outbox;
+use crate::clock::ClusterId;
+use crate::contract::{AlertList, AlertNotification, AlertRules, AlertState, AlertView};
+use crate::domain::alerts::{Alert, Condition, Evaluator, HostFacts, MetricRule, Sample, Sampler};
+use crate::engine::Replica;
+use crate::node::figures::{counter, gauge, labelled};
+use crate::node::membership::shared_names;
+use crate::node::shared::beside_others;
+use crate::node::{Figure, Node};
+use crate::telemetry::{Metrics, MetricsReader, Scrape};
+
+const EVALUATE_EVERY: Duration = Duration::from_secs(1);
+
+/// The alerts of a node.
+#[derive(Debug, Clone)]
+pub struct Alerts {
+    node: Node,
+}
+
+/// The state of a node's alerts.
+#[derive(Debug, Default)]
+pub(in crate::node) struct Watch {
+    /// Lock it before the replica, and never while you hold the replica's lock.
+    state: Mutex<State>,
+    /// The metrics of the API. They include those of the node.
+    metrics: Mutex<MetricsReader>,
+    pub(super) outbox: Outbox,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    sampler: Sampler,
+    evaluator: Evaluator,
+    /// The measurements of the last sample.
+    lag_ms: u64,
+    clock_ahead_ms: u64,
+    /// The number in the id of the last notification.
+    notifications: u64,
+}
+
+impl Node {
+    pub fn alerts(&self) -> Alerts {
+        Alerts { node: self.clone() }
+    }
+}
+
+impl Alerts {
+    /// The firing, pending and resolved alerts, and the health score.
+    pub fn list(&self) -> AlertList {
+        let state = self.evaluate();
+        let (active, rules) = (state.evaluator.active(), state.evaluator.rules());
+        AlertList {
+            name: self.node.inner.name.clone(),
+            health: health(&active),
+            alerts: active.iter().map(|alert| view(alert, rules)).collect(),
+            resolved: state.evaluator.resolved().map(|alert| view(alert, rules)).collect(),
+            webhook: self.watch().outbox.status(),
+        }
+    }
+
+    /// The firing alerts, the most severe first.
+    pub fn firing(&self) -> Vec<AlertView> {
+        let state = self.evaluate();
+        let firing = state.evaluator.active().into_iter().filter(|alert| alert.state == AlertState::Firing);
+        firing.map(|alert| view(&alert, state.evaluator.rules())).collect()
+    }
+
+    pub fn rules(&self) -> AlertRules {
+        let state = self.evaluate();
+        let (evaluator, active) = (&state.evaluator, state.evaluator.active());
+        let rules = evaluator.rules().iter();
+        AlertRules {
+            rules: rules.map(|(kind, rule)| rule_view(kind, rule, evaluator.reading(kind), &active)).collect(),
+        }
+    }
+
+    /// Replaces the rules and the webhook. Alerts continue if their rules still exist.
+    pub fn configure(&self, settings: AlertSettings) {
+        let mut state = self.watch().state.lock();
+        state.evaluator.set_rules(settings.rules);
+        self.watch().outbox.configure(settings.webhook);
+    }
+
+    /// Lets the rules use the metrics of an API, for as long as this API runs.
+    pub(crate) fn use_metrics(&self, metrics: &Metrics) {
+        *self.watch().metrics.lock() = metrics.reader();
+    }
+
+    /// Reports the last evaluation.
+    pub(in crate::node) fn figures(&self) -> Vec<Figure> {
+        let state = self.watch().state.lock();
+        let active = state.evaluator.active();
+        let health = health(&active);
+        let (lag, ahead) = (state.lag_ms as f64 / 1e3, state.clock_ahead_ms as f64 / 1e3);
+        let mut figures = vec![
+            gauge("folkmoot_lag_seconds", "The longest time for which a connected member has lacked a write", lag),
+            gauge("folkmoot_clock_ahead_seconds", "How far the clock of a connected member is ahead", ahead),
+            gauge("folkmoot_health_score", "The health of this node, from 0 to 100", health.score.into()),
+        ];
+        figures.extend(health.parts.iter().map(|part| {
+            let lost = f64::from(part.points_max - part.points);
+            let figure = gauge("folkmoot_health_points_lost", "Points that a part of the health score has lost", lost);
+            labelled(figure, [("part", &part.name)])
+        }));
+        figures.extend(state.evaluator.rules().iter().filter(|(_, rule)| rule.enabled).map(|(kind, rule)| {
+            let fires = |alert: &&Alert| alert.state == AlertState::Firing && alert.condition.kind == *kind;
+            let count = active.iter().filter(fires).count() as f64;
+            let figure = gauge("folkmoot_alerts_firing", "Alerts that fire now", count);
+            labelled(figure, [("kind", kind), ("severity", rule.severity.name())])
+        }));
+        let status = self.watch().outbox.status().unwrap_or_default();
+        let outcomes = [("delivered", status.delivered), ("failed", status.failed), ("dropped", status.dropped)];
+        figures.extend(outcomes.map(|(outcome, count)| {
+            let figure = counter("folkmoot_alert_notifications", "Notifications for the webhook, by result", count);
+            labelled(figure, [("outcome", outcome)])
+        }));
+        figures
+    }
+
+    fn watch(&self) -> &Watch {
+        &self.node.inner.alerts
+    }
+
+    fn evaluate(&self) -> MutexGuard<'_, State> {
+        let mut state = self.watch().state.lock();
+        // A node that stops closes its links. That is no reason for an alert.
+        if self.node.inner.is_stopping() {
+            return state;
+        }
+        let (sample, cluster_id) = self.sample(&mut state.sampler);
+        (state.lag_ms, state.clock_ahead_ms) = (sample.lag_ms, sample.clock_ahead_ms);
+        let changes = state.evaluator.evaluate(sample.conditions, self.node.now());
+        changes.iter().for_each(log);
+        let resolved = changes.into_iter().filter(|alert| alert.state == AlertState::Resolved);
+        let unsent = state.evaluator.active().into_iter().filter(|alert| self.watch().outbox.lacks(alert));
+        for alert in resolved.chain(unsent) {
+            state.notifications += 1;
+            self.announce(view(&alert, state.evaluator.rules()), state.notifications, cluster_id);
+        }
+        state
+    }
+
+    fn sample(&self, sampler: &mut Sampler) -> (Sample, Option<ClusterId>) {
+        let (node, inner) = (&self.node, &self.node.inner);
+        // `cluster_key` takes the replica's lock, so it must run before this function takes the lock.
+        let misses_members = !inner.replica.read().unreachable().is_empty();
+        let key = misses_members.then(|| node.cluster_key().ok()).flatten();
+        let (storage_trouble, checkpoint) = (inner.storage_trouble(), node.checkpoints().age());
+        let (replica, now) = (inner.replica.read(), node.now());
+        let locked_out = node.key_condition(&replica);
+        let unreachable = replica.unreachable().iter().copied();
+        let missed = unreachable.filter(|id| key.as_ref().is_some_and(|key| key.is_missed_by(&id.to_string())));
+        let facts = HostFacts {
+            storage_trouble: storage_trouble.map(|trouble| trouble.cause),
+            checkpoint,
+            is_locked_out: locked_out.is_some(),
+            missed_rotation: missed.collect(),
+        };
+        let mut sample = sampler.sample(&replica, &facts, now);
+        let of_host = [locked_out, inner.second_cluster.condition(now), node.checkpoints().condition()];
+        sample.conditions.extend(of_host.into_iter().flatten().chain(name_conditions(&replica)));
+        sample.conditions.extend(inner.effects.history.conditions());
+        (sample, replica.cluster())
+    }
+
+    fn announce(&self, alert: AlertView, number: u64, cluster_id: Option<ClusterId>) {
+        let (name, kind, text) = (self.node.inner.name.clone(), &alert.kind, &alert.text);
+        let text = if alert.state == AlertState::Firing {
+            format!("[{}] {kind} on {name}: {text}", alert.severity)
+        } else {
+            format!("[resolved] {} on {name}", title(kind, &alert.subject))
+        };
+        let (id, node) = (format!("{}/{number}", self.node.inner.id_text), self.node.id().to_string());
+        let cluster_id = cluster_id.map(|id| id.to_string());
+        self.watch().outbox.push(AlertNotification { id, name, node, cluster_id, text, alert });
+    }
+
+    /// `None` if no rule needs the metrics.
+    fn sample_every(&self) -> Option<Duration> {
+        let state = self.watch().state.lock();
+        let rules = state.evaluator.rules();
+        (rules.over_metrics().count() > 0).then(|| Duration::from_millis(rules.sample_every().0))
+    }
+
+    /// Renders the metrics without the lock of the state, because the metrics of the alerts need that lock.
+    fn sample_metrics(&self) {
+        let (reader, node) = (self.watch().metrics.lock().clone(), self.node.clone());
+        let text = beside_others(|| reader.render().or_else(|| Metrics::new(move || node.figures()).render().ok()));
+        let scrape = Scrape(text.unwrap_or_default());
+        let value_of = |rule: &MetricRule| scrape.sum(&rule.name, rule.labels.iter());
+        self.watch().state.lock().evaluator.sample_metrics(value_of, self.node.now());
+    }
+}
+
+/// Evaluates the rules until the node stops.
+pub(in crate::node) async fn evaluate_regularly(node: Node) {
+    let (alerts, mut sampled) = (node.alerts(), None::<Instant>);
+    loop {
+        let every = alerts.sample_every();
+        if every.is_some_and(|every| sampled.is_none_or(|at| at.elapsed() >= every)) {
+            sampled = Some(Instant::now());
+            alerts.sample_metrics();
+        }
+        drop(alerts.evaluate());
+        let until_sample = every.zip(sampled).map(|(every, at)| every.saturating_sub(at.elapsed()));
+        tokio::select! {
+            () = tokio::time::sleep(until_sample.unwrap_or(EVALUATE_EVERY).min(EVALUATE_EVERY)) => {}
+            () = node.stopping() => return,
+        }
+    }
+}
+
+fn log(alert: &Alert) {
+    let Condition { kind, subject, text, .. } = &alert.condition;
+    if alert.state == AlertState::Firing {
+        tracing::warn!("alert {kind} fires ({}): {text}", alert.severity);
+    } else {
+        tracing::info!("alert {} is resolved", title(kind, subject));
+    }
+}
+
+fn title(kind: &str, subject: &str) -> String {
+    if subject.is_empty() { kind.to_owned() } else { format!("{kind} ({subject})") }
+}
+
+/// A condition for each name that several live members have.
+fn name_conditions(replica: &Replica) -> impl Iterator<Item = Condition> {
+    shared_names(replica).into_iter().map(|(name, members)| {
+        let ids: Vec<String> = members.iter().map(|id| id.short().to_string()).collect();
+        let text = format!(
+            "the members {} have the same name `{name}`. Set another `name` on one of these hosts, and restart its \
+             node",
+            ids.join(" and ")
+        );
+        Condition { subject: name.to_owned(), ..Condition::new("name_shared", text) }
+    })
+}

@@ -1,0 +1,105 @@
+//! Reads the file of the setting `alerts_file`.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use reqwest::Url;
+use reqwest::header::HeaderValue;
+use serde::Deserialize;
+
+use crate::clock::Millis;
+use crate::domain::alerts::{AlertSeverity, RuleSpec, Rules};
+use crate::ordered::OrderedMap;
+
+/// The default has the built-in alerts, and no webhook.
+#[derive(Debug, Clone, Default)]
+pub struct AlertSettings {
+    pub rules: Rules,
+    pub webhook: Option<Webhook>,
+}
+
+/// The receiver of notifications. Its URL is a secret, because many services put a token into the path.
+#[derive(Clone)]
+pub struct Webhook {
+    pub(super) url: Url,
+    pub(super) authorization: Option<HeaderValue>,
+    /// Alerts of a lower severity are not sent.
+    pub(super) severity: AlertSeverity,
+}
+
+impl fmt::Debug for Webhook {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Webhook").field("severity", &self.severity).finish_non_exhaustive()
+    }
+}
+
+/// The text never quotes the webhook's URL or its authorization.
+#[derive(Debug, thiserror::Error)]
+pub enum AlertSettingsError {
+    #[error("cannot read the alerts file {}: {error}", path.display())]
+    Unreadable { path: PathBuf, error: std::io::Error },
+    #[error("{}: {cause}", path.display())]
+    Invalid { path: PathBuf, cause: String },
+}
+
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct File {
+    webhook: Option<String>,
+    webhook_authorization: Option<String>,
+    webhook_severity: Option<AlertSeverity>,
+    sample_every: Option<String>,
+    rules: OrderedMap<String, RuleSpec>,
+}
+
+impl AlertSettings {
+    /// Reads a TOML file. `docs/alerts.md` describes it.
+    pub fn read(path: &Path) -> Result<Self, AlertSettingsError> {
+        let text = std::fs::read_to_string(path);
+        let text = text.map_err(|error| AlertSettingsError::Unreadable { path: path.to_owned(), error })?;
+        text.parse().map_err(|cause| AlertSettingsError::Invalid { path: path.to_owned(), cause })
+    }
+}
+
+impl std::str::FromStr for AlertSettings {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        // The full error of the parser would quote the line.
+        let file: File = toml::from_str(text).map_err(|error| {
+            let before = text.bytes().take(error.span().map_or(0, |span| span.start));
+            format!("line {}: {}", before.filter(|byte| *byte == b'\n').count() + 1, without_value(error.message()))
+        })?;
+        let every = file.sample_every.as_deref().map(str::parse::<Millis>).transpose();
+        let every = every.map_err(|cause| format!("`sample_every`: {cause}"))?;
+        let rules = Rules::new(&file.rules, every).map_err(|error| error.to_string())?;
+        Ok(Self { rules, webhook: file.into_webhook()? })
+    }
+}
+
+/// The parser quotes a value that it does not expect. This value can be a secret in the wrong place.
+fn without_value(message: &str) -> String {
+    match message.rsplit_once(", expected ").filter(|_| !message.starts_with("unknown field")) {
+        Some((_, "struct RuleSpec")) => "a rule must be a table. Put all other keys before the rules".to_owned(),
+        Some((_, expected)) => format!("the value must be {expected}"),
+        None => message.to_owned(),
+    }
+}
+
+impl File {
+    fn into_webhook(self) -> Result<Option<Webhook>, String> {
+        let Some(url) = self.webhook else {
+            let is_half_set = self.webhook_authorization.is_some() || self.webhook_severity.is_some();
+            return if is_half_set { Err("the keys `webhook_…` need a URL in `webhook`".into()) } else { Ok(None) };
+        };
+        let url = Url::parse(&url).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
+        let url = url.ok_or("`webhook` must be a URL that starts with https:// or http://")?;
+        if self.webhook_authorization.is_some() && (!url.username().is_empty() || url.password().is_some()) {
+            return Err("`webhook` has a user or a password: remove it, or remove `webhook_authorization`".into());
+        }
+        let authorization = self.webhook_authorization.as_deref().map(HeaderValue::from_str).transpose();
+        let mut authorization = authorization.map_err(|_| "`webhook_authorization` must be one line of text")?;
+        authorization.iter_mut().for_each(|value| value.set_sensitive(true));
+        Ok(Some(Webhook { url, authorization, severity: self.webhook_severity.unwrap_or(AlertSeverity::Warning) }))
+    }
+}
