@@ -1,0 +1,137 @@
+// The report of one run: its verdict, its timeline, and the steps near the cursor.
+
+import { render } from 'preact.js';
+import { many, number } from 'text.js';
+import { badge, Card, empty, html, Table } from 'view.js';
+import { go, Lanes, Legend, view, zoom } from './lanes.js';
+import { endUs, entries, faults, finding, firstAt, lab, ms, nodes, run, seed, steps } from './run.js';
+
+const LINES_MAX = 30;
+const TROUBLE = ['finding', 'alarm', 'fault', 'failed'];
+const TITLE = `${run.scenario}, seed ${seed}${lab ? ', on real processes' : ''}`;
+
+function Report() {
+  const named = faults.map((it) => ({ ...it, text: it.until_us ? `${it.text} until ${ms(it.until_us)}` : it.text }));
+  return html`<main>
+    <div class="top"><h1>${TITLE}</h1></div>
+    ${run.about && html`<p class="muted">${run.about}</p>`}
+    <${Verdict} />
+    <${Card} title="Timeline">
+      ${lab && html`<p class="muted">
+        The lanes show the faults, and the answers to clients. A run of real processes records no messages.
+      </p>`}
+      <${Lanes} /><${Cursor} />
+      <p class="muted">
+        <kbd>←</kbd> <kbd>→</kbd> step, <kbd>+</kbd> <kbd>−</kbd> zoom
+        ${finding && html`, <kbd>f</kbd> go to the failed check`}. Drag to move, and click to set the cursor.
+      </p>
+      <h3>Legend</h3><${Legend} />
+    <//>
+    ${lab && html`<${Checks} />`}
+    <div class="columns">
+      <${NearCursor} />
+      <div class="stack">
+        <${Trouble} />
+        <${Card} title="Faults">
+          ${list(named, 'This run has no faults.')}
+          <details><summary>The plan, as a scenario</summary><pre>${run.plan_toml}</pre></details>
+        <//>
+      </div>
+    </div>
+  </main>`;
+}
+
+function Verdict() {
+  const failed = lab?.checks.filter(({ wrong }) => wrong.length) ?? [];
+  const place = finding?.at_us ? ` at ${ms(finding.at_us)} on n${finding.node}` : '';
+  const equal = run.converged_us !== null &&
+    `All nodes were equal ${ms(run.converged_us)} after the last fault and the last write.`;
+  const [tone, title, text] = finding ? ['bad', `The check “${finding.oracle}” failed${place}`, finding.text]
+    : failed.length ? ['bad', `${failed.length} of ${lab.checks.length} checks failed`, failed[0].wrong[0]]
+    : ['good', 'All checks passed', equal];
+  return html`<div class="verdict ${tone}"><h2>${title}</h2><p>${text}</p><p class="muted">${facts()}</p></div>`;
+}
+
+function facts() {
+  const { tally, drawn, entries_dropped: dropped } = run;
+  const own = lab ? [
+    `${many(lab.acknowledged, 'write')} acknowledged, ${lab.refused} failed, ${lab.unknown} unknown`,
+    `${lab.write_p50_ms.toFixed(1)} ms p50, ${lab.write_p99_ms.toFixed(1)} ms p99`,
+    `links: ${lab.links}`,
+    `packets: ${lab.packets.passed} passed, ${lab.packets.cut} cut off, ${lab.packets.lost} lost, ` +
+      `${lab.packets.overflowed} dropped by a full link`,
+    `at most ${lab.memory_mib_max} MiB of memory for a node`,
+  ] : [
+    many(tally.writes, 'write'), many(tally.messages, 'message'), many(tally.starts, 'start'),
+    `trace ${run.trace_hash}`,
+  ];
+  const rest = [drawn.length > 0 && `drawn: ${drawn.join(', ')}`, dropped > 0 && `${number(dropped)} steps left out`];
+  return [many(nodes, 'node'), many(tally.faults, 'fault'), ...own, ...rest].filter(Boolean).join(' · ');
+}
+
+function Cursor() {
+  const text = ms(view.value.cursor);
+  return html`<label class="slider">The cursor is at ${text} of ${ms(endUs)}
+    <input type="range" min="0" max=${endUs} value=${view.value.cursor} aria-valuetext=${text}
+      onInput=${(event) => go(Number(event.target.value))} />
+  </label>`;
+}
+
+function Checks() {
+  const columns = {
+    Check: ({ oracle }) => oracle,
+    Result: ({ wrong }) => (wrong.length ? badge('failed') : badge('passed', 'good')),
+    Checked: ({ checked }) => number(checked),
+    Details: ({ wrong }) => wrong.map((text) => html`<p class="long">${text}</p>`),
+  };
+  return html`<${Card} title="Checks">
+    <${Table} label="Checks" columns=${columns} rows=${lab.checks} none="This run has no checks." />
+    ${lab.left_out.map((text) => html`<p class="note">Left out: ${text}</p>`)}
+  <//>`;
+}
+
+function NearCursor() {
+  const { cursor } = view.value;
+  const at = firstAt(steps, cursor);
+  const near = steps.slice(Math.max(0, at - 6), at + 14);
+  return html`<${Card} title="Steps near the cursor">${list(near, 'This run has no steps.', cursor)}<//>`;
+}
+
+/** Lists the last steps of the node whose check failed. Without a failed check, lists the alarms. */
+function Trouble() {
+  if (!finding?.at_us) {
+    const alarms = entries.filter(({ what }) => what === 'alarm' || what === 'finding');
+    return html`<${Card} title="Alarms">${list(alarms.slice(0, LINES_MAX), 'No node raised an alarm.')}<//>`;
+  }
+  const matters = ({ node, peer, what }) => [node, peer].includes(finding.node) || ['fault', 'healed'].includes(what);
+  const before = steps.slice(0, firstAt(steps, finding.at_us + 1)).filter(matters).slice(-LINES_MAX);
+  return html`<${Card} title="Before the failed check">${list(before, 'No step came before it.')}<//>`;
+}
+
+function list(some, none, cursor) {
+  if (!some.length) return empty(none);
+  return html`<ul class="steps">${some.map(({ at_us, node, peer, what, text }) => html`<li>
+    <button class=${TROUBLE.includes(what) ? 'bad' : ''} aria-current=${at_us === cursor} onClick=${() => go(at_us)}>
+      <span>${ms(at_us)}</span> <b>n${node}${peer != null && `${what === 'arrive' ? '←' : '→'}n${peer}`}</b>
+      ${` ${what} ${text}`}
+    </button>
+  </li>`)}</ul>`;
+}
+
+const goTo = (step) => step && go(step.at_us);
+const KEYS = {
+  ArrowRight: () => goTo(steps[firstAt(steps, view.value.cursor + 1)]),
+  ArrowLeft: () => goTo(steps[firstAt(steps, view.value.cursor) - 1]),
+  '+': () => zoom(0.7),
+  '=': () => zoom(0.7),
+  '-': () => zoom(1.4),
+  f: () => goTo(finding),
+};
+addEventListener('keydown', (event) => {
+  if (event.ctrlKey || event.metaKey || event.altKey || !Object.hasOwn(KEYS, event.key)) return;
+  event.preventDefault();
+  KEYS[event.key]();
+});
+
+document.title = TITLE;
+render(html`<${Report} />`, document.getElementById('app'));
