@@ -1,0 +1,161 @@
+//! One call of a tool, and its requests to the HTTP API.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use axum::body::Bytes;
+use axum::http::Method;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use parking_lot::Mutex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::contract::url::{encode, query};
+use crate::document::Address;
+use crate::document::address::AddressError;
+use crate::node::Token;
+
+/// Sends requests to the HTTP API, with the permissions of the MCP client.
+pub trait Gateway: Debug + Send + Sync {
+    fn send(&self, request: Request) -> BoxFuture<'_, Result<Reply, Failure>>;
+
+    /// Opens a stream of server-sent events.
+    fn open(&self, path: String) -> BoxFuture<'_, Result<Events, Failure>>;
+}
+
+pub type Events = BoxStream<'static, Result<Bytes, Failure>>;
+
+#[derive(Debug)]
+pub struct Request {
+    pub method: Method,
+    /// The encoded path, with its query.
+    pub path: String,
+    pub body: Option<Value>,
+    /// The node must have these writes before it answers.
+    pub clock: Token,
+}
+
+/// A successful answer.
+#[derive(Debug)]
+pub struct Reply {
+    pub body: Vec<u8>,
+    pub etag: Option<String>,
+    pub clock: Token,
+    pub warning: Option<String>,
+}
+
+/// The reason why a tool failed. The agent reads the message, which says whether anything was changed.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct Failure {
+    /// The type of the API's problem, if the API refused a request.
+    pub problem: Option<String>,
+    pub message: String,
+}
+
+impl Failure {
+    pub fn new(message: impl Into<String>) -> Self {
+        Self { problem: None, message: message.into() }
+    }
+
+    /// True if the type of the problem ends with `code`, such as `not-found`.
+    pub fn is(&self, code: &str) -> bool {
+        self.problem.as_deref().and_then(|problem| problem.rsplit(':').next()) == Some(code)
+    }
+}
+
+impl From<AddressError> for Failure {
+    fn from(error: AddressError) -> Self {
+        Self::new(error.to_string())
+    }
+}
+
+/// One call of a tool. Its clones share what they have seen.
+#[derive(Debug, Clone)]
+pub struct Call {
+    gateway: Arc<dyn Gateway>,
+    /// The collection of the knowledge graph.
+    pub(super) memory: String,
+    /// The clock that the MCP client sent.
+    clock: Token,
+    seen: Arc<Mutex<Seen>>,
+}
+
+/// The clock of all answers so far, and the first warning.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Seen {
+    pub clock: Token,
+    pub warning: Option<String>,
+}
+
+impl Call {
+    pub fn new(gateway: Arc<dyn Gateway>, memory: &str, clock: Token) -> Self {
+        let seen = Arc::new(Mutex::new(Seen { clock: clock.clone(), warning: None }));
+        Self { gateway, memory: memory.to_owned(), clock, seen }
+    }
+
+    /// A reason to doubt the result, for example a node that lacks the data of its cluster.
+    pub fn warning(&self) -> Option<String> {
+        self.seen().warning
+    }
+
+    pub(super) fn seen(&self) -> Seen {
+        self.seen.lock().clone()
+    }
+
+    pub(super) fn warn(&self, warning: String) {
+        self.seen.lock().warning.get_or_insert(warning);
+    }
+
+    /// `parameters` become the query. Null values are left out.
+    pub(super) async fn get<T: DeserializeOwned>(&self, path: &str, parameters: Value) -> Result<T, Failure> {
+        self.exchange(Method::GET, format!("{path}{}", query(&parameters)), None).await?.parse()
+    }
+
+    pub(super) async fn post<T: DeserializeOwned>(&self, path: &str, body: impl Serialize) -> Result<T, Failure> {
+        self.send(Method::POST, path, json!(body)).await
+    }
+
+    pub(super) async fn send<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Value,
+    ) -> Result<T, Failure> {
+        self.exchange(method, path.to_owned(), Some(body)).await?.parse()
+    }
+
+    pub(super) async fn exchange(&self, method: Method, path: String, body: Option<Value>) -> Result<Reply, Failure> {
+        let reply = self.gateway.send(Request { method, path, body, clock: self.clock.clone() }).await?;
+        self.seen.lock().clock.merge(&reply.clock);
+        reply.warning.iter().for_each(|warning| self.warn(warning.clone()));
+        Ok(reply)
+    }
+
+    pub(super) async fn open(&self, path: String) -> Result<Events, Failure> {
+        self.gateway.open(path).await
+    }
+}
+
+impl Reply {
+    pub(super) fn parse<T: DeserializeOwned>(&self) -> Result<T, Failure> {
+        serde_json::from_slice(&self.body).map_err(|error| {
+            Failure::new(format!("cannot understand the node's answer: {error}. Does the node have another version?"))
+        })
+    }
+}
+
+/// The path of a document below `root`, such as `/v1/docs`.
+pub(super) fn document_path(root: &str, address: &Address) -> String {
+    format!("{root}/{}/{}", address.collection(), encode(address.id(), false))
+}
+
+/// Encodes a name as one segment of a path. Refuses a name that would lead to another operation.
+pub(super) fn segment(name: &str) -> Result<String, Failure> {
+    match name {
+        "" | "." | ".." => Err(Failure::new(format!("`{name}` is not a valid name: choose another one"))),
+        _ => Ok(encode(name, false)),
+    }
+}

@@ -1,0 +1,141 @@
+//! The tools that read, write and find documents.
+
+use axum::http::Method;
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::{Map, Value, json};
+
+use super::call::{Call, Failure, document_path};
+use super::tool::{Outcome, page_len};
+use crate::contract::url::query;
+use crate::contract::{Document, Embedding, Listing, NearestQuery, Neighbours};
+use crate::document::Address;
+use crate::document::address::check_collection;
+use crate::ordered::OrderedMap;
+
+/// Reads a shared JSON document. `siblings` lists values that were written concurrently.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Read {
+    /// collection/id, such as notes/plan
+    document: String,
+    /// A past time: ISO, or an age such as -2h
+    at: Option<String>,
+}
+
+pub(super) async fn read(call: Call, Read { document, at }: Read) -> Outcome {
+    let path = document_path("/v1/docs", &Address::parse(&document)?) + &query(&json!({ "at": at }));
+    let reply = call.exchange(Method::GET, path, None).await?;
+    let document: Document = reply.parse()?;
+    document.coverage.iter().flat_map(|coverage| coverage.warnings()).for_each(|warning| call.warn(warning));
+    let mut shown = shown(document);
+    if let Some(etag) = &reply.etag {
+        shown["etag"] = json!(etag.trim_matches('"'));
+    }
+    Ok(shown.into())
+}
+
+/// Creates, changes or deletes a document. Concurrent changes of different fields merge.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Write {
+    /// collection/id
+    document: String,
+    /// Fields to set. null removes a field
+    set: Option<Map<String, Value>>,
+    /// Integers to add to counters, by field
+    increment: Option<OrderedMap<String, i64>>,
+    delete: Option<bool>,
+    /// Write only if the document still has this etag
+    if_match: Option<String>,
+}
+
+pub(super) async fn write(call: Call, Write { document, set, increment, delete, if_match }: Write) -> Outcome {
+    let address = Address::parse(&document)?;
+    let mut writes = Vec::new();
+    writes.extend(set.map(|fields| json!({ "op": "patch", "fields": fields, "upsert": true })));
+    let ops: Vec<_> =
+        increment.into_iter().flatten().map(|(field, by)| json!({ "field": field, "incr": by })).collect();
+    if !ops.is_empty() {
+        writes.push(json!({ "op": "patch", "ops": ops, "upsert": true }));
+    }
+    match (delete.unwrap_or(false), writes.is_empty()) {
+        (true, true) => writes.push(json!({ "op": "delete" })),
+        (false, false) => {}
+        _ => return Err(Failure::new("give `set` or `increment`, or only `delete`; nothing was changed")),
+    }
+    for write in &mut writes {
+        (write["collection"], write["id"]) = (json!(address.collection()), json!(address.id()));
+    }
+    if let (Some(first), Some(etag)) = (writes.first_mut(), if_match) {
+        first["if_match"] = json!(format!("\"{}\"", etag.trim_matches('"')));
+    }
+    call.post::<IgnoredAny>("/v1/batch", json!({ "writes": writes })).await?;
+    Ok(json!({ "saved": true }).into())
+}
+
+/// Lists or finds the documents of a collection, such as tasks.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Find {
+    collection: String,
+    /// A CEL filter, such as owner == "ada" && size > 2
+    #[serde(rename = "where")]
+    filter: Option<String>,
+    /// The start of the ids
+    prefix: Option<String>,
+    /// Fields, such as owner,-size
+    sort: Option<String>,
+    /// Return only these fields, such as owner,size
+    select: Option<String>,
+    /// A vector. Ranks by the similarity of the field `embedding`
+    near: Option<Vec<f64>>,
+    /// The `next` of the last page
+    after: Option<String>,
+    limit: Option<usize>,
+}
+
+pub(super) async fn find(call: Call, find: Find) -> Outcome {
+    let Find { collection, filter, prefix, sort, select, near, after, limit } = find;
+    check_collection(&collection)?;
+    let limit = page_len(limit);
+    if let Some(vector) = near {
+        if sort.is_some() || after.is_some() {
+            return Err(Failure::new("`near` gives one page, the most similar first: leave out `sort` and `after`"));
+        }
+        let prefix = prefix.unwrap_or_default();
+        let search = NearestQuery { limit, prefix, filter, select, ..NearestQuery::of(Embedding::Numbers(vector)) };
+        return nearest(&call, &collection, search).await;
+    }
+    let parameters =
+        json!({ "where": filter, "prefix": prefix, "sort": sort, "select": select, "after": after, "limit": limit });
+    let page: Listing = call.get(&format!("/v1/docs/{collection}"), parameters).await?;
+    page.findings.warning.into_iter().for_each(|warning| call.warn(warning));
+    Ok(json!({ "items": page.items.into_iter().map(shown).collect::<Vec<_>>(), "next": page.next }).into())
+}
+
+async fn nearest(call: &Call, collection: &str, search: NearestQuery) -> Outcome {
+    let found: Neighbours = call.post(&format!("/v1/nearest/{collection}"), search).await?;
+    found.warning.into_iter().for_each(|warning| call.warn(warning));
+    let items = found.items.into_iter().map(|neighbour| {
+        let mut item = shown(neighbour.document);
+        item["score"] = json!(neighbour.score);
+        item
+    });
+    Ok(json!({ "items": items.collect::<Vec<_>>() }).into())
+}
+
+/// Leaves out the parts that an agent does not need, and those that are empty.
+fn shown(Document { id, fields, siblings, expired_fields, stale, .. }: Document) -> Value {
+    let mut shown = json!({ "id": id, "fields": fields });
+    for (field, siblings) in siblings {
+        shown["siblings"][field] = siblings.into_iter().map(|sibling| sibling.value).collect();
+    }
+    for (key, fields) in [("expired_fields", expired_fields), ("stale", stale)] {
+        if !fields.is_empty() {
+            shown[key] = json!(fields);
+        }
+    }
+    shown
+}

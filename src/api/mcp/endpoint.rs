@@ -1,0 +1,165 @@
+//! `/mcp`: serves the protocol with the transport Streamable HTTP. The endpoint has no sessions, so any node can answer
+//! any request.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use axum::body::Body;
+use axum::http::{self, HeaderValue, Method, header};
+use axum::response::Response;
+use futures::future::BoxFuture;
+use futures::{StreamExt, TryStreamExt};
+use parking_lot::Mutex;
+use rmcp::transport::streamable_http_server::session::never::NeverSessionManager;
+use rmcp::transport::streamable_http_server::{StreamableHttpServerConfig, StreamableHttpService};
+use serde::de::IgnoredAny;
+
+use super::call::{Events, Failure, Gateway, Reply, Request};
+use super::server::{MEMORY_DEFAULT, Server};
+use crate::api::body::{BODY_BYTES_MAX, JSON};
+use crate::api::openapi::OBJECT;
+use crate::api::operation::{Ask, CLOCK, OnlyRead, Operations, Outcome, Raw, clock_of, with_clock};
+use crate::api::permission::Permission;
+use crate::api::problem::{Kind, Problem};
+use crate::api::query::Parameter;
+use crate::api::routes::Route;
+use crate::contract::Role;
+use crate::document::address::{COLLECTION_BYTES_MAX, check_collection};
+use crate::node::Token;
+
+/// The maximum size of the answer to one request of a tool. A page of documents has at most 16 MiB, unless its first
+/// document is larger.
+const REPLY_BYTES_MAX: usize = 64 << 20;
+
+static MEMORY: Parameter =
+    Parameter::text("memory", COLLECTION_BYTES_MAX, "The collection of the knowledge graph (default `memory`).");
+
+pub(in crate::api) fn operations(api: &mut Operations) {
+    api.on("POST /mcp", "mcp", serve)
+        .says(
+            "Serves tools for AI agents with the Model Context Protocol. That protocol defines the headers, the bodies \
+             and further errors. A tool can do only what the request's token allows.",
+        )
+        .takes(&[&MEMORY])
+        .accepts(&[(JSON, OBJECT)])
+        .problems(&[Kind::BadName]);
+}
+
+async fn serve(ask: Ask) -> Outcome {
+    let memory = ask.params.text(&MEMORY).unwrap_or(MEMORY_DEFAULT);
+    check_collection(memory)?;
+    // This checks the depth, and refuses numbers that parsing would round.
+    ask.received()?.json::<IgnoredAny>()?;
+    // The requests of the tool need permits for work, so this request must not hold one.
+    ask.turn.enter(&ask.api.rooms.patient).await?;
+    let seen = Mutex::new(ask.clock.clone());
+    let gateway = Arc::new(InProcess { ask: ask.clone(), seen, has_written: AtomicBool::new(false) });
+    let server = Server::new(gateway.clone(), memory);
+    // The gate has checked `Host` and `Origin`. Unlike the check of `rmcp`, it knows all names of this API.
+    let config = StreamableHttpServerConfig::default()
+        .disable_allowed_hosts()
+        .with_legacy_session_mode(false)
+        .with_json_response(true)
+        .with_max_request_body_bytes(BODY_BYTES_MAX);
+    let sessions = Arc::new(NeverSessionManager::default());
+    let service = StreamableHttpService::new(move || Ok(server.clone()), sessions, config);
+    let mut request = http::Request::new(Body::from(ask.received()?.bytes().to_vec()));
+    (*request.method_mut(), *request.headers_mut()) = (Method::POST, ask.headers.clone());
+    let mut response = service.handle(request).await.map(Body::new);
+    if !gateway.has_written.load(Ordering::Relaxed) {
+        response.extensions_mut().insert(OnlyRead);
+    }
+    let clock = ask.clock_with(&gateway.seen.lock());
+    Ok(Raw(with_clock(response, &clock)))
+}
+
+/// Calls the operations of this API as the sender of an MCP request. They check the role and the scopes.
+struct InProcess {
+    ask: Ask,
+    seen: Mutex<Token>,
+    has_written: AtomicBool,
+}
+
+impl InProcess {
+    async fn respond(&self, Request { method, path, body, mut clock }: Request) -> Result<Response, Problem> {
+        clock.merge(&self.ask.clock);
+        let mut request = http::Request::builder().method(method).uri(path);
+        request = request.header(header::CONTENT_TYPE, HeaderValue::from_static(JSON));
+        if !clock.is_empty() {
+            request = request.header(CLOCK, clock.to_string());
+        }
+        let request = request.body(body.map_or_else(Body::empty, |body| body.to_string().into()));
+        let request = request.map_err(|_| Problem::new(Kind::UrlTooLong, "an argument is too long: shorten it"))?;
+        let operation = Route::of(request.uri().path()).operation(request.method());
+        let operation = operation.ok_or_else(|| Problem::new(Kind::BadName, "a name is not valid: choose another"))?;
+        if !matches!(operation.permission, Permission::Needs(Role::Read, _)) {
+            self.has_written.store(true, Ordering::Relaxed);
+        }
+        operation.serve(self.ask.api.clone(), self.ask.caller.clone(), request).await
+    }
+}
+
+impl Gateway for InProcess {
+    fn send(&self, request: Request) -> BoxFuture<'_, Result<Reply, Failure>> {
+        Box::pin(async move {
+            let warning = self.ask.node.lacks_data().map(str::to_owned);
+            let (head, body) = self.respond(request).await?.into_parts();
+            let body = axum::body::to_bytes(body, REPLY_BYTES_MAX).await.map_err(unreadable)?;
+            let etag = head.headers.get(header::ETAG).and_then(|etag| etag.to_str().ok()).map(str::to_owned);
+            let clock = clock_of(&head.headers)?;
+            self.seen.lock().merge(&clock);
+            Ok(Reply { body: body.into(), etag, clock, warning })
+        })
+    }
+
+    fn open(&self, path: String) -> BoxFuture<'_, Result<Events, Failure>> {
+        Box::pin(async move {
+            let response = self.respond(Request { method: Method::GET, path, body: None, clock: Token::default() });
+            Ok(response.await?.into_body().into_data_stream().map_err(unreadable).boxed())
+        })
+    }
+}
+
+impl std::fmt::Debug for InProcess {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("InProcess").finish_non_exhaustive()
+    }
+}
+
+impl From<Problem> for Failure {
+    fn from(problem: Problem) -> Self {
+        Self { problem: Some(problem.kind().urn()), message: problem.detail().to_owned() }
+    }
+}
+
+fn unreadable(error: axum::Error) -> Failure {
+    Failure::new(format!("cannot read the node's answer: {error}. Ask for less"))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use crate::api::room::{AnswerRoom, RequestLimits};
+    use crate::api::server::Server;
+
+    #[tokio::test]
+    async fn a_large_result_needs_memory_unless_the_tool_has_written() {
+        const ROOM: usize = 1 << 20;
+        let room = AnswerRoom::new(ROOM, 4);
+        let server = Server::within(RequestLimits { answers: room.clone(), ..RequestLimits::of(64) }).await;
+        let call = async |tool: &str, arguments: Value| {
+            let params = json!({ "name": tool, "arguments": arguments });
+            let body = json!({ "jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": params }).to_string();
+            let headers = [("content-type", "application/json"), ("accept", "application/json, text/event-stream")];
+            server.ask("POST", "/mcp", &headers, body.as_bytes()).await
+        };
+        let others = room.take(ROOM);
+        // The document is a small answer. The result is not, because it has the text twice.
+        let entity = json!({ "name": "ada", "entityType": "person", "observations": ["x".repeat(40_000)] });
+        assert_eq!(call("create_entities", json!({ "entities": [entity] })).await.status, 200);
+        call("read_graph", json!({})).await.problem("busy");
+        drop(others);
+        assert_eq!(call("read_graph", json!({})).await.status, 200);
+    }
+}

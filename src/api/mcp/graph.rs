@@ -1,0 +1,302 @@
+//! Reads and changes the knowledge graph.
+//!
+//! A change reads the documents that it names, and writes one batch. The batch only adds or removes keys, so it needs
+//! no precondition, and cannot undo the write of another agent.
+
+use schemars::JsonSchema;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::call::{Call, Failure, document_path};
+use super::layout::{ENTITIES, Ends, RELATIONS, StoredEntity, StoredRelation, entity_id, relation_id};
+use super::tool::{Outcome, shown, too_large};
+use crate::contract::{BatchWrite, Document, Indexed, Listing, Op, PATCH_OPS_MAX, Verb, WRITES_MAX};
+use crate::document::Address;
+use crate::ordered::{OrderedMap, OrderedSet};
+
+/// The maximum number of entities or relations in one change. They must fit into one batch.
+pub const ITEMS_MAX: usize = WRITES_MAX;
+/// The number of documents in one page of a scan: the most that the API allows.
+const SCAN_LEN: usize = 1_000;
+
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Entity {
+    pub name: String,
+    pub entity_type: String,
+    /// One fact in each
+    pub observations: Vec<String>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Relation {
+    pub from: String,
+    pub to: String,
+    pub relation_type: String,
+}
+
+/// Entities and relations, in the order of their creation.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Graph {
+    pub entities: Vec<Entity>,
+    pub relations: Vec<Relation>,
+}
+
+impl Graph {
+    /// Reads the whole graph, however large it is.
+    pub async fn export(call: &Call) -> Outcome<Self> {
+        Self::read(call, None, usize::MAX).await
+    }
+
+    /// Adds everything that the stored graph lacks. Unlike the tool `create_entities`, it also adds observations to
+    /// entities that exist. Each list can have up to [`ITEMS_MAX`] items.
+    pub async fn import(&self, call: &Call) -> Outcome<()> {
+        Change::new(call).create_entities(&self.entities, Existing::Extend).await?;
+        Change::new(call).create_relations(&self.relations).await.map(drop)
+    }
+
+    /// Reads the entities that `filter` accepts, and each relation that starts or ends at one of them. Without a
+    /// filter, it also reads the relations between entities that do not exist.
+    pub(super) async fn read(
+        call: &Call,
+        filter: Option<&(dyn Fn(&Entity) -> bool + Sync)>,
+        bytes_max: usize,
+    ) -> Outcome<Self> {
+        let mut bytes_left = bytes_max;
+        let mut count = |len: usize| -> Outcome<()> {
+            bytes_left = bytes_left.checked_sub(len).ok_or_else(too_large)?;
+            Ok(())
+        };
+        let (mut entities, mut creations) = (Vec::new(), OrderedMap::new());
+        scan(call, ENTITIES, |_, stored: StoredEntity| {
+            let entity = stored.shown();
+            if filter.is_none_or(|accepts| accepts(&entity)) {
+                let len = json!(entity).to_string().len();
+                if len > bytes_max {
+                    // A narrower search does not help here.
+                    return Err(Failure::new(format!(
+                        "the entity `{}` is larger than {} MiB. Ask the user to print it with `folkmoot mcp export`, \
+                         and to split it",
+                        shown(&entity.name),
+                        bytes_max >> 20
+                    )));
+                }
+                count(len)?;
+                entities.push((stored.creations(), entity));
+            }
+            creations.insert(stored.name.clone(), stored.creations());
+            Ok(())
+        })
+        .await?;
+        let names: OrderedSet<String> = entities.iter().map(|(_, entity)| entity.name.clone()).collect();
+        let mut relations = Vec::new();
+        scan(call, RELATIONS, |_, stored: StoredRelation| {
+            let Relation { from, to, .. } = &stored.relation;
+            let of = |name: &String| creations.get(name).cloned().unwrap_or_default();
+            if (filter.is_none() || names.contains(from) || names.contains(to))
+                && let Some(since) = stored.visible_since(&Ends { from: of(from), to: of(to) })
+            {
+                count(json!(stored.relation).to_string().len())?;
+                relations.push((since, stored.relation));
+            }
+            Ok(())
+        })
+        .await?;
+        Ok(Self { entities: in_order(entities), relations: in_order(relations) })
+    }
+}
+
+/// Says what the creation of an entity does if the entity exists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Existing {
+    Skip,
+    /// Add the observations that the entity lacks.
+    Extend,
+}
+
+/// One change of the graph. It fails with `not-found` if another agent deletes a document between the read and the
+/// write. In this case, repeat the change.
+pub(super) struct Change<'c> {
+    call: &'c Call,
+    /// The entities that were read, by name. They include the effects of `writes`.
+    entities: OrderedMap<String, Option<StoredEntity>>,
+    writes: Vec<BatchWrite>,
+}
+
+impl<'c> Change<'c> {
+    pub fn new(call: &'c Call) -> Self {
+        Self { call, entities: OrderedMap::new(), writes: Vec::new() }
+    }
+
+    /// Returns the entities that were created.
+    pub async fn create_entities(mut self, entities: &[Entity], existing: Existing) -> Outcome<Vec<Entity>> {
+        let mut created: Vec<&String> = Vec::new();
+        for Entity { name, entity_type, observations } in entities {
+            let slot = self.entity(name).await?;
+            let (entity, mut ops) = match slot {
+                Some(_) if existing == Existing::Skip && !created.contains(&name) => continue,
+                Some(entity) => (entity, Vec::new()),
+                None => {
+                    let (entity, ops) = StoredEntity::create(name, entity_type);
+                    created.push(name);
+                    (slot.insert(entity), ops)
+                }
+            };
+            let is_new = !ops.is_empty();
+            entity.observe(observations, &mut ops);
+            self.patch(entity_id(name), &ops, is_new);
+        }
+        self.commit().await?;
+        Ok(created.into_iter().filter_map(|name| Some(self.entities.get(name)?.as_ref()?.shown())).collect())
+    }
+
+    /// Returns the relations that were created.
+    pub async fn create_relations(mut self, relations: &[Relation]) -> Outcome<Vec<Relation>> {
+        let (mut created, mut ids) = (Vec::new(), OrderedSet::new());
+        for relation in relations {
+            let id = relation_id(relation);
+            if !ids.insert(id.clone()) {
+                continue;
+            }
+            let ends = Ends { from: self.creations(&relation.from).await?, to: self.creations(&relation.to).await? };
+            let stored: Option<StoredRelation> = read(self.call, &id).await?;
+            if stored.is_none_or(|stored| stored.visible_since(&ends).is_none()) {
+                self.patch(id, &StoredRelation::create(relation, &ends), true);
+                created.push(relation.clone());
+            }
+        }
+        self.commit().await?;
+        Ok(created)
+    }
+
+    /// Takes names of entities with their texts. Returns the texts that were new, for each name.
+    pub async fn add_observations(mut self, additions: &[(String, Vec<String>)]) -> Outcome<Vec<Vec<String>>> {
+        let mut added = Vec::new();
+        for (name, texts) in additions {
+            // Prompts may rely on these words of the reference server.
+            let missing = || Failure::new(format!("Entity with name {name} not found"));
+            let mut ops = Vec::new();
+            added.push(self.entity(name).await?.as_mut().ok_or_else(missing)?.observe(texts, &mut ops));
+            self.patch(entity_id(name), &ops, false);
+        }
+        self.commit().await?;
+        Ok(added)
+    }
+
+    pub async fn delete_observations(mut self, deletions: &[(String, Vec<String>)]) -> Outcome<()> {
+        for (name, texts) in deletions {
+            let ops = self.entity(name).await?.as_ref().map(|entity| entity.forget(texts)).unwrap_or_default();
+            self.patch(entity_id(name), &ops, false);
+        }
+        self.commit().await
+    }
+
+    pub async fn delete_relations(mut self, relations: &[Relation]) -> Outcome<()> {
+        self.delete_existing(relations.iter().map(relation_id).collect()).await?;
+        self.commit().await
+    }
+
+    /// Entities can have more relations than one batch takes. The first batch deletes all entities, and so hides their
+    /// relations.
+    pub async fn delete_entities(mut self, names: &[String]) -> Outcome<()> {
+        self.delete_existing(names.iter().map(|name| entity_id(name)).collect()).await?;
+        let (call, names) = (self.call, names.iter().collect::<OrderedSet<&String>>());
+        scan(call, RELATIONS, |id, relation: Relation| {
+            if names.contains(&relation.from) || names.contains(&relation.to) {
+                self.delete(id);
+            }
+            Ok(())
+        })
+        .await?;
+        for writes in self.writes.chunks(WRITES_MAX) {
+            write(call, writes).await?;
+        }
+        Ok(())
+    }
+
+    async fn entity(&mut self, name: &str) -> Outcome<&mut Option<StoredEntity>> {
+        if !self.entities.contains_key(name) {
+            let stored = read(self.call, &entity_id(name)).await?;
+            self.entities.insert(name.to_owned(), stored);
+        }
+        Ok(self.entities.entry(name.to_owned()).or_default())
+    }
+
+    async fn creations(&mut self, name: &str) -> Outcome<Vec<String>> {
+        Ok(self.entity(name).await?.as_ref().map(StoredEntity::creations).unwrap_or_default())
+    }
+
+    async fn delete_existing(&mut self, ids: OrderedSet<String>) -> Outcome<()> {
+        for id in ids {
+            if read::<IgnoredAny>(self.call, &id).await?.is_some() {
+                self.delete(id);
+            }
+        }
+        Ok(())
+    }
+
+    fn patch(&mut self, id: String, ops: &[Op], upsert: bool) {
+        for ops in ops.chunks(PATCH_OPS_MAX) {
+            let (collection, id, ops) = (self.call.memory.clone(), id.clone(), Some(Indexed(ops.to_vec())));
+            let upsert = Some(upsert);
+            self.writes.push(BatchWrite { op: Verb::Patch, collection, id, ops, upsert, ..BatchWrite::default() });
+        }
+    }
+
+    fn delete(&mut self, id: String) {
+        let collection = self.call.memory.clone();
+        self.writes.push(BatchWrite { op: Verb::Delete, collection, id, ..BatchWrite::default() });
+    }
+
+    async fn commit(&self) -> Outcome<()> {
+        if self.writes.is_empty() { Ok(()) } else { write(self.call, &self.writes).await }
+    }
+}
+
+async fn write(call: &Call, writes: &[BatchWrite]) -> Outcome<()> {
+    call.post::<IgnoredAny>("/v1/batch", json!({ "writes": writes })).await.map(drop)
+}
+
+async fn read<T: DeserializeOwned>(call: &Call, id: &str) -> Outcome<Option<T>> {
+    match call.get(&document_path("/v1/docs", &Address::new(&call.memory, id)?), Value::Null).await {
+        Ok(document) => parse(call, document).map(Some),
+        Err(failure) if failure.is("not-found") => Ok(None),
+        Err(failure) => Err(failure),
+    }
+}
+
+/// Visits the documents whose ids start with `prefix`. A malformed document gives a warning, and hides no other one.
+async fn scan<T: DeserializeOwned>(
+    call: &Call,
+    prefix: &str,
+    mut visit: impl FnMut(String, T) -> Outcome<()>,
+) -> Outcome<()> {
+    let (path, mut after) = (format!("/v1/docs/{}", call.memory), None);
+    loop {
+        let page: Listing = call.get(&path, json!({ "prefix": prefix, "after": after, "limit": SCAN_LEN })).await?;
+        for document in page.items {
+            let id = document.id.clone();
+            match parse(call, document) {
+                Ok(stored) => visit(id, stored)?,
+                Err(failure) => call.warn(failure.message),
+            }
+        }
+        after = page.next;
+        if after.is_none() {
+            return Ok(());
+        }
+    }
+}
+
+fn parse<T: DeserializeOwned>(call: &Call, Document { id, fields, .. }: Document) -> Outcome<T> {
+    serde_json::from_value(Value::Object(fields)).map_err(|error| {
+        Failure::new(format!("the document {}/{id} is not a part of a graph: {error}. Delete it", call.memory))
+    })
+}
+
+fn in_order<K: Ord, T>(mut items: Vec<(K, T)>) -> Vec<T> {
+    items.sort_by(|a, b| a.0.cmp(&b.0));
+    items.into_iter().map(|(_, item)| item).collect()
+}

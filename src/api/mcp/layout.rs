@@ -1,0 +1,142 @@
+//! Maps the knowledge graph to documents: one for each entity, and one for each relation.
+//!
+//! Each observation and each creation is a key of a map. The key is a *stamp*, which no other writer uses. So
+//! concurrent writers never replace each other's data, and the keys give the order of the results.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::graph::{Entity, Relation};
+use crate::contract::Op;
+use crate::document::Address;
+use crate::ordered::{OrderedMap, OrderedSet};
+
+pub(super) const ENTITIES: &str = "entities/";
+pub(super) const RELATIONS: &str = "relations/";
+pub(super) const OBSERVATIONS: &str = "observations";
+const CREATED: &str = "created";
+/// An id that starts with this character is a hash.
+const HASHED: char = '~';
+
+type Stamp = String;
+
+/// The document of an entity.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct StoredEntity {
+    pub name: String,
+    pub entity_type: String,
+    #[serde(default)]
+    pub observations: OrderedMap<Stamp, String>,
+    /// It has several stamps if several writers created the entity concurrently.
+    #[serde(default)]
+    created: OrderedMap<Stamp, bool>,
+}
+
+/// The document of a relation.
+#[derive(Debug, Deserialize)]
+pub(super) struct StoredRelation {
+    #[serde(flatten)]
+    pub relation: Relation,
+    created: OrderedMap<Stamp, Ends>,
+}
+
+/// The creations of the two entities of a relation. A list is empty if the entity does not exist.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Ends {
+    pub from: Vec<Stamp>,
+    pub to: Vec<Stamp>,
+}
+
+impl StoredEntity {
+    /// A new entity without observations, and the ops that write it.
+    pub fn create(name: &str, entity_type: &str) -> (Self, Vec<Op>) {
+        let ops = vec![set("name", name), set("entityType", entity_type), set_key(CREATED, stamp(), json!(true))];
+        let (name, entity_type) = (name.to_owned(), entity_type.to_owned());
+        (Self { name, entity_type, observations: OrderedMap::new(), created: OrderedMap::new() }, ops)
+    }
+
+    /// Adds the texts that the entity lacks, and returns them. Appends their writes to `ops`.
+    pub fn observe(&mut self, texts: &[String], ops: &mut Vec<Op>) -> Vec<String> {
+        let mut known: OrderedSet<&String> = self.observations.values().collect();
+        let added: Vec<String> = texts.iter().filter(|text| known.insert(*text)).cloned().collect();
+        for text in &added {
+            let key = stamp();
+            ops.push(set_key(OBSERVATIONS, key.clone(), json!(text)));
+            self.observations.insert(key, text.clone());
+        }
+        added
+    }
+
+    /// The ops that remove these texts. A text has several keys if several writers added it concurrently.
+    pub fn forget(&self, texts: &[String]) -> Vec<Op> {
+        let texts: OrderedSet<&String> = texts.iter().collect();
+        let keys = self.observations.iter().filter(|(_, text)| texts.contains(text)).map(|(key, _)| key.clone());
+        keys.map(|key| Op { field: OBSERVATIONS.to_owned(), key: Some(key), unset: Some(true), ..Op::default() })
+            .collect()
+    }
+
+    /// The stamps of the creations, the oldest first.
+    pub fn creations(&self) -> Vec<Stamp> {
+        self.created.keys().cloned().collect()
+    }
+
+    pub fn shown(&self) -> Entity {
+        let mut seen = OrderedSet::new();
+        let observations = self.observations.values().filter(|text| seen.insert(*text)).cloned().collect();
+        Entity { name: self.name.clone(), entity_type: self.entity_type.clone(), observations }
+    }
+}
+
+impl StoredRelation {
+    pub fn create(Relation { from, to, relation_type }: &Relation, ends: &Ends) -> Vec<Op> {
+        let created = set_key(CREATED, stamp(), json!(ends));
+        vec![set("from", from), set("to", to), set("relationType", relation_type), created]
+    }
+
+    /// The stamp of the oldest creation whose entities still exist. `None` hides the relation: somebody deleted one of
+    /// its entities, and had not seen the relation yet. A relation may name an entity that never existed.
+    pub fn visible_since(&self, now: &Ends) -> Option<Stamp> {
+        let remains = |then: &[Stamp], now: &[Stamp]| then.is_empty() || then.iter().any(|stamp| now.contains(stamp));
+        let mut creations = self.created.iter();
+        let visible = creations.find(|(_, then)| remains(&then.from, &now.from) && remains(&then.to, &now.to));
+        visible.map(|(stamp, _)| stamp.clone())
+    }
+}
+
+/// The id has the name itself if possible, so that people can find the document.
+pub(super) fn entity_id(name: &str) -> String {
+    let id = format!("{ENTITIES}{name}");
+    match name.is_empty() || name.starts_with(HASHED) || Address::new("any", &id).is_err() {
+        true => format!("{ENTITIES}{HASHED}{}", hash(&json!(name))),
+        false => id,
+    }
+}
+
+pub(super) fn relation_id(Relation { from, to, relation_type }: &Relation) -> String {
+    format!("{RELATIONS}{}", hash(&json!([from, relation_type, to])))
+}
+
+/// 128 bits, as hex digits.
+fn hash(value: &Value) -> String {
+    blake3::hash(value.to_string().as_bytes()).to_hex()[..32].to_owned()
+}
+
+/// The time in microseconds, and a random suffix. The stamps of one process always rise.
+fn stamp() -> Stamp {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
+    NEXT.fetch_max(now, Ordering::Relaxed);
+    format!("{:014x}-{:08x}", NEXT.fetch_add(1, Ordering::Relaxed), rand::random::<u32>())
+}
+
+fn set(field: &str, text: &str) -> Op {
+    Op { field: field.to_owned(), set: Some(json!(text)), ..Op::default() }
+}
+
+fn set_key(field: &str, key: Stamp, value: Value) -> Op {
+    Op { field: field.to_owned(), key: Some(key), set: Some(value), ..Op::default() }
+}

@@ -1,0 +1,174 @@
+//! The tools of the knowledge graph. Their names, arguments and results are those of the reference memory server,
+//! `@modelcontextprotocol/server-memory`. `tests/mcp/reference.js` compares the two servers.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::call::{Call, Failure};
+use super::graph::{Change, Entity, Existing, Graph, ITEMS_MAX, Relation};
+use super::tool::{Answer, Outcome, RESULT_BYTES_MAX};
+use crate::ordered::OrderedSet;
+
+/// The maximum number of attempts for a change whose documents other agents delete meanwhile.
+const ATTEMPTS_MAX: usize = 8;
+
+/// Adds entities to the shared memory, a knowledge graph. Skips names that exist.
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct CreateEntities {
+    entities: Vec<Entity>,
+}
+
+pub(super) async fn create_entities(call: Call, CreateEntities { entities }: CreateEntities) -> Outcome {
+    let created = change(&entities, || Change::new(&call).create_entities(&entities, Existing::Skip)).await?;
+    Ok(listed("entities", &created))
+}
+
+/// Links entities by their names. Write relationType in the active voice, such as works_at.
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct CreateRelations {
+    relations: Vec<Relation>,
+}
+
+pub(super) async fn create_relations(call: Call, CreateRelations { relations }: CreateRelations) -> Outcome {
+    Ok(listed("relations", &change(&relations, || Change::new(&call).create_relations(&relations)).await?))
+}
+
+/// Adds facts to entities that exist.
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct AddObservations {
+    observations: Vec<Addition>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct Addition {
+    entity_name: String,
+    contents: Vec<String>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Added {
+    entity_name: String,
+    added_observations: Vec<String>,
+}
+
+pub(super) async fn add_observations(call: Call, AddObservations { observations }: AddObservations) -> Outcome {
+    let additions: Vec<_> = observations.into_iter().map(|it| (it.entity_name, it.contents)).collect();
+    let added = change(&additions, || Change::new(&call).add_observations(&additions)).await?;
+    let result = |((entity_name, _), added_observations)| Added { entity_name, added_observations };
+    Ok(listed("results", &additions.into_iter().zip(added).map(result).collect::<Vec<_>>()))
+}
+
+/// Deletes entities and their relations from the memory.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct DeleteEntities {
+    entity_names: Vec<String>,
+}
+
+pub(super) async fn delete_entities(call: Call, DeleteEntities { entity_names }: DeleteEntities) -> Outcome {
+    change(&entity_names, || Change::new(&call).delete_entities(&entity_names)).await?;
+    Ok(deleted("Entities"))
+}
+
+/// Deletes facts from entities. Give their exact texts.
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct DeleteObservations {
+    deletions: Vec<Deletion>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct Deletion {
+    entity_name: String,
+    observations: Vec<String>,
+}
+
+pub(super) async fn delete_observations(call: Call, DeleteObservations { deletions }: DeleteObservations) -> Outcome {
+    let deletions: Vec<_> = deletions.into_iter().map(|it| (it.entity_name, it.observations)).collect();
+    change(&deletions, || Change::new(&call).delete_observations(&deletions)).await?;
+    Ok(deleted("Observations"))
+}
+
+/// Deletes relations from the memory.
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct DeleteRelations {
+    relations: Vec<Relation>,
+}
+
+pub(super) async fn delete_relations(call: Call, DeleteRelations { relations }: DeleteRelations) -> Outcome {
+    change(&relations, || Change::new(&call).delete_relations(&relations)).await?;
+    Ok(deleted("Relations"))
+}
+
+/// Returns the whole memory. Prefer search_nodes.
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct ReadGraph {}
+
+pub(super) async fn read_graph(call: Call, _: ReadGraph) -> Outcome {
+    Ok(Graph::read(&call, None, RESULT_BYTES_MAX).await?.into())
+}
+
+/// Returns the entities whose name, type or facts contain the query, and their relations.
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct SearchNodes {
+    /// One word or an exact phrase. Case is ignored
+    query: String,
+}
+
+pub(super) async fn search_nodes(call: Call, SearchNodes { query }: SearchNodes) -> Outcome {
+    let query = query.to_lowercase();
+    let matches = |Entity { name, entity_type, observations }: &Entity| {
+        [name, entity_type].into_iter().chain(observations).any(|text| text.to_lowercase().contains(&query))
+    };
+    Ok(Graph::read(&call, Some(&matches), RESULT_BYTES_MAX).await?.into())
+}
+
+/// Returns the entities with these names, and their relations.
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct OpenNodes {
+    names: Vec<String>,
+}
+
+pub(super) async fn open_nodes(call: Call, OpenNodes { names }: OpenNodes) -> Outcome {
+    let names: OrderedSet<String> = names.into_iter().collect();
+    let is_named = |entity: &Entity| names.contains(&entity.name);
+    Ok(Graph::read(&call, Some(&is_named), RESULT_BYTES_MAX).await?.into())
+}
+
+/// Runs a change of `items`, and repeats it if one of its documents was deleted meanwhile.
+async fn change<I, T, F: Future<Output = Outcome<T>>>(items: &[I], attempt: impl Fn() -> F) -> Outcome<T> {
+    if items.len() > ITEMS_MAX {
+        let message = format!("a call can change at most {ITEMS_MAX} items; nothing was changed. Split the list");
+        return Err(Failure::new(message));
+    }
+    for _ in 1..ATTEMPTS_MAX {
+        match attempt().await {
+            Err(failure) if failure.is("not-found") => {}
+            outcome => return outcome,
+        }
+    }
+    attempt().await
+}
+
+impl From<Graph> for Answer {
+    fn from(graph: Graph) -> Self {
+        Self { text: pretty(&graph), json: json!(graph) }
+    }
+}
+
+fn listed(key: &str, items: &impl Serialize) -> Answer {
+    Answer { text: pretty(items), json: json!({ key: items }) }
+}
+
+fn deleted(what: &str) -> Answer {
+    let text = format!("{what} deleted successfully");
+    Answer { json: json!({ "success": true, "message": text }), text }
+}
+
+/// Takes the structs themselves, because a `Value` would sort their fields.
+fn pretty(value: &impl Serialize) -> String {
+    serde_json::to_string_pretty(value).unwrap_or_default()
+}

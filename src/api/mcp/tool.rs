@@ -1,0 +1,176 @@
+//! The list of tools.
+//!
+//! A tool is an `async fn` with a struct of arguments. The doc comments of that struct are the tool's description. An
+//! agent reads all descriptions in every conversation, so keep them short: `just mcp` allows 4,000 tokens in total.
+
+use std::sync::LazyLock;
+
+use futures::future::BoxFuture;
+use rmcp::model::{self, ToolAnnotations};
+use schemars::generate::SchemaSettings;
+use schemars::transform::RecursiveTransform;
+use schemars::{JsonSchema, Schema};
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+
+use super::call::{Call, Failure};
+use super::{changes, coordination, documents, knowledge, memory};
+use crate::api::WAIT_MS_MAX;
+
+/// The maximum size of the result of a read. It has room for the largest value, 1 MiB. A result is sent as text and as
+/// JSON, and the official SDK refuses a message over 10 MiB.
+pub(super) const RESULT_BYTES_MAX: usize = 2 << 20;
+/// A page has few items, because each one takes space in the agent's context.
+pub(super) const PAGE_LEN_DEFAULT: usize = 20;
+pub(super) const PAGE_LEN_MAX: usize = 100;
+
+pub(super) static TOOLS: LazyLock<Vec<Tool>> = LazyLock::new(|| {
+    use Effect::{Adds, Changes, Reads};
+    vec![
+        Tool::new("create_entities", Adds, memory::create_entities),
+        Tool::new("create_relations", Adds, memory::create_relations),
+        Tool::new("add_observations", Adds, memory::add_observations),
+        Tool::new("delete_entities", Changes, memory::delete_entities),
+        Tool::new("delete_observations", Changes, memory::delete_observations),
+        Tool::new("delete_relations", Changes, memory::delete_relations),
+        Tool::new("read_graph", Reads, memory::read_graph),
+        Tool::new("search_nodes", Reads, memory::search_nodes),
+        Tool::new("open_nodes", Reads, memory::open_nodes),
+        Tool::new("read_document", Reads, documents::read),
+        Tool::new("write_document", Changes, documents::write),
+        Tool::new("find_documents", Reads, documents::find),
+        Tool::new("watch_documents", Reads, changes::watch),
+        Tool::new("read_history", Reads, changes::history),
+        Tool::new("create_task", Adds, coordination::create_task),
+        Tool::new("claim_task", Adds, coordination::claim_task),
+        Tool::new("report_progress", Adds, coordination::report_progress),
+        Tool::new("complete_task", Adds, coordination::complete_task),
+        Tool::new("acquire_lock", Adds, coordination::acquire_lock),
+        Tool::new("release_lock", Adds, coordination::release_lock),
+        Tool::new("send_message", Adds, coordination::send_message),
+        Tool::new("read_messages", Adds, coordination::read_messages),
+        Tool::new("add_knowledge", Adds, knowledge::add),
+        Tool::new("search_knowledge", Reads, knowledge::search),
+        Tool::new("list_conflicts", Reads, knowledge::list_conflicts),
+        Tool::new("resolve_conflict", Changes, knowledge::resolve_conflict),
+    ]
+});
+
+pub(super) type Outcome<T = Answer> = Result<T, Failure>;
+
+/// The result of a tool. Some clients show the text to the agent, and others the JSON.
+#[derive(Debug)]
+pub(super) struct Answer {
+    pub text: String,
+    pub json: Value,
+}
+
+impl From<Value> for Answer {
+    fn from(json: Value) -> Self {
+        Self { text: json.to_string(), json }
+    }
+}
+
+/// Clients use this to decide whether they ask the user before a call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Effect {
+    Reads,
+    Adds,
+    /// The tool can replace or delete data.
+    Changes,
+}
+
+pub(super) struct Tool {
+    pub description: model::Tool,
+    effect: Effect,
+    run: Box<dyn Fn(Call, Value) -> BoxFuture<'static, Outcome> + Send + Sync>,
+}
+
+impl Tool {
+    fn new<A, F>(name: &'static str, effect: Effect, run: fn(Call, A) -> F) -> Self
+    where
+        A: DeserializeOwned + JsonSchema + 'static,
+        F: Future<Output = Outcome> + Send + 'static,
+    {
+        let run = move |call: Call, arguments: Value| -> BoxFuture<'static, Outcome> {
+            match serde_json::from_value(arguments) {
+                Ok(arguments) => Box::pin(run(call, arguments)),
+                Err(error) => {
+                    let message = format!("invalid arguments for {name}: {error}; nothing was changed");
+                    Box::pin(std::future::ready(Err(Failure::new(message))))
+                }
+            }
+        };
+        let settings = SchemaSettings::draft2020_12().with(|settings| settings.inline_subschemas = true);
+        let schema = settings.with_transform(RecursiveTransform(simplify)).into_generator().into_root_schema_for::<A>();
+        Self { description: describe(name, effect, &schema), effect, run: Box::new(run) }
+    }
+
+    pub fn named(name: &str) -> Option<&'static Self> {
+        TOOLS.iter().find(|tool| tool.description.name == name)
+    }
+
+    pub async fn call(&self, call: Call, arguments: Map<String, Value>) -> Outcome {
+        let answer = (self.run)(call, Value::Object(arguments)).await?;
+        // The result of a write is always sent, because the agent must learn that the write was made.
+        if self.effect == Effect::Reads && answer.text.len() > RESULT_BYTES_MAX {
+            return Err(too_large());
+        }
+        Ok(answer)
+    }
+}
+
+pub(super) fn too_large() -> Failure {
+    Failure::new(format!(
+        "the result is larger than {} MiB: ask for less. Use a narrower `query` in search_nodes, or `limit` and \
+         `select` in find_documents",
+        RESULT_BYTES_MAX >> 20
+    ))
+}
+
+/// Shortens a text for an error message.
+pub(super) fn shown(text: &str) -> &str {
+    &text[..text.floor_char_boundary(80)]
+}
+
+/// A `limit` above the maximum is not an error, because the agent can continue with `next`.
+pub(super) fn page_len(limit: Option<usize>) -> usize {
+    limit.unwrap_or(PAGE_LEN_DEFAULT).clamp(1, PAGE_LEN_MAX)
+}
+
+pub(super) fn wait_ms(seconds: Option<u64>) -> Outcome<u64> {
+    match seconds.unwrap_or(0).saturating_mul(1_000) {
+        wait_ms @ ..=WAIT_MS_MAX => Ok(wait_ms),
+        _ => Err(Failure::new(format!("`wait_seconds` can be at most {}: call again to wait", WAIT_MS_MAX / 1_000))),
+    }
+}
+
+fn describe(name: &'static str, effect: Effect, schema: &Schema) -> model::Tool {
+    let mut schema = schema.as_object().cloned().unwrap_or_default();
+    let says = schema.remove("description").and_then(|says| says.as_str().map(str::to_owned)).unwrap_or_default();
+    // Some clients refuse an object without `properties`.
+    schema.entry("properties").or_insert_with(|| Map::new().into());
+    let mut annotations = ToolAnnotations::default();
+    match effect {
+        Effect::Reads => annotations.read_only_hint = Some(true),
+        Effect::Adds | Effect::Changes => annotations.destructive_hint = Some(effect == Effect::Changes),
+    }
+    let mut tool = model::Tool::new(name, says, schema);
+    tool.annotations = Some(annotations);
+    tool
+}
+
+/// Removes the keywords that cost tokens and tell an agent nothing. Some models also refuse a list of types.
+fn simplify(schema: &mut Schema) {
+    let Some(schema) = schema.as_object_mut() else { return };
+    for keyword in ["$schema", "title", "format", "minimum", "default", "additionalProperties"] {
+        schema.remove(keyword);
+    }
+    if let Some(Value::Array(types)) = schema.get("type") {
+        let first = types.first().cloned().unwrap_or_default();
+        schema.insert("type".to_owned(), first);
+    }
+    if let Some(Value::String(says)) = schema.get_mut("description") {
+        *says = says.replace('\n', " ");
+    }
+}

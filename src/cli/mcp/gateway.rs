@@ -1,0 +1,114 @@
+//! Sends the requests of the tools to a node.
+
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::launch;
+use crate::api::mcp::{Events, Failure, Gateway, Reply, Request};
+use crate::client::{self, Answer, Body, Client, Terms};
+use crate::node::Token;
+use crate::terminal::api::ApiArg;
+use crate::terminal::exit::Error;
+use crate::terminal::output::Output;
+
+const BEHIND: &str = "this node lacks some writes that you have seen before, so the result may be out of date";
+
+#[derive(Debug)]
+pub(super) struct OverHttp {
+    api: ApiArg,
+    output: Output,
+    /// True if the user has named no node, so the requests go to the node on this host.
+    is_local: bool,
+    client: Mutex<Client>,
+    /// The clock of the last answer. MCP clients do not send it back, but the next request may go to another node. It
+    /// stays empty for the local node, which has all writes of this process.
+    clock: Mutex<Token>,
+    /// Becomes true when the MCP client closes stdin.
+    closed: watch::Receiver<bool>,
+}
+
+impl OverHttp {
+    /// Starts the local node if necessary. Does not contact a node that the user has named.
+    pub async fn connect(api: ApiArg, closed: watch::Receiver<bool>, output: Output) -> Result<Self, Error> {
+        let is_local = !api.names_node();
+        let client = if is_local { launch::connect(&api, output).await? } else { api.client()? };
+        Ok(Self { api, output, is_local, client: Mutex::new(client), clock: Mutex::default(), closed })
+    }
+
+    /// Runs `request`. If it cannot connect to the local node, starts that node and runs `request` again.
+    async fn with_node<T, F>(&self, request: impl Fn(Client) -> F) -> Result<T, Failure>
+    where
+        F: Future<Output = Result<T, client::Error>>,
+    {
+        let client = self.client.lock().clone();
+        match request(client).await {
+            Err(client::Error::Unreachable { .. }) if self.is_local => {}
+            outcome => return outcome.map_err(failure),
+        }
+        let client = launch::connect(&self.api, self.output).await.map_err(|error| Failure::new(error.to_string()))?;
+        *self.client.lock() = client.clone();
+        request(client).await.map_err(failure)
+    }
+
+    async fn exchange(&self, request: &Request, seen: &Token) -> Result<Answer, Failure> {
+        let mut clock = request.clock.clone();
+        clock.merge(seen);
+        let terms = &Terms { clock: (!clock.is_empty()).then(|| clock.to_string()), ..Terms::default() };
+        let Request { method, path, body, .. } = request;
+        let send = |client: Client| async move {
+            client.send(method.clone(), path, body.clone().map(Body::json), terms).await
+        };
+        // Other requests may finish after the client has left. A wait must not: it would take a lock or a task for a
+        // whole lease, and nobody would know the token.
+        let waits = body.as_ref().and_then(|body| body["wait_ms"].as_u64()).is_some_and(|wait_ms| wait_ms > 0);
+        let mut closed = self.closed.clone();
+        tokio::select! {
+            outcome = self.with_node(send) => outcome,
+            true = async { closed.wait_for(|closed| *closed).await.is_ok() }, if waits => {
+                Err(Failure::new("the wait was cancelled, because the client has closed stdin"))
+            }
+        }
+    }
+
+    /// Replaces the clock `sent` by the clock of its answer. Another request may have moved the clock meanwhile.
+    fn remember(&self, sent: &Token, answered: &Token) {
+        let mut clock = self.clock.lock();
+        if *clock == *sent { clock.clone_from(answered) } else { clock.merge(answered) }
+    }
+}
+
+impl Gateway for OverHttp {
+    fn send(&self, request: Request) -> BoxFuture<'_, Result<Reply, Failure>> {
+        Box::pin(async move {
+            let (seen, mut warning) = (self.clock.lock().clone(), None);
+            let mut outcome = self.exchange(&request, &seen).await;
+            // The node with the missing writes may never return. The agent must still be able to work.
+            if !seen.is_empty() && outcome.as_ref().is_err_and(|failure| failure.is("behind")) {
+                warning = Some(BEHIND.to_owned());
+                outcome = self.exchange(&request, &Token::default()).await;
+            }
+            let Answer { clock, etag, body, warning: of_node, .. } = outcome?;
+            let clock: Token = clock.and_then(|clock| clock.parse().ok()).unwrap_or_default();
+            if !self.is_local {
+                self.remember(&seen, &clock);
+            }
+            Ok(Reply { body, etag, clock, warning: warning.or(of_node) })
+        })
+    }
+
+    fn open(&self, path: String) -> BoxFuture<'_, Result<Events, Failure>> {
+        Box::pin(async move {
+            let path = &path;
+            let response = self.with_node(|client: Client| async move { client.open(path, None).await }).await?;
+            let broken = |error| Failure::new(format!("the connection to the node broke: {error}. Call again"));
+            Ok(response.bytes_stream().map(move |chunk| chunk.map_err(broken)).boxed())
+        })
+    }
+}
+
+fn failure(error: client::Error) -> Failure {
+    let problem = if let client::Error::Refused(problem) = &error { Some(problem.kind.clone()) } else { None };
+    Failure { problem, message: error.to_string() }
+}

@@ -1,0 +1,153 @@
+//! Starts a node in the background, and stops it.
+//!
+//! Several MCP clients can start at the same moment. The one that locks the file `mcp.pid` starts the node, and the
+//! others wait for the API. The node inherits the locked file as its stdin. So the lock lasts exactly as long as the
+//! node, even if its starter is killed, and the id in a locked file is never stale.
+
+use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process, setsid};
+use serde_json::json;
+use tokio::process::{Child, Command};
+
+use crate::cli::daemon::check_owner;
+use crate::cli::run::SettingArgs;
+use crate::client::{self, Client};
+use crate::terminal::api::ApiArg;
+use crate::terminal::exit::Error;
+use crate::terminal::local::{self, CONFIG_FILE_DEFAULT};
+use crate::terminal::output::Output;
+
+const PID_FILE: &str = "mcp.pid";
+/// Each start appends to this file, so the cause of a crash survives the next start. The node limits its size.
+const LOG_FILE: &str = "mcp.log";
+/// A node starts within seconds, and stops within 10 s. MCP clients usually give up after 60 s.
+const WAIT_MAX: Duration = Duration::from_secs(50);
+const LOOK_EVERY: Duration = Duration::from_millis(20);
+
+/// A client of the node on this host. Starts the node if none answers.
+pub(super) async fn connect(api: &ApiArg, output: Output) -> Result<Client, Error> {
+    let (started, mut child, mut log_start) = (Instant::now(), None::<Child>, 0);
+    loop {
+        // The client prefers the node's socket, which may have appeared by now.
+        let client = api.client()?;
+        let unreachable = match client.get("/healthz").await {
+            Ok(_) => return Ok(client),
+            Err(error @ client::Error::Unreachable { .. }) if !local::means_service() => error,
+            Err(error) => return Err(error.into()),
+        };
+        let dir = data_dir()?;
+        let log = dir.join(LOG_FILE);
+        let failed = |error: io::Error| Error::Failed(format!("cannot start a node in {}: {error}", dir.display()));
+        match &mut child {
+            None => {
+                log_start = log.metadata().map_or(0, |log| log.len() as usize);
+                child = start(&dir).map_err(failed)?;
+                if child.is_some() {
+                    let dir = dir.display();
+                    output.say(format!("starting a node in {dir}. It keeps running until `folkmoot mcp stop`"));
+                }
+            }
+            Some(child) => {
+                if child.try_wait().map_err(failed)?.is_some() {
+                    let bytes = std::fs::read(&log).unwrap_or_default();
+                    // The log is shorter than before if the node has rotated it.
+                    let text = String::from_utf8_lossy(bytes.get(log_start..).unwrap_or(&bytes));
+                    let cause = text.rsplit_once("folkmoot: ").map_or("", |(_, cause)| cause.trim());
+                    return Err(Error::Failed(format!("the node did not start (see {}): {cause}", log.display())));
+                }
+            }
+        }
+        if started.elapsed() > WAIT_MAX {
+            return Err(Error::Failed(format!("{unreachable}. The node is still starting: see {}", log.display())));
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Runs in the new process. Without its own session, the node would get the signals that end the MCP client.
+pub(super) fn detach(log: &Path) -> Error {
+    let error = match setsid().map_err(io::Error::from).and_then(|_| program()) {
+        Ok(program) => std::process::Command::new(program).args(["run", "--rotate-log"]).arg(log).exec(),
+        Err(error) => error,
+    };
+    Error::Failed(format!("cannot run the node: {error}"))
+}
+
+pub(super) async fn stop(output: Output) -> Result<(), Error> {
+    let dir = data_dir()?;
+    let path = dir.join(PID_FILE);
+    let failed = |error: io::Error| Error::Failed(format!("cannot stop the node in {}: {error}", dir.display()));
+    let (started, mut stopped) = (Instant::now(), false);
+    while path.exists() && lock(&path).map_err(failed)?.is_none() {
+        // The file is empty for a moment while the node starts.
+        let id = std::fs::read_to_string(&path).map_err(failed)?.trim().parse::<i32>().ok();
+        if !stopped && let Some(pid) = id.filter(|id| *id > 0).and_then(Pid::from_raw) {
+            kill_process(pid, Signal::TERM).map_err(|error| failed(error.into()))?;
+            stopped = true;
+        }
+        if started.elapsed() > WAIT_MAX {
+            return Err(Error::Failed(format!("the node has not stopped: see {}", dir.join(LOG_FILE).display())));
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+    match (output.json, stopped) {
+        (true, _) => output.compact(&json!({ "stopped": stopped })),
+        (false, true) => output.line("the node has stopped"),
+        (false, false) => output.line(format!("`folkmoot mcp` runs no node in {}", dir.display())),
+    }
+}
+
+/// MCP clients run this command in the directory of any project. Settings from there could make the node join a
+/// stranger's cluster, or run a stranger's commands.
+fn data_dir() -> Result<PathBuf, Error> {
+    if local::variable("FOLKMOOT_CONFIG").is_none() && Path::new(CONFIG_FILE_DEFAULT).exists() {
+        return Err(Error::Usage(format!(
+            "`folkmoot mcp` does not start or stop a node with the {CONFIG_FILE_DEFAULT} of the working directory. If \
+             you trust the file, set FOLKMOOT_CONFIG={CONFIG_FILE_DEFAULT}, or use `folkmoot run`"
+        )));
+    }
+    let dir = SettingArgs::default().load()?.settings.data_dir;
+    check_owner(&dir)?;
+    Ok(dir)
+}
+
+/// Returns `None` if another process has started the node.
+fn start(dir: &Path) -> io::Result<Option<Child>> {
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    let Some(mut pid_file) = lock(&dir.join(PID_FILE))? else { return Ok(None) };
+    pid_file.set_len(0)?;
+    let log = dir.join(LOG_FILE);
+    let mut command = Command::new(program()?);
+    command.args(["mcp", "detach", "--"]).arg(&log);
+    // The MCP client reads this process's stdout until all copies are closed. So the node must not inherit it.
+    let child = command.stdin(pid_file.try_clone()?).stdout(Stdio::null()).stderr(open(&log)?).spawn()?;
+    pid_file.write_all(format!("{}\n", child.id().unwrap_or_default()).as_bytes())?;
+    Ok(Some(child))
+}
+
+/// The path of this program. If an upgrade has replaced the file, Linux adds a suffix to the path.
+fn program() -> io::Result<PathBuf> {
+    let path = std::env::current_exe()?;
+    Ok(path.to_str().and_then(|path| path.strip_suffix(" (deleted)")).map_or_else(|| path.clone(), PathBuf::from))
+}
+
+/// Returns `None` if another process has the lock.
+fn lock(path: &Path) -> io::Result<Option<File>> {
+    let file = open(path)?;
+    match file.try_lock() {
+        Ok(()) => Ok(Some(file)),
+        Err(TryLockError::WouldBlock) => Ok(None),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
+}
+
+fn open(path: &Path) -> io::Result<File> {
+    OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(path)
+}

@@ -1,0 +1,7 @@
+//! The MCP server: `/mcp` and `folkmoot mcp`. `sdk` runs the scripts that need packages from npm.
+
+mod access;
+mod agent;
+mod launch;
+mod memory;
+mod sdk;
