@@ -1,4 +1,4 @@
-"""Runs the programs of docs/clients.md and docs/messages.md as a reader would."""
+"""Runs the programs of the manual as a reader would."""
 
 import asyncio
 import re
@@ -7,6 +7,8 @@ from typing import Any
 
 from cluster import ENVIRONMENT, LIMIT, Cluster, expect, until
 from tools import HERE, Adapter
+
+PAGES = ("clients", "messages", "nearest", "cache")
 
 
 async def check(cluster: Cluster, adapters: dict[str, Adapter]) -> None:
@@ -18,6 +20,10 @@ async def check(cluster: Cluster, adapters: dict[str, Adapter]) -> None:
         await _finishes(await _start(cluster, adapters["python"], "receiver.py"), "ops says drain")
     if "typescript" in adapters:
         await _finishes(await _start(cluster, adapters["typescript"], "receiver.mjs"), "ops says drain")
+    for client, suffix in (("python", "py"), ("typescript", "mjs")):
+        if client in adapters:
+            await _finishes(await _start(cluster, adapters[client], f"nearest.{suffix}"), "0.96 the disk is full")
+            await _finishes(await _start(cluster, adapters[client], f"cached.{suffix}"), "removed 1")
     if "python" in adapters:
         worker = await _start(cluster, adapters["python"], "worker.py")
         try:
@@ -37,7 +43,7 @@ async def _completes_a_task(cluster: Cluster) -> None:
 
 
 async def _start(cluster: Cluster, adapter: Adapter, name: str) -> asyncio.subprocess.Process:
-    page = "".join((HERE / f"../../docs/{it}.md").read_text(encoding="utf-8") for it in ("clients", "messages"))
+    page = "".join((HERE / f"../../docs/{it}.md").read_text(encoding="utf-8") for it in PAGES)
     [code] = re.findall(rf"^(?:#|//) {name}\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     (program, script), variables = adapter
     # Node finds the package only beside the adapter.

@@ -26,7 +26,7 @@ def python(cache: Path, scratch: Path) -> Adapter:
 
 
 def typescript(cache: Path, scratch: Path) -> Adapter:
-    """Builds a copy of the package. The build also checks the types."""
+    """Builds a copy of the package. The build also checks the types, and runs the unit tests."""
     source, built = HERE.parent / "typescript", scratch / "typescript"
     _install(["node", "-e", "if (parseInt(process.versions.node) < 20) throw 'Node 20 is needed'"], HERE)
 
@@ -39,6 +39,7 @@ def typescript(cache: Path, scratch: Path) -> Adapter:
     copytree(source, built, ignore=lambda *_: ["node_modules", "dist"])
     (built / "node_modules").symlink_to(packages / "node_modules")
     subprocess.run([built / "node_modules/.bin/tsc"], cwd=built, check=True)
+    subprocess.run(["node", "--test", *(built / "test").iterdir()], stdout=sys.stderr, check=True)
     return ["node", str(copy(HERE / "adapter.mjs", built))], {}
 
 

@@ -1,7 +1,8 @@
 """An asyncio client for Folkmoot. Start with `Client`. The manual is docs/clients.md in the repository."""
 
+from .cache import Cache, Hit
 from .client import Client
-from .documents import Document, Receipt
+from .documents import Document, Neighbour, Receipt, pack
 from .errors import FolkmootError, OutcomeUnknown, QueueFull, Refused, Unavailable, Untrusted
 from .messages import Dropped, Inbox, Message, Priority, Sent
 from .retry import Backoff
@@ -10,15 +11,18 @@ from .tasks import Queue, Task
 
 __all__ = [
     "Backoff",
+    "Cache",
     "Change",
     "Client",
     "Document",
     "Dropped",
     "Enter",
     "FolkmootError",
+    "Hit",
     "Inbox",
     "Leave",
     "Message",
+    "Neighbour",
     "OutcomeUnknown",
     "Priority",
     "Queue",
@@ -31,4 +35,5 @@ __all__ = [
     "Unavailable",
     "Untrusted",
     "Update",
+    "pack",
 ]

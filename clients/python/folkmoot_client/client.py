@@ -2,14 +2,15 @@
 
 import os
 from asyncio import Future
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from typing import Any, Self, get_args
 
-from .documents import Document, Receipt, path_of
+from .cache import Cache, Waiters
+from .documents import Document, Neighbour, Receipt, pack, path_of
 from .errors import Refused
 from .messages import Inbox, Priority, Sent
 from .nodes import Nodes, Request, segment
-from .retry import Backoff, Session
+from .retry import Backoff, Session, log
 from .subscription import Change, changes, events
 from .tasks import Queue
 from .writes import Writes
@@ -48,6 +49,7 @@ class Client:
         self._nodes = Nodes([nodes] if isinstance(nodes, str) else nodes, token, ca_file, backoff, timeout)
         self._session, self._failover_wait = Session(failover_wait), failover_wait
         self._writes = Writes(self._nodes, self._session, queue_max, failover_wait)
+        self._waiters = Waiters()
 
     async def get(self, name: str) -> Document | None:
         """Reads the document `collection/id`. Returns None if it does not exist."""
@@ -71,6 +73,25 @@ class Client:
             if page["next"] is None:
                 return
             params["after"] = page["next"]
+
+    async def nearest(
+        self,
+        collection: str,
+        vector: Iterable[float] | str,
+        where: str | None = None,
+        *,
+        field: str = "embedding",
+        limit: int = 10,
+        prefix: str = "",
+        select: str | None = None,
+    ) -> list[Neighbour]:
+        """Finds the documents whose embeddings are most similar to `vector`. Logs the warning of the node, if any."""
+        query = {"field": field, "limit": limit, "prefix": prefix, "where": where, "select": select}
+        query["vector"] = vector if isinstance(vector, str) else pack(vector)
+        found = await self.request("POST", f"/v1/nearest/{segment(collection)}", query)
+        if "warning" in found:
+            log.warning("%s", found["warning"])
+        return [Neighbour(item["score"], Document.of({**item, "collection": collection})) for item in found["items"]]
 
     def put(
         self, name: str, fields: Mapping[str, Any], *, if_match: str | None = None, durability: str | None = None
@@ -107,6 +128,9 @@ class Client:
 
     def queue(self, name: str) -> Queue:
         return Queue(self._nodes, self._writes, name)
+
+    def cache(self, tool: str) -> Cache:
+        return Cache(self._nodes, self._session, self._writes, self._waiters, tool)
 
     def send(
         self,

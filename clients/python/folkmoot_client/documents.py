@@ -1,5 +1,9 @@
 """Documents, and the answer to a write."""
 
+import base64
+import math
+import struct
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import quote
@@ -27,6 +31,13 @@ class Document:
 
 
 @dataclass(frozen=True)
+class Neighbour:
+    score: float
+    """The cosine similarity, from -1 to 1."""
+    document: Document
+
+
+@dataclass(frozen=True)
 class Receipt:
     dot: str
     """The id of the write."""
@@ -36,6 +47,14 @@ class Receipt:
     @staticmethod
     def of(body: dict[str, Any]) -> "Receipt":
         return Receipt(body["dot"], body["clock"], body["durability"])
+
+
+def pack(vector: Iterable[float]) -> str:
+    """The compact form of an embedding: little-endian 32-bit floats in Base64."""
+    numbers = [float(number) for number in vector]
+    if not all(map(math.isfinite, numbers)):
+        raise ValueError("the vector has NaN or infinity: compute the embedding again")
+    return base64.b64encode(struct.pack(f"<{len(numbers)}f", *numbers)).decode()
 
 
 def path_of(name: str) -> str:

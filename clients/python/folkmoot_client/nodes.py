@@ -114,8 +114,8 @@ class Nodes:
             raise OutcomeUnknown(f"{url} answered with malformed JSON") from error
 
     async def ask(self, request: Request, session: Session) -> Answer:
-        """Tries each node, without a pause. Only a GET is repeated after a node may have received it."""
-        node, reads = self.current, request.method == "GET"
+        """Tries each node, without a pause. Only a read is repeated after a node may have received it."""
+        node, reads = self.current, request.method == "GET" or request.path.startswith("/v1/nearest/")
         # Allow one extra attempt, because the first may fail on an idle connection that is broken.
         for _ in range(len(self.urls) + 1):
             try:

@@ -1,4 +1,6 @@
-import { type Document, type Fields, type Operation, type Receipt, type WriteOptions, pathOf } from "./documents.js";
+import { Cache, Waiters } from "./cache.js";
+import type { Document, Fields, NearestOptions, Neighbour, Operation, Receipt, WriteOptions } from "./documents.js";
+import { pack, pathOf } from "./documents.js";
 import { Refused } from "./errors.js";
 import { Inbox, type InboxOptions, type SendOptions, type Sent } from "./messages.js";
 import { Nodes, type Platform, type RequestOptions, request, segment } from "./nodes.js";
@@ -45,6 +47,7 @@ export class Client {
   #nodes: Nodes;
   #session: Session;
   #writes: Writes;
+  #waiters = new Waiters();
 
   constructor(options: ClientOptions = {}, platform = BROWSER) {
     checkOptions("new Client", options, OPTIONS);
@@ -80,6 +83,19 @@ export class Client {
       for (const item of page.items) yield { ...item, collection };
       after = page.next ?? undefined;
     } while (after !== undefined);
+  }
+
+  /** Finds the documents whose embeddings are most similar to `vector`. A warning of the node goes to `onWarning`. */
+  async nearest<F = Fields>(
+    collection: string,
+    vector: Iterable<number> | string,
+    options: NearestOptions = {},
+  ): Promise<Neighbour<F>[]> {
+    checkOptions("nearest", options, ["field", "limit", "prefix", "where", "select"]);
+    const body = { ...options, vector: typeof vector === "string" ? vector : pack(vector) };
+    const { items, warning } = await this.request("POST", `/v1/nearest/${segment(collection)}`, { body });
+    if (warning) this.#nodes.warn(warning);
+    return items.map(({ score, ...item }: any) => ({ score, document: { ...item, collection } }));
   }
 
   /** Creates or replaces a document. */
@@ -127,6 +143,10 @@ export class Client {
 
   queue<P = unknown>(name: string): Queue<P> {
     return new Queue<P>(this.#nodes, this.#writes, name);
+  }
+
+  cache<V = unknown>(tool: string): Cache<V> {
+    return new Cache<V>(this.#nodes, this.#session, this.#writes, this.#waiters, tool);
   }
 
   /** Sends a message to a name, to `group:NAME`, or to `all`. */

@@ -12,6 +12,22 @@ export interface Document<F = Fields> {
   etag?: string;
 }
 
+export interface Neighbour<F = Fields> {
+  /** The cosine similarity, from -1 to 1. */
+  score: number;
+  document: Document<F>;
+}
+
+export interface NearestOptions {
+  /** The default is `embedding`. */
+  field?: string;
+  /** The default is 10. */
+  limit?: number;
+  prefix?: string;
+  where?: string;
+  select?: string;
+}
+
 export interface Receipt {
   /** The id of the write. */
   dot: string;
@@ -32,6 +48,15 @@ export type Operation = { field: string; key?: string } & (
 export interface WriteOptions {
   ifMatch?: string;
   durability?: "memory" | "local" | `replicas:${number}`;
+}
+
+/** The compact form of an embedding: little-endian 32-bit floats in Base64. */
+export function pack(vector: Iterable<number>): string {
+  const floats = Float32Array.from(vector);
+  if (!floats.every(Number.isFinite)) throw new TypeError("the vector has NaN or infinity: compute it again");
+  const bytes = new DataView(new ArrayBuffer(floats.byteLength));
+  floats.forEach((float, at) => bytes.setFloat32(4 * at, float, true));
+  return btoa(Array.from(new Uint8Array(bytes.buffer), (byte) => String.fromCharCode(byte)).join(""));
 }
 
 export function pathOf(name: string): string {

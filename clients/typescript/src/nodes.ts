@@ -119,7 +119,7 @@ export class Nodes {
     return { body, headers: response.headers } satisfies Answer;
   }
 
-  /** Tries each node, without a pause. Only a GET is repeated after a node may have received it. */
+  /** Tries each node, without a pause. Only a read is repeated after a node may have received it. */
   async ask(request: Request, session: Session): Promise<Answer> {
     let [node, last] = [this.current, undefined as FolkmootError | undefined];
     // Allow one extra attempt, because the first may fail on an idle connection that is broken.
@@ -131,7 +131,8 @@ export class Nodes {
       } catch (error) {
         session.failed((last = temporary(error)));
         node = this.leave(node);
-        if (error instanceof OutcomeUnknown && request.method !== "GET") throw error;
+        const reads = request.method === "GET" || request.path.startsWith("/v1/nearest/");
+        if (error instanceof OutcomeUnknown && !reads) throw error;
       }
     }
     throw last instanceof OutcomeUnknown ? new Unavailable(last.message) : last;

@@ -1,0 +1,134 @@
+"""The cache of a node: the results of slow tools."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import Any, TypeVar, cast
+from weakref import WeakValueDictionary
+
+from .errors import FolkmootError, Refused
+from .nodes import Nodes, Request, segment
+from .retry import Session, log
+from .writes import Writes
+
+T = TypeVar("T")
+
+# The lease for a computation, and the longest wait of one lookup, in seconds.
+LEASE = 10.0
+# At most this many lookups of a client wait at a node. Each occupies one of the client's 100 connections.
+WAITING_MAX = 32
+
+
+@dataclass(frozen=True)
+class Hit:
+    value: Any
+    tags: list[str]
+    age_ms: int
+    expires_in_ms: int
+
+
+class Waiters:
+    """Limits the waiting lookups of one client. Otherwise they could leave no connection to store their value."""
+
+    def __init__(self) -> None:
+        self._places = asyncio.Semaphore(WAITING_MAX)
+        self._locks: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
+
+    @asynccontextmanager
+    async def turn(self, path: str, key: str) -> AsyncIterator[None]:
+        """Each key takes at most one place, so that a popular key does not delay the others."""
+        async with self._locks.setdefault((path, key), asyncio.Lock()), self._places:
+            yield
+
+
+class Cache:
+    """The entries of one tool. `Client.cache` returns one. A `ttl` is in seconds, and the node has a default."""
+
+    def __init__(self, nodes: Nodes, session: Session, writes: Writes, waiters: Waiters, tool: str) -> None:
+        self._nodes, self._session, self._writes, self._waiters = nodes, session, writes, waiters
+        self._path = f"/v1/cache/{segment(tool)}"
+
+    async def get(self, key: str) -> Hit | None:
+        """Returns None if the node has no value. It does not wait for a running computation."""
+        try:
+            hit = await self._ask(Request.of("GET", f"{self._path}/entry", params={"key": key}))
+        except Refused as error:
+            if error.code == "not-found":
+                return None
+            raise
+        return Hit(hit["value"], hit["tags"], hit["age_ms"], hit["expires_in_ms"])
+
+    async def put(
+        self, key: str, value: Any, *, ttl: float | None = None, tags: Sequence[str] = (), replicate: bool = False
+    ) -> None:
+        """Stores a JSON value at the current node. With `replicate`, all nodes get a copy."""
+        await self._call("PUT", "entry", {**_entry(key, ttl, tags, replicate), "value": value})
+
+    async def get_or_compute(
+        self,
+        key: str,
+        compute: Callable[[], Awaitable[T]],
+        *,
+        ttl: float | None = None,
+        tags: Sequence[str] = (),
+        replicate: bool = False,
+    ) -> T:
+        """Returns the cached value, or computes and stores it. Other callers at this node wait for the computation.
+
+        The value must be JSON. If the node does not store it, the client logs a warning and returns the value.
+        """
+        entry = _entry(key, ttl, tags, replicate)
+        answer = await self._look_up(key, wait=0)
+        while answer["state"] == "busy":
+            async with self._waiters.turn(self._path, key):
+                answer = await self._look_up(key, wait=min(LEASE, self._nodes.timeout / 2))
+        if answer["state"] == "hit":
+            return cast(T, answer["value"])
+        lease = {"key": key, "lease": answer["lease"]}
+        renewing, is_stored = asyncio.create_task(self._renew(lease)), False
+        try:
+            value = await compute()
+            is_stored = await self._try("PUT", "entry", {**entry, **lease, "value": value})
+            return value
+        finally:
+            renewing.cancel()
+            if not is_stored:
+                await self._try("DELETE", "lease", lease)
+
+    def invalidate(self, key: str | None = None, *, tag: str | None = None) -> asyncio.Future[int]:
+        """Invalidates one key, the entries with a tag, or all entries of the tool, on all nodes.
+
+        The request is queued behind your earlier writes. Its result counts the entries that the current node removed.
+        """
+        request = Request.of("DELETE", self._path, {"key": key, "tag": tag})
+        return self._writes.add(request, lambda body: int(body["removed"]))
+
+    async def _look_up(self, key: str, wait: float) -> Any:
+        lookup = {"key": key, "lease_ms": round(LEASE * 1000), "wait_ms": round(wait * 1000)}
+        return await self._call("POST", "lookup", lookup)
+
+    async def _renew(self, lease: dict[str, str]) -> None:
+        while not self._nodes.is_closed:
+            await asyncio.sleep(LEASE / 3)
+            await self._try("PUT", "lease", lease)
+
+    async def _try(self, method: str, part: str, body: dict[str, Any]) -> bool:
+        try:
+            await self._call(method, part, body)
+        except FolkmootError as error:
+            log.warning("%s %s/%s failed: %s", method, self._path, part, error)
+            return False
+        return True
+
+    async def _call(self, method: str, part: str, body: dict[str, Any]) -> Any:
+        return await self._ask(Request.of(method, f"{self._path}/{part}", body))
+
+    async def _ask(self, request: Request) -> Any:
+        return (await self._nodes.ask(request, self._session)).body
+
+
+def _entry(key: str, ttl: float | None, tags: Sequence[str], replicate: bool) -> dict[str, Any]:
+    if isinstance(tags, str):
+        raise TypeError(f"`tags` is a list: write tags=[{tags!r}]")
+    return {"key": key, "ttl_ms": None if ttl is None else round(ttl * 1000), "tags": [*tags], "replicate": replicate}

@@ -1,0 +1,160 @@
+"""The abilities that `InMemoryStore` lacks: expiry, several nodes, and errors for values that are not JSON."""
+
+import asyncio
+import os
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import httpx
+import pytest
+from langgraph.store.base import IndexConfig, PutOp, TTLConfig
+from test_any_store import NOTES, embed, keys, read
+
+from folkmoot_client import Client, Refused, Unavailable
+from folkmoot_client.langgraph import FolkmootStore
+from folkmoot_client.langgraph.items import Items
+
+INDEX: IndexConfig = {"dims": 4, "embed": embed, "fields": ["text"]}
+
+
+@pytest.fixture
+def collection() -> str:
+    return f"t{uuid.uuid4().hex}"
+
+
+def ask(method: str, url: str, body: Any = None) -> Any:
+    return httpx.request(method, url, json=body, trust_env=False, verify=False).raise_for_status().json()
+
+
+def until(holds: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 60
+    while not holds():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+@contextmanager
+def partition(nodes: list[str]) -> Iterator[None]:
+    for node, other in (nodes, nodes[::-1]):
+        ask("POST", f"{node}/v1/chaos/block", {"peers": [ask("GET", f"{other}/v1/cluster")["node"]]})
+    try:
+        until(lambda: ask("GET", f"{nodes[0]}/v1/cluster")["partitioned"])
+        yield
+    finally:
+        for node in nodes:
+            ask("DELETE", f"{node}/v1/chaos/block")
+
+
+def test_an_item_expires_unless_a_read_renews_it(
+    nodes: list[str], collection: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def set_clock(minutes: float, start: float = time.time()) -> None:
+        monkeypatch.setattr(time, "time", lambda: start + 60 * minutes)
+
+    with FolkmootStore(nodes, collection=collection, index=INDEX, ttl={"default_ttl": 10}) as store:
+        set_clock(0)
+        for key in ("got", "found", "peeked", "kept"):
+            store.put(NOTES, key, {"text": "cat", "key": key})
+        store.put(("other",), "unread", {})
+        store.put(NOTES, "kept", {"text": "cat"}, ttl=None)
+        set_clock(9)
+        assert store.get(NOTES, "got") and store.get(NOTES, "peeked", refresh_ttl=False)
+        assert store.search(NOTES, query="cat", filter={"key": "found"})
+        set_clock(11)
+        assert (store.get(NOTES, "peeked"), store.list_namespaces()) == (None, [NOTES])
+        for query in (None, "cat"):
+            assert keys(store.search((), query=query, refresh_ttl=False)) == ["found", "got", "kept"]
+        assert [store.sweep_ttl(), store.sweep_ttl()] == [2, 0]
+        set_clock(20)
+        assert (keys(store.search(())), store.sweep_ttl()) == (["kept"], 2)
+
+
+def test_the_sweeper_deletes_expired_items(nodes: list[str], collection: str) -> None:
+    ttl: TTLConfig = {"sweep_interval_minutes": 0.001}  # type: ignore[typeddict-item]
+    with FolkmootStore(nodes, collection=collection, ttl=ttl) as store:
+        store.batch([PutOp(NOTES, "short", {}, ttl=0.001), PutOp(NOTES, "long", {}, ttl=60)])
+        until(lambda: [it["id"] for it in ask("GET", f"{nodes[0]}/v1/docs/{collection}")["items"]] == ["notes/=long"])
+
+
+def test_after_a_partition_the_later_put_wins_with_its_own_embedding(nodes: list[str], collection: str) -> None:
+    here, there = (FolkmootStore(node, collection=collection, index=INDEX) for node in nodes)
+    with here, there:
+        here.put(NOTES, "pet", {"text": "cat"})
+        until(lambda: there.get(NOTES, "pet"))
+        with partition(nodes):
+            here.batch([PutOp(NOTES, "pet", {"text": "dog", "by": "here"}), PutOp(NOTES, "a", {})])
+            there.batch([PutOp(NOTES, "pet", {"text": "cat", "age": 3}), PutOp(NOTES, "b", {})])
+            assert there.get(NOTES, "a") is None
+        for store in (here, there):
+            until(lambda: keys(store.search(NOTES)) == ["a", "b", "pet"])
+            [pet] = store.search(NOTES, query="cat", limit=1)
+            assert pet.value == {"text": "cat", "age": 3} and pet.score == pytest.approx(1)
+
+
+def test_a_concurrent_renewal_keeps_the_ttl_of_a_put(
+    nodes: list[str], collection: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    here, there = (FolkmootStore(node, collection=collection) for node in nodes)
+    with here, there:
+        here.batch([PutOp(NOTES, "longer", {}, ttl=10), PutOp(NOTES, "shorter", {}, ttl=1_000)])
+        until(lambda: there.get(NOTES, "shorter", refresh_ttl=False))
+        with partition(nodes):
+            here.batch([PutOp(NOTES, "longer", {}, ttl=1_000), PutOp(NOTES, "shorter", {}, ttl=10)])
+            assert len(there.search(NOTES)) == 2
+            there.put(("other",), "last", {})
+        until(lambda: here.get(("other",), "last"))
+        later = time.time() + 60 * 20
+        monkeypatch.setattr(time, "time", lambda: later)
+        assert (keys(here.search(NOTES)), here.sweep_ttl()) == (["longer"], 1)
+
+
+def test_a_sweep_keeps_an_item_that_is_replaced_meanwhile(
+    nodes: list[str], collection: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def sweep(store: FolkmootStore) -> int:
+        async with Client(nodes) as client:
+            send = client.request
+
+            async def send_and_replace(method: str, *arguments: Any, **options: Any) -> Any:
+                answer = await send(method, *arguments, **options)
+                if method == "GET":
+                    await store.aput(NOTES, "3", {})
+                return answer
+
+            monkeypatch.setattr(client, "request", send_and_replace)
+            return await Items(client, collection).sweep()
+
+    with FolkmootStore(nodes, collection=collection) as store:
+        store.batch([PutOp(NOTES, str(n), {}, ttl=-1) for n in range(7)])
+        assert (asyncio.run(sweep(store)), store.sweep_ttl(), keys(store.search(NOTES))) == (6, 0, ["3"])
+
+
+def test_a_query_refuses_to_cut_its_result(nodes: list[str], collection: str) -> None:
+    with FolkmootStore(nodes, collection=collection, index=INDEX) as store:
+        store.batch([PutOp(NOTES, str(n), {"text": "cat"}) for n in range(1_001)])
+        assert len(store.search(NOTES, query="cat", offset=999, limit=1)) == 1
+        with pytest.raises(ValueError, match="only the best 1000 items"):
+            store.search(NOTES, query="cat", offset=999, limit=2)
+
+
+def test_a_child_process_gets_an_error(nodes: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    with FolkmootStore(nodes) as store, monkeypatch.context() as child:
+        child.setattr(os, "getpid", lambda: 0)
+        with pytest.raises(RuntimeError, match="after a fork"):
+            store.get(NOTES, "k")
+
+
+def test_a_wrong_put_writes_nothing_of_its_batch(nodes: list[str], collection: str) -> None:
+    wrong: list[tuple[Any, type[Exception]]] = [(object(), TypeError), (float("nan"), ValueError), (3**50, Refused)]
+    with FolkmootStore(nodes, collection=collection, index={**INDEX, "dims": 3}) as store:
+        for value, error in wrong:
+            with pytest.raises(error):
+                store.batch([PutOp(NOTES, "good", {}), PutOp(NOTES, "bad", {"value": value})])
+        with pytest.raises(ValueError, match="returned 4 dimensions, but `dims` is 3"):
+            store.put(NOTES, "bad", {"text": "cat"})
+        assert store.search(()) == []
+    with pytest.raises(Unavailable, match="closed"):
+        read(store, NOTES, "good")

@@ -1,0 +1,28 @@
+// A client limits its waiting lookups. A fake node counts them. Run `tsc` first.
+
+import assert from "node:assert/strict";
+import { setMaxListeners } from "node:events";
+import test from "node:test";
+import { setImmediate } from "node:timers/promises";
+
+import { Client } from "../dist/client.js";
+
+test("at most 32 lookups wait, and only one for each key", async () => {
+  setMaxListeners(1_000);
+  const waiting = new Set();
+  let [most, repeated] = [0, 0];
+  async function fetch(_url, { body }) {
+    const { key, wait_ms } = await new Response(body).json();
+    if (wait_ms === 0) return Response.json({ state: "busy" });
+    if (waiting.has(key)) repeated += 1;
+    most = Math.max(most, waiting.add(key).size);
+    await setImmediate();
+    waiting.delete(key);
+    return Response.json({ state: "hit", value: key });
+  }
+  const client = new Client({ nodes: "http://127.0.0.1:1" }, { fetch, unsent: () => undefined });
+  const keys = Array.from({ length: 150 }, (_, n) => `key ${Math.floor(n / 3)}`);
+  const values = await Promise.all(keys.map((key) => client.cache("tool").getOrCompute(key, assert.fail)));
+  assert.deepEqual({ values, most, repeated }, { values: keys, most: 32, repeated: 0 });
+  await client.close();
+});

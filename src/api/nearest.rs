@@ -1,0 +1,54 @@
+//! `/v1/nearest`: finds documents by their embeddings. It is a POST, because a vector does not fit into a URL.
+
+use std::sync::Arc;
+
+use axum::body::HttpBody;
+use serde_json::{Map, Value};
+
+use super::operation::{Ask, Operations, Outcome, answer};
+use super::problem::{Kind, Problem};
+use super::{condition, find, wire};
+use crate::contract::{Document, NearestQuery, Neighbour, Neighbours};
+use crate::document::address::check_collection;
+use crate::node::Shown;
+use crate::node::find::Nearest;
+
+pub(super) fn operations(api: &mut Operations) {
+    api.on("POST /v1/nearest/{collection}", "findNearest", nearest)
+        .needs_no_key()
+        .says(
+            "Finds the documents whose embeddings have the highest cosine similarity to a vector. The result is exact. \
+             The request changes nothing.",
+        )
+        .body::<NearestQuery>()
+        .gives::<Neighbours>()
+        .problems(&[Kind::BadVector, Kind::BadQuery, Kind::QueryTooLarge]);
+}
+
+async fn nearest(ask: Ask) -> Outcome {
+    check_collection(ask.name())?;
+    // As in other operations, a missing permission is reported before a mistake in the request.
+    let body: Map<String, Value> = ask.json()?;
+    let prefix = body.get("prefix").and_then(Value::as_str).unwrap_or_default();
+    ask.caller.check_all(&format!("{}/{prefix}", ask.name()))?;
+    let query: NearestQuery = serde_json::from_value(Value::Object(body))
+        .map_err(|error| Problem::new(Kind::BadJson, format!("the body does not fit this operation: {error}")))?;
+
+    let lacks_data = ask.node.lacks_data().map(str::to_owned);
+    let _permit = find::enter(&ask).await?;
+    let Nearest { items, warning } = ask.node.nearest(ask.name(), query).await?;
+    ask.caller.check_current(&ask.node)?;
+    let items = items.into_iter().map(|(score, id, shown)| Neighbour { score, document: listed(&id, shown) });
+    let mut answer = answer(&ask.clock_now(), &Neighbours { items: items.collect(), warning: lacks_data.or(warning) });
+
+    // Other answers to a POST are sent even if no memory is left, because they report a write.
+    let share = ask.api.rooms.answers.take(answer.0.body().size_hint().lower() as usize).ok_or_else(|| {
+        Problem::new(Kind::Busy, "slow clients occupy the memory for large answers: try again, or request less")
+    })?;
+    answer.0.extensions_mut().insert(Arc::new(share));
+    Ok(answer)
+}
+
+fn listed(id: &str, shown: Shown) -> Document {
+    Document { etag: Some(condition::quoted(&shown.etag)), ..wire::document(id, shown) }
+}

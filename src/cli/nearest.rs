@@ -1,0 +1,70 @@
+//! `nearest`: finds documents by their embeddings.
+
+use clap::Args;
+
+use crate::cli::input;
+use crate::cli::read::line;
+use crate::contract::{Embedding, LACKS_DATA, NearestQuery};
+use crate::terminal::api::ApiArg;
+use crate::terminal::exit::Error;
+use crate::terminal::output::Output;
+
+/// Find the documents whose embeddings are most similar to a vector.
+#[derive(Debug, Clone, Args)]
+#[command(after_long_help = "\
+Examples:
+  folkmoot nearest notes '[0.9, 0.1, 0.2]'
+  folkmoot nearest notes '[0.9, 0.1, 0.2]' --where 'author == \"ada\"' --select text --limit 3
+  folkmoot --json get notes/disk | jq .fields.embedding | folkmoot nearest notes -
+
+Prints one document per line, the most similar first: its score, its id and its fields, separated by tabs. The score is
+the cosine similarity, from -1 to 1. With --json, prints one object per line.
+
+Folkmoot does not compute embeddings. Use the same model for the documents and for the vector.")]
+pub struct NearestArgs {
+    /// The collection
+    #[arg(value_parser = input::collection)]
+    collection: String,
+    /// A JSON array of numbers, or little-endian 32-bit floats in Base64. `-` reads stdin
+    vector: String,
+    /// The field that has the embedding of each document, or a list of embeddings
+    #[arg(long, default_value = "embedding")]
+    field: String,
+    /// The maximum number of documents, up to 1,000
+    #[arg(long, value_name = "N", default_value_t = 10)]
+    limit: usize,
+    /// Only ids that start with this text
+    #[arg(long)]
+    prefix: Option<String>,
+    /// Only documents for which this expression is true, as in `folkmoot ls`
+    #[arg(long = "where", value_name = "FILTER")]
+    filter: Option<String>,
+    /// Print only these fields, such as text,labels.env [default: all except the embedding]
+    #[arg(long, value_name = "FIELDS")]
+    select: Option<String>,
+    #[command(flatten)]
+    api: ApiArg,
+}
+
+pub async fn nearest(args: NearestArgs, output: Output) -> Result<(), Error> {
+    let NearestArgs { collection, vector, field, limit, prefix, filter, select, api } = args;
+    let vector = embedding(if vector == "-" { input::stdin()? } else { vector }.trim())?;
+    let query = NearestQuery { vector, field, limit, prefix: prefix.unwrap_or_default(), filter, select };
+    let found = api.client()?.documents().nearest(&collection, &query).await?;
+    for item in &found.items {
+        match output.json {
+            true => output.compact(item)?,
+            false => output.line(format!("{:.4}\t{}", item.score, line(&item.document.id, &item.document)))?,
+        }
+    }
+    // The client has already printed `LACKS_DATA`.
+    found.warning.into_iter().filter(|warning| warning != LACKS_DATA).for_each(|warning| output.say(warning));
+    Ok(())
+}
+
+fn embedding(text: &str) -> Result<Embedding, Error> {
+    if !text.starts_with(['[', '"']) {
+        return Ok(Embedding::Packed(text.to_owned()));
+    }
+    serde_json::from_str(text).map_err(|error| Error::Usage(format!("cannot read the vector: {error}")))
+}

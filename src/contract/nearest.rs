@@ -1,0 +1,82 @@
+//! `/v1/nearest/{collection}`: finds the documents whose embeddings are most similar to a vector.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::Document;
+
+/// The maximum length of a vector. The largest common models have 4,096 dimensions.
+pub const DIMENSIONS_MAX: usize = 8_192;
+/// The maximum number of results of one search.
+pub const NEAREST_MAX: usize = 1_000;
+
+/// An array of numbers, or these numbers as little-endian 32-bit floats in Base64.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(untagged, expecting = "a vector is an array of numbers, or a Base64 string of little-endian 32-bit floats")]
+pub enum Embedding {
+    Numbers(Vec<f64>),
+    Packed(String),
+}
+
+impl Embedding {
+    /// The compact form: 5.3 bytes for each dimension.
+    pub fn pack(vector: &[f32]) -> Self {
+        Self::Packed(STANDARD.encode(vector.iter().flat_map(|number| number.to_le_bytes()).collect::<Vec<u8>>()))
+    }
+}
+
+/// A search for the documents that are most similar to a vector.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NearestQuery {
+    pub vector: Embedding,
+    /// The field that has the embedding of each document, or a list of embeddings.
+    #[serde(default = "embedding")]
+    pub field: String,
+    #[serde(default = "ten")]
+    #[schemars(range(min = 1, max = NEAREST_MAX))]
+    pub limit: usize,
+    /// Only ids that start with this text.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub prefix: String,
+    /// Only documents for which this CEL expression is true.
+    #[serde(rename = "where", default, skip_serializing_if = "Option::is_none")]
+    pub filter: Option<String>,
+    /// Return only these fields: `text,labels.env`. The default is all fields except the embedding.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub select: Option<String>,
+}
+
+impl NearestQuery {
+    /// Finds the 10 documents whose field `embedding` is most similar to `vector`.
+    pub fn of(vector: Embedding) -> Self {
+        Self { vector, field: embedding(), limit: ten(), prefix: String::new(), filter: None, select: None }
+    }
+}
+
+/// The most similar document comes first. Documents with equal scores are in the order of their ids.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Neighbours {
+    pub items: Vec<Neighbour>,
+    /// Names a document that is left out, because its embedding is not valid or the filter failed for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Neighbour {
+    /// The cosine similarity, from -1 to 1. If the field has several embeddings, the most similar one counts.
+    pub score: f64,
+    #[serde(flatten)]
+    pub document: Document,
+}
+
+fn embedding() -> String {
+    "embedding".to_owned()
+}
+
+fn ten() -> usize {
+    10
+}

@@ -1,0 +1,209 @@
+//! Keeps a compressed copy of the embeddings in one field of a collection.
+//!
+//! Writes do nothing for this copy. Each search first brings it up to date, from the ring of changed names. It reads
+//! all documents instead at the first search, after the ring has dropped a change, and after a new schema or policy.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::{Bound, ControlFlow};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::Semaphore;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::FindError;
+use super::vector::{Compressed, Probe, Unit, VectorError};
+use super::walk::{Copied, Slices, Walk};
+use crate::query::{Fields, Reader};
+
+/// A node keeps the matrices of this many fields. A matrix takes one byte for each dimension, and about 150 bytes for
+/// each document. So it needs less memory than its documents.
+const MATRICES_MAX: usize = 32;
+
+/// The matrices of a node. The most recently used one comes last.
+#[derive(Debug, Default)]
+pub(super) struct Matrices(Mutex<VecDeque<Arc<Matrix>>>);
+
+impl Matrices {
+    pub fn of(&self, collection: &str, field: &str) -> Arc<Matrix> {
+        let mut all = self.0.lock();
+        let known = all.iter().position(|matrix| matrix.collection == collection && matrix.field == field);
+        let matrix = known.and_then(|at| all.remove(at)).unwrap_or_else(|| Arc::new(Matrix::new(collection, field)));
+        let oldest = (all.len() == MATRICES_MAX).then(|| all.pop_front());
+        all.push_back(matrix.clone());
+        // Freeing a large matrix takes milliseconds, so do it without the lock.
+        drop(all);
+        drop(oldest);
+        matrix
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Matrix {
+    collection: String,
+    field: String,
+    /// Only one search at a time updates the rows. The others give up their turns while they wait.
+    updater: Arc<Semaphore>,
+    progress: Mutex<Progress>,
+    /// One row for each document that has a value in the field.
+    rows: RwLock<BTreeMap<Arc<str>, Row>>,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Progress {
+    /// The rows include all changes up to this position in the ring.
+    count: u64,
+    /// See [`Replica::rule_changes`](crate::engine::Replica::rule_changes). `None` before the first update.
+    rule_changes: Option<u64>,
+    /// Counts the updates that were started.
+    round: u64,
+}
+
+#[derive(Debug)]
+struct Row {
+    embeddings: Result<Compressed, VectorError>,
+    /// A hash of the field's cells. `None` if a resolver chose the value, because a resolver also reads other fields.
+    version: Option<u64>,
+    /// The last update that has seen the document.
+    round: u64,
+}
+
+/// The result of a scan.
+#[derive(Debug, Default)]
+pub(super) struct Ranking {
+    /// The documents with the highest bounds, in descending order.
+    pub best: Vec<(f64, Arc<str>)>,
+    /// The number of documents that have a bound.
+    pub ranked: usize,
+    /// The first document that has no bound, with its number of dimensions or its error.
+    pub misfit: Option<(Arc<str>, Result<usize, VectorError>)>,
+}
+
+impl Matrix {
+    fn new(collection: &str, field: &str) -> Self {
+        let (collection, field, updater) = (collection.to_owned(), field.to_owned(), Arc::new(Semaphore::new(1)));
+        Self { collection, field, updater, progress: Mutex::default(), rows: RwLock::default() }
+    }
+
+    /// Includes all writes that the node had before this call. If the search is stopped, the finished rows stay.
+    pub fn update(&self, search: &Walk<'_>) -> Result<(), FindError> {
+        let _updater = search.turn.wait_for(&self.updater)?;
+        let walk = Walk::new(search.node, &self.collection, "", None, search.turn);
+        let rule_changes = Some(walk.node.inner.replica.read().rule_changes());
+        // Take the position before any document. The next update then finds each change that this one may miss.
+        let count = walk.node.inner.ring.count();
+        self.progress.lock().round += 1;
+        let before = *self.progress.lock();
+        let after = Progress { count, rule_changes, ..before };
+        match (before.rule_changes == rule_changes).then(|| changed(&walk, before.count, count)).flatten() {
+            Some(names) => {
+                let copy = |name: &Arc<str>| {
+                    let copies = walk.copy(name)?;
+                    if copies.is_empty() {
+                        self.rows.write().remove(name);
+                    }
+                    Ok(copies)
+                };
+                self.read(&walk, Box::new(names.iter().map(copy)), after)?;
+            }
+            None => {
+                self.read(&walk, walk.slices(&walk.selection(None), &[]), after)?;
+                self.rows.write().retain(|_, row| row.round == after.round);
+            }
+        }
+        *self.progress.lock() = after;
+        Ok(())
+    }
+
+    /// Finds the `limit` documents with the highest bounds, among the names that start with `scope`.
+    pub fn rank(&self, scope: &str, probe: &Probe, limit: usize) -> Ranking {
+        let rows = self.rows.read();
+        // Find the end first. The scan then reads no names, which saves one cache miss for each row.
+        let near_end = format!("{scope}{}", char::MAX);
+        let mut tail = rows.range::<str, _>((Bound::Included(near_end.as_str()), Bound::Unbounded));
+        let end = tail.find(|(name, _)| !name.starts_with(scope));
+        let end = end.map_or(Bound::Unbounded, |(name, _)| Bound::Excluded(&**name));
+        let (mut bounds, mut misfit) = (Vec::new(), None);
+        for (name, Row { embeddings, .. }) in rows.range::<str, _>((Bound::Included(scope), end)) {
+            match embeddings.as_ref().ok().and_then(|embeddings| probe.bound(embeddings)) {
+                Some(bound) => bounds.push((bound, name)),
+                None if misfit.is_none() => {
+                    misfit = Some((name.clone(), embeddings.as_ref().map(|it| it.dimensions).map_err(|error| *error)));
+                }
+                None => {}
+            }
+        }
+        let ranked = bounds.len();
+        if ranked > limit {
+            bounds.select_nth_unstable_by(limit, |a, b| b.0.total_cmp(&a.0));
+            bounds.truncate(limit);
+        }
+        bounds.sort_unstable_by(|a, b| b.0.total_cmp(&a.0));
+        Ranking { best: bounds.into_iter().map(|(bound, name)| (bound, name.clone())).collect(), ranked, misfit }
+    }
+
+    /// The bound of one document.
+    pub fn bound(&self, name: &str, probe: &Probe) -> Option<f64> {
+        probe.bound(self.rows.read().get(name)?.embeddings.as_ref().ok()?)
+    }
+
+    fn read(&self, walk: &Walk<'_>, slices: Slices<'_>, progress: Progress) -> Result<(), FindError> {
+        walk.read(slices, &mut |copy, reader| {
+            self.set_row(copy, reader, progress);
+            Ok(ControlFlow::Continue(()))
+        })
+    }
+
+    fn set_row(&self, (name, document): &Copied, reader: &Reader<'_>, Progress { rule_changes, round, .. }: Progress) {
+        // A new schema can change the value of the same cells.
+        let seed = rule_changes.unwrap_or_default();
+        let version =
+            Some(document.cells_of(&self.field).fold(seed, |hash, cell| xxh3_64_with_seed(cell.packed, hash)));
+        if let Some(row) = self.rows.write().get_mut(name).filter(|row| row.version == version) {
+            row.round = round;
+            return;
+        }
+        let units = reader.field(&self.field).map_or(Ok(Vec::new()), |value| Unit::all_of(&value));
+        let version = version.filter(|_| !reader.was_resolved());
+        match units.map(|units| Compressed::of(&units)).transpose() {
+            Some(embeddings) => self.rows.write().insert(name.clone(), Row { embeddings, version, round }),
+            None => self.rows.write().remove(name),
+        };
+    }
+}
+
+/// The documents that changed between two positions of the ring. `None` if the ring has dropped some of the changes.
+fn changed(walk: &Walk<'_>, mut count: u64, end: u64) -> Option<BTreeSet<Arc<str>>> {
+    let mut names = BTreeSet::new();
+    while count < end {
+        names.extend(walk.node.inner.ring.next_document(&mut count, &walk.scope).ok()?);
+    }
+    Some(names)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use crate::contract::{Embedding, NearestQuery};
+    use crate::node::{DocumentWrite, Durability, Node, WriteBody};
+
+    #[tokio::test]
+    async fn a_search_sees_the_changes_that_the_ring_has_dropped() {
+        let node = Node::builder().start().await.unwrap();
+        let put = |embedding| WriteBody::Put(json!({ "embedding": embedding }).as_object().unwrap().clone());
+        let write = async |name: &str, body| {
+            node.write(vec![DocumentWrite::new(name.parse().unwrap(), body)], Durability::Memory).await.unwrap();
+        };
+        let query = NearestQuery::of(Embedding::pack(&[1.0, 0.0]));
+        write("notes/good", put(json!([1, 1]))).await;
+        write("notes/zero", put(json!([0, 0]))).await;
+        assert!(node.nearest("notes", query.clone()).await.unwrap().warning.is_some());
+        write("notes/zero", WriteBody::Delete).await;
+        write("notes/new", put(json!([1, 0]))).await;
+        node.overflow_ring();
+        let found = node.nearest("notes", query).await.unwrap();
+        assert_eq!(found.items.iter().map(|item| item.1.as_str()).collect::<Vec<_>>(), ["new", "good"]);
+        assert_eq!(found.warning, None);
+    }
+}

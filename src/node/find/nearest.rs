@@ -1,0 +1,169 @@
+//! Finds the documents whose embeddings are most similar to a vector.
+//!
+//! The [matrix](super::matrix) gives an upper bound for the score of each document. The search reads the documents in
+//! the order of their bounds, and computes their exact scores. It ends when no other document can get into the result.
+//! If the filter refuses too many of them, the search walks through the documents that match the filter instead.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use super::matrix::{Matrix, Ranking};
+use super::search::select;
+use super::vector::{Probe, Unit};
+use super::walk::{Copied, Walk};
+use super::{FindError, Query};
+use crate::contract::{NEAREST_MAX, NearestQuery};
+use crate::document::address::ID_BYTES_MAX;
+use crate::document::cell::FIELD_BYTES_MAX;
+use crate::node::{Node, Shown};
+use crate::query::{Column, FILTER_BYTES_MAX, Fields, Reader};
+
+/// Besides four candidates for each result, the search reads at most this many in the order of their bounds.
+const SPARE_CANDIDATES_MAX: usize = 2_048;
+/// The maximum size of the fields of all results, as JSON. A page of a list has the same limit.
+pub(super) const RESULT_BYTES_MAX: usize = 16 << 20;
+
+/// The result of [`Node::nearest`].
+#[derive(Debug, Clone, Default)]
+pub struct Nearest {
+    /// The score, the id and the contents of each document. The most similar document comes first.
+    pub items: Vec<(f64, String, Shown)>,
+    /// Names a document that is left out, or explains an empty result.
+    pub warning: Option<String>,
+}
+
+impl Node {
+    /// Finds the documents with the highest cosine similarity to a vector. The search stops if you drop the future.
+    ///
+    /// The result is the same as that of a comparison with every document. It includes all writes that this node had
+    /// before the call. Each score belongs to the returned state of its document.
+    pub async fn nearest(&self, collection: &str, query: NearestQuery) -> Result<Nearest, FindError> {
+        check(&query)?;
+        let probe = Probe::of(Unit::of(&query.vector).map_err(FindError::Vector)?);
+        let collection = collection.to_owned();
+        self.on_thread(move |node, turn| search(Walk::new(node, &collection, &query.prefix, None, turn), query, probe))
+            .await
+    }
+}
+
+fn check(NearestQuery { field, limit, prefix, filter, select, .. }: &NearestQuery) -> Result<(), FindError> {
+    let len = |text: &Option<String>| text.as_ref().map_or(0, String::len);
+    for (part, len, min, max) in [
+        ("`limit`", *limit, 1, NEAREST_MAX),
+        ("the length of `field`", field.len(), 1, FIELD_BYTES_MAX),
+        ("the length of `prefix`", prefix.len(), 0, ID_BYTES_MAX),
+        ("the length of `where`", len(filter), 0, FILTER_BYTES_MAX),
+        ("the length of `select`", len(select), 0, FILTER_BYTES_MAX),
+    ] {
+        if !(min..=max).contains(&len) {
+            return Err(FindError::OutOfRange { part, min, max });
+        }
+    }
+    Ok(())
+}
+
+fn search(mut walk: Walk<'_>, query: NearestQuery, probe: Probe) -> Result<Nearest, FindError> {
+    let NearestQuery { field, limit, filter, select, .. } = query;
+    let texts = Query { filter, select, ..Query::default() };
+    let columns = walk.parse(&texts)?;
+    walk.check_names(&texts, &columns)?;
+    let matrix = walk.node.inner.searches.matrices.of(walk.collection, &field);
+    matrix.update(&walk)?;
+    let ranking = matrix.rank(&walk.scope, &probe, 4 * limit + SPARE_CANDIDATES_MAX);
+    let warning = explain(&ranking, &field, &probe)?;
+    let best = Best { field: &field, probe: &probe, limit, items: RefCell::default() };
+    best.fill(&walk, &matrix, &ranking)?;
+    let items = show(&walk, best.items.into_inner(), &field, &columns.select)?;
+    if items.is_empty() {
+        walk.check_types()?;
+    }
+    Ok(Nearest { items, warning: walk.warning.take().or(warning) })
+}
+
+/// Warns of documents that cannot be compared. Fails if the vector of the query seems to come from another model.
+fn explain(Ranking { ranked, misfit, .. }: &Ranking, field: &str, probe: &Probe) -> Result<Option<String>, FindError> {
+    let asked = probe.unit.dimensions();
+    Ok(match misfit {
+        None => (*ranked == 0).then(|| format!("no document has an embedding in the field `{field}`")),
+        Some((name, Ok(stored))) if *ranked == 0 => {
+            return Err(FindError::Dimensions { asked, document: name.to_string(), stored: *stored });
+        }
+        Some((name, Ok(stored))) => {
+            Some(format!("{name} is left out: its field `{field}` has {stored} dimensions, and the vector has {asked}"))
+        }
+        Some((name, Err(error))) => Some(format!("{name} is left out: its field `{field}` {error}")),
+    })
+}
+
+/// The best documents so far, with their exact scores.
+struct Best<'a> {
+    field: &'a str,
+    probe: &'a Probe,
+    limit: usize,
+    /// Sorted by descending score, and then by name.
+    items: RefCell<Vec<(f64, Copied)>>,
+}
+
+impl Best<'_> {
+    fn fill(&self, walk: &Walk<'_>, matrix: &Matrix, Ranking { best, ranked, .. }: &Ranking) -> Result<(), FindError> {
+        let candidates = best.iter().take_while(|(bound, _)| self.has_room_for(*bound));
+        walk.test(Box::new(candidates.map(|(_, name)| walk.copy(name))), &mut |copy, reader| {
+            self.offer(copy, reader);
+            Ok(ControlFlow::Continue(()))
+        })?;
+        if best.len() == *ranked || best.last().is_some_and(|(bound, _)| !self.has_room_for(*bound)) {
+            return Ok(());
+        }
+        let tested: BTreeSet<&Arc<str>> = best.iter().map(|(_, name)| name).collect();
+        walk.each(None, None, &mut |copy, reader| {
+            let may_fit = matrix.bound(&copy.0, self.probe).is_some_and(|bound| self.has_room_for(bound));
+            if may_fit && !tested.contains(&copy.0) {
+                self.offer(copy, reader);
+            }
+            Ok(ControlFlow::Continue(()))
+        })
+    }
+
+    fn has_room_for(&self, score: f64) -> bool {
+        self.items.borrow().get(self.limit - 1).is_none_or(|(lowest, _)| score >= *lowest)
+    }
+
+    /// Reads the embeddings from the copy, because the document may have changed after the update of the matrix.
+    fn offer(&self, copy: &Copied, reader: &Reader<'_>) {
+        let units = reader.field(self.field).and_then(|value| Unit::all_of(&value).ok()).unwrap_or_default();
+        let comparable = units.iter().filter(|unit| unit.dimensions() == self.probe.unit.dimensions());
+        let Some(score) = comparable.map(|unit| unit.cosine(&self.probe.unit)).reduce(f64::max) else { return };
+        let mut items = self.items.borrow_mut();
+        let at = items.partition_point(|(other, (name, _))| *other > score || *other == score && *name < copy.0);
+        items.insert(at, (score, copy.clone()));
+        items.truncate(self.limit);
+    }
+}
+
+fn show(
+    walk: &Walk<'_>,
+    best: Vec<(f64, Copied)>,
+    field: &str,
+    columns: &[Column],
+) -> Result<Vec<(f64, String, Shown)>, FindError> {
+    let (mut items, mut bytes) = (Vec::new(), 0);
+    for (score, copy) in best {
+        walk.turn.check()?;
+        let Some((id, mut shown)) = walk.show(&copy) else { continue };
+        if columns.is_empty() {
+            shown.view.fields.remove(field);
+            shown.view.siblings.retain(|name, _| name != field);
+            shown.view.inferred.retain(|name| name != field);
+        } else {
+            select(walk.collection, &id, &mut shown, columns);
+        }
+        bytes += serde_json::to_vec(&shown.view).map_or(0, |json| json.len());
+        if bytes > RESULT_BYTES_MAX {
+            return Err(FindError::ResultTooLarge);
+        }
+        items.push((score, id, shown));
+    }
+    Ok(items)
+}

@@ -1,0 +1,166 @@
+//! Reads embeddings, and compresses them to one byte for each dimension.
+//!
+//! A compressed vector records the length of its rounding error. By the Cauchy-Schwarz inequality, the rounding changes
+//! a cosine by at most this length. So the compressed form gives an upper bound for the exact score.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::Value;
+
+use crate::contract::{DIMENSIONS_MAX, Embedding};
+
+/// The numbers of a query are multiples of 1 / 32,767. A dot product is then below 127 × √8,192 × 32,900 < 2^31.
+const QUERY_STEPS: f64 = i16::MAX as f64;
+/// Covers the rounding errors of floats, which are below 8,192 × 2^-52.
+const SLACK: f64 = 1e-9;
+
+/// The reason why a value is not an embedding.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum VectorError {
+    #[error("is not an embedding: write an array of numbers, or little-endian 32-bit floats in Base64")]
+    Malformed,
+    #[error("has {0} dimensions: use a model with 1 to {DIMENSIONS_MAX} dimensions")]
+    Length(usize),
+    #[error("has NaN or infinity at index {0}: compute the embedding again")]
+    NotFinite(usize),
+    #[error("has only zeros, so it has no direction: compute the embedding again")]
+    Zero,
+    #[error("has embeddings with {0} and with {1} dimensions: use one model for all of them")]
+    Mixed(usize, usize),
+}
+
+/// A vector with the length 1.
+#[derive(Debug)]
+pub(super) struct Unit(Vec<f64>);
+
+impl Unit {
+    pub fn of(embedding: &Embedding) -> Result<Self, VectorError> {
+        match embedding {
+            Embedding::Numbers(numbers) => Self::new(numbers.clone()),
+            Embedding::Packed(text) => Self::unpack(text),
+        }
+    }
+
+    /// Reads a field that has one embedding, or a list of embeddings. Null and an empty list have none.
+    pub fn all_of(field: &Value) -> Result<Vec<Self>, VectorError> {
+        let units = match field {
+            Value::Null => Vec::new(),
+            Value::Array(list) if !list.first().is_some_and(Value::is_number) => {
+                list.iter().map(Self::parse).collect::<Result<_, _>>()?
+            }
+            one => vec![Self::parse(one)?],
+        };
+        match units.iter().find(|unit| unit.dimensions() != units[0].dimensions()) {
+            Some(other) => Err(VectorError::Mixed(units[0].dimensions(), other.dimensions())),
+            None => Ok(units),
+        }
+    }
+
+    pub fn dimensions(&self) -> usize {
+        self.0.len()
+    }
+
+    pub fn cosine(&self, other: &Self) -> f64 {
+        self.0.iter().zip(&other.0).map(|(a, b)| a * b).sum::<f64>().clamp(-1.0, 1.0)
+    }
+
+    fn parse(value: &Value) -> Result<Self, VectorError> {
+        match value {
+            Value::String(text) => Self::unpack(text),
+            Value::Array(list) => {
+                Self::new(list.iter().map(Value::as_f64).collect::<Option<_>>().ok_or(VectorError::Malformed)?)
+            }
+            _ => Err(VectorError::Malformed),
+        }
+    }
+
+    fn unpack(text: &str) -> Result<Self, VectorError> {
+        let bytes = STANDARD.decode(text).map_err(|_| VectorError::Malformed)?;
+        let (floats, []) = bytes.as_chunks::<4>() else { return Err(VectorError::Malformed) };
+        Self::new(floats.iter().map(|float| f64::from(f32::from_le_bytes(*float))).collect())
+    }
+
+    fn new(mut numbers: Vec<f64>) -> Result<Self, VectorError> {
+        if !(1..=DIMENSIONS_MAX).contains(&numbers.len()) {
+            return Err(VectorError::Length(numbers.len()));
+        }
+        if let Some(index) = numbers.iter().position(|number| !number.is_finite()) {
+            return Err(VectorError::NotFinite(index));
+        }
+        let largest = largest(&numbers);
+        if largest == 0.0 {
+            return Err(VectorError::Zero);
+        }
+        // Without this step, the squares of very large or very small numbers would not fit into a float.
+        numbers.iter_mut().for_each(|number| *number /= largest);
+        let length = numbers.iter().map(|number| number * number).sum::<f64>().sqrt();
+        numbers.iter_mut().for_each(|number| *number /= length);
+        Ok(Self(numbers))
+    }
+
+    /// Rounds each number to a multiple of `step`, and passes on the factors. Returns the length of the error.
+    fn round(&self, step: f64, mut push: impl FnMut(i16)) -> f64 {
+        let squares = self.0.iter().map(|number| {
+            let factor = (number / step + 0.5f64.copysign(*number)) as i16;
+            push(factor);
+            (number - f64::from(factor) * step).powi(2)
+        });
+        squares.sum::<f64>().sqrt()
+    }
+}
+
+/// The embeddings of one document, with one byte for each dimension.
+#[derive(Debug)]
+pub(super) struct Compressed {
+    pub dimensions: usize,
+    factors: Box<[i8]>,
+    step: f64,
+    /// The length of the longest rounding error.
+    error: f64,
+}
+
+impl Compressed {
+    /// Returns `None` for an empty list. All vectors must have the same number of dimensions.
+    pub fn of(units: &[Unit]) -> Option<Self> {
+        let dimensions = units.first()?.dimensions();
+        let step = units.iter().map(|unit| largest(&unit.0)).fold(0.0, f64::max) / f64::from(i8::MAX);
+        let mut factors = Vec::with_capacity(units.len() * dimensions);
+        let error = units.iter().map(|unit| unit.round(step, |factor| factors.push(factor as i8))).fold(0.0, f64::max);
+        Some(Self { dimensions, factors: factors.into(), step, error })
+    }
+}
+
+/// The vector of a query, in its exact form and with two bytes for each dimension.
+#[derive(Debug)]
+pub(super) struct Probe {
+    pub unit: Unit,
+    factors: Vec<i16>,
+    error: f64,
+}
+
+impl Probe {
+    pub fn of(unit: Unit) -> Self {
+        let mut factors = Vec::with_capacity(unit.dimensions());
+        let error = unit.round(1.0 / QUERY_STEPS, |factor| factors.push(factor));
+        Self { unit, factors, error }
+    }
+
+    /// No embedding of the document has a higher score. `None` if the document has another number of dimensions.
+    pub fn bound(&self, document: &Compressed) -> Option<f64> {
+        if document.dimensions != self.factors.len() {
+            return None;
+        }
+        let best = document.factors.chunks_exact(document.dimensions).map(|row| dot(row, &self.factors)).max()?;
+        let estimate = f64::from(best) * document.step / QUERY_STEPS;
+        Some(estimate + document.error + self.error * (1.0 + document.error) + SLACK)
+    }
+}
+
+/// A search spends most of its time here. The compiler turns this loop into vector instructions.
+fn dot(row: &[i8], query: &[i16]) -> i32 {
+    row.iter().zip(query).map(|(a, b)| i32::from(*a) * i32::from(*b)).sum()
+}
+
+fn largest(numbers: &[f64]) -> f64 {
+    numbers.iter().fold(0.0, |largest, number| number.abs().max(largest))
+}
