@@ -1,0 +1,71 @@
+//! The result of a run: figures, and criteria that held or were missed.
+
+use std::path::Path;
+
+use serde::Serialize;
+
+use crate::lab::bench::figure::{Figure, table};
+use crate::terminal::exit::Error;
+use crate::terminal::output::{Block, Output, Table};
+
+#[derive(Debug, Clone, Serialize)]
+pub struct Criterion {
+    name: String,
+    held: bool,
+    /// The measured values that decide the criterion.
+    found: String,
+}
+
+impl Criterion {
+    pub fn new(name: impl Into<String>, held: bool, found: impl Into<String>) -> Self {
+        Self { name: name.into(), held, found: found.into() }
+    }
+
+    /// Holds if something was checked, and there is no violation.
+    pub fn without(name: &str, violations: &[String], checked: u64, what: &str) -> Self {
+        let first = violations.first().map(|first| format!("; {} wrong, first: {first}", violations.len()));
+        Self::new(name, checked > 0 && violations.is_empty(), format!("{checked} {what}{}", first.unwrap_or_default()))
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub struct Report {
+    version: &'static str,
+    profile: &'static str,
+    pub figures: Vec<Figure>,
+    pub criteria: Vec<Criterion>,
+}
+
+impl Report {
+    pub fn new(profile: &'static str) -> Self {
+        Self { version: env!("CARGO_PKG_VERSION"), profile, figures: Vec::new(), criteria: Vec::new() }
+    }
+
+    /// Prints the report, and saves it in `out`. Fails if a criterion was missed.
+    pub fn finish(&self, out: &Path, output: Output) -> Result<(), Error> {
+        output.either(self, || self.text())?;
+        save(&out.join("report.txt"), format!("{}\n", self.text().0))?;
+        save(&out.join("report.json"), serde_json::to_string_pretty(self).unwrap_or_default())?;
+        let missed: Vec<&str> = self.criteria.iter().filter(|it| !it.held).map(|it| it.name.as_str()).collect();
+        if missed.is_empty() {
+            return Ok(());
+        }
+        Err(Error::Oracle(format!("missed: {}. The plots and logs are in {}", missed.join("; "), out.display())))
+    }
+
+    fn text(&self) -> Block {
+        let mut criteria = Table::new(["RESULT", "CRITERION", "FOUND"]);
+        for Criterion { name, held, found } in &self.criteria {
+            criteria.add_row([if *held { "held" } else { "MISSED" }, name, found]);
+        }
+        Block(format!("{}\n\n{criteria}", table(&self.figures).0))
+    }
+}
+
+fn save(path: &Path, text: String) -> Result<(), Error> {
+    std::fs::write(path, text).map_err(|error| cannot_write(path, &error))
+}
+
+pub fn cannot_write(path: &Path, error: &std::io::Error) -> Error {
+    Error::Failed(format!("cannot write {}: {error}", path.display()))
+}

@@ -1,0 +1,277 @@
+//! Measures the nodes at regular intervals. Writes the samples and their plots during the run, so an interrupted run
+//! leaves them too.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use serde::Serialize;
+use tokio::time::{sleep, timeout};
+
+use super::latency::Recent;
+use super::nodes::{NODES, Nodes, name};
+use super::report::{Criterion, cannot_write};
+use crate::contract::Lag;
+use crate::lab::bench::figure::{Figure, median, round};
+use crate::lab::bench::plot::{Axis, Lines};
+use crate::lab::processes::sum_of;
+use crate::ordered::{OrderedMap, OrderedSet};
+use crate::terminal::exit::Error;
+
+/// A measured quantity. `key` names it in the samples, and names its plot.
+#[derive(Debug, Clone, Copy)]
+pub struct Measure {
+    key: &'static str,
+    title: &'static str,
+    unit: &'static str,
+}
+
+pub const MEMORY: Measure = Measure { key: "memory", title: "Resident memory", unit: "MB" };
+pub const DISK: Measure = Measure { key: "disk", title: "Size of the data directory", unit: "MB" };
+pub const DESCRIPTORS: Measure = Measure { key: "descriptors", title: "Open file descriptors", unit: "descriptors" };
+pub const LOG: Measure = Measure { key: "log", title: "Size of the write-ahead log", unit: "MB" };
+pub const LAG: Measure = Measure { key: "lag", title: "Ops that a node has not reported as durable", unit: "ops" };
+pub const P50: Measure = Measure { key: "p50", title: "Median latency", unit: "ms" };
+pub const P99: Measure = Measure { key: "p99", title: "99th percentile of the latency", unit: "ms" };
+const DISK_PARTS: Measure = Measure { key: "disk-parts", title: "Directories of the first node", unit: "MB" };
+const RATE: Measure = Measure { key: "rate", title: "Finished operations", unit: "per second" };
+const CPU: Measure = Measure { key: "cpu", title: "Processor time", unit: "% of one core" };
+const MEASURES: [Measure; 10] = [MEMORY, DISK, DISK_PARTS, DESCRIPTORS, LOG, LAG, P50, P99, RATE, CPU];
+
+/// A run of any length has about this many samples. So its plots stay small.
+const SAMPLES: u32 = 300;
+const INTERVAL_MIN: Duration = Duration::from_millis(200);
+const PLOT_EVERY: Duration = Duration::from_secs(60);
+/// If a node does not answer within this time, the sample lacks its metrics.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// A value has levelled off if it grows by at most this factor, plus an allowance for noise.
+const GROWTH_MAX: f64 = 1.1;
+/// Linux reports processor time in these ticks.
+const TICKS_PER_S: f64 = 100.0;
+
+#[derive(Debug, Clone, Default, Serialize)]
+struct Sample {
+    at_s: f64,
+    phase: String,
+    /// For each measure, the value of each node or kind of operation.
+    #[serde(flatten)]
+    values: OrderedMap<&'static str, OrderedMap<String, f64>>,
+}
+
+impl Sample {
+    fn set(&mut self, measure: Measure, series: &str, value: Option<f64>) {
+        let rounded = value.map(|value| (series.to_owned(), (value * 1e3).round() / 1e3));
+        self.values.entry(measure.key).or_default().extend(rounded);
+    }
+}
+
+#[derive(Debug)]
+pub struct Sampler {
+    pub recent: Arc<Recent>,
+    samples: Vec<Sample>,
+    file: File,
+    out: PathBuf,
+    interval: Duration,
+    start: Instant,
+    sampled: Instant,
+    plotted: Instant,
+    /// The processor time of each process at the last sample.
+    ticks: OrderedMap<u32, f64>,
+}
+
+impl Sampler {
+    /// `length` is the length of the run's longest phase.
+    pub fn new(out: &Path, length: Duration) -> Result<Self, Error> {
+        let (path, now) = (out.join("samples.jsonl"), Instant::now());
+        Ok(Self {
+            recent: Arc::default(),
+            samples: Vec::new(),
+            file: File::create(&path).map_err(|error| cannot_write(&path, &error))?,
+            out: out.to_owned(),
+            interval: (length / SAMPLES).max(INTERVAL_MIN),
+            start: now,
+            sampled: now,
+            plotted: now,
+            ticks: OrderedMap::new(),
+        })
+    }
+
+    /// Takes samples until `work` is done. Fails if a node ends by itself.
+    pub async fn during<T>(
+        &mut self,
+        phase: &str,
+        nodes: &Nodes,
+        work: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        self.recent.lock().0.clear();
+        (self.sampled, self.ticks) = (Instant::now(), OrderedMap::new());
+        let sampling = async {
+            loop {
+                sleep(self.interval).await;
+                self.sample(phase, nodes).await?;
+            }
+        };
+        let result = tokio::select! {
+            result = work => result,
+            failed = sampling => failed,
+        };
+        nodes.check_running()?;
+        result
+    }
+
+    async fn sample(&mut self, phase: &str, nodes: &Nodes) -> Result<(), Error> {
+        nodes.check_running()?;
+        let at_s = self.start.elapsed().as_millis() as f64 / 1e3;
+        let mut sample = Sample { at_s, phase: phase.to_owned(), ..Sample::default() };
+        let seconds = std::mem::replace(&mut self.sampled, Instant::now()).elapsed().as_secs_f64();
+        for (kind, times) in std::mem::take(&mut self.recent.lock().0) {
+            sample.set(RATE, kind, Some(times.count as f64 / seconds));
+            sample.set(P50, kind, Some(times.percentile_ms(50)));
+            sample.set(P99, kind, Some(times.percentile_ms(99)));
+        }
+        sample.set(CPU, "clients", self.cpu_percent(std::process::id(), seconds));
+        for (node, pid) in (0..NODES).filter_map(|node| Some((node, nodes.pid(node)?))) {
+            let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok().map(|open| open.count() as f64);
+            sample.set(DESCRIPTORS, &name(node), descriptors);
+            sample.set(MEMORY, &name(node), resident_bytes(pid).map(|bytes| bytes / 1e6));
+            sample.set(DISK, &name(node), Some(disk_bytes(&nodes.data_dir(node)) as f64 / 1e6));
+            sample.set(CPU, &name(node), self.cpu_percent(pid, seconds));
+        }
+        for part in ["store", "history", "checkpoints"] {
+            sample.set(DISK_PARTS, part, Some(disk_bytes(&nodes.data_dir(0).join(part)) as f64 / 1e6));
+        }
+        let pages = join_all(nodes.clients.iter().map(|client| timeout(ANSWER_TIMEOUT, client.get("/metrics")))).await;
+        for (node, page) in pages.into_iter().enumerate() {
+            let Ok(Ok(page)) = page else { continue };
+            let bytes = sum_of(&String::from_utf8_lossy(&page.body), "folkmoot_log_bytes");
+            sample.set(LOG, &name(node), bytes.map(|bytes| bytes as f64 / 1e6));
+        }
+        if let Ok(Ok(lag)) = timeout(ANSWER_TIMEOUT, nodes.clients[0].read::<Lag>("/v1/lag")).await {
+            for member in lag.members {
+                sample.set(LAG, &member.name, member.lacks.map(|lacks| lacks.iter().sum::<u64>() as f64));
+            }
+        }
+        let line = serde_json::to_string(&sample).unwrap_or_default() + "\n";
+        self.file.write_all(line.as_bytes()).map_err(|error| cannot_write(&self.out.join("samples.jsonl"), &error))?;
+        self.samples.push(sample);
+        if self.plotted.elapsed() >= PLOT_EVERY {
+            self.plot().await?;
+        }
+        Ok(())
+    }
+
+    fn cpu_percent(&mut self, pid: u32, seconds: f64) -> Option<f64> {
+        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        // The fields 14 and 15 are the times in the program and in the kernel. Field 2 can contain spaces.
+        let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
+        let ticks: f64 = times.filter_map(|ticks| ticks.parse::<f64>().ok()).sum();
+        Some((ticks - self.ticks.insert(pid, ticks)?) / TICKS_PER_S / seconds * 100.0)
+    }
+
+    /// Writes one plot for each measure. Another thread draws them, so that they delay no client.
+    pub async fn plot(&mut self) -> Result<(), Error> {
+        self.plotted = Instant::now();
+        let plots = MEASURES.map(|measure| {
+            let (title, unit) = (measure.title, measure.unit);
+            let y = if unit == P99.unit { Axis::Log(unit) } else { Axis::Linear(unit) };
+            let series = series(&self.samples.iter().collect::<Vec<_>>(), measure);
+            (Lines { title, x: Axis::Linear("minutes"), y, series }, self.out.join(format!("{}.svg", measure.key)))
+        });
+        let drawn = tokio::task::spawn_blocking(move || plots.iter().try_for_each(|(plot, path)| plot.write(path)));
+        drawn.await.map_err(|error| Error::Failed(format!("cannot draw the plots: {error}")))?
+    }
+
+    /// The mean processor time of each process.
+    pub fn cpu_figures(&self) -> impl Iterator<Item = Figure> + use<> {
+        series(&self.samples.iter().collect::<Vec<_>>(), CPU).into_iter().map(|(name, points)| {
+            let mean = points.iter().map(|point| point.1).sum::<f64>() / points.len() as f64;
+            let figure = Figure::once(format!("processor time of {name}"), mean, CPU.unit);
+            Figure { samples: points.len() as u64, ..figure }
+        })
+    }
+
+    /// Judges whether a measure levels off during a phase. `noise` is a growth that does not count, in the measure's
+    /// unit. The result shows the series that comes nearest to its limit.
+    pub fn judge_level(&self, criterion: &str, phase: &str, measure: Measure, noise: f64) -> Criterion {
+        let samples: Vec<&Sample> = self.samples.iter().filter(|sample| sample.phase == phase).collect();
+        let Some(Growth { series, middle, last, limit }) = worst_growth(&samples, measure, noise) else {
+            return Criterion::new(criterion, false, "too few samples");
+        };
+        let found = format!("{series}: {} → {} {} (limit {})", round(middle), round(last), measure.unit, round(limit));
+        Criterion::new(criterion, last <= limit, found)
+    }
+}
+
+/// The medians of a series in the middle third and in the last third of a phase. The first third is the warm-up.
+#[derive(Debug)]
+struct Growth {
+    series: String,
+    middle: f64,
+    last: f64,
+    limit: f64,
+}
+
+fn worst_growth(samples: &[&Sample], measure: Measure, noise: f64) -> Option<Growth> {
+    let medians = |third: usize| -> OrderedMap<String, f64> {
+        let series = series(&samples[samples.len() * third / 3..samples.len() * (third + 1) / 3], measure);
+        series.into_iter().map(|(name, points)| (name, median(points.iter().map(|point| point.1).collect()))).collect()
+    };
+    let (middle, last) = (medians(1), medians(2));
+    // A series that ends early has failed. For example, no write succeeds anymore.
+    let growth = middle.into_iter().map(|(series, middle)| {
+        let last = last.get(&series).copied().unwrap_or(f64::INFINITY);
+        Growth { series, middle, last, limit: middle * GROWTH_MAX + noise }
+    });
+    growth.max_by(|a, b| (a.last / a.limit).total_cmp(&(b.last / b.limit)))
+}
+
+/// The name of each series, and its points as minutes and values.
+fn series(samples: &[&Sample], measure: Measure) -> Vec<(String, Vec<(f64, f64)>)> {
+    let values = || samples.iter().filter_map(|sample| Some((sample.at_s / 60.0, sample.values.get(measure.key)?)));
+    let names: OrderedSet<&String> = values().flat_map(|(_, values)| values.keys()).collect();
+    let points = |name: &String| values().filter_map(|(at, values)| Some((at, *values.get(name)?))).collect();
+    names.into_iter().map(|name| (name.clone(), points(name))).collect()
+}
+
+fn resident_bytes(pid: u32) -> Option<f64> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?.split_whitespace().next()?;
+    kib.parse::<f64>().ok().map(|kib| kib * 1_024.0)
+}
+
+/// The space that the files take on the disk. A file that vanishes meanwhile does not count.
+fn disk_bytes(dir: &Path) -> u64 {
+    let bytes = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(file) if file.is_dir() => disk_bytes(&entry.path()),
+        file => file.map_or(0, |file| file.blocks() * 512),
+    };
+    fs::read_dir(dir).into_iter().flatten().flatten().map(bytes).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn levels_off(memory: impl Fn(f64) -> Option<f64>) -> bool {
+        let sample = |n: u32| {
+            let mut sample = Sample::default();
+            sample.set(MEMORY, "steady", Some(500.0));
+            sample.set(MEMORY, "tested", memory(f64::from(n)));
+            sample
+        };
+        let samples: Vec<Sample> = (0..90).map(sample).collect();
+        worst_growth(&samples.iter().collect::<Vec<_>>(), MEMORY, 1.0).is_some_and(|it| it.last <= it.limit)
+    }
+
+    #[test]
+    fn a_warm_up_and_a_sawtooth_level_off_but_a_leak_does_not() {
+        assert!(levels_off(|n| Some(n.min(30.0))));
+        assert!(levels_off(|n| Some(50.0 + n % 10.0)));
+        assert!(!levels_off(|n| Some(50.0 + n / 2.0)));
+        assert!(!levels_off(|n| (n < 60.0).then_some(50.0)), "the series ends early");
+    }
+}

@@ -1,0 +1,86 @@
+//! Causes a partition, a crash and a clock step in turn.
+
+use std::fmt;
+use std::ops::Range;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::lab::bench::load::nodes::{NODES, Nodes, name};
+use crate::terminal::exit::Error;
+use crate::terminal::output::Output;
+
+/// After a fault, the cluster must work again and its alerts must end within this time.
+pub const RECOVERY: Duration = Duration::from_secs(30);
+/// The clock goes ahead by this time, and back at the end of the fault.
+const CLOCK_STEP: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    Partition,
+    Crash,
+    ClockStep,
+}
+
+#[derive(Debug, Clone)]
+pub struct Fault {
+    pub kind: Kind,
+    pub node: usize,
+    /// Counts from the start of the run.
+    pub time: Range<Duration>,
+}
+
+impl Fault {
+    /// True if `time` overlaps the fault, or the time `after` it.
+    pub fn overlaps(&self, time: &Range<Duration>, after: Duration) -> bool {
+        self.time.start <= time.end && time.start <= self.time.end + after
+    }
+}
+
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kind = match self.kind {
+            Kind::Partition => "partition",
+            Kind::Crash => "crash",
+            Kind::ClockStep => "clock step",
+        };
+        write!(f, "{kind} of {} at {} s", name(self.node), self.time.start.as_secs())
+    }
+}
+
+/// Causes one fault in the middle third of each period of `every`. Returns after the last one has ended.
+pub async fn run(
+    nodes: &Nodes,
+    start: Instant,
+    every: Duration,
+    count: u32,
+    output: Output,
+) -> Result<Vec<Fault>, Error> {
+    let mut faults = Vec::new();
+    for n in 0..count {
+        sleep_until(start + every * n + every / 3).await;
+        let round = n as usize / 3;
+        let (kind, node) = match n % 3 {
+            0 => (Kind::Partition, round % NODES),
+            // The first node never crashes, because a restart would hide a leak.
+            1 => (Kind::Crash, 1 + round % (NODES - 1)),
+            _ => (Kind::ClockStep, (round + 2) % NODES),
+        };
+        let mut fault = Fault { kind, node, time: start.elapsed()..start.elapsed() };
+        output.say(format!("fault {} of {count}: {fault}", n + 1));
+        match kind {
+            Kind::Partition => nodes.set_cut_off(node, true).await?,
+            Kind::Crash => nodes.kill(node).await,
+            Kind::ClockStep => nodes.set_clock(node, CLOCK_STEP.min(every / 3).as_millis() as i64).await?,
+        }
+        sleep(every / 3).await;
+        match kind {
+            Kind::Partition => nodes.set_cut_off(node, false).await?,
+            Kind::Crash => nodes.restart(node).await?,
+            Kind::ClockStep => nodes.set_clock(node, 0).await?,
+        }
+        fault.time.end = start.elapsed();
+        faults.push(fault);
+    }
+    Ok(faults)
+}

@@ -1,0 +1,72 @@
+//! Runs all comparisons and all measurements of targets, one after the other.
+
+use clap::Args;
+use futures::future::join_all;
+
+use super::comparisons::{Comparison, LOCKS, PROPAGATION, READS, REPLICATED_WRITES, WRITES};
+use super::report::Report;
+use super::rounds::{self, Sizes};
+use super::targets::{self, Alone};
+use crate::lab::bench::page::Page;
+use crate::lab::bench::run::{Run, RunArgs};
+use crate::lab::bench::systems::{Servers, version};
+use crate::lab::bench::writes::Protocol;
+use crate::terminal::exit::Error;
+use crate::terminal::output::Output;
+
+/// Compare Folkmoot with etcd, Redis and NATS, and check every performance target.
+///
+/// Measures writes, reads, locks, watches and memory. The systems take turns, and get their requests from the same
+/// client. Each figure is shown with the promise that the system makes for it. A system that is not installed is left
+/// out (Debian: etcd-server, redis-server, nats-server). The last table shows which targets Folkmoot meets. The command
+/// writes peers.md and its plots. It takes about three minutes, and needs a quiet machine.
+#[derive(Debug, Clone, Args)]
+#[command(after_long_help = "\
+Examples:
+  folkmoot bench peers --out results
+  folkmoot bench peers --out results --dir /var/tmp --json > figures.json")]
+pub struct PeersArgs {
+    #[command(flatten)]
+    run: RunArgs,
+}
+
+/// The name of each part, the number of nodes of each system, and the comparisons on these nodes.
+const PARTS: [(&str, usize, &[Comparison]); 2] =
+    [("one node", 1, &[WRITES]), ("three nodes", 3, &[REPLICATED_WRITES, READS, PROPAGATION, LOCKS])];
+
+pub async fn peers(args: &PeersArgs, output: Output) -> Result<(), Error> {
+    let mut page = Page::new(&args.run.out, "peers", "Folkmoot, etcd, Redis and NATS")?;
+    let run = Run::new(&args.run, output)?;
+    let sizes = if run.tiny { Sizes::TINY } else { Sizes::FULL };
+    let (mut report, mut alone) = (Report { sizes, ..Report::default() }, Alone::default());
+    run.measure(measure(&run, &mut report, &mut alone)).await;
+    report.targets = targets::rows(&report, &alone);
+    run.introduce(&mut page, "peers");
+    run.keep("the plots", report.write(&mut page));
+    run.finish(&page, &report)
+}
+
+async fn measure(run: &Run, report: &mut Report, alone: &mut Alone) {
+    let mut systems = Vec::new();
+    for system in Protocol::ALL {
+        match version(system).await {
+            Ok(version) => {
+                report.systems.push(format!("{} {version}", system.name()));
+                systems.push(system);
+            }
+            Err(reason) => {
+                run.say(&reason);
+                report.left_out.push(reason);
+            }
+        }
+    }
+    for (part, nodes, comparisons) in PARTS {
+        let running = rounds::start(run, &systems, part, nodes, report.sizes.keys).await;
+        for comparison in comparisons {
+            report.comparisons.push(rounds::compare(run, comparison, &running, report.sizes).await);
+        }
+        join_all(running.into_iter().map(Servers::kill)).await;
+    }
+    report.memory = rounds::memory(run, &systems, report.sizes).await;
+    alone.measure(run).await;
+}

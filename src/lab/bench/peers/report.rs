@@ -1,0 +1,113 @@
+//! The tables and plots of the page.
+
+use serde::Serialize;
+
+use super::rounds::{Compared, Memory, Row, Sizes};
+use super::targets;
+use crate::lab::bench::page::Page;
+use crate::lab::bench::plot::{Bar, Bars, short};
+use crate::terminal::exit::Error;
+
+#[derive(Debug, Default, Serialize)]
+pub struct Report {
+    pub sizes: Sizes,
+    /// The name and the version of each installed system.
+    pub systems: Vec<String>,
+    /// The reason for each system that is missing.
+    pub left_out: Vec<String>,
+    pub comparisons: Vec<Compared>,
+    pub memory: Vec<Memory>,
+    pub targets: Vec<targets::Row>,
+}
+
+impl Report {
+    pub fn write(&self, page: &mut Page) -> Result<(), Error> {
+        let Sizes { rounds, turn_ms, keys, .. } = self.sizes;
+        page.paragraph(&format!(
+            "The systems are {}. They make different promises, so read the promise next to each figure.",
+            self.systems.join(", ")
+        ));
+        page.paragraph(&format!(
+            "All nodes and the client share the cores and one disk, and talk over loopback. The same client code \
+             sends all requests to the leader or to the first node. Each client waits for its answer before it sends \
+             again. The systems take turns of {turn_ms} ms on {keys} keys. Each figure is the median of {rounds} \
+             rounds. Folkmoot gets JSON over HTTP. etcd gets JSON through its gateway, and can be faster with gRPC. \
+             Redis and the key-value store of NATS JetStream get their own protocols."
+        ));
+        page.list(&self.left_out);
+        for compared in self.comparisons.iter().filter(|compared| !compared.rows.is_empty()) {
+            comparison(page, compared)?;
+        }
+        if !self.memory.is_empty() {
+            self.write_memory(page)?;
+        }
+        self.write_targets(page);
+        Ok(())
+    }
+
+    fn write_memory(&self, page: &mut Page) -> Result<(), Error> {
+        page.heading("Memory of one node");
+        page.paragraph(
+            "The figure is the resident memory of the process. It includes the program, and files that the process \
+             has mapped. Each key was written once, with a value of 100 bytes. Folkmoot and Redis keep all values in \
+             memory. etcd and NATS keep an index in memory, and read the values from files.",
+        );
+        let (filled, mb) = (format!("{} keys", short(self.sizes.memory_keys as f64)), |bytes: u64| bytes as f64 / 1e6);
+        let cell = |bytes: Option<u64>| bytes.map(|bytes| format!("{} MB", short(mb(bytes)))).unwrap_or_default();
+        let row = |it: &Memory| {
+            vec![
+                it.name.to_owned(),
+                cell(Some(it.idle_bytes)),
+                cell(Some(it.idle_allocated_bytes)),
+                cell(it.filled_bytes),
+            ]
+        };
+        let head = ["system", "idle", "idle, without files", &filled];
+        page.table(&head, &self.memory.iter().map(row).collect::<Vec<_>>());
+        let bar = |it: &Memory, state: &str, bytes: u64| Bar {
+            name: format!("{}, {state}", it.name),
+            value: mb(bytes),
+            group: it.system as usize,
+        };
+        let mut bars: Vec<Bar> = self.memory.iter().map(|it| bar(it, "idle", it.idle_bytes)).collect();
+        bars.extend(self.memory.iter().filter_map(|it| Some(bar(it, &filled, it.filled_bytes?))));
+        page.bars("memory", &Bars { title: "Memory of one node (less is better)", unit: "MB", bars })
+    }
+
+    fn write_targets(&self, page: &mut Page) {
+        page.heading("The targets of Folkmoot");
+        page.paragraph(
+            "The nodes use the default store, sled. The time until a write is visible starts at its answer, and \
+             includes one read over HTTP at each other node. The partition lasts 20 s, and each side writes 10,000 \
+             documents. The memory of a document is the growth of the process.",
+        );
+        let row = |it: &targets::Row| {
+            let figure = it.value.map_or("not measured".to_owned(), |value| format!("{} {}", short(value), it.unit));
+            let verdict = it.met.map_or("unknown", |met| if met { "met" } else { "missed" });
+            vec![it.operation.to_owned(), figure, it.target.clone(), verdict.to_owned()]
+        };
+        page.table(&["operation", "figure", "target", "result"], &self.targets.iter().map(row).collect::<Vec<_>>());
+    }
+}
+
+fn comparison(page: &mut Page, Compared { comparison, id, sync_ms, rows }: &Compared) -> Result<(), Error> {
+    page.heading(comparison.title);
+    page.paragraph(&format!("{} A sync of the disk took {} ms.", comparison.about, short(*sync_ms)));
+    let many = comparison.clients.map(|clients| format!("{clients} clients"));
+    let head = [Some("system"), Some("1 client: median (p99)"), many.as_deref(), Some("promise")];
+    let cells = |row: &Row| -> Vec<String> {
+        let one = format!("{} ({}) ms", short(row.one.p50_ms), short(row.one.p99_ms));
+        let many = row.many.map(|many| format!("{} /s", short(many.per_s)));
+        [Some(row.label.to_owned()), Some(one), many, Some(row.promise.to_owned())].into_iter().flatten().collect()
+    };
+    page.table(&head.into_iter().flatten().collect::<Vec<_>>(), &rows.iter().map(cells).collect::<Vec<_>>());
+    let bars = |value: fn(&Row) -> Option<f64>| -> Vec<Bar> {
+        let bar = |row: &Row| Some(Bar { name: row.label.to_owned(), value: value(row)?, group: row.system as usize });
+        rows.iter().filter_map(bar).collect()
+    };
+    let title = format!("{}: median time (less is better)", comparison.title);
+    page.bars(&format!("{id}-time"), &Bars { title: &title, unit: "ms", bars: bars(|row| Some(row.one.p50_ms)) })?;
+    let Some(many) = many else { return Ok(()) };
+    let title = format!("{}: rate with {many} (more is better)", comparison.title);
+    page.bars(&format!("{id}-rate"), &Bars { title: &title, unit: "/s", bars: bars(|row| Some(row.many?.per_s)) })
+}

@@ -1,0 +1,152 @@
+//! Measures the systems. They take turns, so that noise affects all of them alike.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use serde::Serialize;
+
+use super::comparisons::{Comparison, Entry};
+use crate::lab::bench::figure::percentile_ms;
+use crate::lab::bench::run::Run;
+use crate::lab::bench::sync;
+use crate::lab::bench::systems::Servers;
+use crate::lab::bench::writes::{KEYS, Protocol, Rounds, Server, Speed};
+use crate::lab::processes::{allocated_bytes, resident_bytes};
+use crate::terminal::exit::Error;
+
+#[derive(Debug, Clone, Copy, Default, Serialize)]
+pub struct Sizes {
+    pub rounds: usize,
+    /// The time of one system in one round, for one number of clients.
+    pub turn_ms: u64,
+    pub keys: u64,
+    /// The memory is measured with this many keys.
+    pub memory_keys: u64,
+    /// A system gets this time to settle before its memory is measured.
+    pub rest_ms: u64,
+}
+
+impl Sizes {
+    pub const FULL: Self = Self { rounds: 5, turn_ms: 300, keys: KEYS, memory_keys: 100_000, rest_ms: 3_000 };
+    pub const TINY: Self = Self { rounds: 1, turn_ms: 10, keys: 20, memory_keys: 20, rest_ms: 0 };
+}
+
+/// The result of a comparison.
+#[derive(Debug, Serialize)]
+pub struct Compared {
+    #[serde(skip)]
+    pub comparison: &'static Comparison,
+    pub id: &'static str,
+    /// The median time to append 128 bytes to a file and sync it, between the turns.
+    pub sync_ms: f64,
+    pub rows: Vec<Row>,
+}
+
+/// The medians over all rounds.
+#[derive(Debug, Serialize)]
+pub struct Row {
+    #[serde(skip)]
+    pub system: Protocol,
+    pub label: &'static str,
+    pub promise: &'static str,
+    pub one: Speed,
+    pub many: Option<Speed>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Memory {
+    #[serde(skip)]
+    pub system: Protocol,
+    pub name: &'static str,
+    pub idle_bytes: u64,
+    /// Without the program and other mapped files.
+    pub idle_allocated_bytes: u64,
+    pub filled_bytes: Option<u64>,
+}
+
+/// Starts the systems, and writes `keys` keys to each. Leaves out a system that fails.
+pub async fn start(run: &Run, systems: &[Protocol], part: &str, nodes: usize, keys: u64) -> Vec<Servers> {
+    run.say(&format!("{part}: starting the systems…"));
+    let dir = run.dir().join(part.replace(' ', "-"));
+    let start = async |system: &Protocol| -> Result<Servers, Error> {
+        let servers = Servers::start(*system, nodes, &dir).await?;
+        servers.client().fill(keys).await?;
+        Ok(servers)
+    };
+    let started = join_all(systems.iter().map(start)).await;
+    systems.iter().zip(started).filter_map(|(system, it)| run.keep(&format!("{part}, {}", system.name()), it)).collect()
+}
+
+const SYNCS_PER_ROUND: u64 = 100;
+
+/// Leaves out a system that fails in any round.
+pub async fn compare(run: &Run, comparison: &'static Comparison, running: &[Servers], sizes: Sizes) -> Compared {
+    let mut players: Vec<Player> = comparison.entries.iter().filter_map(|it| Player::new(it, running, sizes)).collect();
+    let (mut rounds, count, length) = (Rounds::default(), players.len(), Duration::from_millis(sizes.turn_ms));
+    for round in 0..sizes.rounds {
+        run.say(&format!("{}: round {} of {}", comparison.title, round + 1, sizes.rounds));
+        rounds.appends.extend(run.keep("the disk", sync::append(run.dir(), 128, SYNCS_PER_ROUND)).unwrap_or_default());
+        for clients in std::iter::once(1).chain(comparison.clients) {
+            // Each round begins with a different system.
+            for index in (0..count).map(|turn| (round + turn) % count) {
+                let player = &mut players[index];
+                let turn = match comparison.clients {
+                    _ if player.has_failed => continue,
+                    Some(_) => player.client.load(clients, length).await,
+                    None => player.client.watched(&player.servers.addresses[1..], length).await,
+                };
+                match run.keep(comparison.title, turn) {
+                    Some((times, took)) => rounds.add(index, clients, &times, took),
+                    None => player.has_failed = true,
+                }
+            }
+        }
+    }
+    let row = |(index, player): (usize, &Player)| Row {
+        system: player.entry.system,
+        label: player.entry.label,
+        promise: player.entry.promise,
+        one: rounds.median(index, 1),
+        many: comparison.clients.map(|clients| rounds.median(index, clients)),
+    };
+    let rows = players.iter().enumerate().filter(|(_, player)| !player.has_failed).map(row).collect();
+    Compared { comparison, id: comparison.id, sync_ms: percentile_ms(&rounds.appends, 50), rows }
+}
+
+/// A system that takes part in a comparison.
+struct Player<'a> {
+    entry: &'static Entry,
+    servers: &'a Servers,
+    client: Server,
+    has_failed: bool,
+}
+
+impl<'a> Player<'a> {
+    fn new(entry: &'static Entry, running: &'a [Servers], sizes: Sizes) -> Option<Self> {
+        let servers = running.iter().find(|servers| servers.system == entry.system)?;
+        let mut client = servers.client();
+        // Each value contains the number of its write. A random start makes it differ from the stored value, because
+        // a system may skip a write that changes nothing.
+        (client.request, client.keys, client.written) = (entry.request, sizes.keys, rand::random::<u32>().into());
+        Some(Self { entry, servers, client, has_failed: false })
+    }
+}
+
+/// Measures new nodes before and after each key is written once.
+pub async fn memory(run: &Run, systems: &[Protocol], sizes: Sizes) -> Vec<Memory> {
+    let (running, rest) = (start(run, systems, "memory", 1, 0).await, Duration::from_millis(sizes.rest_ms));
+    tokio::time::sleep(rest).await;
+    let measure = async |servers: &Servers| {
+        let (system, name) = (servers.system, servers.system.name());
+        let idle_bytes = run.keep("memory", servers.memory(resident_bytes))?;
+        let idle_allocated_bytes = run.keep("memory", servers.memory(allocated_bytes))?;
+        let filled = run.keep("memory", servers.client().fill(sizes.memory_keys).await);
+        tokio::time::sleep(rest).await;
+        let filled_bytes = filled.and_then(|()| run.keep("memory", servers.memory(resident_bytes)));
+        Some(Memory { system, name, idle_bytes, idle_allocated_bytes, filled_bytes })
+    };
+    run.say(&format!("memory: writing {} keys to each system…", sizes.memory_keys));
+    let rows = join_all(running.iter().map(measure)).await.into_iter().flatten().collect();
+    join_all(running.into_iter().map(Servers::kill)).await;
+    rows
+}

@@ -1,0 +1,10 @@
+//! Starts Folkmoot and the systems that it is compared with, on the loopback interface.
+//!
+//! `servers` starts and stops any of them. `etcd`, `redis` and `nats` have the flags of one system each.
+
+mod etcd;
+mod nats;
+mod redis;
+mod servers;
+
+pub use servers::{Servers, version};

@@ -1,0 +1,109 @@
+//! The running processes of one system.
+
+use std::net::TcpListener;
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::process::{Child, Command};
+
+use super::{etcd, nats, redis};
+use crate::lab::bench::writes::{Protocol, Server};
+use crate::lab::cluster::directory;
+use crate::lab::processes::{LocalCluster, Plan, Process, wait_for_voters};
+use crate::terminal::exit::Error;
+
+pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// One node, or a cluster. The processes are killed when this value is dropped.
+#[derive(Debug)]
+pub struct Servers {
+    pub system: Protocol,
+    /// `host:port` of each node. The leader is first, because other nodes forward requests, which takes longer.
+    pub addresses: Vec<String>,
+    /// The processes, if the system is not Folkmoot.
+    children: Vec<Child>,
+    nodes: Vec<Process>,
+}
+
+impl Servers {
+    /// Starts the nodes in a new directory below `parent`. Waits until they accept writes.
+    pub async fn start(system: Protocol, nodes: usize, parent: &Path) -> Result<Self, Error> {
+        let (dir, _) = directory(Some(parent.join(format!("{system:?}-{nodes}"))))?;
+        let (children, addresses) = match system {
+            Protocol::Folkmoot => return Self::folkmoot(nodes, &dir).await,
+            Protocol::Etcd => etcd::start(nodes, &dir).await?,
+            Protocol::Redis => redis::start(nodes, &dir).await?,
+            Protocol::Nats => nats::start(nodes, &dir).await?,
+        };
+        Ok(Self { system, addresses, children, nodes: Vec::new() })
+    }
+
+    async fn folkmoot(nodes: usize, dir: &Path) -> Result<Self, Error> {
+        let names = (1..=nodes).map(|n| format!("node-{n}")).collect();
+        let plan = Plan { names, dir: dir.into(), host_report: true, ..Plan::default() };
+        let cluster = LocalCluster::start(&plan).await?;
+        if nodes > 1 {
+            wait_for_voters(&cluster.clients()).await?;
+        }
+        let address = |node: &Process| node.ready.api.trim_start_matches("http://").to_owned();
+        let addresses = cluster.processes.iter().map(address).collect();
+        Ok(Self { system: Protocol::Folkmoot, addresses, children: Vec::new(), nodes: cluster.processes })
+    }
+
+    /// A client that writes to the leader.
+    pub fn client(&self) -> Server {
+        Server::new(self.system.name(), self.system, &self.addresses[0])
+    }
+
+    /// The memory of all processes. `bytes_of` measures the process with a given id.
+    pub fn memory(&self, bytes_of: fn(u32) -> Option<u64>) -> Result<u64, Error> {
+        let ids = self.children.iter().map(Child::id).chain(self.nodes.iter().map(Process::id));
+        let bytes: Option<u64> = ids.map(|id| bytes_of(id?)).sum();
+        bytes.ok_or_else(|| Error::Failed(format!("{} has ended", self.system.name())))
+    }
+
+    /// Kills the processes, and waits until they are gone.
+    pub async fn kill(self) {
+        for mut child in self.children {
+            let _ = child.kill().await;
+        }
+        for node in self.nodes {
+            node.kill().await;
+        }
+    }
+}
+
+/// The installed version of a system. The error is a sentence that says why the system is left out.
+pub async fn version(system: Protocol) -> Result<String, String> {
+    let (program, package, before) = match system {
+        Protocol::Folkmoot => return Ok(env!("CARGO_PKG_VERSION").to_owned()),
+        Protocol::Etcd => (etcd::PROGRAM, "etcd-server", "Version: "),
+        Protocol::Redis => (redis::PROGRAM, "redis-server", " v="),
+        Protocol::Nats => (nats::PROGRAM, "nats-server", ": v"),
+    };
+    let left_out = |cause: String| format!("{} is left out: {cause}. Its Debian package is {package}.", system.name());
+    let output = Command::new(program).arg("--version").kill_on_drop(true).output().await;
+    let output = output.map_err(|error| match error.kind() {
+        std::io::ErrorKind::NotFound => left_out(format!("`{program}` is not installed")),
+        _ => left_out(format!("`{program}` cannot run: {error}")),
+    })?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let version = text.split_once(before).and_then(|(_, rest)| rest.split_whitespace().next());
+    version.map(str::to_owned).ok_or_else(|| left_out(format!("`{program} --version` prints no version")))
+}
+
+/// Finds free ports. All ports stay bound until the last one is found, so they are all different.
+pub(super) fn free_ports(count: usize) -> Result<Vec<u16>, Error> {
+    let find = || -> std::io::Result<Vec<u16>> {
+        let held = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
+        held.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
+    };
+    find().map_err(|error| Error::Failed(format!("cannot find a free port: {error}")))
+}
+
+/// The addresses of these ports. The one with the index `leader` is first.
+pub(super) fn addresses(ports: &[u16], leader: usize) -> Vec<String> {
+    let mut addresses: Vec<String> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    addresses.swap(0, leader);
+    addresses
+}

@@ -1,0 +1,63 @@
+//! The benchmarks that write pages, with tiny sizes.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::harness::{Cluster, Ended, run_with_input};
+
+/// Runs a benchmark with its page in `dir/out`. Checks that it leaves no data behind.
+async fn bench(name: &str, dir: &Path, variables: &[(&str, &str)]) -> Ended {
+    let _room = Cluster::empty().await;
+    let (out, data) = (format!("--out={}/out", dir.display()), format!("--dir={}/data", dir.display()));
+    let args = ["--json", "bench", name, "--tiny", &out, &data];
+    let ended = run_with_input(&args, variables, "", Duration::from_secs(180)).await;
+    assert_eq!(fs::read_dir(dir.join("data")).unwrap().count(), 0, "{ended:?}");
+    ended
+}
+
+/// Returns the page, and checks that it shows this many plots.
+fn page(dir: &Path, name: &str, plots: usize) -> String {
+    let page = fs::read_to_string(dir.join(format!("out/{name}.md"))).unwrap();
+    let files = page.lines().filter(|line| line.starts_with("![")).map(|line| line.rsplit_once("](").unwrap().1);
+    let read = |file: &str| fs::read_to_string(dir.join("out").join(file.trim_end_matches(')'))).unwrap();
+    assert_eq!(files.map(read).filter(|svg| svg.trim_end().ends_with("</svg>")).count(), plots, "{page}");
+    page
+}
+
+#[tokio::test]
+async fn the_comparison_measures_every_target_and_names_a_broken_peer() {
+    let dir = tempfile::tempdir().unwrap();
+    // This program hides the real Redis. The other peers take part if they are installed.
+    let broken = dir.path().join("redis-server");
+    fs::write(&broken, "#!/bin/sh\nexit 1\n").unwrap();
+    fs::set_permissions(&broken, fs::Permissions::from_mode(0o755)).unwrap();
+    let path = format!("{}:{}", dir.path().display(), std::env::var("PATH").unwrap());
+    let results = bench("peers", dir.path(), &[("PATH", &path)]).await.json()["results"].take();
+
+    let list = |value: &Value| value.as_array().unwrap().clone();
+    let systems = list(&results["systems"]).len();
+    list(&results["left_out"]).iter().for_each(|reason| eprintln!("skipped: {reason}"));
+    assert_eq!((list(&results["comparisons"]).len(), list(&results["memory"]).len()), (5, systems));
+    for comparison in list(&results["comparisons"]) {
+        let rows = list(&comparison["rows"]);
+        assert!(rows.len() >= systems && rows.iter().all(|row| row["one"]["p50_ms"].as_f64() > Some(0.0)), "{rows:?}");
+    }
+    let targets = list(&results["targets"]);
+    assert_eq!(targets.iter().filter(|row| row["value"].is_number()).count(), 14, "{targets:?}");
+    assert!(page(dir.path(), "peers", 10).contains("Redis is left out: `redis-server --version` prints no version"));
+}
+
+#[tokio::test]
+async fn the_growth_of_costs_is_plotted() {
+    let dir = tempfile::tempdir().unwrap();
+    let results = bench("growth", dir.path(), &[]).await.json()["results"].take();
+    let grows = |list: &str, figure: &str| {
+        results[list][0][figure].as_f64().unwrap() < results[list][1][figure].as_f64().unwrap()
+    };
+    assert!(grows("cells", "reported_bytes") && grows("nodes", "messages_per_write"), "{results}");
+    assert!(page(dir.path(), "growth", 9).contains("| 3 nodes | 5 nodes |"));
+}
