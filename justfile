@@ -31,6 +31,22 @@ cluster nodes="3":
 bench *args:
     cargo run --release -- bench {{args}}
 
+# Compare with etcd, Redis and NATS, and check all targets (Debian: etcd-server, redis-server, nats-server).
+bench-peers out="docs" *args:
+    cargo run --release -- bench peers --out {{out}} {{args}}
+
+# Plot the costs of up to 5 million cells, and of up to 1,000 simulated nodes. Needs 7 GB of memory.
+bench-growth out="docs" *args:
+    cargo run --release -- bench growth --out {{out}} {{args}}
+
+# Hold 80 % of the maximum rate of writes on three nodes, then overload them. Needs an idle machine.
+load *args:
+    cargo run --release -- bench load --out target/load {{args}}
+
+# Run three real nodes for two hours, with partitions, crashes and clock steps.
+soak-nodes *args:
+    cargo run --release -- bench soak --out target/soak {{args}}
+
 # Run the simulator: `just sim run simulations`.
 sim *args:
     cargo run --release -- sim {{args}}
@@ -86,13 +102,41 @@ fuzz-api venv="target/schemathesis":
 # Check the types of the Python client. Then test all three clients under random faults. Installs mypy from PyPI.
 clients faults="1000" seed="1" venv="target/mypy":
     test -x {{venv}}/bin/mypy || { python3 -m venv {{venv}} && {{venv}}/bin/pip install mypy==2.5.0 -r clients/conformance/requirements.txt; }
-    {{venv}}/bin/mypy --strict clients/python/folkmoot_client clients/conformance/*.py
+    {{venv}}/bin/mypy --strict clients/python/folkmoot_client/*.py clients/conformance/*.py
     FOLKMOOT_FAULTS={{faults}} FOLKMOOT_SEED={{seed}} cargo test --locked --test it clients::
+
+# Run one test suite against the Python client's store for LangGraph and against InMemoryStore. Installs both from PyPI.
+langgraph venv="target/langgraph":
+    test -x {{venv}}/bin/pytest || { python3 -m venv {{venv}} && {{venv}}/bin/pip install langgraph==1.3.6 \
+        langgraph-checkpoint==4.4.2 pytest==9.2.0 mypy==2.5.0 -r clients/conformance/requirements.txt; }
+    {{venv}}/bin/mypy --strict clients/python/folkmoot_client clients/python/tests examples/two_agents.py
+    cargo build --locked
+    FOLKMOOT_PROGRAM="${CARGO_TARGET_DIR:-target}/debug/folkmoot" {{venv}}/bin/pytest clients/python
 
 # Test the dashboard in a browser. Needs `chromium` and Node 20. Installs playwright-core and axe-core from npm.
 dashboard:
     npm ci --prefix tests/dashboard
-    FOLKMOOT_LONG=1 cargo test --locked --test it dashboard:: -- --test-threads 1
+    FOLKMOOT_LONG=1 cargo test --locked --test it -- --test-threads 1 dashboard:: top::
+
+# Save a picture of each page of the dashboard, in light and dark, wide and narrow. Run `just dashboard` first.
+screenshots folder="target/screenshots":
+    cargo build --locked
+    node tests/dashboard/screenshots.js "${CARGO_TARGET_DIR:-target}/debug/folkmoot" {{folder}}
+
+# Check that no alert fires in a simulated day of normal operation.
+alerts duration="24h" seed="1":
+    FOLKMOOT_QUIET_FOR={{duration}} FOLKMOOT_QUIET_SEED={{seed}} \
+        cargo test --locked -p folkmoot-core --lib no_alert_fires_in_normal_operation -- --nocapture
+
+# Test the rules for Prometheus. Installs Debian's package `prometheus` if `promtool` is missing.
+prometheus:
+    command -v promtool || sudo apt-get install --no-install-recommends prometheus
+    promtool test rules packaging/monitoring/prometheus-rules.test.yml
+
+# Test the MCP server with the official client, and compare it with the reference memory server. Installs both from npm.
+mcp:
+    npm ci --prefix tests/mcp
+    FOLKMOOT_LONG=1 cargo test --locked --test it mcp::
 
 # Run the example that embeds two nodes.
 embed:

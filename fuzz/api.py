@@ -23,8 +23,8 @@ CHECKS = [
     "response_headers_conformance",
     "response_schema_conformance",
 ]
-# `leave` stops the node, and the answer of `watch` has no end.
-EXCLUDED = ["leave", "watch"]
+# `leave` stops the node, and the answer of `watch` has no end. `mcp` has the errors of its own protocol.
+EXCLUDED = ["leave", "mcp", "watch"]
 
 
 @schemathesis.hook

@@ -1,4 +1,4 @@
-//! `/v1/cluster`, `/v1/peers`, `/v1/leave` and `/v1/chaos/block`: operations for the operator of a node. They do not
+//! `/v1/cluster`, `/v1/peers`, `/v1/leave` and `/v1/chaos`: operations for the operator of a node. They do not
 //! wait for a session's clock, because they must answer while the node is cut off.
 
 use crate::ordered::OrderedSet;
@@ -11,7 +11,7 @@ use super::problem::{Kind, OF_QUORUMS, Problem};
 use super::query::Parameter;
 use super::wire::Indexed;
 use crate::clock::NodeId;
-use crate::contract::{Block, Blocked, ClusterView, Evicted, Lag, Left, Peers};
+use crate::contract::{Block, Blocked, CLOCK_OFFSET_MS_MAX, ClockOffset, ClusterView, Evicted, Lag, Left, Peers};
 use crate::engine::members::eviction::NotLost;
 use crate::node::EvictError;
 
@@ -24,11 +24,18 @@ static FORCE: Parameter = Parameter::flag(
     "force",
     "Also remove a member that still runs. The key is rotated first, so this needs a cluster key.",
 );
+static WRITERS: Parameter = Parameter::number(
+    "writers",
+    "The maximum number of columns. The node keeps the writers with the most missing writes. Use this to keep the \
+     answer of a large cluster small.",
+);
 
 pub(super) fn operations(api: &mut Operations) {
     api.on("GET /v1/cluster", "readCluster", cluster)
-        .says("Shows the cluster as this node sees it: members, unreachable members, digests, counts and alarms.");
-    api.on("GET /v1/lag", "readLag", lag).says("Shows how many writes of each member every other member lacks.");
+        .says("Shows the cluster as this node sees it: members, unreachable members, digests, counts and alerts.");
+    api.on("GET /v1/lag", "readLag", lag)
+        .says("Shows how many writes of each member every other member lacks.")
+        .takes(&[&WRITERS]);
     api.on("GET /v1/peers", "listPeers", peers).says("Lists the peers of this node, and the state of each connection.");
     api.on("DELETE /v1/peers/{id}", "evictPeer", evict)
         .says(
@@ -52,6 +59,9 @@ pub(super) fn operations(api: &mut Operations) {
     api.on("DELETE /v1/chaos/block", "unblock", unblock)
         .says("Unblocks all peers. Needs `--chaos`.")
         .problems(&[Kind::ChaosDisabled]);
+    api.on("POST /v1/chaos/clock", "shiftClock", shift_clock)
+        .says("Makes the wall clock of this node wrong, until the next call or restart. Needs `--chaos`.")
+        .problems(&[Kind::ChaosDisabled]);
 }
 
 async fn cluster(ask: Ask) -> Outcome<ClusterView> {
@@ -59,7 +69,10 @@ async fn cluster(ask: Ask) -> Outcome<ClusterView> {
 }
 
 async fn lag(ask: Ask) -> Outcome<Lag> {
-    Ok(ask.node.lag())
+    Ok(match ask.params.integer(&WRITERS) {
+        Some(writers) => ask.node.lag_of_writers(usize::try_from(writers).unwrap_or(usize::MAX)),
+        None => ask.node.lag(),
+    })
 }
 
 async fn peers(ask: Ask) -> Outcome<Peers> {
@@ -136,6 +149,15 @@ async fn unblock(ask: Ask) -> Outcome<Blocked> {
     Ok(set_blocked(&ask, OrderedSet::new()))
 }
 
+async fn shift_clock(ask: Ask, offset: ClockOffset) -> Outcome<ClockOffset> {
+    chaos_enabled(&ask)?;
+    if !(-CLOCK_OFFSET_MS_MAX..=CLOCK_OFFSET_MS_MAX).contains(&offset.offset_ms) {
+        return Err(Problem::new(Kind::BadJson, "`offset_ms` is more than a year: choose a smaller offset"));
+    }
+    ask.node.set_clock_offset(offset.offset_ms);
+    Ok(offset)
+}
+
 fn set_blocked(ask: &Ask, peers: OrderedSet<NodeId>) -> Blocked {
     let blocked = peers.iter().map(NodeId::to_string).collect();
     ask.node.set_blocked(peers);
@@ -146,7 +168,7 @@ fn chaos_enabled(ask: &Ask) -> Result<(), Problem> {
     if ask.node.chaos_enabled() {
         return Ok(());
     }
-    Err(Problem::new(Kind::ChaosDisabled, "this node does not allow tests to block its peers: start it with --chaos"))
+    Err(Problem::new(Kind::ChaosDisabled, "this node does not allow tests to cause faults: start it with --chaos"))
 }
 
 #[cfg(test)]
@@ -161,7 +183,7 @@ mod tests {
     #[tokio::test]
     async fn cluster_operations_do_not_wait_for_the_session_clock() {
         let server = Server::start().await;
-        for path in ["/v1/cluster", "/v1/peers", "/healthz"] {
+        for path in ["/v1/cluster", "/v1/peers", "/v1/alerts", "/healthz"] {
             let answer = server.ask("GET", path, &[("folkmoot-clock", FOREIGN_CLOCK)], b"").await;
             assert_eq!((answer.status, answer.header("folkmoot-clock")), (200, FOREIGN_CLOCK), "{path}");
         }

@@ -187,14 +187,24 @@ enum ConnectionState {
     Idle,
     /// Part of a request head or of a TLS handshake has arrived.
     Head,
-    /// The head is complete. The body is arriving, or the request waits for a permit.
+    /// The head is complete, and the request has no permit. For example, its body is arriving.
     Request,
+    /// The request waits for a permit.
+    Waiting,
+    /// The connection is being closed to make room for another one. Its request must not run.
+    Replaced,
     /// The request holds a permit: it is running, or waits for something.
     Work,
     /// An answer is being sent.
     Answer { until: Instant, holds_room: bool },
     /// Events are being sent, for as long as the client wants.
     Events,
+}
+
+impl ConnectionState {
+    fn is_replaceable(self) -> bool {
+        !matches!(self, Self::Work | Self::Answer { holds_room: true, .. } | Self::Events)
+    }
 }
 
 impl Activity {
@@ -229,9 +239,14 @@ impl Activity {
         tokio::time::timeout(REFUSAL_TIME_MAX, stream.transport.ready(Interest::ERROR)).await.is_ok()
     }
 
-    fn turn(&self, doing: ConnectionState) {
+    /// Returns false if the connection was replaced. That state is final.
+    fn turn(&self, doing: ConnectionState) -> bool {
         let mut state = self.state.lock();
+        if state.doing == ConnectionState::Replaced {
+            return false;
+        }
         (state.doing, state.since) = (doing, Instant::now());
+        true
     }
 
     /// Call this when the head of a request is complete. When the returned exchange is dropped, the connection is idle
@@ -243,9 +258,37 @@ impl Activity {
         Exchange(self.clone())
     }
 
-    /// Records whether the current request holds a permit.
-    pub fn set_has_permit(&self, holds_room: bool) {
-        self.turn(if holds_room { ConnectionState::Work } else { ConnectionState::Request });
+    /// Records that the current request waits for a permit.
+    pub fn begin_wait(&self) {
+        self.turn(ConnectionState::Waiting);
+    }
+
+    /// Records whether the request got its permit. Returns false if the connection was replaced meanwhile.
+    pub fn end_wait(&self, has_permit: bool) -> bool {
+        self.turn(if has_permit { ConnectionState::Work } else { ConnectionState::Request })
+    }
+
+    pub fn on_permit_released(&self) {
+        self.turn(ConnectionState::Request);
+    }
+
+    /// Call this before you close the connection to make room for another one. A waiting request gets the answer
+    /// `busy`, so its client knows that it may try again. Returns false if the connection has just got a permit.
+    pub fn replace(&self) -> bool {
+        let mut state = self.state.lock();
+        if !state.doing.is_replaceable() {
+            return false;
+        }
+        // Unless the connection is stalled, hyper has no unsent data.
+        if (state.doing, state.stalled) == (ConnectionState::Waiting, None)
+            && let Some(stream) = self.stream.upgrade()
+        {
+            let detail =
+                "this node has too many connections, so the request did not run: try again, or ask another node";
+            let _ = stream.try_write(Problem::new(Kind::Busy, detail).last_answer().as_bytes());
+        }
+        state.doing = ConnectionState::Replaced;
+        true
     }
 
     /// True if the connection has a complete request head, and its answer is not yet sent.
@@ -257,13 +300,7 @@ impl Activity {
     /// holds a permit. A connection with a permit must not be replaced by a new one.
     pub fn replaceable_since(&self) -> Option<Instant> {
         let state = self.state.lock();
-        match state.doing {
-            ConnectionState::Idle
-            | ConnectionState::Head
-            | ConnectionState::Request
-            | ConnectionState::Answer { holds_room: false, .. } => Some(state.since),
-            ConnectionState::Work | ConnectionState::Answer { .. } | ConnectionState::Events => None,
-        }
+        state.doing.is_replaceable().then_some(state.since)
     }
 
     fn on_read(&self) {
@@ -357,7 +394,8 @@ impl Guard {
         let own = match state.doing {
             ConnectionState::Idle => state.since + IDLE_TIME_MAX,
             ConnectionState::Head => state.since + HEAD_TIME_MAX,
-            ConnectionState::Request | ConnectionState::Work | ConnectionState::Events => self.next_look,
+            ConnectionState::Request | ConnectionState::Waiting | ConnectionState::Replaced => self.next_look,
+            ConnectionState::Work | ConnectionState::Events => self.next_look,
             ConnectionState::Answer { until, .. } => until,
         };
         stalled.map_or(own, |stalled| stalled.min(own))
@@ -375,7 +413,8 @@ impl Guard {
             ConnectionState::Idle => return Some("it was idle"),
             ConnectionState::Head => return Some("the headers of a request did not arrive in time"),
             ConnectionState::Answer { .. } => return Some("the client took its answer too slowly"),
-            ConnectionState::Request | ConnectionState::Work => INTERIM_ANSWER,
+            ConnectionState::Replaced => return Some("a new connection replaced it"),
+            ConnectionState::Request | ConnectionState::Waiting | ConnectionState::Work => INTERIM_ANSWER,
             ConnectionState::Events => EMPTY_COMMENT,
         };
         if self.stream.has_failed() {
@@ -501,7 +540,7 @@ mod tests {
         activity.on_read();
         assert!(about(HEAD_TIME_MAX).contains(&due_in(&mut guard)));
         let (exchange, much_later) = (activity.begin(Version::HTTP_11), Instant::now() + Duration::from_secs(3_600));
-        activity.set_has_permit(true);
+        activity.end_wait(true);
         assert_eq!(guard.look(much_later), None, "a running request has no deadline here");
         exchange.answer(None, true);
         assert_eq!(guard.look(much_later), None, "a watch may send nothing for a long time");
@@ -521,7 +560,7 @@ mod tests {
         assert!(replaceable());
         let exchange = activity.begin(Version::HTTP_11);
         assert!(replaceable(), "its body may never arrive");
-        activity.set_has_permit(true);
+        activity.end_wait(true);
         assert!(!replaceable());
         exchange.answer(Some(1 << 20), true);
         assert!(!replaceable());

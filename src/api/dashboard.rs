@@ -4,8 +4,9 @@
 //! API, like any other client.
 
 use axum::body::Body;
-use axum::http::{HeaderValue, Method, header};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::response::Response;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// The label of all files in the metrics.
 pub(super) const ROUTE: &str = "/dashboard";
@@ -56,6 +57,7 @@ static FILES: &[File] = embed![
     "vendor/signals.js",
     "vendor/uplot.css",
     "vendor/uplot.js",
+    "watch.js",
 ];
 
 /// A file of the folder `dashboard`.
@@ -75,14 +77,21 @@ impl File {
         FILES.iter().find(|file| file.name == name && matches!(*method, Method::GET | Method::HEAD))
     }
 
-    pub fn answer(&self) -> Response {
+    /// Answers with status 304 if the browser already has this version of the file.
+    pub fn answer(&self, request: &HeaderMap) -> Response {
+        let hash = format!("{:016x}", xxh3_64(self.text.as_bytes()));
+        // A proxy that compresses the file changes the tag. nginx puts `W/` before it, and Apache appends `-gzip`.
+        let known = request.get_all(header::IF_NONE_MATCH);
+        let is_known = known.iter().any(|tags| tags.to_str().is_ok_and(|tags| tags.contains(&hash)));
         let media = match self.name.rsplit('.').next() {
             Some("html") => "text/html; charset=utf-8",
             Some("css") => "text/css; charset=utf-8",
             Some("svg") => "image/svg+xml",
             _ => "text/javascript; charset=utf-8",
         };
-        let mut response = Response::new(Body::from(self.text));
+        let mut response = Response::new(if is_known { Body::empty() } else { Body::from(self.text) });
+        *response.status_mut() = if is_known { StatusCode::NOT_MODIFIED } else { StatusCode::OK };
+        response.headers_mut().extend(HeaderValue::try_from(format!("\"{hash}\"")).ok().map(|tag| (header::ETAG, tag)));
         for (name, value) in [
             (header::CONTENT_TYPE, media),
             (header::CONTENT_SECURITY_POLICY, POLICY),

@@ -5,6 +5,7 @@ use super::history::{self, AT};
 use super::operation::{Ask, Outcome};
 use super::problem::{Kind, Problem};
 use super::query::{LIMIT, Parameter};
+use super::room::Place;
 use crate::contract::Findings;
 use crate::node::find::{FindError, Found, Paging, Query};
 use crate::query::FILTER_BYTES_MAX;
@@ -47,15 +48,19 @@ pub(super) async fn search(ask: &Ask, bytes_max: usize) -> Outcome<Page> {
         ask.caller.check_all(&format!("{}/", ask.name()))?;
     }
     let query = query(ask)?;
-    // A search can take long. It must not hold a permit that writes need.
-    ask.wait_for_others().await?;
-    let _permit = ask.api.rooms.searches.enter_as(ask.caller.token().map(|token| token.id.as_str())).await?;
+    let _permit = enter(ask).await?;
     let paging = Paging { after: ask.params.after().map(str::to_owned), bytes_max };
     let Found { items, after_items, next, groups, warning, explanation, coverage } =
         ask.node.find(ask.name(), &query, paging).await?;
     ask.caller.check_current(&ask.node)?;
     let findings = Findings { groups, warning, explain: ask.params.flag(&EXPLAIN).then_some(explanation) };
     Ok(Page { items, after_items, next, coverage, findings })
+}
+
+/// Takes the permit for a search. A search can take long, so it gives back the permit that writes need.
+pub(super) async fn enter(ask: &Ask) -> Outcome<Place> {
+    ask.wait_for_others().await?;
+    ask.api.rooms.searches.enter_as(ask.caller.token().map(|token| token.id.as_str())).await
 }
 
 fn query(ask: &Ask) -> Outcome<Query> {
@@ -80,11 +85,13 @@ impl From<FindError> for Problem {
                 .with("parameter", part)
                 .with("column", error.column)
                 .with("fields", error.fields),
-            FindError::Combination(_) => Self::new(Kind::BadParameter, said),
+            FindError::Combination(_) | FindError::OutOfRange { .. } => Self::new(Kind::BadParameter, said),
+            FindError::Vector(_) | FindError::Dimensions { .. } => Self::new(Kind::BadVector, said),
             FindError::CursorExpired => Self::new(Kind::CursorExpired, said),
-            FindError::TooManyToSort | FindError::TooManyGroups | FindError::GroupTooLong => {
-                Self::new(Kind::QueryTooLarge, said)
-            }
+            FindError::TooManyToSort
+            | FindError::TooManyGroups
+            | FindError::GroupTooLong
+            | FindError::ResultTooLarge => Self::new(Kind::QueryTooLarge, said),
             FindError::Stopped => Self::new(Kind::Internal, said),
             FindError::Past(error) => error.into(),
         }

@@ -6,7 +6,8 @@
 //!
 //! The front accepts every new connection. At the connection limit, it first closes the connections that have waited
 //! longest for their clients. Such a client is idle, is still sending its request, or has not read a small answer. The
-//! front never closes a connection that holds a permit ([`super::room`]).
+//! front never closes a connection that holds a permit ([`super::room`]). A request that waits for a permit gets the
+//! answer `busy` before its connection is closed.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -32,7 +33,7 @@ use super::connection::{self, Activity, Exchange};
 use super::gate::gate;
 use super::health;
 use super::problem::{Kind, Problem};
-use super::room::Share;
+use super::room::{SMALL_WRITE_BYTES, Share};
 use super::routes::Route;
 use super::serve::Api;
 use super::stream::Stream;
@@ -42,14 +43,14 @@ use crate::node::front_thread;
 /// At the connection limit, the front closes 1/32 of all connections at once. Closing them one by one would be slow,
 /// because finding the oldest connection needs a full scan.
 const REPLACED_PART: usize = 32;
+/// The number of connections that the kernel queues until the front accepts them. It is the default limit of Linux.
+const BACKLOG: i32 = 4_096;
 /// How long to wait when the process has no free file descriptor.
 const NO_DESCRIPTOR_PAUSE: Duration = Duration::from_millis(10);
 /// The maximum number of threads for health checks. A check may block while it reads the node's state.
 const CHECKS_MAX: usize = 8;
 /// When the API shuts down, requests in progress must finish within this time.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
-/// A write is small if its body has at most this size.
-const SMALL_WRITE_BYTES: u64 = 2 << 10;
 /// A write is slow if it occupies the front for this long.
 const SLOW_WRITE: Duration = Duration::from_millis(5);
 /// The front polls up to this many requests before it finishes a commit. More writes then share the next commit.
@@ -78,6 +79,8 @@ pub(super) fn run(listeners: Detached, api: Api) -> io::Result<()> {
 }
 
 async fn accept((tcp, unix): Detached, dispatch: Arc<Dispatch>) -> io::Result<()> {
+    // If a burst of connections overflows the kernel's queue, its clients wait for a second or more.
+    rustix::net::listen(&tcp, BACKLOG)?;
     let (tcp, unix) = (TcpListener::from_std(tcp)?, unix.map(UnixListener::from_std).transpose()?);
     let mut connections =
         Connections { tasks: JoinSet::new(), open: HashMap::new(), max: dispatch.api.rooms.connections };
@@ -156,7 +159,9 @@ impl Connections {
         let mut waiting: Vec<_> = waiting.collect();
         waiting.sort_unstable_by_key(|(since, _)| *since);
         for (_, id) in waiting.iter().take((self.max / REPLACED_PART).max(1)) {
-            if let Some((_, task)) = self.open.remove(id) {
+            if self.open.get(id).is_some_and(|(activity, _)| activity.replace())
+                && let Some((_, task)) = self.open.remove(id)
+            {
                 task.abort();
             }
         }
@@ -319,6 +324,31 @@ mod tests {
             }
         }
         assert_eq!(server.json("PUT", "/v1/docs/vms/b", json!({})).await.status, 200);
+    }
+
+    #[tokio::test]
+    async fn under_overload_reads_succeed_and_each_waiting_write_gets_an_answer() {
+        let rooms = RequestLimits::of(CONNECTIONS);
+        let running = futures::future::join_all((0..rooms.work.max).map(|_| rooms.work.enter())).await;
+        let server = Server::within(rooms).await;
+        // The answer to the health check shows that the server has read the connection.
+        let requests = "GET /healthz HTTP/1.1\r\nhost: HOST\r\n\r\n\
+                        PUT /v1/docs/vms/a HTTP/1.1\r\nhost: HOST\r\ncontent-type: application/json\r\n\
+                        connection: close\r\ncontent-length: 2\r\n\r\n{}";
+        let mut writers = Vec::new();
+        for _ in 0..2 * CONNECTIONS {
+            let mut writer = server.begin(requests).await;
+            writer.read_exact(&mut [0; 12]).await.unwrap();
+            writers.push(writer);
+        }
+        assert_eq!(server.get("/v1/docs/vms").await.status, 200);
+        for mut writer in writers {
+            let mut answers = String::new();
+            writer.read_to_string(&mut answers).await.unwrap();
+            assert!(answers.contains("retry-after: 1") && answers.contains("problem:busy"), "{answers}");
+        }
+        drop(running);
+        server.get("/v1/docs/vms/a").await.problem("not-found");
     }
 
     #[tokio::test]

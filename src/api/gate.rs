@@ -35,7 +35,7 @@ pub(super) async fn gate(api: Arc<Api>, route: Route, request: Request) -> Respo
     let outcome = match (admit(&api, &request), file) {
         (Err(problem), _) => Err(problem),
         // The token is not checked, because a browser with an expired cookie needs the login page.
-        (Ok(()), Some(file)) => Ok(file.answer()),
+        (Ok(()), Some(file)) => Ok(file.answer(request.headers())),
         (Ok(()), None) => match Caller::of(&api, &request).map(|caller| (route.operation(request.method()), caller)) {
             Ok((Some(operation), caller)) => without_panic(operation.serve(api.clone(), caller, request)).await,
             Ok((None, Caller::Anonymous)) => Err(no_token()),

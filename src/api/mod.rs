@@ -10,12 +10,13 @@
 //! [`room`] limits what all clients together can use.
 //!
 //! A connection is a [`stream`]: TCP with or without [`tls`], or a [`unix`] socket. A request can turn it into a
-//! WebSocket ([`socket`]).
+//! WebSocket ([`socket`]). [`mcp`] offers the operations as tools for AI agents.
 //!
 //! The API does not decide what a write means. The node does. To learn this layer, read [`docs`] first.
 
 mod advisor;
 mod agents;
+mod alerts;
 mod audit;
 mod batch;
 mod body;
@@ -42,7 +43,9 @@ mod import;
 mod keys;
 mod knowledge;
 mod locks;
+pub mod mcp;
 mod messages;
+mod nearest;
 mod openapi;
 mod operation;
 mod owned;

@@ -24,7 +24,7 @@ use super::openapi::{self, OBJECT, SCHEMA_TEXT, Shape};
 use super::permission::Permission;
 use super::problem::{ANY, Kind, OF_BODIES, OF_DURABLE_WRITES, OF_WRITES, Problem};
 use super::query::{Parameter, Params, Takes, decoded};
-use super::room::{RequestLimits, RequestPermit, Share};
+use super::room::{RequestLimits, RequestPermit, SMALL_WRITE_BYTES, Share};
 use super::serve::Api;
 use super::wire;
 use crate::contract;
@@ -262,6 +262,10 @@ impl Answer for Receipt {
     }
 }
 
+/// Marks the answer to a `POST` that has changed nothing. If memory is short, the node refuses it like a `GET`.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct OnlyRead;
+
 /// An answer that the handler built itself. [`Operation::gives`] declares its type.
 pub(super) struct Raw(pub Response);
 
@@ -442,6 +446,8 @@ impl Operation {
                 turn.leave();
             }
         }
+        let is_small_write =
+            self.path.starts_with("/v1/docs/") && body.size_hint().exact().is_some_and(|len| len <= SMALL_WRITE_BYTES);
         let body = match &self.accepts[..] {
             [] => None,
             accepts => Some(body::receive(&parts.headers, body, accepts, &api.rooms.bodies).await?),
@@ -451,7 +457,8 @@ impl Operation {
         match params.durability(&DURABILITY) {
             _ if health::is_check(self.path) => {}
             Some(Durability::Replicas(2..)) => turn.enter(&api.rooms.others).await?,
-            _ => turn.enter(&api.rooms.work).await?,
+            _ if self.method == Method::GET => turn.enter(&api.rooms.reads).await?,
+            _ => turn.enter_part(&api.rooms.work, is_small_write.then_some(&api.rooms.small_writes)).await?,
         }
         // A client can delay its body or wait for a clock, to act after its token was revoked.
         caller.check_current(&api.node)?;
@@ -470,9 +477,10 @@ impl Operation {
         if response.extensions().get::<Arc<Share>>().is_some() {
             return Ok(response);
         }
+        let is_read = self.method == Method::GET || response.extensions().get::<OnlyRead>().is_some();
         match rooms.answers.take(len) {
             Some(share) => _ = response.extensions_mut().insert(Arc::new(share)),
-            None if self.method == Method::GET && !health::is_check(self.path) => {
+            None if is_read && !health::is_check(self.path) => {
                 let detail = format!(
                     "the answer has {} MiB, but slow clients occupy the memory for large answers: try again, or \
                      request less",

@@ -52,9 +52,12 @@ impl Permission {
             ["healthz" | "readyz" | "ca"] => return Self::Public,
             ["login"] if method == Method::DELETE => return Self::Public,
             ["metrics" | "openapi.json" | "login"] => (Role::Read, Nothing),
+            // A tool calls other operations, and they check their own permissions.
+            ["mcp"] => (Role::Read, Handler),
             ["docs" | "history", _, _] => (by_method, Document),
             ["docs", _] | ["batch" | "import" | "diff" | "restore" | "watch" | "ws"] => (by_method, Handler),
             ["conflicts" | "ledger" | "locks"] | ["conflicts", _] | ["conflicts", _, "resolve"] => (by_method, Handler),
+            ["nearest", _] => (Role::Read, Handler),
             ["messages"] | ["inboxes", ..] => (by_method, Handler),
             ["locks", _] => (by_method, Lock),
             ["vms"] => (by_method, Collection(vms::COLLECTION)),

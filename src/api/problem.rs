@@ -45,6 +45,7 @@ kinds! {
     BadIdempotencyKey 400 "bad-idempotency-key" "The Idempotency-Key header is malformed",
     IdempotencyKeyUnsupported 400 "idempotency-key-unsupported" "This request cannot have an Idempotency-Key",
     BadTime 400 "bad-time" "The time is malformed or unknown",
+    BadVector 400 "bad-vector" "The vector is not a valid embedding, or has the wrong number of dimensions",
     BadQuery 400 "bad-query" "The filter or a list of fields is malformed, or names an unknown field",
     NoToken 401 "no-token" "The request needs a token",
     BadToken 401 "invalid-token" "The token is unknown, expired or revoked",
@@ -71,7 +72,7 @@ kinds! {
     MediaType 415 "media-type" "This operation does not accept this Content-Type",
     DoesNotFit 422 "does-not-fit" "The write does not fit the document's types",
     IdempotencyKeyReused 422 "idempotency-key-reused" "The Idempotency-Key was used for a different request",
-    QueryTooLarge 422 "query-too-large" "There are too many documents to sort, or too many values to count",
+    QueryTooLarge 422 "query-too-large" "There are too many documents to sort or return, or too many values to count",
     BadSchema 422 "bad-schema" "The schema is not valid",
     BadPolicy 422 "bad-policy" "The policy is not valid",
     BadAudit 422 "bad-audit" "The audit export is not valid",
@@ -212,12 +213,13 @@ impl Problem {
         redact(&Value::Object(body).to_string()).into_owned()
     }
 
-    /// The complete HTTP answer to a request that could not be parsed. The connection ends after it. It has no clock,
+    /// The complete HTTP answer to a request that no handler gets. The connection ends after it. It has no clock,
     /// because an empty clock would make the client forget its session.
     pub(super) fn last_answer(&self) -> String {
         let (status, body) = (self.kind.status(), self.body(""));
         let headers = format!("content-type: {MEDIA_TYPE}\r\ncontent-length: {}\r\nconnection: close", body.len());
-        format!("HTTP/1.1 {status}\r\n{headers}\r\n\r\n{body}")
+        let advice = if self.kind == Kind::Busy { "retry-after: 1\r\n" } else { "" };
+        format!("HTTP/1.1 {status}\r\n{advice}{headers}\r\n\r\n{body}")
     }
 
     /// Builds the HTTP response. `instance` is the path of the request.

@@ -30,6 +30,11 @@ const OWN_DESCRIPTORS_MIN: usize = 1_024;
 const ANSWERS_BYTES_MAX: usize = 64 << 20;
 /// An answer up to this size needs no permit. So slow readers of large answers cannot block small answers.
 pub(super) const SMALL_ANSWER_BYTES: usize = 64 << 10;
+/// A write is small if its body has at most this size.
+pub(super) const SMALL_WRITE_BYTES: u64 = 2 << 10;
+/// A read waits for the processor behind the running writes, so its latency grows with their number. A commit has at
+/// most this many small writes. So a disk that needs 2 ms for a sync still takes up to 32,000 of them per second.
+const SMALL_WRITES_MAX: usize = 64;
 /// The maximum time that a request waits for a permit.
 const ENTER_TIME_MAX: Duration = Duration::from_secs(1);
 
@@ -38,8 +43,13 @@ const ENTER_TIME_MAX: Duration = Duration::from_secs(1);
 pub(super) struct RequestLimits {
     pub connections: usize,
     pub sockets: usize,
-    /// Limits the requests that need only this node.
+    /// Limits the `GET` requests that need only this node. They do not wait behind writes.
+    pub reads: RequestLimit,
+    /// Limits the other requests that need only this node.
     pub work: RequestLimit,
+    /// Limits the small writes of documents. They also count as `work`. A flood of them waits here, so that locks and
+    /// tasks still get permits.
+    pub small_writes: RequestLimit,
     /// Limits the requests that wait for other nodes to vote or to store a write.
     pub others: RequestLimit,
     /// Limits the requests that wait for a lock, a task or the session's clock.
@@ -78,14 +88,16 @@ impl RequestLimits {
         Self { sockets: sockets.clamp(SOCKETS_MIN, SOCKETS_MAX), ..Self::of(connections) }
     }
 
-    /// At most three quarters of the connections can hold a permit. The server can close the others to accept new
+    /// At most seven eighths of the connections can hold a permit. The server can close the others to accept new
     /// connections.
     pub fn of(connections: usize) -> Self {
         let share = |sixteenths: usize| (connections * sixteenths / 16).max(1);
         Self {
             connections,
             sockets: connections,
+            reads: RequestLimit::new(share(2), "reads are running"),
             work: RequestLimit::new(share(2), "requests are running"),
+            small_writes: RequestLimit::new(share(1).min(SMALL_WRITES_MAX), "writes are running"),
             others: RequestLimit::new(share(2), "requests wait for other nodes"),
             patient: RequestLimit::new(share(4), "requests wait for a lock, a task or a clock"),
             lookups: RequestLimit::new(share(2), "lookups wait for a value of the cache"),
@@ -114,6 +126,7 @@ pub(super) struct RequestLimit {
 pub(super) struct Place {
     _permit: OwnedSemaphorePermit,
     _of_token: Option<Arc<()>>,
+    _of_part: Option<OwnedSemaphorePermit>,
 }
 
 impl RequestLimit {
@@ -156,8 +169,17 @@ impl RequestLimit {
 
     /// Like [`RequestLimit::enter`]. Also counts the request for the token with this id.
     pub async fn enter_as(&self, token: Option<&str>) -> Result<Place, Problem> {
+        self.enter_part_as(None, token).await
+    }
+
+    /// Like [`RequestLimit::enter_as`], but first waits for a permit of `part`. That wait counts for the token, too.
+    async fn enter_part_as(&self, part: Option<&Self>, token: Option<&str>) -> Result<Place, Problem> {
         let of_token = token.map(|token| self.count(token)).transpose()?;
-        Ok(Place { _permit: self.enter().await?, _of_token: of_token })
+        let of_part = match part {
+            Some(part) => Some(part.enter().await?),
+            None => None,
+        };
+        Ok(Place { _permit: self.enter().await?, _of_token: of_token, _of_part: of_part })
     }
 
     /// Waits up to a second for a permit. Returns a `busy` problem if no permit becomes free.
@@ -170,7 +192,7 @@ impl RequestLimit {
     pub fn try_enter_as(&self, token: Option<&str>) -> Result<Place, Problem> {
         let of_token = token.map(|token| self.count(token)).transpose()?;
         let permit = Arc::clone(&self.free).try_acquire_owned().map_err(|_| self.busy())?;
-        Ok(Place { _permit: permit, _of_token: of_token })
+        Ok(Place { _permit: permit, _of_token: of_token, _of_part: None })
     }
 
     fn busy(&self) -> Problem {
@@ -195,12 +217,18 @@ impl RequestPermit {
 
     /// Releases the current permit, and waits for a permit from `room`.
     pub async fn enter(&self, room: &RequestLimit) -> Result<(), Problem> {
+        self.enter_part(room, None).await
+    }
+
+    /// Like [`RequestPermit::enter`], for a request that also needs a permit of the smaller pool `part`.
+    pub async fn enter_part(&self, room: &RequestLimit, part: Option<&RequestLimit>) -> Result<(), Problem> {
         self.leave();
-        let place = room.enter_as(self.token.as_deref()).await?;
-        *self.room.lock() = Some(place);
-        if let Some(activity) = &self.activity {
-            activity.set_has_permit(true);
+        self.activity.iter().for_each(|activity| activity.begin_wait());
+        let place = room.enter_part_as(part, self.token.as_deref()).await;
+        if self.activity.as_ref().is_some_and(|activity| !activity.end_wait(place.is_ok())) {
+            return Err(room.busy());
         }
+        *self.room.lock() = Some(place?);
         Ok(())
     }
 
@@ -208,7 +236,7 @@ impl RequestPermit {
         if self.take().is_some()
             && let Some(activity) = &self.activity
         {
-            activity.set_has_permit(false);
+            activity.on_permit_released();
         }
     }
 
@@ -314,12 +342,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn at_most_three_quarters_of_the_connections_hold_permits() {
+    fn at_most_seven_eighths_of_the_connections_hold_permits() {
         for connections in [64, 500, CONNECTIONS_MAX] {
             let rooms = RequestLimits::of(connections);
-            let requests = rooms.work.max + rooms.others.max + rooms.patient.max + rooms.watches.max;
+            let requests = rooms.reads.max + rooms.work.max + rooms.others.max + rooms.patient.max + rooms.watches.max;
             let answers = rooms.answers.bytes / rooms.answers.least;
-            assert!(requests + answers <= connections * 3 / 4, "{connections}: {requests} and {answers}");
+            assert!(requests + answers <= connections * 7 / 8, "{connections}: {requests} and {answers}");
         }
     }
 

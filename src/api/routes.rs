@@ -9,8 +9,8 @@ use super::operation::{Operation, Operations};
 use super::problem::{Kind, Problem};
 use super::{
     advisor, agents, audit, batch, ca, cache, capacity, checkpoints, cluster, conflicts, docs, health, history, import,
-    keys, knowledge, locks, messages, openapi, partitions, policies, replicas, schemas, services, socket, tasks,
-    tokens, vms, watch, workers,
+    keys, knowledge, locks, mcp, messages, nearest, openapi, partitions, policies, replicas, schemas, services, socket,
+    tasks, tokens, vms, watch, workers,
 };
 use crate::ordered::OrderedSet;
 
@@ -19,6 +19,7 @@ static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
     let mut api = Operations { all: Vec::new(), session: true };
     for add in [
         docs::operations,
+        nearest::operations,
         batch::operations,
         import::operations,
         history::operations,
@@ -48,8 +49,10 @@ static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
         audit::operations,
         tokens::operations,
         socket::operations,
+        mcp::operations,
         locks::operations,
         cluster::operations,
+        super::alerts::operations,
         keys::operations,
         health::operations,
         openapi::operations,

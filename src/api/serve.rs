@@ -83,6 +83,7 @@ impl Api {
             let (node, tls, sockets) = &measured;
             node.figures().into_iter().chain(tls.expiry()).chain(sockets.figures()).collect()
         });
+        node.alerts().use_metrics(&metrics);
         Self { node, options, bound, hosts, tls, metrics, rooms, rates: Rates::default(), sockets, stopping }
     }
 }

@@ -14,7 +14,7 @@ use crate::terminal::output::{Output, word};
 /// Manage the agents of a task, and send messages between them.
 ///
 /// Every write of an agent is also a heartbeat. An agent that is silent for 15 s counts as gone. Messages have the same
-/// order on every node. Each receiver has a mailbox of 1,000 messages. See also `folkmoot message`.
+/// order on every node. Each receiver has a mailbox of 1,000 messages. See `folkmoot message --help`.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:

@@ -5,10 +5,11 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 use crate::cli::ask::Ask;
+use crate::cli::top;
 use crate::cli::{
     about, advisor, agent, audit, bundle, ca, cache, capacity, checkpoint, conflicts, connections, doctor, history,
-    job, keys, knowledge, lock, ls, man, message, overview, partition, policy, read, replica, run as node, schema,
-    secrets, service, status, task, token, transfer, vm, watch, worker, write,
+    job, keys, knowledge, lock, ls, man, mcp, message, nearest, overview, partition, policy, read, replica,
+    run as node, schema, secrets, service, status, task, token, transfer, vm, watch, worker, write,
 };
 use crate::lab::{bench, chaos, cluster, demo, replay, sim};
 use crate::terminal::api::ApiArg;
@@ -69,13 +70,16 @@ enum Command {
     /// Show the cluster as this node sees it.
     ///
     /// Shows the state of each member, and how many of this node's writes the member has. Also shows digests, the
-    /// amount of data, alarms, and whether the network is split.
+    /// amount of data, firing alerts, and whether the network is split.
     Status(ApiArg),
+    Alerts(super::alerts::AlertsArgs),
+    Top(top::TopArgs),
     Doctor(Box<doctor::DoctorArgs>),
     #[command(subcommand)]
     Debug(bundle::DebugCommand),
     Get(read::GetArgs),
     Ls(ls::LsArgs),
+    Nearest(nearest::NearestArgs),
     Put(write::PutArgs),
     Patch(write::PatchArgs),
     /// Delete a document.
@@ -112,6 +116,7 @@ Examples:
     Worker(Ask<worker::WorkerCommand>),
     Service(Ask<service::ServiceCommand>),
     Agent(Ask<agent::AgentCommand>),
+    Mcp(mcp::McpArgs),
     Message(Ask<message::MessageCommand>),
     Partition(Ask<partition::PartitionCommand>),
     Capacity(Ask<capacity::CapacityCommand>),
@@ -180,6 +185,7 @@ async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
         Command::Run(_)
             | Command::Cluster(_)
             | Command::Demo(_)
+            | Command::Top(_)
             | Command::Chaos(_)
             | Command::Sim(_)
             | Command::Bench(_)
@@ -195,10 +201,13 @@ async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
         Command::Cluster(args) => cluster::cluster(args, output).await,
         Command::Replay(args) => replay::replay(args, output).await,
         Command::Demo(args) => demo::demo(args, output).await,
+        Command::Alerts(args) => super::alerts::alerts(args, output).await,
         Command::Status(args) => status::status(args, output).await,
+        Command::Top(args) => top::top(args, output).await,
         Command::Doctor(args) => doctor::doctor(*args, output).await,
         Command::Debug(command) => bundle::debug(command, output).await,
         Command::Get(args) => read::get(args, output).await,
+        Command::Nearest(args) => nearest::nearest(args, output).await,
         Command::Ls(args) => ls::ls(args, output).await,
         Command::Put(args) => write::put(args, output).await,
         Command::Patch(args) => write::patch(args, output).await,
@@ -224,6 +233,7 @@ async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
         Command::Worker(args) => worker::worker(args, output).await,
         Command::Service(args) => service::service(args, output).await,
         Command::Agent(args) => agent::agent(args, output).await,
+        Command::Mcp(args) => mcp::mcp(args, output).await,
         Command::Message(args) => message::message(args, output).await,
         Command::Partition(args) => partition::partition(args, output).await,
         Command::Capacity(args) => capacity::capacity(args, output).await,

@@ -55,6 +55,9 @@ pub fn resolve(defaults: Layer, file: Layer, variables: Layer, flags: Layer) -> 
     let given: Layer = [defaults, file, variables, flags].into_iter().flatten().collect();
     let mut settings = settings::read(&given)?;
     settings.join.extend(settings.join_file.as_deref().map(read_join_file).transpose()?.map(Join::String));
+    // The daemon reads the file again. This check lets `config show` and a reload refuse a bad file.
+    let alerts = settings.alerts_file.as_deref().map(crate::node::AlertSettings::read).transpose();
+    alerts.map_err(|error| Error::Usage(error.to_string()))?;
     let is_remote = |join: &Join| matches!(join, Join::String(string) if string.is_remote());
     let spans_hosts = settings.join.iter().any(is_remote) || has_remote_peers(&settings.data_dir);
     if spans_hosts && given["listen"].origin == "default" {

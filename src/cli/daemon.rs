@@ -20,7 +20,7 @@ use crate::domain::cache::CacheLimits;
 use crate::history::archive::Retention;
 use crate::net::is_open;
 use crate::node::checkpoints::Schedule;
-use crate::node::{Builder, CheckSettings, Join, KeyRetention, Node, NodeSettings, Ready, RunError};
+use crate::node::{AlertSettings, Builder, CheckSettings, Join, KeyRetention, Node, NodeSettings, Ready, RunError};
 use crate::ordered::OrderedSet;
 use crate::terminal::local::socket_path;
 
@@ -67,7 +67,7 @@ pub async fn run(
         ))
     })?;
     let address = listener.local_addr().map_err(|error| RunError::Failed(error.to_string()))?;
-    let builder = builder(&settings)?.checks(check_settings(&settings));
+    let builder = builder(&settings)?.checks(check_settings(&settings)).alerts(alert_settings(&settings)?);
     let builder = encryption_key.into_iter().fold(builder, Builder::encryption_key);
     let node = restore.into_iter().fold(builder, Builder::restore).start().await?;
     if encryption_key.is_some() {
@@ -193,6 +193,13 @@ fn reload(node: &Node, started: &NodeSettings, new: &NodeSettings) {
     if node.services().configure(checks.clone()) != checks {
         taken.extend(CHECK_KEYS);
     }
+    match alert_settings(new) {
+        Ok(alerts) => {
+            node.alerts().configure(alerts);
+            taken.extend(new.alerts_file.as_ref().map(|_| "alerts_file"));
+        }
+        Err(error) => tracing::error!(%error, "reload failed: the alerts were not changed"),
+    }
     tracing::info!("reloaded: {}", taken.join(", "));
     if !waiting.is_empty() {
         tracing::warn!("reload: restart the node to apply {}", waiting.join(", "));
@@ -203,7 +210,7 @@ fn reload(node: &Node, started: &NodeSettings, new: &NodeSettings) {
 fn changed(started: &NodeSettings, new: &NodeSettings) -> Vec<String> {
     let values = |settings: &NodeSettings| serde_json::to_value(settings).unwrap_or_default();
     let (started, new) = (values(started), values(new));
-    let fixed = keys().filter(|key| !["log", "allow"].contains(key) && !CHECK_KEYS.contains(key));
+    let fixed = keys().filter(|key| !["log", "allow", "alerts_file"].contains(key) && !CHECK_KEYS.contains(key));
     fixed.filter(|key| started[key] != new[key]).map(str::to_owned).collect()
 }
 
@@ -250,6 +257,11 @@ fn builder(settings: &NodeSettings) -> Result<Builder, RunError> {
         builder = builder.allow(nodes);
     }
     Ok(builder)
+}
+
+fn alert_settings(settings: &NodeSettings) -> Result<AlertSettings, RunError> {
+    let read = settings.alerts_file.as_deref().map(AlertSettings::read).transpose();
+    Ok(read.map_err(|error| wrong(&error))?.unwrap_or_default())
 }
 
 fn check_settings(settings: &NodeSettings) -> CheckSettings {

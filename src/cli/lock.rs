@@ -5,6 +5,7 @@ use clap::Subcommand;
 use crate::cli::ask::{self, Ask, HoldArgs, Id, each};
 use crate::cli::conflicts::actor_name;
 use crate::cli::job;
+use crate::client::view::ClusterView;
 use crate::clock::Millis;
 use crate::contract::{Lock, LockRequest, Page};
 use crate::terminal::api::ApiArg;
@@ -116,7 +117,8 @@ fn line(lock: &Lock) -> String {
 }
 
 pub async fn voters(api: ApiArg, output: Output) -> Result<(), Error> {
-    let voters = api.client()?.members().voters().await?;
+    let client = api.client()?;
+    let voters = client.members().voters().await?;
     let quorum = if voters.quorum {
         "this node reaches a majority of the voters"
     } else {
@@ -128,5 +130,14 @@ pub async fn voters(api: ApiArg, output: Output) -> Result<(), Error> {
         return output.compact(&voters);
     }
     let name = |node| voters.names.get(node).map_or("", String::as_str);
-    voters.voters.iter().try_for_each(|node| output.line(format!("{node}\t{}", word(name(node)))))
+    // A token may have the right to read the voters, but not the members.
+    let view = ClusterView::read(&client).await;
+    let view = view.inspect_err(|error| output.say(format!("cannot mark the unreachable voters: {error}"))).ok();
+    let is_reached = |view: &ClusterView, node: &String| {
+        view.members.iter().any(|it| it.node == *node && matches!(it.state.as_str(), "alive" | "unlinked"))
+    };
+    voters.voters.iter().try_for_each(|node| {
+        let mark = if view.as_ref().is_none_or(|view| is_reached(view, node)) { "" } else { "\tunreachable" };
+        output.line(format!("{node}\t{}{mark}", word(name(node))))
+    })
 }

@@ -2,22 +2,36 @@
 
 use clap::{Command, Subcommand};
 
-const GROUPS: [(&str, &[&str]); 9] = [
+const GROUPS: [(&str, &[&str]); 10] = [
     ("Run a node", &["run", "leave", "config"]),
     ("Control access", &["invite", "keys", "token", "ca"]),
     (
         "Read and write documents",
-        &["get", "ls", "put", "patch", "del", "incr", "add", "rm", "watch", "schema", "export", "import"],
+        &["get", "ls", "nearest", "put", "patch", "del", "incr", "add", "rm", "watch", "schema", "export", "import"],
     ),
     ("Look back and undo", &["history", "diff", "restore"]),
     (
         "Coordinate hosts and agents",
         &["lock", "vm", "task", "queue", "worker", "service", "capacity", "agent", "message", "cache", "knowledge"],
     ),
+    ("Connect AI agents", &["mcp"]),
     ("Resolve conflicts", &["conflicts", "policy", "advisor"]),
     (
         "Inspect and repair the cluster",
-        &["status", "doctor", "debug", "peers", "connections", "voters", "partition", "replica", "audit", "checkpoint"],
+        &[
+            "status",
+            "top",
+            "alerts",
+            "doctor",
+            "debug",
+            "peers",
+            "connections",
+            "voters",
+            "partition",
+            "replica",
+            "audit",
+            "checkpoint",
+        ],
     ),
     ("Try, test and measure", &["demo", "cluster", "sim", "chaos", "replay", "bench"]),
     ("Set up this command", &["completions", "man", "version"]),

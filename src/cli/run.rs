@@ -39,9 +39,9 @@ When the node is ready, it prints one line. With --json it is
   {\"event\":\"ready\",\"node\":\"…\",\"replica\":\"…\",\"api\":\"http://…\",\"listen\":[\"…/p2p/…\"]}
 
 After SIGTERM or Ctrl-C, the node saves all acknowledged writes and stops within 10 s. A second
-Ctrl-C ends it at once. SIGHUP reloads log, check_targets, check_commands and recovery_commands,
-and also allow if the node started with it. For other changed settings, the log says that they need a
-restart. A node that was started in a terminal stops when that terminal is closed, unless it was
+Ctrl-C ends it at once. SIGHUP reloads log, alerts_file, check_targets, check_commands and
+recovery_commands, and also allow if the node started with it. For other changed settings, the log says
+that they need a restart. A node that was started in a terminal stops when that terminal is closed, unless it was
 started with nohup.
 
 A node that other hosts can reach creates a cluster key, unless you give --join, --allow or
@@ -64,6 +64,9 @@ pub struct RunArgs {
     /// Stop when stdin is closed. With this option, the process also ends if its parent crashes.
     #[arg(long, hide = true)]
     pub exit_with_parent: bool,
+    /// Rotate this file when it is full. Stderr must append to it.
+    #[arg(long, value_name = "FILE", hide = true)]
+    pub rotate_log: Option<PathBuf>,
 }
 
 /// The settings of a node, as flags.
@@ -174,7 +177,7 @@ pub struct SettingArgs {
     /// from another region forwards it within its own region [default: none]
     #[arg(long, value_name = "NAME")]
     region: Option<String>,
-    /// Let tests cut this node's connections, through /v1/chaos
+    /// Let tests cut this node's connections and shift its clock, through /v1/chaos
     #[arg(long)]
     chaos: bool,
     /// Let other hosts use the API without TLS and tokens, and let peers connect without a key or --allow. Anyone can
@@ -182,7 +185,7 @@ pub struct SettingArgs {
     #[arg(long)]
     insecure: bool,
     /// The maximum time by which a write's timestamp may be ahead of this host's clock. A larger difference raises an
-    /// alarm. Use twice the expected error of your clocks. With a higher value, it takes longer to detect a wrong clock
+    /// alert. Use twice the expected error of your clocks. With a higher value, it takes longer to detect a wrong clock
     /// [default: 500]
     #[arg(long, value_name = "MS")]
     max_clock_skew_ms: Option<String>,
@@ -205,6 +208,9 @@ pub struct SettingArgs {
     /// Also keep the newest checkpoint of each of N days [default: 7]
     #[arg(long, value_name = "N")]
     keep_daily: Option<String>,
+    /// A TOML file that tunes the built-in alerts, adds your own rules, and names a webhook. See docs/alerts.md
+    #[arg(long, value_name = "FILE")]
+    alerts_file: Option<String>,
     /// The log filter, as in info,folkmoot=debug [default: info]
     #[arg(long, value_name = "FILTER")]
     log: Option<String>,
@@ -247,6 +253,12 @@ impl SettingArgs {
         self.config.is_none() && self.data_dir.is_none() && local::means_service()
     }
 
+    /// True if the user has given the address of an API, but no flag names a data directory or a settings file.
+    pub fn names_only_api(&self) -> bool {
+        let has_api = self.api.is_some() || local::variable("FOLKMOOT_API").is_some();
+        has_api && self.config.is_none() && self.data_dir.is_none()
+    }
+
     /// The settings that were given as flags. Each field has the name of its setting.
     fn layer(&self) -> Layer {
         let given = json!(self);
@@ -286,6 +298,9 @@ pub async fn run(args: RunArgs, output: Output) -> Result<(), Error> {
 }
 
 async fn run_node(args: RunArgs, output: Output) -> Result<(), Error> {
+    if let Some(path) = &args.rotate_log {
+        log::rotate(path);
+    }
     let config = args.settings.load()?;
     let filter = start_log(&config.settings.log)?;
     let key = encryption::node_key(&config.settings)?;

@@ -20,7 +20,7 @@ use crate::terminal::exit::Error;
 use crate::terminal::local::on_off;
 
 /// The keys and their defaults. `config show` prints them in this order. The first two defaults depend on the host.
-pub const DEFAULTS: [(&str, Option<&str>); 39] = [
+pub const DEFAULTS: [(&str, Option<&str>); 40] = [
     ("data_dir", None),
     ("name", None),
     ("host_report", Some("on")),
@@ -59,6 +59,7 @@ pub const DEFAULTS: [(&str, Option<&str>); 39] = [
     ("keep_last", Some("12")),
     ("keep_hourly", Some("24")),
     ("keep_daily", Some("7")),
+    ("alerts_file", None),
     ("log", Some("info")),
 ];
 
@@ -125,6 +126,7 @@ pub fn read(given: &Layer) -> Result<NodeSettings, Error> {
         keep_last: one(given, "keep_last", kept)?,
         keep_hourly: one(given, "keep_hourly", kept)?,
         keep_daily: one(given, "keep_daily", kept)?,
+        alerts_file: list(given, "alerts_file", path)?.pop(),
         log: one(given, "log", log)?,
     })
 }

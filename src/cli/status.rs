@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::cli::ask::Ask;
 use crate::cli::conflicts::actor_name;
 use crate::cli::keys::rotated;
-use crate::client::view::{ClusterView, short, short_digest};
+use crate::client::view::{ClusterView, short, short_digest, state_word};
 use crate::contract::{Evicted, JoiningView, MemberView};
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
@@ -24,8 +24,8 @@ pub async fn status(api: ApiArg, output: Output) -> Result<(), Error> {
         output.line(format!("last verified checkpoint: {age}, in {}", checkpoints.destination))?;
     }
     output.line(Block::from(members(&view.members)))?;
-    for alarm in &view.alarms {
-        output.line(format!("alarm, {} ago: {}", ago(alarm.at), alarm.text))?;
+    for alert in &view.alarms {
+        output.line(format!("alert {}, {} ago: {}", alert.kind, ago(alert.at), alert.text))?;
     }
     Ok(())
 }
@@ -87,13 +87,14 @@ fn members(members: &[MemberView]) -> Table {
             (_, lacks) => format!("{} of {}", member.has_of_us, member.has_of_us + lacks),
         };
         let (name, node) = (member.name.clone(), short(&member.node).to_owned());
-        table.add_row([name, node, member.state.clone(), has, member.api.clone(), member.addresses.join(" ")]);
+        let state = state_word(&member.state).to_owned();
+        table.add_row([name, node, state, has, member.api.clone(), member.addresses.join(" ")]);
     }
     table
 }
 
 /// Formats the time that has passed since `at_ms`.
-fn ago(at_ms: u64) -> String {
+pub(super) fn ago(at_ms: u64) -> String {
     let seconds = (Timestamp::now().as_millisecond() as u64).saturating_sub(at_ms) / 1_000;
     match seconds {
         0..120 => format!("{seconds} s"),
@@ -226,7 +227,7 @@ mod tests {
             text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         assert_eq!(
             rows[1..],
-            ["ash uvwxyz alive all", "elm x down 7 of 9", "oak abcdef alive this node", "yew y left -"]
+            ["ash uvwxyz alive all", "elm x unreachable 7 of 9", "oak abcdef alive this node", "yew y left -"]
         );
     }
 

@@ -78,7 +78,7 @@ fn describe(reasons: &[String], view: &ClusterView, has_quorum: bool) -> String 
         parts.push(format!("cannot join at {}", failed.join(", ")));
     }
     if !view.alarms.is_empty() {
-        parts.push(format!("{}: see `folkmoot status`", many(view.alarms.len() as u64, "alarm")));
+        parts.push(format!("{}: see `folkmoot alerts`", many(view.alarms.len() as u64, "alert")));
     }
     parts.join("; ")
 }
@@ -110,7 +110,7 @@ mod tests {
             "alarms": [{ "at": 1, "text": "voter elm is unreachable" }],
         });
         let view = serde_json::from_value(view).unwrap();
-        let told = "ready; 1 of 2 members alive; no majority of the voters; 1 alarm: see `folkmoot status`";
+        let told = "ready; 1 of 2 members alive; no majority of the voters; 1 alert: see `folkmoot alerts`";
         assert_eq!(describe(&[], &view, false), told);
         assert!(describe(&["disk full".to_owned()], &view, true).starts_with("not ready: disk full; 1 of 2 "));
     }

@@ -99,6 +99,8 @@ pub struct Answer {
     pub etag: Option<String>,
     /// True if an earlier request with the same idempotency key made the write.
     pub replayed: bool,
+    /// Set if the node does not have the data of its cluster yet.
+    pub warning: Option<String>,
     pub body: Vec<u8>,
 }
 
@@ -193,7 +195,7 @@ impl Client {
 
     /// Sends one request and reads the whole answer.
     pub async fn send(&self, method: Method, path: &str, body: Option<Body>, terms: &Terms) -> Result<Answer, Error> {
-        let reads = method == Method::GET;
+        let reads = is_read(&method, path);
         self.exchange(method, path, body, terms).await.map_err(|mut error| {
             if let Error::NoAnswer { is_write, .. } = &mut error {
                 *is_write = !reads;
@@ -219,8 +221,8 @@ impl Client {
         let response = self.accepted(self.within_rate(request).await?).await?;
         let header = |name: &str| response.headers().get(name)?.to_str().ok().map(str::to_owned);
         let (clock, etag) = (header("folkmoot-clock"), header("etag"));
-        let replayed = header("idempotent-replayed").is_some();
-        Ok(Answer { clock, etag, replayed, body: read_body(self.api(), response).await? })
+        let (replayed, warning) = (header("idempotent-replayed").is_some(), header(WARNING_HEADER));
+        Ok(Answer { clock, etag, replayed, warning, body: read_body(self.api(), response).await? })
     }
 
     /// Sends a request, and repeats it as [`Client::with_rate_wait`] allows.
@@ -320,6 +322,11 @@ impl Client {
 fn rate_wait(response: &Response) -> Option<Duration> {
     let header = response.headers().get("retry-after").filter(|_| response.status().as_u16() == 429)?;
     Some(Duration::from_secs(header.to_str().ok()?.parse::<u64>().ok()?.max(1)))
+}
+
+/// True if a request changes nothing, so that it is safe to repeat.
+pub(super) fn is_read(method: &Method, path: &str) -> bool {
+    method == Method::GET || path.starts_with("/v1/nearest/")
 }
 
 #[cfg(test)]

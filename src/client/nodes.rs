@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use reqwest::Method;
 use tokio::sync::watch;
 
+use super::http::is_read;
 use super::retry::{Retry, Seen};
 use super::{Answer, Body, Client, SessionError, SessionOptions, Terms};
 
@@ -73,7 +74,7 @@ impl Nodes {
         Ok(tokio::time::timeout(self.options.timeout, sent).await.map_err(late)??)
     }
 
-    /// Tries each node, without a pause. Only a GET is repeated after a node may have received it.
+    /// Tries each node, without a pause. Only a read is repeated after a node may have received it.
     pub async fn ask(&self, request: &Request) -> Result<Answer, SessionError> {
         if *self.is_closed.borrow() {
             return Err(SessionError::Unavailable("the session is closed".to_owned()));
@@ -82,7 +83,7 @@ impl Nodes {
         let (mut node, mut repeats) = (self.current(), self.clients.len());
         loop {
             let error = match self.send(node, request, self.clock()).await {
-                Err(SessionError::OutcomeUnknown(cause)) if request.method == Method::GET => {
+                Err(SessionError::OutcomeUnknown(cause)) if is_read(&request.method, &request.path) => {
                     SessionError::Unavailable(cause)
                 }
                 Err(error) if error.is_temporary() => error,

@@ -57,6 +57,8 @@ resources! {
     DocumentClient = documents {
         /// Writes several documents atomically.
         batch(batch: &Batch) -> Receipt = POST "/v1/batch" batch;
+        /// Finds the documents whose embeddings are most similar to a vector.
+        nearest[collection](query: &NearestQuery) -> Neighbours = POST "/v1/nearest/{collection}" query;
     }
 
     /// The past states of documents. See `docs/history.md` for how to name times and documents.
@@ -162,7 +164,7 @@ resources! {
         list -> Queues = GET "/v1/queues";
     }
 
-    /// The agents of a task. See `docs/agents.md` for what each call means.
+    /// The agents of a task. See `docs/teams.md` for what each call means.
     AgentClient = agents {
         join[task, agent](role: Option<String>) -> Receipt = PUT "/v1/tasks/{task}/agents/{agent}" AgentRole { role };
         /// Changes an agent. An empty change is only a heartbeat.
@@ -312,6 +314,12 @@ resources! {
         show -> ClusterKey = GET "/v1/keys";
         /// Replaces the cluster key. If `ca` is true, also replaces the certificate authority of the API.
         rotate(ca: bool) -> Rotation = POST "/v1/keys/rotate?ca={ca}";
+    }
+
+    /// The alerts of one node.
+    AlertClient = alerts {
+        list -> AlertList = GET "/v1/alerts";
+        rules -> AlertRules = GET "/v1/alerts/rules";
     }
 
     /// The members of a cluster, as one node sees them.

@@ -13,7 +13,7 @@ use super::nodes::{Nodes, Request};
 use super::subscription::{changes, events};
 use super::writes::Writes;
 use super::{Answer, Backoff, Body, Change, Client, Pending, SessionError, Subscription, Terms, WriteOptions};
-use crate::contract::{Document, Listing, Receipt, Search, Subscribe};
+use crate::contract::{Document, Listing, NearestQuery, Neighbours, Receipt, Search, Subscribe};
 
 #[derive(Debug, Clone, Copy)]
 pub struct SessionOptions {
@@ -78,6 +78,12 @@ impl Session {
                 parameters["after"] = next.into();
             }
         })
+    }
+
+    /// Finds the documents whose embeddings are most similar to a vector.
+    pub async fn nearest(&self, collection: &str, query: &NearestQuery) -> Result<Neighbours, SessionError> {
+        let path = format!("/v1/nearest/{}", encode(collection, false));
+        parse(&self.request(Method::POST, &path, Some(Body::json(json!(query)))).await?)
     }
 
     /// Creates or replaces a document.

@@ -32,6 +32,11 @@ pub async fn read_all(clients: &[Client]) -> Result<Vec<ClusterView>, Error> {
     futures::future::try_join_all(clients.iter().map(ClusterView::read)).await
 }
 
+/// The state of a member, for people. The API says `down`, but a node cannot know if that member still runs.
+pub fn state_word(state: &str) -> &str {
+    if state == "down" { "unreachable" } else { state }
+}
+
 /// The last six characters of a long id. They are enough to tell the nodes of one cluster apart.
 pub fn short(id: &str) -> &str {
     let start = id.char_indices().rev().nth(5).map_or(0, |(at, _)| at);

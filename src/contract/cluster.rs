@@ -1,10 +1,9 @@
-//! `/v1/cluster`, `/v1/peers`, `/v1/leave` and `/v1/chaos/block`: the cluster as a node sees it.
+//! `/v1/cluster`, `/v1/peers`, `/v1/leave` and `/v1/chaos`: the cluster as a node sees it.
 
 use crate::ordered::OrderedMap;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
 
 // A node of another version may leave out some fields. Missing fields get their default values.
 /// A cluster as one node sees it.
@@ -65,8 +64,9 @@ pub struct ClusterView {
     /// Null if the node has no place for checkpoints.
     #[serde(default)]
     pub checkpoints: Option<super::CheckpointStatus>,
+    /// The firing alerts, as in `/v1/alerts`. The field keeps its older name, because programs depend on it.
     #[serde(default, alias = "alerts")]
-    pub alarms: Vec<AlarmView>,
+    pub alarms: Vec<super::AlertView>,
     #[serde(default)]
     pub uptime_ms: u64,
 }
@@ -104,6 +104,12 @@ pub struct Lag {
     pub writes: u64,
     /// The current members, in the order of their ids.
     pub members: Vec<MemberLag>,
+    /// The columns of `lacks`. Each is an index into `members`.
+    #[serde(default)]
+    pub writers: Vec<usize>,
+    /// The reasons why this node is not ready, as in `/readyz`. If there is one, `members` may be incomplete or old.
+    #[serde(default)]
+    pub not_ready: Vec<String>,
 }
 
 /// The writes that one member lacks. For a peer, this is what its disk lacked at its last report.
@@ -115,28 +121,19 @@ pub struct MemberLag {
     pub state: String,
     #[serde(rename = "self")]
     pub is_self: bool,
-    /// The missing writes of each member, in the order of `members`. Null if this node has no report of the member.
+    /// The number of writes that this member has made.
+    #[serde(default)]
+    pub written: u64,
+    /// The number of all writes that it lacks. Null if this node has no report of the member.
+    #[serde(default)]
+    pub missing: Option<u64>,
+    /// True if it lacks a write that is 3 s old or older. Newer writes may still be in transit.
+    #[serde(default)]
+    pub behind: bool,
+    /// The missing writes of each of the `writers`. Null if this node has no report of the member.
     pub lacks: Option<Vec<u64>>,
     /// The missing writes of nodes that are no longer members.
     pub lacks_of_former: u64,
-}
-
-/// A problem that an operator should look at.
-#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
-pub struct AlarmView {
-    /// Milliseconds since the Unix epoch.
-    pub at: u64,
-    pub text: String,
-    /// The `kind` of the alarm, and the numbers in its text.
-    #[serde(flatten)]
-    pub details: Map<String, Value>,
-}
-
-impl AlarmView {
-    pub fn new(kind: &str, at: u64, text: impl Into<String>) -> Self {
-        Self { at, text: text.into(), details: Map::from_iter([("kind".to_owned(), kind.into())]) }
-    }
 }
 
 /// The peers of a node.
@@ -199,6 +196,18 @@ pub struct Block<P = Vec<String>> {
     #[schemars(length(max = 1_000))]
     pub peers: P,
 }
+
+/// The difference between a node's wall clock and the clock of its host.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ClockOffset {
+    /// A positive value puts the node's clock ahead. 0 ends the fault.
+    #[schemars(range(min = -CLOCK_OFFSET_MS_MAX, max = CLOCK_OFFSET_MS_MAX))]
+    pub offset_ms: i64,
+}
+
+/// One year.
+pub const CLOCK_OFFSET_MS_MAX: i64 = 365 * 24 * 3_600_000;
 
 /// The ids of the peers that a node is now cut off from.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

@@ -5,6 +5,7 @@
 
 mod advisor;
 mod agents;
+mod alerts;
 mod audit;
 mod cache;
 mod capacity;
@@ -21,6 +22,7 @@ mod knowledge;
 mod list;
 mod locks;
 mod messages;
+mod nearest;
 mod partitions;
 mod policies;
 mod receipt;
@@ -31,6 +33,7 @@ mod socket;
 mod tasks;
 mod time;
 mod tokens;
+pub mod url;
 mod vms;
 mod watch;
 mod workers;
@@ -42,4 +45,6 @@ pub use self::{
     watch::*, workers::*,
 };
 
+pub use self::alerts::*;
+pub use self::nearest::*;
 pub use crate::document::view::{Sibling, present};

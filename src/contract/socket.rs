@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{AlarmView, ConflictNote, DocumentLeft, DocumentPut, DroppedMessages, InboxMessage};
+use super::{AlertView, ConflictNote, DocumentLeft, DocumentPut, DroppedMessages, InboxMessage};
 use crate::ordered::OrderedMap;
 
 /// The close code after an invalid frame.
@@ -35,7 +35,7 @@ pub enum ClientFrame {
 pub struct Subscribe {
     /// The name of the subscription on this connection. The client chooses it.
     pub sub: String,
-    /// `docs`, `conflicts`, `alerts` or `messages`.
+    /// `docs`, `changes`, `conflicts`, `alerts` or `messages`.
     pub kind: String,
     /// The start of `collection/id`. For `docs`, it must name a collection.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -105,14 +105,18 @@ pub enum SubscriptionEvent {
     Enter(DocumentPut),
     Update(DocumentPut),
     Leave(DocumentLeft),
+    /// At least one document has changed. The event does not say which.
+    Changed {
+        position: String,
+    },
     /// A conflict began or changed.
     Conflict(ConflictNote),
     ConflictEnded(ConflictNote),
     Message(InboxMessage),
     Dropped(DroppedMessages),
-    /// All alarms of the node.
+    /// All firing alerts of the node.
     Alerts {
-        alarms: Vec<AlarmView>,
+        alarms: Vec<AlertView>,
         position: String,
     },
     /// The subscription has sent the current state.
@@ -133,6 +137,7 @@ impl SubscriptionEvent {
             Self::Enter(put) | Self::Update(put) => &put.position,
             Self::Leave(left) => &left.position,
             Self::Conflict(note) | Self::ConflictEnded(note) => &note.position,
+            Self::Changed { position } => position,
             Self::Message(message) => &message.position,
             Self::Dropped(dropped) => &dropped.position,
             Self::Alerts { position, .. } | Self::Synced { position } | Self::Gap { position, .. } => position,

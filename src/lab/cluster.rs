@@ -20,6 +20,8 @@ use crate::terminal::signals::Signals;
 /// is killed. If one node ends early, the others continue. The command prints the last messages of that node. If the
 /// node failed, the command later exits with code 1. The data stays in --dir. To reuse the data, start the cluster with
 /// the same --dir. The nodes ignore the FOLKMOOT_ variables. For nodes with your own settings, use `folkmoot run`.
+///
+/// Each node serves a dashboard. To see it, open the address in the column API in a browser.
 #[derive(Debug, Clone, Args)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -88,6 +90,9 @@ pub async fn cluster(args: ClusterArgs, output: Output) -> Result<(), Error> {
         // Dropping the other future kills the nodes that already run.
         () = signals.end() => return Err(Error::Failed(String::from("stopped before all nodes were up"))),
     };
+    if let Some(first) = cluster.processes.first() {
+        output.say(format!("dashboard: {0}/ (in a terminal: folkmoot top --api {0})", first.ready.api));
+    }
     let watched = watch(&mut cluster, &mut signals, output).await;
     output.say("stopping the nodes; press Ctrl-C again to kill them");
     let stopped = tokio::select! {

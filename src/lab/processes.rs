@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::client::Client;
 use crate::client::view::{ClusterView, all_equal, read_all};
 use crate::contract::Block;
+use crate::node::huge_pages;
 use crate::node::settings::Ready;
 use crate::terminal::exit::Error;
 use crate::terminal::signals::{Signals, stopped};
@@ -44,6 +45,8 @@ pub struct Plan {
     pub store: Option<String>,
     pub chaos: bool,
     pub host_report: bool,
+    /// The program of the nodes. With `None`, it is this executable.
+    pub program: Option<PathBuf>,
     /// Further flags for `folkmoot run`.
     pub flags: Vec<String>,
     /// The namespace of each node. The list is empty if all nodes run on loopback.
@@ -174,7 +177,7 @@ async fn start_first(plan: &Plan) -> Result<(usize, Process), Error> {
 const SENT: &str = "folkmoot_net_out_bytes_total";
 
 /// Adds up all the series of one counter in a Prometheus text page.
-fn sum_of(page: &str, counter: &str) -> Option<u64> {
+pub fn sum_of(page: &str, counter: &str) -> Option<u64> {
     let is_it = |line: &&str| line.strip_prefix(counter).is_some_and(|rest| rest.starts_with(['{', ' ']));
     let values = page.lines().filter(is_it).filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
     values.map(|value| value as u64).reduce(|sum, value| sum + value)
@@ -252,12 +255,13 @@ impl Process {
     pub async fn start(plan: &Plan, index: usize, join: Option<&str>) -> Result<Self, Error> {
         let name = plan.names[index].clone();
         let log = plan.dir.join(format!("{name}.log"));
+        let program = plan.program.clone().map_or_else(program, Ok)?;
         let mut command = match plan.seats.get(index) {
-            None => Command::new(program()?),
+            None => Command::new(program),
             Some(seat) => {
                 // `ip netns exec` replaces itself with the program. So the process id stays the same.
                 let mut inside = Command::new("ip");
-                inside.args(["netns", "exec", &seat.namespace]).arg(program()?);
+                inside.args(["netns", "exec", &seat.namespace]).arg(program);
                 inside
             }
         };
@@ -289,6 +293,10 @@ impl Process {
         self.child.id()
     }
 
+    pub fn pid(&self) -> Option<u32> {
+        self.child.id()
+    }
+
     pub fn signal(&self, number: Signal) {
         signal(&self.child, number);
     }
@@ -312,9 +320,31 @@ pub fn spawn(mut command: Command, settings: &str, log: &Path) -> Result<Child, 
     }
     let mut started = || {
         let messages = File::options().create(true).append(true).open(log)?;
-        command.stdin(Stdio::piped()).stderr(messages).process_group(0).kill_on_drop(true).spawn()
+        command.stdin(Stdio::piped()).stderr(messages).process_group(0).kill_on_drop(true);
+        huge_pages::restored_for(|| command.spawn())
     };
     started().map_err(|error| Error::Failed(format!("cannot start a process that logs to {}: {error}", log.display())))
+}
+
+/// The physical memory of a process. `None` if the process has ended.
+pub fn resident_bytes(id: u32) -> Option<u64> {
+    status_bytes(id, "VmRSS:")
+}
+
+/// The physical memory of a process, without its program and other mapped files.
+pub fn allocated_bytes(id: u32) -> Option<u64> {
+    status_bytes(id, "RssAnon:")
+}
+
+/// The most memory that a process has allocated so far. This assumes that it has unmapped no file.
+pub fn peak_allocated_bytes(id: u32) -> Option<u64> {
+    Some(status_bytes(id, "VmHWM:")?.saturating_sub(status_bytes(id, "RssFile:")?))
+}
+
+fn status_bytes(id: u32, name: &str) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{id}/status")).ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix(name))?;
+    line.trim_end_matches("kB").trim().parse::<u64>().ok().map(|kilobytes| kilobytes << 10)
 }
 
 pub fn signal(child: &Child, signal: Signal) {
@@ -386,7 +416,7 @@ async fn ready_line(stdout: Option<ChildStdout>) -> Result<Ready, String> {
 }
 
 /// The end of a log, which shows why a process died.
-fn log_tail(log: &Path) -> String {
+pub fn log_tail(log: &Path) -> String {
     let read = || -> std::io::Result<String> {
         let mut file = File::open(log)?;
         let start = file.metadata()?.len().saturating_sub(LOG_TAIL_BYTES_MAX);

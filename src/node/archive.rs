@@ -13,7 +13,7 @@ use super::membership::names_of;
 use super::settings::RunError;
 use super::shared::beside_others;
 use crate::clock::{HybridTime, NodeId};
-use crate::contract::AlarmView;
+use crate::domain::alerts::Condition;
 use crate::engine::disk::log::Contents;
 use crate::engine::members::detector::Liveness;
 use crate::engine::past::archive_record;
@@ -51,13 +51,13 @@ pub(super) struct History {
     health: Mutex<Health>,
 }
 
-/// The current problems of the history. The times of the alarms are wall-clock milliseconds.
+/// The current problems of the history.
 #[derive(Default)]
 struct Health {
     /// The error of the last save, and the time for the next attempt.
     unsaved: Option<(Instant, ArchiveError)>,
-    failure: Option<(u64, ArchiveError)>,
-    damage: Option<(u64, Damage)>,
+    failure: Option<ArchiveError>,
+    damage: Option<Damage>,
 }
 
 pub(super) struct HistoryThread {
@@ -94,8 +94,8 @@ impl History {
         self.health.lock().unsaved = error.map(|error| (Instant::now() + Duration::from_millis(PATIENCE_MS), error));
     }
 
-    /// Repeats a failed save, and updates the alarms.
-    fn check_health(&self, node: &Inner, upkeep: &Upkeep, wall_ms: u64) {
+    /// Repeats a failed save, and notes the problems.
+    fn check_health(&self, node: &Inner, upkeep: &Upkeep) {
         // An idle node does not flush, and the log no longer has these ops.
         if self.health.lock().unsaved.as_ref().is_some_and(|(due, _)| *due <= Instant::now()) {
             self.save(node);
@@ -104,29 +104,25 @@ impl History {
         let mut health = self.health.lock();
         let unsaved = health.unsaved.as_ref().map(|(_, error)| error);
         let error = unsaved.or(upkeep.failure.as_ref()).cloned().or(space.err());
-        let since = health.failure.as_ref().map(|(since, _)| *since);
-        match (&error, since) {
+        match (&error, &health.failure) {
             (Some(error), None) => tracing::error!(%error, "the history cannot be saved"),
             (None, Some(_)) => tracing::info!("the history can be saved again"),
             _ => {}
         }
-        health.failure = error.map(|error| (since.unwrap_or(wall_ms), error));
-        if health.damage.as_ref().map(|(_, known)| known) != damage.as_ref() {
-            health.damage = damage.map(|damage| (wall_ms, damage));
-        }
+        (health.failure, health.damage) = (error, damage);
     }
 
-    pub fn alarms(&self) -> Vec<AlarmView> {
+    pub fn conditions(&self) -> Vec<Condition> {
         let health = self.health.lock();
-        let failure = health.failure.iter().map(|(at, error)| {
-            AlarmView::new("history_failed", *at, format!("a restart can lose recent history, because {error}"))
+        let failure = health.failure.iter().map(|error| {
+            Condition::new("history_failed", format!("a restart can lose recent history, because {error}"))
         });
-        let damage = health.damage.iter().map(|(at, Damage { files, last_cause })| {
+        let damage = health.damage.iter().map(|Damage { files, last_cause }| {
             let text = format!(
                 "{files} file(s) of the history are damaged ({last_cause}). If no peer has their contents, answers \
                  about the past are incomplete. Check the disk"
             );
-            AlarmView::new("history_damaged", *at, text)
+            Condition::new("history_damaged", text)
         });
         failure.chain(damage).collect()
     }
@@ -177,7 +173,7 @@ impl HistoryThread {
                     tracing::warn!(%error, "the upkeep of the history failed; trying again later");
                 }
                 bytes.store(upkeep.bytes, Ordering::Relaxed);
-                node.effects.history.check_health(node, upkeep, now.wall_ms);
+                node.effects.history.check_health(node, upkeep);
             }
             due = Instant::now() + TICK;
         }

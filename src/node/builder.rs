@@ -51,6 +51,7 @@ pub struct Builder {
     key_retention: KeyRetention,
     cache: CacheLimits,
     checks: CheckSettings,
+    alerts: super::AlertSettings,
     custom_resolvers: CustomResolvers,
     restore: Option<Vec<Vec<u8>>>,
 }
@@ -87,6 +88,7 @@ impl Node {
             key_retention: KeyRetention::default(),
             cache: CacheLimits::default(),
             checks: CheckSettings::default(),
+            alerts: super::AlertSettings::default(),
             custom_resolvers: CustomResolvers::default(),
             restore: None,
         }
@@ -188,7 +190,7 @@ impl Builder {
     }
 
     /// Sets how far the timestamp of a write may be ahead of this host's clock. Above this limit, the node still
-    /// applies the write, but raises an alarm. Use twice the maximum error of your time synchronization. With a larger
+    /// applies the write, but raises an alert. Use twice the maximum error of your time synchronization. With a larger
     /// value, it takes longer to detect a wrong clock.
     pub fn max_clock_skew_ms(mut self, ms: u64) -> Self {
         self.max_clock_skew_ms = ms;
@@ -226,6 +228,12 @@ impl Builder {
     /// private networks, and runs no commands.
     pub fn checks(mut self, settings: CheckSettings) -> Self {
         self.checks = settings;
+        self
+    }
+
+    /// Sets the rules of the alerts, and their webhook. By default, the node has the built-in alerts and no webhook.
+    pub fn alerts(mut self, settings: super::AlertSettings) -> Self {
+        self.alerts = settings;
         self
     }
 
@@ -339,6 +347,7 @@ impl Builder {
             tokio::spawn(watch_space(node.clone(), dir));
         }
         node.services().configure(self.checks.clone());
+        node.alerts().configure(self.alerts.clone());
         node.spawn_tasks(ages_dir);
         if let Some(writer) = checkpoints {
             writer.start(node.clone(), checkpoint_keys);
@@ -423,11 +432,14 @@ impl Node {
         tokio::spawn(super::ballots::tidy(self.clone()));
         tokio::spawn(super::capacity::tend(self.clone()));
         tokio::spawn(super::services::check(self.clone()));
+        tokio::spawn(super::alerts::evaluate_regularly(self.clone()));
+        tokio::spawn(super::alerts::notify(self.clone()));
         tokio::spawn(super::cache::tend(self.clone()));
         tokio::spawn(super::idempotency::delete_expired(self.clone()));
         tokio::spawn(super::expiry::mark_expired(self.clone(), dir));
         tokio::spawn(super::expiry::clean_up(self.clone()));
         tokio::spawn(super::filtered::forget_idle(self.clone()));
+        tokio::spawn(super::lag::sample(self.clone()));
     }
 
     /// Waits for the addresses of the listeners, because other nodes need them. The addresses are known shortly after

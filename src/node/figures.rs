@@ -33,6 +33,7 @@ impl Node {
         figures.extend(self.services().figures());
         figures.extend(self.cache().figures());
         figures.extend(self.checkpoints().figures());
+        figures.extend(self.alerts().figures());
         if let Some(net) = &self.inner.effects.net {
             figures.extend(network_figures(&net.statistics()));
         }
@@ -122,7 +123,7 @@ fn traffic_figures(replica: &Replica) -> Vec<Figure> {
         counter("folkmoot_cells_pulled", "Cells received by catch-up", tally.cells_pulled),
         counter("folkmoot_pulled_bytes", "Bytes of cells received by catch-up", tally.bytes_pulled),
         counter("folkmoot_serves", "Catch-up sessions that this node served", tally.serves),
-        counter("folkmoot_alarms", "Alarms raised", tally.alarms),
+        counter("folkmoot_alarms", "Faults of disks, clocks and replicas that this node has detected", tally.alarms),
     ]
 }
 

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::panic::Location;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use parking_lot::{Mutex, RwLock};
@@ -51,6 +51,8 @@ pub(super) struct Inner {
     pub id_text: String,
     pub name: String,
     pub chaos: bool,
+    /// Tests add this to the wall clock.
+    clock_offset_ms: AtomicI64,
     pub replica: Shared,
     pub drafting: Drafting,
     pub key_retention: KeyRetention,
@@ -59,6 +61,7 @@ pub(super) struct Inner {
     pub keeper: Keeper,
     pub ring: Ring,
     pub filtered: super::filtered::Sessions,
+    pub lag_samples: super::lag::Samples,
     /// Requests to the quorum.
     pub asks: Asks,
     /// Changes whenever a waiter should check its condition again. For example, a clock has advanced, a disk write has
@@ -78,6 +81,7 @@ pub(super) struct Inner {
     pub disk_is_full: AtomicBool,
     pub refused: watch::Sender<Option<Refusal>>,
     pub second_cluster: SecondCluster,
+    pub alerts: super::alerts::Watch,
     /// The address of the API in this node's member document. It is `None` before the first announcement.
     pub announced_api: Mutex<Option<String>>,
     pub checks: Mutex<Arc<super::CheckSettings>>,
@@ -130,6 +134,7 @@ impl Inner {
             id_text: id.to_string(),
             name: replica.config().name.clone(),
             chaos,
+            clock_offset_ms: AtomicI64::new(0),
             has_data: AtomicBool::new(replica.has_data()),
             replica: Shared::new(replica),
             drafting: Drafting::default(),
@@ -140,6 +145,7 @@ impl Inner {
             asks: Asks::default(),
             ring: Ring::new(u32::from_le_bytes(*low)),
             filtered: super::filtered::Sessions::default(),
+            lag_samples: super::lag::Samples::default(),
             progress: watch::channel(()).0,
             written: watch::channel(()).0,
             members_changed: Notify::new(),
@@ -150,6 +156,7 @@ impl Inner {
             disk_is_full: AtomicBool::new(false),
             refused: watch::channel(None).0,
             second_cluster: SecondCluster::default(),
+            alerts: Default::default(),
             announced_api: Mutex::default(),
             checks: Mutex::default(),
             saving_ages: tokio::sync::Mutex::default(),
@@ -169,7 +176,8 @@ impl Inner {
     }
 
     pub fn now(&self) -> Now {
-        Now { wall_ms: wall_ms(), mono_us: self.started.elapsed().as_micros() as u64 }
+        let wall_ms = wall_ms().saturating_add_signed(self.clock_offset_ms.load(Ordering::Relaxed));
+        Now { wall_ms, mono_us: self.started.elapsed().as_micros() as u64 }
     }
 
     /// Changes the replica in one step and carries out its outputs in order, all under one lock. This is the only way
@@ -300,6 +308,11 @@ impl Node {
         if let Some(net) = &self.inner.effects.net {
             net.set_blocked(peers.into_iter().collect());
         }
+    }
+
+    /// Makes the wall clock of this node wrong, for a test. Certificates and the log still use the clock of the host.
+    pub(crate) fn set_clock_offset(&self, offset_ms: i64) {
+        self.inner.clock_offset_ms.store(offset_ms, Ordering::Relaxed);
     }
 
     /// Shortens a token. An entry is removed if every member already has the writes that it covers.

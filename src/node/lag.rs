@@ -1,49 +1,131 @@
 //! Finds out which writes each member lacks, from the clocks that the members have reported to this node.
 
+use std::cmp::Reverse;
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::MissedTickBehavior;
+
 use super::handle::Node;
 use super::status::liveness_name;
-use crate::clock::NodeId;
+use crate::clock::{Clock, NodeId};
 use crate::contract::{Lag, MemberLag};
+use crate::engine::Replica;
 use crate::engine::members::detector::Liveness;
+
+const SAMPLE_EVERY: Duration = Duration::from_secs(1);
+/// The oldest sample is then 3 to 4 s old. Members report every 400 ms, so a healthy member has all its writes.
+const SAMPLES_MAX: usize = 4;
+
+/// The writes that existed in each of the last seconds, the oldest sample first.
+#[derive(Debug, Default)]
+pub(super) struct Samples(Mutex<VecDeque<Clock>>);
+
+impl Samples {
+    fn push(&self, clock: Clock) {
+        let mut samples = self.0.lock();
+        if samples.len() == SAMPLES_MAX {
+            samples.pop_front();
+        }
+        samples.push_back(clock);
+    }
+
+    /// The writes that are at least 3 s old. Empty in the first seconds of the node.
+    fn old_writes(&self) -> Clock {
+        let samples = self.0.lock();
+        samples.front().filter(|_| samples.len() == SAMPLES_MAX).cloned().unwrap_or_else(Clock::new)
+    }
+}
+
+/// Takes the samples until the node stops.
+pub(super) async fn sample(node: Node) {
+    let mut due = tokio::time::interval(SAMPLE_EVERY);
+    due.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    while node.tick(&mut due).await {
+        let newest = newest(&node.inner.replica.read(), node.id());
+        node.inner.lag_samples.push(newest);
+    }
+}
 
 impl Node {
     /// The cost depends on the number of members and replicas, and not on the number of documents.
     pub fn lag(&self) -> Lag {
+        let (old_writes, not_ready) = (self.inner.lag_samples.old_writes(), self.readiness());
         let replica = self.inner.replica.read();
-        let state = replica.state();
         let members: Vec<_> = replica.members().iter().filter(|(_, member)| !member.left).collect();
-        // In a large cluster, a node connects only to some members. The silence of the others means nothing.
-        let is_unlinked = |id: &NodeId| replica.liveness(id) == Liveness::Down && !replica.unreachable().contains(id);
-        let clock_of = |id: &NodeId| match *id == self.id() {
-            true => Some(&state.clock),
-            false => replica.peer(id).map(|peer| &peer.durable).filter(|clock| !clock.is_empty() && !is_unlinked(id)),
-        };
-        let mut newest = state.clock.clone();
-        for clock in members.iter().filter_map(|&(id, _)| clock_of(id)) {
-            newest.join(clock);
-        }
+        let newest = newest(&replica, self.id());
         // Each start of a node creates a replica. So several replicas can share the column of one member.
-        let column_of = |slot| members.iter().position(|&(id, _)| *id == state.replica_table.id(slot).node);
+        let table = &replica.state().replica_table;
+        let column_of = |slot| members.binary_search_by_key(&table.id(slot).node, |&(id, _)| *id).ok();
         let writers: Vec<_> = newest.iter().map(|(slot, seq)| (slot, seq, column_of(slot))).collect();
-        let rows = members.iter().map(|&(id, member)| {
-            let mut lacks_of_former = 0;
-            let lacks = clock_of(id).map(|clock| {
-                let mut lacks = vec![0_u64; members.len()];
-                for &(slot, seq, column) in &writers {
-                    let count = column.map_or(&mut lacks_of_former, |column| &mut lacks[column]);
-                    *count = u64::saturating_add(*count, seq.saturating_sub(clock.get(slot)));
-                }
-                lacks
-            });
+        // Returns the writes after a clock: for each member, and for all former members together.
+        let after = |clock: &Clock| {
+            let (mut counts, mut of_former) = (vec![0_u64; members.len()], 0);
+            for &(slot, seq, column) in &writers {
+                let count = column.map_or(&mut of_former, |column| &mut counts[column]);
+                *count = u64::saturating_add(*count, seq.saturating_sub(clock.get(slot)));
+            }
+            (counts, of_former)
+        };
+        let (written, _) = after(&Clock::new());
+        let rows = members.iter().zip(written).map(|(&(id, member), written)| {
+            let clock = clock_of(&replica, self.id(), id);
+            let (lacks, of_former) = clock.map(&after).unzip();
+            let lacks_of_former = of_former.unwrap_or(0);
+            let is_behind =
+                |clock: &Clock| writers.iter().any(|&(slot, seq, _)| clock.get(slot) < seq.min(old_writes.get(slot)));
+            let state = if is_unlinked(&replica, id) { "unlinked" } else { liveness_name(replica.liveness(id)) };
             MemberLag {
                 node: id.to_string(),
                 name: member.name.clone(),
-                state: if is_unlinked(id) { "unlinked" } else { liveness_name(replica.liveness(id)) }.to_owned(),
+                state: state.to_owned(),
                 is_self: *id == self.id(),
+                written,
+                missing: lacks.as_ref().map(|lacks| lacks.iter().copied().fold(lacks_of_former, u64::saturating_add)),
+                behind: clock.is_some_and(is_behind),
                 lacks,
                 lacks_of_former,
             }
         });
-        Lag { writes: newest.iter().map(|(_, seq)| seq).fold(0, u64::saturating_add), members: rows.collect() }
+        let writes = newest.iter().map(|(_, seq)| seq).fold(0, u64::saturating_add);
+        Lag { writes, writers: (0..members.len()).collect(), members: rows.collect(), not_ready }
     }
+
+    /// Like [`Node::lag`], with at most `writers_max` columns. It keeps the writers with the most missing writes.
+    pub fn lag_of_writers(&self, writers_max: usize) -> Lag {
+        let mut lag = self.lag();
+        // The choice ignores writes in transit. Otherwise the columns would change all the time.
+        let troubled = || lag.members.iter().filter(|member| member.behind || member.state != "alive");
+        let missed = |column: usize| {
+            troubled().filter_map(|member| Some(member.lacks.as_ref()?[column])).fold(0, u64::saturating_add)
+        };
+        let mut writers = lag.writers.clone();
+        writers.sort_by_cached_key(|&column| (Reverse(missed(column)), lag.members[column].name.clone()));
+        writers.truncate(writers_max);
+        for lacks in lag.members.iter_mut().filter_map(|member| member.lacks.as_mut()) {
+            *lacks = writers.iter().map(|&column| lacks[column]).collect();
+        }
+        Lag { writers, ..lag }
+    }
+}
+
+/// In a large cluster, a node connects only to some members. The silence of the others means nothing.
+fn is_unlinked(replica: &Replica, id: &NodeId) -> bool {
+    replica.liveness(id) == Liveness::Down && !replica.unreachable().contains(id)
+}
+
+/// The writes that a member has, as far as the node `own` knows.
+fn clock_of<'r>(replica: &'r Replica, own: NodeId, id: &NodeId) -> Option<&'r Clock> {
+    if *id == own {
+        return Some(&replica.state().clock);
+    }
+    replica.peer(id).map(|peer| &peer.durable).filter(|clock| !clock.is_empty() && !is_unlinked(replica, id))
+}
+
+/// The writes that at least one member has.
+fn newest(replica: &Replica, own: NodeId) -> Clock {
+    let mut newest = replica.state().clock.clone();
+    replica.members().present().filter_map(|id| clock_of(replica, own, &id)).for_each(|clock| newest.join(clock));
+    newest
 }

@@ -16,12 +16,12 @@
 //! | the quorum | [`ballots`], [`lock`], [`decide`], `workflows` |
 //! | built-in collections | [`vms`], [`tasks`], [`workers`], [`host`], [`capacity`], [`agents`], [`knowledge`] |
 //! | messages | [`messages`] |
-//! | health checks | [`services`] |
+//! | health checks | [`services`], `huge_pages` (a setting that commands must not inherit) |
 //! | history | `archive` (its thread), [`past`] (`get --at`, `diff`, `restore`) |
 //! | backups | [`checkpoints`], `disaster` (`run --restore`), [`import`] |
 //! | members | [`membership`], `second_cluster`, [`replicas`], [`keys`] (the cluster key) |
 //! | clients | [`access`] (their tokens) |
-//! | monitoring | [`status`], [`figures`] |
+//! | monitoring | [`status`], [`figures`], [`alerts`] |
 //!
 //! The replica has one lock. A write holds it for about a microsecond, and reads share it. No thread waits for a disk,
 //! a peer or a client while it holds the lock.
@@ -29,6 +29,7 @@
 pub mod access;
 pub mod advisor;
 pub mod agents;
+pub mod alerts;
 mod archive;
 pub mod audit;
 pub mod ballots;
@@ -50,6 +51,7 @@ pub mod find;
 pub(crate) mod front_thread;
 pub mod handle;
 pub mod host;
+pub(crate) mod huge_pages;
 pub mod idempotency;
 pub mod import;
 pub mod keys;
@@ -85,6 +87,7 @@ pub mod write;
 pub use access::{AccessTokens, TokenRefusal, TokensError};
 pub use advisor::AdvisorError;
 pub use agents::{Agents, AgentsError};
+pub use alerts::{AlertSettings, AlertSettingsError, Alerts};
 pub use audit::AuditError;
 pub use builder::Builder;
 pub use cache::Cache;

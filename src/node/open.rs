@@ -64,11 +64,11 @@ pub(super) fn open(data_dir: &DataDir, kind: StoreKind, node: &NodeId, can_rebui
     let state = if discarded { "holds writes that were discarded" } else { "is damaged" };
     if !can_rebuild {
         return Err(RunError::Integrity(format!(
-            "the store in {0} {state} ({reason}); nothing was changed. Start this node with --join and the string of \
-             `folkmoot invite`. It then sets the store aside, and rebuilds it from the cluster. If no other member has \
-             the data, save the readable data with `folkmoot checkpoint rescue {0}/store FILE`. Then start a new \
-             cluster with `folkmoot run --data-dir NEW_DIR --restore FILE`. If the rescue fails, give {0}/checkpoints \
-             or your `checkpoint_to` instead of FILE",
+            "the store in {0} {state} ({reason}); nothing was changed. Start this node with --join and the join string \
+             that `folkmoot invite` prints. It then sets the store aside, and rebuilds it from the cluster. If no \
+             other member has the data, save the readable data with `folkmoot checkpoint rescue {0}/store FILE`. \
+             Then start a new cluster with `folkmoot run --data-dir NEW_DIR --restore FILE`. If the rescue fails, give \
+             {0}/checkpoints or your `checkpoint_to` instead of FILE",
             dir.display()
         )));
     }

@@ -2,7 +2,7 @@
 //!
 //! Such a host cannot know its past, but the other members do. They send a [`Claim`] to the addresses of each member
 //! that they cannot reach. Anybody can forge a claim. So a claim stops only a node that has just created its cluster
-//! and has the name of that member. At an older cluster of one node, it only raises an alarm.
+//! and has the name of that member. At an older cluster of one node, it only raises an alert.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 use super::handle::{Inner, Node};
 use super::settings::RunError;
-use crate::contract::AlarmView;
+use crate::domain::alerts::Condition;
 use crate::engine::consensus::AskError;
 use crate::engine::{Now, Replica};
 use crate::net::{self, Claim};
@@ -31,8 +31,8 @@ const UNDECIDED: Duration = CLAIM_EVERY.saturating_mul(2);
 /// A claim stops a node only if its cluster is younger than this. After a boot, the network may need this long to
 /// start. With a longer time, a stranger could stop a node that is in use.
 const YOUNG: Duration = Duration::from_secs(60);
-/// The alarm ends this long after the last claim.
-const ALARM_MS: u64 = 10_000;
+/// The alert ends this long after the last claim.
+const ALERT_MS: u64 = 10_000;
 /// A file in the data directory of a node that a claim has stopped. It has the address of the host that sent the claim.
 const MARKER: &str = "second-cluster";
 
@@ -65,14 +65,14 @@ impl SecondCluster {
         RunError::Denied(self.reason().cloned().unwrap_or_default())
     }
 
-    pub fn alarm(&self, now: Now) -> Option<AlarmView> {
-        let (host, _) = (*self.last.lock()).filter(|(_, at_ms)| now.mono_ms() < at_ms + ALARM_MS)?;
+    pub fn condition(&self, now: Now) -> Option<Condition> {
+        let (host, _) = (*self.last.lock()).filter(|(_, at_ms)| now.mono_ms() < at_ms + ALERT_MS)?;
         let text = format!(
             "another cluster, with a node at {host}, looks for one of its members at the address of this node. \
              {ADVICE}. That cluster does not get the documents of this node, so first save them with `folkmoot \
              export`. If this host does not belong to that cluster, evict the member there, or stop that cluster"
         );
-        Some(AlarmView::new("second_cluster", now.wall_ms, text))
+        Some(Condition::new("second_cluster", text))
     }
 }
 

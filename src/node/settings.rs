@@ -72,11 +72,11 @@ pub struct NodeSettings {
     pub recovery_commands: Vec<NamedCommand>,
     /// The location of the host, as free text. Optional.
     pub region: String,
-    /// Enable `/v1/chaos`, which cuts connections on request.
+    /// Enable `/v1/chaos`, which cuts connections and shifts the clock on request.
     pub chaos: bool,
     /// Let other hosts use the API without TLS and tokens. Also let them connect as peers without a key or `allow`.
     pub insecure: bool,
-    /// Raise an alarm if the time of a write is this far ahead of this host's clock. The node applies the write anyway.
+    /// Raise an alert if a member's time is this far ahead of this host's clock. The node applies its writes anyway.
     pub max_clock_skew_ms: u64,
     /// Replace a voter after it has been unreachable for this many seconds.
     pub replace_voters_after_s: u64,
@@ -90,6 +90,8 @@ pub struct NodeSettings {
     pub keep_hourly: usize,
     /// Keep one checkpoint for each of this many days.
     pub keep_daily: usize,
+    /// A TOML file with the rules of the alerts, and their webhook.
+    pub alerts_file: Option<PathBuf>,
     /// The log filter, as in `info,folkmoot=debug`.
     pub log: String,
 }

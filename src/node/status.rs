@@ -1,17 +1,12 @@
 //! The cluster, its peers and its finished partitions, as this node sees them.
 
-use serde_json::json;
-
 use super::access::is_internal;
 use super::handle::Node;
-use super::membership::{name_of, shared_names};
 use super::read::page;
 use crate::clock::NodeId;
-use crate::contract::{AlarmView, ClusterKey, ClusterView, JoiningView, MemberView, PeerView};
+use crate::contract::{ClusterView, JoiningView, MemberView, PeerView};
 use crate::domain::partitions::{Partition, partitions};
-use crate::engine::consensus::AskError;
 use crate::engine::members::detector::Liveness;
-use crate::engine::{Alarm, Now, Replica};
 use crate::net;
 
 /// Reports on finished partitions. All nodes return the same report. See
@@ -33,8 +28,8 @@ impl Node {
 
     /// Leaves `bytes` at 0, because counting them visits every document.
     pub(crate) fn cluster_without_size(&self) -> ClusterView {
-        // `cluster_key` takes the replica's lock, so it must run before this function takes the lock.
-        let key = self.cluster_key().ok();
+        // The evaluation takes the replica's lock, so it must run before this function takes the lock.
+        let alerts = self.alerts().firing();
         let replica = self.inner.replica.read();
         let (state, digests, counts) = (replica.state(), replica.digests(), replica.state().counts());
         let (own, now) = (replica.own_seq(), self.now());
@@ -52,11 +47,6 @@ impl Node {
                 lacks_of_us: own.saturating_sub(has),
             }
         });
-        // A node with an old key reaches no voter. The advice for lost voters would make it split the cluster.
-        let of_peers: Vec<_> = match self.key_alarm(&replica, now) {
-            Some(alarm) => vec![alarm],
-            None => lost_voters(&replica, key.as_ref(), now).chain(not_voting(&replica, now)).collect(),
-        };
         ClusterView {
             node: self.id().to_string(),
             replica: self.inner.id.to_string(),
@@ -86,16 +76,7 @@ impl Node {
             serving: replica.server().len() as u64,
             storage_failed: replica.storage_failed(),
             checkpoints: self.checkpoints().status(),
-            alarms: replica
-                .alarms()
-                .map(alarm)
-                .chain(of_peers)
-                .chain(name_alarms(&replica, now))
-                .chain(writes_waiting(&replica, now))
-                .chain(self.inner.second_cluster.alarm(now))
-                .chain(self.checkpoints().alarm())
-                .chain(self.inner.effects.history.alarms())
-                .collect(),
+            alarms: alerts,
             uptime_ms: now.mono_ms(),
         }
     }
@@ -157,68 +138,6 @@ impl Partitions {
     pub fn last(&self) -> Option<Partition> {
         partitions(&self.node.inner.replica.read()).pop()
     }
-}
-
-fn alarm((at, alarm): &(u64, Alarm)) -> AlarmView {
-    let details = json!(alarm).as_object().cloned().unwrap_or_default();
-    AlarmView { at: *at, text: alarm.to_string(), details }
-}
-
-/// An alarm for each voter that this node cannot reach now.
-fn lost_voters(replica: &Replica, key: Option<&ClusterKey>, now: Now) -> impl Iterator<Item = AlarmView> {
-    let (reached, voters) = replica.voters_reached();
-    let needed = voters / 2 + 1;
-    let is_down = move |(node, _): &(&NodeId, &u64)| replica.liveness(node) == Liveness::Down;
-    replica.ballots().gone().iter().filter(is_down).map(move |(node, since_ms)| {
-        let host = name_of(replica, node);
-        let advice = match replica.has_quorum() {
-            true => {
-                "If the host is lost for good, add a new host with the same name and the string of `folkmoot invite`"
-            }
-            false => "If a majority of the voters is lost for good, read `folkmoot cluster recover --help`",
-        };
-        let old_key = match key.is_some_and(|key| key.is_missed_by(&node.to_string())) {
-            true => "It has missed a rotation of the key, so it needs a new join string. ",
-            false => "",
-        };
-        let text = format!(
-            "voter {host} is unreachable. This node reaches {reached} of {voters} voters. A decision needs {needed}. \
-             {old_key}{advice}"
-        );
-        let details = json!({ "kind": "voter_lost", "host": host, "reached": reached, "voters": voters });
-        let at = now.wall_ms.saturating_sub(now.mono_ms().saturating_sub(*since_ms));
-        AlarmView { at, text, details: details.as_object().cloned().unwrap_or_default() }
-    })
-}
-
-/// An alarm while the log of a damaged store has the only copy of some writes.
-fn writes_waiting(replica: &Replica, now: Now) -> Option<AlarmView> {
-    let text = "some writes of this node are only in its directory store.damaged-<time>, so keep that directory. They \
-                depend on writes that this node lacks. Start the members that are away. If the alarm stays, see \"The \
-                store is damaged\" in docs/operate.md";
-    let started_ms = now.wall_ms.saturating_sub(now.mono_ms());
-    replica.has_waiting_salvage().then(|| AlarmView::new("writes_waiting", started_ms, text))
-}
-
-/// An alarm for each name that several live members have.
-fn name_alarms(replica: &Replica, now: Now) -> impl Iterator<Item = AlarmView> {
-    shared_names(replica).into_iter().map(move |(name, members)| {
-        let ids: Vec<String> = members.iter().map(|id| id.short().to_string()).collect();
-        let text = format!(
-            "the members {} have the same name `{name}`. Set another `name` on one of these hosts, and restart its \
-             node",
-            ids.join(" and ")
-        );
-        AlarmView::new("name_shared", now.wall_ms, text)
-    })
-}
-
-/// Returns an alarm if this node is no longer a voter and reaches no other voter.
-fn not_voting(replica: &Replica, now: Now) -> Option<AlarmView> {
-    let text = "this node is no longer a voter, because its disk was restored, copied or replaced. It reaches no other \
-                voter. If none comes back, read `folkmoot cluster recover --help`";
-    let started_ms = now.wall_ms.saturating_sub(now.mono_ms());
-    (replica.check_quorum() == Err(AskError::LostVote)).then(|| AlarmView::new("not_voting", started_ms, text))
 }
 
 pub(super) fn liveness_name(liveness: Liveness) -> &'static str {

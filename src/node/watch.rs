@@ -310,6 +310,29 @@ impl Node {
         self.watch_ring(prefix, Some(since), Wants::Conflicts)
     }
 
+    /// Yields after a document under `prefix` has changed, if `is_wanted` accepts its name. One item stands for all
+    /// changes so far. The stream reads no document, and does not end.
+    pub(crate) fn watch_any(
+        &self,
+        prefix: &str,
+        is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
+    ) -> Result<BoxStream<'static, ()>, WatchError> {
+        let (open, mut count) = (Open::new(self, prefix, Wants::Documents)?, self.inner.ring.count());
+        let changes = async_stream::stream! {
+            loop {
+                match open.next_document(&mut count) {
+                    Ok(None) => open.changed().await,
+                    Ok(Some(name)) if !is_wanted(&name) => tokio::task::coop::consume_budget().await,
+                    Ok(Some(_)) | Err(FellBehind) => {
+                        count = open.0.inner.ring.count();
+                        yield;
+                    }
+                }
+            }
+        };
+        Ok(changes.boxed())
+    }
+
     /// The notes of the next `limit` current conflicts whose ids sort after `after`. They have no positions.
     pub(crate) fn conflict_notes(&self, after: &str, limit: usize) -> Vec<ConflictNote> {
         self.inner.replica.read().conflicts().above(Some(after)).take(limit).map(note_of).collect()

@@ -5,7 +5,7 @@ use std::io;
 
 use tracing::field::Field;
 use tracing::{Event, Level, Subscriber};
-use tracing_subscriber::filter::Targets;
+use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
@@ -16,7 +16,7 @@ use tracing_subscriber::{Layer as _, Registry, reload};
 
 use super::escape;
 use super::stderr::Stderr;
-pub use super::stderr::flush;
+pub use super::stderr::{flush, rotate};
 
 /// The reason why logging could not be set up. Nothing changed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -57,7 +57,10 @@ pub fn init(filter: &str) -> Result<LogFilter, LogError> {
 }
 
 fn targets(filter: &str) -> Result<Targets, LogError> {
-    filter.parse().map_err(|error| LogError::Filter { filter: filter.to_owned(), reason: format!("{error}") })
+    let invalid = |error| LogError::Filter { filter: filter.to_owned(), reason: format!("{error}") };
+    let targets: Targets = filter.parse().map_err(invalid)?;
+    // The crate `rmcp` logs several lines for each request to `/mcp`, and some quote the request.
+    Ok(if filter.contains("rmcp") { targets } else { targets.with_target("rmcp", LevelFilter::OFF) })
 }
 
 /// Formats a record as `<time>  INFO <target>: <message> <name>=<value>…`. The result is always one line.

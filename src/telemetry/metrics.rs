@@ -1,9 +1,10 @@
 //! The metrics at `/metrics`. They describe the node and the requests that the API answered.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetric, NoLabelSet, text};
 use prometheus_client::metrics::MetricType;
@@ -12,6 +13,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
+use rustc_hash::FxHashMap;
 
 /// A metric that the node reports. In a list of metrics, entries with the same name must be adjacent and have different
 /// labels.
@@ -43,7 +45,13 @@ pub struct Metrics {
     registry: Arc<Registry>,
     requests: Family<RequestLabels, Counter>,
     durations: Family<RouteLabels, Histogram>,
+    /// The series of both families. A family uses a slow hash: with it, counting took 1.4 % of a write's instructions.
+    series: Arc<Mutex<FxHashMap<RequestLabels, (Counter, Histogram)>>>,
 }
+
+/// Reads a registry, but does not keep it alive. So the node can hold it, although the registry holds the node.
+#[derive(Debug, Clone, Default)]
+pub struct MetricsReader(Weak<Registry>);
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct RequestLabels {
@@ -74,25 +82,45 @@ impl Metrics {
             durations.clone(),
         );
         registry.register_collector(Box::new(Figures(Box::new(figures))));
-        Self { registry: Arc::new(registry), requests, durations }
+        Self { registry: Arc::new(registry), requests, durations, series: Arc::default() }
     }
 
     /// Counts one answered request. `route` and `method` come from fixed sets, so that clients cannot create an
     /// unlimited number of time series.
     pub fn on_request(&self, route: &'static str, method: &'static str, status: u16, took: Duration) {
-        self.requests.get_or_create(&RequestLabels { route, method, status }).inc();
-        self.durations.get_or_create(&RouteLabels { route, method }).observe(took.as_secs_f64());
+        let mut series = self.series.lock();
+        let (count, durations) = series.entry(RequestLabels { route, method, status }).or_insert_with_key(|labels| {
+            let count = self.requests.get_or_create(labels).clone();
+            (count, self.durations.get_or_create(&RouteLabels { route, method }).clone())
+        });
+        count.inc();
+        durations.observe(took.as_secs_f64());
     }
 
     /// Returns all metrics in the OpenMetrics text format, which Prometheus reads.
     pub fn render(&self) -> Result<String, fmt::Error> {
-        let mut out = String::new();
-        text::encode(&mut out, &self.registry)?;
-        Ok(out)
+        render(&self.registry)
+    }
+
+    pub fn reader(&self) -> MetricsReader {
+        MetricsReader(Arc::downgrade(&self.registry))
     }
 
     /// The media type of [`Self::render`].
     pub const MEDIA_TYPE: &'static str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+}
+
+impl MetricsReader {
+    /// `None` if the registry is gone.
+    pub fn render(&self) -> Option<String> {
+        render(&*self.0.upgrade()?).ok()
+    }
+}
+
+fn render(registry: &Registry) -> Result<String, fmt::Error> {
+    let mut out = String::new();
+    text::encode(&mut out, registry)?;
+    Ok(out)
 }
 
 struct Figures(Box<dyn Fn() -> Vec<Figure> + Send + Sync>);

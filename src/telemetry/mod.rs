@@ -8,11 +8,13 @@ mod escape;
 pub mod log;
 pub mod metrics;
 mod redact;
+mod scrape;
 mod scrub;
 mod stderr;
 
 pub use escape::escape;
 pub use log::{LogError, LogFilter};
-pub use metrics::{Figure, FigureKind, Metrics};
+pub use metrics::{Figure, FigureKind, Metrics, MetricsReader};
 pub use redact::{has_secret, redact};
+pub use scrape::Scrape;
 pub use scrub::scrub;

@@ -3,7 +3,9 @@
 //! A full pipe or a paused terminal accepts no more output. In that case, this module drops log lines and counts them.
 //! The node keeps running.
 
+use std::fs::OpenOptions;
 use std::io::{self, Write};
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -14,7 +16,10 @@ use std::time::Duration;
 const LINES_MAX: usize = 4_096;
 /// The maximum time to wait for unwritten lines when the process ends.
 const FLUSH_WAIT: Duration = Duration::from_secs(1);
+/// A log file is rotated when it has this size.
+const FILE_BYTES_MAX: u64 = 4 << 20;
 
+static FILE: OnceLock<PathBuf> = OnceLock::new();
 static QUEUE: OnceLock<SyncSender<Job>> = OnceLock::new();
 static LOST: AtomicU64 = AtomicU64::new(0);
 
@@ -47,6 +52,20 @@ pub fn flush() {
     }
 }
 
+/// Limits the size of the file that stderr appends to. Without a service manager, nobody else does this.
+pub fn rotate(path: &Path) {
+    rotate_if_full(FILE.get_or_init(|| path.to_owned()));
+}
+
+/// Moves the lines to `PATH.old`. It copies and empties the file, because stderr would follow a rename.
+fn rotate_if_full(path: &Path) {
+    if path.metadata().is_ok_and(|file| file.len() >= FILE_BYTES_MAX) {
+        // If the disk is full, the copy fails. Emptying the file then frees space.
+        let _ = std::fs::copy(path, path.with_added_extension("old"));
+        let _ = OpenOptions::new().write(true).truncate(true).open(path);
+    }
+}
+
 fn queue() -> &'static SyncSender<Job> {
     QUEUE.get_or_init(|| {
         let (queue, jobs) = sync_channel(LINES_MAX);
@@ -59,6 +78,9 @@ fn queue() -> &'static SyncSender<Job> {
 /// Ignores errors: the reader of stderr may have closed the pipe.
 fn write_all(jobs: &Receiver<Job>, mut to: impl Write) {
     for job in jobs {
+        if let Some(path) = FILE.get() {
+            rotate_if_full(path);
+        }
         match job {
             Job::Line(line) => _ = to.write_all(&line),
             Job::Flush(done) => _ = done.try_send(()),

@@ -68,6 +68,12 @@ impl ApiArg {
         Ok(Client::of(&target)?.with_rate_wait(RATE_WAIT_MAX).on_warning(warn))
     }
 
+    /// False if the requests go to the node on this host, without a token.
+    pub fn names_node(&self) -> bool {
+        let variables = ["FOLKMOOT_API", "FOLKMOOT_CONNECT", "FOLKMOOT_TOKEN"];
+        self.url.is_some() || self.connect_file.is_some() || variables.into_iter().any(|name| variable(name).is_some())
+    }
+
     /// The flags that were given, each with its value.
     pub fn flags(&self) -> impl Iterator<Item = (&'static str, String)> {
         let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());

@@ -2,18 +2,8 @@
 
 use std::ffi::OsStr;
 use std::io::{self, ErrorKind};
-use std::os::unix::process::parent_id;
 
 use rustix::io::Errno;
-
-/// Call this before you start a user's command. The allocator has turned off transparent huge pages for this process,
-/// and children inherit that. The original setting is lost, so the setting of the parent process counts.
-pub fn restore_huge_pages() {
-    let parent = std::fs::read_to_string(format!("/proc/{}/status", parent_id())).unwrap_or_default();
-    if !parent.lines().any(|line| line == "THP_enabled:\t0") {
-        let _ = nix::sys::prctl::set_thp_disable(false);
-    }
-}
 
 /// Explains why a program has not started. Also returns the exit code that a shell would give.
 pub fn cannot_run(program: &OsStr, error: &io::Error) -> (u8, String) {

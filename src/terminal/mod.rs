@@ -6,4 +6,5 @@ pub mod exit;
 pub mod local;
 pub mod output;
 pub mod private;
+pub mod screen;
 pub mod signals;

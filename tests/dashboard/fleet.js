@@ -1,4 +1,6 @@
 // Starts real nodes, a proxy in front of the first one, and a browser.
+//
+// With FOLKMOOT_DASHBOARD=src, the browser gets the files from `src/api/dashboard`. So a change needs no new build.
 
 import assert from 'node:assert/strict';
 import { execFileSync, spawn } from 'node:child_process';
@@ -6,6 +8,8 @@ import { once } from 'node:events';
 import http from 'node:http';
 import net from 'node:net';
 import { createInterface } from 'node:readline';
+import { fileURLToPath } from 'node:url';
+import axe from 'axe-core';
 import { chromium } from 'playwright-core';
 
 const WAIT_MS = 20_000;
@@ -19,12 +23,12 @@ export async function withFleet(count, test) {
   const starting = nodesOf(cluster, count);
   let browser, proxy;
   try {
-    const executablePath = execFileSync('sh', ['-c', 'command -v chromium'], { encoding: 'utf8' }).trim();
-    browser = await chromium.launch({ executablePath });
+    browser = await launch();
     const nodes = await starting;
     proxy = await startProxy(new URL(nodes[0].api).port);
     const page = await browser.newPage({ viewport: { width: 1280, height: 720 } });
     page.setDefaultTimeout(WAIT_MS);
+    if (process.env.FOLKMOOT_DASHBOARD === 'src') await page.route('**/dashboard/**', fromSource);
     const errors = [];
     page.on('pageerror', (error) => errors.push(error.stack));
     page.on('console', (line) => /Content Security|Trusted/.test(line.text()) && errors.push(line.text()));
@@ -37,6 +41,16 @@ export async function withFleet(count, test) {
     cluster.kill('SIGINT');
     await ended;
   }
+}
+
+export function launch() {
+  const executablePath = execFileSync('sh', ['-c', 'command -v chromium'], { encoding: 'utf8' }).trim();
+  return chromium.launch({ executablePath });
+}
+
+function fromSource(route) {
+  const name = route.request().url().split('/dashboard/')[1];
+  return route.fulfill({ path: fileURLToPath(new URL(`../../src/api/dashboard/${name}`, import.meta.url)) });
 }
 
 function nodesOf(cluster, count) {
@@ -100,12 +114,37 @@ export async function ask(node, method, path, body) {
   return json;
 }
 
-export async function until(what, condition) {
-  const deadline = Date.now() + WAIT_MS;
+export async function until(what, condition, waitMs = WAIT_MS) {
+  const deadline = Date.now() + waitMs;
   while (!(await condition().catch(() => false))) {
     assert.ok(Date.now() < deadline, `waited in vain until ${what}`);
     await new Promise((done) => setTimeout(done, 50));
   }
+}
+
+/** Fails if axe finds a violation, or if the page is wider than its window. */
+export async function checkAccess(page) {
+  if (!(await page.evaluate('!!window.axe'))) await page.evaluate(axe.source);
+  const { violations } = await page.evaluate(() => axe.run({ resultTypes: ['violations'], preload: false }));
+  assert.deepEqual(violations.map(({ id, nodes }) => `${id}: ${nodes[0].html}`), [], page.url());
+  assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `${page.url()} is too wide`);
+}
+
+/** Gives each page something to show. Returns a token. */
+export async function fill([first, , third], note = 'serves the shop') {
+  await ask(first, 'PUT', 'schemas/apps', { fields: { image: { type: 'contested', resolver: 'manual' } } });
+  await ask(first, 'PUT', 'docs/apps/web', { image: 'web:1.0', replicas: 3, note });
+  await until('all nodes vote', async () => {
+    const { voters, changing } = await ask(first, 'GET', 'voters');
+    return voters.length === 3 && !changing;
+  });
+  await ask(first, 'POST', 'vms/web', { cpus: 2, memory_mb: 2048 });
+  await ask(first, 'POST', 'tasks/compile', { queue: 'builds' });
+  await ask(first, 'POST', 'locks/deploy', { holder: 'deployer', lease_ms: 60_000 });
+  await ask(first, 'PUT', 'services/database', { check: { tcp: new URL(first.api).host } });
+  await ask(first, 'POST', 'checkpoints', { full: true });
+  await until('node-3 has the document', () => ask(third, 'GET', 'docs/apps/web'));
+  return ask(first, 'POST', 'tokens', { name: 'operator', role: 'admin' });
 }
 
 export async function logIn(page, secret) {

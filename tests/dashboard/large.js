@@ -1,8 +1,8 @@
 // No task of the browser takes over 100 ms with 100,000 documents and 200 members. Usage: node large.js PROGRAM
 //
 // The documents are in a real node. The members are not real: the test answers `/v1/lag` itself, because 200 nodes
-// would take the processors from the browser. Each answer has new numbers in all 40,000 cells.
-// The limit applies to the CPU time of a task, so that other programs on the host cannot make the test fail.
+// would take the processors from the browser. Each answer has new numbers in all cells.
+// The limit applies to the wall time of a task, which is what a user feels. So run this test on a quiet machine.
 
 import assert from 'node:assert/strict';
 import { ask, logIn, until, withFleet } from './fleet.js';
@@ -26,7 +26,7 @@ await withFleet(1, async ({ nodes: [node], page, proxy, open }) => {
   await page.goto(proxy.url);
   await page.getByLabel('Token').waitFor();
   let round = 0;
-  await page.route('**/v1/lag', (route) => route.fulfill({ json: lag(round++) }));
+  await page.route('**/v1/lag?*', (route) => route.fulfill({ json: lag(round++) }));
   const browser = page.context().browser();
   await browser.startTracing(page, { categories: ['disabled-by-default-devtools.timeline'] });
   await logIn(page, secret);
@@ -42,17 +42,22 @@ await withFleet(1, async ({ nodes: [node], page, proxy, open }) => {
   const tasks = events.filter(({ name, tid }) => name === 'RunTask' && threads.includes(tid));
   const longest = (time) => tasks.reduce((max, task) => Math.max(max, Math.round((task[time] ?? 0) / 1_000)), 0);
   console.log(`dashboard: longest of ${tasks.length} tasks: ${longest('tdur')} ms of CPU, ${longest('dur')} ms in all`);
-  assert.ok(longest('tdur') > 0 && longest('tdur') <= TASK_MS_MAX);
+  const advice = longest('tdur') <= TASK_MS_MAX ? ' Its CPU time is within the limit: is the machine busy?' : '';
+  assert.ok(longest('dur') > 0 && longest('dur') <= TASK_MS_MAX, `A task took ${longest('dur')} ms.${advice}`);
 });
 
 function lag(round) {
+  const writers = Array.from({ length: 10 }, (_, index) => index);
   const member = (_, row) => ({
     node: `${row}`.padStart(52, 'n'),
     name: `host-${row}`,
     state: { 8: 'unlinked', 9: 'down' }[row % 10] ?? 'alive',
     self: row === 0,
-    lacks: Array.from({ length: MEMBERS }, (_, column) => (row * column + round) % 7),
+    written: 5_000 + round * 50,
+    missing: (row + round) % 70,
+    behind: row % 10 === 7,
+    lacks: writers.map((column) => (row * column + round) % 7),
     lacks_of_former: 0,
   });
-  return { writes: 1e6 + round * 1e4, members: Array.from({ length: MEMBERS }, member) };
+  return { writes: 1e6 + round * 1e4, writers, members: Array.from({ length: MEMBERS }, member) };
 }

@@ -1,8 +1,7 @@
 // Uses the dashboard as an operator would, during and after a partition. Usage: node operator.js PROGRAM
 
 import assert from 'node:assert/strict';
-import axe from 'axe-core';
-import { ask, logIn, until, withFleet } from './fleet.js';
+import { ask, checkAccess, fill, logIn, until, withFleet } from './fleet.js';
 
 const MAP_WITHIN_MS = 2_000;
 /** More than a node writes by itself during this test. */
@@ -27,18 +26,18 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   const see = (text) => page.getByText(text).first().waitFor();
   const click = (name) => page.getByRole('button', { name, exact: true }).click();
   const field = async (node, name) => (await ask(node, 'GET', 'docs/apps/web')).fields[name];
-  async function checkAccess() {
-    if (!(await page.evaluate('!!window.axe'))) await page.evaluate(axe.source);
-    const { violations } = await page.evaluate(() => axe.run({ resultTypes: ['violations'], preload: false }));
-    assert.deepEqual(violations.map(({ id, nodes }) => `${id}: ${nodes[0].html}`), [], page.url());
-  }
 
-  const { secret } = await fill(nodes);
+  const { secret } = await fill(nodes, HOSTILE);
   assert.match((await page.goto(proxy.url)).headers()['content-security-policy'], /script-src 'self';/);
   await logIn(page, 'wrong');
   await page.getByRole('alert').waitFor();
-  await checkAccess();
+  await checkAccess(page);
+  // While an answer is missing, the page does not say that the fleet is whole.
+  await page.route('**/v1/voters', (route) => route.abort());
   await logIn(page, secret);
+  await see(/Health \d+ of 100/);
+  await see('Checking the fleet');
+  await page.unroute('**/v1/voters');
   await see('The fleet is whole');
 
   // The map shows a partition, and the matrix shows who lacks the writes of whom.
@@ -58,24 +57,35 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await until('node-3 lacks the writes of node-2', async () => (await lacks('node-3', 'node-2')) >= NOTES);
   assert.ok((await lacks('node-3', 'node-1')) < NOTES && (await lacks('node-1', 'node-2')) < NOTES);
   await see('node-3 is not reachable');
-  await checkAccess();
+  await page.locator('.side.far .chip', { hasText: 'unreachable' }).waitFor();
+  await checkAccess(page);
   await open('alerts');
-  await see('voter lost');
-  await checkAccess();
+  await see('voter node-3 is unreachable');
+  await checkAccess(page);
 
   // The conflict appears without a reload. Only the confirmation writes.
   await open('conflicts');
   await Promise.all([first, second].map((node) => ask(node, 'DELETE', 'chaos/block')));
   await see('apps/web · image');
-  await checkAccess();
+  await checkAccess(page);
+  await open('overview');
+  await see('1 conflict was settled automatically');
+  await checkAccess(page);
+  await page.getByRole('link', { name: 'Review it' }).click();
+  await see('Resolved by a rule');
   await page.getByText('apps/web · image').click();
   await see('node-3 wrote');
-  assert.equal(await page.getByRole('button', { name: 'Keep' }).count(), 0, 'pages are read-only at first');
+  await see('The later write won');
+  await see(/\d\d:\d\d:\d\d\.\d{3}/);
+  assert.equal(await page.getByRole('button', { name: /^Keep/ }).count(), 0, 'pages are read-only at first');
+  await click('Edit to keep a value');
   await page.keyboard.press('e');
-  await checkAccess();
+  await see('Edit to keep a value');
+  await page.keyboard.press('e');
+  await checkAccess(page);
   await click('Keep the value of node-1');
   await see('Readers will see');
-  await checkAccess();
+  await checkAccess(page);
   assert.equal((await ask(first, 'GET', 'docs/apps/web')).siblings.image.length, 2);
   await click('Resolve');
   await see('Resolved.');
@@ -86,23 +96,41 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await open('document?name=apps/web');
   await page.getByRole('slider').press('Home');
   await see('web:1.0');
-  await checkAccess();
+  await checkAccess(page);
   await click('Restore this version');
   await see('Nothing is written yet');
   assert.equal(await field(first, 'image'), 'web:2.1');
+  // A write during the preview changes what the restore would do. So the first confirmation writes nothing.
+  await ask(first, 'PATCH', 'docs/apps/web', { replicas: 5 });
+  await click('Restore');
+  await see('The data has changed');
+  assert.match(await page.getByRole('dialog').textContent(), /replicas 5 → 3/);
+  assert.deepEqual([await field(first, 'image'), await field(first, 'replicas')], ['web:2.1', 5]);
   await click('Restore');
   await see('Restored.');
   await until('node-3 has the old version', async () => (await field(third, 'image')) === 'web:1.0');
+
+  // A table does not poll. The WebSocket tells it about a write on another node.
+  let reads = 0;
+  page.on('request', (request) => (reads += request.url().includes('v1/docs/apps?')));
+  await open('documents?collection=apps');
+  await until('the subscription has begun', async () => reads === 2);
+  await ask(third, 'PUT', 'docs/apps/late', { image: 'late:1' });
+  await see('late:1');
+  assert.equal(reads, 3);
 
   await page.setViewportSize({ width: 375, height: 720 });
   for (const [address, text] of Object.entries(PAGES)) {
     await open(address);
     await see(text);
-    await checkAccess();
-    assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `${address} is too wide`);
+    await checkAccess(page);
   }
 
   // The page says when its data is old, and recovers by itself.
+  await page.keyboard.press(']');
+  await see('Missing writes');
+  await page.keyboard.press('2');
+  await see('Past partitions');
   await page.keyboard.press('1');
   await see('The fleet is whole');
   proxy.close();
@@ -124,20 +152,3 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await see('Log in to Folkmoot');
   console.log(`dashboard: the map showed the partition after ${tookMs} ms`);
 });
-
-/** Gives each page something to show. Returns a token. */
-async function fill([first, , third]) {
-  await ask(first, 'PUT', 'schemas/apps', { fields: { image: { type: 'contested', resolver: 'manual' } } });
-  await ask(first, 'PUT', 'docs/apps/web', { image: 'web:1.0', replicas: 3, note: HOSTILE });
-  await until('all nodes vote', async () => {
-    const { voters, changing } = await ask(first, 'GET', 'voters');
-    return voters.length === 3 && !changing;
-  });
-  await ask(first, 'POST', 'vms/web', { cpus: 2, memory_mb: 2048 });
-  await ask(first, 'POST', 'tasks/compile', { queue: 'builds' });
-  await ask(first, 'POST', 'locks/deploy', { holder: 'deployer', lease_ms: 60_000 });
-  await ask(first, 'PUT', 'services/database', { check: { tcp: new URL(first.api).host } });
-  await ask(first, 'POST', 'checkpoints', { full: true });
-  await until('node-3 has the document', () => ask(third, 'GET', 'docs/apps/web'));
-  return ask(first, 'POST', 'tokens', { name: 'operator', role: 'admin' });
-}

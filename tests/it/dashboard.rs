@@ -1,10 +1,13 @@
 //! Tests the dashboard in a real browser, with the scripts in `tests/dashboard`.
 //!
-//! `just dashboard` installs the packages of the browser test. `FOLKMOOT_LONG=1` adds the test of a large fleet.
+//! `just dashboard` installs the packages of the browser test. `FOLKMOOT_LONG=1` adds the tests of a large fleet
+//! and of the simulator's report.
 
 use std::io::Write;
 use std::path::Path;
 use std::process::Command;
+
+use serde_json::Value;
 
 use crate::harness::Cluster;
 
@@ -22,6 +25,27 @@ async fn a_large_fleet_does_not_block_the_browser() {
         let _room = Cluster::empty().await;
         run("large.js");
     }
+}
+
+#[tokio::test]
+async fn the_report_of_a_simulation_works_without_a_network() {
+    if std::env::var_os("FOLKMOOT_LONG").is_some() {
+        let _room = Cluster::empty().await;
+        run("report.js");
+    }
+}
+
+#[tokio::test]
+async fn a_browser_loads_only_the_files_that_have_changed() {
+    let cluster = Cluster::start(1).await;
+    let get = async |path, tag: &str| cluster[0].http.ask("GET", path, &[("if-none-match", tag)], Value::Null).await;
+    let first = get("/dashboard/app.js", "\"old\"").await;
+    assert!(first.status == 200 && !first.body.is_empty());
+    let again = get("/dashboard/app.js", &format!("\"old\", W/{}", first.header("etag"))).await;
+    assert_eq!((again.status, again.body.len(), again.header("etag")), (304, 0, first.header("etag")));
+    let compressed = format!("{}-gzip\"", first.header("etag").trim_end_matches('"'));
+    assert_eq!(get("/dashboard/app.js", &compressed).await.status, 304);
+    assert_eq!(get("/dashboard/api.js", first.header("etag")).await.status, 200);
 }
 
 fn run(script: &str) {

@@ -30,7 +30,10 @@ struct Findings(Vec<Value>);
 impl Findings {
     /// Runs the doctor. Checks its exit code, and that each problem has a fix.
     async fn of(launch: &Launch) -> Self {
-        let flags = settings(launch);
+        Self::with(&settings(launch)).await
+    }
+
+    async fn with(flags: &[String]) -> Self {
         let ended =
             run(&Vec::from_iter(["doctor", "--json"].into_iter().chain(flags.iter().map(String::as_str))), TIME_MAX)
                 .await;
@@ -77,6 +80,19 @@ async fn before_the_first_start_it_finds_a_taken_port_and_creates_nothing() {
     bad_join.assert(&[("settings", "failure", "join"), ("ports.listen", "ok", "is free")]);
     let invalid = Findings::of(&Launch { store: "tape".to_owned(), ..launch }).await;
     invalid.assert(&[("settings", "failure", "`tape` is not a store")]);
+}
+
+#[tokio::test]
+async fn with_only_an_address_it_examines_the_node_at_that_address() {
+    let cluster = Cluster::start(1).await;
+    cluster.voters(1).await;
+    let found = Findings::with(&[format!("--api={}", cluster[0].ready.api)]).await;
+    found.assert(&[
+        ("settings", "unknown", "does not use the data directory"),
+        ("node", "ok", "node-0 runs"),
+        ("cluster.quorum", "ok", "(1)"),
+    ]);
+    assert!(found.0.iter().all(|it| it["check"] != "ports.api" && it["check"] != "disk.space"), "{found:?}");
 }
 
 #[tokio::test]

@@ -52,7 +52,7 @@ async fn locks_are_granted_while_hosts_are_replaced_one_after_another() {
         let logged = format!("name=\"{name}\" liveness=Down");
         eventually("the name in the log", async || cluster[next].stderr(), |log| log.contains(&logged)).await;
         // An address is not enough to join a cluster with a key.
-        assert!(cluster[next].cli(&["status"]).await.ok().contains("the string of `folkmoot invite`"));
+        assert!(cluster[next].cli(&["status"]).await.ok().contains("the join string that `folkmoot invite` prints"));
         let lock = json!({ "holder": "h", "lease_ms": 5_000 });
         cluster[next].http.post(&format!("/v1/locks/while-{index}-is-gone"), lock.clone()).await.ok();
         cluster.nodes[index].launch.join = vec![cluster[next].address().to_owned()];

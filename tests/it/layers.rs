@@ -54,7 +54,8 @@ const FORBIDDEN: [(&str, &str); 9] = [
 ];
 
 /// Imports of higher layers that are allowed, each with its reason. Remove an entry if its import is gone.
-const EXCEPTIONS: [(&str, &str, &str); 2] = [
+const EXCEPTIONS: [(&str, &str, &str); 3] = [
+    ("domain/alerts/tests.rs", "sim", "a test draws noise from the seeded generator"),
     ("lab/processes.rs", "cli", "a test parses the command line that it builds"),
     ("lab/bench/locks/command.rs", "cli", "a test parses the command line"),
 ];

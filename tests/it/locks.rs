@@ -209,4 +209,7 @@ async fn the_command_line_acquires_locks_and_reports_refusals_by_exit_code() {
     cluster.partition(&[&[0], &[1, 2]]).await;
     eventually("exit code 7", async || cli(0, &["lock", "acquire", "vm/7"]).await, |ended| ended.code == Some(7)).await;
     assert!(cli(0, &["lock", "acquire", "vm/7"]).await.failed(7).contains("1 of the 3 voters"));
+    let marks = ["\tnode-0\n", "\tnode-1\tunreachable\n", "\tnode-2\tunreachable\n"];
+    let is_marked = |ended: &crate::harness::Ended| marks.iter().all(|mark| ended.stdout.contains(mark));
+    eventually("two marked voters", async || cli(0, &["voters"]).await, is_marked).await;
 }

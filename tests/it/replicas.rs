@@ -101,9 +101,12 @@ async fn discarded_writes_are_gone_and_their_node_rebuilds_its_store() {
         if refused.contains("discarded") { Ok(()) } else { Err(format!("{refused:?}")) }
     })
     .await;
+    let has_alert = |list: &Value| list["alerts"].as_array().unwrap().iter().any(|alert| alert["kind"] == "discarded");
+    cluster[0].http.shows("/v1/alerts", has_alert).await;
     cluster[FENCED].stop().await;
     cluster.restart(FENCED).await;
     cluster.all_joined().await;
+    cluster[0].http.shows("/v1/alerts", |list| !has_alert(list)).await;
     cluster.agree().await;
     for node in cluster.running() {
         assert_eq!(count(node).await, 1, "the increments after the fence are gone");

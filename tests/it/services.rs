@@ -147,6 +147,15 @@ async fn each_change_shows_on_every_node_and_a_flapping_service_keeps_its_breake
 }
 
 #[tokio::test]
+async fn a_check_command_does_not_inherit_the_huge_page_setting_of_the_allocator() {
+    let test = std::process::id();
+    let compare = format!(r#"test "$(grep THP_ /proc/$$/status)" = "$(grep THP_ /proc/{test}/status)""#);
+    let cluster = cluster_with(1, &[format!("--check-commands=same={compare}")]).await;
+    add(&cluster[0], "same", json!({ "check": { "command": "same" }, "interval_ms": 300 })).await;
+    all_show(&cluster, "same", |it| it["available"] == true).await;
+}
+
+#[tokio::test]
 async fn a_standby_takes_over_from_a_killed_owner_but_never_checks_its_loopback_target() {
     let dir = tempfile::tempdir().unwrap();
     let (down, web) = (dir.path().join("down"), Mock::start(free_port(), &[200]).await);

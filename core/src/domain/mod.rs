@@ -5,6 +5,7 @@
 //! [`Host`] for all three.
 
 pub mod agents;
+pub mod alerts;
 pub mod cache;
 pub mod capacity;
 pub mod deciding;

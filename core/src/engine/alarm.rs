@@ -1,7 +1,9 @@
-//! Alarms: findings that need an operator. Each node raises alarms only about its own observations.
+//! Alarms: the faults that a replica detects. They go into the log and the audit. Users see them as built-in alerts of
+//! the same names: see `domain/alerts`.
 
 use serde::Serialize;
 
+use super::{Now, Replica};
 use crate::clock::{NodeId, ReplicaId};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, thiserror::Error)]
@@ -76,6 +78,18 @@ impl Alarm {
             Alarm::Diverged { .. } => "diverged",
             Alarm::Mended { .. } => "mended",
         }
+    }
+}
+
+impl Replica {
+    /// True if this node refuses the batches of a replica because of a fork or a forged signature.
+    pub fn is_frozen(&self, replica: &ReplicaId) -> bool {
+        self.state.replica_table.slot(replica).is_some_and(|slot| self.frozen.contains_key(&slot))
+    }
+
+    /// The time by which the host's clock is behind this node's timestamps. `None` within the allowed skew.
+    pub fn clock_behind_ms(&self, now: Now) -> Option<u64> {
+        self.hybrid.behind_ms(now.wall_ms)
     }
 }
 

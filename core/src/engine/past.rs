@@ -32,6 +32,8 @@ pub struct Words {
     heard: OrderedMap<NodeId, HybridTime>,
     /// The latest final time that a member has reported in a covered word.
     final_until: HybridTime,
+    /// The time by which each member's last word was ahead of this host's clock, in ms.
+    ahead_ms: OrderedMap<NodeId, u64>,
     due_ms: u64,
 }
 
@@ -103,6 +105,12 @@ impl Replica {
         self.members.present().filter(|node| *node != self.id.node).map(move |node| (node, heard(node)))
     }
 
+    /// The time by which a member's timestamps were ahead of this host's clock at its last word. A delay of the word
+    /// only makes the result smaller.
+    pub fn clock_ahead_ms(&self, member: &NodeId) -> u64 {
+        self.words.ahead_ms.get(member).copied().unwrap_or_default()
+    }
+
     /// Asks the neighbours for a word that is later than `at`.
     pub fn ask_for_words(&mut self, at: HybridTime, now: Now) {
         let _ = self.hybrid.observe(at, now.wall_ms);
@@ -128,6 +136,7 @@ impl Replica {
     }
 
     pub(super) fn on_word(&mut self, peer: NodeId, mut word: Word, now: Now) {
+        let ahead_ms = word.at.ms().saturating_sub(now.wall_ms);
         // If the sender's clock is ahead, somebody may correct it. Its next ops then have earlier stamps.
         if !self.hybrid.observe(word.at, now.wall_ms) {
             word.at = HybridTime::end_of_ms(now.wall_ms);
@@ -136,6 +145,7 @@ impl Replica {
             self.send_word(&[peer], false, now);
         }
         if self.members.get(&peer).is_some() {
+            self.words.ahead_ms.insert(peer, ahead_ms);
             self.words.waiting.insert(peer, word);
             self.note_covered_words();
             self.emit(Event::Reported { peer });

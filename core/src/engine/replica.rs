@@ -284,7 +284,7 @@ impl Replica {
         self.tally
     }
 
-    /// The current alarms, oldest first. Each comes with the wall-clock time in ms at which it was raised.
+    /// The current alarms, oldest first. Each comes with the wall-clock time in ms at which it last occurred.
     pub fn alarms(&self) -> impl Iterator<Item = &(u64, Alarm)> {
         self.alarms.iter()
     }
@@ -368,7 +368,8 @@ impl Replica {
 
     pub(super) fn alarm(&mut self, alarm: Alarm, now: Now) {
         // Raise each alarm only once.
-        if self.alarms.iter().any(|(_, known)| *known == alarm) {
+        if let Some((at_ms, _)) = self.alarms.iter_mut().find(|(_, known)| *known == alarm) {
+            *at_ms = now.wall_ms;
             return;
         }
         self.tally.alarms += 1;

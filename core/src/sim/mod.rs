@@ -38,12 +38,15 @@
 //! | `messages` | senders and receivers of messages |
 //! | `services` | mock services that the nodes check |
 //! | `checkpoints` | chains of checkpoints, and a restore at the end |
+//! | `alerts` | tests that cause the condition of each built-in alert |
 //! | [`oracle`] | the invariants, one file each |
-//! | [`shrink`](mod@shrink), [`report`] | reducing a failing run; HTML, JSON and JUnit reports |
+//! | [`shrink`](mod@shrink), [`report`] | reducing a failing run; JSON and JUnit reports |
 //! | [`probe`], [`trace`] | events that must occur in at least one run; the steps of a run |
 //!
 //! Nothing here does I/O or reads a clock. All randomness comes from the seed.
 
+#[cfg(test)]
+mod alerts;
 mod asking;
 mod cache;
 mod checkpoints;

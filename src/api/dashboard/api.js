@@ -2,10 +2,17 @@
 
 import { useEffect, useState } from './vendor/hooks.js';
 import { signal } from './vendor/signals.js';
+import { watch } from './watch.js';
 
 /** A write may wait for a quorum. A node that takes longer than this counts as silent. */
 const TIMEOUT_MS = 10_000;
 const REFRESH_MS = 2_000;
+/** A watch does not report everything. For example, a new schema can change the values of documents. */
+const WATCHED_REFRESH_MS = 30_000;
+/** For answers that also change with time, such as the state of a lease. */
+export const TIMED_REFRESH_MS = 5_000;
+/** A hidden tab checks at this interval whether it is visible again. */
+const HIDDEN_MS = 500;
 /** The pause after a request is at least its duration times this factor. So a slow node gets fewer requests. */
 const PAUSE_FACTOR = 4;
 
@@ -40,46 +47,61 @@ function keepLargeIntegers(_key, value, context) {
   return Number.isInteger(value) && !Number.isSafeInteger(value) && context ? JSON.rawJSON(context.source) : value;
 }
 
-/** Adds the parameters that have a value to a path. */
-export function withQuery(path, parameters) {
-  const query = new URLSearchParams(Object.entries(parameters).filter(([, value]) => value || value === 0));
-  return query.size ? `${path}?${query}` : path;
-}
-
 /** Encodes `collection/id` for a path. */
 export function pathOf(name) {
   const [collection, ...id] = name.split('/');
   return `${encodeURIComponent(collection)}/${encodeURIComponent(id.join('/'))}`;
 }
 
-/** Reads a path again and again while the tab is visible. Returns a function that stops it. */
-export function poll(path, everyMs, onAnswer) {
-  let timer, stopped;
+/**
+ * Keeps the answer of a path current while the tab is visible. Returns a function that stops it.
+ *
+ * `watch` is the start of the names of documents. The path is then read after each of their changes, but with a pause
+ * of at least `pauseMs`. `everyMs` is the time between two reads without a change. It can be a function.
+ */
+export function follow(path, { watch: prefix, everyMs, pauseMs = 0 }, onAnswer) {
+  let timer, isStopped, isReading, isWatched, hasChanged, hasFailed, readAt, pause;
   async function read() {
+    if (document.hidden) return void (timer = setTimeout(read, HIDDEN_MS));
     const began = performance.now();
-    if (!document.hidden) {
-      const answer = await request('GET', path).then((data) => ({ data }), (error) => ({ error }));
-      if (stopped) return;
-      onAnswer(answer);
-      if ([401, 403].includes(answer.error?.status)) return;
-    }
-    const pause = Math.min((performance.now() - began) * PAUSE_FACTOR, TIMEOUT_MS);
-    timer = setTimeout(read, document.hidden ? 500 : Math.max(everyMs, pause));
+    [isReading, hasChanged] = [true, false];
+    const answer = await request('GET', path).then((data) => ({ data }), (error) => ({ error }));
+    if (isStopped) return;
+    [isReading, readAt, hasFailed] = [false, performance.now(), answer.error && answer.error.status !== 404];
+    pause = Math.max(pauseMs, Math.min((readAt - began) * PAUSE_FACTOR, TIMEOUT_MS));
+    onAnswer(answer);
+    if ([401, 403].includes(answer.error?.status)) stop();
+    else plan();
   }
-  read();
-  return () => {
-    stopped = true;
+  function interval() {
+    if (prefix === undefined) return (typeof everyMs === 'function' ? everyMs() : everyMs) ?? REFRESH_MS;
+    return hasChanged ? 0 : isWatched && !hasFailed ? (everyMs ?? WATCHED_REFRESH_MS) : REFRESH_MS;
+  }
+  function plan() {
     clearTimeout(timer);
-  };
+    if (!isReading) timer = setTimeout(read, (readAt ?? 0) + Math.max(interval(), pause ?? 0) - performance.now());
+  }
+  function stop() {
+    isStopped = true;
+    clearTimeout(timer);
+    unwatch?.();
+  }
+  const unwatch = prefix === undefined ? null : watch(prefix, (isLive) => {
+    [isWatched, hasChanged] = [isLive, hasChanged || isLive];
+    plan();
+  });
+  read();
+  return stop;
 }
 
-/** Returns `{ data, error }` of a path, and keeps it current. A new `version` reads the path at once. */
-export function useAnswer(path, { everyMs = REFRESH_MS, version } = {}) {
+/** Returns `{ data, error }` of a path, and keeps it current as `follow` does. A new `version` reads it at once. */
+export function useAnswer(path, { version, ...options } = {}) {
   const [state, setState] = useState({});
   useEffect(() => {
     // If the node is silent or busy, the page shows the last data and the error.
     const keeps = (old, { error }) => old.path === path && error && !(error.status < 429);
-    return poll(path, everyMs, (answer) => setState((old) => ({ ...(keeps(old, answer) && old), ...answer, path })));
-  }, [path, version]);
+    const onAnswer = (answer) => setState((old) => ({ ...(keeps(old, answer) && old), ...answer, path }));
+    return follow(path, options, onAnswer);
+  }, [path, version, options.watch]);
   return state.path === path ? state : {};
 }

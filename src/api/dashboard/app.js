@@ -69,7 +69,9 @@ function Navigation({ page }) {
   return html`<nav aria-label="Pages">
     <p class="brand"><img src="dashboard/icon.svg" alt="" width="20" height="20" />Folkmoot</p>
     ${GROUPS.map((group) => html`<ul>${Object.keys(group).map(item)}</ul>`)}
-    <p class="keys"><kbd>1</kbd>–<kbd>5</kbd> pages <kbd>/</kbd> search <kbd>e</kbd> edit</p>
+    <p class="keys">
+      <kbd>1</kbd>–<kbd>5</kbd> <kbd>[</kbd> <kbd>]</kbd> pages<br /><kbd>/</kbd> search <kbd>e</kbd> edit
+    </p>
   </nav>`;
 }
 
@@ -80,11 +82,19 @@ function Controls() {
     ${hasCookie.value && html`<button onClick=${logOut}>Log out</button>`}`;
 }
 
+/** Opens the next or the previous page of the navigation. */
+function turnPage(step) {
+  const links = [...document.querySelectorAll('nav a')];
+  const index = links.findIndex((each) => each.ariaCurrent === 'page');
+  links.at((index + step) % links.length)?.click();
+}
+
 addEventListener('keydown', (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey || event.target.closest('form, dialog')) return;
   const title = Object.keys(GROUPS[0])[event.key - 1];
   const search = document.querySelector('.wide input');
   if (title) location.hash = link(title.toLowerCase());
+  else if (event.key === '[' || event.key === ']') turnPage(event.key === ']' ? 1 : -1);
   else if (event.key === 'e') editing.value = !editing.value;
   else if (event.key === '/' && search) search.focus();
   else if (event.key === '/') location.hash = link('documents');

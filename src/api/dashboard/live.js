@@ -1,12 +1,18 @@
 // The state that all pages share: the lag of the members, the conflicts, the alarms, and the age of this data.
 
 import { computed, signal } from './vendor/signals.js';
-import { needsLogin, poll } from './api.js';
+import { follow, needsLogin } from './api.js';
+import { handleFrame, setSender } from './watch.js';
 
+/** Members report every 400 ms. No subscription announces these reports. */
 const LAG_EVERY_MS = 400;
-/** Members report every 400 ms. A member that lacks writes of this age is behind. */
-const BEHIND_MS = 3_000;
+/** The answer grows with the cluster. So 200 members are read once per second. */
+const LAG_MS_PER_MEMBER = 5;
+/** A larger matrix is hard to read. So it shows only the rows and columns with the most missing writes. */
+export const AXIS_MAX = 10;
 const SAMPLES_MAX = 600;
+/** A rate is the mean over this many samples, as in `folkmoot top`. Heartbeats come in bursts, every 2 s. */
+const RATE_SAMPLES = 4;
 /** The node answers a ping each second. After this silence, the data counts as old. */
 const SILENCE_MS = 4_000;
 const RECONNECT_MS = 1_000;
@@ -16,9 +22,9 @@ export const CONFLICTS_MAX = 5_000;
 
 export const editing = signal(false);
 export const nodeName = signal('');
-/** `{ data, error }`. Each member of `/v1/lag` also has `total` and `behind`. */
+/** `{ data, error }` of `/v1/lag`. */
 export const lag = signal({});
-/** The largest lag, once per second: `{ at, writes, worst }`. */
+/** About one sample per second: `{ at, writes, rate, worst }`. `worst` is the largest lag. */
 export const samples = signal([]);
 /** `{ data: { waiting, settled }, error }`. */
 export const conflicts = signal({});
@@ -35,26 +41,26 @@ export function nameOf(id) {
   return names.value.get(node) ?? (node.length > 40 ? `…${node.slice(-8)}` : id);
 }
 
+/** The name of a document for people. The document of a member shows the member's name instead of its id. */
+export const titleOf = (document) => document.replace(/^members\/(.+)/, (_, id) => `members/${nameOf(id)}`);
+
 export function start() {
-  poll('v1/lag', LAG_EVERY_MS, ({ data, error }) => {
-    lag.value = data ? { data: judge(data) } : { data: lag.value.data, error };
+  const everyMs = () => Math.max(LAG_EVERY_MS, (lag.value.data?.members.length ?? 0) * LAG_MS_PER_MEMBER);
+  follow(`v1/lag?writers=${AXIS_MAX}`, { everyMs }, ({ data, error }) => {
+    lag.value = { data: data ?? lag.value.data, error };
+    if (data) sample(data);
   });
   connect();
   setInterval(checkSilence, 1_000);
 }
 
-function judge({ members, writes }) {
-  const now = Date.now();
-  const earlier = samples.value.findLast((sample) => sample.at <= now - BEHIND_MS)?.writes ?? 0;
-  for (const member of members) {
-    member.total = member.lacks?.reduce((sum, count) => sum + count, member.lacks_of_former) ?? null;
-    member.behind = member.total > 0 && writes - member.total < earlier;
-  }
-  if (now - (samples.value.at(-1)?.at ?? 0) >= 1_000) {
-    const worst = Math.max(0, ...members.map((member) => member.total ?? 0));
-    samples.value = [...samples.value.slice(1 - SAMPLES_MAX), { at: now, writes, worst }];
-  }
-  return { members, writes };
+function sample({ members, writes }) {
+  const [at, last] = [Date.now(), samples.value.at(-1)];
+  if (last && at - last.at < 1_000) return;
+  const first = samples.value.at(-RATE_SAMPLES) ?? samples.value[0];
+  const rate = first ? (Math.max(0, writes - first.writes) * 1_000) / (at - first.at) : null;
+  const worst = Math.max(0, ...members.map((member) => member.missing ?? 0));
+  samples.value = [...samples.value.slice(1 - SAMPLES_MAX), { at, writes, rate, worst }];
 }
 
 let socket;
@@ -77,17 +83,20 @@ function connect() {
   const feeds = { conflicts: [conflicts, conflictFeed()], alerts: [alarms, alarmFeed] };
   own.onclose = () => {
     silentSince.value = heardAt;
+    setSender(null);
     if (!needsLogin.value) setTimeout(connect, RECONNECT_MS * (1 + Math.random()));
   };
   own.onmessage = ({ data }) => {
     const frame = JSON.parse(data);
     [heardAt, unanswered, silentSince.value] = [Date.now(), 0, null];
     const [state, feed] = feeds[frame.sub] ?? [];
+    handleFrame(frame);
     if (frame.type === 'hello') {
       nodeName.value = frame.node;
       Object.keys(feeds).forEach(subscribe);
+      setSender(send);
     } else if (frame.type === 'event') {
-      feed(frame);
+      feed?.(frame);
       send({ type: 'ack', seq: frame.seq });
     } else if (frame.type === 'error' && state) {
       state.value = { error: new Error(frame.problem.detail) };

@@ -1,7 +1,6 @@
 // The address of a page is `#/page?parameters`. So each view has a link, and the node needs no routes for pages.
 
 import { signal } from './vendor/signals.js';
-import { withQuery } from './api.js';
 
 export const route = signal(parse());
 addEventListener('hashchange', () => (route.value = parse()));
@@ -13,6 +12,12 @@ export const submitTo = (page) => (event) => {
   event.preventDefault();
   location.hash = link(page, Object.fromEntries(new FormData(event.target)));
 };
+
+/** Adds the parameters that have a value to a path. */
+export function withQuery(path, parameters) {
+  const query = new URLSearchParams(Object.entries(parameters).filter(([, value]) => value || value === 0));
+  return query.size ? `${path}?${query}` : path;
+}
 
 function parse() {
   const [page, query] = location.hash.slice(2).split('?');

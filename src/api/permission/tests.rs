@@ -18,7 +18,7 @@ const READ: &str = "listServices readService listServiceEvents \
     metrics describe logIn readDocument listDocuments listVersions diffDocuments watch listConflicts \
     readConflict readLedger readLock listLocks listVms readVm listTasks readTask listQueues readQueue listAgents \
     readAgent readInbox listMessages listWorkers readWorker assignWork listCapacity readCapacity listKnowledge \
-    similarKnowledge listFindings openSocket \
+    similarKnowledge findNearest listFindings openSocket mcp \
     listInbox";
 const WRITE: &str = "addService removeService \
     postMessage acknowledgeMessages \

@@ -19,7 +19,7 @@ use crate::api::serve::Api;
 use crate::api::watch::{PREFIX_BYTES_MAX, check_typos, interest_of};
 use crate::api::wire;
 use crate::contract::{
-    AlarmView, ConflictNote, DocumentLeft, DocumentPut, InboxItem, Role, Subscribe, SubscriptionEvent,
+    AlertView, ConflictNote, DocumentLeft, DocumentPut, InboxItem, Role, Subscribe, SubscriptionEvent,
 };
 use crate::document::address::collection_of;
 use crate::domain::messages::Inbox;
@@ -30,8 +30,10 @@ use crate::node::{FilterEvent, InboxEvent, Node, Position, WatchError, WatchEven
 const EVERYTHING: &str = r#"id != """#;
 /// The node reads this many conflicts at once. So it holds the replica's lock briefly, and keeps few notes in memory.
 const CONFLICTS_AT_ONCE: usize = 32;
-/// Most alarms follow from the node's state and the time, and no event announces them. So they are polled.
-const ALARMS_EVERY: Duration = Duration::from_secs(1);
+/// The node evaluates its alerts at the same interval.
+const ALERTS_EVERY: Duration = Duration::from_secs(1);
+/// The pause after each `changed`. So a busy collection costs a client only four events per second.
+const CHANGED_PAUSE: Duration = Duration::from_millis(250);
 /// The prefix of an `alerts` position until the event `synced` is sent.
 const UNSYNCED: &str = "new-";
 
@@ -40,6 +42,7 @@ pub(super) type Events = BoxStream<'static, Result<SubscriptionEvent, Problem>>;
 
 pub(super) enum Feed {
     Docs(Interest),
+    Changes { prefix: String },
     Conflicts { prefix: String },
     Messages(Inbox),
     Alerts,
@@ -66,6 +69,7 @@ impl Feed {
                 refuse("only `messages` takes `name`, `groups` and `task`: leave them out")
             }
             ("docs", _) => Self::of_docs(api, caller, request).await,
+            ("changes", None) => caller.check_any(prefix).map(|()| Self::Changes { prefix: prefix.to_owned() }),
             ("conflicts", None) => {
                 caller.check_any(prefix)?;
                 check_has_data(&api.node)?;
@@ -75,9 +79,9 @@ impl Feed {
                 Permission::Needs(Role::Admin, Subject::Nothing).check(caller, &[])?;
                 Ok(Self::Alerts)
             }
-            ("conflicts", _) => refuse("`conflicts` takes no filter: leave out `where`"),
+            ("changes" | "conflicts", _) => refuse("only `docs` takes a filter: leave out `where`"),
             ("alerts", _) => refuse("`alerts` takes no options: leave out `prefix` and `where`"),
-            _ => refuse("this kind of subscription does not exist: use `docs`, `conflicts`, `alerts` or `messages`"),
+            _ => refuse("this kind does not exist: use `docs`, `changes`, `conflicts`, `alerts` or `messages`"),
         }
     }
 
@@ -97,6 +101,7 @@ impl Feed {
     pub fn follow(&self, api: &Arc<Api>, caller: &Caller, since: Option<&str>) -> Result<(String, Events), Problem> {
         match self {
             Self::Docs(interest) => docs(&api.node, interest, since),
+            Self::Changes { prefix } => changes(&api.node, caller.clone(), prefix, since),
             Self::Conflicts { prefix } => conflicts(api.node.clone(), caller.clone(), prefix.clone(), since),
             Self::Messages(inbox) => messages(&api.node, caller, inbox, since),
             Self::Alerts => Ok(alerts(api.clone(), since)),
@@ -132,6 +137,24 @@ fn docs(node: &Node, interest: &Interest, since: Option<&str>) -> Result<(String
         }
     };
     Ok((start.to_string(), events.map_ok(convert).map_err(Problem::from).boxed()))
+}
+
+/// There is only one position. A resume begins with `changed`, because a document may have changed meanwhile.
+fn changes(node: &Node, caller: Caller, prefix: &str, since: Option<&str>) -> Result<(String, Events), Problem> {
+    let position = || "now".to_owned();
+    let changes = node.watch_any(prefix, move |name| caller.has_document(name))?;
+    let is_new = since.is_none();
+    let events = async_stream::stream! {
+        yield match is_new {
+            true => SubscriptionEvent::Synced { position: position() },
+            false => SubscriptionEvent::Changed { position: position() },
+        };
+        for await () in changes {
+            yield SubscriptionEvent::Changed { position: position() };
+            tokio::time::sleep(CHANGED_PAUSE).await;
+        }
+    };
+    Ok((since.unwrap_or_default().to_owned(), events.map(Ok).boxed()))
 }
 
 /// Uses the watch's position. During the initial state, it appends a slash and the id of the last conflict.
@@ -188,11 +211,11 @@ fn alerts(api: Arc<Api>, since: Option<&str>) -> (String, Events) {
     let (mut is_synced, mut sent) = (!first.starts_with(UNSYNCED), first.trim_start_matches(UNSYNCED).to_owned());
     let events = async_stream::stream! {
         loop {
-            let list = api.sockets.alarms.current(&api.node);
+            let list = api.sockets.alerts.current(&api.node);
             if list.hash != sent {
                 sent.clone_from(&list.hash);
                 let position = format!("{}{sent}", if is_synced { "" } else { UNSYNCED });
-                yield Ok(SubscriptionEvent::Alerts { alarms: list.alarms.clone(), position });
+                yield Ok(SubscriptionEvent::Alerts { alarms: list.firing.clone(), position });
             }
             if !std::mem::replace(&mut is_synced, true) {
                 yield Ok(SubscriptionEvent::Synced { position: sent.clone() });
@@ -203,27 +226,27 @@ fn alerts(api: Arc<Api>, since: Option<&str>) -> (String, Events) {
     (first, events.boxed())
 }
 
-/// The node's alarms. All subscriptions share one reading.
+/// The node's firing alerts. All subscriptions share one reading.
 #[derive(Debug, Default)]
-pub(super) struct Alarms(Mutex<Option<Arc<AlarmList>>>);
+pub(super) struct Alerts(Mutex<Option<Arc<FiringList>>>);
 
 #[derive(Debug)]
-struct AlarmList {
-    alarms: Vec<AlarmView>,
+struct FiringList {
+    firing: Vec<AlertView>,
     hash: String,
     until: Instant,
 }
 
-impl Alarms {
-    fn current(&self, node: &Node) -> Arc<AlarmList> {
+impl Alerts {
+    fn current(&self, node: &Node) -> Arc<FiringList> {
         let mut last = self.0.lock();
         if let Some(list) = last.as_ref().filter(|list| Instant::now() < list.until) {
             return list.clone();
         }
-        let alarms = node.cluster_without_size().alarms;
-        // The hash leaves out `at`, because some alarms always have the current time.
-        let texts: Vec<&str> = alarms.iter().map(|alarm| alarm.text.as_str()).collect();
+        let firing = node.alerts().firing();
+        // The hash leaves out `at`, because it differs between nodes.
+        let texts: Vec<_> = firing.iter().map(|alert| (&alert.kind, alert.severity, &alert.text)).collect();
         let hash = format!("{:016x}", xxh3_64(wire::text(&texts).as_bytes()));
-        last.insert(Arc::new(AlarmList { alarms, hash, until: Instant::now() + ALARMS_EVERY })).clone()
+        last.insert(Arc::new(FiringList { firing, hash, until: Instant::now() + ALERTS_EVERY })).clone()
     }
 }

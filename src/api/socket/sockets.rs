@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use super::feed::Alarms;
+use super::feed::Alerts;
 use super::memory::Pools;
 use super::pace::Pace;
 use crate::api::room::RequestLimit;
@@ -27,7 +27,7 @@ pub(in crate::api) struct Sockets {
     pub(super) filter_checks: RequestLimit,
     pub(super) pools: Pools,
     pub(super) pace: Pace,
-    pub(super) alarms: Alarms,
+    pub(super) alerts: Alerts,
     /// Each connection holds a clone while its next event waits for an acknowledgement.
     pub(super) waiting: Arc<()>,
     pub(super) events: AtomicU64,
@@ -42,7 +42,7 @@ impl Sockets {
             filter_checks: RequestLimit::new(FILTER_CHECKS_MAX, "new filters are being checked"),
             pools: Pools::new(),
             pace: Pace::new(std::thread::available_parallelism().map_or(1, usize::from)),
-            alarms: Alarms::default(),
+            alerts: Alerts::default(),
             waiting: Arc::new(()),
             events: AtomicU64::new(0),
             closed: Mutex::default(),

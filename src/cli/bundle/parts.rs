@@ -13,7 +13,7 @@ use crate::cli::settings::keys;
 /// The requests to the node. Never add a request whose answer has a secret or the content of a document. For example,
 /// the full report of a partition has values of fields, but the list has only counts.
 const REQUESTS: [(&str, &str, &str); 6] = [
-    ("status.json", "/v1/cluster", "members, alarms, digests, and the counts of documents"),
+    ("status.json", "/v1/cluster", "members, firing alerts, digests, and the counts of documents"),
     ("peers.json", "/v1/peers", "connections to other nodes, and their versions"),
     ("voters.json", "/v1/voters", "voters and quorum"),
     ("replicas.json", "/v1/replicas?limit=1000", "starts of nodes, and fences"),

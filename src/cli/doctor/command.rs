@@ -11,13 +11,16 @@ use crate::terminal::output::{Block, Output, many};
 
 /// Check this host and its node, and say how to fix each problem.
 ///
-/// Checks the clock, the disk, the ports, the limits, the versions, the alarms and the quorum. It works before the
+/// Checks the clock, the disk, the ports, the limits, the versions, the alerts and the quorum. It works before the
 /// first start, while the node runs, and after a stop. Give it the same settings as `run`, and run it as root or as
 /// the user of the node. It changes nothing, and ends within 20 s even if the node hangs.
+///
+/// If `--api` alone names a node with another data directory, the doctor checks only the answers of that node.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
   folkmoot doctor
+  folkmoot doctor --api http://127.0.0.1:7204
   sudo folkmoot doctor --config /etc/folkmoot/folkmoot.toml
   folkmoot doctor --json | jq '.findings[] | select(.level != \"ok\")'
 

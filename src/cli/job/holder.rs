@@ -18,7 +18,7 @@ use crate::client::Holding;
 use crate::clock::Millis;
 use crate::domain::leases::Lost;
 use crate::engine::consensus::lock::LEASE_MS_MAX;
-use crate::terminal::children::restore_huge_pages;
+use crate::node::huge_pages::restore_huge_pages;
 use crate::terminal::exit::Error;
 use crate::terminal::output::Output;
 

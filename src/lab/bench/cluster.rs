@@ -61,7 +61,7 @@ async fn put(client: &Client, path: &str, fields: Value) -> Result<Answer, clien
 /// A client writes to the first node. It then reads from all other nodes at once, with the clock of the receipt. Each
 /// node answers as soon as it has the write. The first figure starts at the receipt, and includes one HTTP round trip.
 /// The second figure starts at the write request, and includes two round trips.
-async fn visible(cluster: &LocalCluster, samples: u32) -> Result<[Figure; 2], Error> {
+pub async fn visible(cluster: &LocalCluster, samples: u32) -> Result<[Figure; 2], Error> {
     let clients = cluster.clients();
     let (mut commit, mut sent) = (Vec::new(), Vec::new());
     // The first 20 writes are not measured, because they also open the connections.
@@ -123,7 +123,7 @@ async fn write_durably(client: Client, index: u64, until: Instant) -> Result<Vec
 }
 
 /// Measures the bytes that all nodes send for one write of 100 bytes. The result includes heartbeats.
-async fn wire_bytes(cluster: &LocalCluster, writes: u64) -> Result<Option<Figure>, Error> {
+pub async fn wire_bytes(cluster: &LocalCluster, writes: u64) -> Result<Option<Figure>, Error> {
     let clients = cluster.clients();
     let before = cluster.bytes_sent(0).await?.unwrap_or(0);
     for n in 0..writes {
@@ -147,7 +147,7 @@ const HEAL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Splits five nodes into groups of two and three. Measures how fast they detect the split, and how fast they catch up
 /// after it ends.
-async fn heal(cluster: &LocalCluster, documents_per_side: u64, cut: Duration) -> Result<Vec<Figure>, Error> {
+pub async fn heal(cluster: &LocalCluster, documents_per_side: u64, cut: Duration) -> Result<Vec<Figure>, Error> {
     let clients = cluster.clients();
     let cut_at = Instant::now();
     cluster.split(&[0, 1], &[2, 3, 4]).await?;

@@ -4,7 +4,9 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::lab::bench::figure::{Figure, table};
-use crate::lab::bench::{cache, cluster, core, find, history, locks, sockets, writes};
+use crate::lab::bench::{
+    cache, cluster, core, find, growth, history, load, locks, nearest, part, peers, sockets, writes,
+};
 use crate::lab::processes::until_signal;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Block, Output};
@@ -23,12 +25,18 @@ use crate::terminal::output::{Block, Output};
 Examples:
   folkmoot bench --quick
   folkmoot bench --only core
+  folkmoot bench peers --out results
+  folkmoot bench growth --out results
   folkmoot bench locks
   folkmoot bench writes
   folkmoot bench history
   folkmoot bench find
+  folkmoot bench nearest
   folkmoot bench sockets
   folkmoot bench cache
+  folkmoot bench metrics
+  folkmoot bench load --out load
+  folkmoot bench soak --out soak
   folkmoot bench --store redb --json > figures.json"
 )]
 pub struct BenchArgs {
@@ -47,22 +55,37 @@ pub struct BenchArgs {
 
 #[derive(Debug, Clone, Subcommand)]
 enum What {
+    Peers(peers::PeersArgs),
+    Growth(growth::GrowthArgs),
+    #[command(hide = true)]
+    Part(part::PartArgs),
     Locks(locks::LocksArgs),
     Writes(writes::WritesArgs),
     History(history::HistoryArgs),
     Find(find::FindArgs),
+    Nearest(nearest::NearestArgs),
     Sockets(sockets::SocketsArgs),
     Cache(cache::CacheArgs),
+    Metrics(super::metrics::MetricsArgs),
+    Load(load::LoadArgs),
+    Soak(load::SoakArgs),
 }
 
 pub async fn bench(args: BenchArgs, output: Output) -> Result<(), Error> {
     match &args.what {
+        Some(What::Peers(args)) => return Box::pin(peers::peers(args, output)).await,
+        Some(What::Growth(args)) => return Box::pin(growth::growth(args, output)).await,
+        Some(What::Part(args)) => return Box::pin(part::part(args, output)).await,
         Some(What::Locks(args)) => return locks::locks(args, output).await,
         Some(What::Writes(args)) => return writes::writes(args, output).await,
         Some(What::History(args)) => return history::history(args, output).await,
         Some(What::Find(args)) => return find::find(args, output).await,
+        Some(What::Nearest(args)) => return nearest::nearest(args, output).await,
         Some(What::Sockets(args)) => return sockets::sockets(args, output).await,
+        Some(What::Load(args)) => return Box::pin(load::load(args, output)).await,
+        Some(What::Soak(args)) => return Box::pin(load::soak(args, output)).await,
         Some(What::Cache(args)) => return cache::cache(args, output).await,
+        Some(What::Metrics(args)) => return super::metrics::metrics(args, output).await,
         None => {}
     }
     let profile = profile(output);

@@ -2,21 +2,35 @@
 //!
 //! `figure` defines a row of the table. `core` measures the core in this process. `cluster` measures clusters of real
 //! processes over HTTP. `command` runs both. `locks` is a subcommand that compares Folkmoot's locks with etcd's.
-//! `writes` compares durable writes with etcd and Redis. Both comparisons use `etcd` to start etcd, and `sync` to
+//! `writes` compares durable writes with etcd and Redis. Both comparisons use `systems` to start them, and `sync` to
 //! measure the disk. `history` measures the cost of history and checkpoints. `find` compares searches with
 //! SQLite. `sockets` measures the WebSocket. `cache` measures the hit rate of the cache.
+//! `nearest` measures the search by embeddings.
+//! `load` has the long runs: a high load, an overload, and a soak with faults.
+//! `peers` compares with etcd, Redis and NATS, and checks all targets. `growth` measures larger and larger sizes. Both
+//! are a `run` with many parts, and write a `page` with each `plot`. `part` takes one measurement in a new process.
+//! `metrics` measures the cost of metrics and alerts.
 
 mod cache;
 mod cluster;
 mod command;
 mod core;
-mod etcd;
 mod figure;
 mod find;
+mod growth;
 mod history;
+mod load;
 mod locks;
+mod metrics;
+mod nearest;
+mod page;
+mod part;
+mod peers;
+mod plot;
+mod run;
 mod sockets;
 mod sync;
+mod systems;
 mod writes;
 
 pub use command::{BenchArgs, bench};

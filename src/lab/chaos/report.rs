@@ -11,8 +11,8 @@ use crate::lab::chaos::contest_record::Figures;
 use crate::lab::chaos::switch::Tally;
 use crate::lab::chaos::timeline::{Timeline, entry};
 use crate::lab::chaos::verdict::Verdict;
+use crate::lab::sim::page;
 use crate::sim::Plan;
-use crate::sim::report::page;
 use crate::sim::trace::{Entry, What};
 
 #[derive(Debug, Default, Serialize)]
@@ -91,7 +91,7 @@ impl Report {
     /// Renders the report as HTML if `path` ends in `.html`, and as JSON for any other path.
     pub fn for_file(&self, path: &Path, plan: &Plan) -> String {
         match path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("html")) {
-            true => page(&format!("{} on real processes", self.scenario), &self.page_data(plan)),
+            true => page(&self.page_data(plan)),
             false => serde_json::to_string_pretty(self).unwrap_or_default(),
         }
     }

@@ -2,7 +2,7 @@
 //! and no threads. This module adds file access, threads and output.
 //!
 //! [`args`] defines the commands, [`many`] runs seeds on threads, [`one`] runs a single seed, and [`file`](mod@file)
-//! reads scenarios.
+//! reads scenarios. [`page`](mod@page) makes the HTML report.
 
 mod args;
 pub mod file;
@@ -10,5 +10,7 @@ mod many;
 #[cfg(feature = "mutants")]
 mod mutants;
 mod one;
+mod page;
 
 pub use args::{SimArgs, sim};
+pub(super) use page::page;

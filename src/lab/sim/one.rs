@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::Args;
 
 use crate::lab::sim::args::OneRun;
-use crate::lab::sim::file;
-use crate::sim::report::html;
+use crate::lab::sim::{file, page};
+use crate::sim::report::json;
 use crate::sim::{Finding, Outcome, RunOptions};
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Block, Output};
@@ -90,8 +90,8 @@ pub fn shrink(args: &ShrinkArgs, output: Output) -> Result<(), Error> {
 pub fn report(args: &ReportArgs, output: Output) -> Result<(), Error> {
     let outcome = run_one(&args.run, true)?;
     let name = format!("{}-seed-{}.html", outcome.plan.scenario.name, args.run.seed);
-    let page = args.out.clone().unwrap_or_else(|| name.into());
-    file::write(&page, &html(&outcome))?;
-    output.say(format!("wrote {}", page.display()));
+    let path = args.out.clone().unwrap_or_else(|| name.into());
+    file::write(&path, &page(&json(&outcome)))?;
+    output.say(format!("wrote {}", path.display()));
     end(outcome.finding)
 }

@@ -7,10 +7,9 @@ use super::catalog::{file_name, series_of, unknown};
 use super::error::{CheckpointsError, Result};
 use super::retention::expired;
 use super::writer::Writer;
-use crate::contract::{
-    AlarmView, CheckpointPage, CheckpointStatus, CheckpointView, ForgetCheckpoints, ForgottenCheckpoints,
-};
+use crate::contract::{CheckpointPage, CheckpointStatus, CheckpointView, ForgetCheckpoints, ForgottenCheckpoints};
 use crate::domain::Host;
+use crate::domain::alerts::{CheckpointAge, Condition};
 use crate::node::figures::{counter, gauge};
 use crate::node::read::page;
 use crate::node::shared::beside_others;
@@ -118,9 +117,17 @@ impl Checkpoints {
         self.writer().ok()?.health.lock().write_time
     }
 
-    pub(in crate::node) fn alarm(&self) -> Option<AlarmView> {
-        let (at, error) = self.writer().ok()?.health.lock().failure.clone()?;
-        Some(AlarmView::new("checkpoint_failed", at, format!("checkpoints fail: {error}")))
+    pub(in crate::node) fn condition(&self) -> Option<Condition> {
+        let error = self.writer().ok()?.health.lock().failure.clone()?;
+        Some(Condition::new("checkpoint_failed", format!("checkpoints fail: {error}")))
+    }
+
+    /// `None` if the node has no schedule.
+    pub(in crate::node) fn age(&self) -> Option<CheckpointAge> {
+        let (writer, now) = (self.node.inner.checkpoints.get()?, self.node.now());
+        let last_ms = writer.health.lock().last.as_ref().map(|last| last.at);
+        let age_ms = last_ms.map_or(now.mono_ms(), |at_ms| now.wall_ms.saturating_sub(at_ms));
+        Some(CheckpointAge { age_ms, every_ms: writer.every?.as_millis() as u64 })
     }
 
     pub(in crate::node) fn figures(&self) -> Vec<Figure> {

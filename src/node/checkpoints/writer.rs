@@ -48,7 +48,7 @@ impl Default for Schedule {
 #[derive(Debug)]
 pub(in crate::node) struct Writer {
     pub(super) destination: Destination,
-    every: Option<Duration>,
+    pub(super) every: Option<Duration>,
     keep: KeepCheckpoints,
     /// Locked by every operation that changes the destination or restores a checkpoint. So the node has at most one
     /// extra copy of its state in memory.
@@ -78,8 +78,8 @@ pub(super) struct Chain {
 #[derive(Debug, Default)]
 pub(super) struct Health {
     pub last: Option<CheckpointView>,
-    /// The time and the error of the last attempt, if it failed.
-    pub failure: Option<(u64, String)>,
+    /// The error of the last attempt, if it failed.
+    pub failure: Option<String>,
     pub failures: u64,
     /// The time from the start of the last attempt until its file was durable. The verification comes afterwards.
     pub write_time: Option<Duration>,
@@ -115,7 +115,7 @@ impl Writer {
         if node.checkpoint_series().is_ok()
             && let Err(error) = self.survey(node, &mut *self.series.lock().await).await
         {
-            self.on_failure(node, &error);
+            self.on_failure(&error);
         }
         let Some(every) = self.every else { return };
         // The first pause counts from the last checkpoint, so that frequent restarts do not prevent checkpoints.
@@ -138,12 +138,12 @@ impl Writer {
             tracing::warn!(reason, "the chain of checkpoints is broken; this node writes a full checkpoint");
             written = self.write(node, series, wait).await;
         }
-        let view = written.inspect_err(|error| self.on_failure(node, error))?;
+        let view = written.inspect_err(|error| self.on_failure(error))?;
         self.on_verified(&view);
         let position = series.files.partition_point(|newer| newer.id > view.id);
         series.files.insert(position, view.clone());
         if let Err(error) = self.delete(&expired(&series.files, &view.id, self.keep)).await {
-            self.on_failure(node, &error);
+            self.on_failure(&error);
         }
         Ok(view)
     }
@@ -227,10 +227,10 @@ impl Writer {
         (health.last, health.failure) = (Some(view.clone()), None);
     }
 
-    fn on_failure(&self, node: &Node, error: &CheckpointsError) {
+    fn on_failure(&self, error: &CheckpointsError) {
         tracing::error!(%error, "checkpoints fail");
         let mut health = self.health.lock();
-        health.failure = Some((node.wall_ms(), error.to_string()));
+        health.failure = Some(error.to_string());
         health.failures += 1;
     }
 }

@@ -4,18 +4,25 @@
 //! if there is one. `search` makes a page from them, and `sorted` makes a page in the order of field values.
 //! `cursors` keeps that order between pages. `names` detects typos and wrong types. `turns` shares the threads.
 //!
+//! `nearest` finds documents by their embeddings. `vector` reads and compresses them, and `matrix` keeps the result.
+//!
 //! A search runs on its own thread. It holds the replica's lock only to copy a slice of documents, and the copies share
 //! their memory with the originals. It evaluates the filter without the lock.
 
 mod cursors;
+mod matrix;
 mod names;
+mod nearest;
 mod request;
 mod search;
 mod sorted;
 #[cfg(test)]
 mod tests;
 mod turns;
+mod vector;
 mod walk;
 
+pub use nearest::Nearest;
 pub use request::{FindError, Found, Paging, Query};
 pub(super) use turns::Searches;
+pub use vector::VectorError;

@@ -4,8 +4,10 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::nearest::RESULT_BYTES_MAX;
 use super::search::{GROUPS_MAX, search};
 use super::sorted::SORT_BYTES_MAX;
+use super::vector::VectorError;
 use super::walk::Walk;
 use crate::contract::{Coverage, Explanation, Group};
 use crate::history::archive::Selection;
@@ -110,6 +112,14 @@ pub enum FindError {
     TooManyGroups,
     #[error("the field has a value of more than {KEY_TEXT_BYTES_MAX} bytes: count by a field with shorter values")]
     GroupTooLong,
+    #[error("{part} must be from {min} to {max}")]
+    OutOfRange { part: &'static str, min: usize, max: usize },
+    #[error("the vector {0}")]
+    Vector(VectorError),
+    #[error("the vector has {asked} dimensions, but the embedding of {document} has {stored}: use one model for both")]
+    Dimensions { asked: usize, document: String, stored: usize },
+    #[error("the results have more than {} MiB: lower the limit, or select fewer fields", RESULT_BYTES_MAX >> 20)]
+    ResultTooLarge,
     #[error("the search was stopped before it finished")]
     Stopped,
     #[error(transparent)]

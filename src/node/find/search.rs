@@ -131,7 +131,7 @@ fn counts_of(index: &Index) -> Option<Vec<(Key, u64)>> {
 }
 
 /// Keeps only the selected values, and the marks of their fields.
-fn select(collection: &str, id: &str, shown: &mut Shown, columns: &[Column]) {
+pub(super) fn select(collection: &str, id: &str, shown: &mut Shown, columns: &[Column]) {
     let Shown { view, expired, stale, .. } = shown;
     let value = |column: &Column| (column.name.clone(), column.path.read(&(collection, id, &view.fields)).into_owned());
     view.fields = columns.iter().map(value).collect();

@@ -14,6 +14,7 @@ use tokio::task::JoinHandle;
 
 use super::FindError;
 use super::cursors::Cursors;
+use super::matrix::Matrices;
 use crate::node::Node;
 
 /// The number of turns of each kind. Each turn may use a processor.
@@ -38,6 +39,7 @@ pub(in crate::node) struct Searches {
     /// For the other watches, and for the scans of all watches.
     pub slow_watches: Arc<Semaphore>,
     pub(super) cursors: Arc<Cursors>,
+    pub(super) matrices: Matrices,
 }
 
 impl Default for Searches {
@@ -51,6 +53,7 @@ impl Default for Searches {
             watches: places(TURNS_MAX),
             slow_watches: places(TURNS_MAX),
             cursors: Arc::default(),
+            matrices: Matrices::default(),
         }
     }
 }

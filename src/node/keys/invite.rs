@@ -5,9 +5,10 @@ use std::time::Duration;
 use super::join::{ADDRESSES_MAX, JoinString, Target};
 use super::key::Key;
 use super::{KeysError, ROTATED};
-use crate::contract::{AlarmView, ClusterKey, Invitation, MemberKey};
+use crate::contract::{ClusterKey, Invitation, MemberKey};
+use crate::domain::alerts::Condition;
+use crate::engine::Replica;
 use crate::engine::members::detector::Liveness;
-use crate::engine::{Now, Replica};
 use crate::net;
 use crate::node::handle::Node;
 
@@ -56,8 +57,8 @@ impl Node {
         Ok(ClusterKey { number: own.number, fingerprint: own.fingerprint(), members: members.collect() })
     }
 
-    pub(in crate::node) fn key_alarm(&self, replica: &Replica, now: Now) -> Option<AlarmView> {
-        self.is_locked_out(replica).then(|| AlarmView::new("key_rotated", now.wall_ms, ROTATED))
+    pub(in crate::node) fn key_condition(&self, replica: &Replica) -> Option<Condition> {
+        self.is_locked_out(replica).then(|| Condition::new("key_rotated", ROTATED))
     }
 }
 

@@ -103,8 +103,8 @@ impl Start {
         let Some(cluster) = self.ring.cluster else { return Ok(()) };
         Err(RunError::Denied(format!(
             "this node was a member of cluster {cluster}, but its store is empty. To get the data back, start it with \
-             --join and the string of `folkmoot invite` on another member. If no member is left, use --restore. To \
-             create a new cluster, start with an empty --data-dir"
+             --join and the join string that `folkmoot invite` prints on another member. If no member is left, use \
+             --restore. To create a new cluster, start with an empty --data-dir"
         )))
     }
 
@@ -139,7 +139,7 @@ impl Start {
             self.ring.save(dir)?;
         }
         if self.is_generated {
-            tracing::info!("created a cluster key. Other nodes need the string of `folkmoot invite` to connect");
+            tracing::info!("created a cluster key. Other nodes need the join string that `folkmoot invite` prints");
         }
         Ok(())
     }

@@ -34,7 +34,7 @@ impl Comparison<'_> {
     pub fn refusal(&self) -> Option<&'static str> {
         let collection = self.address.collection();
         match (self.past, self.live) {
-            _ if collection == capacity::COLLECTION => Some("only `folkmoot capacity` changes capacity"),
+            _ if collection == capacity::COLLECTION => Some("only `folkmoot capacity …` changes capacity"),
             _ if !self.is_named && is_system(collection) => Some("a system collection is restored only if you name it"),
             (None, Some(_)) if self.runs() => Some("not deleted, because the VM is running"),
             (None, Some(live)) if !live.decided.is_empty() => Some("not deleted, because a quorum decided its fields"),

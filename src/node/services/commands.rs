@@ -12,6 +12,7 @@ use tokio::process::Command;
 
 use crate::domain::name::check_name;
 use crate::domain::services::{Answer, Outcome};
+use crate::node::huge_pages;
 
 /// A command gets only these variables of the node. Other variables can hold secret keys.
 const INHERITED: [&str; 4] = ["PATH", "HOME", "LANG", "TZ"];
@@ -79,7 +80,7 @@ pub(super) async fn run(commands: &[NamedCommand], name: &str, service: &str, le
     let mut command = Command::new("/bin/sh");
     command.args(["-c", &named.line]).env_clear().envs(inherited).env(SERVICE_VARIABLE, service);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
-    let Ok(mut child) = command.spawn() else { return Outcome::NotStarted.into() };
+    let Ok(mut child) = huge_pages::restored_for(|| command.spawn()) else { return Outcome::NotStarted.into() };
     let mut group = Group(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
     let status = child.wait().await;
     if leftovers == Leftovers::Keep {

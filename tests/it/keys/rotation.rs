@@ -46,6 +46,8 @@ async fn a_rotation_under_load_refuses_no_write_and_an_away_node_is_told_how_to_
 
     restart(&mut cluster[2], &[&old]).await;
     is_told_to_join_again(&cluster[2]).await;
+    let has_alert = |list: &Value| list["alerts"][0]["kind"] == "key_rotated";
+    cluster[2].http.shows("/v1/alerts", has_alert).await;
     cluster[2].http.put("vms/away", json!({ "n": 2 })).await.ok();
     cluster[2].http.get("/v1/docs/load/0").await.refused(404, "not-found");
     cluster[2].stop().await;
@@ -53,6 +55,7 @@ async fn a_rotation_under_load_refuses_no_write_and_an_away_node_is_told_how_to_
     restart(&mut cluster[2], &[&new]).await;
     cluster.all_joined().await;
     cluster.agree().await;
+    cluster[2].http.shows("/v1/alerts", |list| !has_alert(list)).await;
     assert_eq!(cluster[0].http.fields("vms/away").await, json!({ "n": 2 }));
     assert_eq!(cluster[2].http.list("load").await.len(), written.get());
     let all_have_3 = |keys: &Value| keys["members"].as_array().unwrap().iter().all(|member| member["number"] == 3);

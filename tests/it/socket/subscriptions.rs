@@ -1,12 +1,13 @@
 //! The kinds of subscriptions: their state, their changes, and how they resume.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
 use super::peer::{Peer, docs, fill, since, summary_shows};
-use crate::harness::Cluster;
 use crate::harness::dispute::{DisputeCluster, MANUAL, WEST, id};
+use crate::harness::{Cluster, stays};
 
 #[tokio::test]
 async fn subscriptions_share_a_connection_and_send_the_state_and_then_changes() {
@@ -165,4 +166,41 @@ async fn large_events_of_many_subscriptions_arrive_once_and_in_order() {
     }
     assert!(ids.values().all(|ids| json!(ids) == json!(["0000", "0001", "0002", null])), "{ids:?}");
     summary_shows(http, |summary| summary["reserved_bytes"] == 0).await;
+}
+
+#[tokio::test]
+async fn a_changes_subscription_sends_no_state_and_merges_changes() {
+    let cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    fill(http, "things", 3, json!({ "n": 0 })).await;
+    let (mut peer, request) = (Peer::open(http).await, json!({ "sub": "c", "kind": "changes", "prefix": "things/" }));
+    peer.subscribe(request.clone()).await;
+    peer.expect(&["synced"]).await;
+    fill(http, "things", 100, json!({ "n": 1 })).await;
+    peer.expect(&["changed"]).await;
+    http.put("other/a", json!({})).await.ok();
+    stays(Duration::from_millis(400), async || peer.expect_nothing().await).await;
+    http.delete("things/0000").await.ok();
+    peer.expect(&["changed"]).await;
+
+    let mut resumed = Peer::open(http).await;
+    resumed.subscribe(since(&request, &peer.position)).await;
+    resumed.expect(&["changed"]).await;
+}
+
+#[tokio::test]
+async fn a_changes_subscription_hides_the_documents_of_others() {
+    let cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    let token = http.post("/v1/tokens", json!({ "name": "ada", "role": "read", "collections": ["things"] })).await.ok();
+    let bearer = format!("Bearer {}", token["secret"].as_str().unwrap());
+    let mut peer = Peer::with(http, "", &[("authorization", &bearer)]).await;
+    let refused = peer.try_subscribe(json!({ "sub": "o", "kind": "changes", "prefix": "other/" })).await;
+    assert_eq!(refused["problem"]["status"], 403);
+    peer.subscribe(json!({ "sub": "all", "kind": "changes" })).await;
+    peer.expect(&["synced"]).await;
+    http.put("other/a", json!({})).await.ok();
+    stays(Duration::from_millis(100), async || peer.expect_nothing().await).await;
+    http.put("things/a", json!({})).await.ok();
+    peer.expect(&["changed"]).await;
 }

@@ -1,6 +1,6 @@
 // The audit of this node, the newest record first.
 
-import { nameOf } from '../live.js';
+import { nameOf, titleOf } from '../live.js';
 import { submitTo } from '../route.js';
 import { Listing } from '../parts/listing.js';
 import { many, pairs, time, words } from '../parts/text.js';
@@ -10,7 +10,7 @@ const COLUMNS = {
   Time: (record) => time(record.at_ms),
   Event: ({ kind }) => words(kind),
   By: ({ actor }) => actor && nameOf(actor),
-  Document: ({ document }) => document && documentLink(document),
+  Document: ({ document }) => document && documentLink(document, titleOf(document)),
   Details: ({ detail }) => code(pairs(detail, 100)),
 };
 

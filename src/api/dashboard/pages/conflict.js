@@ -2,11 +2,11 @@
 
 import { useState } from '../vendor/hooks.js';
 import { request, useAnswer } from '../api.js';
-import { nameOf } from '../live.js';
+import { conflicts, nameOf } from '../live.js';
 import { link } from '../route.js';
 import { Action, editHint } from '../parts/action.js';
 import { marked } from '../parts/diff.js';
-import { json, time } from '../parts/text.js';
+import { exactTime, json } from '../parts/text.js';
 import { badge, code, documentLink, html, prose, shown } from '../parts/view.js';
 
 const MEANINGS = {
@@ -18,7 +18,9 @@ const MEANINGS = {
 
 export function Conflict({ id = '' }) {
   const path = `v1/conflicts/${encodeURIComponent(id)}`;
-  const answer = useAnswer(path);
+  const { waiting = [], settled = [] } = conflicts.value.data ?? {};
+  const note = [...waiting, ...settled].find((note) => note.id === id);
+  const answer = useAnswer(path, { watch: note?.document, version: note?.position });
   const [resolved, setResolved] = useState();
   if (resolved) {
     const { conflict: { document, field }, value } = resolved;
@@ -34,7 +36,7 @@ export function Conflict({ id = '' }) {
         ${conflict.siblings?.length > 1 && 'These nodes changed the field before they saw each other’s writes. '}
         ${MEANINGS[conflict.status]}
       </p>
-      ${conflict.resolver && html`<p>Rule: ${code(conflict.resolver)}</p>`}
+      ${conflict.resolver && html`<p>${outcome(conflict)} Rule: ${code(conflict.resolver)}</p>`}
       ${conflict.cause && html`<p>Cause: ${prose(conflict.cause)}</p>`}
       ${conflict.others?.length > 0 && html`<p>
         It also involves ${conflict.others.slice(0, 20).map((name) => html`${documentLink(name)} `)}
@@ -45,6 +47,13 @@ export function Conflict({ id = '' }) {
     <div class="siblings">${conflict.siblings?.map((sibling) => html`
       <${Sibling} key=${sibling.dot} ...${{ conflict, sibling, path }} onDone=${setResolved} />`)}
     </div>`);
+}
+
+/** Explains the default rule. The newest sibling comes first. */
+function outcome({ resolver, status, siblings: [newest, next] = [] }) {
+  if (resolver !== 'last_writer' || status !== 'settled' || !next) return '';
+  if (newest.at > next.at) return 'The later write won.';
+  return 'The times do not tell the writes apart. All nodes chose the same one.';
 }
 
 function Sibling({ conflict, sibling, path, onDone }) {
@@ -58,7 +67,7 @@ function Sibling({ conflict, sibling, path, onDone }) {
   const effect = (preview) => [preview.conflict.value, preview.value];
   const writer = nameOf(sibling.replica);
   return html`<div class="card">
-    <div class="card-head"><h3>${writer} wrote</h3><span class="muted">${time(sibling.at)}</span></div>
+    <div class="card-head"><h3>${writer} wrote</h3><span class="muted">${exactTime(sibling.at)}</span></div>
     ${marked(sibling.value, other.value)}
     <${Action} label="Keep the value of ${writer}" confirm="Resolve" ...${{ send, show, effect, onDone }} />
   </div>`;

@@ -1,27 +1,32 @@
 // One document. A slider moves through its versions, and can restore one.
 
 import { useState } from '../vendor/hooks.js';
-import { pathOf, request, useAnswer, withQuery } from '../api.js';
+import { pathOf, request, useAnswer } from '../api.js';
+import { conflicts } from '../live.js';
+import { withQuery } from '../route.js';
 import { Action, editHint } from '../parts/action.js';
 import { fieldChanges, marked } from '../parts/diff.js';
 import { PagedTable } from '../parts/listing.js';
 import { names, time } from '../parts/text.js';
 import { badge, Card, coverageNote, empty, failure, html, prose, shown } from '../parts/view.js';
+import { conflictLink } from './conflicts.js';
 
 const VERSIONS_MAX = 50;
+const CONFLICTS_SHOWN_MAX = 5;
 
 export function Document({ name = '' }) {
   // The slider remembers a time and not a position, so that a new write does not move it to another version.
   const [chosen, setChosen] = useState(null);
   const [before, setBefore] = useState(null);
   const [report, setReport] = useState(null);
-  const current = useAnswer(`v1/docs/${pathOf(name)}`, { version: report });
+  const current = useAnswer(`v1/docs/${pathOf(name)}`, { version: report, watch: name });
   const path = withQuery(`v1/history/${pathOf(name)}`, { limit: VERSIONS_MAX, before });
-  const history = useAnswer(path, { version: report });
+  const history = useAnswer(path, { version: report, watch: name });
   const now = current.error?.status === 404 ? { data: { fields: null } } : current;
   const choose = (version, older = before) => [setChosen(version), setBefore(older), setReport(null)];
   const onDone = (answer) => [choose(null, null), setReport(answer)];
   return html`<${Card} title=${name}>
+      <${Waiting} name=${name} />
       ${failure(history.error)}
       ${history.data && html`<${Slider} ...${{ history: history.data, chosen, before, choose }} />`}
       ${report && html`<div class="note ${report.left_alone_count ? '' : 'good'}" role="status">
@@ -31,6 +36,13 @@ export function Document({ name = '' }) {
         <${Restore} key=${chosen.at} ...${{ name, chosen, onDone }} />`}
     <//>
     <div class="card">${shown(now, ({ fields }) => html`<${Fields} now=${fields} past=${chosen} />`)}</div>`;
+}
+
+function Waiting({ name }) {
+  const waiting = conflicts.value.data?.waiting.filter(({ document }) => document === name) ?? [];
+  return waiting.slice(0, CONFLICTS_SHOWN_MAX).map((conflict) => html`<p class="note">
+    A conflict waits for a decision: ${conflictLink(conflict)}
+  </p>`);
 }
 
 /** The right end of the slider is the current state. */

@@ -30,6 +30,6 @@ export function Documents({ collection = '', prefix = '', where = '' }) {
     </form>
     ${collection
       ? html`<${Listing} label="Documents" path="v1/docs/${encodeURIComponent(collection)}" query=${{ prefix, where }}
-          columns=${columns} none="No document matches." />`
+          watch="${collection}/${prefix}" columns=${columns} none="No document matches." />`
       : empty('Choose a collection.')}`;
 }

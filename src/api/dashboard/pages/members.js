@@ -1,16 +1,17 @@
 // All members with their lag, and the partitions that have ended.
 
 import { lag } from '../live.js';
-import { LagChart } from '../parts/chart.js';
+import { Charts } from '../parts/chart.js';
 import { byName, stateOf } from '../parts/fleet.js';
 import { Listing, PagedTable } from '../parts/listing.js';
 import { duration, names, number, time } from '../parts/text.js';
-import { badge, Card, code, html, shown } from '../parts/view.js';
+import { badge, code, html, shown } from '../parts/view.js';
 
 const MEMBER = {
   Member: (member) => html`${member.name} ${member.self && html`<span class="muted">this node</span>`}`,
   State: (member) => badge(stateOf(member)),
-  'Missing writes': (member) => (member.lacks ? number(member.total) : 'unknown'),
+  'Missing writes': (member) => (member.lacks ? number(member.missing) : 'unknown'),
+  'Own writes': (member) => number(member.written),
   Id: (member) => code(member.node),
 };
 
@@ -25,9 +26,9 @@ const PARTITION = {
 
 export function Members() {
   return html`<div class="card"><${MemberTable} /></div>
-    <${Card} title="Missing writes of the member that is furthest behind"><${LagChart} /><//>
+    <${Charts} />
     <h2>Past partitions</h2>
-    <${Listing} label="Past partitions" path="v1/partitions" cursor="before" columns=${PARTITION} everyMs=${5_000}
+    <${Listing} label="Past partitions" path="v1/partitions" cursor="before" columns=${PARTITION} watch="partitions/"
       none="No finished partition has been reported." />`;
 }
 

@@ -3,43 +3,58 @@
 import { useAnswer } from '../api.js';
 import { alarms, conflicts, lag, silentSince } from '../live.js';
 import { link } from '../route.js';
+import { Charts } from '../parts/chart.js';
 import { fieldChanges } from '../parts/diff.js';
 import { byName, isAway, isReached, Matrix, PartitionMap } from '../parts/fleet.js';
-import { many, names } from '../parts/text.js';
+import { many, names, words } from '../parts/text.js';
 import { badge, Card, documentLink, empty, html, prose, shown } from '../parts/view.js';
+import { DIFF_PAUSE_MS } from './changes.js';
 import { conflictLink } from './conflicts.js';
 
-const LINES_MAX = 4;
+const LINES_MAX = 3;
+const ALERTS_EVERY_MS = 10_000;
 /** The nodes write these collections all the time. */
 const ROUTINE = /^(members|workers|partitions)\//;
 
 export function Overview() {
-  return html`<${Verdict} />
+  // The WebSocket sends the firing alerts. The health score changes with them.
+  const { data } = useAnswer('v1/alerts', { version: alarms.value, everyMs: ALERTS_EVERY_MS });
+  const firing = alarms.value.data ?? [];
+  return html`<${Verdict} firing=${firing} />
     <div class="columns">
-      <${Card} title="Missing writes" more=${[link('members'), 'All members']}><${Fleet} /><//>
       <div class="stack">
+        <${Card} title="Missing writes" more=${[link('members'), 'All members']}><${Fleet} /><//>
+        <${Rates} />
+      </div>
+      <div class="stack">
+        ${data && html`<${Health} ...${data.health} firing=${firing} />`}
         <${Card} title="Conflicts" more=${[link('conflicts'), 'All conflicts']}><${Conflicts} /><//>
         <${Card} title="Changes in the last 15 min" more=${[link('changes'), 'All changes']}><${Changes} /><//>
       </div>
     </div>`;
 }
 
-function Verdict() {
+function Verdict({ firing }) {
   const voters = useAnswer('v1/voters').data;
   const members = lag.value.data?.members;
   if (!members) return null;
-  const [first, ...rest] = findings(members, voters);
+  const [first, ...rest] = findings(members, voters, firing);
+  const settled = conflicts.value.data?.settled.length;
   return html`<div class="verdict ${first.tone}">
     <h2 aria-live="polite">${first.title}</h2>
     <p>${prose(first.advice)} ${first.page && html`<a href=${link(first.page)}>Show the ${first.page}</a>`}</p>
     ${rest.map(({ title, advice, page }) => html`<p>
       <strong>${page ? html`<a href=${link(page)}>${title}</a>` : title}.</strong> ${prose(advice)}
     </p>`)}
+    ${settled > 0 && html`<p>
+      ${many(settled, 'conflict')} ${settled === 1 ? 'was' : 'were'} settled automatically.
+      ${' '}<a href=${link('conflicts')}>Review ${settled === 1 ? 'it' : 'them'}</a>.
+    </p>`}
   </div>`;
 }
 
 /** Lists what is wrong and what to do, the most urgent first. */
-function findings(members, voters) {
+function findings(members, voters, firing) {
   if (silentSince.value || lag.value.error) {
     const advice = 'Open the dashboard of another node.';
     return [{ tone: 'warn', title: 'The state of the fleet is unknown', advice }];
@@ -47,12 +62,13 @@ function findings(members, voters) {
   const subject = (some) => `${names(some.toSorted(byName).map(({ name }) => name))} ${some[1] ? 'are' : 'is'}`;
   const away = members.filter(isAway);
   const behind = members.filter((member) => isReached(member) && member.behind);
-  const [waiting, alarmCount] = [conflicts.value.data?.waiting.length, alarms.value.data?.length];
+  const [waiting, notReady] = [conflicts.value.data?.waiting.length, lag.value.data.not_ready?.[0]];
+  const alerts = firing.filter(({ severity }) => severity !== 'info');
   const found = [
-    members.length === 0 && {
-      tone: 'warn',
-      title: 'This node has not joined a cluster yet',
-      advice: 'To see why, run `folkmoot status` on its host.',
+    notReady && {
+      tone: 'bad',
+      title: 'This node is not ready',
+      advice: `Cause: ${notReady}. For details, run \`folkmoot status\` on its host.`,
     },
     away.length > 0 && {
       tone: 'bad',
@@ -77,13 +93,38 @@ function findings(members, voters) {
       advice: 'Compare the values, and keep one.',
       page: 'conflicts',
     },
-    alarmCount > 0 && { tone: 'warn', title: `This node has ${many(alarmCount, 'alarm')}`, advice: '', page: 'alerts' },
-  ].filter(Boolean);
+    alerts.length > 0 && {
+      tone: alerts.some(({ severity }) => severity === 'critical') ? 'bad' : 'warn',
+      title: `This node has ${many(alerts.length, 'alert')}`,
+      advice: '',
+      page: 'alerts',
+    },
+  ].filter(Boolean).sort((a, b) => (b.tone === 'bad') - (a.tone === 'bad'));
+  if (found.length) return found;
+  // A missing answer may hide a problem.
+  if (!voters || !conflicts.value.data || !alarms.value.data) {
+    return [{ tone: '', title: 'Checking the fleet…', advice: 'The page waits for the voters, conflicts and alerts.' }];
+  }
   const reached = members.filter(isReached).length;
   const title = reached === members.length ? 'The fleet is whole' : 'All peers of this node are connected';
   const advice = `This node reaches ${reached} of ${many(members.length, 'member')}.`;
-  return found.length ? found : [{ tone: 'good', title, advice }];
+  return [{ tone: 'good', title, advice }];
 }
+
+/** The score, the parts that have lost points, and the alerts that cause it. */
+function Health({ score, parts, firing }) {
+  const lowered = parts.filter((part) => part.points < part.points_max);
+  const line = ({ kind, severity, text }) => html`${words(kind)} ${badge(severity)}
+    <p class="muted brief" title=${text}>${prose(text)}</p>`;
+  return html`<${Card} title="Health ${score} of 100" more=${[link('alerts'), 'All alerts']}>
+    ${lowered.length > 0 && html`<p class="muted">
+      Points left: ${lowered.map((part) => `${part.name} ${part.points} of ${part.points_max}`).join(' · ')}
+    </p>`}
+    ${lines(firing, 'No alert fires.', line)}
+  <//>`;
+}
+
+const Rates = () => lag.value.data && html`<${Charts} />`;
 
 function Fleet() {
   return shown(lag.value, (data) => html`<${PartitionMap} ...${data} /><${Matrix} ...${data} />`);
@@ -99,10 +140,11 @@ function Conflicts() {
 }
 
 function Changes() {
-  return shown(useAnswer('v1/diff?from=-15m&limit=500', { everyMs: 5_000 }), ({ items, next }) => {
+  const options = { watch: '', pauseMs: DIFF_PAUSE_MS };
+  return shown(useAnswer('v1/diff?from=-15m&limit=500', options), ({ items, next }) => {
     const changes = items.filter(({ document }) => !ROUTINE.test(document));
     const line = ({ document, change, fields }) =>
-      html`${documentLink(document)} ${badge(change)} ${fieldChanges(fields, 1)}`;
+      html`${documentLink(document)} ${badge(change)} ${fieldChanges(fields.slice(0, 1), 1)}`;
     return lines(changes, next ? 'Too many changes to show here.' : 'No document has changed.', line, next);
   });
 }

@@ -1,5 +1,6 @@
 // The services, and the results of their health checks.
 
+import { TIMED_REFRESH_MS } from '../api.js';
 import { Listing } from '../parts/listing.js';
 import { duration } from '../parts/text.js';
 import { badge, html } from '../parts/view.js';
@@ -14,6 +15,6 @@ const COLUMNS = {
 };
 
 export function Services() {
-  return html`<${Listing} label="Services" path="v1/services" columns=${COLUMNS}
-    none=${'No services. Add one with `folkmoot service add`.'} />`;
+  return html`<${Listing} label="Services" path="v1/services" watch="services/" everyMs=${TIMED_REFRESH_MS}
+    columns=${COLUMNS} none=${'No services. Add one with `folkmoot service add`.'} />`;
 }

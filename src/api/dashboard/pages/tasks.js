@@ -1,5 +1,6 @@
 // The tasks of all queues.
 
+import { TIMED_REFRESH_MS } from '../api.js';
 import { link } from '../route.js';
 import { Listing } from '../parts/listing.js';
 import { cut, json, time } from '../parts/text.js';
@@ -23,5 +24,7 @@ export function Tasks({ state = '' }) {
       ${STATES.map((each) => html`
         <a href=${link('tasks', { state: each })} aria-current=${each === state}>${each || 'all'}</a>`)}
     </div>
-    <${Listing} label="Tasks" path="v1/tasks" query=${{ state }} columns=${COLUMNS} none="No tasks." />`;
+    <${Listing} label="Tasks" path="v1/tasks" query=${{ state }} watch="tasks/" everyMs=${TIMED_REFRESH_MS}
+      columns=${COLUMNS}
+      none=${state ? 'No task has this state.' : 'No tasks. Add one with `folkmoot queue push`.'} />`;
 }

@@ -1,5 +1,6 @@
 // The VMs, and the hosts that run them.
 
+import { TIMED_REFRESH_MS } from '../api.js';
 import { Listing } from '../parts/listing.js';
 import { bytes, many } from '../parts/text.js';
 import { badge, documentLink, html } from '../parts/view.js';
@@ -14,6 +15,6 @@ const COLUMNS = {
 };
 
 export function Vms() {
-  return html`<${Listing} label="VMs" path="v1/vms" columns=${COLUMNS}
-    none=${'No VMs. Create one with `folkmoot vm create`.'} />`;
+  return html`<${Listing} label="VMs" path="v1/vms" watch="vms/" everyMs=${TIMED_REFRESH_MS}
+    columns=${COLUMNS} none=${'No VMs. Create one with `folkmoot vm create`.'} />`;
 }

@@ -1,5 +1,6 @@
 // The workers, and the load of their hosts.
 
+import { TIMED_REFRESH_MS } from '../api.js';
 import { Listing } from '../parts/listing.js';
 import { bytes, pairs, time } from '../parts/text.js';
 import { badge, documentLink, html } from '../parts/view.js';
@@ -16,6 +17,6 @@ const COLUMNS = {
 };
 
 export function Workers() {
-  return html`<${Listing} label="Workers" path="v1/workers" columns=${COLUMNS}
-    none=${'No workers. Add one with `folkmoot worker`.'} />`;
+  return html`<${Listing} label="Workers" path="v1/workers" watch="workers/" everyMs=${TIMED_REFRESH_MS}
+    columns=${COLUMNS} none=${'No workers. Add one with `folkmoot worker register`.'} />`;
 }

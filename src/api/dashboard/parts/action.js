@@ -46,4 +46,7 @@ export function Action({ label, confirm, send, show, effect, onDone }) {
   </div>`;
 }
 
-export const editHint = (goal) => !editing.value && html`<p class="muted">To ${goal}, choose Edit at the top.</p>`;
+/** Pages are read-only until the user chooses Edit, here or at the top. */
+export const editHint = (goal) => !editing.value && html`<p>
+  <button onClick=${() => (editing.value = true)}>Edit to ${goal}</button>
+</p>`;

@@ -1,17 +1,18 @@
 // Shows which members this node reaches, and which writes each member lacks.
 
+import { AXIS_MAX } from '../live.js';
 import { compact, many, number } from './text.js';
 import { html } from './view.js';
 
-/** A larger matrix is hard to read. So it shows only the rows and columns with the most missing writes. */
-const AXIS_MAX = 10;
 const CHIPS_MAX = 24;
 
 export const isReached = (member) => member.state === 'alive';
 /** In a large cluster, a node connects only to some members. It knows nothing about the others. */
 export const isUnlinked = (member) => member.state === 'unlinked';
 export const isAway = (member) => !isReached(member) && !isUnlinked(member);
-export const stateOf = (member) => (isReached(member) && member.behind ? 'behind' : member.state);
+/** The API says `down`, but this node cannot know if that member still runs. */
+const wordOf = (state) => (state === 'down' ? 'unreachable' : state);
+export const stateOf = (member) => (isReached(member) && member.behind ? 'behind' : wordOf(member.state));
 export const byName = (a, b) => COLLATOR.compare(a.name, b.name);
 const COLLATOR = new Intl.Collator('en', { numeric: true });
 
@@ -42,13 +43,12 @@ function side(title, members, place) {
   </div>`;
 }
 
-export function Matrix({ members }) {
-  const indexed = members.map((member, index) => ({ ...member, index })).sort(byName);
-  // The choice of rows and columns ignores writes in transit. Otherwise the matrix would change all the time.
-  const troubled = indexed.filter((member) => stateOf(member) !== 'alive');
-  const linked = indexed.filter((member) => !isUnlinked(member));
-  const rows = largest(linked, (member) => (stateOf(member) === 'alive' ? 0 : 1 + member.total));
-  const columns = largest(indexed, ({ index }) => troubled.reduce((sum, { lacks }) => sum + (lacks?.[index] ?? 0), 0));
+export function Matrix({ members, writers }) {
+  // The choice of rows ignores writes in transit. Otherwise the matrix would change all the time.
+  const trouble = (member) => (stateOf(member) === 'alive' ? 0 : 1 + member.missing);
+  const linked = members.filter((member) => !isUnlinked(member));
+  const rows = linked.sort((a, b) => trouble(b) - trouble(a) || byName(a, b)).slice(0, AXIS_MAX).sort(byName);
+  const columns = writers.map((member, index) => ({ ...members[member], index })).sort(byName);
   const hasFormer = rows.some((member) => member.lacks_of_former > 0);
   return html`<div class="scroll" tabindex="0" role="group" aria-label="Missing writes">
       <table class="matrix">
@@ -69,11 +69,6 @@ export function Matrix({ members }) {
       are writes in transit. A question mark means unknown.
       ${members.length > AXIS_MAX && ` The matrix shows ${AXIS_MAX} of ${number(members.length)} members.`}
     </p>`;
-}
-
-function largest(members, size) {
-  const sized = members.map((member) => [size(member), member]).sort(([a], [b]) => b - a);
-  return sized.slice(0, AXIS_MAX).map(([, member]) => member).sort(byName);
 }
 
 function cell(member, count, writer) {

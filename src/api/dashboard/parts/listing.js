@@ -1,19 +1,21 @@
 // Tables with pages. The browser holds one page at a time, so the size of a collection does not matter.
 
 import { useState } from '../vendor/hooks.js';
-import { useAnswer, withQuery } from '../api.js';
+import { useAnswer } from '../api.js';
+import { withQuery } from '../route.js';
 import { html, prose, shown, Table } from './view.js';
 
 const ROWS_MAX = 50;
 
-/** A list of the API. A new `path` or `query` begins at the first page. */
+/** A list of the API. A new `path` or `query` begins at the first page. See `follow` for `watch` and the times. */
 export function Listing(props) {
   return html`<${Pages} key=${withQuery(props.path, props.query ?? {})} ...${props} />`;
 }
 
-function Pages({ path, query, cursor = 'after', everyMs, note, ...table }) {
+function Pages({ path, query, cursor = 'after', watch, everyMs, pauseMs, note, ...table }) {
   const [cursors, setCursors] = useState([]);
-  const answer = useAnswer(withQuery(path, { ...query, limit: ROWS_MAX, [cursor]: cursors.at(-1) }), { everyMs });
+  const url = withQuery(path, { ...query, limit: ROWS_MAX, [cursor]: cursors.at(-1) });
+  const answer = useAnswer(url, { watch, everyMs, pauseMs });
   const next = answer.data?.next;
   return html`<div class="card">
     ${shown(answer, (page) => html`

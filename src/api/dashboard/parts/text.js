@@ -12,9 +12,12 @@ export const cut = (text, length) => (text.length > length ? `${text.slice(0, le
 export const json = (value, length = 120) => cut(JSON.stringify(value) ?? '', length);
 
 /** The local time, as in `2026-01-31 18:05:09`. */
-export function time(at) {
+export const time = (at) => exactTime(at).replace(/\.\d{3}$/, '');
+
+/** The local time with milliseconds. */
+export function exactTime(at) {
   const date = new Date(at);
-  return new Date(date - date.getTimezoneOffset() * 60e3).toJSON()?.slice(0, 19).replace('T', ' ') ?? `${at}`;
+  return new Date(date - date.getTimezoneOffset() * 60e3).toJSON()?.slice(0, 23).replace('T', ' ') ?? `${at}`;
 }
 
 export function pairs(object, length = 160) {

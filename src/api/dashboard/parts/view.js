@@ -9,8 +9,9 @@ export const html = htm.bind(h);
 
 const TONES = {
   good: 'alive active running healthy done held closed created complete',
-  warn: 'suspect behind draining paused open half_open unconfirmed blocked no_quorum unresolved warning incomplete',
-  bad: 'down dead lost failed failing expired split critical deleted unreadable',
+  warn: 'suspect behind silent draining paused open half_open unconfirmed blocked no_quorum unresolved warning ' +
+    'incomplete',
+  bad: 'down unreachable dead lost failed failing expired split critical deleted unreadable',
 };
 
 /** A state as a coloured word. */

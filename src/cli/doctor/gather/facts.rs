@@ -1,10 +1,12 @@
 //! All facts about a host and its node, and the order in which the doctor reads them.
 
+use futures::future::join;
+
 use super::bounded::{Probe, bounded, late};
 use super::files::{Files, sync_time_ms};
 use super::host::Host;
 use super::live::{Live, Silence};
-use super::ports::{Port, Seed};
+use super::ports::{Port, PortState, Seed};
 use super::process::{Presence, Process};
 use super::service;
 use crate::api::{CertificateFiles, SocketFile};
@@ -43,6 +45,9 @@ pub struct NodeFacts {
     /// The client that got the answers in `live`.
     pub client: Option<Client>,
     pub live: Result<Live, Silence>,
+    /// True if the user has named the API of a node that does not use the data directory of the settings. `client` and
+    /// `live` then belong to that node, and all other facts do not.
+    pub is_other_node: bool,
 }
 
 impl Facts {
@@ -54,6 +59,7 @@ impl Facts {
 
 impl NodeFacts {
     async fn gather(arguments: SettingArgs) -> Probe<Self> {
+        let names_only_api = arguments.names_only_api();
         // This step can hang too, because the settings depend on files in the data directory.
         let (config, join_error, presence, api) = bounded(move || {
             let (config, join_error) = load(&arguments.or_of_service())?;
@@ -67,19 +73,29 @@ impl NodeFacts {
         })?;
         let settings = &config.settings;
         let client = api.and_then(|api| Client::new(&api).ok());
+        let named = names_only_api.then(|| Client::new(&tcp_address(settings)).ok()).flatten();
         let of_process = presence.clone();
-        let (has_key, process, files, sync_ms, seeds, live, failure, has_read_only_checkpoints) = tokio::join!(
+        let (has_key, process, files, sync_ms, seeds, lives, failure, has_read_only_checkpoints) = tokio::join!(
             with(settings, check_keys),
             bounded(move || Process::read(&of_process)),
             with(settings, Files::read),
             with(settings, |settings| sync_time_ms(&settings.data_dir)),
             Seed::try_all(settings, &presence),
-            Live::read(client.as_ref()),
+            join(Live::read(client.as_ref()), Live::read(named.as_ref())),
             service::failure(&config, &presence),
             service::has_read_only_checkpoints(&config, &presence),
         );
         let ports = Port::read_all(settings, &presence, process.as_ref().ok());
         let has_key = join_error.map_or(has_key, Err);
+        let (live, named_live) = lives;
+        let is_foreign =
+            |port: &Port| port.setting == "api" && matches!(port.state, PortState::Taken | PortState::Unusable(_));
+        let is_other_node = match (&named_live, &live) {
+            (Ok(named), Ok(own)) if named.view.node != own.view.node => true,
+            (Ok(_) | Err(Silence::Denied), _) => ports.iter().any(is_foreign),
+            _ => false,
+        };
+        let (client, live) = if is_other_node { (named, named_live) } else { (client, live) };
         let client = client.filter(|_| live.is_ok());
         Ok(Self {
             config,
@@ -94,6 +110,7 @@ impl NodeFacts {
             seeds,
             client,
             live,
+            is_other_node,
         })
     }
 }
@@ -121,10 +138,13 @@ fn locate(settings: &NodeSettings) -> (Presence, Option<String>) {
     let api = match (&presence, socket.filter(|_| listens == Some(true))) {
         (Presence::New | Presence::Stopped, _) => None,
         (_, Some(path)) => Some(format!("unix:{}", path.display())),
-        (_, None) if settings.api.ip().is_unspecified() => Some(settings.api.port().to_string()),
-        (_, None) => Some(format!("http://{}", settings.api)),
+        (_, None) => Some(tcp_address(settings)),
     };
     (presence, api)
+}
+
+fn tcp_address(NodeSettings { api, .. }: &NodeSettings) -> String {
+    if api.ip().is_unspecified() { api.port().to_string() } else { format!("http://{api}") }
 }
 
 /// Reads the keys and the certificate as `run` does. Returns true if there is an encryption key.

@@ -2,11 +2,12 @@
 
 use super::{clock, disk, limits, node, owners, ports, versions};
 use crate::cli::doctor::finding::{Check, Finding, Report};
-use crate::cli::doctor::gather::{Facts, NodeFacts};
+use crate::cli::doctor::gather::{Facts, Live, NodeFacts, Silence};
 
 pub fn judge(facts: &Facts) -> Report {
     let synchronized = clock::synchronized(&facts.host.is_synchronized);
     let findings = match &facts.node {
+        Ok(node) if node.is_other_node => of_other_node(node, synchronized),
         Ok(node) => of_node(node, synchronized),
         Err(error) => vec![
             Check("settings")
@@ -46,14 +47,42 @@ fn of_node(facts: &NodeFacts, synchronized: Finding) -> Vec<Finding> {
     findings.extend((!presence.is_absent()).then(|| versions::program(process)));
     findings.extend(live.iter().flat_map(versions::members));
     findings.extend(files.iter().map(|files| versions::store(&files.format, &settings.store, has_key, presence)));
+    findings.extend(of_cluster(live));
+    findings
+}
+
+/// The files, the ports and the process of the settings say nothing about this node. So only its answers count.
+fn of_other_node(NodeFacts { config, presence, process, live, .. }: &NodeFacts, synchronized: Finding) -> Vec<Finding> {
+    let settings = &config.settings;
+    let skipped = Check("settings").unknown(
+        format!(
+            "the node at {} does not use the data directory {}, so its disk, ports and limits are not checked",
+            settings.api,
+            settings.data_dir.display()
+        ),
+        "To check them, run the doctor on the host of that node, with its --config or --data-dir",
+    );
+    let mut findings = vec![skipped, node::state(presence, process, live), synchronized];
+    if let Ok(live) = live {
+        findings.extend(clock::skew(&live.offsets, settings.max_clock_skew_ms));
+        findings.extend(ports::members(live));
+        findings.push(versions::node(&live.view.version));
+        findings.extend(versions::members(live));
+    }
+    findings.extend(of_cluster(live));
+    findings
+}
+
+fn of_cluster(live: &Result<Live, Silence>) -> Vec<Finding> {
+    let mut findings = Vec::new();
     match live {
         Ok(live) => {
             findings.push(node::ready(&live.not_ready, live.view.has_cluster() && live.view.lacks_data));
             findings.extend(node::quorum_of(live));
-            findings.extend(node::alarms(&live.view.alarms));
+            findings.extend(node::alerts(&live.view.alarms));
         }
         Err(_) => findings.push(Check("cluster").unknown(
-            "the quorum, the alarms, and the clocks and versions of the members need an answer from the node",
+            "the quorum, the alerts, and the clocks and versions of the members need an answer from the node",
             "Run the doctor again when the node answers",
         )),
     }

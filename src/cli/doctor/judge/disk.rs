@@ -115,7 +115,7 @@ pub fn damaged_stores(files: &Files) -> Option<Finding> {
     Some(Check("disk.damage").warning(
         format!("the node has moved a damaged store aside: {}", path.display()),
         "Check the disk and the memory of this host. That directory may have the only copy of some writes. Delete it \
-         only when the node is ready and has no alarm writes_waiting",
+         only when the node is ready and has no alert writes_waiting",
     ))
 }
 

@@ -1,10 +1,10 @@
-//! Checks the settings, the state, the quorum and the alarms of the node.
+//! Checks the settings, the state, the quorum and the alerts of the node.
 
 use super::{AS_NODE_USER, NEW_JOIN_STRING};
 use crate::cli::config::Config;
 use crate::cli::doctor::finding::{Check, Finding, Level};
 use crate::cli::doctor::gather::{Live, Presence, Probe, Process, Silence};
-use crate::contract::{AlarmView, ClusterKey, Voters};
+use crate::contract::{AlertView, ClusterKey, Voters};
 use crate::node::Join;
 use crate::ordered::OrderedMap;
 
@@ -120,22 +120,19 @@ fn quorum(voters: &Probe<Voters>) -> Finding {
     }
 }
 
-/// Reports the latest alarm of each kind.
-pub fn alarms(alarms: &[AlarmView]) -> Vec<Finding> {
+/// Reports the latest firing alert of each kind. The check keeps its older name, because programs depend on it.
+pub fn alerts(alerts: &[AlertView]) -> Vec<Finding> {
     let check = Check("cluster.alarms");
-    let mut latest = OrderedMap::new();
-    for alarm in alarms {
-        latest.insert(alarm.details.get("kind").and_then(|kind| kind.as_str()).unwrap_or_default(), alarm);
-    }
-    let judge = |(kind, alarm): (&&str, &&AlarmView)| {
-        let (level, fix) = advice(kind);
-        let at = jiff::Timestamp::from_second((alarm.at / 1_000).cast_signed()).unwrap_or_default();
-        check.problem(level, format!("{kind} at {at}: {}", alarm.text), fix)
+    let latest: OrderedMap<&str, &AlertView> = alerts.iter().map(|alert| (alert.kind.as_str(), alert)).collect();
+    let judge = |alert: &&AlertView| {
+        let (level, fix) = advice(&alert.kind);
+        let at = jiff::Timestamp::from_second((alert.at / 1_000).cast_signed()).unwrap_or_default();
+        check.problem(level, format!("{} at {at}: {}", alert.kind, alert.text), fix)
     };
-    if latest.is_empty() { vec![check.ok("the node has no alarms")] } else { latest.iter().map(judge).collect() }
+    if latest.is_empty() { vec![check.ok("no alert fires")] } else { latest.values().map(judge).collect() }
 }
 
-/// An alarm is a failure if the problem stays until somebody acts. Other alarms may be about the past.
+/// An alert is a failure if the problem stays until somebody acts. Other alerts may be about the past.
 fn advice(kind: &str) -> (Level, &'static str) {
     use Level::{Failure, Warning};
     match kind {
@@ -145,7 +142,7 @@ fn advice(kind: &str) -> (Level, &'static str) {
         "name_shared" => (Failure, "Set another name on one of these hosts, and restart its node"),
         "forked" => (Failure, "Restart the node of this replica. If it happens again, do not trust that host"),
         "forged" => (Failure, "Find out which program runs on that host. Then run `folkmoot peers evict NAME --force`"),
-        "skewed" | "clock_behind" => (Warning, "Check the time service of this host, and of the host in this alarm"),
+        "skewed" | "clock_behind" => (Warning, "Check the time service of this host, and of the host in this alert"),
         "voter_lost" => (Warning, "See ports.members. If the host never comes back, add a new host with the same name"),
         "not_voting" => (Failure, "Start the other voters. If there are none, read `folkmoot cluster recover --help`"),
         "second_cluster" => (Failure, "See \"A host has created a second cluster\" in docs/operate.md"),
@@ -157,7 +154,14 @@ fn advice(kind: &str) -> (Level, &'static str) {
         "diverged" | "mended" => (Warning, "The nodes repair this. If it happens again, check the memory of that host"),
         "fenced" => (Warning, "Release or discard the changes: see `folkmoot replica --help`"),
         "discarded" => (Warning, "Restart the node of this replica with a join string"),
-        _ => (Warning, "See \"Alarms\" in docs/operate.md"),
+        "no_quorum" => (Failure, "Start the other voters, or repair the network. See cluster.quorum"),
+        "partition" => (Warning, "Start these members, or repair the network. See ports.members"),
+        "not_joined" => (Warning, "Check that a member runs, and that this host reaches it. See `folkmoot status`"),
+        "lag" => (Warning, "Run `folkmoot doctor` on that member. Check its disk and its network"),
+        "storage_failed" => (Failure, "Free some space, or replace the disk"),
+        "checkpoint_stale" => (Warning, "Run `folkmoot checkpoint create`, and remove the cause of its error"),
+        "conflict_backlog" => (Warning, "Resolve the conflicts: see `folkmoot conflicts --help`"),
+        _ => (Warning, "Run `folkmoot alerts`, and follow the runbook of this alert"),
     }
 }
 
@@ -215,7 +219,7 @@ pub(super) mod tests {
         assert!(quorum_of(&live).is_some() && !members(&live).is_empty());
         live.view.alarms = vec![from_value(json!({ "kind": "key_rotated", "text": "" })).unwrap()];
         assert!(quorum_of(&live).is_none() && members(&live).is_empty());
-        alarms(&live.view.alarms)[0].assert(Level::Failure, &["/etc/folkmoot/join"]);
+        alerts(&live.view.alarms)[0].assert(Level::Failure, &["/etc/folkmoot/join"]);
     }
 
     #[test]
@@ -273,20 +277,19 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_latest_alarm_of_each_kind_is_reported() {
+    fn the_latest_alert_of_each_kind_is_reported() {
         let raised = [("skewed", "old"), ("cloned", "twice"), ("skewed", "new")];
-        let findings = alarms(&raised.map(|(kind, text)| from_value(json!({ "kind": kind, "text": text })).unwrap()));
+        let findings = alerts(&raised.map(|(kind, text)| from_value(json!({ "kind": kind, "text": text })).unwrap()));
         assert_eq!(findings.len(), 2);
         findings[0].assert(Level::Failure, &["twice", "Stop one"]);
         findings[1].assert(Level::Warning, &["new", "time service"]);
-        alarms(&[])[0].assert(Level::Ok, &[]);
+        alerts(&[])[0].assert(Level::Ok, &[]);
     }
 
     #[test]
-    fn each_alarm_of_the_manual_has_its_own_fix() {
-        let manual = include_str!("../../../../docs/operate.md");
-        let table = manual.split("\n## ").find(|section| section.starts_with("Alarms")).unwrap();
-        let kinds: Vec<&str> = table.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect();
-        assert!(kinds.len() > 10 && kinds.iter().all(|kind| advice(kind) != advice("")), "{kinds:?}");
+    fn each_built_in_alert_has_its_own_fix() {
+        for built_in in &crate::domain::alerts::BUILT_INS {
+            assert_ne!(advice(built_in.kind), advice(""), "{}", built_in.kind);
+        }
     }
 }

@@ -54,7 +54,7 @@ pub fn seed(Seed { address, reached }: &Seed) -> Finding {
 }
 
 pub fn members(live @ Live { view, peers, key, .. }: &Live) -> Vec<Finding> {
-    // The other members and their ports are fine. The alarm `key_rotated` has the fix.
+    // The other members and their ports are fine. The alert `key_rotated` has the fix.
     if live.has_old_key() {
         return Vec::new();
     }

@@ -40,7 +40,7 @@ async fn on_disks(meter: &mut Meter) -> Result<()> {
             let dir = tempfile::tempdir()?;
             fill(dir.path(), kind, DOCUMENTS, with_log)?;
             let name = format!("start a node on 1 M cells{what}, {kind}");
-            meter.value(name, Target::AtMost(1.0), "s", restart(dir.path(), kind).await?);
+            meter.value(name, Target::AtMost(1.0), "s", restart(dir.path(), kind, DOCUMENTS).await?);
         }
     }
     Ok(())
@@ -71,7 +71,7 @@ async fn write_durably(node: Node, writer: usize, until: Instant) -> std::result
 }
 
 /// Stores documents of 20 cells. With `with_log`, also fills the log, as if the node had crashed just before a flush.
-fn fill(dir: &Path, kind: StoreKind, documents: usize, with_log: bool) -> Result<()> {
+pub fn fill(dir: &Path, kind: StoreKind, documents: usize, with_log: bool) -> Result<()> {
     let (mut store, mut log) = (store::open(dir, kind, None)?, Log::open(dir, None)?);
     let mut replica = fixture::replica(1, fixture::state(documents, 20));
     replica.flush_store(fixture::now());
@@ -110,11 +110,11 @@ fn append_until_flush(replica: &mut Replica, log: &mut Log) -> Result<Option<(Ti
 }
 
 /// Returns the startup time of a node, in seconds.
-async fn restart(dir: &Path, kind: StoreKind) -> Result<f64> {
+pub async fn restart(dir: &Path, kind: StoreKind, documents: usize) -> Result<f64> {
     let begin = Instant::now();
     let node = Node::builder().name("bench").data_dir(dir).store(kind).start().await?;
     let seconds = begin.elapsed().as_secs_f64();
-    assert!(node.read(&address(&fixture::document(DOCUMENTS - 1))).document.is_some(), "the last document is there");
+    assert!(node.read(&address(&fixture::document(documents - 1))).document.is_some(), "the last document is there");
     node.shutdown().await;
     Ok(seconds)
 }

@@ -6,18 +6,20 @@ use super::fixture::{self, Disk, document, field, field_key, now};
 use super::meter::Meter;
 use crate::crdt::Value;
 use crate::document::{Address, CellRef, Edit, Write};
-use crate::engine::Awaited;
+use crate::engine::{Awaited, Replica};
 use crate::lab::bench::figure::Target;
+use crate::lab::bench::plot::short;
 use crate::lab::documents::{address, put};
+use crate::lab::processes::allocated_bytes;
 use crate::sim::rng::Rng;
 
-const FIELDS: usize = 20;
+pub const FIELDS: usize = 20;
 
 pub fn memory(meter: &mut Meter) {
     const DOCUMENTS: usize = 100_000;
-    let before = resident_bytes();
+    let before = allocated_bytes(std::process::id());
     let state = fixture::state(DOCUMENTS, FIELDS);
-    let after = resident_bytes();
+    let after = allocated_bytes(std::process::id());
     let mut each = |name: &str, bytes: u64| {
         meter.value(name, Target::AtMost(1_200.0), "B", bytes as f64 / DOCUMENTS as f64);
     };
@@ -28,45 +30,49 @@ pub fn memory(meter: &mut Meter) {
     }
 }
 
-/// The physical memory of this process. `None` if the system is not Linux.
-fn resident_bytes() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok().map(|kilobytes| kilobytes * 1024)
-}
-
 pub fn reads(meter: &mut Meter) {
     const DOCUMENTS: usize = 1_000_000;
     let replica = fixture::replica(1, fixture::state(DOCUMENTS, 1));
-    let mut rng = Rng::default();
-    let (key, target) = (field_key(0), Target::AtMost(150.0));
-    let mut any = |documents: usize| document(rng.index(documents));
+    read_field(meter, &replica, DOCUMENTS);
+    let (mut rng, target) = (Rng::default(), Target::AtMost(150.0));
+    let any = |_| document(rng.index(DOCUMENTS));
+    meter.over("read one of 1 M documents as JSON (1 field)", target, any, |name| replica.view(name));
+    drop(replica);
+    read_json(meter, &fixture::replica(1, fixture::state(DOCUMENTS / FIELDS, FIELDS)), DOCUMENTS / FIELDS);
+}
+
+pub fn read_field(meter: &mut Meter, replica: &Replica, documents: usize) {
+    let (mut rng, key) = (Rng::default(), field_key(0));
     meter.over(
-        "read one field of one of 1 M documents",
-        target,
-        |_| any(DOCUMENTS),
+        format!("read one field of one of {} documents", short(documents as f64)),
+        Target::AtMost(150.0),
+        |_| document(rng.index(documents)),
         |name| {
             let entries = replica.state().document(name).map(|document| document.entries_of(&key)).unwrap_or_default();
             let value = CellRef { key: &key, packed: entries }.valued().next().and_then(|entry| entry.value);
             value.map(Value::decode)
         },
     );
-    meter.over("read one of 1 M documents as JSON (1 field)", target, |_| any(DOCUMENTS), |name| replica.view(name));
-    drop(replica);
-    let replica = fixture::replica(1, fixture::state(DOCUMENTS / FIELDS, FIELDS));
-    let name = "read one of 50 k documents as JSON (20 fields)";
-    meter.over(name, Target::None, |_| any(DOCUMENTS / FIELDS), |name| replica.view(name));
+}
+
+pub fn read_json(meter: &mut Meter, replica: &Replica, documents: usize) {
+    let name = format!("read one of {} documents as JSON (20 fields)", short(documents as f64));
+    let mut rng = Rng::default();
+    meter.over(name, Target::None, |_| document(rng.index(documents)), |name| replica.view(name));
+}
+
+pub fn writes(meter: &mut Meter) {
+    const DOCUMENTS: usize = 50_000;
+    write_to(meter, fixture::replica(1, fixture::state(DOCUMENTS, FIELDS)), DOCUMENTS);
 }
 
 /// Measures local writes. The disk answers after a millisecond. The time includes everything until the batch is handed
 /// to the disk.
-pub fn writes(meter: &mut Meter) {
-    const DOCUMENTS: usize = 50_000;
-    let mut replica = fixture::replica(1, fixture::state(DOCUMENTS, FIELDS));
+pub fn write_to(meter: &mut Meter, mut replica: Replica, documents: usize) {
     let (mut disk, mut rng) = (Disk::default(), Rng::default());
     let set = |rng: &mut Rng, n: u64| {
         let edit = Edit::Set { field: field(rng.index(FIELDS)), value: json!(format!("stopped-{n:06}")) };
-        (address(&document(rng.index(DOCUMENTS))), Write::Upsert(vec![edit]))
+        (address(&document(rng.index(documents))), Write::Upsert(vec![edit]))
     };
     // The fixture's own rows go to the disk first.
     let _ = replica.write(&[set(&mut rng, 0)], Awaited::No, now());
@@ -84,10 +90,11 @@ pub fn writes(meter: &mut Meter) {
         count += 1;
         set(&mut rng, count)
     };
-    meter.over("write `memory`: set one field of one of 50 k documents", target, next, &mut write);
+    let name = format!("write `memory`: set one field of one of {} documents", short(documents as f64));
+    meter.over(name, target, next, &mut write);
     let increment = |_| {
         let edit = Edit::Incr { field: "restarts".to_owned(), by: 1 };
-        (address(&document(rng.index(DOCUMENTS))), Write::Upsert(vec![edit]))
+        (address(&document(rng.index(documents))), Write::Upsert(vec![edit]))
     };
     meter.over("write `memory`: increment a counter", target, increment, &mut write);
     let new = |n| {

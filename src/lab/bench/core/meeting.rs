@@ -43,7 +43,7 @@ pub fn catch_up(meter: &mut Meter) {
 
 /// Overwrites `differ` cells on one replica, and then connects the two replicas. The cells are spread evenly over the
 /// documents. Returns the catch-up time in ms, the bytes sent, and the stored size of the changed cells.
-fn heal(cells: usize, differ: usize) -> (f64, f64, f64) {
+pub fn heal(cells: usize, differ: usize) -> (f64, f64, f64) {
     let documents = cells / FIELDS;
     let mut pair = Pair::apart(documents, FIELDS);
     let mut packed = 0;

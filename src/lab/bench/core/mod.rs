@@ -1,7 +1,7 @@
 //! Measures the speed and the memory use of the core in this process.
 //!
 //! `meter` takes the measurements. `fixture` builds states and replicas of a given size. The other files contain the
-//! benchmark cases.
+//! benchmark cases. `sized` runs some of them with a state of any size.
 
 mod audit;
 mod codec;
@@ -12,10 +12,12 @@ mod fixture;
 mod meeting;
 mod meter;
 mod ops;
+mod sized;
 
 use crate::lab::bench::figure::Figure;
 use crate::terminal::output::Output;
 use meter::Meter;
+pub use sized::{CellCosts, cell_costs, field_read_ns};
 
 type Measure = fn(&mut Meter);
 

@@ -9,6 +9,7 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 use super::Measured;
 use super::data::{Machine, id};
+use crate::node::huge_pages;
 
 /// This line ends each answer.
 const END: &str = "end of answer";
@@ -24,7 +25,8 @@ impl Sqlite {
     pub async fn start(documents: u64) -> Measured<Option<Self>> {
         let mut command = Command::new("sqlite3");
         command.args(["-batch", "-bail", "-init", "/dev/null", ":memory:"]).kill_on_drop(true);
-        let mut process = match command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn() {
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut process = match huge_pages::restored_for(|| command.spawn()) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             started => started?,
         };

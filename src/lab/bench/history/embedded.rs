@@ -24,7 +24,32 @@ const OPS_PER_VERSION: u64 = 4;
 /// The size of a batch, of a page and of an incremental checkpoint, in documents. Also the number of single reads.
 const BATCH: u64 = 1_000;
 
+/// The median times to read one document, and all documents, at a past time.
+pub async fn past_ms(dir: &Path, documents: u64) -> Measured<[f64; 2]> {
+    const ROUNDS: u64 = 3;
+    let (node, past, _) = with_history(dir, documents).await?;
+    let figures = reads(&node, ROUNDS, documents, ("at a past time", &past, 1)).await;
+    node.shutdown().await;
+    Ok(figures?.map(|figure| figure.value))
+}
+
 pub async fn measure(dir: &Path, rounds: u64, documents: u64) -> Measured<Vec<Figure>> {
+    let (node, past, size) = with_history(dir, documents).await?;
+    let mut figures = vec![size];
+    let measured = async {
+        figures.extend(reads(&node, rounds, documents, ("now", &Moment::Now, VERSIONS - 1)).await?);
+        let [one, all] = reads(&node, rounds, documents, ("at a past time", &past, 1)).await?;
+        figures.extend([one.with_target(Target::AtMost(1.0)), all.with_target(Target::AtMost(1_000.0))]);
+        figures.extend(checkpoints(&node, dir, rounds, documents.min(BATCH)).await?);
+        Measured::Ok(figures)
+    };
+    let figures = measured.await;
+    node.shutdown().await;
+    figures
+}
+
+/// Starts a node that has all versions of the documents. Also returns the time of version 1, and the archive's size.
+async fn with_history(dir: &Path, documents: u64) -> Measured<(Node, Moment, Figure)> {
     let data_dir = dir.join("embedded");
     let start =
         || Node::builder().data_dir(&data_dir).checkpoints(Schedule { every: None, ..Schedule::default() }).start();
@@ -36,18 +61,8 @@ pub async fn measure(dir: &Path, rounds: u64, documents: u64) -> Measured<Vec<Fi
     // After a restart, all reads of the past come from the files of the archive.
     node.shutdown().await;
     drop(node);
-    let mut figures = vec![archive_size("small values", &data_dir, documents * VERSIONS * OPS_PER_VERSION)?];
-    let node = start().await?;
-    let measured = async {
-        figures.extend(reads(&node, rounds, documents, ("now", &Moment::Now, VERSIONS - 1)).await?);
-        let [one, all] = reads(&node, rounds, documents, ("at a past time", &moments[1], 1)).await?;
-        figures.extend([one.with_target(Target::AtMost(1.0)), all.with_target(Target::AtMost(1_000.0))]);
-        figures.extend(checkpoints(&node, dir, rounds, documents.min(BATCH)).await?);
-        Measured::Ok(figures)
-    };
-    let figures = measured.await;
-    node.shutdown().await;
-    figures
+    let size = archive_size("small values", &data_dir, documents * VERSIONS * OPS_PER_VERSION)?;
+    Ok((start().await?, moments.swap_remove(1), size))
 }
 
 fn document(n: u64) -> Address {

@@ -8,6 +8,7 @@ mod embedded;
 mod writes;
 
 pub use command::{HistoryArgs, history};
+pub use embedded::past_ms;
 
 /// The result of a measurement. `command` reports all errors in the same way.
 type Measured<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;

@@ -10,7 +10,8 @@ use super::service::Service;
 use super::{alone, speed};
 use crate::lab::bench::cluster::start;
 use crate::lab::bench::command::profile;
-use crate::lab::bench::etcd::Etcd;
+use crate::lab::bench::systems::{Servers, version};
+use crate::lab::bench::writes::Protocol;
 use crate::lab::cluster::directory;
 use crate::lab::processes::{until_signal, wait_for_voters};
 use crate::terminal::exit::Error;
@@ -42,16 +43,16 @@ pub struct LocksArgs {
 pub async fn locks(args: &LocksArgs, output: Output) -> Result<(), Error> {
     let count = if args.quick { 2 } else { 5 };
     let profile = profile(output);
-    let peer = Etcd::version().await;
+    let peer = version(Protocol::Etcd).await;
     match &peer {
-        Some(version) => output.say(format!("compared with etcd {version}")),
-        None => output.say("etcd is not installed, so there is no comparison (Debian: apt-get install etcd-server)"),
+        Ok(version) => output.say(format!("compared with etcd {version}")),
+        Err(reason) => output.say(reason),
     }
-    let rounds = until_signal(measure(args, count, peer.is_some(), output)).await?;
+    let rounds = until_signal(measure(args, count, peer.is_ok(), output)).await?;
     let rows = rounds.rows();
     let answer = json!({
-        "version": env!("CARGO_PKG_VERSION"), "profile": profile, "store": args.store, "etcd": peer, "rounds": count,
-        "figures": rows,
+        "version": env!("CARGO_PKG_VERSION"), "profile": profile, "store": args.store, "etcd": peer.ok(),
+        "rounds": count, "figures": rows,
     });
     output.either(&answer, || table(&rows))
 }
@@ -66,10 +67,10 @@ async fn measure(args: &LocksArgs, count: u64, beside: bool, output: Output) -> 
         let cluster = start(Some(&args.store), nodes, dir.clone()).await?;
         wait_for_voters(&cluster.clients()).await?;
         alone::declare_votes(&cluster).await?;
-        let etcd = if beside { Some(Etcd::start(nodes, &dir.join("etcd")).await?) } else { None };
+        let etcd = if beside { Some(Servers::start(Protocol::Etcd, nodes, &dir).await?) } else { None };
         let mut services = vec![Service::folkmoot(cluster.processes[0].client.clone())];
         if let Some(etcd) = &etcd {
-            services.extend(Service::etcd(etcd).await?);
+            services.extend(Service::etcd(etcd)?);
         }
         for round in 0..count {
             output.say(format!("{nodes} nodes, round {} of {count}", round + 1));
@@ -82,7 +83,7 @@ async fn measure(args: &LocksArgs, count: u64, beside: bool, output: Output) -> 
         }
         let _ = cluster.stop().await;
         if let Some(etcd) = etcd {
-            etcd.stop().await;
+            etcd.kill().await;
         }
     }
     Ok(rounds)

@@ -9,15 +9,14 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::client::{Body, Client, Terms};
-use crate::lab::bench::etcd::Etcd;
+use crate::lab::bench::systems::Servers;
+use crate::lab::bench::writes::{ETCD_LEASE, LEASE_S};
 use crate::terminal::exit::Error;
 
 #[derive(Debug, Clone)]
 pub struct Service {
     pub kind: Kind,
     pub client: Client,
-    /// The lease of etcd's keys.
-    lease: Value,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,25 +36,15 @@ pub struct AcquiredLock {
     mark: Value,
 }
 
-/// The lease is longer than a whole run, so that it never expires during a measurement.
-const LEASE_S: u64 = 3_600;
-
 impl Service {
     pub fn folkmoot(client: Client) -> Self {
-        Self { kind: Kind::Folkmoot, client, lease: Value::Null }
+        Self { kind: Kind::Folkmoot, client }
     }
 
     /// Both kinds of etcd locks. They share one lease, and send their requests to the leader.
-    pub async fn etcd(etcd: &Etcd) -> Result<[Self; 2], Error> {
-        let client = Client::new(&etcd.leader)?;
-        let ttl = json!({ "TTL": LEASE_S.to_string() });
-        let granted: Value = client.call(Method::POST, "/v3/lease/grant", &ttl).await?;
-        let lease = granted["ID"].clone();
-        if !lease.is_string() {
-            return Err(Error::Failed(format!("etcd did not grant a lease: {granted}")));
-        }
-        let service = |kind| Self { kind, client: client.clone(), lease: lease.clone() };
-        Ok([Kind::EtcdLock, Kind::EtcdTxn].map(service))
+    pub fn etcd(etcd: &Servers) -> Result<[Self; 2], Error> {
+        let client = Client::new(&format!("http://{}", etcd.addresses[0]))?;
+        Ok([Kind::EtcdLock, Kind::EtcdTxn].map(|kind| Self { kind, client: client.clone() }))
     }
 
     pub fn name(&self) -> &'static str {
@@ -73,10 +62,10 @@ impl Service {
             Kind::Folkmoot => {
                 ask(&path, json!({ "holder": "bench", "lease_ms": LEASE_S * 1_000 })).await?["token"].take()
             }
-            Kind::EtcdLock => ask("/v3/lock/lock", json!({ "name": key, "lease": self.lease })).await?["key"].take(),
+            Kind::EtcdLock => ask("/v3/lock/lock", json!({ "name": key, "lease": ETCD_LEASE })).await?["key"].take(),
             Kind::EtcdTxn => {
                 let absent = json!({ "key": key, "target": "CREATE", "result": "EQUAL", "create_revision": "0" });
-                let put = json!({ "request_put": { "key": key, "value": key, "lease": self.lease } });
+                let put = json!({ "request_put": { "key": key, "value": key, "lease": ETCD_LEASE } });
                 let answer = ask("/v3/kv/txn", json!({ "compare": [absent], "success": [put] })).await?;
                 if answer["succeeded"] == true { Value::String(key) } else { Value::Null }
             }
@@ -93,7 +82,7 @@ impl Service {
     pub async fn renew(&self, held: &AcquiredLock) -> Result<(), Error> {
         match self.kind {
             Kind::Folkmoot => self.send(Method::PUT, &held.path, json!({ "token": held.mark })).await,
-            _ => self.send(Method::POST, "/v3/lease/keepalive", json!({ "ID": self.lease })).await,
+            _ => self.send(Method::POST, "/v3/lease/keepalive", json!({ "ID": ETCD_LEASE })).await,
         }
     }
 

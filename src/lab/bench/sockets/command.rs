@@ -116,7 +116,5 @@ async fn beside_idle(cluster: &LocalCluster, subscribers: usize, idle: usize, ch
 }
 
 fn resident_bytes(node: &Process) -> Measured<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", node.id().ok_or("the node has ended")?))?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).ok_or("the node has ended")?;
-    Ok(line.trim_end_matches("kB").trim().parse::<u64>()? << 10)
+    Ok(node.id().and_then(crate::lab::processes::resident_bytes).ok_or("the node has ended")?)
 }

@@ -6,12 +6,12 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 
+use super::CLIENTS;
 use super::load::{KEYS, Protocol, Server};
 use super::report::{Report, Rounds};
-use super::{CLIENTS, redis};
 use crate::lab::bench::command::profile;
-use crate::lab::bench::etcd::Etcd;
 use crate::lab::bench::sync;
+use crate::lab::bench::systems::{Servers, version};
 use crate::lab::cluster::directory;
 use crate::lab::processes::{Plan, Process, until_signal};
 use crate::terminal::exit::Error;
@@ -64,38 +64,33 @@ pub async fn measure(args: &WritesArgs, output: Output) -> Result<Report, Error>
     let data = tempfile::Builder::new().prefix("folkmoot-").tempdir_in(&parent).map_err(failed)?;
     let dir = data.path();
     let (mut servers, mut notes) = (Vec::new(), Vec::new());
-    let (mut nodes, mut etcd, mut redis_child) = (Vec::new(), None, None);
+    let (mut nodes, mut peers) = (Vec::new(), Vec::new());
     for store in ["sled", "redb"] {
         let plan = Plan { names: vec![store.into()], dir: dir.into(), store: Some(store.into()), ..Plan::default() };
         let node = Process::start(&plan, 0, None).await?;
         servers.push(Server::new(&format!("Folkmoot {store}"), Protocol::Folkmoot, &node.ready.api));
         nodes.push(node);
     }
-    if let Some(version) = Etcd::version().await {
-        let started = Etcd::start(1, &dir.join("etcd")).await?;
-        servers.push(Server::new("etcd", Protocol::Etcd, &started.leader));
-        notes.push(format!("etcd {version} is measured through its JSON gateway (/v3/kv/put). gRPC can be faster."));
-        etcd = Some(started);
-    } else {
-        notes.push(String::from("etcd is left out, because it is not installed (Debian: etcd-server)."));
-    }
-    if let Some(version) = redis::version().await {
-        let (child, address) = redis::start(dir).await?;
-        servers.push(Server::new("Redis", Protocol::Redis, &address));
-        notes.push(format!("Redis {version} runs with `appendfsync always`."));
-        redis_child = Some(child);
-    } else {
-        notes.push(String::from("Redis is left out, because it is not installed (Debian: redis-server)."));
+    for (system, note) in [
+        (Protocol::Etcd, "is measured through its JSON gateway (/v3/kv/put). gRPC can be faster."),
+        (Protocol::Redis, "runs with `appendfsync always`."),
+    ] {
+        match version(system).await {
+            Ok(version) => {
+                let started = Servers::start(system, 1, dir).await?;
+                servers.push(started.client());
+                peers.push(started);
+                notes.push(format!("{} {version} {note}", system.name()));
+            }
+            Err(reason) => notes.push(reason),
+        }
     }
     let rounds = run_rounds(args, &mut servers, dir, output).await;
     for node in nodes {
         node.kill().await;
     }
-    if let Some(etcd) = etcd {
-        etcd.stop().await;
-    }
-    if let Some(mut child) = redis_child {
-        let _ = child.kill().await;
+    for peer in peers {
+        peer.kill().await;
     }
     Ok(Report::new(&servers, &rounds?, notes))
 }
@@ -106,9 +101,7 @@ async fn run_rounds(args: &WritesArgs, servers: &mut [Server], dir: &Path, outpu
     // All keys exist before the first round. Otherwise a slow server would create keys while a fast one replaces them.
     output.say(format!("durable writes: creating {KEYS} keys…"));
     for server in servers.iter_mut() {
-        while server.written < KEYS {
-            server.load(64, Duration::from_millis(250)).await?;
-        }
+        server.fill(KEYS).await?;
     }
     let count = servers.len();
     let length = Duration::from_secs(u64::from(args.seconds)) / args.rounds / (count * CLIENTS.len()) as u32;

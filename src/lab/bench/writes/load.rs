@@ -4,12 +4,11 @@ use std::cell::Cell;
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
-use base64::display::Base64Display;
-use base64::engine::general_purpose::STANDARD;
 use futures::future::try_join_all;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use super::requests::{Item, Request};
 use crate::terminal::exit::Error;
 
 pub const KEYS: u64 = 10_000;
@@ -18,6 +17,8 @@ const VALUE: [u8; 100] =
     *b"Pu9NbFr5ZATWeT4UPjNa2VJvRIz3y6JGddCWViZk88shV0VEUOAKZ6lD3Zamv3Ccpf6jVYMzjExIhApocCj2VkA7F0pXbC7FhNB0";
 /// The last reply must arrive within this time after the end of a measurement.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The slowest server writes several thousand keys per second.
+const FILL_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(Debug, Clone)]
 pub struct Server {
@@ -25,13 +26,30 @@ pub struct Server {
     pub protocol: Protocol,
     /// The number of writes so far. It selects the next key, and makes each value new.
     pub written: u64,
-    address: String,
+    pub request: Request,
+    /// The requests use this many keys in turn. A key has five digits, so the maximum is 100,000.
+    pub keys: u64,
+    /// The clients stop at this value of `written`.
+    written_max: u64,
+    pub(super) address: String,
 }
 
 impl Server {
     pub fn new(name: &str, protocol: Protocol, url: &str) -> Self {
         let address = url.trim_start_matches("http://").trim_end_matches('/').to_owned();
-        Self { name: name.to_owned(), protocol, written: 0, address }
+        let request = Request::Write;
+        Self { name: name.to_owned(), protocol, written: 0, request, keys: KEYS, written_max: u64::MAX, address }
+    }
+
+    /// Writes each of `keys` keys once.
+    pub async fn fill(&mut self, keys: u64) -> Result<(), Error> {
+        let mut filler = Self { keys, written_max: self.written + keys, ..self.clone() };
+        let written = filler.load(keys.min(64) as usize, FILL_TIMEOUT).await?.0.len();
+        self.written = filler.written;
+        match written as u64 == keys {
+            true => Ok(()),
+            false => Err(Error::Failed(format!("{} wrote only {written} of {keys} keys in time", self.name))),
+        }
     }
 
     /// Writes for the time `length`. Returns the latency of each write, and the total time.
@@ -43,7 +61,8 @@ impl Server {
             runtime.block_on(server.run_clients(clients, length))
         });
         let result = thread.await.unwrap_or_else(|error| Err(io::Error::other(error)));
-        let (times, took) = result.map_err(|error| Error::Failed(format!("cannot write to {}: {error}", self.name)))?;
+        let (times, took) =
+            result.map_err(|error| Error::Failed(format!("a request to {} failed: {error}", self.name)))?;
         self.written += times.len() as u64;
         Ok((times, took))
     }
@@ -59,13 +78,15 @@ impl Server {
 
     async fn run_client(&self, mut stream: TcpStream, next: &Cell<u64>, end: Instant) -> io::Result<Vec<Duration>> {
         stream.set_nodelay(true)?;
+        let inbox = stream.local_addr()?.port();
+        stream.write_all(&self.protocol.greeting(inbox)).await?;
         let (mut times, mut body, mut buffer) = (Vec::new(), Vec::new(), Vec::with_capacity(4 << 10));
-        while Instant::now() < end {
-            self.format_request(next.replace(next.get() + 1), &mut body, &mut buffer)?;
+        while Instant::now() < end && next.get() < self.written_max {
+            self.format_request(next.replace(next.get() + 1), inbox, &mut body, &mut buffer)?;
             let before = Instant::now();
             stream.write_all(&buffer).await?;
             buffer.clear();
-            while !self.protocol.is_acknowledged(&buffer)? {
+            while !self.protocol.is_acknowledged(self.request, &buffer)? {
                 if stream.read_buf(&mut buffer).await? == 0 {
                     return Err(io::Error::other("the server closed the connection"));
                 }
@@ -76,25 +97,16 @@ impl Server {
     }
 
     /// Replaces `out` with the request for write number `n`. `body` is scratch space.
-    fn format_request(&self, n: u64, body: &mut Vec<u8>, out: &mut Vec<u8>) -> io::Result<()> {
+    pub(super) fn format_request(&self, n: u64, inbox: u16, body: &mut Vec<u8>, out: &mut Vec<u8>) -> io::Result<()> {
         let (mut key, mut value) = ([0_u8; 6], VALUE);
-        write!(&mut key[..], "k{:05}", n % KEYS)?;
+        write!(&mut key[..], "k{:05}", n % self.keys)?;
         write!(&mut value[..], "{n}-")?;
         let (key, value) = (String::from_utf8_lossy(&key), String::from_utf8_lossy(&value));
         body.clear();
         out.clear();
-        match self.protocol {
-            Protocol::Redis => return write!(out, "*3\r\n$3\r\nSET\r\n$6\r\n{key}\r\n$100\r\n{value}\r\n"),
-            Protocol::Folkmoot => {
-                write!(out, "PUT /v1/docs/bench/{key}")?;
-                write!(body, r#"{{"v":"{value}"}}"#)?;
-            }
-            Protocol::Etcd => {
-                let key = Base64Display::new(key.as_bytes(), &STANDARD);
-                let value = Base64Display::new(value.as_bytes(), &STANDARD);
-                write!(out, "POST /v3/kv/put")?;
-                write!(body, r#"{{"key":"{key}","value":"{value}"}}"#)?;
-            }
+        self.request.format(self.protocol, Item { n, key: &key, value: &value, inbox }, body, out)?;
+        if matches!(self.protocol, Protocol::Redis | Protocol::Nats) {
+            return Ok(());
         }
         write!(out, " HTTP/1.1\r\nhost: {}\r\n", self.address)?;
         write!(out, "content-type: application/json\r\ncontent-length: {}\r\n\r\n", body.len())?;
@@ -108,14 +120,16 @@ pub enum Protocol {
     Folkmoot,
     Etcd,
     Redis,
+    Nats,
 }
 
 impl Protocol {
     /// Returns false if the reply is incomplete. Fails if the reply is complete, but reports no success.
-    fn is_acknowledged(self, reply: &[u8]) -> io::Result<bool> {
+    pub(super) fn is_acknowledged(self, request: Request, reply: &[u8]) -> io::Result<bool> {
         let success = match self {
-            Self::Redis => reply.ends_with(b"\r\n").then_some(reply == b"+OK\r\n"),
-            Self::Folkmoot | Self::Etcd => http_success(reply),
+            Self::Redis => request.redis_success(reply),
+            Self::Nats => request.nats_success(reply),
+            Self::Folkmoot | Self::Etcd => http_success(reply).map(|good| good && request.is_proven_by(self, reply)),
         };
         match success {
             Some(false) => Err(io::Error::other(format!("unexpected reply: {}", String::from_utf8_lossy(reply)))),
@@ -148,7 +162,7 @@ mod tests {
             (Protocol::Redis, "+OK\r\n", Some(true)),
             (Protocol::Redis, "-ERR no space\r\n", None),
         ] {
-            let parse = |len: usize| protocol.is_acknowledged(&reply.as_bytes()[..len]).ok();
+            let parse = |len: usize| protocol.is_acknowledged(Request::Write, &reply.as_bytes()[..len]).ok();
             assert!((0..reply.len()).all(|len| parse(len) == Some(false)), "{reply}");
             assert_eq!(parse(reply.len()), expected, "{reply}");
         }

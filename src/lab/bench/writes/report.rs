@@ -25,7 +25,7 @@ impl Rounds {
         self.speeds.push((server, Speed { clients, per_s, p50_ms, p99_ms }));
     }
 
-    fn median(&self, server: usize, clients: usize) -> Speed {
+    pub fn median(&self, server: usize, clients: usize) -> Speed {
         let of = |field: fn(&Speed) -> f64| {
             let rounds = self.speeds.iter().filter(|(index, speed)| (*index, speed.clients) == (server, clients));
             median(rounds.map(|(_, speed)| field(speed)).collect())
@@ -35,11 +35,11 @@ impl Rounds {
 }
 
 #[derive(Debug, Clone, Copy, Serialize)]
-struct Speed {
+pub struct Speed {
     clients: usize,
-    per_s: f64,
-    p50_ms: f64,
-    p99_ms: f64,
+    pub per_s: f64,
+    pub p50_ms: f64,
+    pub p99_ms: f64,
 }
 
 #[derive(Debug, Serialize)]

@@ -1,0 +1,218 @@
+//! The same requests in the protocol of each system, and the replies that prove their success.
+
+use std::fmt::Display;
+use std::io::{self, Write};
+
+use base64::display::Base64Display;
+use base64::engine::general_purpose::{GeneralPurpose, STANDARD};
+
+use super::load::Protocol;
+
+/// The lease of a lock is longer than a whole run, so that it never expires during a measurement.
+pub const LEASE_S: u64 = 3_600;
+/// The id of the lease that all locks in etcd share.
+pub const ETCD_LEASE: &str = "1";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Request {
+    /// A write with the default durability of the system.
+    Write,
+    /// A write that at least two nodes have before the answer.
+    ReplicatedWrite,
+    /// A read with the default consistency of the system.
+    Read,
+    /// A read that asks no other node.
+    LocalRead,
+    /// Acquires a lock that was never used.
+    Lock,
+}
+
+/// The parts of one request.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Item<'a> {
+    /// The number of the request. It names the lock.
+    pub n: u64,
+    pub key: &'a str,
+    pub value: &'a str,
+    /// The local port of the connection. It names the subject to which NATS sends the reply.
+    pub inbox: u16,
+}
+
+impl Request {
+    /// Writes the request to `out`. For HTTP, writes only the method and the path to `out`, and the JSON to `body`.
+    pub(super) fn format(self, to: Protocol, item: Item, body: &mut Vec<u8>, out: &mut Vec<u8>) -> io::Result<()> {
+        match to {
+            Protocol::Folkmoot => self.folkmoot(item, body, out),
+            Protocol::Etcd => self.etcd(item, body, out),
+            Protocol::Redis => self.redis(item, out),
+            Protocol::Nats => self.nats(item, out),
+        }
+    }
+
+    fn folkmoot(self, Item { n, key, value, .. }: Item, body: &mut Vec<u8>, out: &mut Vec<u8>) -> io::Result<()> {
+        match self {
+            Self::Write | Self::ReplicatedWrite => {
+                let query = if self == Self::Write { "" } else { "?durability=replicas:2" };
+                write!(out, "PUT /v1/docs/bench/{key}{query}")?;
+                write!(body, r#"{{"v":"{value}"}}"#)
+            }
+            Self::Read | Self::LocalRead => write!(out, "GET /v1/docs/bench/{key}"),
+            Self::Lock => {
+                write!(out, "POST /v1/locks/l{n}")?;
+                write!(body, r#"{{"holder":"bench","lease_ms":{}}}"#, LEASE_S * 1_000)
+            }
+        }
+    }
+
+    fn etcd(self, Item { n, key, value, .. }: Item, body: &mut Vec<u8>, out: &mut Vec<u8>) -> io::Result<()> {
+        match self {
+            Self::Write | Self::ReplicatedWrite => {
+                write!(out, "POST /v3/kv/put")?;
+                write!(body, r#"{{"key":"{}","value":"{}"}}"#, base64(key), base64(value))
+            }
+            Self::Read | Self::LocalRead => {
+                write!(out, "POST /v3/kv/range")?;
+                write!(body, r#"{{"key":"{}","serializable":{}}}"#, base64(key), self == Self::LocalRead)
+            }
+            Self::Lock => {
+                let name = format!("l{n}");
+                let (key, holder) = (base64(&name), base64("bench"));
+                write!(out, "POST /v3/kv/txn")?;
+                write!(body, r#"{{"compare":[{{"key":"{key}","target":"CREATE","create_revision":"0"}}],"success":"#)?;
+                write!(body, r#"[{{"request_put":{{"key":"{key}","value":"{holder}","lease":"{ETCD_LEASE}"}}}}]}}"#)
+            }
+        }
+    }
+
+    fn redis(self, Item { n, key, value, .. }: Item, out: &mut Vec<u8>) -> io::Result<()> {
+        match self {
+            Self::Write | Self::ReplicatedWrite => {
+                write!(out, "*3\r\n$3\r\nSET\r\n$6\r\n{key}\r\n$100\r\n{value}\r\n")?;
+            }
+            Self::Read | Self::LocalRead => write!(out, "*2\r\n$3\r\nGET\r\n$6\r\n{key}\r\n")?,
+            Self::Lock => write!(out, "SET l{n} bench NX EX {LEASE_S}\r\n")?,
+        }
+        if matches!(self, Self::ReplicatedWrite | Self::Lock) { write!(out, "WAIT 1 0\r\n") } else { Ok(()) }
+    }
+
+    fn nats(self, Item { n, key, value, inbox }: Item, out: &mut Vec<u8>) -> io::Result<()> {
+        const IF_ABSENT: &str = "NATS/1.0\r\nNats-Expected-Last-Subject-Sequence: 0\r\n\r\n";
+        match self {
+            Self::Write | Self::ReplicatedWrite => nats_request(out, format_args!("$KV.bench.{key}"), inbox, value),
+            Self::Read | Self::LocalRead => {
+                nats_request(out, format_args!("$JS.API.DIRECT.GET.KV_bench.$KV.bench.{key}"), inbox, "")
+            }
+            Self::Lock => {
+                let len = IF_ABSENT.len();
+                write!(out, "HPUB $KV.bench.l{n} in.{inbox} {len} {}\r\n{IF_ABSENT}bench\r\n", len + "bench".len())
+            }
+        }
+    }
+
+    /// Checks a complete HTTP reply with a good status. etcd also gives such a status for a missing key.
+    pub(super) fn is_proven_by(self, protocol: Protocol, reply: &[u8]) -> bool {
+        match (protocol, self) {
+            (Protocol::Etcd, Self::Read | Self::LocalRead) => contains(reply, r#""kvs""#),
+            (Protocol::Etcd, Self::Lock) => contains(reply, r#""succeeded":true"#),
+            _ => true,
+        }
+    }
+
+    /// Returns `None` if the reply is incomplete.
+    pub(super) fn redis_success(self, reply: &[u8]) -> Option<bool> {
+        let mut lines = reply.split_inclusive(|byte| *byte == b'\n').filter(|line| line.ends_with(b"\r\n"));
+        match (self, lines.next()?) {
+            (Self::Write, b"+OK\r\n") => Some(true),
+            (Self::ReplicatedWrite | Self::Lock, b"+OK\r\n") => Some(matches!(lines.next()?, b":1\r\n" | b":2\r\n")),
+            (Self::Read | Self::LocalRead, b"$100\r\n") => lines.next().map(|_| true),
+            _ => Some(false),
+        }
+    }
+
+    /// Returns `None` if the reply is incomplete.
+    pub(super) fn nats_success(self, reply: &[u8]) -> Option<bool> {
+        nats_message(reply).map(|message| match self {
+            Self::Read | Self::LocalRead => contains(message, "Nats-Sequence:"),
+            _ => contains(message, r#""seq""#) && !contains(message, r#""error""#),
+        })
+    }
+}
+
+impl Protocol {
+    pub const ALL: [Self; 4] = [Self::Folkmoot, Self::Etcd, Self::Redis, Self::Nats];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Folkmoot => "Folkmoot",
+            Self::Etcd => "etcd",
+            Self::Redis => "Redis",
+            Self::Nats => "NATS",
+        }
+    }
+
+    /// The bytes that a client sends before its first request.
+    pub fn greeting(self, inbox: u16) -> Vec<u8> {
+        let options = r#"{"verbose":false,"pedantic":false,"headers":true,"no_responders":true}"#;
+        match self {
+            Self::Nats => format!("CONNECT {options}\r\nSUB in.{inbox} 1\r\n").into_bytes(),
+            _ => Vec::new(),
+        }
+    }
+}
+
+pub fn nats_request(out: &mut Vec<u8>, subject: impl Display, inbox: u16, body: &str) -> io::Result<()> {
+    write!(out, "PUB {subject} in.{inbox} {}\r\n{body}\r\n", body.len())
+}
+
+/// The headers and the body of the first message, or the first error. `None` if the reply is incomplete. Skips other
+/// lines, such as `INFO` and `PING`. NATS closes a connection only after minutes without a `PONG`.
+pub fn nats_message(mut reply: &[u8]) -> Option<&[u8]> {
+    loop {
+        let (line, rest) = reply.split_at(reply.iter().position(|byte| *byte == b'\n')? + 1);
+        if line.starts_with(b"-ERR") {
+            return Some(line);
+        }
+        if line.starts_with(b"MSG ") || line.starts_with(b"HMSG ") {
+            let len = std::str::from_utf8(line).ok().and_then(|line| line.split_whitespace().last()?.parse().ok());
+            let Some(len): Option<usize> = len else { return Some(line) };
+            return rest.get(..len).filter(|_| rest.len() - len >= 2);
+        }
+        reply = rest;
+    }
+}
+
+pub(super) fn base64(text: &str) -> Base64Display<'_, 'static, GeneralPurpose> {
+    Base64Display::new(text.as_bytes(), &STANDARD)
+}
+
+pub(super) fn contains(bytes: &[u8], text: &str) -> bool {
+    bytes.windows(text.len()).any(|window| window == text.as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_key_or_a_refused_lock_is_no_success() {
+        for (request, reply, expected) in [
+            (Request::Lock, "+OK\r\n:1\r\n", true),
+            (Request::Lock, "+OK\r\n:0\r\n", false),
+            (Request::Lock, "$-1\r\n", false),
+            (Request::Read, "$-1\r\n", false),
+        ] {
+            assert!((0..reply.len()).all(|len| request.redis_success(&reply.as_bytes()[..len]).is_none()), "{reply}");
+            assert_eq!(request.redis_success(reply.as_bytes()), Some(expected), "{reply}");
+        }
+        for (request, reply, expected) in [
+            (Request::Write, "INFO {}\r\nPING\r\nMSG in.1 1 9\r\n{\"seq\":7}\r\n", true),
+            (Request::Lock, "MSG in.1 1 20\r\n{\"error\":{},\"seq\":0}\r\n", false),
+            (Request::Read, "HMSG in.1 1  16 16\r\nNATS/1.0 404\r\n\r\n\r\n", false),
+            (Request::Read, "-ERR 'Unknown Protocol Operation'\r\n", false),
+        ] {
+            assert!((0..reply.len()).all(|len| request.nats_success(&reply.as_bytes()[..len]).is_none()), "{reply}");
+            assert_eq!(request.nats_success(reply.as_bytes()), Some(expected), "{reply}");
+        }
+        assert!(!Request::Lock.is_proven_by(Protocol::Etcd, br#"{"header":{}}"#));
+    }
+}

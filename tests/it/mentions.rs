@@ -1,0 +1,51 @@
+//! Each `folkmoot` command in backticks, in a message or in the documentation, must exist.
+
+use std::fs;
+use std::path::Path;
+
+use clap::{Command, CommandFactory};
+use folkmoot::cli::Cli;
+
+use crate::harness::files::below;
+
+const FOLDERS: [&str; 4] = ["src", "core/src", "packaging", "docs"];
+/// These words continue a string or a comment on the next line, or they can stand before a subcommand.
+const IGNORED: [&str; 7] = ["", "//", "///", "//!", "#", "*", "--json"];
+
+/// Says why the words after `folkmoot` name no command. A group needs a subcommand, `--help` or `…`, unless
+/// `may_be_group` is true.
+fn problem(mut command: &Command, words: &str, may_be_group: bool) -> Option<&'static str> {
+    for word in words.split_whitespace().map(|word| word.trim_matches('\\')).filter(|word| !IGNORED.contains(word)) {
+        let Some(subcommand) = command.find_subcommand(word) else {
+            let is_name = word.starts_with(|first: char| first.is_ascii_lowercase()) && word != "help";
+            let takes_only_subcommands = command.has_subcommands() && command.get_positionals().next().is_none();
+            return (is_name && takes_only_subcommands).then_some("does not exist");
+        };
+        command = subcommand;
+    }
+    (command.is_subcommand_required_set() && !may_be_group).then_some("needs a subcommand")
+}
+
+#[test]
+fn each_command_in_a_message_or_a_page_exists() {
+    let (program, root) = (Cli::command(), Path::new(env!("CARGO_MANIFEST_DIR")));
+    assert_eq!(problem(&program, "config check", false), Some("does not exist"));
+    assert_eq!(problem(&program, "peers", false), Some("needs a subcommand"));
+    let files = FOLDERS.iter().flat_map(|folder| below(&root.join(folder))).chain([root.join("README.md")]);
+    let (mut count, mut wrong) = (0, Vec::new());
+    for file in files {
+        // Pictures are not text.
+        let Ok(text) = fs::read_to_string(&file) else { continue };
+        for (at, start) in ["`folkmoot ", "`sudo folkmoot "].into_iter().flat_map(|start| text.match_indices(start)) {
+            let words = text[at + start.len()..].split('`').next().unwrap();
+            // The comment of a module names the group that the module implements. It gives no advice.
+            let is_module_comment = text[..at].rsplit('\n').next().unwrap().starts_with("//!");
+            if let Some(problem) = problem(&program, words, is_module_comment) {
+                wrong.push(format!("{}: `folkmoot {words}` {problem}", file.display()));
+            }
+            count += 1;
+        }
+    }
+    assert!(count > 100, "found only {count} commands");
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
