@@ -1,17 +1,57 @@
 //! An index that maps each dot to its document. The dots of each replica are sorted by seq.
 //!
-//! The index is append-only and takes 12 bytes per dot. A superseded dot stays until the next compaction, so look into
-//! the document to see whether the dot is still live. A catch-up walks the index from the peer's clock upwards, so its
-//! cost depends on the difference and not on the size of the state.
+//! The index is append-only. Consecutive dots of one document form a *run*, which takes 12 bytes. A superseded dot
+//! stays until the next compaction, so look into the document to see whether the dot is still live. A catch-up walks
+//! the index from the peer's clock upwards, so its cost depends on the difference and not on the size of the state.
 
 use crate::clock::{Clock, Dot, Slot};
 
+/// Consecutive seqs that belong to one document.
+#[derive(Clone, Copy, Debug)]
+#[repr(C, packed(4))]
+struct Run {
+    /// The high 40 bits hold the first seq. The low 24 bits hold the number of further seqs.
+    seqs: u64,
+    document: u32,
+}
+
+impl Run {
+    const FURTHER_BITS: u32 = 24;
+    const FURTHER_MAX: u64 = (1 << Self::FURTHER_BITS) - 1;
+
+    fn new(first: u64, last: u64, document: u32) -> Self {
+        Self { seqs: first << Self::FURTHER_BITS | (last - first), document }
+    }
+
+    fn first(self) -> u64 {
+        self.seqs >> Self::FURTHER_BITS
+    }
+
+    fn last(self) -> u64 {
+        self.first() + (self.seqs & Self::FURTHER_MAX)
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 struct Postings {
-    seqs: Vec<u64>,
-    documents: Vec<u32>,
+    runs: Vec<Run>,
+    /// The number of seqs in all runs.
+    len: usize,
     /// The number of this replica's entries in the state. A compaction keeps only these.
     live: usize,
+}
+
+impl Postings {
+    fn push(&mut self, seq: u64, document: u32) {
+        match self.runs.last_mut() {
+            Some(run) if run.document == document && run.last() + 1 == seq && seq - run.first() <= Run::FURTHER_MAX => {
+                *run = Run::new(run.first(), seq, document);
+            }
+            _ => self.runs.push(Run::new(seq, seq, document)),
+        }
+        self.len += 1;
+        self.live += 1;
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -23,25 +63,26 @@ impl DotIndex {
     /// Adds a new dot. Add the dots of a replica in order.
     pub fn push(&mut self, dot: Dot, document: u32) {
         let postings = self.slot_mut(dot.slot());
-        debug_assert!(
-            postings.seqs.last().is_none_or(|last| *last < dot.seq()),
-            "dots come in order: {dot:?} after {:?}",
-            postings.seqs.last()
-        );
-        postings.seqs.push(dot.seq());
-        postings.documents.push(document);
-        postings.live += 1;
+        let last = postings.runs.last().map(|run| run.last());
+        debug_assert!(last < Some(dot.seq()), "dots come in order: {dot:?} after {last:?}");
+        postings.push(dot.seq(), document);
     }
 
     /// Adds an older dot, which a repair restored.
     pub fn insert(&mut self, dot: Dot, document: u32) {
-        let postings = self.slot_mut(dot.slot());
+        let (postings, seq) = (self.slot_mut(dot.slot()), dot.seq());
         postings.live += 1;
-        match postings.seqs.binary_search(&dot.seq()) {
-            Ok(at) => postings.documents[at] = document,
-            Err(at) => {
-                postings.seqs.insert(at, dot.seq());
-                postings.documents.insert(at, document);
+        let (at, new) = (postings.runs.partition_point(|run| run.last() < seq), Run::new(seq, seq, document));
+        match postings.runs.get(at).copied().filter(|run| run.first() <= seq) {
+            Some(run) if run.document == document => {}
+            Some(run) => {
+                let before = (run.first() < seq).then(|| Run::new(run.first(), seq - 1, run.document));
+                let after = (seq < run.last()).then(|| Run::new(seq + 1, run.last(), run.document));
+                postings.runs.splice(at..=at, [before, Some(new), after].into_iter().flatten());
+            }
+            None => {
+                postings.runs.insert(at, new);
+                postings.len += 1;
             }
         }
     }
@@ -62,40 +103,43 @@ impl DotIndex {
         let mut documents = Vec::new();
         for (i, postings) in self.postings.iter().enumerate() {
             let slot = Slot(i as u32);
-            let from = postings.seqs.partition_point(|seq| *seq <= low.get(slot));
-            let to =
-                high.map_or(postings.seqs.len(), |high| postings.seqs.partition_point(|seq| *seq <= high.get(slot)));
-            documents.extend_from_slice(postings.documents.get(from..to).unwrap_or_default());
+            let (low, high) = (low.get(slot), high.map_or(Dot::SEQ_MAX, |high| high.get(slot)));
+            if low < high {
+                let above = &postings.runs[postings.runs.partition_point(|run| run.last() <= low)..];
+                documents
+                    .extend(above[..above.partition_point(|run| run.first() <= high)].iter().map(|run| run.document));
+            }
         }
         distinct(documents)
     }
 
     /// The replica's highest seq in the index, or 0.
     pub fn last(&self, slot: Slot) -> u64 {
-        self.postings.get(slot.index()).and_then(|postings| postings.seqs.last()).copied().unwrap_or(0)
+        self.postings.get(slot.index()).and_then(|postings| postings.runs.last()).map_or(0, |run| run.last())
     }
 
     /// Returns true if more than half of the replica's postings are dead.
     pub fn wants_compaction(&self, slot: Slot) -> bool {
         const SLACK: usize = 1024;
-        self.postings.get(slot.index()).is_some_and(|postings| postings.seqs.len() > 2 * postings.live + SLACK)
+        self.postings.get(slot.index()).is_some_and(|postings| postings.len > 2 * postings.live + SLACK)
     }
 
     /// The documents in the postings of `slot`, each once.
     pub fn documents_of(&self, slot: Slot) -> Vec<u32> {
-        distinct(self.postings.get(slot.index()).map_or(Vec::new(), |postings| postings.documents.clone()))
+        let runs = self.postings.get(slot.index()).map_or(&[][..], |postings| &postings.runs);
+        distinct(runs.iter().map(|run| run.document).collect())
     }
 
     /// Replaces the postings of `slot` with `live`, the list of its live dots.
     pub fn compact(&mut self, slot: Slot, mut live: Vec<(u64, u32)>) {
         live.sort_unstable();
         let postings = self.slot_mut(slot);
-        postings.live = live.len();
-        (postings.seqs, postings.documents) = live.into_iter().unzip();
+        *postings = Postings::default();
+        live.into_iter().for_each(|(seq, document)| postings.push(seq, document));
     }
 
     pub fn bytes(&self) -> usize {
-        self.postings.iter().map(|postings| postings.seqs.capacity() * 8 + postings.documents.capacity() * 4).sum()
+        self.postings.iter().map(|postings| postings.runs.capacity() * size_of::<Run>()).sum()
     }
 
     fn slot_mut(&mut self, slot: Slot) -> &mut Postings {
@@ -115,6 +159,8 @@ fn distinct(mut documents: Vec<u32>) -> Vec<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ordered::OrderedMap;
+    use proptest::prelude::*;
 
     #[test]
     fn a_walk_names_each_document_above_the_clock_once() {
@@ -127,5 +173,32 @@ mod tests {
         assert_eq!(index.documents_between(&clock(2), None), [9]);
         assert_eq!(index.documents_between(&clock(1), Some(&clock(2))), [4]);
         assert!(index.documents_between(&clock(4), None).is_empty());
+    }
+
+    proptest! {
+        #[test]
+        fn runs_answer_like_a_map_from_seqs_to_documents(
+            pushes in prop::collection::vec((0u64..4, 0u32..2), 0..20),
+            inserts in prop::collection::vec((1u64..24, 0u32..4), 0..4),
+        ) {
+            let (mut index, mut model, mut seq) = (DotIndex::default(), OrderedMap::new(), 0);
+            for (gap, document) in pushes {
+                seq += 1 + gap / 3;
+                index.push(Dot::new(Slot(0), seq), document);
+                model.insert(seq, document);
+            }
+            for (seq, document) in inserts {
+                index.insert(Dot::new(Slot(0), seq), document);
+                model.insert(seq, document);
+            }
+            prop_assert_eq!(index.slot_mut(Slot(0)).len, model.len());
+            prop_assert_eq!(index.last(Slot(0)), model.keys().next_back().copied().unwrap_or(0));
+            let clock = |seq| [(Slot(0), seq)].into_iter().collect::<Clock>();
+            for (low, high) in (0..24).flat_map(|low| [0, low, low + 1, low + 3].map(|high| (low, high))) {
+                let within = model.iter().filter(|(seq, _)| low < **seq && **seq <= high);
+                let expected = distinct(within.map(|(_, document)| *document).collect());
+                prop_assert_eq!(index.documents_between(&clock(low), Some(&clock(high))), expected);
+            }
+        }
     }
 }
