@@ -126,7 +126,7 @@ fn rows(mut rest: &[u8]) -> impl Iterator<Item = (Option<Tree>, &[u8], &[u8])> {
 
 /// Reads a page of a document.
 pub fn page(bytes: &[u8]) {
-    if let Ok(page) = Page::from_bytes(1, bytes.to_vec()) {
+    if let Ok(page) = Page::from_bytes(1, bytes) {
         page.cells().flat_map(|cell| cell.entries()).for_each(drop);
     }
 }

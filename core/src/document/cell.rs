@@ -68,6 +68,7 @@ impl<'a> EntryRef<'a> {
         bytes.extend_from_slice(self.value.unwrap_or_default());
     }
 
+    #[inline]
     fn split_from(bytes: &'a [u8]) -> Option<(Self, &'a [u8])> {
         let (header, rest) = bytes.split_at_checked(ENTRY_HEADER)?;
         let word = |from: usize| u64::from_le_bytes(header[from..from + 8].try_into().unwrap_or_default());
@@ -86,6 +87,7 @@ pub struct CellRef<'a> {
 }
 
 impl<'a> CellRef<'a> {
+    #[inline]
     pub fn entries(&self) -> Entries<'a> {
         Entries { rest: self.packed }
     }
@@ -106,6 +108,7 @@ pub struct Entries<'a> {
 impl<'a> Iterator for Entries<'a> {
     type Item = EntryRef<'a>;
 
+    #[inline]
     fn next(&mut self) -> Option<EntryRef<'a>> {
         let (entry, rest) = EntryRef::split_from(self.rest)?;
         self.rest = rest;

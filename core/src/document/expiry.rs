@@ -26,7 +26,9 @@ pub const MARK_KEY: &[u8] = &[0, FieldKind::Existence as u8, 1];
 
 /// The marks of a document. There are several if both sides of a partition expired it.
 pub fn marks(document: &Document) -> impl Iterator<Item = EntryRef<'_>> {
-    document.cell(MARK_KEY).into_iter().flat_map(|cell| cell.valued())
+    // Most documents have no mark. This search ends at the second cell, but `Document::cell` would read the whole page.
+    let cell = document.cells_from(MARK_KEY).next().filter(|cell| cell.key == MARK_KEY);
+    CellRef { key: MARK_KEY, packed: cell.map_or(&[], |cell| cell.packed) }.valued()
 }
 
 /// True if a mark hides the document.

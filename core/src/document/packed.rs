@@ -1,11 +1,9 @@
 //! A document stores its cells in one or more pages.
 
-use std::sync::Arc;
-
 use smallvec::SmallVec;
 
 use super::cell::CellRef;
-use super::page::{Page, Place, is_before};
+use super::page::{Cells, Page, Place, is_before};
 
 /// The cells of a document, sorted by key.
 ///
@@ -14,7 +12,7 @@ use super::page::{Page, Place, is_before};
 #[derive(Clone, Debug, Default)]
 pub struct Document {
     /// Sorted by key. No page is empty.
-    pages: SmallVec<[Arc<Page>; 1]>,
+    pages: SmallVec<[Page; 1]>,
     next_page_id: u32,
 }
 
@@ -42,12 +40,12 @@ impl Document {
         let last_key = |page: &Page| page.cells().last().map(|cell| cell.key.to_vec());
         let disjoint = pages.windows(2).all(|pair| last_key(&pair[0]).as_deref() < pair[1].first_key());
         let next_page_id = pages.iter().map(|page| page.id).max().map_or(0, |id| id.wrapping_add(1));
-        disjoint.then(|| Self { pages: pages.into_iter().map(Arc::new).collect(), next_page_id })
+        disjoint.then(|| Self { pages: pages.into_iter().collect(), next_page_id })
     }
 
     /// Returns true if `other` is a copy of this document and neither has changed since.
     pub fn is_same(&self, other: &Self) -> bool {
-        self.pages.len() == other.pages.len() && self.pages.iter().zip(&other.pages).all(|(a, b)| Arc::ptr_eq(a, b))
+        self.pages.len() == other.pages.len() && self.pages.iter().zip(&other.pages).all(|(a, b)| a.is_same(b))
     }
 
     pub fn is_empty(&self) -> bool {
@@ -59,16 +57,23 @@ impl Document {
         self.pages.iter().map(|page| page.bytes().len()).sum()
     }
 
-    pub fn pages(&self) -> &[Arc<Page>] {
+    pub fn pages(&self) -> &[Page] {
         &self.pages
     }
 
-    pub fn page(&self, id: u32) -> Option<&Arc<Page>> {
+    pub fn page(&self, id: u32) -> Option<&Page> {
         self.pages.iter().find(|page| page.id == id)
     }
 
     pub fn cells(&self) -> impl Iterator<Item = CellRef<'_>> {
-        self.pages.iter().flat_map(|page| page.cells())
+        Cursor { cells: Cells::default(), later: self.pages.iter() }
+    }
+
+    /// Loads a document of one page into the CPU's cache. Call this before the first search in the document.
+    pub(crate) fn prefetch(&self) {
+        if let [page] = &self.pages[..] {
+            page.prefetch();
+        }
     }
 
     /// Returns all cells of one field, whatever their tag.
@@ -96,19 +101,17 @@ impl Document {
 
     /// The cells whose key starts with `prefix`.
     pub fn cells_with_prefix(&self, prefix: SmallVec<[u8; 32]>) -> impl Iterator<Item = CellRef<'_>> {
-        let first = self.page_for(&prefix).unwrap_or(0);
-        let within = prefix.clone();
-        self.pages[first..]
-            .iter()
-            .flat_map(|page| page.cells())
-            .skip_while(move |cell| is_before(cell.key, &prefix))
-            .take_while(move |cell| cell.key.starts_with(&within))
+        self.cursor(&prefix).take_while(move |cell| cell.key.starts_with(&prefix))
     }
 
     /// Returns the cells whose key is at least `bound`, sorted by key.
     pub fn cells_from<'a>(&'a self, bound: &[u8]) -> impl Iterator<Item = CellRef<'a>> {
-        let first = self.page_for(bound).unwrap_or(0);
-        self.pages[first..].iter().flat_map(|page| page.cells()).skip_while(move |cell| is_before(cell.key, bound))
+        self.cursor(bound)
+    }
+
+    fn cursor(&self, bound: &[u8]) -> Cursor<'_> {
+        let mut later = self.pages[self.page_for(bound).unwrap_or(0)..].iter();
+        Cursor { cells: later.next().map(|page| page.cells_from(bound)).unwrap_or_default(), later }
     }
 
     pub fn cell(&self, key: &[u8]) -> Option<CellRef<'_>> {
@@ -146,7 +149,7 @@ impl Document {
         if entries.is_empty() && matches!(place, Place::Vacant { .. }) {
             return Touched::Nothing;
         }
-        let page = Arc::make_mut(&mut self.pages[at]);
+        let page = &mut self.pages[at];
         let id = page.id;
         page.put(place, key, entries);
         if page.is_empty() {
@@ -158,7 +161,7 @@ impl Document {
         }
         let new_id = self.next_page_id;
         let upper = page.split(new_id);
-        self.pages.insert(at + 1, Arc::new(upper));
+        self.pages.insert(at + 1, upper);
         self.next_page_id = new_id.wrapping_add(1);
         Touched::Split(id, new_id)
     }
@@ -171,18 +174,38 @@ impl Document {
         self.next_page_id = self.next_page_id.wrapping_add(1);
         page.put(Place::Vacant { at: 0 }, key, entries);
         let id = page.id;
-        self.pages.push(Arc::new(page));
+        self.pages.push(page);
         Touched::Page(id)
     }
 
     /// Returns the page in which `key` belongs. This is the last page that starts at or before `key`. If all pages
     /// start after `key`, it is the first page. Returns `None` if there are no pages.
     fn page_for(&self, key: &[u8]) -> Option<usize> {
-        let starts_early = |page: &Arc<Page>| page.first_key().is_none_or(|first| !is_before(key, first));
+        let starts_early = |page: &Page| page.first_key().is_none_or(|first| !is_before(key, first));
         match self.pages.len() {
             0 => None,
             1 => Some(0),
             _ => Some(self.pages.partition_point(starts_early).saturating_sub(1)),
+        }
+    }
+}
+
+/// Iterates over the rest of one page, and then over the later pages.
+struct Cursor<'a> {
+    cells: Cells<'a>,
+    later: std::slice::Iter<'a, Page>,
+}
+
+impl<'a> Iterator for Cursor<'a> {
+    type Item = CellRef<'a>;
+
+    #[inline]
+    fn next(&mut self) -> Option<CellRef<'a>> {
+        loop {
+            if let Some(cell) = self.cells.next() {
+                return Some(cell);
+            }
+            self.cells = self.later.next()?.cells();
         }
     }
 }
@@ -232,6 +255,20 @@ mod tests {
         assert_eq!(document.entries_of(b"\x01a\x01"), packed(2, 9));
     }
 
+    #[test]
+    fn a_copy_differs_after_an_edit_that_needs_no_more_room() {
+        let mut document = Document::default();
+        document.put(b"\x01a\x01", &packed(1, 3));
+        document.put(b"\x01b\x01", &packed(2, 3));
+        for entries in [packed(3, 3), Vec::new()] {
+            let (snapshot, before) = (document.clone(), document.pages()[0].bytes().to_vec());
+            assert!(snapshot.is_same(&document));
+            document.put(b"\x01b\x01", &entries);
+            assert!(!snapshot.is_same(&document));
+            assert_eq!(snapshot.pages()[0].bytes(), before);
+        }
+    }
+
     proptest! {
         #[test]
         fn keys_are_ordered_like_byte_strings(
@@ -267,7 +304,11 @@ mod tests {
             let cells: Vec<_> = document.cells().map(|c| (c.key.to_vec(), c.packed.to_vec())).collect();
             prop_assert_eq!(&cells, &model.into_iter().collect::<Vec<_>>());
             prop_assert!(cells.iter().all(|(key, entries)| document.entries_of(key) == entries));
-            let pages = rows.into_iter().map(|(id, bytes)| Page::from_bytes(id, bytes).unwrap()).collect();
+            for bound in (0..41).map(|name| CellKey { field: &format!("f{name}"), tag: 1, sub: b"" }.encode()) {
+                let expected = cells.iter().map(|(key, _)| key.as_slice()).filter(|key| **key >= *bound);
+                prop_assert!(document.cells_from(&bound).map(|cell| cell.key).eq(expected));
+            }
+            let pages = rows.into_iter().map(|(id, bytes)| Page::from_bytes(id, &bytes).unwrap()).collect();
             let loaded = Document::from_pages(pages).unwrap();
             prop_assert_eq!(loaded.cells().map(|c| c.key.to_vec()).collect::<Vec<_>>(), cells.into_iter().map(|c| c.0).collect::<Vec<_>>());
         }

@@ -1,7 +1,9 @@
 //! A page stores many cells in one allocation, sorted by key.
 //!
 //! Each cell is encoded as `key length u16 | entries length u32 | key | entries`. A document with 20 small fields is
-//! one page of less than a kilobyte. A set of a million elements consists of many pages.
+//! one page of about a kilobyte. A set of a million elements consists of many pages.
+
+use std::sync::Arc;
 
 use super::cell::{CellKey, CellRef, entries_are_whole};
 
@@ -9,12 +11,18 @@ use super::cell::{CellKey, CellRef, entries_are_whole};
 pub const PAGE_BYTES_MAX: usize = 4096;
 
 const CELL_HEADER: usize = 6;
+const CACHE_LINE: usize = 64;
 
 /// A sorted sequence of cells. The `id` is unique within the document, and identifies the page's row on disk.
+///
+/// Copies of a page share their bytes until one of them changes.
 #[derive(Clone, Debug)]
 pub struct Page {
     pub id: u32,
-    bytes: Vec<u8>,
+    /// The cells take this many bytes of the buffer. The rest is spare.
+    len: u32,
+    /// An `Arc<Vec<u8>>` would cost each read one more cache miss.
+    buffer: Arc<[u8]>,
 }
 
 /// The position of an existing cell, or the position at which to insert a new cell.
@@ -31,12 +39,16 @@ pub struct MalformedPage;
 
 impl Page {
     pub(super) fn new(id: u32) -> Self {
-        Self { id, bytes: Vec::new() }
+        Self { id, len: 0, buffer: Arc::default() }
+    }
+
+    fn copied_from(id: u32, bytes: &[u8]) -> Self {
+        Self { id, len: bytes.len() as u32, buffer: bytes.into() }
     }
 
     /// Validates bytes that were read from disk, and builds a page from them.
-    pub fn from_bytes(id: u32, bytes: Vec<u8>) -> Result<Self, MalformedPage> {
-        let page = Self { id, bytes };
+    pub fn from_bytes(id: u32, bytes: &[u8]) -> Result<Self, MalformedPage> {
+        let page = Self::copied_from(id, bytes);
         let (mut end, mut last): (usize, &[u8]) = (0, &[]);
         for cell in page.cells() {
             let rising = cell.key > last;
@@ -46,24 +58,49 @@ impl Page {
             end += packed_len(&cell);
             last = cell.key;
         }
-        if end == page.bytes.len() { Ok(page) } else { Err(MalformedPage) }
+        if end == bytes.len() { Ok(page) } else { Err(MalformedPage) }
     }
 
+    #[inline]
     pub fn bytes(&self) -> &[u8] {
-        &self.bytes
+        &self.buffer[..self.len as usize]
     }
 
     pub fn is_empty(&self) -> bool {
-        self.bytes.is_empty()
+        self.len == 0
     }
 
-    /// The memory that this page uses, including spare capacity.
+    /// The memory that this page has allocated: its cells, spare capacity, and two reference counts.
     pub fn allocated(&self) -> usize {
-        self.bytes.capacity() + size_of::<Self>()
+        self.buffer.len() + 2 * size_of::<usize>()
     }
 
+    /// Returns true if `other` is a copy of this page and neither has changed since.
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.buffer, &other.buffer)
+    }
+
+    /// Loads the page into the CPU's cache. The cache misses of this loop overlap. A search would wait for each miss in
+    /// turn, because a cell's position depends on the cell before it.
+    pub(super) fn prefetch(&self) {
+        let bytes = &self.bytes()[..PAGE_BYTES_MAX.min(self.len as usize)];
+        std::hint::black_box(bytes.as_chunks::<CACHE_LINE>().0.iter().fold(0, |all, line| all | line[0]));
+    }
+
+    #[inline]
     pub fn cells(&self) -> Cells<'_> {
-        Cells { rest: &self.bytes }
+        Cells { rest: self.bytes() }
+    }
+
+    /// The cells whose key is at least `bound`.
+    pub(super) fn cells_from(&self, bound: &[u8]) -> Cells<'_> {
+        let mut cells = self.cells();
+        loop {
+            let rest = cells.rest;
+            if !cells.next().is_some_and(|cell| is_before(cell.key, bound)) {
+                return Cells { rest };
+            }
+        }
     }
 
     pub(super) fn first_key(&self) -> Option<&[u8]> {
@@ -72,22 +109,18 @@ impl Page {
 
     pub(super) fn place(&self, key: &[u8]) -> Place {
         // Most keys exist, and it is faster to test for equality than for order.
-        if let Some(found) = self.find(key) {
-            return found;
-        }
-        let before = self.cells().take_while(|cell| is_before(cell.key, key));
-        Place::Vacant { at: before.map(|cell| packed_len(&cell)).sum() }
+        self.find(key).unwrap_or_else(|| Place::Vacant { at: self.bytes().len() - self.cells_from(key).rest.len() })
     }
 
     /// The place of an existing cell. Keys differ most at their ends, so the ends are compared first.
     pub(super) fn find(&self, key: &[u8]) -> Option<Place> {
         let end_of_key = key.last_chunk::<8>();
-        let mut rest = self.bytes.as_slice();
+        let mut rest = self.bytes();
         while let Some((header, cell)) = rest.split_first_chunk::<CELL_HEADER>() {
             let (key_len, packed_len) = lengths(header);
             let (name, after) = cell.split_at_checked(key_len)?;
             if key_len == key.len() && name.last_chunk::<8>() == end_of_key && name == key {
-                let start = self.bytes.len() - rest.len();
+                let start = self.bytes().len() - rest.len();
                 return Some(Place::Found { start, end: start + CELL_HEADER + key_len + packed_len });
             }
             rest = after.get(packed_len..)?;
@@ -96,9 +129,10 @@ impl Page {
     }
 
     /// The cell at `place`. `key_len` must be the length of the key that was looked up.
+    #[inline]
     pub(super) fn cell_at(&self, place: Place, key_len: usize) -> Option<CellRef<'_>> {
         let Place::Found { start, end } = place else { return None };
-        let (key, packed) = self.bytes[start + CELL_HEADER..end].split_at(key_len);
+        let (key, packed) = self.buffer[start + CELL_HEADER..end].split_at(key_len);
         Some(CellRef { key, packed })
     }
 
@@ -109,43 +143,42 @@ impl Page {
             Place::Vacant { at } => (at, at),
         };
         if entries.is_empty() {
-            self.bytes.drain(start..end);
+            self.make_room(start, end, 0);
             return;
         }
-        let len = CELL_HEADER + key.len() + entries.len();
-        self.make_room(start, end, len);
-        let cell = &mut self.bytes[start..start + len];
+        let cell = self.make_room(start, end, CELL_HEADER + key.len() + entries.len());
         cell[..2].copy_from_slice(&(key.len() as u16).to_le_bytes());
         cell[2..6].copy_from_slice(&(entries.len() as u32).to_le_bytes());
         cell[6..6 + key.len()].copy_from_slice(key);
         cell[6 + key.len()..].copy_from_slice(entries);
     }
 
-    /// Changes the length of `start..end` to `len` bytes. Reserves little spare capacity, because there are at least as
-    /// many pages as documents.
-    fn make_room(&mut self, start: usize, end: usize, len: usize) {
-        let (old_len, have) = (self.bytes.len(), end - start);
-        if len > have {
-            let more = len - have;
-            if self.bytes.capacity() < old_len + more {
-                self.bytes.reserve_exact(more + (old_len + more) / 16);
-            }
-            self.bytes.resize(old_len + more, 0);
-            self.bytes.copy_within(end..old_len, end + more);
-        } else if len < have {
-            self.bytes.copy_within(end..old_len, start + len);
-            self.bytes.truncate(old_len - (have - len));
+    /// Changes the length of `start..end` to `len` bytes, and returns these bytes. Reserves little spare capacity,
+    /// because there are at least as many pages as documents.
+    fn make_room(&mut self, start: usize, end: usize, len: usize) -> &mut [u8] {
+        let old_len = self.len as usize;
+        let new_len = old_len - (end - start) + len;
+        if new_len > self.buffer.len() {
+            let mut grown = vec![0; new_len + new_len / 16];
+            grown[..old_len].copy_from_slice(self.bytes());
+            self.buffer = grown.into();
         }
+        self.len = new_len as u32;
+        let buffer = Arc::make_mut(&mut self.buffer);
+        if new_len != old_len {
+            buffer.copy_within(end..old_len, start + len);
+        }
+        &mut buffer[start..start + len]
     }
 
     /// Returns true if the page exceeds its size limit and can be split between cells.
     pub(super) fn wants_split(&self) -> bool {
-        self.bytes.len() > PAGE_BYTES_MAX && self.cells().nth(1).is_some()
+        self.bytes().len() > PAGE_BYTES_MAX && self.cells().nth(1).is_some()
     }
 
     /// Moves the upper half into a new page.
     pub(super) fn split(&mut self, id: u32) -> Page {
-        let (mut at, middle) = (0, self.bytes.len() / 2);
+        let (mut at, middle) = (0, self.bytes().len() / 2);
         for cell in self.cells() {
             let end = at + packed_len(&cell);
             if at > 0 && end > middle {
@@ -154,25 +187,33 @@ impl Page {
             at = end;
         }
         // If the last cell is larger than half of the page, nothing would be left for the new page.
-        if at == self.bytes.len() {
+        if at == self.bytes().len() {
             at -= self.cells().last().as_ref().map_or(0, packed_len);
         }
-        let upper = Page { id, bytes: self.bytes[at..].to_vec() };
-        self.bytes.truncate(at);
-        self.bytes.shrink_to_fit();
+        let (lower, upper) = self.bytes().split_at(at);
+        let upper = Self::copied_from(id, upper);
+        *self = Self::copied_from(self.id, lower);
         upper
     }
 }
 
 /// The same as `key < bound`, but faster for short keys, because it does not call `memcmp`.
-pub(super) fn is_before(mut key: &[u8], mut bound: &[u8]) -> bool {
-    while let (Some((a, key_rest)), Some((b, bound_rest))) = (key.split_first_chunk(), bound.split_first_chunk()) {
+#[inline]
+pub(super) fn is_before(key: &[u8], bound: &[u8]) -> bool {
+    let Some(last) = key.len().min(bound.len()).checked_sub(8) else { return key.iter().lt(bound) };
+    let word = |bytes: &[u8], at: usize| bytes[at..].first_chunk().map_or(0, |word| u64::from_be_bytes(*word));
+    let mut at = 0;
+    loop {
+        let (a, b) = (word(key, at), word(bound, at));
         if a != b {
-            return u64::from_be_bytes(*a) < u64::from_be_bytes(*b);
+            return a < b;
         }
-        (key, bound) = (key_rest, bound_rest);
+        if at == last {
+            return key.len() < bound.len();
+        }
+        // The last word may overlap the one before it.
+        at = last.min(at + 8);
     }
-    key.iter().lt(bound)
 }
 
 fn packed_len(cell: &CellRef<'_>) -> usize {
@@ -180,13 +221,14 @@ fn packed_len(cell: &CellRef<'_>) -> usize {
 }
 
 /// The lengths of a cell's key and of its entries.
+#[inline]
 fn lengths(header: &[u8; CELL_HEADER]) -> (usize, usize) {
     let [a, b, c, d, e, f] = *header;
     (u16::from_le_bytes([a, b]) as usize, u32::from_le_bytes([c, d, e, f]) as usize)
 }
 
 /// Iterates over cells, sorted by key.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Cells<'a> {
     rest: &'a [u8],
 }
@@ -194,6 +236,7 @@ pub struct Cells<'a> {
 impl<'a> Iterator for Cells<'a> {
     type Item = CellRef<'a>;
 
+    #[inline]
     fn next(&mut self) -> Option<CellRef<'a>> {
         let (header, rest) = self.rest.split_first_chunk::<CELL_HEADER>()?;
         let (key_len, packed_len) = lengths(header);

@@ -21,7 +21,7 @@ pub enum DiskWrite {
 pub struct Flush {
     pub(super) rows: WriteBatch,
     /// The changed pages. They share their memory with the state, so the replica does not spend time on copies.
-    pub(super) pages: Vec<(Arc<str>, Arc<Page>)>,
+    pub(super) pages: Vec<(Arc<str>, Page)>,
     /// True if this flush is also a commit. It then contains changes that are not in the log.
     pub is_commit: bool,
     /// The record of this commit, for the archive. It has no batches if they exceeded the limit.

@@ -62,10 +62,15 @@ impl DirtyRows {
         // Between two flushes, the same pages are added many times. Remove duplicates, so that the list grows to at
         // most twice the number of distinct pages.
         if self.pages.len() > (2 * self.distinct_pages).max(4096) {
-            self.pages.sort_unstable();
-            self.pages.dedup();
+            self.remove_duplicates();
             self.distinct_pages = self.pages.len();
         }
+    }
+
+    fn remove_duplicates(&mut self) {
+        // One number sorts without branches, which is faster than a pair.
+        self.pages.sort_unstable_by_key(|(document, page)| u64::from(*document) << 32 | u64::from(*page));
+        self.pages.dedup();
     }
 
     pub fn gone(&mut self, name: &Arc<str>, page: u32) {
@@ -80,6 +85,9 @@ pub(in crate::engine) fn page_key(name: &str, page: u32) -> Vec<u8> {
     key.extend_from_slice(&page.to_be_bytes());
     key
 }
+
+/// A flush loads this many pages into the CPU's cache before it takes them.
+const PREFETCHED_PAGES: usize = 32;
 
 /// The cluster id is stored under this key in `meta`.
 pub const CLUSTER: &[u8] = b"cluster";
@@ -157,13 +165,14 @@ impl State {
         for key in std::mem::take(&mut self.dirty.gone) {
             rows.remove(Tree::Cells, key);
         }
-        let mut pages = std::mem::take(&mut self.dirty.pages);
-        pages.sort_unstable();
-        pages.dedup();
-        for (at, page) in pages {
-            let stored = self.stored(at);
-            if let Some(page) = stored.document.page(page) {
-                flush.pages.push((stored.name.clone(), page.clone()));
+        self.dirty.remove_duplicates();
+        for pages in std::mem::take(&mut self.dirty.pages).chunks(PREFETCHED_PAGES) {
+            pages.iter().for_each(|(at, _)| self.prefetch(&[*at]));
+            for (at, page) in pages {
+                let stored = self.stored(*at);
+                if let Some(page) = stored.document.page(*page) {
+                    flush.pages.push((stored.name.clone(), page.clone()));
+                }
             }
         }
         for (slot, _) in self.replica_table.iter() {
@@ -368,7 +377,7 @@ impl Loader {
             self.end_document()?;
             self.name = name.to_owned();
         }
-        let page = Page::from_bytes(u32::from_be_bytes(*id), value.to_vec());
+        let page = Page::from_bytes(u32::from_be_bytes(*id), value);
         let page = page.map_err(|_| DecodeError::Bounds("a page"))?;
         let state = &self.loaded.state;
         let known = |dot: Dot| state.clock.covers(dot) && dot.slot().index() < state.replica_table.len();
