@@ -65,6 +65,7 @@ impl Clock {
         matches!(self.compare(other), Order::Equal | Order::After)
     }
 
+    #[inline]
     pub fn compare(&self, other: &Clock) -> Order {
         let common = self.seqs.len().min(other.seqs.len());
         // The loop over the common part has no branches, so that it compiles to vector code. Seqs have 40 bits, so a
@@ -83,6 +84,7 @@ impl Clock {
     }
 
     /// Sets each entry to the maximum of the two clocks.
+    #[inline]
     pub fn join(&mut self, other: &Clock) {
         if self.seqs.len() < other.seqs.len() {
             self.seqs.resize(other.seqs.len(), 0);

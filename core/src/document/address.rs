@@ -34,22 +34,13 @@ pub enum AddressError {
 
 impl Address {
     pub fn new(collection: &str, id: &str) -> Result<Self, AddressError> {
-        check_collection(collection)?;
-        if id.is_empty() || id.len() > ID_BYTES_MAX {
-            return Err(AddressError::IdLength(id.len()));
-        }
-        if let Some(control) = id.chars().find(|c| c.is_control()) {
-            return Err(AddressError::IdControl(control as u32));
-        }
-        if has_dot_segment(id) {
-            return Err(AddressError::IdDots);
-        }
-        Ok(Self { text: format!("{collection}/{id}").into(), collection_len: collection.len() as u8 })
+        check_parts(collection, id)?;
+        Ok(Self { text: [collection, "/", id].concat().into(), collection_len: collection.len() as u8 })
     }
 
     pub fn parse(text: &str) -> Result<Self, AddressError> {
         let (collection, id) =
-            text.split_once('/').ok_or_else(|| AddressError::NoSlash(text.chars().take(80).collect()))?;
+            split_name(text).ok_or_else(|| AddressError::NoSlash(text.chars().take(80).collect()))?;
         Self::new(collection, id)
     }
 
@@ -66,10 +57,26 @@ impl Address {
     }
 }
 
+/// Returns true if [`Address::parse`] accepts the name. It copies nothing, because every decoded op needs this check.
+pub(super) fn is_address(name: &str) -> bool {
+    split_name(name).is_some_and(|(collection, id)| check_parts(collection, id).is_ok())
+}
+
+fn check_parts(collection: &str, id: &str) -> Result<(), AddressError> {
+    check_collection(collection)?;
+    if id.is_empty() || id.len() > ID_BYTES_MAX {
+        return Err(AddressError::IdLength(id.len()));
+    }
+    if let Some(control) = id.chars().find(|c| c.is_control()) {
+        return Err(AddressError::IdControl(control as u32));
+    }
+    if has_dot_segment(id) { Err(AddressError::IdDots) } else { Ok(()) }
+}
+
 /// Returns true if the name has a `.` or `..` between slashes. HTTP clients remove such segments from a URL, even if
 /// they are percent-encoded (WHATWG URL, section 4.4). So the request would go to a different path.
 pub fn has_dot_segment(name: &str) -> bool {
-    name.split('/').any(|segment| matches!(segment, "." | ".."))
+    name.as_bytes().split(|byte| *byte == b'/').any(|segment| matches!(segment, b"." | b".."))
 }
 
 /// Checks that the name matches `[a-z][a-z0-9_-]{0,63}`.
@@ -101,10 +108,16 @@ impl fmt::Debug for Address {
     }
 }
 
-/// The part of a document's name before the first slash. Each write needs it several times, and this loop is faster for
-/// short names than `split`.
+/// The part of a document's name before the first slash.
 pub fn collection_of(name: &str) -> &str {
-    name.bytes().position(|byte| byte == b'/').map_or(name, |end| &name[..end])
+    split_name(name).map_or(name, |(collection, _)| collection)
+}
+
+/// Splits a document's name at the first slash. Each write needs this several times, and this loop is faster for short
+/// names than `split_once`.
+#[inline]
+pub(crate) fn split_name(name: &str) -> Option<(&str, &str)> {
+    name.bytes().position(|byte| byte == b'/').map(|slash| (&name[..slash], &name[slash + 1..]))
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@
 
 use smallvec::SmallVec;
 
-use super::address::{Address, COLLECTION_BYTES_MAX, ID_BYTES_MAX};
+use super::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX, is_address};
 use super::cell::CellKey;
 use super::codec::{DecodeError, Reader, Writer};
 use crate::clock::{Dot, HybridTime, ReplicaId, ReplicaTable, Slot};
@@ -255,12 +255,14 @@ impl<'a, N: Naming> Iterator for OpReader<'a, N> {
 
 /// Writes a document's name and a cell's key. `last` is the previous name. A repeated name is written as an empty
 /// string.
+#[inline]
 pub fn write_cell_name(writer: &mut Writer, last: &mut String, document: &str, key: &[u8]) {
     if last == document {
         writer.varint(0);
     } else {
         writer.slice(document.as_bytes());
-        document.clone_into(last);
+        last.clear();
+        last.push_str(document);
     }
     writer.slice(key);
 }
@@ -280,7 +282,7 @@ pub fn read_cell_name<'a>(reader: &mut Reader<'a>, last: &mut &'a str) -> Result
 /// Returns an error if the document name is invalid.
 pub fn check_name(name: &str) -> Result<(), DecodeError> {
     let fits = name.len() <= COLLECTION_BYTES_MAX + 1 + ID_BYTES_MAX;
-    if fits && Address::parse(name).is_ok() { Ok(()) } else { Err(DecodeError::Bounds("a document's name")) }
+    if fits && is_address(name) { Ok(()) } else { Err(DecodeError::Bounds("a document's name")) }
 }
 
 /// The hash that a replica signs for a batch. It is also the head of the replica's chain after the batch:

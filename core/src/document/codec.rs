@@ -41,6 +41,7 @@ impl Writer {
         Self::default()
     }
 
+    #[inline]
     pub fn u8(&mut self, value: u8) {
         self.bytes.push(value);
     }
@@ -50,6 +51,7 @@ impl Writer {
     }
 
     /// Writes a LEB128 number: seven bits in each byte, the lowest first.
+    #[inline]
     pub fn varint(&mut self, mut value: u64) {
         while value >= 0x80 {
             self.bytes.push(value as u8 | 0x80);
@@ -59,21 +61,25 @@ impl Writer {
     }
 
     /// Writes a signed number (zigzag). The closer it is to 0, the fewer bytes it takes.
+    #[inline]
     pub fn signed(&mut self, value: i64) {
         self.varint((value << 1 ^ value >> 63) as u64);
     }
 
+    #[inline]
     pub fn raw(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }
 
     /// Writes the length, then the bytes.
+    #[inline]
     pub fn slice(&mut self, bytes: &[u8]) {
         self.varint(bytes.len() as u64);
         self.raw(bytes);
     }
 
     /// Writes the length + 1, then the bytes. `None` is written as 0.
+    #[inline]
     pub fn optional_slice(&mut self, bytes: Option<&[u8]>) {
         match bytes {
             None => self.varint(0),
@@ -105,6 +111,7 @@ impl<'a> Reader<'a> {
         self.rest
     }
 
+    #[inline]
     pub fn raw(&mut self, len: usize) -> Result<&'a [u8], DecodeError> {
         let (head, rest) = self.rest.split_at_checked(len).ok_or(DecodeError::Truncated)?;
         self.rest = rest;
@@ -117,6 +124,7 @@ impl<'a> Reader<'a> {
         Ok(*head)
     }
 
+    #[inline]
     pub fn u8(&mut self) -> Result<u8, DecodeError> {
         Ok(self.array::<1>()?[0])
     }
@@ -125,6 +133,7 @@ impl<'a> Reader<'a> {
         Ok(u64::from_le_bytes(self.array()?))
     }
 
+    #[inline]
     pub fn varint(&mut self) -> Result<u64, DecodeError> {
         let mut value = 0u64;
         for shift in (0..64).step_by(7) {
@@ -141,6 +150,7 @@ impl<'a> Reader<'a> {
         Err(DecodeError::Bounds("a varint"))
     }
 
+    #[inline]
     pub fn signed(&mut self) -> Result<i64, DecodeError> {
         let n = self.varint()?;
         Ok((n >> 1) as i64 ^ -((n & 1) as i64))
@@ -148,17 +158,20 @@ impl<'a> Reader<'a> {
 
     /// Reads the number of items that follow. Each item takes at least `bytes_each` bytes. Fails if the remaining input
     /// is too short for that many items. So the caller can safely allocate memory for all items.
+    #[inline]
     pub fn count(&mut self, bytes_each: usize) -> Result<usize, DecodeError> {
         let count = self.varint()?;
         let fits = count <= (self.rest.len() / bytes_each.max(1)) as u64;
         if fits { Ok(count as usize) } else { Err(DecodeError::Bounds("a count")) }
     }
 
+    #[inline]
     pub fn slice(&mut self) -> Result<&'a [u8], DecodeError> {
         let len = self.count(1)?;
         self.raw(len)
     }
 
+    #[inline]
     pub fn optional_slice(&mut self) -> Result<Option<&'a [u8]>, DecodeError> {
         match self.varint()? {
             0 => Ok(None),

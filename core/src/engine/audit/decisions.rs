@@ -9,6 +9,7 @@ use super::events::{MANUAL, nodes, present, text};
 use super::log::brief;
 use crate::clock::{Dot, HybridTime, NodeId};
 use crate::conflict::policy::To;
+use crate::document::address::split_name;
 use crate::engine::conflicts::escalation::{COLLECTION, ESCALATED};
 use crate::engine::{Now, Replica};
 use crate::history::audit::detail::{BEFORE, NODES, STRATEGY, VALUE};
@@ -20,7 +21,7 @@ impl Replica {
         if !self.audit.awake {
             return;
         }
-        match name.split_once('/') {
+        match split_name(name) {
             Some((COLLECTION, id)) => self.record_decision(id, name, now),
             Some(("policies" | "schemas", _)) => self.record_definition(name, now),
             _ => {}
