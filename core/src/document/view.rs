@@ -6,13 +6,16 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value as Json};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::cell::{CellRef, FIELD_BYTES_MAX};
+use super::cell::{CellKey, CellRef, FIELD_BYTES_MAX};
 use super::expiry::is_expired;
 use super::packed::Document;
 use super::reading::{self, Seen, in_use, keys, see};
 use super::schema::{Field, Schema};
 use crate::clock::{Dot, ReplicaTable};
 use crate::crdt::{FieldKind, Live, Value, based, register};
+
+/// A read reserves room for this many fields at its start.
+const FIELDS_EXPECTED: usize = 16;
 
 /// The contents of a document.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
@@ -55,15 +58,45 @@ pub fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Json
 impl DocumentView {
     /// Returns `None` if the document was deleted, or if this node has not seen its creation.
     pub fn of(document: &Document, schema: &Schema, replica_table: &ReplicaTable) -> Option<Self> {
-        exists(document).then(|| {
-            let mut view = Self::default();
-            for_each_field(document, replica_table, |name, seen| view.add(name, seen, schema, replica_table));
-            // The cells are sorted by the length of the field's name first. Readers expect the fields to be sorted by
-            // name.
-            view.fields.sort_keys();
-            view.inferred.sort();
-            view
-        })
+        document.prefetch();
+        if !exists(document) {
+            return None;
+        }
+        let (mut view, mut fields, mut seen) = (Self::default(), Vec::with_capacity(FIELDS_EXPECTED), Vec::new());
+        let mut cells = document.cells().peekable();
+        while let Some(cell) = cells.next() {
+            let Some(name) = CellKey::decode(cell.key).map(|key| key.field) else { continue };
+            let is_of_field = |next: &CellRef<'_>| next.key.starts_with(&cell.key[..=name.len()]);
+            let value = match single_value(cell, name).filter(|_| !cells.peek().is_some_and(is_of_field)) {
+                Some(value) => Value::decode(value).ok().map(Value::into_json),
+                None => {
+                    let of_field = std::iter::once(cell).chain(std::iter::from_fn(|| cells.next_if(is_of_field)));
+                    let known = of_field.filter_map(|cell| Some(see(cell, replica_table)?.1));
+                    seen.clear();
+                    seen.extend(known.filter(|cell| cell.kind != FieldKind::Existence));
+                    view.read(name, &seen, schema, replica_table)
+                }
+            };
+            if let Some(value) = value {
+                fields.push((name.to_owned(), value));
+            }
+        }
+        Some(view.with_fields(fields, schema))
+    }
+
+    fn with_fields(mut self, mut fields: Vec<(String, Json)>, schema: &Schema) -> Self {
+        // The cells are sorted by the length of the field's name first. Readers expect the fields to be sorted by name.
+        fields.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+        self.inferred.reserve(fields.len().saturating_sub(schema.fields.len()));
+        for (name, _) in &fields {
+            match schema.field(name) {
+                Some(declared) => self.ttl_ms.extend(declared.ttl_ms.map(|ttl_ms| (name.clone(), ttl_ms))),
+                None => self.inferred.push(name.clone()),
+            }
+        }
+        // A map is built faster from all its entries at once.
+        self.fields = fields.into_iter().collect();
+        self
     }
 
     /// Fields whose newest write is older than their time to live. They keep their values. `age_ms` returns the age of
@@ -73,19 +106,15 @@ impl DocumentView {
         expired.map(|(name, _)| name.clone()).collect()
     }
 
-    fn add(&mut self, name: &str, seen: &[Seen<'_>], schema: &Schema, replica_table: &ReplicaTable) {
-        let declared = schema.field(name);
-        let Some(used) = in_use(seen, declared) else { return };
-        let Some(value) = reading::read(seen, &used) else { return };
-        self.fields.insert(name.to_owned(), value);
+    /// Returns the value of a field. Notes its siblings, and whether a quorum decides it.
+    fn read(&mut self, name: &str, seen: &[Seen<'_>], schema: &Schema, replica_table: &ReplicaTable) -> Option<Json> {
+        let used = in_use(seen, schema.field(name))?;
+        let value = reading::read(seen, &used)?;
         if used.kind == FieldKind::Quorum {
             self.decided.push(name.to_owned());
         }
-        if declared.is_none() {
-            self.inferred.push(name.to_owned());
-        }
-        self.ttl_ms.extend(declared.and_then(|declared| declared.ttl_ms).map(|ttl_ms| (name.to_owned(), ttl_ms)));
         self.add_siblings(name, seen, &used, replica_table);
+        Some(value)
     }
 
     fn add_siblings(&mut self, name: &str, seen: &[Seen<'_>], used: &Field, replica_table: &ReplicaTable) {
@@ -132,32 +161,28 @@ impl FieldValue {
         if name.bytes().any(|byte| byte == b'.') {
             return Self::Contested;
         }
-        if let Some(value) = Self::single(document, name) {
+        if let Some(value) = document.only_cell_of(name).and_then(|cell| single_value(cell, name)) {
             return Value::decode(value).map_or(Self::Missing, |value| Self::Plain(value.into_json()));
         }
         let mut view = DocumentView::default();
-        view.add(name, &reading::cells(document, name, replica_table), schema, replica_table);
-        if view.siblings.is_empty() {
-            view.fields.remove(name).map_or(Self::Missing, Self::Plain)
-        } else {
-            Self::Contested
-        }
+        let value = view.read(name, &reading::cells(document, name, replica_table), schema, replica_table);
+        if view.siblings.is_empty() { value.map_or(Self::Missing, Self::Plain) } else { Self::Contested }
     }
+}
 
-    /// The encoded value of a field that is one register with one entry. Most fields are like this.
-    fn single<'a>(document: &'a Document, name: &str) -> Option<&'a [u8]> {
-        let cell = document.only_cell_of(name)?;
-        let registers = [FieldKind::Contested.tag(), FieldKind::Lww.tag()];
-        let is_register = matches!(cell.key[1 + name.len()..], [tag] if registers.contains(&tag));
-        let mut values = cell.entries().filter_map(|entry| entry.value);
-        values.next().filter(|_| is_register && values.next().is_none())
-    }
+/// The encoded value of a cell of the field `name`, if the cell is a register with one value. If the field has no other
+/// cell, readers see this value, whatever the schema says. Most fields are like this.
+fn single_value<'a>(cell: CellRef<'a>, name: &str) -> Option<&'a [u8]> {
+    let registers = [FieldKind::Contested.tag(), FieldKind::Lww.tag()];
+    let is_register = matches!(cell.key[1 + name.len()..], [tag] if registers.contains(&tag));
+    let mut values = cell.entries().filter_map(|entry| entry.value);
+    values.next().filter(|_| is_register && values.next().is_none())
 }
 
 /// The names of the fields that have a value. A name can repeat several times in a row.
 pub fn field_names(document: &Document) -> impl Iterator<Item = &str> {
     let keys = document.cells().filter(|cell| cell.valued().next().is_some());
-    keys.filter_map(|cell| Some(super::CellKey::decode(cell.key)?.field)).filter(|name| !name.is_empty())
+    keys.filter_map(|cell| Some(CellKey::decode(cell.key)?.field)).filter(|name| !name.is_empty())
 }
 
 fn sibling(entry: &Live<'_>, value: Json, replica_table: &ReplicaTable) -> Sibling {
