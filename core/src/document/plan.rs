@@ -58,6 +58,7 @@ pub fn plan(
 
 impl<'a> Planner<'a> {
     fn plan(self, document: &Document, write: &Write, out: &mut Vec<PlannedOp>) -> Result<(), PlanError> {
+        document.prefetch();
         let exists = exists(document);
         match write {
             Write::Put(fields) if exists => {
@@ -189,6 +190,9 @@ impl<'a> Planner<'a> {
     /// A field may still have a value from before its type was declared. A partial edit, such as `incr` or `add`,
     /// needs that value in the declared type. So this function first adds a `set` that converts the value.
     fn with_conversions<'e>(self, document: &Document, edits: &'e [Edit]) -> Result<Cow<'e, [Edit]>, PlanError> {
+        if !edits.iter().any(|edit| edit.is_partial() && self.schema.field(edit.field()).is_some()) {
+            return Ok(Cow::Borrowed(edits));
+        }
         let mut names = OrderedSet::new();
         let mut converted = Vec::new();
         for edit in edits.iter().filter(|edit| names.insert(edit.field())) {

@@ -229,6 +229,7 @@ impl Replica {
         }
         replica.consensus.watch_all_accepted(now);
         replica.grow_tree();
+        replica.state.note_clock();
         replica.settle(now);
         replica
     }
@@ -244,6 +245,8 @@ impl Replica {
             Input::Forged { replica, seq } => self.on_forged(replica, seq, now),
             Input::Tick => self.on_tick(now),
         }
+        // Local writes skip this step. They move only one entry of the clock, so the next digest is still cheap.
+        self.state.note_clock();
         self.settle(now);
     }
 
@@ -296,7 +299,6 @@ impl Replica {
     /// Runs after every input. Emits changes, sends and stores what is due, and schedules the next tick.
     pub(super) fn settle(&mut self, now: Now) {
         self.offer_salvaged_if_due(now);
-        self.state.note_clock();
         self.tell_changes(now);
         self.index_if_due();
         self.flush_group_if_due(now);

@@ -11,9 +11,10 @@ use super::{Event, Now, Replica};
 use crate::conflict::advisor::TrainedModel;
 use crate::conflict::detect::across;
 use crate::conflict::{Judge, Policies, Policy};
+use crate::document::address::split_name;
 use crate::document::builtin::{builtins, in_force};
 use crate::document::{CellKey, DocumentView, Schema};
-use crate::ordered::OrderedMap;
+use crate::ordered::{OrderedMap, OrderedSet};
 
 pub const COLLECTION: &str = "schemas";
 /// Policies choose the resolvers of conflicts.
@@ -63,8 +64,8 @@ pub struct Schemas {
     judges: OrderedMap<Box<str>, Arc<Judge>>,
     no_judge: Arc<Judge>,
     pub(super) policies: Policies,
-    /// True if any schema has rules.
-    pub(super) ruled: bool,
+    /// The collections that have rules, and the collections that these rules read.
+    pub(super) ruled: OrderedSet<Box<str>>,
     /// The hash of each declared schema.
     hashes: OrderedMap<Box<str>, u64>,
     /// `None`: no model was trained, and the advisor is off.
@@ -79,7 +80,7 @@ impl Default for Schemas {
             builtins().iter().map(|(name, schema)| (name.as_str(), Arc::new(schema.clone()))).collect();
         let judge = |(name, schema): (&&str, &Arc<Schema>)| ((*name).into(), Arc::new(Judge::of(schema)));
         let judges: OrderedMap<Box<str>, Arc<Judge>> = builtin.iter().map(judge).collect();
-        let ruled = judges.values().any(|judge| !judge.rules().is_empty());
+        let ruled = ruled_collections(&judges);
         Self {
             declared: OrderedMap::new(),
             builtin,
@@ -147,8 +148,13 @@ impl Schemas {
         } else {
             self.judges.insert(collection.into(), Arc::new(Judge::of(&schema)));
         }
-        self.ruled = self.judges.values().any(|judge| !judge.rules().is_empty());
+        self.ruled = ruled_collections(&self.judges);
     }
+}
+
+fn ruled_collections(judges: &OrderedMap<Box<str>, Arc<Judge>>) -> OrderedSet<Box<str>> {
+    let with_rules = judges.iter().filter(|(_, judge)| !judge.rules().is_empty());
+    with_rules.flat_map(|(name, judge)| across::looks_at(judge).map(Box::from).chain([name.clone()])).collect()
 }
 
 impl Replica {
@@ -247,7 +253,7 @@ impl Replica {
     /// Reads a changed document, if the engine uses it. Returns the documents that must now be checked for conflicts
     /// again.
     fn reread(&mut self, name: &str, now: Now) -> ToJudge {
-        match name.split_once('/') {
+        match split_name(name) {
             Some((super::members::member::COLLECTION, _)) => {
                 self.reread_member(name, now);
                 self.recount_members()

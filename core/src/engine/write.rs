@@ -135,8 +135,9 @@ impl Basis<'_> {
         let mut all = Vec::with_capacity(writes.len());
         let mut ops = Vec::new();
         let mut ahead: OrderedMap<&str, Document> = OrderedMap::new();
+        // The first write follows no other. So a single write needs no entry here.
         let last: OrderedMap<&Address, usize> =
-            writes.iter().enumerate().map(|(n, (address, _))| (address, n)).collect();
+            writes.iter().enumerate().skip(1).map(|(n, (address, _))| (address, n)).collect();
         for (n, (address, write)) in writes.iter().enumerate() {
             let schema = (self.schema)(address);
             let planner =

@@ -27,22 +27,31 @@ use super::{SYSTEM, collection_of};
 const STEPS_PER_BYTE: u64 = 2;
 
 impl Replica {
-    /// Judges the documents that changed. This costs nothing if they have no siblings and no schema has rules.
+    /// Judges the documents that changed. This costs nothing if they have no siblings and no rule reads them.
     pub(in crate::engine) fn judge_changed(&mut self, changed: &[Arc<str>], now: Now) {
         let mut due: OrderedSet<Arc<str>> = std::mem::take(&mut self.state.disputed).into_iter().collect();
         for id in changed.iter().filter_map(|name| name.strip_prefix(escalation::COLLECTION)?.strip_prefix('/')) {
             // A note about a conflict changes the state of the conflict.
             due.extend(self.conflicts.get(id).map(|conflict| Arc::from(conflict.document.as_str())));
         }
-        if self.schemas.ruled {
-            for name in changed {
-                let collection = collection_of(name);
-                if self.schemas.judge(collection).has_rules_within() {
-                    due.insert(name.clone());
-                }
-                self.note_due(collection);
+        for name in changed {
+            let collection = collection_of(name);
+            if !self.schemas.ruled.contains(collection) {
+                continue;
             }
+            if self.schemas.judge(collection).has_rules_within() {
+                due.insert(name.clone());
+            }
+            self.note_due(collection);
         }
+        if !due.is_empty() {
+            self.judge_due(due, now);
+        }
+        self.enter_rivals(now);
+    }
+
+    /// Judges one portion of these documents. The others wait.
+    fn judge_due(&mut self, due: OrderedSet<Arc<str>>, now: Now) {
         let mut due = due.into_iter();
         let mut portion = Portion::new(self.config.limits.judged_at_once);
         while !portion.is_full()
@@ -51,7 +60,6 @@ impl Replica {
             portion.add(self.judge_document(&name, now));
         }
         self.conflicts.waiting.extend(due);
-        self.enter_rivals(now);
     }
 
     /// Queues the documents that are affected by a change of a schema or policy. They are judged later, in portions.

@@ -115,6 +115,9 @@ impl State {
     /// Returns the registers that have values of several types, grouped by document. Includes only documents that
     /// changed since the last call.
     pub(in crate::engine) fn take_mixed(&mut self) -> Vec<(Arc<str>, Vec<Box<str>>)> {
+        if self.mixed_changed.is_empty() {
+            return Vec::new();
+        }
         let changed: OrderedSet<Arc<str>> = std::mem::take(&mut self.mixed_changed).into_iter().collect();
         let registers = |name: Arc<str>| {
             let registers = self.mixed.get(&name)?.iter().cloned().collect();
