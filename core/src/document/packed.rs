@@ -69,13 +69,6 @@ impl Document {
         Cursor { cells: Cells::default(), later: self.pages.iter() }
     }
 
-    /// Loads a document of one page into the CPU's cache. Call this before the first search in the document.
-    pub(crate) fn prefetch(&self) {
-        if let [page] = &self.pages[..] {
-            page.prefetch();
-        }
-    }
-
     /// Returns all cells of one field, whatever their tag.
     pub fn cells_of(&self, field: &str) -> impl Iterator<Item = CellRef<'_>> {
         self.cells_with_prefix(field_prefix(field))

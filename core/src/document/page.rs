@@ -11,7 +11,6 @@ use super::cell::{CellKey, CellRef, entries_are_whole};
 pub const PAGE_BYTES_MAX: usize = 4096;
 
 const CELL_HEADER: usize = 6;
-const CACHE_LINE: usize = 64;
 
 /// A sorted sequence of cells. The `id` is unique within the document, and identifies the page's row on disk.
 ///
@@ -78,13 +77,6 @@ impl Page {
     /// Returns true if `other` is a copy of this page and neither has changed since.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.buffer, &other.buffer)
-    }
-
-    /// Loads the page into the CPU's cache. The cache misses of this loop overlap. A search would wait for each miss in
-    /// turn, because a cell's position depends on the cell before it.
-    pub(super) fn prefetch(&self) {
-        let bytes = &self.bytes()[..PAGE_BYTES_MAX.min(self.len as usize)];
-        std::hint::black_box(bytes.as_chunks::<CACHE_LINE>().0.iter().fold(0, |all, line| all | line[0]));
     }
 
     #[inline]

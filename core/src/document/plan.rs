@@ -58,7 +58,6 @@ pub fn plan(
 
 impl<'a> Planner<'a> {
     fn plan(self, document: &Document, write: &Write, out: &mut Vec<PlannedOp>) -> Result<(), PlanError> {
-        document.prefetch();
         let exists = exists(document);
         match write {
             Write::Put(fields) if exists => {

@@ -58,7 +58,6 @@ pub fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Json
 impl DocumentView {
     /// Returns `None` if the document was deleted, or if this node has not seen its creation.
     pub fn of(document: &Document, schema: &Schema, replica_table: &ReplicaTable) -> Option<Self> {
-        document.prefetch();
         if !exists(document) {
             return None;
         }

@@ -86,9 +86,6 @@ pub(in crate::engine) fn page_key(name: &str, page: u32) -> Vec<u8> {
     key
 }
 
-/// A flush loads this many pages into the CPU's cache before it takes them.
-const PREFETCHED_PAGES: usize = 32;
-
 /// The cluster id is stored under this key in `meta`.
 pub const CLUSTER: &[u8] = b"cluster";
 /// The position of the store in the log is stored under this key in `meta`.
@@ -166,13 +163,10 @@ impl State {
             rows.remove(Tree::Cells, key);
         }
         self.dirty.remove_duplicates();
-        for pages in std::mem::take(&mut self.dirty.pages).chunks(PREFETCHED_PAGES) {
-            pages.iter().for_each(|(at, _)| self.prefetch(&[*at]));
-            for (at, page) in pages {
-                let stored = self.stored(*at);
-                if let Some(page) = stored.document.page(*page) {
-                    flush.pages.push((stored.name.clone(), page.clone()));
-                }
+        for (at, page) in std::mem::take(&mut self.dirty.pages) {
+            let stored = self.stored(at);
+            if let Some(page) = stored.document.page(page) {
+                flush.pages.push((stored.name.clone(), page.clone()));
             }
         }
         for (slot, _) in self.replica_table.iter() {

@@ -211,7 +211,6 @@ impl State {
     /// rule R1 before this call. Afterwards it updates the clock and logs the batch.
     pub fn apply(&mut self, dot: Dot, op: &OpRef<'_>) {
         let at = self.find_or_create(op.document);
-        self.stored[at as usize].document.prefetch();
         let new = EntryRef { dot, at: op.at, value: op.value };
         let judges = self.hooks.planted(Mutant::ApplyJudges);
         self.edit_cell(at, op.key, |old, packed| {
