@@ -47,6 +47,10 @@ load *args:
 soak-nodes *args:
     cargo run --release -- bench soak --out target/soak {{args}}
 
+# Count the instructions of the hot paths, and store the counts as the baseline for CI. Needs valgrind.
+instructions-baseline:
+    CARGO_INCREMENTAL=0 FOLKMOOT_INSTRUCTIONS=write cargo test --locked --test instructions
+
 # Run the simulator: `just sim run simulations`.
 sim *args:
     cargo run --release -- sim {{args}}

@@ -1,0 +1,137 @@
+//! Replicas with documents of 20 small fields. Their time is simulated, so every run does the same work.
+
+use std::sync::Arc;
+
+use folkmoot_core::clock::{ClusterId, Incarnation};
+use folkmoot_core::document::{Address, Write};
+use folkmoot_core::engine::hooks::Hooks;
+use folkmoot_core::engine::keys::Ed25519;
+use folkmoot_core::engine::{Awaited, Config, Input, Limits, LinkId, Loaded, Now, Output, Replica, Ticket};
+use serde_json::json;
+
+pub const DOCUMENTS: usize = 100;
+pub const FIELDS: usize = 20;
+const LINK: LinkId = LinkId(1);
+/// The time between two steps of a node.
+const STEP_US: u64 = 10;
+/// The disk answers after this many writes.
+const WRITES_PER_SYNC: u64 = 100;
+
+pub fn address(n: usize) -> Address {
+    Address::new("bench", &format!("vm-{n:07}")).unwrap()
+}
+
+pub fn field(n: usize) -> String {
+    format!("field_{:02}", n % FIELDS)
+}
+
+/// A replica, its time, and the outputs that are not carried out yet.
+pub struct Node {
+    pub replica: Replica,
+    steps: u64,
+    unsynced: Vec<Ticket>,
+    sent: Vec<Arc<[u8]>>,
+}
+
+impl Node {
+    pub fn empty(n: u8) -> Self {
+        let config = Config {
+            name: format!("node-{n}"),
+            incarnation: Incarnation([n; 16]),
+            found: None,
+            joins: false,
+            rebuilt: false,
+            disk_id: 0,
+            max_clock_skew_ms: 500,
+            replace_voters_after_ms: 120_000,
+            region: String::new(),
+            software: "test".to_owned(),
+            limits: Limits::default(),
+            hooks: Hooks::default(),
+            custom_resolvers: Default::default(),
+        };
+        let mut loaded = Loaded::default();
+        loaded.cluster = Some(ClusterId([9; 16]));
+        let replica = Replica::new(config, Arc::new(Ed25519::from_seed(&[n; 32])), loaded, time(0));
+        Self { replica, steps: 0, unsynced: Vec::new(), sent: Vec::new() }
+    }
+
+    pub fn filled() -> Self {
+        let mut node = Self::empty(1);
+        node.fill();
+        node
+    }
+
+    pub fn fill(&mut self) {
+        for n in 0..DOCUMENTS {
+            let fields = (0..FIELDS).map(|at| (field(at), json!(format!("running-{:06}", n * FIELDS + at))));
+            self.write(&(address(n), Write::Put(fields.collect())));
+        }
+    }
+
+    pub fn write(&mut self, write: &(Address, Write)) {
+        self.steps += 1;
+        let written = self.replica.write(std::slice::from_ref(write), Awaited::No, time(self.steps));
+        assert!(written.unwrap().seq.is_some(), "every write changes a cell");
+        self.drain();
+        if self.steps.is_multiple_of(WRITES_PER_SYNC) {
+            self.sync();
+        }
+    }
+
+    fn handle(&mut self, input: Input) {
+        self.replica.handle(input, time(self.steps));
+        self.drain();
+    }
+
+    fn drain(&mut self) {
+        for output in self.replica.drain() {
+            match output {
+                Output::Persist { ticket, .. } => self.unsynced.push(ticket),
+                Output::Send { message, .. } => self.sent.push(message),
+                _ => {}
+            }
+        }
+    }
+
+    fn sync(&mut self) {
+        while let Some(ticket) = self.unsynced.pop() {
+            self.handle(Input::Persisted { ticket });
+        }
+    }
+
+    /// Sends the ops that wait. Returns the messages since the last call, as inputs for the peer.
+    pub fn take_sent(&mut self) -> Vec<Input> {
+        self.sync();
+        let peer = self.replica.id().node;
+        self.sent.drain(..).map(|message| Input::Message { peer, link: LINK, bytes: message.to_vec() }).collect()
+    }
+
+    pub fn receive(&mut self, inputs: Vec<Input>) {
+        inputs.into_iter().for_each(|input| self.handle(input));
+        self.sync();
+    }
+
+    pub fn connect(&mut self, other: &mut Self) {
+        self.handle(Input::LinkUp { peer: other.replica.id().node, link: LINK });
+        other.handle(Input::LinkUp { peer: self.replica.id().node, link: LINK });
+        self.exchange(other);
+    }
+
+    /// Delivers messages in both directions until there are none.
+    pub fn exchange(&mut self, other: &mut Self) {
+        loop {
+            other.receive(self.take_sent());
+            let answers = other.take_sent();
+            if answers.is_empty() {
+                return;
+            }
+            self.receive(answers);
+        }
+    }
+}
+
+fn time(steps: u64) -> Now {
+    let mono_us = 1_000_000 + steps * STEP_US;
+    Now { wall_ms: 1_700_000_000_000 + mono_us / 1_000, mono_us }
+}
