@@ -200,8 +200,8 @@ Examples:
   folkmoot queue show mail
   folkmoot queue ls
 
-Report the result of a claimed task with `folkmoot task complete|fail|give-back`. If the queue has no task to hand out,
-`claim` prints nothing and exits with 4.")]
+Report the result of a claimed task with `folkmoot task complete`, `fail` or `give-back`. If the queue has no task to
+hand out, `claim` prints nothing and exits with 4.")]
 pub enum QueueCommand {
     /// Add a task to a queue, and print the task's id
     Push {

@@ -48,6 +48,7 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   assert.ok(tookMs < MAP_WITHIN_MS, `the map changed after ${tookMs} ms`);
   await ask(first, 'PATCH', 'docs/apps/web', { image: 'web:2.1' });
   await ask(third, 'PATCH', 'docs/apps/web', { image: 'web:1.9' });
+  await ask(first, 'PUT', 'docs/flags/beta', { side: 'east' });
   const note = (_, n) => ({ op: 'put', collection: 'notes', id: `${n}`, fields: { n } });
   await ask(second, 'POST', 'batch', { writes: Array.from({ length: NOTES }, note) });
   const lacks = async (member, writer) => {
@@ -59,6 +60,7 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await see('node-3 is not reachable');
   await page.locator('.side.far .chip', { hasText: 'unreachable' }).waitFor();
   await checkAccess(page);
+  await ask(third, 'PUT', 'docs/flags/beta', { side: 'west' });
   await open('alerts');
   await see('voter node-3 is unreachable');
   await checkAccess(page);
@@ -73,10 +75,12 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await checkAccess(page);
   await page.getByRole('link', { name: 'Review it' }).click();
   await see('Resolved by a rule');
-  await page.getByText('apps/web · image').click();
-  await see('node-3 wrote');
+  await page.getByText('flags/beta · side').click();
   await see('The later write won');
   await see(/\d\d:\d\d:\d\d\.\d{3}/);
+  await open('conflicts');
+  await page.getByText('apps/web · image').click();
+  await see('node-3 wrote');
   assert.equal(await page.getByRole('button', { name: /^Keep/ }).count(), 0, 'pages are read-only at first');
   await click('Edit to keep a value');
   await page.keyboard.press('e');

@@ -20,7 +20,7 @@ const LINK_GAP_MS: u64 = 10_000;
 /// The maximum number of members that a text names.
 const NAMES_MAX: usize = 8;
 const REPLACE: &str =
-    "If the host is lost for good, add a new host with the same name and the string of `folkmoot invite`";
+    "If the host is lost for good, add a new host with the same name and the join string that `folkmoot invite` prints";
 const RECOVER: &str = "If a majority of the voters is lost for good, read `folkmoot cluster recover --help`";
 
 /// The facts that the replica does not know.

@@ -27,7 +27,7 @@ const TEXT_BYTES: usize = 100;
 const LETTERS: usize = 1 << 20;
 /// The reads of all nodes together, in each phase.
 const READS_PER_S: f64 = 100.0;
-const READ_CONNECTIONS: usize = 8;
+const READ_CONNECTIONS: usize = 16;
 /// After the end of a phase, the generator waits this long for answers.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(10);
 /// The generator handles at most this many answers before it sends again.
@@ -108,6 +108,8 @@ impl Lane {
             Duration::from_secs_f64(turn / per_s)
         };
         let due = match self.pace {
+            // The thread may not run at all during a very short phase.
+            Pace::Closed if self.sent == 0 => Duration::ZERO,
             Pace::Closed => now,
             Pace::Open(per_s) => nth(per_s),
             Pace::Flood(per_s) => nth(per_s).max(now),

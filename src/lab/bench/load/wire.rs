@@ -56,7 +56,12 @@ impl Connection {
 
     /// Reads from the socket once. Returns `None` if the answer is incomplete.
     pub fn receive(&mut self, scratch: &mut [u8]) -> io::Result<Option<Answer>> {
-        match self.stream.read(scratch)? {
+        let len = match self.stream.read(scratch) {
+            // This happens when the process continues after a pause.
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => return Ok(None),
+            read => read?,
+        };
+        match len {
             0 => return Err(io::Error::other("the node closed the connection")),
             _ if self.buffer.len() > ANSWER_BYTES_MAX => return Err(io::Error::other("the answer is too long")),
             len => self.buffer.extend_from_slice(&scratch[..len]),
