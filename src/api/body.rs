@@ -239,6 +239,9 @@ fn media_type(headers: &HeaderMap, accepts: &'static [Accepted]) -> Result<&'sta
         _ => Err(refuse(what.to_owned())),
     };
     let Some(given) = headers.get(header::CONTENT_TYPE) else { return unsaid("the Content-Type is missing") };
+    if let Some((media, _)) = accepts.iter().find(|(media, _)| given.as_bytes() == media.as_bytes()) {
+        return Ok(*media);
+    }
     let given = String::from_utf8_lossy(given.as_bytes()).to_ascii_lowercase();
     let (essence, parameters) = given.split_once(';').unwrap_or((&given, ""));
     let charset = parameters.split(';').find_map(|parameter| parameter.trim().strip_prefix("charset="));

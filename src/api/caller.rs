@@ -54,7 +54,7 @@ impl Caller {
             api.rates.admit(&token)?;
             return Ok(Self::Token(Arc::new(token)));
         }
-        let is_direct = || !OF_PROXIES.iter().any(|name| headers.contains_key(*name));
+        let is_direct = || !headers.keys().any(|name| OF_PROXIES.contains(&name.as_str()));
         let is_trusted = match request.extensions().get::<Via>() {
             _ if api.options.insecure => true,
             Some(Via::Socket) => is_direct(),

@@ -1,8 +1,9 @@
-//! The front accepts connections. It answers `/healthz` and small writes of documents, and hands all other requests to
-//! workers. A small write takes less time than passing it to another thread and back.
+//! The front accepts connections. It answers `/healthz`, plain reads of one document, and small writes of documents.
+//! Such a request takes less time than passing it to another thread and back. Workers get all other requests.
 //!
-//! The front has its own thread, so it answers health checks even while all workers are busy. If a write turns out to
-//! be slow, the workers take all writes for a while. Requests do not delay the node's own tasks.
+//! The front has its own thread, so it answers health checks even while all workers are busy. If a read or a write
+//! turns out to be slow, the workers take all requests of its kind for a while. Requests do not delay the node's own
+//! tasks.
 //!
 //! The front accepts every new connection. At the connection limit, it first closes the connections that have waited
 //! longest for their clients. Such a client is idle, is still sending its request, or has not read a small answer. The
@@ -16,14 +17,13 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::{Method, Request, Response, StatusCode};
 use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
-use parking_lot::Mutex;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::runtime::{self, Handle};
 use tokio::sync::Semaphore;
@@ -36,6 +36,7 @@ use super::problem::{Kind, Problem};
 use super::room::{SMALL_WRITE_BYTES, Share};
 use super::routes::Route;
 use super::serve::Api;
+use super::shortcut::Shortcut;
 use super::stream::Stream;
 use super::tls::OverTls;
 use crate::node::front_thread;
@@ -53,6 +54,8 @@ const CHECKS_MAX: usize = 8;
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
 /// A write is slow if it occupies the front for this long.
 const SLOW_WRITE: Duration = Duration::from_millis(5);
+/// A read is slow if it occupies the front for this long. Unlike writes, reads run in parallel on the workers.
+const SLOW_READ: Duration = Duration::from_micros(100);
 /// The front polls up to this many requests before it finishes a commit. More writes then share the next commit.
 const POLLS_BETWEEN_COMMITS: u32 = 64;
 
@@ -70,7 +73,8 @@ pub(super) fn run(listeners: Detached, api: Api) -> io::Result<()> {
         api: Arc::new(api),
         workers: workers.handle().clone(),
         checks: Arc::new(Semaphore::new(CHECKS_MAX)),
-        writes_from: Mutex::new(Instant::now()),
+        writes: Shortcut::new(SLOW_WRITE, 3),
+        reads: Shortcut::new(SLOW_READ, 20),
     };
     let outcome = front.block_on(front.spawn(accept(listeners, Arc::new(dispatch))));
     front.shutdown_background();
@@ -173,8 +177,8 @@ struct Dispatch {
     api: Arc<Api>,
     workers: Handle,
     checks: Arc<Semaphore>,
-    /// The front runs writes from this time on. Locked while the front runs a write.
-    writes_from: Mutex<Instant>,
+    writes: Shortcut,
+    reads: Shortcut,
 }
 
 impl Dispatch {
@@ -185,13 +189,13 @@ impl Dispatch {
     ) -> Result<Response<Outgoing>, Infallible> {
         let exchange = activity.begin(request.version());
         let (uri, route) = (request.uri().clone(), Route::of(request.uri().path()));
-        let is_small_write = route.label().starts_with("/v1/docs/")
-            && matches!(*request.method(), Method::PUT | Method::PATCH | Method::DELETE)
-            && request.body().size_hint().exact().is_some_and(|len| len <= SMALL_WRITE_BYTES);
+        let shortcut = self.shortcut(route, &request);
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(activity);
         let mut answering = Box::pin(gate(self.api.clone(), route, request));
-        if is_small_write && let Some(answer) = poll_fn(|cx| self.poll_write(answering.as_mut(), cx)).await {
+        if let Some(shortcut) = shortcut
+            && let Some(answer) = poll_fn(|cx| shortcut.poll(answering.as_mut(), cx)).await
+        {
             return Ok(Outgoing::of(answer, exchange));
         }
         // If the client disconnects, this future is dropped. Dropping its `JoinSet` cancels the request.
@@ -218,18 +222,18 @@ impl Dispatch {
         Ok(Outgoing::of(answer, exchange))
     }
 
-    /// Polls a write on the front. Returns `None` if a worker must continue it.
-    fn poll_write<F: Future>(&self, write: Pin<&mut F>, cx: &mut Context<'_>) -> Poll<Option<F::Output>> {
-        let start = Instant::now();
-        let Some(mut from) = self.writes_from.try_lock().filter(|from| **from <= start) else {
-            return Poll::Ready(None);
-        };
-        let (polled, took) = (write.poll(cx), start.elapsed());
-        if took >= SLOW_WRITE {
-            // Slow writes get at most a third of the front's time.
-            *from = start + 3 * took;
+    /// Returns `None` if the request is not one for the front.
+    fn shortcut(&self, route: Route, request: &Request<Incoming>) -> Option<&Shortcut> {
+        if route.label() != "/v1/docs/{collection}/{*id}" {
+            return None;
         }
-        polled.map(Some)
+        let is_small = request.body().size_hint().exact().is_some_and(|len| len <= SMALL_WRITE_BYTES);
+        match *request.method() {
+            Method::PUT | Method::PATCH | Method::DELETE if is_small => Some(&self.writes),
+            // A parameter can ask for the past, which is on the disk.
+            Method::GET if request.uri().query().is_none() => Some(&self.reads),
+            _ => None,
+        }
     }
 }
 

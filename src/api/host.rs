@@ -40,8 +40,8 @@ impl Hosts {
             return Err(Problem::new(Kind::BadRequest, "the Host header is missing: HTTP/1.1 requires it"));
         };
         // A request in absolute form names its host in the URL, too. Check both the URL and the header.
-        let target = uri.authority().map_or(host, |authority| authority.as_str());
-        if !self.names_this(host, is_tls) || !self.names_this(target, is_tls) {
+        let is_foreign = |name: &str| !self.names_this(name, is_tls);
+        if is_foreign(host) || uri.authority().is_some_and(|target| is_foreign(target.as_str())) {
             let shown: String = host.chars().take(80).collect();
             let detail = format!(
                 "`{shown}` is not a name of this API: use its address or `localhost`, or add the name to the node's \

@@ -60,6 +60,7 @@ mod routes;
 mod schemas;
 mod serve;
 mod services;
+mod shortcut;
 mod socket;
 mod stream;
 mod tasks;

@@ -35,6 +35,8 @@ use crate::ordered::OrderedSet;
 /// The header with the clock of a session, in requests and answers.
 pub(super) const CLOCK: HeaderName = HeaderName::from_static("folkmoot-clock");
 const CLOCK_BYTES_MAX: usize = 8 << 10;
+/// The receipt of a write fits into this size.
+const USUAL_ANSWER_BYTES: usize = 256;
 const WAIT_MS_DEFAULT: u64 = 2_000;
 /// The maximum time that a request may wait for its session's clock, for a lock or for a task.
 pub const WAIT_MS_MAX: u64 = 30_000;
@@ -433,7 +435,10 @@ impl Operation {
         let path = captured(self.path, parts.uri.path())?;
         self.permission.check(&caller, &path)?;
         let clock = clock_of(&parts.headers)?;
-        let params = Params::parse(parts.uri.query(), &self.all_parameters())?;
+        let params = match parts.uri.query() {
+            None => Params::parse(None, &[])?,
+            query => Params::parse(query, &self.all_parameters())?,
+        };
         let turn = RequestPermit::new(parts.extensions.get().cloned(), &caller);
         if self.session && parts.headers.contains_key(CLOCK) && params.text(&CONSISTENCY) != Some("local") {
             let wait = Duration::from_millis(params.integer(&WAIT_MS).unwrap_or(WAIT_MS_DEFAULT));
@@ -507,7 +512,11 @@ fn check_replicas(node: &Node, durability: Option<Durability>) -> Result<(), Pro
 
 /// A JSON answer that moves the session's clock to `clock`.
 pub(super) fn answer(clock: &Token, body: &impl Serialize) -> Raw {
-    let mut response = Response::new(Body::from(serde_json::to_vec(body).unwrap_or_default()));
+    let mut text = Vec::with_capacity(USUAL_ANSWER_BYTES);
+    if serde_json::to_writer(&mut text, body).is_err() {
+        text.clear();
+    }
+    let mut response = Response::new(Body::from(text));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     Raw(with_clock(response, clock))
 }

@@ -14,6 +14,7 @@ use crate::cli::{
 use crate::lab::{bench, chaos, cluster, demo, replay, sim};
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
+use crate::node::huge_pages;
 use crate::terminal::output::{Block, Output};
 use crate::terminal::signals::end_at_signal_in_container;
 
@@ -147,6 +148,7 @@ Examples:
 
 /// Runs the program: parses the command line, runs the command, and prints errors to stderr.
 pub fn main() -> ExitCode {
+    huge_pages::suspend();
     let output = Output { json: false };
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
@@ -176,6 +178,7 @@ fn run(cli: Cli) -> Result<(), Error> {
         _ => tokio::runtime::Builder::new_multi_thread().enable_all().build(),
     };
     let runtime = runtime.map_err(|error| Error::Failed(format!("cannot start the runtime: {error}")))?;
+    runtime.spawn(huge_pages::resume_when_large());
     runtime.block_on(dispatch(cli.command, Output { json: cli.json }))
 }
 

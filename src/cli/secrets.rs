@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::net::parse_swarm_key;
-use crate::node::{JoinString, RunError};
+use crate::node::{JoinString, RunError, huge_pages};
 use crate::terminal::private;
 
 /// Enough for the longest join string.
@@ -39,6 +39,8 @@ fn read_private(path: &Path, what: &str) -> Result<String, RunError> {
 pub fn move_join_to_variable(join: &[String]) -> std::io::Error {
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_default();
+    // Otherwise the new program would assume that its parent has turned huge pages off.
+    huge_pages::resume();
     match std::env::current_exe() {
         Ok(path) => {
             Command::new(path).arg0(name).args(without_join(arguments)).env("FOLKMOOT_JOIN", join.join(",")).exec()

@@ -27,6 +27,9 @@ pub const FREE_BYTES_MIN: u64 = 48 << 20;
 /// The maximum number of signatures that wait for verification. If the queue is full, new signatures are skipped. The
 /// hash of a batch covers all earlier batches, so the next verified signature also covers the skipped ones.
 const CLAIMS_MAX: usize = 4_096;
+/// The signature thread collects signatures for this time. So it does not wake up for each batch, and does not compete
+/// with the readers of that batch.
+const CLAIMS_WAIT: Duration = Duration::from_millis(20);
 
 /// Channels to the network, the disk, the signature thread and the timer.
 pub(super) struct Effects {
@@ -79,10 +82,13 @@ impl Engines {
         disk.start(inner, store, dir, history);
         let checker = Arc::downgrade(inner);
         std::thread::spawn(move || {
-            while let Ok(claim) = claims.recv() {
-                let Some(inner) = checker.upgrade() else { return };
-                if !keys.verify(&claim.replica.node, &claim.hash, &claim.signature) {
-                    inner.input(Input::Forged { replica: claim.replica, seq: claim.seq });
+            while let Ok(first) = claims.recv() {
+                std::thread::sleep(CLAIMS_WAIT);
+                for claim in std::iter::once(first).chain(claims.try_iter()) {
+                    let Some(inner) = checker.upgrade() else { return };
+                    if !keys.verify(&claim.replica.node, &claim.hash, &claim.signature) {
+                        inner.input(Input::Forged { replica: claim.replica, seq: claim.seq });
+                    }
                 }
             }
         });

@@ -1,31 +1,60 @@
-//! Transparent huge pages for the programs that this process starts.
+//! Decides when this process uses transparent huge pages.
 //!
-//! The allocator has turned off huge pages for this process, and children inherit that. The original setting is lost,
-//! so the setting of the parent process counts.
+//! The allocator asks Linux for huge pages. They make a large heap faster, but they would double the memory of an idle
+//! node. So the process turns them off when it starts, and turns them on again when its heap has become large.
 
-use std::os::unix::process::parent_id;
+use std::time::{Duration, Instant};
 
 use nix::sys::prctl::{get_thp_disable, set_thp_disable};
 use parking_lot::Mutex;
 
-/// Restores the setting while `spawn` starts a program. This process keeps its own setting.
+/// A heap of this size gets huge pages.
+const LARGE_KIB: u64 = 48 << 10;
+/// A node loads its data when it starts, so the first checks of the heap follow each other quickly.
+const CHECK_EVERY_MIN: Duration = Duration::from_millis(10);
+const CHECK_EVERY_MAX: Duration = Duration::from_secs(1);
+
+/// True while huge pages are off because of [`suspend`]. If the parent process has turned them off, they stay off.
+static IS_SUSPENDED: Mutex<bool> = Mutex::new(false);
+
+/// Call this first: the process keeps each huge page that it has already touched.
+pub fn suspend() {
+    *IS_SUSPENDED.lock() = get_thp_disable() == Ok(false) && set_thp_disable(true).is_ok();
+}
+
+/// Restores the setting that the process started with.
+pub fn resume() {
+    let mut is_suspended = IS_SUSPENDED.lock();
+    if std::mem::take(&mut *is_suspended) {
+        let _ = set_thp_disable(false);
+    }
+}
+
+/// Restores that setting only while `spawn` starts another program, because the program inherits it.
 pub fn restored_for<T>(spawn: impl FnOnce() -> T) -> T {
-    // All threads share the setting.
-    static CHANGING: Mutex<()> = Mutex::new(());
-    let _changing = CHANGING.lock();
-    if !get_thp_disable().unwrap_or(false) {
+    // All threads share the setting, so the lock is held until the end.
+    let is_suspended = IS_SUSPENDED.lock();
+    if !*is_suspended {
         return spawn();
     }
-    restore_huge_pages();
+    let _ = set_thp_disable(false);
     let spawned = spawn();
     let _ = set_thp_disable(true);
     spawned
 }
 
-/// Restores the setting for the rest of this process. Use this in a process whose main job is to run a user's command.
-pub fn restore_huge_pages() {
-    let parent = std::fs::read_to_string(format!("/proc/{}/status", parent_id())).unwrap_or_default();
-    if !parent.lines().any(|line| line == "THP_enabled:\t0") {
-        let _ = set_thp_disable(false);
+/// Calls [`resume`] as soon as the heap is large.
+pub async fn resume_when_large() {
+    let start = Instant::now();
+    while *IS_SUSPENDED.lock() {
+        tokio::time::sleep((start.elapsed() / 8).clamp(CHECK_EVERY_MIN, CHECK_EVERY_MAX)).await;
+        if heap_kib().is_some_and(|kib| kib >= LARGE_KIB) {
+            resume();
+        }
     }
+}
+
+fn heap_kib() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.strip_suffix("kB")?.trim().parse().ok())
 }

@@ -16,7 +16,8 @@
 //! | the quorum | [`ballots`], [`lock`], [`decide`], `workflows` |
 //! | built-in collections | [`vms`], [`tasks`], [`workers`], [`host`], [`capacity`], [`agents`], [`knowledge`] |
 //! | messages | [`messages`] |
-//! | health checks | [`services`], `huge_pages` (a setting that commands must not inherit) |
+//! | health checks | [`services`] |
+//! | memory | `huge_pages` |
 //! | history | `archive` (its thread), [`past`] (`get --at`, `diff`, `restore`) |
 //! | backups | [`checkpoints`], `disaster` (`run --restore`), [`import`] |
 //! | members | [`membership`], `second_cluster`, [`replicas`], [`keys`] (the cluster key) |

@@ -38,6 +38,7 @@ mod history;
 mod history_cluster;
 mod hostile;
 mod hosts;
+mod huge_pages;
 mod idempotency;
 mod jobs;
 mod join;

@@ -225,7 +225,7 @@ impl FillArgs {
 /// `shows` is true, the output is also printed as it arrives.
 async fn execute(command: &[OsString], shows: bool, output: Output) -> Result<Option<Value>, Error> {
     let Some((program, arguments)) = command.split_first() else { return Err(Error::Usage("name a command".into())) };
-    crate::node::huge_pages::restore_huge_pages();
+    crate::node::huge_pages::resume();
     let mut spawning = Command::new(program);
     spawning.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
     let mut child = spawning.spawn().map_err(|error| {

@@ -16,7 +16,7 @@ use tokio::signal::unix::{self, SignalKind};
 use super::processes::{adopt_orphans, signal_descendants};
 use super::protocol::{Channel, Ending, Order, Report};
 use crate::client::clock::{boot_time, sleep_until};
-use crate::node::huge_pages::restore_huge_pages;
+use crate::node::huge_pages;
 use crate::terminal::children::cannot_run;
 use crate::terminal::exit::Error;
 use crate::terminal::signals::Relay;
@@ -49,7 +49,7 @@ pub async fn guard(args: GuardArgs) -> Result<(), Error> {
 
 async fn run(args: GuardArgs) -> io::Result<()> {
     adopt_orphans()?;
-    restore_huge_pages();
+    huge_pages::resume();
     let children = unix::signal(SignalKind::child())?;
     let (mut holder, stdin) = Channel::to_holder()?;
     let Some(command) = holder.receive::<Vec<OsString>>().await else { return Ok(()) };

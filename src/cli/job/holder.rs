@@ -18,7 +18,7 @@ use crate::client::Holding;
 use crate::clock::Millis;
 use crate::domain::leases::Lost;
 use crate::engine::consensus::lock::LEASE_MS_MAX;
-use crate::node::huge_pages::restore_huge_pages;
+use crate::node::huge_pages;
 use crate::terminal::exit::Error;
 use crate::terminal::output::Output;
 
@@ -127,7 +127,7 @@ impl Job<'_> {
 
     fn start_guard(self, holding: &Holding<'_>, stop_at: Duration) -> io::Result<(Child, Channel)> {
         adopt_orphans()?;
-        restore_huge_pages();
+        huge_pages::resume();
         let (channel, socket) = Channel::to_guard(self.stdin)?;
         // This path names the running program, even after an upgrade has replaced its file.
         let mut command = Command::new("/proc/self/exe");

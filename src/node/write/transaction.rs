@@ -83,7 +83,7 @@ impl Node {
             }
         };
         Ok(Receipt {
-            dot: written.map(|seq| format!("{}:{seq}", self.inner.id_text)),
+            dot: written.map(|seq| [&self.inner.id_text, ":", &seq.to_string()].concat()),
             token,
             durability: durability.to_string(),
             version: None,

@@ -1,0 +1,27 @@
+//! A node uses transparent huge pages only if its heap is large.
+
+use serde_json::json;
+
+use crate::harness::{Cluster, LIMIT, until};
+
+fn may_use_huge_pages(pid: u32) -> bool {
+    std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap().lines().any(|line| line == "THP_enabled:\t1")
+}
+
+#[tokio::test]
+async fn a_node_turns_huge_pages_on_when_its_heap_has_grown() {
+    if !may_use_huge_pages(std::process::id()) {
+        return eprintln!("skipped: huge pages are turned off for this process");
+    }
+    let cluster = Cluster::start(1).await;
+    let node = &cluster[0];
+    assert!(!may_use_huge_pages(node.pid()));
+    let text = "x".repeat(900_000);
+    for n in 0..60 {
+        if may_use_huge_pages(node.pid()) {
+            return;
+        }
+        node.http.put(&format!("large/{n}"), json!({ "text": text })).await.ok();
+    }
+    until("huge pages", LIMIT, async || may_use_huge_pages(node.pid()).then_some(()).ok_or("off".to_owned())).await;
+}
