@@ -440,6 +440,7 @@ impl Operation {
             query => Params::parse(query, &self.all_parameters())?,
         };
         let turn = RequestPermit::new(parts.extensions.get().cloned(), &caller);
+        let turn = turn.with_client(parts.extensions.get().cloned());
         if self.session && parts.headers.contains_key(CLOCK) && params.text(&CONSISTENCY) != Some("local") {
             let wait = Duration::from_millis(params.integer(&WAIT_MS).unwrap_or(WAIT_MS_DEFAULT));
             if let Err(behind) = api.node.wait_for(&clock, Duration::ZERO).await {

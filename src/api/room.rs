@@ -205,14 +205,30 @@ impl RequestLimit {
 #[derive(Debug)]
 pub(super) struct RequestPermit {
     activity: Option<Arc<Activity>>,
+    client: Option<ClientConnection>,
     /// The id of the request's token.
     token: Option<String>,
     room: Mutex<Option<Place>>,
 }
 
+/// The connection on which the client waits for its answer. The request of an MCP tool has no connection of its own, so
+/// it carries the connection of the MCP request as an extension.
+#[derive(Debug, Clone)]
+pub(super) struct ClientConnection(Arc<Activity>);
+
 impl RequestPermit {
     pub fn new(activity: Option<Arc<Activity>>, caller: &Caller) -> Self {
-        Self { activity, token: caller.token().map(|token| token.id.clone()), room: Mutex::default() }
+        let client = activity.clone().map(ClientConnection);
+        Self { activity, client, token: caller.token().map(|token| token.id.clone()), room: Mutex::default() }
+    }
+
+    pub fn client(&self) -> Option<ClientConnection> {
+        self.client.clone()
+    }
+
+    pub fn with_client(mut self, client: Option<ClientConnection>) -> Self {
+        self.client = client.or(self.client.take());
+        self
     }
 
     /// Releases the current permit, and waits for a permit from `room`.
@@ -241,14 +257,14 @@ impl RequestPermit {
     }
 
     pub async fn client_left(&self) -> bool {
-        let Some(activity) = &self.activity else { return false };
+        let Some(ClientConnection(activity)) = &self.client else { return false };
         activity.client_left().await
     }
 
     /// Runs `undo` if the client disconnected before it got the answer. Such a client never learns its fencing token.
     /// Without `undo`, the lock or task would stay taken for its whole lease.
     pub async fn undo_if_left(&self, undo: impl Future<Output = ()> + Send + 'static) {
-        let Some(activity) = self.activity.clone() else { return };
+        let Some(ClientConnection(activity)) = self.client() else { return };
         // Spawn a Tokio task, because this request is cancelled when the connection closes.
         let undoing = tokio::spawn(async move {
             if activity.client_left().await {

@@ -12,9 +12,9 @@ use crate::cli::{
     run as node, schema, secrets, service, status, task, token, transfer, vm, watch, worker, write,
 };
 use crate::lab::{bench, chaos, cluster, demo, replay, sim};
+use crate::node::huge_pages;
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
-use crate::node::huge_pages;
 use crate::terminal::output::{Block, Output};
 use crate::terminal::signals::end_at_signal_in_container;
 

@@ -49,7 +49,8 @@ async fn the_results_equal_those_of_brute_force_while_documents_change() {
         for writes in writes.chunks(1_000) {
             node.write(writes.to_vec(), Durability::Memory).await.unwrap();
         }
-        let cases: [(_, _, fn(usize) -> bool); 3] =
+        type Matches = fn(usize) -> bool;
+        let cases: [(_, _, Matches); 3] =
             [("", None, |_| true), ("1/", None, |n| n % 3 == 1), ("", Some("n < 25"), |n| n < 25)];
         for (prefix, filter, matches) in cases {
             let vector = close_vector(round * 10_000 + 2 * step);

@@ -129,5 +129,5 @@ fn output_of(program: &str, argument: &str) -> Option<String> {
 
 /// Prints a line even if the test passes. The test harness would hide the output of `eprintln!`.
 fn say(text: &str) {
-    writeln!(std::io::stderr(), "{text}").unwrap();
+    let _ = writeln!(std::io::stderr(), "{text}");
 }

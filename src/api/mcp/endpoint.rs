@@ -85,6 +85,10 @@ impl InProcess {
         clock.merge(&self.ask.clock);
         let mut request = http::Request::builder().method(method).uri(path);
         request = request.header(header::CONTENT_TYPE, HeaderValue::from_static(JSON));
+        // With this connection, the operation gives back a lock or a task if the client has left.
+        if let Some(client) = self.ask.turn.client() {
+            request = request.extension(client);
+        }
         if !clock.is_empty() {
             request = request.header(CLOCK, clock.to_string());
         }

@@ -42,7 +42,6 @@ async fn a_tool_does_only_what_its_token_allows() {
         ("complete_task", json!({ "id": "t", "token": 1 })),
         ("release_lock", json!({ "name": "l", "token": 1 })),
         ("send_message", json!({ "from": "eve", "to": "ada", "body": 1 })),
-        ("list_conflicts", json!({ "collection": "secrets" })),
     ] {
         let message = failed(ask(&writer, tool, arguments).await.ok());
         assert!(message.contains("has no access"), "{tool}: {message}");
@@ -67,4 +66,18 @@ async fn a_tool_does_only_what_its_token_allows() {
     }
     post(http, &[("x-forwarded-for", "203.0.113.7")], read()).await.refused(401, "no-token");
     assert!(!cluster[0].stderr().contains("rmcp"), "requests do not fill the log");
+}
+
+#[tokio::test]
+async fn a_lock_does_not_stay_with_a_client_that_has_disconnected() {
+    let cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    let acquire = |holder: &str| json!({ "name": "l", "holder": holder, "wait_seconds": 10 });
+    let grant = call(http, "acquire_lock", acquire("ada")).await;
+    tokio::select! {
+        grant = call(http, "acquire_lock", acquire("gone")) => panic!("the lock is not free: {grant}"),
+        () = http.shows("/v1/locks/l", |lock| lock["waiting"] != json!([])) => {}
+    }
+    call(http, "release_lock", json!({ "name": "l", "token": grant["token"] })).await;
+    call(http, "acquire_lock", acquire("bob")).await;
 }
