@@ -394,7 +394,7 @@ impl Guard {
         let own = match state.doing {
             ConnectionState::Idle => state.since + IDLE_TIME_MAX,
             ConnectionState::Head => state.since + HEAD_TIME_MAX,
-            // The wait ends by itself. Under an overload, looks at thousands of waiting requests would slow the front.
+            // The wait has its own timeout. Checking thousands of waiting requests would slow an overloaded front.
             ConnectionState::Waiting => self.next_look.max(state.since + PROBE_AFTER),
             ConnectionState::Request | ConnectionState::Replaced => self.next_look,
             ConnectionState::Work | ConnectionState::Events => self.next_look,

@@ -121,6 +121,7 @@ async fn read(ask: Ask) -> Outcome {
     let if_match = condition::of(&ask.headers, &header::IF_MATCH)?;
     let if_none_match = condition::of(&ask.headers, &header::IF_NONE_MATCH)?;
     if ask.params.text(&READ_CONSISTENCY) == Some("quorum") {
+        ask.wait_for_others().await?;
         ask.node.read_decided(&address).await?;
     }
     let (lacks_data, read) = (ask.node.lacks_data().is_some(), ask.node.read(&address));

@@ -1,5 +1,5 @@
 //! The front accepts connections. It answers `/healthz`, plain reads of one document, and small writes of documents.
-//! Such a request takes less time than passing it to another thread and back. Workers get all other requests.
+//! Answering them here is faster than passing them to another thread and back. Workers get all other requests.
 //!
 //! The front has its own thread, so it answers health checks even while all workers are busy. If a read or a write
 //! turns out to be slow, the workers take all requests of its kind for a while. Requests do not delay the node's own
@@ -222,7 +222,7 @@ impl Dispatch {
         Ok(Outgoing::of(answer, exchange))
     }
 
-    /// Returns `None` if the request is not one for the front.
+    /// Returns `None` if a worker must run the request.
     fn shortcut(&self, route: Route, request: &Request<Incoming>) -> Option<&Shortcut> {
         if route.label() != "/v1/docs/{collection}/{*id}" {
             return None;
@@ -230,7 +230,7 @@ impl Dispatch {
         let is_small = request.body().size_hint().exact().is_some_and(|len| len <= SMALL_WRITE_BYTES);
         match *request.method() {
             Method::PUT | Method::PATCH | Method::DELETE if is_small => Some(&self.writes),
-            // A parameter can ask for the past, which is on the disk.
+            // A query parameter can ask for a past state, which needs a read from the disk.
             Method::GET if request.uri().query().is_none() => Some(&self.reads),
             _ => None,
         }

@@ -32,8 +32,8 @@ const ANSWERS_BYTES_MAX: usize = 64 << 20;
 pub(super) const SMALL_ANSWER_BYTES: usize = 64 << 10;
 /// A write is small if its body has at most this size.
 pub(super) const SMALL_WRITE_BYTES: u64 = 2 << 10;
-/// A read waits for the processor behind the running writes, so its latency grows with their number. A commit has at
-/// most this many small writes. So a disk that needs 2 ms for a sync still takes up to 32,000 of them per second.
+/// The maximum number of small writes that run at once. More would slow reads, which wait for the processor behind
+/// them. This also limits the small writes of one commit: with a sync of 2 ms, it allows 32,000 of them per second.
 const SMALL_WRITES_MAX: usize = 64;
 /// The maximum time that a request waits for a permit.
 const ENTER_TIME_MAX: Duration = Duration::from_secs(1);
@@ -172,7 +172,8 @@ impl RequestLimit {
         self.enter_part_as(None, token).await
     }
 
-    /// Like [`RequestLimit::enter_as`], but first waits for a permit of `part`. That wait counts for the token, too.
+    /// Like [`RequestLimit::enter_as`], but first waits for a permit of `part`. A waiting request also counts for its
+    /// token.
     async fn enter_part_as(&self, part: Option<&Self>, token: Option<&str>) -> Result<Place, Problem> {
         let of_token = token.map(|token| self.count(token)).transpose()?;
         let of_part = match part {

@@ -9,12 +9,12 @@ use parking_lot::Mutex;
 pub(super) struct Shortcut {
     slow: Duration,
     part: u32,
-    /// The front runs requests from this time on. Locked while the front runs a request.
+    /// Until this time, the workers take the requests. The front holds this lock while it runs a request.
     open_from: Mutex<Instant>,
 }
 
 impl Shortcut {
-    /// A request is slow if it occupies the front for the time `slow`. Slow requests get at most `1 / part` of the
+    /// A request is slow if it occupies the front for at least `slow`. Slow requests get at most `1 / part` of the
     /// front's time.
     pub fn new(slow: Duration, part: u32) -> Self {
         Self { slow, part, open_from: Mutex::new(Instant::now()) }

@@ -15,7 +15,8 @@ use crate::engine::Replica;
 use crate::engine::members::detector::Liveness;
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
-/// The oldest sample is then 3 to 4 s old. Members report every 400 ms, so a healthy member has all its writes.
+/// With this many samples, the oldest is 3 to 4 s old. Members report every 400 ms, so a healthy member has all
+/// writes of that sample.
 const SAMPLES_MAX: usize = 4;
 
 /// The writes that existed in each of the last seconds, the oldest sample first.

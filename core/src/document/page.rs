@@ -150,17 +150,17 @@ impl Page {
     fn make_room(&mut self, start: usize, end: usize, len: usize) -> &mut [u8] {
         let old_len = self.len as usize;
         let new_len = old_len - (end - start) + len;
-        if new_len > self.buffer.len() {
-            let mut grown = vec![0; new_len + new_len / 16];
-            grown[..old_len].copy_from_slice(self.bytes());
-            self.buffer = grown.into();
+        // A buffer also shrinks, because a write during a snapshot copies all of it.
+        if new_len > self.buffer.len() || new_len < self.buffer.len() / 2 {
+            let mut fitted = vec![0; new_len + new_len / 16];
+            fitted[..start].copy_from_slice(&self.buffer[..start]);
+            fitted[start + len..new_len].copy_from_slice(&self.buffer[end..old_len]);
+            self.buffer = fitted.into();
+        } else if new_len != old_len {
+            Arc::make_mut(&mut self.buffer).copy_within(end..old_len, start + len);
         }
         self.len = new_len as u32;
-        let buffer = Arc::make_mut(&mut self.buffer);
-        if new_len != old_len {
-            buffer.copy_within(end..old_len, start + len);
-        }
-        &mut buffer[start..start + len]
+        &mut Arc::make_mut(&mut self.buffer)[start..start + len]
     }
 
     /// Returns true if the page exceeds its size limit and can be split between cells.
@@ -236,5 +236,21 @@ impl<'a> Iterator for Cells<'a> {
         let (packed, rest) = rest.split_at_checked(packed_len)?;
         self.rest = rest;
         Some(CellRef { key, packed })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_page_frees_its_memory_when_a_large_value_shrinks() {
+        let mut page = Page::new(0);
+        for (key, len) in [(b"a", 10), (b"b", 100_000), (b"c", 30), (b"b", 20)] {
+            page.put(page.place(key), key, &vec![key[0]; len]);
+        }
+        let values: Vec<_> = page.cells().map(|cell| cell.packed).collect();
+        assert_eq!(values, [&[b'a'; 10][..], &[b'b'; 20], &[b'c'; 30]]);
+        assert!(page.allocated() < 200, "{} bytes", page.allocated());
     }
 }

@@ -159,7 +159,7 @@ mod tests {
             server.ask("POST", "/mcp", &headers, body.as_bytes()).await
         };
         let others = room.take(ROOM);
-        // The document is a small answer. The result is not, because it has the text twice.
+        // The document fits into a small answer. The result does not, because it has the text twice.
         let entity = json!({ "name": "ada", "entityType": "person", "observations": ["x".repeat(40_000)] });
         assert_eq!(call("create_entities", json!({ "entities": [entity] })).await.status, 200);
         call("read_graph", json!({})).await.problem("busy");

@@ -15,7 +15,7 @@ use crate::terminal::output::{Block, Output, many};
 /// first start, while the node runs, and after a stop. Give it the same settings as `run`, and run it as root or as
 /// the user of the node. It changes nothing, and ends within 20 s even if the node hangs.
 ///
-/// If `--api` alone names a node with another data directory, the doctor checks only the answers of that node.
+/// If you give only `--api` and that node uses another data directory, the doctor checks only the node's answers.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:

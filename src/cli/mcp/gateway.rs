@@ -60,8 +60,8 @@ impl OverHttp {
         let send = |client: Client| async move {
             client.send(method.clone(), path, body.clone().map(Body::json), terms).await
         };
-        // Other requests may finish after the client has left. A wait must not: it would take a lock or a task for a
-        // whole lease, and nobody would know the token.
+        // Cancel a waiting request when the client leaves. Other requests may finish, but this one would take a lock or
+        // a task for a whole lease, and nobody would know the token.
         let waits = body.as_ref().and_then(|body| body["wait_ms"].as_u64()).is_some_and(|wait_ms| wait_ms > 0);
         let mut closed = self.closed.clone();
         tokio::select! {

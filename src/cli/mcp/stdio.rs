@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, watch};
 use crate::document::number::check_numbers;
 use crate::terminal::output::Output;
 
-/// Twice the largest body that a node accepts. The refusal of a longer line lacks the id of its request.
+/// Twice the largest body that a node accepts. The error for a longer line has no request id.
 const LINE_BYTES_MAX: usize = 16 << 20;
 
 pub(super) struct Stdio {

@@ -17,7 +17,7 @@ use crate::terminal::screen::Screen;
 use crate::terminal::signals::Signals;
 
 const REFRESH: Duration = Duration::from_secs(1);
-/// The pause after a reading is at least its duration times this factor. So a slow node gets fewer requests.
+/// The pause after a reading is at least this many times as long as the reading. So a slow node gets fewer requests.
 const PAUSE_FACTOR: u32 = 2;
 /// A node counts as silent if one reading takes longer than this.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,12 +29,12 @@ const NO_TERMINAL: &str = "`folkmoot top` needs a terminal. Over SSH, use `ssh -
 
 /// Watch the fleet in the terminal.
 ///
-/// Shows whether the fleet is whole, and which writes each member lacks. It also shows alerts, conflicts and the rate
-/// of writes. This is the view of one node, and it refreshes each second. If the node stops answering, the screen says
-/// that its data is old, and the command keeps trying. A token needs the role admin.
+/// Shows which members are unreachable, and which writes each member lacks. It also shows alerts, conflicts and the
+/// rate of writes. This is the view of one node, and it refreshes each second. If the node stops answering, the screen
+/// says that its data is old, and the command keeps trying. A token needs the role admin.
 ///
-/// The arrows scroll the members, and q quits. NO_COLOR=1 turns the colours off. With --json, the command prints the
-/// data once, and needs no terminal.
+/// The arrow keys scroll through the members, and q quits. NO_COLOR=1 turns the colours off. With --json, the command
+/// prints the data once, and needs no terminal.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:

@@ -28,7 +28,7 @@ const CALLS: u32 = 1_000_000;
 /// Prometheus scrapes every 15 s, and the node samples the metrics for your rules every 10 s.
 const SCRAPES_PER_S: f64 = 1.0 / 15.0 + 1.0 / 10.0;
 
-/// Measure which share of a busy node's processor time goes to metrics and alerts.
+/// Measure how much of a busy node's processor time the metrics and alerts take.
 ///
 /// Starts one node, and measures its processor time for a durable write, for a scrape of /metrics, and for an
 /// evaluation of the alerts. Also measures the updates of metrics that each request causes. The total is the share of

@@ -8,8 +8,8 @@
 //! `nearest` measures the search by embeddings.
 //! `load` has the long runs: a high load, an overload, and a soak with faults.
 //! `peers` compares with etcd, Redis and NATS, and checks all targets. `growth` measures larger and larger sizes. Both
-//! are a `run` with many parts, and write a `page` with each `plot`. `part` takes one measurement in a new process.
-//! `metrics` measures the cost of metrics and alerts.
+//! use `run` to run their parts, `page` to write the results, and `plot` to draw them. `part` takes one measurement in
+//! a new process. `metrics` measures the cost of metrics and alerts.
 
 mod cache;
 mod cluster;

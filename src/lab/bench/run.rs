@@ -106,7 +106,7 @@ impl Run {
         self.keep("the clean-up", until("the data is removed", REMOVE_TIMEOUT, remove).await);
     }
 
-    /// Says on the page how it was made, and which parts are missing.
+    /// Adds a note on how the page was made, and which parts are missing.
     pub fn introduce(&self, page: &mut Page, command: &str) {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         page.paragraph(&format!(

@@ -66,7 +66,7 @@ impl Outbox {
         *webhook = new;
     }
 
-    /// True if this alert fires, and the webhook should get it but lacks it at this severity.
+    /// True if this alert fires, and the webhook still needs a notification with its current severity.
     pub fn lacks(&self, alert: &Alert) -> bool {
         let (queue, key) = (self.queue.lock(), (alert.condition.kind.clone(), alert.condition.subject.clone()));
         let is_new = queue.queued.get(&key).is_none_or(|queued| queued.severity < alert.severity);
@@ -77,7 +77,7 @@ impl Outbox {
         let mut queue = self.queue.lock();
         let AlertNotification { id, alert, .. } = &notification;
         let key = (alert.kind.clone(), alert.subject.clone());
-        // A reload may have lowered the severity of a firing alert. The webhook must still get its end.
+        // A reload may have lowered the severity of a firing alert. The webhook must still get `resolved`.
         if queue.queued.remove(&key).is_none() && !queue.wants(alert.severity) {
             return;
         }

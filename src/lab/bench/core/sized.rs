@@ -1,4 +1,4 @@
-//! Runs the cases of the other files with a state of any size.
+//! Runs the benchmark cases of the core with a state of any size.
 
 use std::path::Path;
 
@@ -16,7 +16,7 @@ use crate::terminal::output::Output;
 pub struct CellCosts {
     pub cells: usize,
     pub documents: usize,
-    /// The growth of the process while it builds the state.
+    /// The memory that the process gains while it builds the state.
     pub allocated_bytes: f64,
     /// The size of the state, as the node reports it.
     pub reported_bytes: f64,

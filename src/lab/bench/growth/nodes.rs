@@ -11,10 +11,10 @@ pub struct NodeCosts {
     pub nodes: usize,
     /// Includes the writes that the nodes make themselves.
     pub writes: f64,
-    /// The time from a write until it is at one other node.
+    /// The time from a write until one other node has it.
     pub p50_ms: f64,
     pub p99_ms: f64,
-    /// The longest time until a write was at all nodes.
+    /// The longest time until all nodes had a write.
     pub max_ms: f64,
     /// The messages of all nodes that carry a write.
     pub messages_per_write: f64,
@@ -48,7 +48,7 @@ pub fn node_costs(nodes: usize) -> Result<NodeCosts, Box<dyn std::error::Error>>
     })
 }
 
-/// The writes begin after the nodes have exchanged the writes of their own start.
+/// The writes begin after the nodes have exchanged the writes that they make at startup.
 fn scenario(nodes: usize) -> String {
     format!(
         r#"

@@ -22,9 +22,9 @@ use crate::terminal::output::Output;
 ///
 /// The command finds the maximum rate of durable writes, and measures the latency at lower rates. Then it sends 80 % of
 /// the maximum for `--minutes`. Queues and memory must not grow, and the 99th percentile of the latency must stay
-/// within 3 times the unloaded one. Then writes are due at 10 times the maximum. Each write must succeed or be refused
-/// clearly, and reads must stay fast. At the end, the command kills all nodes, starts them again, and counts the
-/// writes.
+/// within 3 times that of unloaded nodes. Then it tries to send 10 times the maximum. Each write must succeed or be
+/// refused clearly, and reads must stay fast. At the end, the command kills all nodes, starts them again, and counts
+/// the writes.
 ///
 /// The exit code is 9 if a criterion is missed. Use a release build on an idle machine. docs/load.md defines the terms.
 #[derive(Debug, Clone, Args)]
@@ -47,12 +47,12 @@ pub struct LoadArgs {
     connections: u32,
 }
 
-/// The maximum is the best rate with one of these numbers of writers for each node. A node runs 64 writes at once.
+/// The numbers of writers per node to try. The best rate is the maximum. A node runs 64 writes at once.
 const WRITERS: [usize; 3] = [16, 64, 256];
 /// The connections to each node in an open loop.
 const OPEN_CONNECTIONS: usize = 128;
 const UNLOADED_PER_S: f64 = 100.0;
-/// Short phases at these parts of the maximum show where the latency begins to rise.
+/// Short phases at these shares of the maximum show where the latency begins to rise.
 const STEPS_PERCENT: [f64; 4] = [10.0, 20.0, 40.0, 60.0];
 const STEADY_PERCENT: f64 = 80.0;
 const STEADY: &str = "steady";
@@ -110,7 +110,7 @@ impl Run<'_> {
         self.nodes.wait_equal().await?;
         let maximum = self.maximum().await?;
         let length = self.args.minutes;
-        // The unloaded phase comes late, so that the nodes have finished the flushes of the maximum.
+        // The unloaded phase comes late, so that the nodes have finished the flushes of the maximum phase.
         for percent in STEPS_PERCENT.into_iter().rev() {
             self.open_loop(&format!("{percent} %"), maximum * percent / 100.0, length / 20).await?;
         }

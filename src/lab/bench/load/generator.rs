@@ -23,7 +23,7 @@ pub const REFUSED_WRITE: &str = "refused write";
 pub const READ: &str = "read";
 
 const TEXT_BYTES: usize = 100;
-/// Each text is a random part of this many random letters. So the history cannot compress the texts much.
+/// Each text is a random slice of a pool with this many random letters. So the history cannot compress the texts much.
 const LETTERS: usize = 1 << 20;
 /// The reads of all nodes together, in each phase.
 const READS_PER_S: f64 = 100.0;
@@ -41,8 +41,8 @@ pub enum Pace {
     /// An open loop: requests are due at even intervals. A latency counts from the due time, so it includes the wait
     /// for a free connection.
     Open(f64),
-    /// Like `Open`, for a rate that the nodes cannot serve. A latency counts from the sending. Requests that have found
-    /// no free connection by the end of the phase are not sent.
+    /// Like `Open`, for a rate that the nodes cannot serve. A latency starts when the request is sent. A request is not
+    /// sent if it finds no free connection by the end of the phase.
     Flood(f64),
 }
 
@@ -60,7 +60,7 @@ pub struct Phase {
 pub struct Outcome {
     pub latencies: Latencies,
     pub writes_sent: u64,
-    /// Writes without a clear answer, and reads without a success.
+    /// Writes that got no clear answer, and reads that failed.
     pub failed_writes: u64,
     pub failed_reads: u64,
     pub first_failure: Option<String>,

@@ -28,7 +28,7 @@ impl Histogram {
         self.max = self.max.max(latency);
     }
 
-    /// The result is at most 1 % too high. It is NaN without values, so no comparison with it holds.
+    /// The result is at most 1 % too high. An empty histogram gives NaN, so every comparison fails.
     pub fn percentile_ms(&self, percent: u64) -> f64 {
         let (rank, mut seen) = ((self.count * percent).div_ceil(100), 0);
         let bucket = self.buckets.iter().position(|count| {

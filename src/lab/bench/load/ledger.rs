@@ -59,7 +59,7 @@ impl Ledger {
         Ok(Criterion::new(name, held, found))
     }
 
-    /// Returns the number of writes that the documents lack, and the number that they must not have.
+    /// Returns the number of missing writes, and the number of unexpected writes.
     fn compare(&self, documents: &OrderedMap<String, Value>) -> (u64, u64) {
         let (mut lost, mut extra) = (0, 0);
         for (id, writes) in self.0.lock().iter().enumerate() {

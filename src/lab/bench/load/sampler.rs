@@ -194,8 +194,8 @@ impl Sampler {
         })
     }
 
-    /// Judges whether a measure levels off during a phase. `noise` is a growth that does not count, in the measure's
-    /// unit. The result shows the series that comes nearest to its limit.
+    /// Judges whether a measure levels off during a phase. `noise` is the allowance for noise, in the measure's unit.
+    /// The result shows the series that comes nearest to its limit.
     pub fn judge_level(&self, criterion: &str, phase: &str, measure: Measure, noise: f64) -> Criterion {
         let samples: Vec<&Sample> = self.samples.iter().filter(|sample| sample.phase == phase).collect();
         let Some(Growth { series, middle, last, limit }) = worst_growth(&samples, measure, noise) else {

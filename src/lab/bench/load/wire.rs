@@ -26,7 +26,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Blocks until the node has answered a health check. So a measurement does not include the opening.
+    /// Blocks until the node has answered a health check. So no measurement includes the time to connect.
     pub fn open(address: &str) -> io::Result<Self> {
         let mut connection = Self { stream: TcpStream::connect(address)?, buffer: Vec::new() };
         connection.stream.set_nodelay(true)?;

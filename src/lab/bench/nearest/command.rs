@@ -22,7 +22,7 @@ const LIMIT: usize = 10;
 /// The number of documents in one write. With 8,192 dimensions, they have 4 MiB.
 const BATCH: usize = 100;
 
-/// A kind of search. It has the documents whose number is a multiple of `every`.
+/// A kind of search. It covers the documents whose number is a multiple of `every`.
 struct Case {
     name: &'static str,
     prefix: &'static str,
@@ -40,7 +40,7 @@ const CASES: [Case; 4] = [
 /// Measure the search by embeddings: its time, and its recall compared with brute force.
 ///
 /// A node in this process keeps the documents in memory. Each search asks for 10 results. The recall is the share of
-/// the true 10 nearest documents that the node finds. No document has the vector of a query.
+/// the true 10 nearest documents that the node finds. The vectors of the queries are not among the documents.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:

@@ -37,7 +37,7 @@ pub struct Compared {
     #[serde(skip)]
     pub comparison: &'static Comparison,
     pub id: &'static str,
-    /// The median time to append 128 bytes to a file and sync it, between the turns.
+    /// The median time to append 128 bytes to a file and sync it, measured between the turns.
     pub sync_ms: f64,
     pub rows: Vec<Row>,
 }
@@ -59,7 +59,7 @@ pub struct Memory {
     pub system: Protocol,
     pub name: &'static str,
     pub idle_bytes: u64,
-    /// Without the program and other mapped files.
+    /// The memory without the program and other mapped files.
     pub idle_allocated_bytes: u64,
     pub filled_bytes: Option<u64>,
 }

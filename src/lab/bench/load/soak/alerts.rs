@@ -14,7 +14,7 @@ use crate::ordered::OrderedSet;
 
 /// A node checks its rules at this interval, too.
 const POLL: Duration = Duration::from_secs(1);
-/// A shorter fault need not fire its alerts. The slowest of them needs 5 s for a measurement, and then waits 10 s.
+/// A shorter fault may end before its alerts fire. The slowest alert needs 5 s for a measurement, and then waits 10 s.
 pub const FAULT_MIN: Duration = Duration::from_secs(20);
 /// `kill -9` can hit between the sending of a write and its sync. The node then reports this event for 15 minutes.
 const ROLLED_BACK: (&str, Duration) = ("rolled_back", Duration::from_secs(16 * 60));

@@ -23,8 +23,9 @@ use crate::terminal::output::Output;
 /// Run three nodes for hours, under a light load and with faults.
 ///
 /// Clients use documents, locks, tasks, messages and watches. A partition, a crash and a clock step follow each other.
-/// Memory, disk, file descriptors and latencies must level off. Nothing that was acknowledged may be lost. Each fault
-/// must fire its alerts, and no other alert may fire. The command writes the samples and the plots while it runs.
+/// Memory, disk, file descriptors and latencies must level off. The nodes must lose nothing that they have
+/// acknowledged. Each fault must fire its alerts, and no other alert may fire. The command writes the samples and the
+/// plots while it runs.
 ///
 /// The exit code is 9 if a criterion is missed. docs/load.md defines the criteria.
 #[derive(Debug, Clone, Args)]
@@ -38,7 +39,8 @@ pub struct SoakArgs {
     /// The length of the run
     #[arg(long, value_name = "N", default_value = "120", value_parser = minutes)]
     minutes: Duration,
-    /// The time from one fault to the next. A fault lasts a third of it. Below 1, a fault need not fire its alerts
+    /// The time from one fault to the next. A fault lasts a third of it. Below 1 minute, a fault does not have to fire
+    /// its alerts
     #[arg(long, value_name = "MINUTES", default_value = "2", value_parser = minutes)]
     fault_every: Duration,
 }
@@ -93,7 +95,7 @@ async fn run(args: &SoakArgs, mut report: Report, output: Output) -> Result<Repo
         // The file of sled grows by segments of 2 MiB.
         level("disk space levels off", DISK, 2.1),
         level("file descriptors level off", DESCRIPTORS, 2.0),
-        // Other programs on the machine can delay a request by some time slices.
+        // Other programs on the machine can delay a request by a few scheduler time slices.
         level("the median latency levels off", P50, 3.0),
         level("the 99th percentile levels off", P99, 20.0),
     ]);

@@ -31,7 +31,7 @@ pub struct Fault {
 }
 
 impl Fault {
-    /// True if `time` overlaps the fault, or the time `after` it.
+    /// True if `time` overlaps the fault, or the period of length `after` that follows the fault.
     pub fn overlaps(&self, time: &Range<Duration>, after: Duration) -> bool {
         self.time.start <= time.end && time.start <= self.time.end + after
     }
