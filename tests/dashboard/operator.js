@@ -57,7 +57,7 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   };
   await until('node-3 lacks the writes of node-2', async () => (await lacks('node-3', 'node-2')) >= NOTES);
   assert.ok((await lacks('node-3', 'node-1')) < NOTES && (await lacks('node-1', 'node-2')) < NOTES);
-  await see('node-3 is not reachable');
+  await see('node-3 is unreachable');
   await page.locator('.side.far .chip', { hasText: 'unreachable' }).waitFor();
   await checkAccess(page);
   await ask(third, 'PUT', 'docs/flags/beta', { side: 'west' });

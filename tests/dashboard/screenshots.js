@@ -37,7 +37,7 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await block('POST', { peers: [third.node] });
   await ask(first, 'PATCH', 'docs/apps/web', { image: 'web:2.1' });
   await ask(third, 'PATCH', 'docs/apps/web', { image: 'web:1.9' });
-  await see('node-3 is not reachable');
+  await see('node-3 is unreachable');
   await block('DELETE');
   await see('apps/web · image');
   await block('POST', { peers: [third.node] });

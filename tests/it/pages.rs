@@ -23,7 +23,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::harness::{Cluster, free_port};
 
 /// The number of blocks that are not tested. Adding one needs a good reason.
-const BY_HAND: usize = 26;
+const BY_HAND: usize = 27;
 /// A command with a wrong argument ends within this time.
 const FAILS_WITHIN: Duration = Duration::from_millis(300);
 

@@ -92,7 +92,7 @@ async fn a_member_is_behind_only_while_it_lacks_old_writes() {
     assert_eq!((&lag["members"][column], &own["behind"]), (own, &json!(false)), "{lag}");
     assert!(other["lacks"] == json!([other["missing"]]) && other["missing"].as_u64() >= Some(3), "{lag}");
     let top = cluster[0].cli(&["top", "--json"]).await.json();
-    assert_eq!(top["findings"][0]["title"], "node-1 is not reachable");
+    assert_eq!(top["findings"][0]["title"], "node-1 is unreachable");
 
     cluster.heal().await;
     http.shows("/v1/lag", |lag| row(lag, "node-1")["behind"] == false && row(lag, "node-1")["state"] == "alive").await;

@@ -57,7 +57,7 @@ pub fn findings(snapshot: &Snapshot) -> Vec<Finding> {
     if let Some(subject) = subject(members, Tone::Bad) {
         let advice = "A host is down, or the network is cut. Both sides can still write, so their data can differ. \
                       Run `folkmoot doctor` on each unreachable host.";
-        add(Tone::Bad, format!("{subject} not reachable"), advice);
+        add(Tone::Bad, format!("{subject} unreachable"), advice);
     }
     if !snapshot.quorum && !members.is_empty() {
         let advice = "It refuses locks, VM starts and task claims. `folkmoot voters` lists the voters.";

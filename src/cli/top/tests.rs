@@ -77,7 +77,7 @@ fn a_partition_shows_who_lacks_what_with_rates_alerts_and_conflicts() {
     let now = start + Duration::from_secs(2);
     state.update(Ok(split("oak")), now);
     let expected = [
-        "oak is not reachable",
+        "oak is unreachable",
         "1 conflict waits for a decision",
         "Health 90 of 100",
         "Writes per second 300 █ peak 300",
@@ -89,7 +89,7 @@ fn a_partition_shows_who_lacks_what_with_rates_alerts_and_conflicts() {
         "open vms/oak · host c1",
     ];
     assert!(!check(&state, now, (80, 30), &expected).contains("does not fire yet"));
-    check(&state, now, (30, 10), &["oak is not reachable", "oak unreachable 600"]);
+    check(&state, now, (30, 10), &["oak is unreachable", "oak unreachable 600"]);
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn another_node_begins_new_charts_under_its_own_address() {
 fn names_cannot_control_the_terminal_at_any_size() {
     let now = Instant::now();
     let state = State::new(split("\u{1b}[2J\n\u{202e}日本語"), now);
-    check(&state, now, (120, 30), &["\\u001b[2J\\n\\u202e日 本 語 is not reachable"]);
+    check(&state, now, (120, 30), &["\\u001b[2J\\n\\u202e日 本 語 is unreachable"]);
     for size in [0, 1, 2, 5, 19, 20, 60, 61].into_iter().flat_map(|width| [0, 1, 3, 8, 20].map(|it| (width, it))) {
         let buffer = draw(&mut View::new(true), &state, now, size);
         assert!(buffer.content.iter().all(|cell| !cell.symbol().contains(['\u{1b}', '\n', '\u{202e}'])), "{size:?}");

@@ -24,7 +24,7 @@ export function Conflicts() {
   const isSplit = useComputed(() => lag.value.data?.members.some(isAway)).value;
   return shown(conflicts.value, ({ waiting, settled }) => [
     isSplit && html`<p class="note">
-      Some members are not reachable. Conflicts with their writes appear when they connect again.
+      Some members are unreachable. Conflicts with their writes appear when they connect again.
     </p>`,
     group('Waiting for a decision', waiting, 'No conflict waits for a decision.'),
     group('Resolved by a rule', settled, 'No conflict is resolved by a rule.'),

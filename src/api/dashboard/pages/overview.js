@@ -72,7 +72,7 @@ function findings(members, voters, firing) {
     },
     away.length > 0 && {
       tone: 'bad',
-      title: `${subject(away)} not reachable`,
+      title: `${subject(away)} unreachable`,
       advice: 'A host is down, or the network is cut. Both sides can still write, so their data can differ. ' +
         'Run `folkmoot doctor` on each unreachable host. The nodes merge their writes when they connect again.',
     },

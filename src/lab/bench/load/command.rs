@@ -165,7 +165,9 @@ impl Run<'_> {
     async fn steady(&mut self, per_s: f64, unloaded_ms: f64) -> Result<(), Error> {
         let p99_ms = self.open_loop(STEADY, per_s, self.args.minutes).await?;
         let succeeded = self.curve.last().map_or(0, |(_, outcome)| outcome.latencies.of(WRITE).count);
-        let (due, factor) = ((per_s * self.args.minutes.as_secs_f64()) as u64, p99_ms / unloaded_ms);
+        let sent = self.curve.last().map_or(0, |(_, outcome)| outcome.writes_sent);
+        // The product is rounded down, so the generator may have sent one more.
+        let (due, factor) = (sent.max((per_s * self.args.minutes.as_secs_f64()) as u64), p99_ms / unloaded_ms);
         let level = |name, measure, noise| self.sampler.judge_level(name, STEADY, measure, noise);
         self.report.criteria.extend([
             Criterion::new("80 %: every write succeeds", succeeded >= due, format!("{succeeded} of {due}")),
