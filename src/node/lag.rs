@@ -71,7 +71,13 @@ impl Node {
         };
         let (written, _) = after(&Clock::new());
         let rows = members.iter().zip(written).map(|(&(id, member), written)| {
-            let clock = clock_of(&replica, self.id(), id);
+            let mut clock = clock_of(&replica, self.id(), id).cloned();
+            // A member's writes can arrive before its next report. But it has everything that its process wrote.
+            let own = replica.peer(id).and_then(|peer| table.slot(peer.replica.as_ref()?));
+            if let (Some(clock), Some(own)) = (&mut clock, own) {
+                clock.raise(own, newest.get(own));
+            }
+            let clock = clock.as_ref();
             let (lacks, of_former) = clock.map(&after).unzip();
             let lacks_of_former = of_former.unwrap_or(0);
             let is_behind =

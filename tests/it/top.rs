@@ -99,6 +99,18 @@ async fn a_member_is_behind_only_while_it_lacks_old_writes() {
 }
 
 #[tokio::test]
+async fn a_member_does_not_lack_its_own_writes() {
+    let cluster = Cluster::start(2).await;
+    cluster[0].http.shows("/v1/lag", |lag| row(lag, "node-1")["missing"] == 0).await;
+    for n in 0..30 {
+        cluster[1].http.put("notes/a", json!({ "n": n })).await.ok();
+        let lag = cluster[0].http.get("/v1/lag").await.ok();
+        let column = lag["members"].as_array().unwrap().iter().position(|member| member["name"] == "node-1").unwrap();
+        assert_eq!(row(&lag, "node-1")["lacks"][column], 0, "{lag}");
+    }
+}
+
+#[tokio::test]
 async fn top_says_why_its_node_is_not_ready() {
     let cluster = Cluster::empty().await;
     // Nothing listens on this port.

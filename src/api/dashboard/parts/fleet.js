@@ -22,7 +22,7 @@ export function PartitionMap({ members }) {
   const unlinked = members.filter(isUnlinked).length;
   return html`<div class="map">
     ${side('Connected', reached, 'near')}
-    ${away.length > 0 && html`<div class="cut"></div>${side('Not reachable', away, 'far')}`}
+    ${away.length > 0 && html`<div class="cut"></div>${side('Unreachable', away, 'far')}`}
   </div>
   ${unlinked > 0 && html`<p class="muted">
     In a cluster of this size, this node does not connect to ${many(unlinked, 'other member')}. Their state is unknown.
