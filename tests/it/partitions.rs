@@ -186,7 +186,11 @@ async fn one_rule_resolves_all_conflicts_of_a_partition_and_later_writes_stay() 
     assert_eq!(Value::from_iter(other.list("notes").await), expected);
     assert_eq!(other.list("bulk").await.iter().filter(|(_, fields)| fields["v"] == "major").count(), BULK);
     assert_eq!(other.get("/v1/conflicts").await.ok()["items"], json!([]));
-    assert_eq!(other.get(&format!("/v1/partitions/{id}")).await.ok()["conflicts"][0]["status"], "resolved");
+    // The report lists the conflicts with the lowest ids. The ids are hashes, so `notes/again` may be among them.
+    let report = other.get(&format!("/v1/partitions/{id}")).await.ok();
+    let listed = report["conflicts"].as_array().unwrap().iter();
+    let bulk: Vec<_> = listed.filter(|conflict| conflict["document"].as_str().unwrap().starts_with("bulk/")).collect();
+    assert!(!bulk.is_empty() && bulk.iter().all(|conflict| conflict["status"] == "resolved"), "{report}");
 
     let again = resolve(&["majority"]).await;
     assert_eq!(having(&again, "outcome", json!("resolved")), json!([]));

@@ -121,7 +121,7 @@ async fn a_wrong_subscription_gets_an_error_and_the_connection_stays() {
         (json!({ "kind": "mail" }), "use `docs`"),
         (json!({ "kind": "docs" }), "one collection"),
         (json!({ "kind": "docs", "prefix": "things", "where": "hots == 1" }), "host"),
-        (json!({ "kind": "conflicts", "where": "true" }), "no filter"),
+        (json!({ "kind": "conflicts", "where": "true" }), "only `docs` takes a filter"),
         (docs(&"x".repeat(1_000)), "longer"),
     ] {
         let problem = peer.try_subscribe(request).await["problem"].take();
