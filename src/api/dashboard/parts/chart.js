@@ -11,7 +11,7 @@ const DARK = matchMedia('(prefers-color-scheme: dark)');
 
 export function Charts() {
   return html`<div class="siblings">
-    <${Chart} title="Writes, with heartbeats" field="rate" unit="per second" />
+    <${Chart} title="All writes" field="rate" unit="per second" />
     <${Chart} title="Largest lag" field="worst" unit="missing" />
   </div>`;
 }
