@@ -54,7 +54,7 @@ pub struct HybridClock {
 
 impl HybridClock {
     /// The clock ignores remote timestamps that are more than `max_skew_ms` ahead of the host's clock. A lower value
-    /// detects a wrong clock sooner. A value below the normal skew between the hosts causes false alarms.
+    /// detects a wrong clock sooner. A value below the normal skew between the hosts causes false alerts.
     pub fn new(max_skew_ms: u64) -> Self {
         Self { last: HybridTime::default(), max_skew_ms }
     }

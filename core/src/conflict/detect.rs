@@ -7,7 +7,7 @@
 //! | contention | several documents have the same value in an exclusive field |
 //!
 //! The list depends only on replicated state, so nodes with equal clocks list the same conflicts under the same ids.
-//! Problems that only one node can see are not listed here: a fork, a rollback or a wrong clock raises an alarm on that
+//! Problems that only one node can see are not listed here: a fork, a rollback or a wrong clock raises an alert on that
 //! node.
 
 pub mod across;

@@ -11,6 +11,9 @@ use super::based;
 
 /// The maximum size of an encoded value, in bytes. A batch of a few such values still fits a frame.
 pub const VALUE_BYTES_MAX: usize = 1 << 20;
+/// The maximum nesting depth of a request, and of a decided value. The JSON parser refuses 128 levels, and an answer
+/// wraps a value in more levels.
+pub const LEVELS_MAX: usize = 100;
 
 const NULL: u8 = 0;
 const BOOL: u8 = 1;
@@ -52,6 +55,15 @@ pub enum ValueError {
     Kind(u8),
     #[error("the payload of a value of kind {0} is not in its canonical form")]
     Payload(u8),
+}
+
+/// True if `json` has at most `levels` levels of arrays and objects. It does not look deeper than that.
+pub fn within_depth(json: &Json, levels: usize) -> bool {
+    match json {
+        Json::Array(items) => levels > 0 && items.iter().all(|item| within_depth(item, levels - 1)),
+        Json::Object(members) => levels > 0 && members.values().all(|member| within_depth(member, levels - 1)),
+        _ => true,
+    }
 }
 
 impl Value {

@@ -17,7 +17,7 @@ use super::schema::Field;
 use crate::crdt::counter::{self, CountError, Counter, Step};
 use crate::crdt::extreme::{self, End};
 use crate::crdt::text::TextEdit;
-use crate::crdt::value::VALUE_BYTES_MAX;
+use crate::crdt::value::{VALUE_BYTES_MAX, within_depth};
 use crate::crdt::{Change, FieldKind, Overflow, State, Value, based, flag, register, set};
 
 mod elements;
@@ -462,14 +462,6 @@ fn counter_of(field: &Field, sum: i128) -> Counter {
 
 fn integer_of(value: &Json) -> i128 {
     value.as_number().and_then(serde_json::Number::as_i128).unwrap_or(0)
-}
-
-fn within_depth(value: &Json, left: usize) -> bool {
-    match value {
-        Json::Array(items) => left > 0 && items.iter().all(|item| within_depth(item, left - 1)),
-        Json::Object(map) => left > 0 && map.values().all(|item| within_depth(item, left - 1)),
-        _ => true,
-    }
 }
 
 fn describe(value: &Json) -> String {

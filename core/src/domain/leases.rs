@@ -41,6 +41,7 @@ pub enum LockError {
 pub(crate) fn not_held(lock: &str, token: u64, now: u64) -> String {
     let ended = format!("{lock} is no longer held under the token {token}: it ran out or was released");
     match token.cmp(&now) {
+        Ordering::Greater if now == 0 => format!("{lock} has never been held: check the name"),
         Ordering::Greater => {
             format!("{lock} was never held under the token {token}: the newest token is {now}")
         }

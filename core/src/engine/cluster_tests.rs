@@ -6,7 +6,7 @@ use super::disk::persist::Tree;
 use super::message::Refusal;
 use super::test_cluster::{TestCluster, load};
 use super::write::{Planned, WriteError};
-use super::{Alarm, Awaited, Event, Loaded, Replica};
+use super::{Awaited, Event, Incident, Loaded, Replica};
 use crate::clock::NodeId;
 use crate::document::batch::OPS_MAX;
 use crate::document::draft::Drafts;
@@ -227,7 +227,7 @@ fn a_restored_disk_reuses_no_dot_and_is_noticed() {
     world.settle();
     assert!(world.agree());
     assert_eq!(world.get(0, "vms/c"), json!({"n": 3}));
-    let rolled_back = |event: &Event| matches!(event, Event::Alarm(Alarm::RolledBack { .. }));
+    let rolled_back = |event: &Event| matches!(event, Event::Incident(Incident::RolledBack { .. }));
     assert_eq!(world.nodes[1].events.iter().filter(|e| rolled_back(e)).count(), 1);
 }
 
@@ -367,21 +367,21 @@ fn an_edit_of_a_large_text_is_prepared_in_advance_and_merges_with_concurrent_edi
 }
 
 #[test]
-fn alarms_about_clocks_end_when_the_clocks_are_right_and_can_come_again() {
+fn incidents_about_clocks_end_when_the_clocks_are_right_and_can_come_again() {
     let mut world = TestCluster::new(2);
     let mut written = 0;
-    let mut alarms_after_write = |world: &mut TestCluster| {
+    let mut incidents_after_write = |world: &mut TestCluster| {
         written += 1;
         world.put(0, "notes/n", json!({ "v": written }));
         world.settle();
-        [0, 1].map(|node| world.replica(node).alarms().map(|(_, alarm)| alarm.kind()).collect::<Vec<_>>())
+        [0, 1].map(|node| world.replica(node).incidents().map(|(_, incident)| incident.kind()).collect::<Vec<_>>())
     };
     for _ in 0..2 {
         world.now.wall_ms -= 3_600_000;
-        let [writer, reader] = alarms_after_write(&mut world);
+        let [writer, reader] = incidents_after_write(&mut world);
         assert!(writer.contains(&"clock_behind") && reader.contains(&"skewed"), "{writer:?} {reader:?}");
         world.now.wall_ms += 3_600_000;
-        let [writer, reader] = alarms_after_write(&mut world);
+        let [writer, reader] = incidents_after_write(&mut world);
         assert!(!writer.contains(&"clock_behind") && !reader.contains(&"skewed"), "{writer:?} {reader:?}");
     }
 }

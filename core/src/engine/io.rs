@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::Alarm;
+use super::Incident;
 use super::consensus::lock::RequestId;
 use super::consensus::{AskId, Outcome, Voters};
 use super::disk::persist::DiskWrite;
@@ -106,8 +106,8 @@ pub enum Event {
     Refused { peer: NodeId, refusal: Refusal },
     /// A catch-up from a peer is complete.
     CaughtUp { peer: NodeId, cells: usize, bytes: usize, complete: bool, took_ms: u64 },
-    /// An alarm for the people who run the cluster.
-    Alarm(Alarm),
+    /// A fault that the operator should know of.
+    Incident(Incident),
     /// A new conflict.
     ConflictDetected(Arc<Conflict>),
     /// A known conflict began to wait for a decision, or its resolution changed.

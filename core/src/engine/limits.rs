@@ -90,8 +90,8 @@ pub struct Limits {
     pub indexed_at_once: usize,
     /// Changed documents are indexed when there are this many, or when a search needs the indexes.
     pub indexed_together: usize,
-    /// The maximum number of alarms to keep.
-    pub alarms: usize,
+    /// The maximum number of incidents to keep.
+    pub incidents: usize,
     /// The target number of voters. It must be odd. A cluster with too few members uses the highest possible odd
     /// number.
     pub voters: usize,
@@ -143,7 +143,7 @@ impl Default for Limits {
             judged_at_once: 256,
             indexed_at_once: 2_048,
             indexed_together: 64,
-            alarms: 64,
+            incidents: 64,
             voters: 5,
             registers: 16_384,
             registers_max: 1 << 20,

@@ -18,12 +18,11 @@
 //! | [`audit`] | a hash chain of findings and decisions |
 //! | [`disk`] | the log, the rows of the store, and removal of old data |
 //! | [`checkpoint`] | files with the whole state, and starting a new cluster from them |
-//! | [`keys`], [`alarm`], [`arrivals`] | signatures, alarms, ages of ops |
+//! | [`keys`], [`incident`], [`arrivals`] | signatures, incidents, ages of ops |
 //! | [`limits`], [`timing`], [`hooks`] | bounds, durations, planted bugs |
 //!
 //! Nothing here reads a clock, a socket or a disk, and nothing iterates over an unordered map.
 
-pub mod alarm;
 pub mod arrivals;
 pub mod audit;
 pub mod checkpoint;
@@ -34,6 +33,7 @@ pub mod expiry;
 pub mod fingerprint;
 pub mod gossip;
 pub mod hooks;
+pub mod incident;
 pub mod index;
 pub mod indexes;
 pub mod io;
@@ -56,9 +56,9 @@ mod cluster_tests;
 #[cfg(test)]
 pub(crate) mod test_cluster;
 
-pub use alarm::Alarm;
 pub use disk::rows::{LoadError, Loaded, Loader};
 pub use hooks::Mutant;
+pub use incident::Incident;
 pub use io::{Event, Input, LinkId, Now, Output, Ticket};
 pub use limits::Limits;
 pub use replica::{Config, Replica};

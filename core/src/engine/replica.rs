@@ -31,7 +31,7 @@ use super::state::State;
 use super::sync::check::{Checker, ShardDigests};
 use super::sync::pull::Puller;
 use super::sync::serve::Server;
-use super::{Alarm, Event, Input, Limits, LinkId, Loaded, Mutant, Now, Output};
+use super::{Event, Incident, Input, Limits, LinkId, Loaded, Mutant, Now, Output};
 use crate::clock::{Clock, ClusterId, HybridClock, Incarnation, NodeId, ReplicaId, Slot};
 use crate::conflict::CustomResolvers;
 use crate::document::codec::DecodeError;
@@ -100,7 +100,6 @@ pub struct Tally {
     pub floors_raised: u64,
     /// The number of times that the collection floor rose early because there were too many removal records.
     pub floors_forced: u64,
-    pub alarms: u64,
     pub commits: u64,
     pub flushes: u64,
     pub conflicts_detected: u64,
@@ -153,7 +152,7 @@ pub struct Replica {
     pub(super) heartbeat_due_us: u64,
     pub(super) collect_due_us: u64,
     pub(super) scheduled_us: u64,
-    alarms: VecDeque<(u64, Alarm)>,
+    incidents: VecDeque<(u64, Incident)>,
     pub(super) tally: Tally,
     outputs: VecDeque<Output>,
 }
@@ -210,7 +209,7 @@ impl Replica {
             heartbeat_due_us: now.mono_us,
             collect_due_us: now.mono_us,
             scheduled_us: u64::MAX,
-            alarms: VecDeque::new(),
+            incidents: VecDeque::new(),
             tally: Tally::default(),
             outputs: VecDeque::new(),
             config,
@@ -287,9 +286,9 @@ impl Replica {
         self.tally
     }
 
-    /// The current alarms, oldest first. Each comes with the wall-clock time in ms at which it last occurred.
-    pub fn alarms(&self) -> impl Iterator<Item = &(u64, Alarm)> {
-        self.alarms.iter()
+    /// The current incidents, oldest first. Each comes with the wall-clock time in ms at which it last occurred.
+    pub fn incidents(&self) -> impl Iterator<Item = &(u64, Incident)> {
+        self.incidents.iter()
     }
 
     pub fn digests(&self) -> Digests {
@@ -368,29 +367,30 @@ impl Replica {
         self.outputs.push_back(Output::Send { peer, link: id, message });
     }
 
-    pub(super) fn alarm(&mut self, alarm: Alarm, now: Now) {
-        // Raise each alarm only once.
-        if let Some((at_ms, _)) = self.alarms.iter_mut().find(|(_, known)| *known == alarm) {
+    pub(super) fn raise(&mut self, incident: Incident, now: Now) {
+        // Raise each incident only once.
+        if let Some((at_ms, _)) = self.incidents.iter_mut().find(|(_, known)| *known == incident) {
             *at_ms = now.wall_ms;
             return;
         }
-        self.tally.alarms += 1;
-        if self.alarms.len() == self.config.limits.alarms {
-            self.alarms.pop_front();
+        if self.incidents.len() == self.config.limits.incidents {
+            // Drop the oldest event. The alert of a lasting incident would be resolved although its cause remains.
+            let oldest = self.incidents.iter().position(|(_, known)| !known.lasts());
+            self.incidents.remove(oldest.unwrap_or(0));
         }
-        self.alarms.push_back((now.wall_ms, alarm.clone()));
-        self.record_alarm(&alarm, now);
-        self.emit(Event::Alarm(alarm));
+        self.incidents.push_back((now.wall_ms, incident.clone()));
+        self.record_incident(&incident, now);
+        self.emit(Event::Incident(incident));
     }
 
-    /// Removes alarms whose cause is gone.
-    pub(super) fn lift_alarms(&mut self, over: impl Fn(&Alarm) -> bool) {
-        self.alarms.retain(|(_, alarm)| !over(alarm));
+    /// Removes incidents whose cause is gone.
+    pub(super) fn lift_incidents(&mut self, over: impl Fn(&Incident) -> bool) {
+        self.incidents.retain(|(_, incident)| !over(incident));
     }
 
-    /// True if a matching alarm exists. Use this to avoid repeating an alarm in which only the numbers changed.
-    pub(super) fn has_alarm(&self, same: impl Fn(&Alarm) -> bool) -> bool {
-        self.alarms.iter().any(|(_, alarm)| same(alarm))
+    /// True if a matching incident exists. Use this to avoid repeating an incident in which only the numbers changed.
+    pub(super) fn has_incident(&self, same: impl Fn(&Incident) -> bool) -> bool {
+        self.incidents.iter().any(|(_, incident)| same(incident))
     }
 
     fn on_message(&mut self, peer: NodeId, link: LinkId, bytes: &[u8], now: Now) {
@@ -482,7 +482,7 @@ impl Replica {
     fn on_forged(&mut self, replica: ReplicaId, seq: u64, now: Now) {
         if let Some(slot) = self.state.replica_table.slot(&replica) {
             self.frozen.insert(slot, ());
-            self.alarm(Alarm::Forged { replica: (&replica).into(), seq }, now);
+            self.raise(Incident::Forged { replica: (&replica).into(), seq }, now);
         }
     }
 }

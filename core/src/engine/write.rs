@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::members::fence::FenceState;
-use super::{Alarm, Mutant, Now, Replica};
+use super::{Incident, Mutant, Now, Replica};
 use crate::clock::{Clock, Dot, HybridTime, ReplicaTable, Slot};
 use crate::document::batch::{BATCH_BYTES_MAX, Dots, OPS_MAX, OpRef};
 use crate::document::draft::Drafts;
@@ -288,12 +288,12 @@ impl Replica {
         self.hybrid.stamp(now.wall_ms)
     }
 
-    /// Keeps an alarm raised while the host's clock is behind the timestamps that this node gives its writes.
+    /// Keeps an incident raised while the host's clock is behind the timestamps that this node gives its writes.
     fn check_own_clock(&mut self, now: Now) {
-        let is_behind = |alarm: &Alarm| matches!(alarm, Alarm::ClockBehind { .. });
-        let Some(behind_ms) = self.hybrid.behind_ms(now.wall_ms) else { return self.lift_alarms(is_behind) };
-        if !self.has_alarm(is_behind) {
-            self.alarm(Alarm::ClockBehind { host: self.config.name.clone(), behind_ms }, now);
+        let is_behind = |incident: &Incident| matches!(incident, Incident::ClockBehind { .. });
+        let Some(behind_ms) = self.hybrid.behind_ms(now.wall_ms) else { return self.lift_incidents(is_behind) };
+        if !self.has_incident(is_behind) {
+            self.raise(Incident::ClockBehind { host: self.config.name.clone(), behind_ms }, now);
         }
     }
 

@@ -11,7 +11,7 @@ use super::trace::What;
 use super::world::{Due, World};
 use crate::crdt::Resolver;
 use crate::engine::Event;
-use crate::engine::alarm::Alarm;
+use crate::engine::incident::Incident;
 use crate::engine::message::Refusal;
 
 impl World {
@@ -25,7 +25,7 @@ impl World {
                 let Some(process) = &mut self.hosts[host].process else { return };
                 process.shadow.follow_slots(&process.replica, &mut self.ledger);
                 let verdict = process.removed_entries.check(&process.replica, process.shadow.slots(), &names);
-                // After a fork without a majority, removed values may come back. An alarm reports such a fork.
+                // After a fork without a majority, removed values may come back. An incident reports such a fork.
                 if !process.shadow.is_blind() {
                     self.judge(host, verdict);
                 }
@@ -51,9 +51,9 @@ impl World {
                 }
                 self.judge(host, verdict);
             }
-            Event::Alarm(alarm) => {
-                let discarded = matches!(alarm, Alarm::Discarded { .. });
-                self.on_alarm(host, alarm);
+            Event::Incident(incident) => {
+                let discarded = matches!(incident, Incident::Discarded { .. });
+                self.on_incident(host, incident);
                 if discarded {
                     self.due_at(host, self.now_us + RESTART_US, Due::Discarded);
                 }
@@ -100,32 +100,32 @@ impl World {
         self.judge(host, verdict);
     }
 
-    fn on_alarm(&mut self, host: usize, alarm: Alarm) {
-        self.note(host, None, What::Alarm, || alarm.to_string());
-        let probe = match &alarm {
-            Alarm::RolledBack { .. } => Some(Probe::RolledBack),
-            Alarm::SetBack { .. } => Some(Probe::SetBack),
-            Alarm::Cloned { .. } => Some(Probe::Cloned),
-            Alarm::Forked { .. } => Some(Probe::Forked),
-            Alarm::Forged { .. } => Some(Probe::Forged),
-            Alarm::Skewed { .. } => Some(Probe::Skewed),
-            Alarm::ClockBehind { .. } => Some(Probe::ClockBehind),
-            Alarm::Fenced { .. } => Some(Probe::Fenced),
-            Alarm::Discarded { .. } => Some(Probe::Discarded),
-            Alarm::Diverged { .. } => Some(Probe::Diverged),
-            Alarm::Mended { by_majority: true, .. } => Some(Probe::MendedByMajority),
-            Alarm::Mended { by_majority: false, .. } => Some(Probe::MendedByUnion),
+    fn on_incident(&mut self, host: usize, incident: Incident) {
+        self.note(host, None, What::Alert, || incident.to_string());
+        let probe = match &incident {
+            Incident::RolledBack { .. } => Some(Probe::RolledBack),
+            Incident::SetBack { .. } => Some(Probe::SetBack),
+            Incident::Cloned { .. } => Some(Probe::Cloned),
+            Incident::Forked { .. } => Some(Probe::Forked),
+            Incident::Forged { .. } => Some(Probe::Forged),
+            Incident::Skewed { .. } => Some(Probe::Skewed),
+            Incident::ClockBehind { .. } => Some(Probe::ClockBehind),
+            Incident::Fenced { .. } => Some(Probe::Fenced),
+            Incident::Discarded { .. } => Some(Probe::Discarded),
+            Incident::Diverged { .. } => Some(Probe::Diverged),
+            Incident::Mended { by_majority: true, .. } => Some(Probe::MendedByMajority),
+            Incident::Mended { by_majority: false, .. } => Some(Probe::MendedByUnion),
         };
         probe.into_iter().for_each(|probe| self.probes.reached(probe));
-        if matches!(alarm, Alarm::ClockBehind { .. }) && !self.hosts[host].clock.went_back {
+        if matches!(incident, Incident::ClockBehind { .. }) && !self.hosts[host].clock.went_back {
             self.judge(
                 host,
-                super::oracle::wrong("clock", format!("an alarm about a clock that was never set back: {alarm}")),
+                super::oracle::wrong("clock", format!("an incident about a clock that was never set back: {incident}")),
             );
         }
-        if matches!(alarm, Alarm::Diverged { .. }) && !self.faults.divergence_is_planned() {
-            self.judge(host, super::oracle::wrong("agreement", format!("silent divergence: {alarm}")));
+        if matches!(incident, Incident::Diverged { .. }) && !self.faults.divergence_is_planned() {
+            self.judge(host, super::oracle::wrong("agreement", format!("silent divergence: {incident}")));
         }
-        self.alarms.push((host, alarm));
+        self.incidents.push((host, incident));
     }
 }

@@ -277,9 +277,10 @@ impl World {
         for expect in self.plan.scenario.expects.clone() {
             let met = match expect.oracle {
                 Expectation::Converged => true,
-                Expectation::Alarm => {
-                    self.alarms.iter().any(|(_, alarm)| expect.kind.as_ref().is_some_and(|kind| alarm.kind() == kind))
-                }
+                Expectation::Alert => self
+                    .incidents
+                    .iter()
+                    .any(|(_, incident)| expect.kind.as_ref().is_some_and(|kind| incident.kind() == kind)),
                 Expectation::FullReconcile => self.tally.full_paths > 0,
                 Expectation::NoConflicts => self.probes.count(Probe::Conflict) == 0,
                 Expectation::Rebuilt => self.tally.rebuilt > 0,

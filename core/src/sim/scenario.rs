@@ -141,7 +141,7 @@ pub struct Expect {
     pub within: Option<Millis>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<After>,
-    /// The kind of the alarm, like `rolled_back`. Only for `alarm`.
+    /// The kind of the alert, like `rolled_back`. Only for `alert`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kind: Option<String>,
 }
@@ -152,8 +152,8 @@ pub struct Expect {
 pub enum Expectation {
     /// All remaining nodes have equal clocks and equal states.
     Converged,
-    /// Some node raised an alarm of this kind.
-    Alarm,
+    /// Some node raised an alert of this kind.
+    Alert,
     /// Some catch-up covered the whole state, and not only the latest writes.
     FullReconcile,
     /// No node ever listed a conflict.
@@ -343,7 +343,7 @@ impl Scenario {
         for (expect, place) in self.expects.iter().zip(&tables.expect) {
             let cause = match expect.oracle {
                 Expectation::Converged if expect.within.is_none() => "`converged` needs `within`",
-                Expectation::Alarm if expect.kind.is_none() => "`alarm` needs `kind`",
+                Expectation::Alert if expect.kind.is_none() => "`alert` needs `kind`",
                 _ => continue,
             };
             return Err((place.span().start, cause.into()));

@@ -31,7 +31,7 @@ pub enum What {
     Link,
     Disk,
     Event,
-    Alarm,
+    Alert,
     Fault,
     Healed,
     Finding,

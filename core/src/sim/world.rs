@@ -33,8 +33,8 @@ use super::tasks::Tasks;
 use super::trace::{Entry, Trace, What};
 use super::vms::Vms;
 use crate::clock::NodeId;
-use crate::engine::alarm::Alarm;
 use crate::engine::consensus::AskId;
+use crate::engine::incident::Incident;
 use crate::engine::keys::Keys;
 use crate::engine::message::Message;
 use crate::engine::own::OwnWrite;
@@ -104,7 +104,7 @@ pub struct World {
     pub(super) faults: super::inject::Faults,
     pub(super) tally: Tally,
     pub(super) spread: Spread,
-    pub(super) alarms: Vec<(usize, Alarm)>,
+    pub(super) incidents: Vec<(usize, Incident)>,
     pub(super) locks: Locks,
     pub(super) decisions: Decisions,
     pub(super) tasks: Tasks,

@@ -5,15 +5,13 @@ use serde_json::{Value as Json, json};
 use super::evaluator::Condition;
 use super::lag::Marks;
 use crate::clock::{NodeId, ReplicaId};
-use crate::engine::alarm::{Alarm, NodeIdText, ReplicaIdText};
 use crate::engine::consensus::AskError;
+use crate::engine::incident::{Incident, NodeIdText, ReplicaIdText};
 use crate::engine::members::detector::Liveness;
 use crate::engine::members::peer::Peer;
 use crate::engine::{Now, Replica};
 use crate::ordered::OrderedMap;
 
-/// Counting visits every conflict, so the sampler counts only at this interval, in ms.
-const COUNT_CONFLICTS_MS: u64 = 5_000;
 /// The lag of a member still counts for this long after its link has ended, in ms. A slow member loses its link again
 /// and again, and that must not hide its lag. After a longer gap, `partition` fires.
 const LINK_GAP_MS: u64 = 10_000;
@@ -57,16 +55,14 @@ pub struct Sampler {
     marks: Marks,
     /// The time of the last sample in which each member was connected, in ms.
     connected_ms: OrderedMap<NodeId, u64>,
-    /// The replica's findings at the last sample.
-    seen: Vec<(u64, Alarm)>,
-    waiting_conflicts: usize,
-    count_due_ms: u64,
+    /// The replica's incidents at the last sample.
+    seen: Vec<(u64, Incident)>,
 }
 
 impl Sampler {
     /// Call it about once a second, and pass all conditions to the evaluator. An event is in only one sample.
     pub fn sample(&mut self, replica: &Replica, host: &HostFacts, now: Now) -> Sample {
-        let mut sample = Sample { conditions: self.findings(replica), ..Sample::default() };
+        let mut sample = Sample { conditions: self.incidents(replica), ..Sample::default() };
         // A node with an old key reaches nobody. The advice for lost voters would make it split the cluster.
         if !host.is_locked_out {
             let conditions = [partition(replica), quorum(replica), not_joined(replica)].into_iter().flatten();
@@ -74,43 +70,43 @@ impl Sampler {
         }
         self.measure_lag(replica, &mut sample, now);
         measure_clocks(replica, &mut sample, now);
-        let (backlog, stale) = (self.backlog(replica, now), host.checkpoint.map(stale_checkpoint));
+        let (backlog, stale) = (backlog(replica), host.checkpoint.map(stale_checkpoint));
         sample.conditions.extend([storage(replica, host), salvage(replica), backlog, stale].into_iter().flatten());
         sample
     }
 
-    /// The replica keeps most findings until it stops. A finding is a condition if it is new, or if its effect lasts.
-    fn findings(&mut self, replica: &Replica) -> Vec<Condition> {
-        let seen = std::mem::replace(&mut self.seen, replica.alarms().cloned().collect());
+    /// The replica keeps most incidents until it stops. Only a new or lasting incident is a condition.
+    fn incidents(&mut self, replica: &Replica) -> Vec<Condition> {
+        let seen = std::mem::replace(&mut self.seen, replica.incidents().cloned().collect());
         let id = |text: &ReplicaIdText| text.0.parse::<ReplicaId>().ok();
         let runs =
             |id: &ReplicaId| *id == replica.id() || connected(replica).any(|(_, peer)| peer.replica == Some(*id));
         let host = |peer: &NodeIdText| peer.0.parse().map_or_else(|_| peer.0.clone(), |node| name_of(replica, &node));
-        let condition = |raised: &(u64, Alarm)| {
-            let (alarm, is_new) = (&raised.1, !seen.contains(raised));
-            let (subject, holds) = match alarm {
+        let condition = |raised: &(u64, Incident)| {
+            let (incident, is_new) = (&raised.1, !seen.contains(raised));
+            let (subject, holds) = match incident {
                 // `measure_clocks` reports these. It also works while nobody writes.
-                Alarm::Skewed { .. } | Alarm::ClockBehind { .. } => return None,
-                Alarm::RolledBack { replica: of, .. }
-                | Alarm::SetBack { replica: of, .. }
-                | Alarm::Cloned { replica: of } => (of.0.clone(), is_new),
-                Alarm::Forked { replica: of, .. } | Alarm::Forged { replica: of, .. } => {
+                Incident::Skewed { .. } | Incident::ClockBehind { .. } => return None,
+                Incident::RolledBack { replica: of, .. }
+                | Incident::SetBack { replica: of, .. }
+                | Incident::Cloned { replica: of } => (of.0.clone(), is_new),
+                Incident::Forked { replica: of, .. } | Incident::Forged { replica: of, .. } => {
                     (of.0.clone(), is_new || id(of).is_some_and(|id| replica.is_frozen(&id) && runs(&id)))
                 }
-                Alarm::Fenced { replica: of, .. } => (of.0.clone(), true),
-                Alarm::Discarded { replica: of, .. } => (of.0.clone(), id(of).is_some_and(|id| runs(&id))),
-                Alarm::Diverged { peer } | Alarm::Mended { peer, by_majority: true, .. } => (host(peer), is_new),
+                Incident::Fenced { replica: of, .. } => (of.0.clone(), true),
+                Incident::Discarded { replica: of, .. } => (of.0.clone(), id(of).is_some_and(|id| runs(&id))),
+                Incident::Diverged { peer } | Incident::Mended { peer, by_majority: true, .. } => (host(peer), is_new),
                 // A later, harmless repair must not hide this one.
-                Alarm::Mended { peer, .. } => (format!("{} (no majority)", host(peer)), is_new),
+                Incident::Mended { peer, .. } => (format!("{} (no majority)", host(peer)), is_new),
             };
-            let mut condition = holds.then(|| of_alarm(alarm, subject))?;
+            let mut condition = holds.then(|| of_incident(incident, subject))?;
             // People know a member by its name. The details keep the id.
-            if let Alarm::Diverged { peer } | Alarm::Mended { peer, .. } = alarm {
+            if let Incident::Diverged { peer } | Incident::Mended { peer, .. } = incident {
                 condition.text = condition.text.replace(&peer.0, &host(peer));
             }
             Some(condition)
         };
-        replica.alarms().filter_map(condition).collect()
+        replica.incidents().filter_map(condition).collect()
     }
 
     fn measure_lag(&mut self, replica: &Replica, sample: &mut Sample, now: Now) {
@@ -130,19 +126,6 @@ impl Sampler {
                 sample.conditions.push(Condition { subject: host, value: Some(lag_ms as f64 / 1e3), ..condition });
             }
         }
-    }
-
-    fn backlog(&mut self, replica: &Replica, now: Now) -> Option<Condition> {
-        if now.mono_ms() >= self.count_due_ms {
-            self.count_due_ms = now.mono_ms() + COUNT_CONFLICTS_MS;
-            self.waiting_conflicts = replica.conflicts().iter().filter(|conflict| conflict.status.waits()).count();
-        }
-        let text = match self.waiting_conflicts {
-            0 => return None,
-            1 => "1 conflict waits for a decision. See `folkmoot conflicts ls`".to_owned(),
-            count => format!("{count} conflicts wait for a decision. See `folkmoot conflicts ls`"),
-        };
-        Some(Condition { value: Some(self.waiting_conflicts as f64), ..Condition::new("conflict_backlog", text) })
     }
 }
 
@@ -213,14 +196,24 @@ fn measure_clocks(replica: &Replica, sample: &mut Sample, now: Now) {
         sample.clock_ahead_ms = sample.clock_ahead_ms.max(ahead_ms);
         if let Some(id) = peer.replica.filter(|_| ahead_ms > replica.config().max_clock_skew_ms) {
             let host = name_of(replica, node);
-            let alarm = Alarm::Skewed { host: host.clone(), replica: (&id).into(), ahead_ms };
-            sample.conditions.push(of_alarm(&alarm, host));
+            let incident = Incident::Skewed { host: host.clone(), replica: (&id).into(), ahead_ms };
+            sample.conditions.push(of_incident(&incident, host));
         }
     }
     if let Some(behind_ms) = replica.clock_behind_ms(now) {
-        let alarm = Alarm::ClockBehind { host: replica.config().name.clone(), behind_ms };
-        sample.conditions.push(of_alarm(&alarm, String::new()));
+        let incident = Incident::ClockBehind { host: replica.config().name.clone(), behind_ms };
+        sample.conditions.push(of_incident(&incident, String::new()));
     }
+}
+
+fn backlog(replica: &Replica) -> Option<Condition> {
+    let count = replica.conflicts().undecided_len();
+    let text = match count {
+        0 => return None,
+        1 => "1 conflict waits for a decision. See `folkmoot conflicts ls`".to_owned(),
+        _ => format!("{count} conflicts wait for a decision. See `folkmoot conflicts ls`"),
+    };
+    Some(Condition { value: Some(count as f64), ..Condition::new("conflict_backlog", text) })
 }
 
 fn storage(replica: &Replica, host: &HostFacts) -> Option<Condition> {
@@ -246,8 +239,8 @@ fn stale_checkpoint(CheckpointAge { age_ms, every_ms }: CheckpointAge) -> Condit
     Condition { value: Some(age_ms as f64 / every_ms.max(1) as f64), ..Condition::new("checkpoint_stale", text) }
 }
 
-fn of_alarm(alarm: &Alarm, subject: String) -> Condition {
-    Condition { subject, ..with(Condition::new(alarm.kind(), alarm.to_string()), json!(alarm)) }
+fn of_incident(incident: &Incident, subject: String) -> Condition {
+    Condition { subject, ..with(Condition::new(incident.kind(), incident.to_string()), json!(incident)) }
 }
 
 fn with(mut condition: Condition, details: Json) -> Condition {

@@ -15,7 +15,6 @@ use std::ops::Bound;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::letter::{Letter, Message, Priority, Recipient, TTL_MS_MAX};
 use super::position::{Mark, stream_hash};
@@ -115,10 +114,10 @@ pub(super) fn entry_name(stream: &str, number: u64, suffix: &str) -> String {
 }
 
 /// Anybody can choose `from`. Without the token in the hash, a sender could suppress the message of another sender by
-/// using its id first.
+/// using its id first. The hash is cryptographic, so nobody can compute another id with the same suffix.
 pub(super) fn id_suffix(letter: &Letter, id: &str) -> String {
-    let sender = format!("{}\n{}", letter.from, letter.token.as_deref().unwrap_or_default());
-    format!("-{:016x}", xxh3_64_with_seed(id.as_bytes(), xxh3_64(sender.as_bytes())))
+    let text = format!("{}\n{}\n{id}", letter.from, letter.token.as_deref().unwrap_or_default());
+    format!("-{}", &blake3::hash(text.as_bytes()).to_hex()[..16])
 }
 
 /// Without this, the mailbox of `a` would contain the mailbox of `a/1`.

@@ -115,11 +115,14 @@ fn numbers_rise_after_the_counter_falls_or_is_forged() {
 #[test]
 fn a_token_cannot_suppress_the_message_of_another_token() {
     let mut net = TestCluster::new(1);
-    for token in ["eve", "ops", "ops"] {
-        let letter = Letter { token: Some(token.into()), id: Some("7".into()), ..Letter::new("ops", "bob", token) };
+    let (of_ops, same_id) = (("ops", "ops", "reboot-7"), ("ops", "eve", "reboot-7"));
+    // This id was computed to collide with the one of `ops` in a fast hash, xxh3.
+    let colliding = ("e62303", "eve", "xGD8PFrg");
+    for (from, token, id) in [same_id, colliding, of_ops, of_ops] {
+        let letter = Letter { token: Some(token.into()), id: Some(id.into()), ..Letter::new(from, "bob", token) };
         send(&mut net, 0, letter);
     }
-    assert_eq!(unread(&net, 0, &Inbox::of("bob")), ["eve", "ops"]);
+    assert_eq!(unread(&net, 0, &Inbox::of("bob")), ["eve", "eve", "ops"]);
 }
 
 #[test]

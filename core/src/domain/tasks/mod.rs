@@ -20,7 +20,7 @@ pub mod working;
 pub use queue::Queue;
 pub use state::TaskState;
 pub use task::{Ended, Task, decision_of_backup, restored};
-pub use working::{Claim, Extended, Tasks, TasksError};
+pub use working::{Claim, Renewed, Tasks, TasksError};
 
 pub use super::name::NAME_MAX;
 use super::name::{NameError, check_name};

@@ -30,7 +30,7 @@ pub struct Claim<T> {
 
 /// The renewed lease of a task.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Extended<T> {
+pub struct Renewed<T> {
     pub grant: Grant<T>,
     /// True if somebody asked to cancel the task. The worker must stop, and report the task as cancelled.
     pub cancel: bool,
@@ -77,7 +77,7 @@ impl<H: Host> Tasks<H> {
     }
 
     /// Asks a quorum to give the task to this worker for the duration `lease`. Start the work only after this call
-    /// returns. Before the lease ends, either extend the lease or stop the work. A
+    /// returns. Before the lease ends, either renew the lease or stop the work. A
     /// [`LeaseKeeper`](crate::domain::leases::LeaseKeeper) warns you before the lease ends.
     pub async fn claim(&self, id: &str, worker: &str, lease: Duration) -> Result<Claim<H::Time>, TasksError> {
         let claimed = self.take(id, worker, lease).await;
@@ -101,9 +101,9 @@ impl<H: Host> Tasks<H> {
     }
 
     /// Renews the lease.
-    pub async fn extend(&self, id: &str, token: u64) -> Result<Extended<H::Time>, TasksError> {
+    pub async fn renew(&self, id: &str, token: u64) -> Result<Renewed<H::Time>, TasksError> {
         let grant = renew(&self.host, address(id)?.as_str(), token).await?;
-        Ok(Extended { grant, cancel: self.get(id)?.cancel })
+        Ok(Renewed { grant, cancel: self.get(id)?.cancel })
     }
 
     /// Reports that the worker has started the task.

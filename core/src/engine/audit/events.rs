@@ -12,7 +12,7 @@
 //! | a decision changes the value that a resolver chose | `overruled` |
 //! | a change of `policies/…` or `schemas/…` | `policy_changed` |
 //! | a change of `members/…` | `member_changed`: joined, left, evicted, back |
-//! | an alarm, or a store that was rebuilt | `damage` |
+//! | an incident, or a store that was rebuilt | `damage` |
 
 use serde_json::{Map, Value as Json, json};
 
@@ -25,7 +25,7 @@ use crate::document::rule::Severity;
 use crate::engine::checkpoint::Header;
 use crate::engine::consensus::Voters;
 use crate::engine::members::member::Member;
-use crate::engine::{Alarm, Now, Replica};
+use crate::engine::{Incident, Now, Replica};
 use crate::history::audit::detail::{BEFORE, NODES, STRATEGY, VALUE};
 use crate::history::audit::{Entry, Kind};
 
@@ -199,9 +199,9 @@ impl Replica {
         self.record(entry.detail(detail));
     }
 
-    pub(in crate::engine) fn record_alarm(&mut self, alarm: &Alarm, now: Now) {
+    pub(in crate::engine) fn record_incident(&mut self, incident: &Incident, now: Now) {
         let entry = self.entry(Kind::Damage, now);
-        self.record(entry.detail(json!({ "alarm": alarm.kind(), "text": alarm.to_string() })));
+        self.record(entry.detail(json!({ "alarm": incident.kind(), "text": incident.to_string() })));
     }
 
     pub(super) fn close_flood(&mut self, now: Now) {

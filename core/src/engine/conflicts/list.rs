@@ -1,16 +1,20 @@
-//! The list of conflicts, indexed by id, by document and by collection.
+//! The list of conflicts, indexed by id, by status, by document and by collection.
 
 use std::ops::Bound;
 use std::sync::Arc;
 
-use crate::conflict::Conflict;
 use crate::conflict::judge::Settlement;
+use crate::conflict::{Conflict, Status};
 use crate::history::ledger::{Ledger, Rows};
 use crate::ordered::{OrderedMap, OrderedSet};
 
+type ById = OrderedMap<Box<str>, Arc<Conflict>>;
+
 #[derive(Debug, Default)]
 pub struct Conflicts {
-    by_id: OrderedMap<Box<str>, Arc<Conflict>>,
+    by_id: ById,
+    /// The conflicts that wait for a decision. Alerts, metrics and `top` poll them, and must not visit all others.
+    undecided: OrderedMap<Status, ById>,
     /// The result of judging each document that has siblings or broken rules.
     within: OrderedMap<Arc<str>, Judged>,
     /// Conflicts across documents, by collection.
@@ -68,8 +72,18 @@ impl Conflicts {
 
     /// The conflicts with ids above `after`, sorted by id.
     pub fn above<'a>(&'a self, after: Option<&str>) -> impl Iterator<Item = &'a Conflict> {
-        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        self.by_id.range::<str, _>((from, Bound::Unbounded)).map(|(_, conflict)| &**conflict)
+        above(&self.by_id, after)
+    }
+
+    /// Like [`Conflicts::above`], for one status. If that status waits for a decision, no other conflict is visited.
+    pub fn with_status<'a>(&'a self, status: Status, after: Option<&str>) -> impl Iterator<Item = &'a Conflict> {
+        let index = if status.waits() { self.undecided.get(&status) } else { Some(&self.by_id) };
+        index.map(|index| above(index, after)).into_iter().flatten().filter(move |conflict| conflict.status == status)
+    }
+
+    /// The number of conflicts that wait for a decision.
+    pub fn undecided_len(&self) -> usize {
+        self.undecided.values().map(|index| index.len()).sum()
     }
 
     pub fn get(&self, id: &str) -> Option<&Conflict> {
@@ -138,7 +152,12 @@ impl Conflicts {
 
     fn reindex(&mut self, before: Vec<Arc<Conflict>>, found: Vec<Arc<Conflict>>) -> Difference {
         let enter = |conflict: Arc<Conflict>| {
-            let earlier = self.by_id.insert(conflict.id.as_str().into(), conflict.clone());
+            let id = conflict.id.as_str();
+            let earlier = self.by_id.insert(id.into(), conflict.clone());
+            self.undecided.values_mut().for_each(|index| drop(index.remove(id)));
+            if conflict.status.waits() {
+                self.undecided.entry(conflict.status).or_default().insert(id.into(), conflict.clone());
+            }
             (conflict, earlier)
         };
         let found = found.into_iter().map(enter).collect();
@@ -148,7 +167,14 @@ impl Conflicts {
             kept.is_some_and(|kept| Arc::ptr_eq(kept, conflict))
         };
         let ended: Vec<Arc<Conflict>> = before.into_iter().filter(is_over).collect();
-        ended.iter().for_each(|conflict| drop(self.by_id.remove(conflict.id.as_str())));
+        for index in self.undecided.values_mut().chain([&mut self.by_id]) {
+            ended.iter().for_each(|conflict| drop(index.remove(conflict.id.as_str())));
+        }
         Difference { found, ended }
     }
+}
+
+fn above<'a>(index: &'a ById, after: Option<&str>) -> impl Iterator<Item = &'a Conflict> + use<'a> {
+    let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+    index.range::<str, _>((from, Bound::Unbounded)).map(|(_, conflict)| &**conflict)
 }

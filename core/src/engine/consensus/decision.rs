@@ -6,7 +6,9 @@ use serde_json::Value as Json;
 
 use super::fields::{FieldValue, FieldsChange};
 use super::lock::{HOLDER_MAX, LEASE_MS_MAX, LEASE_MS_MIN, LockChange, NAME_MAX, RequestId, Waiter};
+use crate::crdt::value::{LEVELS_MAX, within_depth};
 use crate::crdt::{FieldKind, Value};
+use crate::document::PlanError;
 use crate::document::address::has_dot_segment;
 use crate::document::schema::{Schema, check_field_name};
 
@@ -51,6 +53,9 @@ impl Decision {
             check_field_name(field).map_err(|error| Unfit::Invalid(error.to_string()))?;
             if schema.field(field).is_none_or(|declared| declared.kind != FieldKind::Quorum) {
                 return Err(Unfit::Field(field.clone()));
+            }
+            if value.as_ref().is_some_and(|value| !within_depth(value, LEVELS_MAX)) {
+                return Err(Unfit::Invalid(PlanError::TooDeep { field: field.clone(), max: LEVELS_MAX }.to_string()));
             }
             Ok((field.clone(), value.as_ref().map(Value::encode_json)))
         };
@@ -106,4 +111,23 @@ pub fn check_lease(lease: Duration) -> Result<u64, Unfit> {
         return Ok(ms);
     }
     Err(Unfit::Invalid(format!("a lease must be {LEASE_MS_MIN} to {LEASE_MS_MAX} ms long, not {ms} ms")))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::document::builtin;
+
+    #[test]
+    fn a_value_that_a_reader_could_not_parse_is_refused() {
+        let change = |levels: usize| {
+            let result = (0..levels).fold(json!(1), |inner, _| json!([inner]));
+            let decision = Decision { set: vec![("result".to_owned(), Some(result))], ..Decision::default() };
+            decision.change(RequestId(1), builtin("tasks").unwrap()).map(drop)
+        };
+        assert_eq!(change(LEVELS_MAX), Ok(()));
+        assert!(change(LEVELS_MAX + 1).unwrap_err().to_string().contains("`result` is nested deeper than 100"));
+    }
 }

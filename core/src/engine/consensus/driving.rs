@@ -103,8 +103,8 @@ impl Replica {
                     self.emit(Event::Asked { id, outcome });
                 }
             }
-            Action::Resigned(alarm) => {
-                self.alarm(alarm, now);
+            Action::Resigned(incident) => {
+                self.raise(incident, now);
                 self.persistence.touch();
                 // From now on, this node's reports belong to the new store. Peers may only know the id of the old
                 // store, so send them a new hello.

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::state::Action;
 use super::{Consensus, Context, StoreId, Voter};
 use crate::clock::{Incarnation, NodeId, ReplicaId, Slot};
-use crate::engine::alarm::Alarm;
 use crate::engine::hooks::Mutant;
+use crate::engine::incident::Incident;
 use crate::engine::replica::Replica;
 
 /// The last report of a node: the number of its own ops that are durable. Reports from its earlier starts are not
@@ -52,9 +52,10 @@ impl Consensus {
         if let Some((peer, evidence)) = proof.filter(|_| !cx.planted(Mutant::SetBackUnheeded)) {
             let replica = ReplicaId { node: self.id.node, incarnation: evidence.incarnation };
             let ours = self.durable_then(&evidence.incarnation);
-            let alarm = Alarm::SetBack { replica: (&replica).into(), ours, told: evidence.seq, peer: peer.into() };
+            let incident =
+                Incident::SetBack { replica: (&replica).into(), ours, told: evidence.seq, peer: peer.into() };
             self.start_new_store();
-            self.actions.push(Action::Resigned(alarm));
+            self.actions.push(Action::Resigned(incident));
         }
     }
 }

@@ -14,8 +14,8 @@ use super::transfer::Transfer;
 use super::vote::Votes;
 use super::{Acceptor, AskReply, BallotMessage, DurabilityEvidence, Promise, StoreId, Voter, Voters};
 use crate::clock::{Clock, Incarnation, NodeId, ReplicaId};
-use crate::engine::alarm::Alarm;
 use crate::engine::hooks::Mutant;
+use crate::engine::incident::Incident;
 use crate::engine::io::{Event, Now};
 use crate::engine::members::detector::Liveness;
 use crate::engine::members::member::Members;
@@ -100,8 +100,8 @@ pub(in crate::engine) enum Action {
         id: AskId,
         outcome: Outcome,
     },
-    /// This node resigned as a voter. The alarm gives the reason. Tell the peers the new store id.
-    Resigned(Alarm),
+    /// This node resigned as a voter. The incident gives the reason. Tell the peers the new store id.
+    Resigned(Incident),
 }
 
 /// Counters of requests and attempts since this process started.

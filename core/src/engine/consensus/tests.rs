@@ -11,8 +11,8 @@ use serde_json::json;
 use super::lock::{LockChange, LockVerdict, RequestId, Waiter};
 use super::{Ask, AskError, AskId, AskReply, Ballot, FieldsChange, FieldsVerdict, Outcome, StoreId, Voter};
 use crate::clock::{Incarnation, NodeId, ReplicaId};
-use crate::engine::alarm::Alarm;
 use crate::engine::disk::persist::Tree;
+use crate::engine::incident::Incident;
 use crate::engine::io::Event;
 use crate::engine::test_cluster::TestCluster;
 
@@ -357,7 +357,7 @@ fn a_voter_does_not_resign_if_a_power_cut_loses_only_unsynced_ops() {
     world.slow_disks = false;
     world.restart(1, None);
     world.settle();
-    let rolled_back = |event: &Event| matches!(event, Event::Alarm(Alarm::RolledBack { .. }));
+    let rolled_back = |event: &Event| matches!(event, Event::Incident(Incident::RolledBack { .. }));
     assert!(world.nodes[1].events.iter().any(rolled_back), "{:?}", world.nodes[1].events);
     assert_eq!([0, 1, 2].map(|node| world.store(node)), stores);
     world.partition(&[0], &[1, 2]);

@@ -14,7 +14,7 @@ use crate::engine::disk::journal::Change;
 use crate::engine::disk::rows::PortableBatch;
 use crate::engine::io::Signed;
 use crate::engine::members::fence::FenceState;
-use crate::engine::{Alarm, Limits, Mutant, Now, Output, Replica};
+use crate::engine::{Incident, Limits, Mutant, Now, Output, Replica};
 
 /// Batches that wait for missing dots, by replica and first seq. Their ops contain the slots of this node.
 #[derive(Debug, Default)]
@@ -195,7 +195,7 @@ impl Replica {
             && !self.keys.verify(&replica.node, &hash, &batch.signature)
         {
             self.tally.refused += 1;
-            self.alarm(Alarm::Forged { replica: (&replica).into(), seq: batch.last() }, now);
+            self.raise(Incident::Forged { replica: (&replica).into(), seq: batch.last() }, now);
             return Err(NotYet::Refused);
         }
         // The log must have each op before the ops that replace it. A hostile peer can guess a dot that is not sent yet.
@@ -215,14 +215,14 @@ impl Replica {
         self.state.journal.push(&Change::Batch { replica, previous, batch });
     }
 
-    /// Raises an alarm if two processes write as this node. An op reveals a second process if it comes from another
+    /// Raises an incident if two processes write as this node. An op reveals a second process if it comes from another
     /// replica of this node and was written after this process started. An earlier run of this node cannot have written
     /// such an op.
     pub(in crate::engine) fn check_twin(&mut self, replica: Slot, latest_ms: u64, now: Now) {
         let id = *self.state.replica_table.id(replica);
         let since_start = latest_ms > self.started_ms + self.config.max_clock_skew_ms;
         if id.node == self.id.node && replica != self.slot && since_start {
-            self.alarm(Alarm::Cloned { replica: (&id).into() }, now);
+            self.raise(Incident::Cloned { replica: (&id).into() }, now);
         }
     }
 
@@ -233,18 +233,20 @@ impl Replica {
         if !self.hybrid.observe(latest, now.wall_ms) {
             let replica = *self.state.replica_table.id(replica);
             let text = (&replica).into();
-            let known = |alarm: &Alarm| matches!(alarm, Alarm::Skewed { replica, .. } if *replica == text);
-            if !self.has_alarm(known) {
+            let known = |incident: &Incident| matches!(incident, Incident::Skewed { replica, .. } if *replica == text);
+            if !self.has_incident(known) {
                 let ahead_ms = latest.ms() - now.wall_ms;
                 let host = self.members.get(&replica.node).map_or_else(String::new, |member| member.name.clone());
-                self.alarm(Alarm::Skewed { host, replica: (&replica).into(), ahead_ms }, now);
+                self.raise(Incident::Skewed { host, replica: (&replica).into(), ahead_ms }, now);
             }
-        } else if self.has_alarm(|alarm| matches!(alarm, Alarm::Skewed { .. }))
-            // Use half the limit, so that a clock near the limit does not raise the alarm again and again.
+        } else if self.has_incident(|incident| matches!(incident, Incident::Skewed { .. }))
+            // Use half the limit, so that a clock near the limit does not raise the incident again and again.
             && latest.ms() <= now.wall_ms + self.config.max_clock_skew_ms / 2
         {
             let node = self.state.replica_table.id(replica).node.to_string();
-            self.lift_alarms(|alarm| matches!(alarm, Alarm::Skewed { replica, .. } if replica.0.starts_with(&node)));
+            self.lift_incidents(
+                |incident| matches!(incident, Incident::Skewed { replica, .. } if replica.0.starts_with(&node)),
+            );
         }
     }
 

@@ -7,7 +7,7 @@
 //!
 //! For each shard, a strict majority decides which entries are correct. The majority is computed over this node and the
 //! peers that it asked. A node in the minority takes the entries of the majority. Without a majority, the nodes keep
-//! the union of their entries. This loses nothing, but it may restore removed values, and the alarm says so. A repair
+//! the union of their entries. This loses nothing, but it may restore removed values, and an alert says so. A repair
 //! that does not help is repeated with growing pauses.
 
 use crate::ordered::OrderedMap;
@@ -16,7 +16,7 @@ use super::compare::Repair;
 use crate::clock::{Clock, NodeId};
 use crate::engine::fingerprint::{SHARDS, Shards};
 use crate::engine::message::{AskEntry, Message};
-use crate::engine::{Alarm, Mutant, Now, Replica};
+use crate::engine::{Incident, Mutant, Now, Replica};
 
 /// The maximum number of peers to ask when a digest differs.
 const ASKED_MAX: usize = 8;
@@ -104,7 +104,7 @@ impl Replica {
 
     /// Handles a peer that has the same clock but a different state.
     pub(in crate::engine) fn on_diverged(&mut self, peer: NodeId, now: Now) {
-        self.alarm(Alarm::Diverged { peer: peer.into() }, now);
+        self.raise(Incident::Diverged { peer: peer.into() }, now);
         self.ask_everyone(now);
     }
 
@@ -190,7 +190,7 @@ impl Replica {
             .map(|(peer, _)| *peer)
             .collect();
         for peer in &differing {
-            self.alarm(Alarm::Diverged { peer: (*peer).into() }, now);
+            self.raise(Incident::Diverged { peer: (*peer).into() }, now);
         }
         if differing.is_empty() {
             self.checker.repairs = 0;

@@ -12,7 +12,7 @@ use crate::clock::{NodeId, Slot};
 use crate::document::codec::{DecodeError, Reader};
 use crate::engine::disk::journal::Change;
 use crate::engine::message::{Message, WANTED_MAX};
-use crate::engine::{Alarm, Now, Replica};
+use crate::engine::{Incident, Now, Replica};
 
 impl Replica {
     pub(in crate::engine) fn on_sync_symbols(
@@ -102,7 +102,10 @@ impl Replica {
             self.persistence.touch();
             self.tally.entries_mended += (repaired.added + repaired.dropped) as u64;
             let Repaired { added, dropped } = repaired;
-            self.alarm(Alarm::Mended { peer: pull.peer.into(), added, dropped, by_majority: how == Repair::Take }, now);
+            self.raise(
+                Incident::Mended { peer: pull.peer.into(), added, dropped, by_majority: how == Repair::Take },
+                now,
+            );
         }
         self.check_again(now);
         self.start_pull(now);

@@ -12,7 +12,7 @@ use crate::document::Document;
 use crate::document::codec::Writer;
 use crate::engine::fingerprint::Shards;
 use crate::engine::message::{AskEntry, ClockEntry, Message, Mode};
-use crate::engine::{Alarm, Mutant, Now, Replica};
+use crate::engine::{Incident, Mutant, Now, Replica};
 use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The sessions that this node serves. There is at most one for each peer, and at most `Limits::serves` in total.
@@ -306,7 +306,7 @@ impl Replica {
             if same_seq && head[..8] != entry.head && entry.head != [0; 8] {
                 self.frozen.insert(entry.slot, ());
                 let replica = *self.state.replica_table.id(entry.slot);
-                self.alarm(Alarm::Forked { replica: (&replica).into(), seq: entry.seq }, now);
+                self.raise(Incident::Forked { replica: (&replica).into(), seq: entry.seq }, now);
             }
         }
     }
@@ -317,8 +317,10 @@ impl Replica {
         let ours = self.state.clock.get(slot);
         if replica.node == self.id.node && theirs > ours && !self.config.rebuilt {
             let text = (&replica).into();
-            if !self.has_alarm(|alarm| matches!(alarm, Alarm::RolledBack { replica, .. } if *replica == text)) {
-                self.alarm(Alarm::RolledBack { replica: text, ours, theirs, peer: peer.into() }, now);
+            if !self
+                .has_incident(|incident| matches!(incident, Incident::RolledBack { replica, .. } if *replica == text))
+            {
+                self.raise(Incident::RolledBack { replica: text, ours, theirs, peer: peer.into() }, now);
             }
         }
     }

@@ -8,7 +8,7 @@ use crate::document::{CellRef, EntryRef, Write};
 use crate::engine::message::Mode;
 use crate::engine::state::State;
 use crate::engine::test_cluster::TestCluster;
-use crate::engine::{Alarm, Event};
+use crate::engine::{Event, Incident};
 
 /// Simulates damaged memory: all entries of a cell of `document` are lost. No other data changes.
 fn lose(state: &mut State, document: &str, field: &str) {
@@ -33,8 +33,8 @@ fn rot(state: &mut State, document: &str, field: &str, keep: impl Fn(EntryRef<'_
     state.index_added();
 }
 
-fn alarms(world: &TestCluster, node: usize) -> Vec<&Alarm> {
-    world.replica(node).alarms().map(|(_, alarm)| alarm).collect()
+fn incidents(world: &TestCluster, node: usize) -> Vec<&Incident> {
+    world.replica(node).incidents().map(|(_, incident)| incident).collect()
 }
 
 fn world_of(nodes: usize) -> TestCluster {
@@ -53,16 +53,17 @@ fn a_lost_entry_is_detected_within_a_heartbeat_and_restored_from_the_majority() 
     assert_eq!(world.get(1, "vms/7"), json!({"cpu": 4}));
     world.pass(400);
     world.drain_wires();
-    let told = |alarm: &&Alarm| matches!(alarm, Alarm::Diverged { .. });
-    assert!(alarms(&world, 1).iter().any(told), "found within one heartbeat");
+    let told = |incident: &&Incident| matches!(incident, Incident::Diverged { .. });
+    assert!(incidents(&world, 1).iter().any(told), "found within one heartbeat");
     world.settle();
     assert!(world.agree());
     assert_eq!(world.get(1, "vms/7"), json!({"cpu": 4, "state": 7}));
-    let by_any = |alarm: &&Alarm| matches!(alarm, Alarm::Mended { added: 1, dropped: 0, by_majority: true, .. });
-    assert!(alarms(&world, 1).iter().any(by_any));
+    let by_any =
+        |incident: &&Incident| matches!(incident, Incident::Mended { added: 1, dropped: 0, by_majority: true, .. });
+    assert!(incidents(&world, 1).iter().any(by_any));
     for node in [0, 2] {
         assert!(
-            !alarms(&world, node).iter().any(|alarm| matches!(alarm, Alarm::Mended { .. })),
+            !incidents(&world, node).iter().any(|incident| matches!(incident, Incident::Mended { .. })),
             "it had nothing to repair"
         );
     }
@@ -88,8 +89,8 @@ fn two_nodes_without_a_majority_keep_all_entries() {
     for node in 0..2 {
         assert_eq!(world.get(node, "vms/1"), json!({"cpu": 4, "state": 1}));
         assert_eq!(world.get(node, "vms/2"), json!({"cpu": 4, "state": 2}));
-        let union = |alarm: &&Alarm| matches!(alarm, Alarm::Mended { by_majority: false, .. });
-        assert!(alarms(&world, node).iter().any(union));
+        let union = |incident: &&Incident| matches!(incident, Incident::Mended { by_majority: false, .. });
+        assert!(incidents(&world, node).iter().any(union));
     }
 }
 
@@ -107,7 +108,7 @@ fn a_busy_cluster_checks_itself_although_its_clocks_never_agree() {
                 world.deliver(from, to);
             }
         }
-        let told = world.replica(1).alarms().any(|(_, alarm)| matches!(alarm, Alarm::Mended { .. }));
+        let told = world.replica(1).incidents().any(|(_, incident)| matches!(incident, Incident::Mended { .. }));
         found_ms = found_ms.or(told.then_some(step * 100));
     }
     assert!(found_ms.is_some_and(|ms| ms <= 35_000), "found after {found_ms:?} ms");

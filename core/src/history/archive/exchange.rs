@@ -32,6 +32,9 @@ const OPS_BYTES: usize = 8 << 20;
 /// The maximum number of peers that get a reply of several parts at the same time.
 const REPLIES_MAX: usize = 4;
 const QUERIES_MAX: usize = 64;
+/// When the pause between rounds has reached its maximum, a round asks only this many peers, in turn. A gap can stay
+/// open for days: for example, a new node never gets the ops that have already expired on its peers.
+const RETRY_PEERS_MAX: usize = 4;
 
 #[derive(Debug, Serialize, Deserialize)]
 enum Message {
@@ -133,6 +136,9 @@ impl Exchange {
         if self.download.is_none() && (!self.queries.is_empty() || self.is_round_due(archive, now)) {
             self.round.clone_from(&now.peers);
             self.round.rotate_left(self.id as usize % now.peers.len().max(1));
+            if self.queries.is_empty() && self.pause_ms == self.patience_ms {
+                self.round.truncate(RETRY_PEERS_MAX);
+            }
             self.ask_next_peer(now);
         }
     }

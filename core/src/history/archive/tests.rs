@@ -195,6 +195,29 @@ fn damage_to_any_byte_leaves_a_gap_that_a_peer_fills() {
 }
 
 #[test]
+fn a_gap_that_stays_open_costs_few_requests_but_each_peer_is_asked_again() {
+    let mut host = Host::new(FOREVER, 3);
+    host.lose_files();
+    let peers: Vec<NodeId> = (0..30).map(|n| ReplicaId::from_bytes(&[n; 48]).node).collect();
+    let (mut exchange, mut server) = (Exchange::new(320, 7), Exchange::new(320, 0));
+    let mut round = |number: u64| {
+        let (now, mut asked) = (Surroundings { peers: peers.clone(), ..host.now(320 * number) }, Vec::new());
+        exchange.tick(&host.archive, &now);
+        while let Some(Output::Send { peer, message }) = exchange.take_outputs().pop() {
+            // Each peer has the same gap.
+            server.handle(&host.archive, peer, &message, &now);
+            let Some(Output::Send { message, .. }) = server.take_outputs().pop() else { panic!("no reply") };
+            exchange.handle(&host.archive, peer, &message, &now);
+            asked.push(peer);
+        }
+        asked
+    };
+    let rounds: Vec<_> = (0..12).map(&mut round).collect();
+    assert_eq!(Vec::from_iter(rounds.iter().map(Vec::len)), [30, 30, 30, 30, 4, 4, 4, 4, 4, 4, 4, 4]);
+    assert!(peers.iter().all(|peer| rounds[4..].concat().contains(peer)));
+}
+
+#[test]
 fn an_omitted_field_is_absent_until_it_gets_its_history_back() {
     let mut host = Host::new(FOREVER, 1);
     host.live.omitted.insert("notes", "f");

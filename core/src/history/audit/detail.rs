@@ -4,6 +4,8 @@
 
 use serde_json::{Map, Value, json};
 
+use crate::crdt::value::within_depth;
+
 /// The maximum size of a detail as text. The limit keeps a record small, even if its document is large.
 pub const DETAIL_BYTES_MAX: usize = 64 << 10;
 /// The maximum nesting depth of a detail. It must stay below 128, because JSON parsers refuse deeper values.
@@ -33,20 +35,11 @@ const CUT_RESERVE: usize = 8 << 10;
 /// The text of `value`, shortened to the limits. The keys of objects are sorted, and numbers have their shortest form.
 /// So parsing the text and writing it again gives the same bytes.
 pub(super) fn text_of(value: &Value) -> String {
-    if depth_within(value, DETAIL_DEPTH_MAX) {
+    if within_depth(value, DETAIL_DEPTH_MAX) {
         let text = value.to_string();
         if text.len() <= DETAIL_BYTES_MAX { text } else { cut(value, text.len()).to_string() }
     } else {
         json!({ CUT: { "deeper_than": DETAIL_DEPTH_MAX } }).to_string()
-    }
-}
-
-/// Returns true if `value` has at most `levels` levels of nesting. It does not look deeper than that.
-fn depth_within(value: &Value, levels: usize) -> bool {
-    match value {
-        Value::Array(items) => levels > 0 && items.iter().all(|item| depth_within(item, levels - 1)),
-        Value::Object(members) => levels > 0 && members.values().all(|member| depth_within(member, levels - 1)),
-        _ => true,
     }
 }
 

@@ -25,7 +25,7 @@ named! {
         Reopened = 9 => "reopened",
         /// A decision was taken back.
         Undone = 10 => "undone",
-        /// An alarm, such as damage, a fork or a wrong clock.
+        /// An incident, such as damage, a fork or a wrong clock.
         Damage = 11 => "damage",
         /// Old records were removed, up to an anchor.
         Retained = 12 => "retained",

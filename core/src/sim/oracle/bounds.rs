@@ -10,7 +10,7 @@ pub fn check(replica: &Replica, limits: &Limits) -> Verdict {
         ("bytes of parked batches", replica.parked().bytes(), limits.parked_bytes),
         ("sessions served", replica.server().len(), limits.serves),
         ("bytes staged", replica.puller().current().map_or(0, |(_, bytes)| bytes), limits.staged_bytes),
-        ("alarms", replica.alarms().count(), limits.alarms),
+        ("incidents", replica.incidents().count(), limits.incidents),
         ("peers", replica.peers().count(), limits.peers),
         ("bytes in the journal", replica.journal_bytes(), limits.record_bytes),
     ];

@@ -5,7 +5,7 @@
 use std::ops::Bound;
 
 use super::{Verdict, Violation, wrong};
-use crate::conflict::Conflict;
+use crate::conflict::{Conflict, Status};
 use crate::document::{Document, DocumentView};
 use crate::engine::Replica;
 use crate::ordered::OrderedMap;
@@ -40,6 +40,12 @@ pub fn check_alike<'a>(mut replicas: impl Iterator<Item = &'a Replica>) -> Verdi
 
 /// Checks the conflict list of a node and its cached reads against its state.
 pub fn check_list(replica: &Replica) -> Verdict {
+    let list = replica.conflicts();
+    for status in Status::ALL {
+        if !list.with_status(status, None).eq(list.above(None).filter(|conflict| conflict.status == status)) {
+            return wrong("conflicts", format!("the index of the status {status} differs from the list"));
+        }
+    }
     for (name, document) in replica.state().names_from(Bound::Unbounded) {
         let (kept, anew) = (replica.conflicts().of(name), replica.judged(name));
         if kept != anew {

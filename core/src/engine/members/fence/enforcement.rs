@@ -3,10 +3,10 @@
 use super::{COLLECTION, Fence, FenceState, QuarantineSize};
 use crate::clock::{Clock, NodeId, ReplicaId, Slot};
 use crate::document::batch::{Batch, FullIds, OpReader, OpRef, OpWriter};
-use crate::engine::alarm::Alarm;
 use crate::engine::consensus::Fields;
 use crate::engine::disk::rows::PortableBatch;
 use crate::engine::hooks::Mutant;
+use crate::engine::incident::Incident;
 use crate::engine::io::Now;
 use crate::engine::replica::Replica;
 
@@ -84,10 +84,10 @@ impl Replica {
         }
         self.fences.by_slot.insert(slot, fence.clone());
         let text = (&replica).into();
-        self.lift_alarms(|alarm| matches!(alarm, Alarm::Fenced { replica, .. } if *replica == text));
+        self.lift_incidents(|incident| matches!(incident, Incident::Fenced { replica, .. } if *replica == text));
         match fence.state {
             FenceState::Fenced => {
-                self.alarm(Alarm::Fenced { replica: (&replica).into(), seq: fence.seq, by: fence.by }, now);
+                self.raise(Incident::Fenced { replica: (&replica).into(), seq: fence.seq, by: fence.by }, now);
             }
             FenceState::Released => {
                 self.fences.released.insert(slot);
@@ -98,7 +98,7 @@ impl Replica {
                 self.fences.released.remove(&slot);
                 self.parked.forget(slot);
                 self.persistence.touch();
-                self.alarm(Alarm::Discarded { replica: (&replica).into(), seq: fence.seq, by: fence.by }, now);
+                self.raise(Incident::Discarded { replica: (&replica).into(), seq: fence.seq, by: fence.by }, now);
             }
         }
     }

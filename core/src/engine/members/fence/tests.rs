@@ -7,9 +7,9 @@ use crate::clock::ReplicaId;
 use crate::document::plan::Write;
 use crate::document::{Address, Edit};
 use crate::engine::Awaited;
-use crate::engine::alarm::Alarm;
 use crate::engine::consensus::FieldsOutcome;
 use crate::engine::consensus::lock::RequestId;
+use crate::engine::incident::Incident;
 use crate::engine::io::Event;
 use crate::engine::test_cluster::{TestCluster, load};
 use crate::engine::write::WriteError;
@@ -144,7 +144,9 @@ fn discarded_writes_are_lost_and_their_node_rebuilds_its_store_from_peers() {
     world.settle();
     assert_eq!(world.n([0, 1]), [1, 1]);
     assert!(matches!(world.try_incr(), Err(WriteError::Fenced { state: FenceState::Discarded, .. })));
-    assert!(world.nodes[FENCED].events.iter().any(|event| matches!(event, Event::Alarm(Alarm::Discarded { .. }))));
+    assert!(
+        world.nodes[FENCED].events.iter().any(|event| matches!(event, Event::Incident(Incident::Discarded { .. })))
+    );
     // At its next start the node finds that it cannot keep its store.
     let (node, disk) = (world.id(FENCED), world.disk(FENCED));
     assert!(load(&disk).unwrap().discarded(&node).unwrap().contains("after seq"));
@@ -189,13 +191,13 @@ fn a_live_batch_that_one_member_applied_reaches_the_others_despite_the_fence() {
     let digests = [0, 1, 3].map(|node| world.replica(node).digests());
     assert!(digests.iter().all(|other| *other == digests[0]), "all but the fenced one agree");
     assert_eq!(world.quarantined([0, 1, 3], &replica), [0; 3], "the batch left the quarantine");
-    let fenced = |event: &Event| matches!(event, Event::Alarm(Alarm::Fenced { .. }));
+    let fenced = |event: &Event| matches!(event, Event::Incident(Incident::Fenced { .. }));
     assert!(world.nodes[0].events.iter().any(fenced));
     world.fence(0, &replica, FenceState::Released);
     world.settle();
     assert!(world.agree());
-    let alarms = world.replica(0).alarms().filter(|(_, alarm)| matches!(alarm, Alarm::Fenced { .. }));
-    assert_eq!(alarms.count(), 0, "the release lifts the alarm");
+    let incidents = world.replica(0).incidents().filter(|(_, incident)| matches!(incident, Incident::Fenced { .. }));
+    assert_eq!(incidents.count(), 0, "the release lifts the incident");
 }
 
 #[test]
@@ -219,4 +221,16 @@ fn a_fence_allows_only_valid_state_transitions() {
         [Fenced, Released, Discarded].map(|state| (fence(state).bars(3), fence(state).bars(4))),
         [(false, true), (false, false), (false, true)]
     );
+}
+
+#[test]
+fn many_events_do_not_displace_the_incident_of_a_fence() {
+    let (mut world, fenced) = TestCluster::with_fenced_writer();
+    let replica = &mut world.nodes[0].replica;
+    for added in 0..2 * replica.config().limits.incidents {
+        let mended = Incident::Mended { peer: fenced.node.into(), added, dropped: 0, by_majority: true };
+        replica.raise(mended, crate::engine::Now { wall_ms: 0, mono_us: 0 });
+    }
+    assert_eq!(replica.incidents().count(), replica.config().limits.incidents);
+    assert!(replica.incidents().any(|(_, incident)| incident.kind() == "fenced"));
 }

@@ -1,5 +1,5 @@
-//! Alarms: the faults that a replica detects. They go into the log and the audit. Users see them as built-in alerts of
-//! the same names: see `domain/alerts`.
+//! Incidents: the faults that a replica detects. They go into the log and the audit. Users see them as built-in alerts
+//! of the same names: see `domain/alerts`.
 
 use serde::Serialize;
 
@@ -8,7 +8,7 @@ use crate::clock::{NodeId, ReplicaId};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, thiserror::Error)]
 #[serde(tag = "kind", rename_all = "snake_case")]
-pub enum Alarm {
+pub enum Incident {
     /// No data is lost (rule R4), but a disk was swapped, restored or copied.
     #[error(
         "this node's disk lacks some writes of this node: {peer} has {theirs} ops of replica {replica}, this disk has \
@@ -17,7 +17,7 @@ pub enum Alarm {
          replica"
     )]
     RolledBack { replica: ReplicaIdText, ours: u64, theirs: u64, peer: NodeIdText },
-    /// This alarm is stronger evidence of a rollback than [`Alarm::RolledBack`]. A voter that raises it resigns.
+    /// This incident is stronger evidence of a rollback than [`Incident::RolledBack`]. A voter that raises it resigns.
     #[error(
         "this node's disk was set back to an earlier state: it had {told} ops of replica {replica}, as reported to \
          {peer}, and has {ours} now. The promises that this node made as a voter since then are lost, so it is no \
@@ -62,22 +62,27 @@ pub enum Alarm {
     Mended { peer: NodeIdText, added: usize, dropped: usize, by_majority: bool },
 }
 
-impl Alarm {
-    /// The name of the alarm, as used in JSON, metrics and scenarios.
+impl Incident {
+    /// The name of the incident, and of its alert.
     pub fn kind(&self) -> &'static str {
         match self {
-            Alarm::RolledBack { .. } => "rolled_back",
-            Alarm::SetBack { .. } => "set_back",
-            Alarm::Cloned { .. } => "cloned",
-            Alarm::Forked { .. } => "forked",
-            Alarm::Forged { .. } => "forged",
-            Alarm::Fenced { .. } => "fenced",
-            Alarm::Discarded { .. } => "discarded",
-            Alarm::Skewed { .. } => "skewed",
-            Alarm::ClockBehind { .. } => "clock_behind",
-            Alarm::Diverged { .. } => "diverged",
-            Alarm::Mended { .. } => "mended",
+            Incident::RolledBack { .. } => "rolled_back",
+            Incident::SetBack { .. } => "set_back",
+            Incident::Cloned { .. } => "cloned",
+            Incident::Forked { .. } => "forked",
+            Incident::Forged { .. } => "forged",
+            Incident::Fenced { .. } => "fenced",
+            Incident::Discarded { .. } => "discarded",
+            Incident::Skewed { .. } => "skewed",
+            Incident::ClockBehind { .. } => "clock_behind",
+            Incident::Diverged { .. } => "diverged",
+            Incident::Mended { .. } => "mended",
         }
+    }
+
+    /// True if this node keeps refusing the writes of a replica after the incident.
+    pub(super) fn lasts(&self) -> bool {
+        matches!(self, Incident::Fenced { .. } | Incident::Forked { .. } | Incident::Forged { .. })
     }
 }
 
