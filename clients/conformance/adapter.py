@@ -79,7 +79,7 @@ async def run(n: int, do: str, **args: Any) -> Any:
         case "receive":
             await receive(n, **args)
         case "push":
-            return await client.queue(args["queue"]).push(args["payload"], max_attempts=2, backoff_ms=1)
+            return await client.queue(args["queue"]).push(args["payload"], max_attempts=2, backoff=0.001)
         case "work":
             await work(n, **args)
 

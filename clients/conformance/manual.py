@@ -24,6 +24,7 @@ async def check(cluster: Cluster, adapters: dict[str, Adapter]) -> None:
         if client in adapters:
             await _finishes(await _start(cluster, adapters[client], f"nearest.{suffix}"), "0.96 the disk is full")
             await _finishes(await _start(cluster, adapters[client], f"cached.{suffix}"), "removed 1")
+            await _finishes(await _start(cluster, adapters[client], f"locked.{suffix}"), "saved under the token")
     if "python" in adapters:
         worker = await _start(cluster, adapters["python"], "worker.py")
         try:

@@ -53,7 +53,7 @@ pub(super) fn operations(api: &mut Operations) {
         .problems(BAD);
     api.on("PUT /v1/cache/{tool}/lease", "renewCacheLease", renew)
         .needs_no_key()
-        .says("Extends the lease for a computation by its length.")
+        .says("Renews the lease for a computation.")
         .problems(BAD);
     api.on("DELETE /v1/cache/{tool}/lease", "releaseCacheLease", release)
         .needs_no_key()

@@ -60,7 +60,10 @@ pub(super) fn operations(api: &mut Operations) {
         .says("Unblocks all peers. Needs `--chaos`.")
         .problems(&[Kind::ChaosDisabled]);
     api.on("POST /v1/chaos/clock", "shiftClock", shift_clock)
-        .says("Makes the wall clock of this node wrong, until the next call or restart. Needs `--chaos`.")
+        .says(
+            "Makes the wall clock of this node wrong, until the next call or restart. This clock also decides when \
+             access tokens expire. Needs `--chaos`.",
+        )
         .problems(&[Kind::ChaosDisabled]);
 }
 

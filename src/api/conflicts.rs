@@ -24,7 +24,7 @@ static SEVERITY: Parameter =
 static COLLECTION: Parameter = Parameter::text("collection", 64, "Only conflicts of this collection.");
 static OLDER: Parameter =
     Parameter::number("older_than_ms", "Only conflicts whose newest sibling is at least this old.");
-static PREVIEW: Parameter = Parameter::flag("preview", "Show what would be written, and write nothing.");
+static DRY_RUN: Parameter = Parameter::flag("dry_run", "Show what would be written, and write nothing.");
 static DOCUMENT: Parameter = Parameter::text("document", 600, "Only values of this document, `collection/id`.");
 pub(super) static BY: Parameter =
     Parameter::text("by", 128, "The name of the person or program that sends the request. The name is recorded.");
@@ -47,7 +47,7 @@ pub(super) fn operations(api: &mut Operations) {
         .problems(&[Kind::NoSuchConflict]);
     api.on("POST /v1/conflicts/{id}/resolve", "resolveConflict", resolve)
         .says("Resolves a conflict: writes one of its siblings, a new value, or the result of a resolver.")
-        .takes(&[&PREVIEW, &DURABILITY])
+        .takes(&[&DRY_RUN, &DURABILITY])
         .gives::<contract::Resolved>()
         .problems(SETTLES);
     api.on("POST /v1/conflicts/{id}/reopen", "reopenConflict", reopen)
@@ -131,8 +131,8 @@ async fn resolve(ask: Ask, body: contract::Resolution) -> Outcome {
     let who = ask.caller.token().map_or_else(|| given.to_owned(), |token| format!("{given} (token {})", token.name));
     let resolution = chosen(body)?;
     named(&ask)?;
-    let preview = ask.params.flag(&PREVIEW);
-    Ok(tell(&ask, ask.node.resolve(ask.name(), &resolution, &who, preview, ask.durability()).await?))
+    let dry_run = ask.params.flag(&DRY_RUN);
+    Ok(tell(&ask, ask.node.resolve(ask.name(), &resolution, &who, dry_run, ask.durability()).await?))
 }
 
 fn tell(ask: &Ask, resolved: Resolved) -> Raw {

@@ -17,8 +17,9 @@ use super::query::{AFTER, LIMIT, Parameter, Takes};
 use super::room::Share;
 use super::{find, openapi, owned, wire};
 use crate::contract::{Coverage, Document, Findings, Indexed, Listing, Op, PATCH_OPS_MAX};
+use crate::document::Address;
 use crate::document::address::{ID_BYTES_MAX, check_collection};
-use crate::node::{Decision, DocumentWrite, Durability, Missing, Receipt, Shown, Token, WriteBody};
+use crate::node::{Decision, DocumentWrite, Durability, IfMatch, Missing, Read, Receipt, Shown, Token, WriteBody};
 
 pub(super) static DURABILITY: Parameter = Parameter {
     name: "durability",
@@ -118,13 +119,22 @@ async fn read(ask: Ask) -> Outcome {
         return Box::pin(history::read(&ask, &at)).await;
     }
     let address = ask.address()?;
-    let if_match = condition::of(&ask.headers, &header::IF_MATCH)?;
-    let if_none_match = condition::of(&ask.headers, &header::IF_NONE_MATCH)?;
+    let condition_of = |name| condition::of(&ask.headers, &name);
+    let conditions = (condition_of(header::IF_MATCH)?, condition_of(header::IF_NONE_MATCH)?);
     if ask.params.text(&READ_CONSISTENCY) == Some("quorum") {
         ask.wait_for_others().await?;
         ask.node.read_decided(&address).await?;
     }
-    let (lacks_data, read) = (ask.node.lacks_data().is_some(), ask.node.read(&address));
+    let lacks_data = ask.node.lacks_data().is_some();
+    // The JSON of a large document takes milliseconds, and this request may run on the front thread.
+    ask.node.read_with(&address, |read| answer_read(&ask, &address, read, conditions, lacks_data))
+}
+
+/// The headers `If-Match` and `If-None-Match`.
+type Conditions = (Option<IfMatch>, Option<IfMatch>);
+
+fn answer_read(ask: &Ask, address: &Address, read: Read, conditions: Conditions, lacks_data: bool) -> Outcome {
+    let (if_match, if_none_match) = conditions;
     let clock = ask.clock_with(&read.token);
     let Some(shown) = read.document else {
         if if_match.is_some() {

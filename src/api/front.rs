@@ -356,6 +356,16 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_quorum_read_needs_a_permit_to_wait_for_other_nodes_and_a_plain_read_does_not() {
+        let rooms = RequestLimits::of(CONNECTIONS);
+        let _waiting = futures::future::join_all((0..rooms.others.max).map(|_| rooms.others.enter())).await;
+        let server = Server::within(rooms).await;
+        let refused = server.get("/v1/docs/vms/a?consistency=quorum").await.problem("busy");
+        assert!(refused.contains("wait for other nodes"), "{refused}");
+        server.get("/v1/docs/vms/a").await.problem("not-found");
+    }
+
+    #[tokio::test]
     async fn watches_and_waiting_requests_do_not_block_other_requests() {
         let server = Server::within(RequestLimits::of(CONNECTIONS)).await;
         let lock = json!({ "holder": "ada", "lease_ms": 60_000 });

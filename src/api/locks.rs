@@ -1,4 +1,4 @@
-//! `/v1/locks`, `/v1/voters` and `/v1/ballots`: locks, and the voters that decide about them.
+//! `/v1/locks` and `/v1/voters`: locks, and the voters that decide about them.
 
 use std::time::{Duration, Instant};
 
@@ -7,10 +7,12 @@ use super::owned;
 use super::permission::document_of_lock;
 use super::problem::{Kind, OF_QUORUMS, Problem};
 use super::query::{AFTER, LIMIT};
-use crate::contract::{self, Ballots, LockGrant, LockReleased, LockRequest, Locks, Token, Voters, VotersVersion};
+use crate::contract::{self, LockGrant, LockReleased, LockRequest, Locks, Token, Voters, VotersVersion};
 use crate::engine::consensus::AskError;
 use crate::engine::consensus::lock::RequestId;
 use crate::node::{Grant, Lock, LockError};
+
+pub(super) const HELD_ADVICE: &str = "to wait for it, use `--wait` (`wait_ms`). To tell holders apart, use `--holder`";
 
 pub(super) fn operations(api: &mut Operations) {
     api.on("POST /v1/locks/{*id}", "acquireLock", acquire)
@@ -47,8 +49,6 @@ pub(super) fn operations(api: &mut Operations) {
              become voters. If the lost voters are still running, both sides decide independently.",
         )
         .problems(&[Kind::NotLost]);
-    api.on("GET /v1/ballots", "readBallots", ballots)
-        .says("Counts the results of the ballots that this node has started, since the start of its process.");
 }
 
 fn lock(ask: &Ask) -> Result<Lock, Problem> {
@@ -116,17 +116,12 @@ async fn voters(ask: Ask) -> Outcome<Voters> {
     Ok(ask.node.voters())
 }
 
-async fn ballots(ask: Ask) -> Outcome<Ballots> {
-    Ok(ask.node.ballots())
-}
-
 impl From<LockError> for Problem {
     fn from(error: LockError) -> Self {
         let said = error.to_string();
         match error {
             LockError::Held { holder, token } => {
-                let advice = "to wait for it, use `--wait` (`wait_ms`). To tell holders apart, use `--holder`";
-                Self::new(Kind::Held, format!("{said}; {advice}")).with("holder", holder).with("token", token)
+                Self::new(Kind::Held, format!("{said}; {HELD_ADVICE}")).with("holder", holder).with("token", token)
             }
             LockError::NotHolder { now, .. } => Self::new(Kind::NotHolder, said).with("token", now),
             LockError::Full => Self::new(Kind::Busy, said),

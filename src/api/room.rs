@@ -48,7 +48,7 @@ pub(super) struct RequestLimits {
     /// Limits the other requests that need only this node.
     pub work: RequestLimit,
     /// Limits the small writes of documents. They also count as `work`. A flood of them waits here, so that locks and
-    /// tasks still get permits.
+    /// tasks still get permits. A token's share of this pool includes its waiting writes.
     pub small_writes: RequestLimit,
     /// Limits the requests that wait for other nodes to vote or to store a write.
     pub others: RequestLimit,
@@ -97,7 +97,10 @@ impl RequestLimits {
             sockets: connections,
             reads: RequestLimit::new(share(2), "reads are running"),
             work: RequestLimit::new(share(2), "requests are running"),
-            small_writes: RequestLimit::new(share(1).min(SMALL_WRITES_MAX), "writes are running"),
+            small_writes: RequestLimit {
+                token_max: share(1),
+                ..RequestLimit::new(share(1).min(SMALL_WRITES_MAX), "small writes are in progress")
+            },
             others: RequestLimit::new(share(2), "requests wait for other nodes"),
             patient: RequestLimit::new(share(4), "requests wait for a lock, a task or a clock"),
             lookups: RequestLimit::new(share(2), "lookups wait for a value of the cache"),
@@ -115,6 +118,9 @@ impl RequestLimits {
 pub(super) struct RequestLimit {
     free: Arc<Semaphore>,
     pub max: usize,
+    /// The maximum number of requests of one token. The default is half of the permits, so that one token cannot lock
+    /// the others out.
+    token_max: usize,
     /// Describes these requests in the error message that a client gets when no permit is free.
     full: &'static str,
     /// For each token, a marker that all its requests in this pool share. So the marker counts these requests.
@@ -131,7 +137,7 @@ pub(super) struct Place {
 
 impl RequestLimit {
     pub fn new(max: usize, full: &'static str) -> Self {
-        Self { free: Arc::new(Semaphore::new(max)), max, full, of_tokens: Arc::default() }
+        Self { free: Arc::new(Semaphore::new(max)), max, token_max: max.div_ceil(2), full, of_tokens: Arc::default() }
     }
 
     pub fn taken(&self) -> usize {
@@ -150,14 +156,14 @@ impl RequestLimit {
         let _ = self.free.acquire_many(self.max as u32).await;
     }
 
-    /// Counts a request of a token. One token gets at most half of the permits, so that it cannot lock the others out.
+    /// Counts a request of a token, unless the token has reached its limit.
     fn count(&self, token: &str) -> Result<Arc<()>, Problem> {
         let mut markers = self.of_tokens.lock();
         if markers.len() > self.max {
             markers.retain(|_, marker| marker.strong_count() > 0);
         }
         let marker = markers.entry(token.to_owned()).or_default();
-        let most = self.max.div_ceil(2);
+        let most = self.token_max;
         if marker.strong_count() >= most {
             let detail = format!("{most} {} with the token {token} already: try again, or use more tokens", self.full);
             return Err(Problem::new(Kind::RateLimited, detail));
@@ -172,10 +178,10 @@ impl RequestLimit {
         self.enter_part_as(None, token).await
     }
 
-    /// Like [`RequestLimit::enter_as`], but first waits for a permit of `part`. A waiting request also counts for its
-    /// token.
+    /// Like [`RequestLimit::enter_as`], but first waits for a permit of `part`. The request then counts for its token
+    /// only in `part`. Otherwise a flood of writes would make the node refuse the lock renewals of the same token.
     async fn enter_part_as(&self, part: Option<&Self>, token: Option<&str>) -> Result<Place, Problem> {
-        let of_token = token.map(|token| self.count(token)).transpose()?;
+        let of_token = token.map(|token| part.unwrap_or(self).count(token)).transpose()?;
         let of_part = match part {
             Some(part) => Some(part.enter().await?),
             None => None,
@@ -356,6 +362,9 @@ impl Share {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+    use futures::future::try_join_all;
+
     use super::*;
 
     #[test]
@@ -391,6 +400,17 @@ mod tests {
         let refused = room.enter().await.unwrap_err();
         assert_eq!(refused.kind(), Kind::Busy);
         assert!(format!("{refused:?}").contains("1 requests are running already"), "{refused:?}");
+    }
+
+    #[tokio::test]
+    async fn the_waiting_writes_of_a_token_are_bounded_and_leave_room_for_its_other_requests() {
+        let rooms = RequestLimits::of(CONNECTIONS_MAX);
+        let write = || rooms.work.enter_part_as(Some(&rooms.small_writes), Some("ada"));
+        let _running = try_join_all((0..SMALL_WRITES_MAX).map(|_| write())).await.unwrap();
+        let mut waiting: Vec<_> = (0..SMALL_WRITES_MAX).map(|_| Box::pin(write())).collect();
+        assert!(waiting.iter_mut().all(|write| write.now_or_never().is_none()));
+        assert_eq!(write().await.unwrap_err().kind(), Kind::RateLimited);
+        assert!(rooms.work.enter_as(Some("ada")).await.is_ok(), "a lock renewal gets its permit");
     }
 
     #[test]

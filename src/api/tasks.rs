@@ -7,8 +7,8 @@ use super::operation::{Ask, Operations, Outcome, Raw};
 use super::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
 use super::query::{AFTER, LIMIT, Parameter};
 use crate::contract::{
-    Queue, QueueClaim, QueueClaimRequest, Queues, TaskClaim, TaskClaimRequest, TaskExtended, TaskFailure,
-    TaskGivenBack, TaskProgress, TaskPushed, TaskResult, Tasks, Token,
+    Queue, QueueClaim, QueueClaimRequest, Queues, TaskClaim, TaskClaimRequest, TaskFailure, TaskGivenBack,
+    TaskProgress, TaskPushed, TaskRenewed, TaskResult, Tasks, Token,
 };
 use crate::domain::tasks::{Ended, NAME_MAX, QUEUE_DEFAULT, Task, TaskError, TaskSpec, TaskState};
 use crate::node::{Claim, Depth, Receipt, TasksError};
@@ -45,11 +45,11 @@ pub(super) fn operations(api: &mut Operations) {
     api.on("POST /v1/tasks/{id}/claim", "claimTask", claim)
         .says(
             "Claims a task for a worker, for a lease. A quorum decides. Start the work after the answer, and stop \
-             before the lease ends unless you extend it. Pass the token to every system that the work writes to. \
+             before the lease ends unless you renew it. Pass the token to every system that the work writes to. \
              That system must reject any token lower than the highest one it has seen.",
         )
         .problems_of(DECIDES);
-    api.on("PUT /v1/tasks/{id}/claim", "extendTask", extend)
+    api.on("PUT /v1/tasks/{id}/claim", "renewTask", renew)
         .says("Renews the lease of a claimed task. If `cancel` is true, the worker must stop.")
         .problems_of(DECIDES);
     api.on("DELETE /v1/tasks/{id}/claim", "giveTaskBack", give_back)
@@ -131,11 +131,11 @@ fn claimed(claim: Claim) -> TaskClaim {
     TaskClaim { task: claim.task, token: claim.grant.token, expires_in_ms: left_ms(claim.grant.expires) }
 }
 
-async fn extend(ask: Ask, Token { token }: Token) -> Outcome<TaskExtended> {
+async fn renew(ask: Ask, Token { token }: Token) -> Outcome<TaskRenewed> {
     ask.wait_for_others().await?;
-    let extended = ask.node.tasks().extend(ask.name(), token).await?;
-    let expires_in_ms = left_ms(extended.grant.expires);
-    Ok(TaskExtended { token, expires_in_ms, cancel: extended.cancel })
+    let renewed = ask.node.tasks().renew(ask.name(), token).await?;
+    let expires_in_ms = left_ms(renewed.grant.expires);
+    Ok(TaskRenewed { token, expires_in_ms, cancel: renewed.cancel })
 }
 
 async fn give_back(ask: Ask, TaskGivenBack { token, cancelled }: TaskGivenBack) -> Outcome<Task> {
@@ -220,7 +220,7 @@ impl From<TasksError> for Problem {
         let unchanged = |kind| Self::new(kind, format!("{said}; nothing was changed"));
         match error {
             TasksError::NotFound(_) => {
-                Self::new(Kind::NotFound, format!("{said}: create it with `folkmoot task create`"))
+                Self::new(Kind::NotFound, format!("{said}: check the id. `folkmoot task ls` lists the tasks"))
             }
             TasksError::Exists(_) => Self::new(Kind::PreconditionFailed, format!("{said}: take another id")),
             TasksError::Claimed { worker, token, .. } => {

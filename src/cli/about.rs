@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 use crate::cli::args::Cli;
 use crate::cli::encryption::{self, ChangeKeyArgs, NewKeyArgs};
-use crate::cli::run::SettingArgs;
+use crate::cli::run::{SettingArgs, hide_most_settings};
 use crate::cli::settings::keys;
 use crate::terminal::exit::Error;
 use crate::terminal::local::SERVICE_CONFIG_FILE;
@@ -21,11 +21,14 @@ pub enum ConfigCommand {
 }
 
 /// Print each setting that `run` would use with the same flags.
+///
+/// `folkmoot run --help` explains all settings.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
   folkmoot config show --origin
   FOLKMOOT_STORE=redb folkmoot config show --origin --name w7 --json")]
+#[command(mut_args = hide_most_settings)]
 pub struct ShowArgs {
     /// Also print the source of each value: a flag, an environment variable, a line of a file, or the default
     #[arg(long)]

@@ -20,22 +20,22 @@ use crate::terminal::output::{Block, Output, many, word};
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot advisor show                  show its state and its model
-  folkmoot advisor train                 train a model and use it on all nodes
-  folkmoot advisor eval                  show its accuracy on decisions it did not train on
-  folkmoot advisor explain 4f0c…         show its advice on a conflict, and the reasons
+  folkmoot advisor show           # show its state and its model
+  folkmoot advisor train          # train a model and use it on all nodes
+  folkmoot advisor eval           # show its accuracy on decisions it did not train on
+  folkmoot advisor explain 4f0c…  # show its advice on a conflict, and the reasons
 
 The advisor needs 50 decisions for a training. Until then it is off.
 
-Exit codes: 1 if the advisor is off or has too few decisions (train, eval, explain), 4 if the conflict does not exist
-(explain).")]
+Exit codes: 1 if the advisor is off or has too few decisions (train, eval, explain), 4 if the
+conflict does not exist (explain).")]
 pub enum AdvisorCommand {
     /// Show the state of the advisor, and its model
     Show,
     /// Train a model on all recorded decisions, and use it at all nodes
     Train {
         /// The name to record as the author of the model [default: $USER]
-        #[arg(long)]
+        #[arg(long, value_name = "NAME")]
         by: Option<String>,
     },
     /// Show the accuracy of the advice, measured on decisions that were not used for training

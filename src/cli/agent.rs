@@ -21,7 +21,7 @@ Examples:
   folkmoot agent join build-7 ada --role lead
   folkmoot agent set build-7 ada --state testing --data '{\"shard\":3}'
   folkmoot agent send build-7 ada 'shard 3 is red' --to bob
-  folkmoot agent inbox build-7 bob                     prints a position; continue there with --since
+  folkmoot agent inbox build-7 bob  # prints a position; continue there with --since
   folkmoot agent ls build-7
   folkmoot agent heartbeat build-7 ada
   folkmoot agent leave build-7 ada")]
@@ -50,7 +50,7 @@ pub enum AgentCommand {
     },
     /// Send a heartbeat
     Heartbeat(AgentArgs),
-    /// Send a message to another agent, or to all agents of the task
+    /// Send a message to another agent, or to all agents of the task. This is also a heartbeat
     Send {
         /// The task
         task: String,
@@ -109,10 +109,10 @@ pub struct AgentArgs {
 #[derive(Debug, Args)]
 pub struct PageArgs {
     /// Continue after this position. Use the position that the previous call printed
-    #[arg(long, value_name = "PLACE")]
+    #[arg(long, value_name = "POSITION")]
     since: Option<String>,
     /// The maximum number of messages to list
-    #[arg(long, default_value_t = 100)]
+    #[arg(long, value_name = "N", default_value_t = 100)]
     limit: u64,
 }
 

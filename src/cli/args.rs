@@ -2,14 +2,14 @@
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::cli::ask::Ask;
 use crate::cli::top;
 use crate::cli::{
     about, advisor, agent, audit, bundle, ca, cache, capacity, checkpoint, conflicts, connections, doctor, history,
     job, keys, knowledge, lock, ls, man, mcp, message, nearest, overview, partition, policy, read, replica,
-    run as node, schema, secrets, service, status, task, token, transfer, vm, watch, worker, write,
+    run as node, schema, secrets, service, status, task, token, transfer, usage, vm, watch, worker, write,
 };
 use crate::lab::{bench, chaos, cluster, demo, replay, sim};
 use crate::node::huge_pages;
@@ -24,17 +24,18 @@ const AFTER: &str = "\
 The name of a document is collection/id, as in vms/vm-1. An id can contain
 slashes. A value on the command line is read as JSON if it is valid JSON, else
 as text. A value that begins like a JSON object or list must be valid JSON.
-Data goes to stdout, messages to stderr.
+A DURATION has a unit: 500ms, 30s, 10m, 2h or 7d. A TIME is a point in time:
+14:03, yesterday or -2h. Data goes to stdout, messages to stderr.
 
 Exit codes:
-  0 ok                4 not found             7 no quorum
-  1 failure           5 conflict pending      8 integrity
-  2 usage             6 denied                9 oracle violated
-  3 unreachable
+  0 success           4 not found                     7 no quorum
+  1 failure           5 conflict or unmet condition   8 damaged data
+  2 wrong usage       6 denied, or held by another    9 a test found a fault
+  3 no node answers
 
 Start here:
-  folkmoot demo         start three nodes and split their network, in 10 s
-  folkmoot run          run a node on this host
+  folkmoot demo  # start three nodes and split their network, in 10 s
+  folkmoot run   # run a node on this host
   folkmoot put vms/vm-1 '{\"power_state\":\"running\"}'
   folkmoot incr workers/w1 restarts
   folkmoot watch";
@@ -84,7 +85,11 @@ enum Command {
     Put(write::PutArgs),
     Patch(write::PatchArgs),
     /// Delete a document.
-    Del(write::WriteArgs),
+    ///
+    /// The history keeps the document: `folkmoot restore` brings it back.
+    // Users of etcd and Redis type `del`.
+    #[command(alias = "del")]
+    Rm(write::WriteArgs),
     Incr(write::IncrArgs),
     /// Add elements to a set. If an element is added and removed concurrently, it stays in the set. A missing document
     /// or set is created.
@@ -94,10 +99,10 @@ enum Command {
     #[command(after_long_help = "\
 Examples:
   folkmoot add vms/vm-1 labels gpu eu
-  folkmoot add vms/vm-1 ports 8080 '\"8080\"'      adds a number and a string")]
+  folkmoot add vms/vm-1 ports 8080 '\"8080\"'  # adds a number and a string")]
     Add(write::ElementsArgs),
     /// Remove elements from a set.
-    Rm(write::ElementsArgs),
+    Remove(write::ElementsArgs),
     Watch(watch::WatchArgs),
     Schema(Ask<schema::SchemaCommand>),
     History(history::HistoryArgs),
@@ -156,7 +161,11 @@ pub fn main() -> ExitCode {
         // characters.
         Err(error) if error.use_stderr() => {
             let arguments = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned());
-            output.say(Block(secrets::hide_in_usage_error(error.render().to_string().trim_end(), arguments)));
+            let arguments: Vec<_> = arguments.collect();
+            let hint = usage::hint(&Cli::command(), error.kind(), &arguments);
+            let mut text = secrets::hide_in_usage_error(error.render().to_string().trim_end(), arguments.into_iter());
+            text.extend(hint.map(|hint| format!("\n\n{hint}")));
+            output.say(Block(text));
             return ExitCode::from(2);
         }
         Err(help) => help.exit(),
@@ -214,10 +223,10 @@ async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
         Command::Ls(args) => ls::ls(args, output).await,
         Command::Put(args) => write::put(args, output).await,
         Command::Patch(args) => write::patch(args, output).await,
-        Command::Del(args) => write::del(args, output).await,
+        Command::Rm(args) => write::rm(args, output).await,
         Command::Incr(args) => write::incr(args, output).await,
         Command::Add(args) => write::add(args, output).await,
-        Command::Rm(args) => write::rm(args, output).await,
+        Command::Remove(args) => write::remove(args, output).await,
         Command::Watch(args) => watch::watch(args, output).await,
         Command::Schema(args) => schema::schema(args, output).await,
         Command::History(args) => history::history(args, output).await,
@@ -264,8 +273,6 @@ async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]
@@ -288,10 +295,10 @@ mod tests {
         };
         assert_eq!(code("get Vms/x"), 2);
         for bad in ["replicas:0", "replicas:", "disk"] {
-            assert_eq!(code(&format!("del vms/x --durability {bad}")), 2, "{bad}");
+            assert_eq!(code(&format!("rm vms/x --durability {bad}")), 2, "{bad}");
         }
         for good in ["replicas:3", "memory"] {
-            assert_eq!(code(&format!("del vms/x --durability {good}")), 0, "{good}");
+            assert_eq!(code(&format!("rm vms/x --durability {good}")), 0, "{good}");
         }
         assert_eq!(code("incr workers/w n -4"), 0);
     }

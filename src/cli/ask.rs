@@ -1,6 +1,6 @@
 //! Arguments and output that several commands share.
 
-use clap::{Args, Subcommand};
+use clap::{Arg, Args, Command, Subcommand};
 use serde::Serialize;
 
 use crate::client;
@@ -22,9 +22,18 @@ pub struct Ask<C: Subcommand> {
     pub command: C,
 }
 
+/// The help of an id, until `describe_id` replaces it.
+const ID: &str = "The id or the name";
+
+/// Says what the id of [`Id`] and [`HoldArgs`] means in a subcommand.
+pub fn describe_id(name: &'static str, help: &'static str) -> impl Fn(Command) -> Command {
+    let is_id = |argument: &Arg| argument.get_help().is_some_and(|help| help.to_string() == ID);
+    move |command| command.mut_args(|arg| if is_id(&arg) { arg.value_name(name).help(help) } else { arg })
+}
+
 #[derive(Debug, Args)]
 pub struct Id {
-    /// The id or the name
+    #[arg(help = ID)]
     pub id: String,
 }
 
@@ -40,9 +49,9 @@ pub struct KeyArg {
 /// Identifies a lock, a VM or a task that the caller holds.
 #[derive(Debug, Args)]
 pub struct HoldArgs {
-    /// The id or the name
+    #[arg(help = ID)]
     pub id: String,
-    /// The token that `acquire`, `run` or `claim` printed
+    /// The fencing token that the holder got
     #[arg(long)]
     pub token: u64,
 }
@@ -54,7 +63,7 @@ pub struct ClaimArgs {
     #[arg(long)]
     pub worker: String,
     /// The length of the lease
-    #[arg(long, value_name = "TIME", default_value = "30s")]
+    #[arg(long, value_name = "DURATION", default_value = "30s")]
     pub lease: Millis,
 }
 

@@ -6,12 +6,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use jiff::Timestamp;
 
 use crate::cli::ask::Ask;
-use crate::cli::input;
+use crate::cli::{input, time};
 use crate::client::Client;
-use crate::clock::Millis;
 use crate::contract::AuditQuery;
 use crate::history::audit::RecordLine;
 use crate::history::audit::mark::Summary;
@@ -27,15 +25,15 @@ use crate::terminal::output::{Block, Output, Table, many, word};
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot audit tail                                     the last records, and new ones as they come
-  folkmoot audit query --document vms/vm-1                what happened to one document
-  folkmoot audit query --conflict 4f0c --json             the history of one conflict
-  folkmoot audit query --kind resolved,undone --actor alice
-  folkmoot audit verify                                   check this node's chain
+  folkmoot audit tail                                  # the last records, and new ones as they come
+  folkmoot audit query --document vms/vm-1             # what happened to one document
+  folkmoot audit query --conflict 4f0c --json          # the history of one conflict
+  folkmoot audit query --kind resolved,undone --actor alice --from -2h
+  folkmoot audit verify                                # check this node's chain
   folkmoot audit export > n1.jsonl
-  folkmoot audit verify n1.jsonl --api http://n2:7117     check n1's chain against the anchors of n2
-  folkmoot audit verify n1.jsonl --complete --api http://n2:7117   also fail if the newest records are missing
-  folkmoot audit patterns                                 the fields with the most conflicts
+  folkmoot audit verify n1.jsonl --api http://n2:7117  # check n1's chain against the anchors of n2
+  folkmoot audit verify n1.jsonl --complete            # also fail if the newest records are missing
+  folkmoot audit patterns                              # the fields with the most conflicts
 
 Exit code 8: somebody changed the chain (verify, import).")]
 pub enum AuditCommand {
@@ -74,7 +72,7 @@ pub enum AuditCommand {
         #[arg(long)]
         newest: bool,
         /// The maximum number of records to print
-        #[arg(long)]
+        #[arg(long, value_name = "N")]
         limit: Option<u64>,
         /// Read the imported audit of another node, given by its id
         #[arg(long)]
@@ -107,7 +105,7 @@ pub enum AuditCommand {
     /// of that state. `time only` means that only the time of the record is known.
     RollbackPoints {
         /// The maximum number of records to print
-        #[arg(long, default_value_t = 100)]
+        #[arg(long, value_name = "N", default_value_t = 100)]
         limit: u64,
     },
     /// Write a chain to stdout as JSON lines, with its anchors
@@ -125,27 +123,18 @@ pub enum AuditCommand {
 
 #[derive(Debug, Args)]
 pub struct Period {
-    /// Only records since this time. Give milliseconds since 1970, or an age such as 10m
-    #[arg(long, value_name = "MS", value_parser = moment)]
-    since_ms: Option<u64>,
-    /// Only records before this time. Give milliseconds since 1970, or an age such as 2h
-    #[arg(long, value_name = "MS", value_parser = moment)]
-    until_ms: Option<u64>,
+    /// Only records from this time on: 14:03, yesterday, -2h or an ISO time
+    #[arg(long, value_name = "TIME", value_parser = time::wall_ms, allow_hyphen_values = true)]
+    from: Option<u64>,
+    /// Only records before this time
+    #[arg(long, value_name = "TIME", value_parser = time::wall_ms, allow_hyphen_values = true)]
+    to: Option<u64>,
 }
 
 impl Period {
     fn query(&self) -> AuditQuery {
-        AuditQuery { since_ms: self.since_ms, until_ms: self.until_ms, ..AuditQuery::default() }
+        AuditQuery { since_ms: self.from, until_ms: self.to, ..AuditQuery::default() }
     }
-}
-
-/// Parses a time: milliseconds since 1970, or an age.
-fn moment(text: &str) -> Result<u64, String> {
-    if let Ok(ms) = text.parse() {
-        return Ok(ms);
-    }
-    let ago: Millis = text.parse().map_err(|error| format!("{error}; or give milliseconds since 1970"))?;
-    Ok((Timestamp::now().as_millisecond() as u64).saturating_sub(ago.0))
 }
 
 /// `tail` asks for new records at this interval.
@@ -274,17 +263,4 @@ fn show_patterns(patterns: &Patterns, output: Output) -> Result<(), Error> {
     patterns.pairs.iter().for_each(|of| add("nodes in conflict", &of.nodes.join(" "), "", of.count));
     patterns.strategies.iter().for_each(|of| add("resolved by", &of.name, "", of.count));
     output.line(Block::from(table))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_time_is_given_in_milliseconds_or_as_an_age() {
-        assert_eq!(moment("1700000000000"), Ok(1_700_000_000_000));
-        let (hours, seconds) = (moment("2h").unwrap(), moment("5s").unwrap());
-        assert!((7_190_000..=7_195_000).contains(&(seconds - hours)), "{hours} {seconds}");
-        assert!(moment("soon").unwrap_err().contains("milliseconds since 1970"));
-    }
 }

@@ -14,15 +14,15 @@ use crate::terminal::output::Output;
 #[command(after_long_help = "\
 Examples:
   folkmoot capacity set ash memory_mb=65536 cpus=32
-  folkmoot capacity place ash vms/7 memory_mb=2048 cpus=2   exit code 5: too little free capacity
+  folkmoot capacity place ash vms/7 memory_mb=2048 cpus=2  # exit code 5: too little free capacity
   folkmoot capacity release ash vms/7
   folkmoot capacity show ash
   folkmoot capacity ls
-  folkmoot capacity give-back ash                           give back what this node does not use
-  folkmoot capacity reclaim ash 12D3KooW…/0f3a…             `show` lists the replicas with rights
+  folkmoot capacity give-back ash                          # give back what this node does not use
+  folkmoot capacity reclaim ash 12D3KooW…/0f3a…            # `show` lists the replicas with rights
 
-Each node has a right to a part of the limits, and reserves within it without asking other nodes. If it needs more and
-reaches no quorum, the exit code is 7.")]
+Each node has a right to a part of the limits, and reserves within it without asking other nodes. If
+it needs more and reaches no quorum, the exit code is 7.")]
 pub enum CapacityCommand {
     /// Set all limits of a worker; limits that you do not name are removed. Needs a quorum
     Set {
@@ -37,6 +37,7 @@ pub enum CapacityCommand {
         /// The worker
         worker: String,
         /// The name of the reservation, as in vms/7
+        #[arg(value_name = "NAME")]
         thing: String,
         /// The amount of each resource to reserve
         #[arg(value_name = "RESOURCE=AMOUNT", value_parser = amount, required = true)]
@@ -47,6 +48,7 @@ pub enum CapacityCommand {
         /// The worker
         worker: String,
         /// The name of the reservation, as in vms/7
+        #[arg(value_name = "NAME")]
         thing: String,
     },
     /// Give back the unused part of this node's right to a worker's capacity
@@ -58,7 +60,7 @@ pub enum CapacityCommand {
         /// The replica's id, as shown by `folkmoot replica ls`
         replica: String,
     },
-    /// Show a worker
+    /// Show the limits, the rights and the reservations of a worker
     Show(WorkerArg),
     /// List the workers that have limits
     Ls,

@@ -40,7 +40,7 @@ pub enum CheckpointCommand {
         #[arg(long)]
         full: bool,
         /// The maximum time to wait for the other members [default: 5s]
-        #[arg(long, value_name = "TIME")]
+        #[arg(long, value_name = "DURATION")]
         wait: Option<Millis>,
     },
     /// List checkpoints, the newest first

@@ -182,7 +182,7 @@ mod tests {
         assert_eq!(config.settings.store, "memory");
         assert_eq!(config.settings.name, "from-env");
         assert_eq!(config.settings.log, "warn");
-        assert_eq!(config.settings.max_clock_skew_ms, 500);
+        assert_eq!(config.settings.max_clock_skew.0, 500);
         let origins = ["store", "name", "log", "api"].map(|key| config.given[key].origin.as_str());
         assert_eq!(origins, ["--store", "$FOLKMOOT_NAME", "f.toml:3", "default"]);
     }
@@ -229,8 +229,8 @@ mod tests {
 
     #[test]
     fn toml_numbers_and_booleans_are_accepted() {
-        let config = config("max_clock_skew_ms = 250\nchaos = true\nmdns = \"off\"\n", &[], Layer::new()).unwrap();
-        assert_eq!((config.settings.max_clock_skew_ms, config.settings.chaos), (250, true));
+        let config = config("keep_last = 250\nchaos = true\nmdns = \"off\"\n", &[], Layer::new()).unwrap();
+        assert_eq!((config.settings.keep_last, config.settings.chaos), (250, true));
         assert_eq!(config.settings.mdns, Some(false));
     }
 }

@@ -6,6 +6,7 @@ use serde_json::Value;
 use crate::cli::ask::{Ask, each};
 use crate::cli::input;
 use crate::client::{Client, Document, Pages};
+use crate::clock::Millis;
 use crate::conflict::Status;
 use crate::contract::{By, Conflict, Page, Resolution, Resolved, Undo};
 use crate::crdt::Resolver;
@@ -24,13 +25,13 @@ use crate::terminal::output::{Output, Table, word, word_of};
 Examples:
   folkmoot conflicts ls --status open
   folkmoot conflicts show ID
-  folkmoot conflicts resolve ID --choose REPLICA:SEQ           choose one of the siblings
-  folkmoot conflicts resolve ID --value '\"h2\"'               write another value
-  folkmoot conflicts resolve ID --resolver max --preview       show the result of a resolver
-  folkmoot conflicts reopen ID                                 undo the decision
-  folkmoot conflicts undo ID                                   restore the overruled value
-  folkmoot conflicts ledger vms/vm-1                           list concurrent values of a document
-  folkmoot conflicts undo REPLICA:SEQ                          restore one of them
+  folkmoot conflicts resolve ID --choose REPLICA:SEQ      # choose one of the siblings
+  folkmoot conflicts resolve ID --value '\"h2\"'            # write another value
+  folkmoot conflicts resolve ID --resolver max --dry-run  # show the result of a resolver
+  folkmoot conflicts reopen ID                            # undo the decision
+  folkmoot conflicts undo ID                              # restore the overruled value
+  folkmoot conflicts ledger vms/vm-1                      # list concurrent values of a document
+  folkmoot conflicts undo REPLICA:SEQ                     # restore one of them
 
 You can shorten an ID to its first digits, at least four, if only one conflict has them.
 Exit code 5: some conflicts wait for a decision (ls --check).")]
@@ -47,8 +48,8 @@ pub enum ConflictsCommand {
         #[arg(long, value_parser = input::collection)]
         collection: Option<String>,
         /// Only conflicts whose newest value is at least this old
-        #[arg(long, value_name = "MS")]
-        older_than_ms: Option<u64>,
+        #[arg(long, value_name = "DURATION")]
+        older_than: Option<Millis>,
         /// Exit with code 5 if any listed conflict waits for a decision
         #[arg(long)]
         check: bool,
@@ -73,9 +74,9 @@ pub enum ConflictsCommand {
         resolver: Option<String>,
         /// Show what would be written, and write nothing
         #[arg(long)]
-        preview: bool,
+        dry_run: bool,
         /// The name to record as the author of this change [default: $USER]
-        #[arg(long)]
+        #[arg(long, value_name = "NAME")]
         by: Option<String>,
     },
     /// Undo a decision, so that the conflict is open again
@@ -83,7 +84,7 @@ pub enum ConflictsCommand {
         /// The conflict's id, or its first digits
         id: String,
         /// The name to record as the author of this change [default: $USER]
-        #[arg(long)]
+        #[arg(long, value_name = "NAME")]
         by: Option<String>,
     },
     /// Restore an overruled value, as a new write
@@ -95,7 +96,7 @@ pub enum ConflictsCommand {
         #[arg(long, value_name = "DOT")]
         dot: Option<String>,
         /// The name to record as the author of this change [default: $USER]
-        #[arg(long)]
+        #[arg(long, value_name = "NAME")]
         by: Option<String>,
     },
     /// List concurrent values that this node saw, and the outcome of each
@@ -104,7 +105,7 @@ pub enum ConflictsCommand {
         #[arg(value_name = "DOCUMENT")]
         document: Option<Address>,
         /// The maximum number of values to list
-        #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=1_000))]
+        #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=1_000))]
         limit: u64,
     },
 }
@@ -113,9 +114,10 @@ pub async fn conflicts(Ask { api, command }: Ask<ConflictsCommand>, output: Outp
     let client = api.client()?;
     let conflicts = client.conflicts();
     match command {
-        ConflictsCommand::Ls { status, severity, collection, older_than_ms, check } => {
+        ConflictsCommand::Ls { status, severity, collection, older_than, check } => {
             let status = Status::ALL.into_iter().find(|known| Some(known.name()) == status.as_deref());
             let severity = Severity::ALL.into_iter().find(|known| Some(known.name()) == severity.as_deref());
+            let older_than_ms = older_than.map(|age| age.0);
             let filter = ConflictFilter { status, severity, collection, older_than_ms, after: None };
             list(&client, filter, check, output).await
         }
@@ -123,7 +125,7 @@ pub async fn conflicts(Ask { api, command }: Ask<ConflictsCommand>, output: Outp
             let id = whole(&client, &id, &[IdSource::Listed, IdSource::Decided]).await?;
             output.pretty(&conflicts.get(&id).await?)
         }
-        ConflictsCommand::Resolve { id, choose, value, resolver, preview, by } => {
+        ConflictsCommand::Resolve { id, choose, value, resolver, dry_run, by } => {
             let value = value.as_deref().map(input::value).transpose()?;
             if choose.is_none() && value.is_none() && resolver.is_none() {
                 return Err(Error::Usage(
@@ -132,7 +134,7 @@ pub async fn conflicts(Ask { api, command }: Ask<ConflictsCommand>, output: Outp
             }
             let request = Resolution { choose, value, resolver, by: Some(actor_name(by)) };
             let id = whole(&client, &id, &[IdSource::Listed, IdSource::Decided]).await?;
-            output.answer(conflicts.resolve(&id, &request, preview).await?, wrote)
+            output.answer(conflicts.resolve(&id, &request, dry_run).await?, wrote)
         }
         ConflictsCommand::Reopen { id, by } => {
             let id = whole(&client, &id, &[IdSource::Decided, IdSource::Listed]).await?;

@@ -243,8 +243,8 @@ fn builder(settings: &NodeSettings) -> Result<Builder, RunError> {
                 daily: settings.keep_daily,
             },
         })
-        .max_clock_skew_ms(settings.max_clock_skew_ms)
-        .replace_voters_after(Duration::from_secs(settings.replace_voters_after_s));
+        .max_clock_skew(Duration::from_millis(settings.max_clock_skew.0))
+        .replace_voters_after(Duration::from_millis(settings.replace_voters_after.0));
     builder = settings.listen.iter().fold(builder, Builder::listen);
     builder = settings.join.iter().fold(builder, |builder, join| match join {
         Join::Address(address) => builder.join(address),

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 
-use crate::cli::run::SettingArgs;
+use crate::cli::run::{SettingArgs, hide_most_settings};
 use crate::node::{NodeSettings, RunError};
 use crate::store::{Cipher, DataDir, durable};
 use crate::terminal::exit::Error;
@@ -137,6 +137,7 @@ fn write_new(path: &Path) -> io::Result<()> {
 Examples:
   folkmoot config change-key new.key --data-dir ./data --encryption-key-file old.key
   folkmoot config change-key /etc/folkmoot/new.key --config /etc/folkmoot/folkmoot.toml")]
+#[command(mut_args = hide_most_settings)]
 pub struct ChangeKeyArgs {
     /// The file with the new key, from `folkmoot config new-key`
     new_file: String,

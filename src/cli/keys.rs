@@ -17,8 +17,8 @@ use crate::terminal::output::{Block, Output, Table, word};
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot invite                        then on the new host: folkmoot run --join fm1…
-  (umask 077; folkmoot invite > join)    then on the new host: folkmoot run --join-file join
+  folkmoot invite                      # then on the new host: folkmoot run --join fm1…
+  (umask 077; folkmoot invite > join)  # then on the new host: folkmoot run --join-file join
   folkmoot invite --new /ip4/10.0.0.5/tcp/7118 /ip4/10.0.0.6/tcp/7118 /ip4/10.0.0.7/tcp/7118")]
 pub struct InviteArgs {
     /// Make a string for a new cluster, without asking a node. Give the address of each host. The hosts create the

@@ -84,7 +84,7 @@ pub enum KnowledgeCommand {
         #[arg(long, value_parser = ["contradiction", "duplicate", "overlap"])]
         class: Option<String>,
         /// The maximum number of findings to list
-        #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=1_000))]
+        #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=1_000))]
         limit: u64,
     },
 }

@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 
-use crate::cli::ask::{self, Ask, HoldArgs, Id, each};
+use crate::cli::ask::{self, Ask, HoldArgs, Id, describe_id, each};
 use crate::cli::conflicts::actor_name;
 use crate::cli::job;
 use crate::client::view::ClusterView;
@@ -20,17 +20,18 @@ use crate::terminal::output::{Output, word};
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot lock run nightly-backup -- ./backup.sh              holds the lock while the command runs
-  folkmoot lock acquire nightly-backup --lease 30s             prints the token; exit code 6: somebody else holds it
-  folkmoot lock acquire nightly-backup --lease 30s --wait 20s  waits up to 20 s if somebody else holds it
-  folkmoot lock renew nightly-backup --token 5
-  folkmoot lock release nightly-backup --token 5
-  folkmoot lock show nightly-backup
+  folkmoot lock run backup -- ./backup.sh   # holds the lock while the command runs
+  folkmoot lock acquire backup --lease 30s  # prints the token; exit code 6: somebody else holds it
+  folkmoot lock acquire backup --wait 20s   # waits up to 20 s if somebody else holds it
+  folkmoot lock renew backup --token 5
+  folkmoot lock release backup --token 5
+  folkmoot lock show backup
   folkmoot lock ls
 
 The lock of a VM is called vms/ID: `folkmoot vm run` acquires it.
 
 Without a quorum, every change is refused with exit code 7.")]
+#[command(mut_subcommands = describe_id("NAME", "The lock's name"))]
 pub enum LockCommand {
     Run(job::RunArgs),
     /// List the periods of `lock run --once`, and how their runs ended
@@ -53,10 +54,10 @@ A run is unknown if its holder has lost the lock without reporting the end.")]
         #[arg(long)]
         holder: Option<String>,
         /// The length of the lease
-        #[arg(long, value_name = "TIME", default_value = "30s")]
+        #[arg(long, value_name = "DURATION", default_value = "30s")]
         lease: Millis,
         /// The maximum time to wait if somebody else holds the lock (up to 30s)
-        #[arg(long, value_name = "TIME", default_value = "0s")]
+        #[arg(long, value_name = "DURATION", default_value = "0s")]
         wait: Millis,
         /// A request id of 32 random hex digits. If you repeat the command with the same id, you get the same token
         #[arg(long, value_name = "HEX")]

@@ -15,7 +15,7 @@ use crate::terminal::output::{Output, many, word};
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot ls                                    lists the collections
+  folkmoot ls  # lists the collections
   folkmoot ls vms
   folkmoot ls vms --where 'power_state == \"running\" && memory_mb > 1024'
   folkmoot ls vms --sort -memory_mb --select host,memory_mb --limit 10
@@ -25,11 +25,11 @@ Examples:
   folkmoot ls tasks --prefix run-7/ --limit 20
   folkmoot ls workers --json | jq -r .id
 
-Prints one document per line, in the order of the ids: its id and its fields, separated by a tab. If fields expired
-(ttl_ms), another column names them. With --json, prints one object per line.
+Prints one document per line, in the order of the ids: its id and its fields, separated by a tab. If
+fields expired (ttl_ms), another column names them. With --json, prints one object per line.
 
-A filter is a CEL expression. A bare name is a field, and `id` is the id. A missing field is null. A name that no
-document has is an error, unless you write it as doc.name or doc[\"name\"].")]
+A filter is a CEL expression. A bare name is a field, and `id` is the id. A missing field is null. A
+name that no document has is an error, unless you write it as doc.name or doc[\"name\"].")]
 pub struct LsArgs {
     /// The collection. If you omit it, the command lists all collections with their document counts
     #[arg(value_parser = input::collection)]

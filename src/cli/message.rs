@@ -24,9 +24,9 @@ Examples:
   folkmoot message send ash 'drain at noon' --from ops
   folkmoot message send group:builders '{\"pause\":true}' --priority urgent --ttl 10m
   folkmoot message send all 'the registry is back'
-  folkmoot message ls ash --group builders             prints a position for `ack`
-  folkmoot message ls ash --group builders --ack       prints the messages, and acknowledges them
-  folkmoot message watch ash --ack                     also waits for new messages")]
+  folkmoot message ls ash --group builders        # prints a position for `ack`
+  folkmoot message ls ash --group builders --ack  # prints the messages, and acknowledges them
+  folkmoot message watch ash --ack                # also waits for new messages")]
 pub enum MessageCommand {
     /// Send a message, and print its id
     Send {
@@ -41,7 +41,7 @@ pub enum MessageCommand {
         #[arg(long, default_value_t)]
         priority: Priority,
         /// The message expires after this time, such as 10m. The maximum is 30d [default: 7d]
-        #[arg(long, value_name = "TIME", value_parser = ttl)]
+        #[arg(long, value_name = "DURATION", value_parser = ttl)]
         ttl: Option<Millis>,
         /// A message id that you choose. If you get no answer, you can safely send the message again with the same id
         #[arg(long)]
@@ -60,7 +60,8 @@ pub enum MessageCommand {
         #[command(flatten)]
         inbox: InboxArgs,
         /// The maximum number of messages to list
-        #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=PAGE_MAX as u64))]
+        #[arg(long, value_name = "N", default_value_t = 100)]
+        #[arg(value_parser = clap::value_parser!(u64).range(1..=PAGE_MAX as u64))]
         limit: u64,
     },
     /// Like `ls`, and then wait for new messages

@@ -51,6 +51,7 @@ mod time;
 mod token;
 mod top;
 mod transfer;
+mod usage;
 mod vm;
 mod watch;
 mod worker;

@@ -17,8 +17,8 @@ Examples:
   folkmoot nearest notes '[0.9, 0.1, 0.2]' --where 'author == \"ada\"' --select text --limit 3
   folkmoot --json get notes/disk | jq .fields.embedding | folkmoot nearest notes -
 
-Prints one document per line, the most similar first: its score, its id and its fields, separated by tabs. The score is
-the cosine similarity, from -1 to 1. With --json, prints one object per line.
+Prints one document per line, the most similar first: its score, its id and its fields, separated by
+tabs. The score is the cosine similarity, from -1 to 1. With --json, prints one object per line.
 
 Folkmoot does not compute embeddings. Use the same model for the documents and for the vector.")]
 pub struct NearestArgs {

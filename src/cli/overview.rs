@@ -7,7 +7,7 @@ const GROUPS: [(&str, &[&str]); 10] = [
     ("Control access", &["invite", "keys", "token", "ca"]),
     (
         "Read and write documents",
-        &["get", "ls", "nearest", "put", "patch", "del", "incr", "add", "rm", "watch", "schema", "export", "import"],
+        &["get", "ls", "nearest", "put", "patch", "rm", "incr", "add", "remove", "watch", "schema", "export", "import"],
     ),
     ("Look back and undo", &["history", "diff", "restore"]),
     (

@@ -23,7 +23,7 @@ const NO_REPORT: &str =
 #[command(after_long_help = "\
 Examples:
   folkmoot partition ls
-  folkmoot partition report            the newest
+  folkmoot partition report  # the newest
   folkmoot partition report ID
   folkmoot --json partition report
   folkmoot partition resolve ID --keep majority --dry-run")]
@@ -38,7 +38,7 @@ pub enum PartitionCommand {
     /// Resolve all conflicts between the sides of a partition by one rule
     #[command(after_long_help = "\
 Examples:
-  folkmoot partition resolve --keep majority --dry-run     the newest partition
+  folkmoot partition resolve --keep majority --dry-run  # the newest partition
   folkmoot partition resolve ID --keep newest
   folkmoot partition resolve ID --keep node-3")]
     Resolve {

@@ -23,8 +23,8 @@ use crate::terminal::output::{Block, Output, many, word};
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot policy test policies.toml cases.toml      test it on example conflicts; needs no node
-  folkmoot policy preview policies.toml              show its effect on current conflicts; changes nothing
+  folkmoot policy test policies.toml cases.toml  # test it on example conflicts; needs no node
+  folkmoot policy preview policies.toml  # show its effect on current conflicts; changes nothing
   folkmoot policy put vms policies.toml
   folkmoot policy ls
 
@@ -32,7 +32,7 @@ A file of cases:
   [[cases]]
   document = \"vms/1\"
   field = \"power_state\"
-  siblings = [\"stopped\", \"running\"]     the newest first
+  siblings = [\"stopped\", \"running\"]      # the newest first
   fields = { tier = \"serving\" }
   expect = \"running\"")]
 pub enum PolicyCommand {

@@ -24,7 +24,7 @@ Examples:
   folkmoot get vms/vm-1
   folkmoot get vms/vm-1 --at 14:03
   folkmoot get vms/vm-1 --json | jq .siblings
-  folkmoot get tasks/t-9 --clock \"$CLOCK\"      at least as new as an earlier answer")]
+  folkmoot get tasks/t-9 --clock \"$CLOCK\"  # at least as new as an earlier answer")]
 pub struct GetArgs {
     /// The document's name, as collection/id
     #[arg(value_name = "DOCUMENT")]

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Arg, Args};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -23,13 +23,13 @@ use crate::terminal::signals::{INTERRUPTED, SignalAction, Signals};
 
 const EXAMPLES: &str = "\
 Examples:
-  folkmoot run                                   create a cluster; the API is on 127.0.0.1:7117
-  folkmoot run --listen /ip4/0.0.0.0/tcp/7118    also accept other hosts, and print how they join
-  folkmoot run --join fm1…                       join with the string that `folkmoot invite` prints
+  folkmoot run                                 # create a cluster; the API is on 127.0.0.1:7117
+  folkmoot run --listen /ip4/0.0.0.0/tcp/7118  # also accept other hosts, and print how they join
+  folkmoot run --join fm1…                     # join with the string that `folkmoot invite` prints
   folkmoot run --api 127.0.0.1:7127 --listen /ip4/127.0.0.1/tcp/7128 --data-dir ./second \\
                --join /ip4/127.0.0.1/tcp/7118 --name second
   FOLKMOOT_STORE=redb folkmoot run --config /etc/folkmoot/folkmoot.toml
-  folkmoot run --restore /mnt/backup/folkmoot    bring back a cluster whose hosts were all lost
+  folkmoot run --restore /mnt/backup/folkmoot  # bring back a cluster whose hosts were all lost
 
 Each setting is also a variable (FOLKMOOT_DATA_DIR, lists with commas) and a key of folkmoot.toml
 (data_dir = \"…\"). Flags override variables, and variables override the file. To see the result, run
@@ -40,9 +40,9 @@ When the node is ready, it prints one line. With --json it is
 
 After SIGTERM or Ctrl-C, the node saves all acknowledged writes and stops within 10 s. A second
 Ctrl-C ends it at once. SIGHUP reloads log, alerts_file, check_targets, check_commands and
-recovery_commands, and also allow if the node started with it. For other changed settings, the log says
-that they need a restart. A node that was started in a terminal stops when that terminal is closed, unless it was
-started with nohup.
+recovery_commands, and also allow if the node started with it. For other changed settings, the log
+says that they need a restart. A node that was started in a terminal stops when that terminal is
+closed, unless it was started with nohup.
 
 A node that other hosts can reach creates a cluster key, unless you give --join, --allow or
 --insecure. Only hosts with the join string can then connect. The node prints the string only on a
@@ -73,8 +73,8 @@ pub struct RunArgs {
 #[derive(Clone, Default, Args, Serialize)]
 #[command(next_help_heading = "Settings")]
 pub struct SettingArgs {
-    /// The directory for the node's key and data. It is created if it is missing [default: $XDG_DATA_HOME/folkmoot, or
-    /// /var/lib/folkmoot for the user root]
+    /// The directory for the node's key and data. It is created if it is missing [default: $XDG_DATA_HOME/folkmoot or
+    /// ~/.local/share/folkmoot; for the user root, /var/lib/folkmoot]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
     /// The node's name, unique in its cluster. It is also the id of the host's worker [default: the host's name]
@@ -122,9 +122,9 @@ pub struct SettingArgs {
     /// Import the libp2p swarm key of an existing cluster as its first cluster key. Ignored after a rotation
     #[arg(long, value_name = "FILE")]
     psk: Option<String>,
-    /// Accept connections only from the given node. Repeat this option to allow more nodes [default: every node with
-    /// the cluster key]
-    #[arg(long, value_name = "NODE")]
+    /// Accept connections only from the node with this id. You can repeat this option [default: every node with the
+    /// cluster key]
+    #[arg(long, value_name = "NODE_ID")]
     allow: Vec<String>,
     /// The store: sled, redb, or memory (all data is lost when the node stops) [default: sled]
     #[arg(long, value_name = "sled|redb|memory")]
@@ -138,14 +138,14 @@ pub struct SettingArgs {
     #[arg(long, value_name = "on|off")]
     history: Option<String>,
     /// Delete history that is older than this [default: 7d]
-    #[arg(long, value_name = "AGE")]
+    #[arg(long, value_name = "DURATION")]
     history_age: Option<String>,
     /// Delete the oldest history if it needs more space than this [default: 2GiB]
     #[arg(long, value_name = "SIZE")]
     history_size: Option<String>,
     /// Remember idempotency keys for this long. Choose more than the time for which your clients repeat a write. Use
     /// the same value on all nodes [default: 24h]
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "DURATION")]
     idempotency_age: Option<String>,
     /// Refuse writes with new idempotency keys while the node remembers this many. Each key takes about 500 bytes of
     /// memory on every node [default: 500000]
@@ -155,11 +155,11 @@ pub struct SettingArgs {
     /// low hit rate [default: 1000]
     #[arg(long, value_name = "N")]
     cache_entries: Option<String>,
-    /// The maximum memory of these entries [default: 64MiB]
+    /// The maximum memory of the cache [default: 64MiB]
     #[arg(long, value_name = "SIZE")]
     cache_size: Option<String>,
     /// The default time to live of a cache entry. Choose the age at which a result is too old to use [default: 5m]
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "DURATION")]
     cache_ttl: Option<String>,
     /// The addresses that health checks of services may connect to: loopback, private, internal (both), public, none,
     /// or a network like 10.1.0.0/16. Allow only what every writer may reach. You can repeat this option [default:
@@ -186,18 +186,18 @@ pub struct SettingArgs {
     insecure: bool,
     /// The maximum time by which a write's timestamp may be ahead of this host's clock. A larger difference raises an
     /// alert. Use twice the expected error of your clocks. With a higher value, it takes longer to detect a wrong clock
-    /// [default: 500]
-    #[arg(long, value_name = "MS")]
-    max_clock_skew_ms: Option<String>,
-    /// Replace a voter with another member if the voter is unreachable for this many seconds [default: 120]
-    #[arg(long, value_name = "SECONDS")]
-    replace_voters_after_s: Option<String>,
+    /// [default: 500ms]
+    #[arg(long, value_name = "DURATION")]
+    max_clock_skew: Option<String>,
+    /// Replace a voter with another member if the voter is unreachable for this long [default: 2m]
+    #[arg(long, value_name = "DURATION")]
+    replace_voters_after: Option<String>,
     /// Write checkpoints to this directory, or to s3://BUCKET/PREFIX. Choose a place that survives the loss of this
     /// host [default: `checkpoints` in the data directory]
     #[arg(long, value_name = "DIR|URL")]
     checkpoint_to: Option<String>,
     /// The time between two checkpoints [default: 5m]
-    #[arg(long, value_name = "TIME|off")]
+    #[arg(long, value_name = "DURATION|off")]
     checkpoint_every: Option<String>,
     /// Keep the N newest checkpoints [default: 12]
     #[arg(long, value_name = "N")]
@@ -218,6 +218,12 @@ pub struct SettingArgs {
     #[arg(long, value_name = "FILE")]
     #[serde(skip)]
     config: Option<PathBuf>,
+}
+
+/// Shortens the help of a command that takes the settings of `run`. Only the settings that name the node stay visible.
+pub fn hide_most_settings(argument: Arg) -> Arg {
+    let names_node = matches!(argument.get_id().as_str(), "data_dir" | "api" | "encryption_key_file" | "config");
+    if argument.get_help_heading() == Some("Settings") && !names_node { argument.hide(true) } else { argument }
 }
 
 /// Does not print the values, because one may be a secret.
@@ -410,11 +416,11 @@ mod tests {
 
     #[test]
     fn the_layer_contains_only_the_given_flags() {
-        let max_clock_skew_ms = Some("250".into());
-        let args = SettingArgs { max_clock_skew_ms, chaos: true, ..SettingArgs::default() };
+        let max_clock_skew = Some("250ms".into());
+        let args = SettingArgs { max_clock_skew, chaos: true, ..SettingArgs::default() };
         let layer = args.layer();
-        assert_eq!(layer.keys().copied().collect::<Vec<_>>(), ["chaos", "max_clock_skew_ms"]);
-        assert_eq!(layer["max_clock_skew_ms"].origin, "--max-clock-skew-ms");
+        assert_eq!(layer.keys().copied().collect::<Vec<_>>(), ["chaos", "max_clock_skew"]);
+        assert_eq!(layer["max_clock_skew"].origin, "--max-clock-skew");
     }
 
     #[test]

@@ -23,14 +23,14 @@ use crate::terminal::output::{Block, Output, many, word};
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot schema check jobs jobs.toml      find errors, and documents that do not fit; changes nothing
+  folkmoot schema check jobs jobs.toml  # finds errors, and documents that do not fit
   folkmoot schema put jobs jobs.toml
   folkmoot schema show jobs > jobs.toml
   folkmoot schema ls
 
 A schema:
-  index = [\"owner\"]      makes `ls --where` fast for this field
-  ttl_delete = true      deletes a document when its fields with ttl_ms have expired
+  index = [\"owner\"]  # makes `ls --where` fast for this field
+  ttl_delete = true  # deletes a document when its fields with ttl_ms have expired
 
   [fields.attempts]
   type = \"pncounter\"

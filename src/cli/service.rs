@@ -27,9 +27,9 @@ const FIRST_CHECK_POLL: Duration = Duration::from_millis(50);
 Examples:
   folkmoot service add web --http http://10.0.0.7:8080/health
   folkmoot service add db --tcp 10.0.0.8:5432 --every 10s
-  folkmoot service add mail --command mail-runs --recover restart-mail    names from the settings
+  folkmoot service add mail --command mail-runs --recover restart-mail  # names from the settings
   folkmoot service ls
-  folkmoot service show web --check        fails unless web is available
+  folkmoot service show web --check  # fails unless web is available
   folkmoot service events web
   folkmoot service rm web")]
 pub enum ServiceCommand {
@@ -65,17 +65,17 @@ pub struct AddArgs {
     #[command(flatten)]
     check: CheckArgs,
     /// The interval from one check to the next [default: 30s]
-    #[arg(long, alias = "interval", value_name = "TIME")]
+    #[arg(long, value_name = "DURATION")]
     every: Option<Millis>,
     /// A check fails after this time [default: 5s, or --every if that is shorter]
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "DURATION")]
     timeout: Option<Millis>,
     /// Open the breaker after this number of failures in a row [default: 5]
     #[arg(long, value_name = "N")]
     failures: Option<u32>,
     /// The longest time for which the breaker stays open. The time starts at --every, and doubles after each failed
     /// attempt [default: 10m]
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "DURATION")]
     backoff_max: Option<Millis>,
     /// Run the command with this name when the breaker becomes half-open and the service still fails. The node's
     /// setting recovery_commands defines the command

@@ -52,8 +52,8 @@ pub const DEFAULTS: [(&str, Option<&str>); 40] = [
     ("region", Some("")),
     ("chaos", Some("off")),
     ("insecure", Some("off")),
-    ("max_clock_skew_ms", Some("500")),
-    ("replace_voters_after_s", Some("120")),
+    ("max_clock_skew", Some("500ms")),
+    ("replace_voters_after", Some("2m")),
     ("checkpoint_to", None),
     ("checkpoint_every", Some("5m")),
     ("keep_last", Some("12")),
@@ -119,8 +119,8 @@ pub fn read(given: &Layer) -> Result<NodeSettings, Error> {
         region: one(given, "region", region)?,
         chaos: one(given, "chaos", on_off)?,
         insecure: one(given, "insecure", on_off)?,
-        max_clock_skew_ms: one(given, "max_clock_skew_ms", skew)?,
-        replace_voters_after_s: one(given, "replace_voters_after_s", patience)?,
+        max_clock_skew: one(given, "max_clock_skew", skew)?,
+        replace_voters_after: one(given, "replace_voters_after", patience)?,
         checkpoint_to: list(given, "checkpoint_to", |text| path(text).map(|_| text.to_owned()))?.pop(),
         checkpoint_every: one(given, "checkpoint_every", interval)?,
         keep_last: one(given, "keep_last", kept)?,
@@ -252,20 +252,20 @@ pub fn size_bytes(text: &str) -> Result<u64, String> {
 /// The limit is one day. A larger value is probably a typing error.
 const CLOCK_SKEW_MS_MAX: u64 = 86_400_000;
 
-fn skew(text: &str) -> Result<u64, String> {
+fn skew(text: &str) -> Result<Millis, String> {
     match text.parse() {
-        Ok(ms) if ms <= CLOCK_SKEW_MS_MAX => Ok(ms),
-        _ => Err(format!("`{text}` is not a number of milliseconds from 0 to {CLOCK_SKEW_MS_MAX}")),
+        Ok(time @ Millis(..=CLOCK_SKEW_MS_MAX)) => Ok(time),
+        _ => Err(format!("`{text}` is not valid: give a time of 1d or less, such as 500ms")),
     }
 }
 
 /// With a shorter time, the cluster would replace a voter during an ordinary restart.
-const REPLACE_AFTER_S_MIN: u64 = 5;
+const REPLACE_AFTER_MS_MIN: u64 = 5_000;
 
-fn patience(text: &str) -> Result<u64, String> {
+fn patience(text: &str) -> Result<Millis, String> {
     match text.parse() {
-        Ok(seconds) if seconds >= REPLACE_AFTER_S_MIN => Ok(seconds),
-        _ => Err(format!("`{text}` is not valid: give a number of seconds, {REPLACE_AFTER_S_MIN} or more")),
+        Ok(time @ Millis(REPLACE_AFTER_MS_MIN..)) => Ok(time),
+        _ => Err(format!("`{text}` is not valid: give a time of {} or more, such as 2m", Millis(REPLACE_AFTER_MS_MIN))),
     }
 }
 
@@ -313,7 +313,7 @@ mod tests {
         assert!(multiaddr("/ip4/10.0.0.5/tcp/7118").is_ok());
         assert!(node_id("12D3").is_err());
         assert!(name("a b").is_err() && name("").is_err() && name("a/b").is_err() && name("worker-1.eu").is_ok());
-        assert!(skew("-1").is_err() && skew("500").is_ok());
+        assert!(skew("500").is_err() && skew("2d").is_err() && skew("500ms").is_ok());
         assert!(log("info,folkmoot=loudly").is_err() && log("info,folkmoot=debug").is_ok());
     }
 }

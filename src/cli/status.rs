@@ -24,14 +24,14 @@ pub async fn status(api: ApiArg, output: Output) -> Result<(), Error> {
         output.line(format!("last verified checkpoint: {age}, in {}", checkpoints.destination))?;
     }
     output.line(Block::from(members(&view.members)))?;
-    for alert in &view.alarms {
+    for alert in &view.alerts {
         output.line(format!("alert {}, {} ago: {}", alert.kind, ago(alert.at), alert.text))?;
     }
     Ok(())
 }
 
 fn headline(view: &ClusterView) -> String {
-    let away = view.members.iter().filter(|member| !matches!(member.state.as_str(), "alive" | "left"));
+    let away = view.members.iter().filter(|member| matches!(member.state.as_str(), "suspect" | "down"));
     // A new host can have the name of the lost host that it replaces. The id then tells them apart.
     let is_shared = |name: &str| view.members.iter().any(|other| other.name == name && other.state == "alive");
     let label = |member: &MemberView| match is_shared(&member.name) {
@@ -48,6 +48,7 @@ fn headline(view: &ClusterView) -> String {
             "has NO DATA yet: it waits for a member that has the cluster's data. If no member has it, see \
              `folkmoot checkpoint rescue --help`",
         ),
+        false if view.has_unlinked() => String::from("reaches all its peers"),
         false => String::from("reaches all members"),
     };
     format!(
@@ -82,7 +83,7 @@ fn members(members: &[MemberView]) -> Table {
     for member in members {
         let has = match (member.is_self, member.lacks_of_us) {
             (true, _) => String::from("this node"),
-            _ if member.state == "left" => String::from("-"),
+            _ if matches!(member.state.as_str(), "left" | "unlinked") => String::from("-"),
             (_, 0) => String::from("all"),
             (_, lacks) => format!("{} of {}", member.has_of_us, member.has_of_us + lacks),
         };

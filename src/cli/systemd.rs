@@ -72,13 +72,14 @@ fn describe(reasons: &[String], view: &ClusterView, has_quorum: bool) -> String 
     }];
     if view.cluster_id.is_some() {
         let count = |wanted: fn(&str) -> bool| view.members.iter().filter(|member| wanted(&member.state)).count();
-        parts.push(format!("{} of {} members alive", count(|state| state == "alive"), count(|state| state != "left")));
+        let watched = count(|state| !matches!(state, "left" | "unlinked"));
+        parts.push(format!("{} of {watched} members alive", count(|state| state == "alive")));
         parts.extend((!has_quorum).then(|| "no majority of the voters".to_owned()));
     } else if !failed.is_empty() {
         parts.push(format!("cannot join at {}", failed.join(", ")));
     }
-    if !view.alarms.is_empty() {
-        parts.push(format!("{}: see `folkmoot alerts`", many(view.alarms.len() as u64, "alert")));
+    if !view.alerts.is_empty() {
+        parts.push(format!("{}: see `folkmoot alerts`", many(view.alerts.len() as u64, "alert")));
     }
     parts.join("; ")
 }
@@ -107,7 +108,7 @@ mod tests {
         let view = json!({
             "node": "n", "clock_digest": "c", "state_digest": "s", "cluster_id": "x",
             "members": [{ "state": "alive" }, { "state": "down" }, { "state": "left" }],
-            "alarms": [{ "at": 1, "text": "voter elm is unreachable" }],
+            "alerts": [{ "at": 1, "text": "voter elm is unreachable" }],
         });
         let view = serde_json::from_value(view).unwrap();
         let told = "ready; 1 of 2 members alive; no majority of the voters; 1 alert: see `folkmoot alerts`";

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 
-use crate::cli::ask::{self, Ask, ClaimArgs, HoldArgs, Id, KeyArg};
+use crate::cli::ask::{self, Ask, ClaimArgs, HoldArgs, Id, KeyArg, describe_id};
 use crate::cli::{input, job};
 use crate::clock::Millis;
 use crate::contract::{
@@ -25,10 +25,10 @@ pub struct SpecArgs {
     #[arg(long, value_name = "N", default_value_t = 5)]
     max_attempts: u32,
     /// The pause before the second attempt. The pause doubles with each further attempt
-    #[arg(long, value_name = "TIME", default_value = "1s")]
+    #[arg(long, value_name = "DURATION", default_value = "1s")]
     backoff: Millis,
     /// The delay before a worker can claim the new task
-    #[arg(long, value_name = "TIME", default_value = "0s")]
+    #[arg(long, value_name = "DURATION", default_value = "0s")]
     delay: Millis,
 }
 
@@ -45,19 +45,20 @@ impl SpecArgs {
 #[command(after_long_help = "\
 Examples:
   folkmoot task create t1 --queue mail --payload '{\"to\":\"ada\"}'
-  folkmoot task claim t1 --worker ash --lease 30s        prints the token; exit code 6: another worker has it
+  folkmoot task claim t1 --worker ash --lease 30s     # prints the token; exit code 6: it is taken
   folkmoot task start t1 --token 5
   folkmoot task progress t1 60
-  folkmoot task extend t1 --token 5                      reports if the task has to be cancelled
+  folkmoot task renew t1 --token 5                    # reports if the task has to be cancelled
   folkmoot task complete t1 --token 5 --result '{\"sent\":true}'
-  folkmoot task fail t1 --token 5 --error 'no route'     it is tried again if attempts are left
+  folkmoot task fail t1 --token 5 --error 'no route'  # it is tried again if attempts are left
   folkmoot task give-back t1 --token 5
   folkmoot task cancel t1
-  folkmoot task ls --queue mail --state failed           the tasks that failed permanently
+  folkmoot task ls --queue mail --state failed        # the tasks that failed permanently
   folkmoot task retry t1
 
 Without a quorum, no worker can claim a task, and the exit code is 7.
 `folkmoot queue claim` hands out the next task of a queue.")]
+#[command(mut_subcommands = describe_id("ID", "The task's id"))]
 pub enum TaskCommand {
     /// Create a task
     Create {
@@ -78,8 +79,8 @@ pub enum TaskCommand {
         #[command(flatten)]
         claim: ClaimArgs,
     },
-    /// Renew the lease
-    Extend(HoldArgs),
+    /// Renew the lease, and show whether the task has to be cancelled
+    Renew(HoldArgs),
     /// Report that the worker has started the task
     Start(HoldArgs),
     /// Report the worker's progress, as JSON
@@ -149,9 +150,9 @@ pub async fn task(Ask { api, command }: Ask<TaskCommand>, output: Output) -> Res
             output.say(format!("{} has task {id} for {lease}, with this token", request.worker));
             output.either(&claim, || claim.token.to_string())
         }
-        TaskCommand::Extend(HoldArgs { id, token }) => output.answer(tasks.extend(&id, token).await?, |extended| {
-            let cancel = if extended.cancel { "; stop, because the task has to be cancelled" } else { "" };
-            format!("extended for {} ms{cancel}", extended.expires_in_ms)
+        TaskCommand::Renew(HoldArgs { id, token }) => output.answer(tasks.renew(&id, token).await?, |renewed| {
+            let cancel = if renewed.cancel { "; stop, because the task has to be cancelled" } else { "" };
+            format!("renewed for {} ms{cancel}", renewed.expires_in_ms)
         }),
         TaskCommand::Start(HoldArgs { id, token }) => tell(tasks.start(&id, token).await?),
         TaskCommand::Progress { id, progress } => {
@@ -194,14 +195,15 @@ pub(super) fn line(task: &Task) -> String {
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot queue push mail --payload '{\"to\":\"ada\"}'           prints the id of the new task
-  folkmoot queue claim mail --worker ash --lease 30s --wait 10s  prints the task's id, its token and its payload
-  folkmoot queue work mail -- ./send.sh                          runs the command for each task
+  folkmoot queue push mail --payload '{\"to\":\"ada\"}'  # prints the id of the new task
+  folkmoot queue claim mail --worker ash --wait 10s  # prints the task's id, token and payload
+  folkmoot queue work mail -- ./send.sh              # runs the command for each task
   folkmoot queue show mail
   folkmoot queue ls
 
-Report the result of a claimed task with `folkmoot task complete`, `fail` or `give-back`. If the queue has no task to
-hand out, `claim` prints nothing and exits with 4.")]
+Report the result of a claimed task with `folkmoot task complete`, `fail` or `give-back`. If the
+queue has no task to hand out, `claim` prints nothing and exits with 4.")]
+#[command(mut_subcommands = describe_id("QUEUE", "The queue's name"))]
 pub enum QueueCommand {
     /// Add a task to a queue, and print the task's id
     Push {
@@ -219,7 +221,7 @@ pub enum QueueCommand {
         #[command(flatten)]
         claim: ClaimArgs,
         /// The maximum time to wait for a task (up to 30s)
-        #[arg(long, value_name = "TIME", default_value = "0s")]
+        #[arg(long, value_name = "DURATION", default_value = "0s")]
         wait: Millis,
     },
     Work(job::WorkArgs),

@@ -37,7 +37,7 @@ pub enum TokenCommand {
         #[arg(long, value_name = "LIST", value_delimiter = ',')]
         collections: Option<Vec<Scope>>,
         /// The token expires after this time
-        #[arg(long, value_name = "TIME|never", default_value = "90d", value_parser = ttl)]
+        #[arg(long, value_name = "DURATION|never", default_value = "90d", value_parser = ttl)]
         ttl: Ttl,
         /// The maximum number of requests per second at each node [default: no limit]
         #[arg(long, value_name = "N")]

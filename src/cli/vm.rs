@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use serde_json::json;
 
-use crate::cli::ask::{Ask, ClaimArgs, HoldArgs, Id, KeyArg, amount};
+use crate::cli::ask::{Ask, ClaimArgs, HoldArgs, Id, KeyArg, amount, describe_id};
 use crate::cli::input;
 use crate::clock::Millis;
 use crate::contract::{Vm, VmDisk, VmMigration, VmRunRequest, VmSnapshot, VmStopRequest, VmStopped};
@@ -17,8 +17,8 @@ use crate::terminal::output::{Output, word_of};
 #[command(after_long_help = "\
 Examples:
   folkmoot vm create 7 --cpus 2 --memory-mb 2048 --disk root=10240
-  folkmoot vm run 7 --worker ash --lease 30s             prints the token; exit code 6: another worker runs it
-  folkmoot vm run 7 --worker oak --lease 30s --wait 30s  takes over after ash's lease has run out
+  folkmoot vm run 7 --worker ash --lease 30s  # prints the token; exit code 6: it runs elsewhere
+  folkmoot vm run 7 --worker oak --wait 30s   # takes over after ash's lease has run out
   folkmoot vm renew 7 --token 5
   folkmoot vm stop 7 --worker ash --token 5
   folkmoot vm migrate 7 --token 5 --to oak
@@ -26,6 +26,7 @@ Examples:
   folkmoot vm snapshot 7 before-upgrade
 
 Without a quorum, `run` is refused with exit code 7.")]
+#[command(mut_subcommands = describe_id("ID", "The VM's id"))]
 pub enum VmCommand {
     /// Create a stopped VM
     Create {
@@ -53,7 +54,7 @@ pub enum VmCommand {
         #[command(flatten)]
         claim: ClaimArgs,
         /// The maximum time to wait if another worker runs the VM (up to 30s)
-        #[arg(long, value_name = "TIME", default_value = "0s")]
+        #[arg(long, value_name = "DURATION", default_value = "0s")]
         wait: Millis,
     },
     /// Renew the lease

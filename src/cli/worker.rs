@@ -5,7 +5,7 @@ use crate::ordered::OrderedMap;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::cli::ask::{Ask, Id, amount};
+use crate::cli::ask::{Ask, Id, amount, describe_id};
 use crate::clock::Millis;
 use crate::contract::{PublishedMetrics, Receipt, WorkNeeds, Worker, WorkerHeartbeat, WorkerMetrics};
 use crate::domain::workers::metrics::{self, Ranking};
@@ -23,17 +23,20 @@ Examples:
   folkmoot worker register w1 --cpus 8 --memory-mb 16384 --label zone=eu
   folkmoot worker heartbeat w1 --running t-1,t-2
   folkmoot worker ls --active --labels zone=eu
-  folkmoot worker assign --cpus 2 --memory-mb 2048 --labels zone=eu   lists the best worker first
+  folkmoot worker assign --cpus 2 --memory-mb 2048 --labels zone=eu  # lists the best worker first
   folkmoot worker publish w1 queue=3 tokens_per_s=41.5
   folkmoot worker metrics queue
-  folkmoot worker assign --by queue --limit 1                         prefers a short queue
-  folkmoot worker drain w1                                            gives it no new work
+  folkmoot worker assign --by queue --limit 1                        # prefers a short queue
+  folkmoot worker drain w1                                           # gives it no new work
   folkmoot worker undrain w1
   folkmoot worker leave w1")]
+#[command(mut_subcommands = describe_id("ID", "The worker's id"))]
 pub enum WorkerCommand {
     /// Register a worker with its capacity and labels
     Register(SpecArgs),
     /// Change a worker's capacity and labels. This does not count as a heartbeat
+    ///
+    /// If you give any resource, give all of them: they replace the whole capacity. Other labels stay.
     Update(SpecArgs),
     /// Send a heartbeat
     Heartbeat {
@@ -95,7 +98,7 @@ pub enum WorkerCommand {
         #[command(flatten)]
         ranking: RankingArgs,
         /// The maximum number of workers to list
-        #[arg(long, default_value_t = 10)]
+        #[arg(long, value_name = "N", default_value_t = 10)]
         limit: usize,
     },
 }
@@ -113,7 +116,7 @@ pub struct RankingArgs {
     #[arg(long, value_name = "NUMBER", requires = "by", allow_negative_numbers = true, value_parser = number)]
     cutoff: Option<f64>,
     /// Leave out the workers with an older value [default: 15s]
-    #[arg(long, value_name = "TIME", requires = "by")]
+    #[arg(long, value_name = "DURATION", requires = "by")]
     max_age: Option<Millis>,
     /// Always put the best worker first
     #[arg(long, requires = "by")]

@@ -1,4 +1,4 @@
-//! `put`, `patch`, `del`, `incr`, `add`, `rm`: each command sends one write and prints its receipt.
+//! `put`, `patch`, `rm`, `incr`, `add`, `remove`: each command sends one write and prints its receipt.
 
 use clap::Args;
 use serde_json::Value;
@@ -16,11 +16,11 @@ use crate::terminal::output::Output;
 /// The arguments that all write commands share.
 #[derive(Debug, Args)]
 pub struct WriteArgs {
-    /// collection/id
+    /// The document's name, as collection/id
     #[arg(value_name = "DOCUMENT")]
     address: Address,
     /// The durability that the write needs. `memory`: it is in the node's memory. `local` (the default): it is on the
-    /// node's disk. `replicas:N`: it is on N disks. `quorum`: a quorum has decided it
+    /// node's disk. `replicas:N`: it is on N disks. `quorum` (only for `patch`): a quorum has decided it
     #[arg(long, value_name = "memory|local|replicas:N|quorum")]
     durability: Option<Durability>,
     /// Write only if the document still has this ETag (exit code 5 if not)
@@ -53,9 +53,9 @@ pub struct PutArgs {
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot patch vms/vm-1 '{\"status\":\"idle\",\"note\":null}'          merge patch (RFC 7396): null removes
+  folkmoot patch vms/vm-1 '{\"status\":\"idle\",\"note\":null}'  # merge patch (RFC 7396): null removes
   folkmoot patch vms/vm-1 --json-patch '[{\"op\":\"replace\",\"path\":\"/status\",\"value\":\"idle\"}]'
-  folkmoot patch machines/7 '{\"host\":\"ash\"}' --durability quorum --token 7      fields that a quorum decides
+  folkmoot patch machines/7 '{\"host\":\"ash\"}' --durability quorum --token 7  # a quorum decides
   folkmoot patch vms/vm-1 --ops '[{\"field\":\"restarts\",\"incr\":1},{\"field\":\"labels\",\"add\":\"gpu\"}]'")]
 pub struct PatchArgs {
     #[command(flatten)]
@@ -65,7 +65,7 @@ pub struct PatchArgs {
     /// The patch is a JSON Patch (RFC 6902)
     #[arg(long, conflicts_with = "ops")]
     json_patch: bool,
-    /// The patch is a list of operations: set, incr, add, remove
+    /// The patch is a list of operations: set, unset, incr, add, remove or splice
     #[arg(long)]
     ops: bool,
     /// Create the document if it is missing. Without this option, a missing document gives exit code 4
@@ -81,8 +81,9 @@ pub struct PatchArgs {
 #[command(after_long_help = "\
 Examples:
   folkmoot incr workers/w1 restarts
-  folkmoot incr workers/w1 slots_free -- -4
-  folkmoot incr stats/today orders --idempotency-key order-1041      counts once, even if you repeat it
+  folkmoot incr workers/w1 slots_free -4
+  folkmoot incr stats/today orders --idempotency-key order-1041  # a repeat does not count
+
 A counter inside an object:
   folkmoot patch jobs/7 --ops '[{\"field\":\"env\",\"key\":\"count\",\"incr\":1}]'")]
 pub struct IncrArgs {
@@ -95,7 +96,7 @@ pub struct IncrArgs {
     by: i64,
 }
 
-/// The arguments of `add` and `rm`.
+/// The arguments of `add` and `remove`.
 #[derive(Debug, Args)]
 pub struct ElementsArgs {
     #[command(flatten)]
@@ -124,7 +125,7 @@ pub async fn patch(args: PatchArgs, output: Output) -> Result<(), Error> {
     output.answer(client.documents().patch(&address, patch, &options).await?, describe)
 }
 
-pub async fn del(args: WriteArgs, output: Output) -> Result<(), Error> {
+pub async fn rm(args: WriteArgs, output: Output) -> Result<(), Error> {
     let (client, address, options) = args.open()?;
     output.answer(client.documents().delete(&address, &options).await?, describe)
 }
@@ -138,7 +139,7 @@ pub async fn add(ElementsArgs { write, field, elements }: ElementsArgs, output: 
     edit(write, &ops, true, output).await
 }
 
-pub async fn rm(ElementsArgs { write, field, elements }: ElementsArgs, output: Output) -> Result<(), Error> {
+pub async fn remove(ElementsArgs { write, field, elements }: ElementsArgs, output: Output) -> Result<(), Error> {
     let ops = on_elements(&elements, |remove| Op { field: field.clone(), remove, ..Op::default() })?;
     edit(write, &ops, false, output).await
 }

@@ -70,7 +70,7 @@ impl<'n> Holding<'n> {
         match self.kind {
             Leased::Lock => drop(client.locks().renew(name, *token).await?),
             Leased::Task => {
-                if client.tasks().extend(name, *token).await?.cancel {
+                if client.tasks().renew(name, *token).await?.cancel {
                     self.is_cancelled.send_replace(true);
                 }
             }

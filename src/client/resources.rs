@@ -146,7 +146,7 @@ resources! {
         list(queue: Option<String>, state: Option<String>, after: Option<String>) -> Tasks
             = GET "/v1/tasks" json!({ "queue": queue, "state": state, "after": after });
         claim[id](request: &TaskClaimRequest) -> TaskClaim = POST "/v1/tasks/{id}/claim" request;
-        extend[id](token: u64) -> TaskExtended = PUT "/v1/tasks/{id}/claim" Token { token };
+        renew[id](token: u64) -> TaskRenewed = PUT "/v1/tasks/{id}/claim" Token { token };
         give_back[id](request: &TaskGivenBack) -> Task = DELETE "/v1/tasks/{id}/claim" request;
         start[id](token: u64) -> Task = POST "/v1/tasks/{id}/start" Token { token };
         progress[id](request: &TaskProgress) -> Receipt = POST "/v1/tasks/{id}/progress" request;
@@ -223,9 +223,9 @@ resources! {
             "older_than_ms": filter.older_than_ms, "after": filter.after, "limit": limit,
         });
         get[id] -> Conflict = GET "/v1/conflicts/{id}";
-        /// Resolves a conflict. With `preview`, nothing is written.
-        resolve[id](request: &Resolution, preview: bool) -> Resolved
-            = POST "/v1/conflicts/{id}/resolve?preview={preview}" request;
+        /// Resolves a conflict. With `dry_run`, nothing is written.
+        resolve[id](request: &Resolution, dry_run: bool) -> Resolved
+            = POST "/v1/conflicts/{id}/resolve?dry_run={dry_run}" request;
         reopen[id](by: &By) -> Reopened = POST "/v1/conflicts/{id}/reopen" by;
         /// Restores an overruled value. `id` is the id of a conflict, or the dot of a value in the ledger.
         undo[id](request: &Undo) -> Resolved = POST "/v1/conflicts/{id}/undo" request;

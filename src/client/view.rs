@@ -20,6 +20,11 @@ impl ClusterView {
     pub fn alive(&self) -> usize {
         self.members.iter().filter(|member| member.state == "alive").count()
     }
+
+    /// True if the cluster is so large that this node does not connect to every member.
+    pub fn has_unlinked(&self) -> bool {
+        self.members.iter().any(|member| member.state == "unlinked")
+    }
 }
 
 /// True if all nodes have the same history and the same state.

@@ -1,7 +1,7 @@
 //! `/v1/cache`: the cached results of tools.
 
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
 use crate::domain::cache::{Stored, TAGS_MAX};
@@ -95,10 +95,17 @@ pub struct CacheLeaseState {
 #[serde(deny_unknown_fields)]
 pub struct CacheSelection {
     /// Allowed only if the path names a tool.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
     pub key: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
     pub tag: Option<String>,
+}
+
+/// `null` usually comes from an unset variable. It must not select all entries.
+fn not_null<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+    String::deserialize(deserializer).map(Some)
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, JsonSchema)]

@@ -64,9 +64,10 @@ pub struct ClusterView {
     /// Null if the node has no place for checkpoints.
     #[serde(default)]
     pub checkpoints: Option<super::CheckpointStatus>,
-    /// The firing alerts, as in `/v1/alerts`. The field keeps its older name, because programs depend on it.
-    #[serde(default, alias = "alerts")]
-    pub alarms: Vec<super::AlertView>,
+    /// The firing alerts, as in `/v1/alerts`.
+    // Older nodes use the alias.
+    #[serde(default, alias = "alarms")]
+    pub alerts: Vec<super::AlertView>,
     #[serde(default)]
     pub uptime_ms: u64,
 }
@@ -86,7 +87,7 @@ pub struct JoiningView {
 pub struct MemberView {
     pub node: String,
     pub name: String,
-    /// `alive`, `suspect`, `down` or `left`.
+    /// `alive`, `suspect`, `down` or `left`. `unlinked` if this node of a large cluster does not connect to it.
     pub state: String,
     #[serde(rename = "self")]
     pub is_self: bool,

@@ -96,7 +96,7 @@ pub struct Resolution {
     pub by: Option<String>,
 }
 
-/// The value that was written, or that a preview would write.
+/// The value that was written, or that a dry run would write.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Resolved {
     pub conflict: Conflict,

@@ -1,4 +1,4 @@
-//! `/v1/locks`, `/v1/voters` and `/v1/ballots`: decisions of a quorum.
+//! `/v1/locks` and `/v1/voters`: decisions of a quorum.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -103,15 +103,4 @@ pub struct Voters {
 #[serde(deny_unknown_fields)]
 pub struct VotersVersion {
     pub version: u64,
-}
-
-/// The number of ballots with each result since the node started.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize, JsonSchema)]
-pub struct Ballots {
-    pub decided: u64,
-    pub no_quorum: u64,
-    pub unknown: u64,
-    pub refused: u64,
-    /// Ballots that lost to another node's ballot and were tried again.
-    pub overtaken: u64,
 }

@@ -116,7 +116,9 @@ pub enum SubscriptionEvent {
     Dropped(DroppedMessages),
     /// All firing alerts of the node.
     Alerts {
-        alarms: Vec<AlertView>,
+        // Older nodes use the alias.
+        #[serde(alias = "alarms")]
+        alerts: Vec<AlertView>,
         position: String,
     },
     /// The subscription has sent the current state.

@@ -32,7 +32,7 @@ pub struct TaskClaim {
 
 /// The renewed lease of a task.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct TaskExtended {
+pub struct TaskRenewed {
     pub token: u64,
     pub expires_in_ms: u64,
     /// True if the worker must stop.

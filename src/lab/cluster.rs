@@ -29,7 +29,7 @@ use crate::terminal::signals::Signals;
 Examples:
   folkmoot cluster --nodes 3
   folkmoot cluster --nodes 5 --dir ./five --base-port 7200 --chaos
-  folkmoot --json cluster --nodes 3        one line of JSON with the nodes' URLs, then one per change"
+  folkmoot --json cluster --nodes 3  # one line of JSON with the nodes' URLs, then one per change"
 )]
 pub struct ClusterArgs {
     #[command(subcommand)]
@@ -43,8 +43,8 @@ pub struct ClusterArgs {
     /// Node i (from 0) serves its API on P + 2i and listens for peers on P + 2i + 1 [default: free ports]
     #[arg(long, value_name = "P")]
     base_port: Option<u16>,
-    /// The store: sled, redb or memory
-    #[arg(long, value_name = "sled|redb|memory", value_parser = ["sled", "redb", "memory"])]
+    /// The store of the nodes
+    #[arg(long, value_parser = ["sled", "redb", "memory"])]
     store: Option<String>,
     /// Serve /v1/chaos on each node, so that tests can cut connections
     #[arg(long)]

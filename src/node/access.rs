@@ -61,7 +61,7 @@ pub(super) fn is_revocation(address: &Address, field: &str, fields: &Map<String,
 pub enum TokensError {
     #[error("{0}; no token was created")]
     Invalid(String),
-    #[error("the cluster has {TOKENS_MAX} tokens, which is the limit: delete some with `folkmoot del tokens/ID`")]
+    #[error("the cluster has {TOKENS_MAX} tokens, which is the limit: delete some with `folkmoot rm tokens/ID`")]
     TooMany,
     #[error("this node knows no token with this name or id: `folkmoot token ls --all` lists the tokens")]
     NotFound,
@@ -215,7 +215,7 @@ impl AccessTokens<'_> {
         let seq = self.0.inner.replica.read().own_seq();
         let lacking = || {
             let lacks = move |member: &MemberView| !member.is_self && member.state != "left" && member.has_of_us < seq;
-            self.0.cluster().members.into_iter().filter(lacks)
+            self.0.cluster_without_size().members.into_iter().filter(lacks)
         };
         self.0.inner.wait_until(MEMBERS_WAIT, || lacking().all(|member| member.state != "alive")).await;
         lacking().map(|member| member.name).collect()

@@ -9,10 +9,10 @@ use tokio::sync::{broadcast, oneshot};
 use super::handle::{Inner, Node};
 use super::lock::LockStatus;
 use super::read::page;
-use crate::contract::{Ballots, Voters};
+use crate::contract::Voters;
 use crate::engine::consensus::ask::GUARD;
 use crate::engine::consensus::lock::RequestId;
-use crate::engine::consensus::{AskError, AskId, BallotTally, Guard, Outcome};
+use crate::engine::consensus::{AskError, AskId, Guard, Outcome};
 use crate::engine::timing::Timing;
 use crate::engine::{Now, Replica};
 use crate::ordered::OrderedMap;
@@ -82,13 +82,6 @@ impl Node {
             is_voter: replica.ballots().is_voter(&self.inner.id.node),
             quorum: replica.has_quorum(),
         }
-    }
-
-    /// The results of this node's ballots since its start.
-    pub fn ballots(&self) -> Ballots {
-        let tally = self.inner.replica.read().ballots().tally();
-        let BallotTally { decided, no_quorum, unknown, refused, lost: overtaken } = tally;
-        Ballots { decided, no_quorum, unknown, refused, overtaken }
     }
 
     /// Returns a page of the held locks, sorted by name, and the cursor of the next page. Pass that cursor as `after`.

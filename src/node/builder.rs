@@ -192,8 +192,8 @@ impl Builder {
     /// Sets how far the timestamp of a write may be ahead of this host's clock. Above this limit, the node still
     /// applies the write, but raises an alert. Use twice the maximum error of your time synchronization. With a larger
     /// value, it takes longer to detect a wrong clock.
-    pub fn max_clock_skew_ms(mut self, ms: u64) -> Self {
-        self.max_clock_skew_ms = ms;
+    pub fn max_clock_skew(mut self, skew: Duration) -> Self {
+        self.max_clock_skew_ms = u64::try_from(skew.as_millis()).unwrap_or(u64::MAX);
         self
     }
 

@@ -216,7 +216,7 @@ impl Inner {
             Event::CaughtUp { peer, cells, bytes, complete, took_ms } => {
                 tracing::info!(peer = %peer.short(), cells, bytes, complete, took_ms, "caught up");
             }
-            Event::Alarm(alarm) => tracing::error!("{alarm}"),
+            Event::Incident(incident) => tracing::error!("{incident}"),
             Event::ConflictTurned(conflict) => self.ring.push_conflict(&conflict, false),
             Event::ConflictEscalated(conflict) => {
                 let to = conflict.escalated.map_or("", To::name);

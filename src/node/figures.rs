@@ -3,9 +3,9 @@
 use std::sync::atomic::Ordering;
 
 use super::handle::Node;
+use super::status::state_of;
 use crate::domain::tasks::TaskState;
 use crate::engine::Replica;
-use crate::engine::members::detector::Liveness;
 use crate::engine::timing::Timing;
 use crate::net;
 
@@ -55,8 +55,8 @@ impl Node {
         let keys = super::idempotency::count(&replica);
         let lock_waits = *self.inner.asks.lock_waits.lock();
         let storage_failed = replica.storage_failed() || self.inner.storage_trouble().is_some();
-        let members = |state: &str, liveness: Liveness| {
-            let count = replica.members().present().filter(|id| replica.liveness(id) == liveness).count();
+        let members = |state: &str| {
+            let count = replica.members().present().filter(|id| state_of(&replica, id) == state).count();
             let help = "Members by state, as this node sees them";
             labelled(gauge("folkmoot_members", help, count as f64), [("state", state)])
         };
@@ -70,9 +70,10 @@ impl Node {
             gauge("folkmoot_replicas", "Replicas in the clock", state.clock.iter().count() as f64),
             gauge("folkmoot_parked_batches", "Batches that wait for an earlier one", replica.parked().len() as f64),
             flag("folkmoot_partitioned", "1 if a member cannot be reached", !replica.unreachable().is_empty()),
-            members("alive", Liveness::Alive),
-            members("suspect", Liveness::Suspect),
-            members("down", Liveness::Down),
+            members("alive"),
+            members("suspect"),
+            members("down"),
+            members("unlinked"),
             gauge("folkmoot_log_bytes", "Size of the write-ahead log", replica.log_bytes() as f64),
             gauge(
                 "folkmoot_history_bytes",
@@ -123,14 +124,13 @@ fn traffic_figures(replica: &Replica) -> Vec<Figure> {
         counter("folkmoot_cells_pulled", "Cells received by catch-up", tally.cells_pulled),
         counter("folkmoot_pulled_bytes", "Bytes of cells received by catch-up", tally.bytes_pulled),
         counter("folkmoot_serves", "Catch-up sessions that this node served", tally.serves),
-        counter("folkmoot_alarms", "Faults of disks, clocks and replicas that this node has detected", tally.alarms),
     ]
 }
 
 /// Counts conflicts and audit records since the start. The counters exclude records from earlier runs.
 fn conflict_figures(replica: &Replica) -> Vec<Figure> {
     let counts = replica.audit().counts();
-    let waiting = replica.conflicts().iter().filter(|conflict| conflict.status.waits()).count();
+    let waiting = replica.conflicts().undecided_len();
     let mut figures = vec![
         gauge("folkmoot_conflicts_open", "Conflicts that wait for a decision", waiting as f64),
         counter("folkmoot_conflicts_manual_total", "Conflicts that had to wait for a decision", counts.manual),
@@ -165,12 +165,12 @@ fn conflict_figures(replica: &Replica) -> Vec<Figure> {
 
 /// Counts the quorum requests that this node has made since it started.
 fn ballot_figures(replica: &Replica) -> Vec<Figure> {
-    let (booth, tally) = (replica.ballots(), replica.ballots().tally());
+    let (consensus, tally) = (replica.ballots(), replica.ballots().tally());
     let outcome = |outcome: &str, count: u64| {
         let help = "Ballots that this node started, by result";
         labelled(counter("folkmoot_ballots_total", help, count), [("outcome", outcome)])
     };
-    let voters = booth.voters().map_or(0, |voters| voters.set.len());
+    let voters = consensus.voters().map_or(0, |voters| voters.set.len());
     let held = "Locks that are held, as this voter knows them; 0 if the node is not a voter";
     let registers = "Registers that this voter keeps for locks, documents and tasks; at most 1,048,576";
     vec![
@@ -185,9 +185,9 @@ fn ballot_figures(replica: &Replica) -> Vec<Figure> {
             "Ballots that lost to another node's ballot and were tried again",
             tally.lost,
         ),
-        timing("folkmoot_ballot_seconds", "Time from a request to its decision", booth.took()),
-        gauge("folkmoot_locks_held", held, booth.locks_held().len() as f64),
-        gauge("folkmoot_ballot_registers", registers, booth.acceptor().len() as f64),
+        timing("folkmoot_ballot_seconds", "Time from a request to its decision", consensus.took()),
+        gauge("folkmoot_locks_held", held, consensus.locks_held().len() as f64),
+        gauge("folkmoot_ballot_registers", registers, consensus.acceptor().len() as f64),
     ]
 }
 

@@ -288,7 +288,7 @@ impl Node {
         self.inner.now()
     }
 
-    /// The time of this host's clock, in milliseconds since 1970.
+    /// The time of this node's clock, in milliseconds since 1970. It includes the offset that a test has set.
     pub fn wall_ms(&self) -> u64 {
         self.now().wall_ms
     }

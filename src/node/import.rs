@@ -17,7 +17,7 @@ use crate::crdt::FieldKind;
 use crate::document::{Address, PlanError};
 use crate::domain::capacity::{self, Escrow};
 use crate::domain::deciding::decide_ahead;
-use crate::domain::{Host, cache, tasks, vms, workers};
+use crate::domain::{Host, cache, runs, tasks, vms, workers};
 
 /// A document that is too large for one write is restored in parts of this size.
 const PART_VALUES: usize = 10_000;
@@ -221,11 +221,17 @@ impl Node {
     fn decision_of_backup(&self, address: &Address, wanted: &Map<String, Json>, here: &Map<String, Json>) -> Decision {
         let differs = |field: &String| wanted.get(field) != here.get(field);
         let fields = self.decided_fields(address).into_iter().filter(differs);
-        let set = fields.map(|field| (field.clone(), wanted.get(&field).cloned())).collect();
+        let mut set: Vec<_> = fields.map(|field| (field.clone(), wanted.get(&field).cloned())).collect();
         match address.collection() {
             // A backup never decides which host runs a VM.
             vms::COLLECTION => Decision::default(),
             tasks::COLLECTION => tasks::decision_of_backup(set, here),
+            // An older record would let the newer periods start again. So a backup restores only a missing record.
+            runs::COLLECTION => {
+                set.retain(|(field, _)| field != runs::FIELD || !here.contains_key(field));
+                let record = set.iter().filter(|(field, _)| field == runs::FIELD);
+                Decision { tests: record.map(|(field, _)| (field.clone(), None)).collect(), set, ..Decision::default() }
+            }
             _ => Decision { set, ..Decision::default() },
         }
     }

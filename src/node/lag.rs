@@ -8,11 +8,10 @@ use parking_lot::Mutex;
 use tokio::time::MissedTickBehavior;
 
 use super::handle::Node;
-use super::status::liveness_name;
+use super::status::{is_unlinked, state_of};
 use crate::clock::{Clock, NodeId};
 use crate::contract::{Lag, MemberLag};
 use crate::engine::Replica;
-use crate::engine::members::detector::Liveness;
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 /// With this many samples, the oldest is 3 to 4 s old. Members report every 400 ms, so a healthy member has all
@@ -82,11 +81,10 @@ impl Node {
             let lacks_of_former = of_former.unwrap_or(0);
             let is_behind =
                 |clock: &Clock| writers.iter().any(|&(slot, seq, _)| clock.get(slot) < seq.min(old_writes.get(slot)));
-            let state = if is_unlinked(&replica, id) { "unlinked" } else { liveness_name(replica.liveness(id)) };
             MemberLag {
                 node: id.to_string(),
                 name: member.name.clone(),
-                state: state.to_owned(),
+                state: state_of(&replica, id).to_owned(),
                 is_self: *id == self.id(),
                 written,
                 missing: lacks.as_ref().map(|lacks| lacks.iter().copied().fold(lacks_of_former, u64::saturating_add)),
@@ -115,11 +113,6 @@ impl Node {
         }
         Lag { writers, ..lag }
     }
-}
-
-/// In a large cluster, a node connects only to some members. The silence of the others means nothing.
-fn is_unlinked(replica: &Replica, id: &NodeId) -> bool {
-    replica.liveness(id) == Liveness::Down && !replica.unreachable().contains(id)
 }
 
 /// The writes that a member has, as far as the node `own` knows.

@@ -118,7 +118,7 @@ pub use replicas::{FenceError, Replicas};
 pub use services::{CheckSettings, CheckTarget, NamedCommand, Services, ServicesError};
 pub use settings::{Join, NodeSettings, Ready, RunError};
 pub use status::Partitions;
-pub use tasks::{Claim, Depth, Extended, Queue, Tasks, TasksError};
+pub use tasks::{Claim, Depth, Queue, Renewed, Tasks, TasksError};
 pub use token::{ParseTokenError, Token};
 pub use vms::{VmRun, VmStop, Vms, VmsError};
 pub use watch::{Change, ConflictNote, ParsePositionError, Position, WatchError, WatchEvent};

@@ -11,8 +11,8 @@ use serde_json::Value;
 /// Limits the bytes that one patch copies or measures. The limit is this factor times the maximum document size.
 /// Without a limit, a thousand short operations could take half a minute.
 const WORK_MAX: usize = 4;
-/// The maximum nesting depth of a request, and of a document after a patch. The JSON parser refuses 128 levels.
-pub const DEPTH_MAX: usize = 100;
+/// The maximum nesting depth of a request, and of a document after a patch.
+pub const DEPTH_MAX: usize = crate::crdt::value::LEVELS_MAX;
 
 /// Applies `patch` to `document`. The JSON text of the document never exceeds `bytes_max`. After an error, discard the
 /// document, because earlier operations may have changed it.

@@ -152,16 +152,30 @@ pub(super) fn copy_if_large(replica: &Replica, name: &str, document: &Document) 
 
 impl Node {
     pub fn read(&self, address: &Address) -> Read {
+        self.read_with(address, |read| read)
+    }
+
+    /// Passes the result of [`Node::read`] to `then`, without the replica's lock. If the document is large, another
+    /// thread takes over the tasks of this thread until `then` returns.
+    pub(crate) fn read_with<R>(&self, address: &Address, then: impl FnOnce(Read) -> R) -> R {
         let (name, now) = (address.as_str(), self.now());
         let mut token = Token::default();
         let replica = self.inner.replica.read();
-        let Some(document) = replica.state().document(name) else { return Read { document: None, token } };
-        token.see_document(document, &replica.state().replica_table, &self.inner.stable.read());
-        let Some(copied) = copy_if_large(&replica, name, document) else {
-            return Read { document: show(&replica, name, document, now), token };
-        };
+        let stored = replica.state().document(name);
+        if let Some(copied) = stored.and_then(|document| copy_if_large(&replica, name, document)) {
+            drop(replica);
+            return beside_others(|| {
+                let stable = self.inner.stable.read().clone();
+                token.see_document(&copied.document, &copied.replica_table, &stable);
+                then(Read { document: self.inner.show_copied(&copied, now), token })
+            });
+        }
+        let document = stored.and_then(|document| {
+            token.see_document(document, &replica.state().replica_table, &self.inner.stable.read());
+            show(&replica, name, document, now)
+        });
         drop(replica);
-        Read { document: self.inner.show_copied(&copied, now), token }
+        then(Read { document, token })
     }
 
     /// Lists the documents of a collection whose ids start with `prefix`. The list is sorted by id and starts after the
@@ -338,4 +352,27 @@ fn tag(held: u64, view: &DocumentView) -> String {
 pub(super) fn register_of<'f>(fields: &'f Map<String, Json>, name: &str) -> Option<&'f Json> {
     let of_key = || name.match_indices('.').find_map(|(at, _)| fields.get(&name[..at])?.get(&name[at + 1..]));
     fields.get(name).or_else(of_key)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+    use crate::node::{DocumentWrite, Durability, WriteBody};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn other_tasks_run_while_a_large_document_is_processed() {
+        let node = Node::builder().start().await.unwrap();
+        let address: Address = "notes/large".parse().unwrap();
+        let fields = Map::from_iter([("text".to_owned(), Json::from("x".repeat(BYTES_AT_ONCE)))]);
+        let put = DocumentWrite::new(address.clone(), WriteBody::Put(fields));
+        node.write(vec![put], Durability::Memory).await.unwrap();
+        let wait_for_a_task = |read: Read| {
+            let (sender, receiver) = mpsc::channel();
+            tokio::spawn(async move { sender.send(()) });
+            read.document.is_some() && receiver.recv_timeout(Duration::from_secs(20)).is_ok()
+        };
+        assert!(tokio::spawn(async move { node.read_with(&address, wait_for_a_task) }).await.unwrap());
+    }
 }

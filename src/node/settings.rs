@@ -77,9 +77,9 @@ pub struct NodeSettings {
     /// Let other hosts use the API without TLS and tokens. Also let them connect as peers without a key or `allow`.
     pub insecure: bool,
     /// Raise an alert if a member's time is this far ahead of this host's clock. The node applies its writes anyway.
-    pub max_clock_skew_ms: u64,
-    /// Replace a voter after it has been unreachable for this many seconds.
-    pub replace_voters_after_s: u64,
+    pub max_clock_skew: Millis,
+    /// Replace a voter after it has been unreachable for this long.
+    pub replace_voters_after: Millis,
     /// A directory or an S3 URL for checkpoints. With `None`, they are in the data directory.
     pub checkpoint_to: Option<String>,
     /// The time between two checkpoints. With `None`, the node writes them only on demand.

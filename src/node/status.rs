@@ -6,6 +6,7 @@ use super::read::page;
 use crate::clock::NodeId;
 use crate::contract::{ClusterView, JoiningView, MemberView, PeerView};
 use crate::domain::partitions::{Partition, partitions};
+use crate::engine::Replica;
 use crate::engine::members::detector::Liveness;
 use crate::net;
 
@@ -39,7 +40,7 @@ impl Node {
             MemberView {
                 node: id.to_string(),
                 name: member.name.clone(),
-                state: if member.left { "left" } else { liveness_name(replica.liveness(id)) }.to_owned(),
+                state: if member.left { "left" } else { state_of(&replica, id) }.to_owned(),
                 is_self,
                 addresses: member.addresses.clone(),
                 api: member.api.clone(),
@@ -76,7 +77,7 @@ impl Node {
             serving: replica.server().len() as u64,
             storage_failed: replica.storage_failed(),
             checkpoints: self.checkpoints().status(),
-            alarms: alerts,
+            alerts,
             uptime_ms: now.mono_ms(),
         }
     }
@@ -140,7 +141,19 @@ impl Partitions {
     }
 }
 
-pub(super) fn liveness_name(liveness: Liveness) -> &'static str {
+/// The state of a member that has not left.
+pub(super) fn state_of(replica: &Replica, id: &NodeId) -> &'static str {
+    if is_unlinked(replica, id) { "unlinked" } else { liveness_name(replica.liveness(id)) }
+}
+
+/// In a large cluster, a node connects only to some members. The silence of the others means nothing.
+pub(super) fn is_unlinked(replica: &Replica, id: &NodeId) -> bool {
+    let mesh_members = replica.config().limits.mesh_members;
+    let is_large = || replica.members().present().nth(mesh_members).is_some();
+    replica.liveness(id) == Liveness::Down && !replica.unreachable().contains(id) && is_large()
+}
+
+fn liveness_name(liveness: Liveness) -> &'static str {
     match liveness {
         Liveness::Alive => "alive",
         Liveness::Suspect => "suspect",

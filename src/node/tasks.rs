@@ -30,7 +30,7 @@ workflows_on_node! {
     Queue: tasks::Queue<Node>
 }
 pub type Claim = tasks::Claim<Instant>;
-pub type Extended = tasks::Extended<Instant>;
+pub type Renewed = tasks::Renewed<Instant>;
 
 impl Node {
     pub fn tasks(&self) -> Tasks {
@@ -93,7 +93,7 @@ impl Tasks {
         page(tasks.filter(is_wanted), limit, |task| &task.id)
     }
 
-    /// Extends the lease until the returned guard is dropped. The guard reports when the work must stop.
+    /// Renews the lease until the returned guard is dropped. The guard reports when the work must stop.
     pub fn keep(&self, claim: &Claim) -> LockGuard {
         keep(&self.host, &claim.grant, claim.lease)
     }

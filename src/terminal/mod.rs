@@ -3,6 +3,7 @@
 pub mod api;
 pub mod children;
 pub mod exit;
+pub mod listeners;
 pub mod local;
 pub mod output;
 pub mod private;

@@ -16,7 +16,7 @@ const PAGES = {
   tasks: 'builds',
   vms: '2 GiB',
   locks: 'deployer',
-  services: 'database',
+  services: /passed, .* ago, by node-1/,
   checkpoints: 'full',
   audit: 'member changed',
 };
@@ -71,7 +71,7 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await see('apps/web · image');
   await checkAccess(page);
   await open('overview');
-  await see('1 conflict was settled automatically');
+  await see('1 conflict was resolved by a rule');
   await checkAccess(page);
   await page.getByRole('link', { name: 'Review it' }).click();
   await see('Resolved by a rule');

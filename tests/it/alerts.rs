@@ -195,7 +195,7 @@ async fn a_partition_shows_the_same_alerts_in_the_list_the_status_and_the_metric
         (&list["health"]["score"], &list["alerts"][0]["runbook"]),
         (&json!(75), &json!("docs/alerts.md#no_quorum"))
     );
-    assert_eq!(cluster[1].http.cluster().await["alarms"], list["alerts"]);
+    assert_eq!(cluster[1].http.cluster().await["alerts"], list["alerts"]);
     assert_eq!(cluster[1].http.metric("folkmoot_alerts_firing").await, 3.0);
     assert_eq!(cluster[1].http.metric_where("folkmoot_health_points_lost", "quorum").await, 20.0);
     cluster.heal().await;
@@ -220,6 +220,9 @@ async fn a_node_does_not_start_with_a_bad_rule() {
     for (settings, cause) in [
         ("rules.partiton.enabled = false", "alerts.toml: the alert `partiton` is invalid"),
         ("\nrules.lag.abvoe = 3", "alerts.toml: line 2: unknown field `abvoe`"),
+        ("rules.lag.above = '3'", "line 1: the value must be a number, without quotes"),
+        ("rules.lag.for = 5", "A duration has a unit"),
+        ("[[rules]]", "like [rules.NAME]"),
         ("webhook = 'hooks.example.com/s3cr3t'", "`webhook` must be a URL"),
         ("[rules]\nwebhook = 'https://example.com/s3cr3t'", "line 2: a rule must be a table"),
         ("webhook_severity = 'Bearer s3cr3t'", "line 1: the value must be one of `info`"),

@@ -114,6 +114,9 @@ async fn leases_limits_and_scopes_hold_over_http() {
     http.ask("PUT", "/v1/cache/search/entry", &[], large).await.refused(413, "body-too-large");
     http.post("/v1/cache/a%2Fb/lookup", json!({ "key": "a" })).await.refused(422, "bad-entry");
     invalidate(http, "/v1/cache", json!({ "key": "a" })).await.refused(422, "bad-entry");
+    for selection in [json!({ "key": null }), json!({ "tag": null })] {
+        invalidate(http, "/v1/cache/search", selection).await.refused(400, "bad-json");
+    }
 
     let grant = json!({ "name": "t", "role": "write", "collections": ["cache/fetch/"] });
     let bearer = format!("Bearer {}", http.post("/v1/tokens", grant).await.ok()["secret"].as_str().unwrap());

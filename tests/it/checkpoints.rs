@@ -84,11 +84,11 @@ async fn the_schedule_reports_failures_and_a_restarted_node_knows_its_last_check
     let launch = cluster.next("sled").with(format!("--checkpoint-to={}", place.display()));
     cluster.launch(launch.with("--checkpoint-every=1s")).await;
     let node = &mut cluster.nodes[0];
-    node.http.shows("/v1/cluster", |view| view["alarms"][0]["kind"] == "checkpoint_failed").await;
+    node.http.shows("/v1/cluster", |view| view["alerts"][0]["kind"] == "checkpoint_failed").await;
     assert!(node.http.metric("folkmoot_checkpoint_failures_total").await >= 1.0);
     fs::remove_file(place).unwrap();
     node.http.shows("/v1/cluster", |view| view["checkpoints"]["last"]["parent"].is_string()).await;
-    assert_eq!(node.http.cluster().await["alarms"], json!([]));
+    assert_eq!(node.http.cluster().await["alerts"], json!([]));
     node.kill();
     node.launch.more.pop();
     node.restart().await;

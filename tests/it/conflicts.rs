@@ -84,7 +84,7 @@ async fn a_person_resolves_with_a_sibling_a_value_or_a_resolver_and_a_preview_wr
 
     let first = world.conflict("things/1").await;
     let path = format!("/v1/conflicts/{}/resolve", id(&first));
-    let preview = world.post(0, &format!("{path}?preview=true"), json!({ "resolver": "max" })).await;
+    let preview = world.post(0, &format!("{path}?dry_run=true"), json!({ "resolver": "max" })).await;
     assert_eq!((&preview["value"], &preview["written"], &preview["receipt"]), (&json!(3), &json!(false), &Value::Null));
     assert_eq!(world.conflict("things/1").await, first, "a preview changes nothing");
     let refused = async |body: Value| world.http(0).ask("POST", &path, &[], body).await.refused(422, "not-settled");

@@ -102,8 +102,8 @@ async fn rebuilt(store: &str) {
 /// The audit records the rebuilt store once, with the reason and the data that was read back.
 async fn on_record(cluster: &Cluster, aside: &Path, reason: &str) {
     let page = cluster[1].http.get("/v1/audit?kind=damage").await.ok();
-    let alarms = page["items"].as_array().unwrap().iter().map(|record| &record["detail"]);
-    let rebuilt: Vec<&Value> = alarms.filter(|detail| detail["alarm"] == "store_rebuilt").collect();
+    let details = page["items"].as_array().unwrap().iter().map(|record| &record["detail"]);
+    let rebuilt: Vec<&Value> = details.filter(|detail| detail["alarm"] == "store_rebuilt").collect();
     assert_eq!(rebuilt.len(), 1, "{page}");
     assert_eq!(rebuilt[0]["set_aside"], aside.file_name().unwrap().to_string_lossy().as_ref());
     let why = rebuilt[0]["reason"].as_str().unwrap();

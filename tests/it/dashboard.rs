@@ -28,6 +28,14 @@ async fn a_large_fleet_does_not_block_the_browser() {
 }
 
 #[tokio::test]
+async fn conflicts_that_did_not_fit_into_the_page_appear_later() {
+    if std::env::var_os("FOLKMOOT_LONG").is_some() {
+        let _room = Cluster::empty().await;
+        run("conflicts.js");
+    }
+}
+
+#[tokio::test]
 async fn the_report_of_a_simulation_works_without_a_network() {
     if std::env::var_os("FOLKMOOT_LONG").is_some() {
         let _room = Cluster::empty().await;

@@ -110,7 +110,7 @@ async fn it_follows_a_cluster_from_health_to_the_loss_of_its_quorum() {
 
     cluster[1].kill();
     cluster[2].kill();
-    cluster[0].http.shows("/v1/cluster", |view| view["alarms"].to_string().contains("voter_lost")).await;
+    cluster[0].http.shows("/v1/cluster", |view| view["alerts"].to_string().contains("voter_lost")).await;
     cluster[0].http.shows("/v1/cluster", |view| view["unreachable"].as_array().unwrap().len() == 2).await;
     cluster[0].without_quorum().await;
     Findings::of(&launch).await.assert(&[
@@ -121,7 +121,7 @@ async fn it_follows_a_cluster_from_health_to_the_loss_of_its_quorum() {
         ("versions.node", "ok", ""),
         ("versions.members", "unknown", "node-1"),
         ("cluster.quorum", "failure", "cluster recover"),
-        ("cluster.alarms", "warning", "voter_lost"),
+        ("cluster.alerts", "warning", "voter_lost"),
     ]);
 
     let stopped = Launch { store: "sled".to_owned(), ..cluster[1].launch.clone() };

@@ -266,7 +266,7 @@ async fn a_rollback_point_is_a_time_that_restore_accepts() {
 }
 
 #[tokio::test]
-async fn damaged_files_raise_an_alarm_and_the_newest_ones_are_kept() {
+async fn damaged_files_raise_an_alert_and_the_newest_ones_are_kept() {
     let mut cluster = Cluster::start(1).await;
     let node = &mut cluster.nodes[0];
     node.http.put("notes/a", json!({ "n": 1 })).await.ok();
@@ -279,7 +279,7 @@ async fn damaged_files_raise_an_alarm_and_the_newest_ones_are_kept() {
     std::fs::write(&file, &bytes).unwrap();
     node.restart().await;
     assert_eq!(node.http.get(&format!("/v1/docs/notes/a?at={at}")).await.status, 503);
-    node.http.shows("/v1/cluster", |view| view["alarms"][0]["kind"] == "history_damaged").await;
+    node.http.shows("/v1/cluster", |view| view["alerts"][0]["kind"] == "history_damaged").await;
     assert!(node.stderr().contains("a file of the history is damaged"));
     eventually("the kept file", async || file.with_added_extension("damaged").exists(), |exists| *exists).await;
     assert_eq!(std::fs::read(file.with_added_extension("damaged")).unwrap(), bytes);
@@ -287,14 +287,14 @@ async fn damaged_files_raise_an_alarm_and_the_newest_ones_are_kept() {
     node.stop().await;
     (100..110).for_each(|name| std::fs::write(dir.join(format!("{name:010}.seg")), "garbage").unwrap());
     node.restart().await;
-    node.http.shows("/v1/cluster", |view| view["alarms"][0]["kind"] == "history_damaged").await;
+    node.http.shows("/v1/cluster", |view| view["alerts"][0]["kind"] == "history_damaged").await;
     assert!(node.cli(&["status"]).await.ok().contains("10 file(s) of the history are damaged"));
     let is_kept = |file: &&std::path::PathBuf| file.extension().is_some_and(|extension| extension == "damaged");
     assert_eq!(files::below(&dir).iter().filter(is_kept).count(), 8);
 }
 
 #[tokio::test]
-async fn a_history_that_cannot_be_saved_raises_an_alarm_until_it_is_saved() {
+async fn a_history_that_cannot_be_saved_raises_an_alert_until_it_is_saved() {
     let mut cluster = Cluster::start(1).await;
     let node = &mut cluster.nodes[0];
     let dir = node.launch.data_dir.join("history");
@@ -309,11 +309,11 @@ async fn a_history_that_cannot_be_saved_raises_an_alarm_until_it_is_saved() {
         node.http.put("notes/a", json!({ "text": "x".repeat(500_000) })).await.ok();
         node.http.delete("notes/a").await.ok();
     }
-    node.http.shows("/v1/cluster", |view| view["alarms"][0]["kind"] == "history_failed").await;
+    node.http.shows("/v1/cluster", |view| view["alerts"][0]["kind"] == "history_failed").await;
     assert!(node.stderr().contains("the history cannot be saved"));
     std::fs::remove_file(&dir).unwrap();
     std::fs::rename(&away, &dir).unwrap();
-    node.http.shows("/v1/cluster", |view| view["alarms"] == json!([])).await;
+    node.http.shows("/v1/cluster", |view| view["alerts"] == json!([])).await;
     node.kill();
     node.restart().await;
     let read = node.http.document(&format!("notes/a?at={at}")).await;

@@ -36,7 +36,7 @@ async fn unharmed(cluster: &Cluster, memory_before: u64) {
     node.http.put("vms/after", json!({ "n": 1 })).await.ok();
     cluster.agree().await;
     assert_eq!(cluster[1].http.fields("vms/after").await, json!({ "n": 1 }));
-    assert_eq!(node.http.cluster().await["alarms"], json!([]));
+    assert_eq!(node.http.cluster().await["alerts"], json!([]));
 }
 
 fn noise(dice: &mut StdRng, bytes_max: usize) -> Vec<u8> {

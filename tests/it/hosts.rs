@@ -44,9 +44,9 @@ async fn locks_are_granted_while_hosts_are_replaced_one_after_another() {
     for index in 0..3 {
         cluster.nodes[index].kill();
         let (next, name) = ((index + 1) % 3, format!("node-{index}"));
-        let is_lost = |alarm: &Value| alarm["kind"] == "voter_lost" && alarm["host"] == *name;
+        let is_lost = |alert: &Value| alert["kind"] == "voter_lost" && alert["host"] == *name;
         let shows = |lost: bool| {
-            move |view: &Value| view["alarms"].as_array().is_some_and(|alarms| alarms.iter().any(is_lost) == lost)
+            move |view: &Value| view["alerts"].as_array().is_some_and(|alerts| alerts.iter().any(is_lost) == lost)
         };
         cluster[next].http.shows("/v1/cluster", shows(true)).await;
         let logged = format!("name=\"{name}\" liveness=Down");
@@ -125,8 +125,8 @@ async fn live_members_with_the_same_name_are_reported_and_do_not_replace_each_ot
     cluster[2].stop().await;
     cluster.nodes[2].launch.name = "node-1".to_owned();
     cluster.restart(2).await;
-    let has_alarm = |view: &Value| view["alarms"].as_array().unwrap().iter().any(|it| it["kind"] == "name_shared");
-    cluster[0].http.shows("/v1/cluster", has_alarm).await;
+    let has_alert = |view: &Value| view["alerts"].as_array().unwrap().iter().any(|it| it["kind"] == "name_shared");
+    cluster[0].http.shows("/v1/cluster", has_alert).await;
     let logs = async |node: &Node, words: &str| {
         let look = async || if node.stderr().contains(words) { Ok(()) } else { Err(node.stderr()) };
         until(words, Duration::from_secs(40), look).await;
@@ -195,8 +195,8 @@ async fn a_member_continues_if_another_cluster_gets_the_address_of_its_only_peer
     cluster.nodes[0].kill();
     cluster.nodes[0].launch.name = "stranger".to_owned();
     replace(&mut cluster, 0).await;
-    let has_alarm = |view: &Value| view["alarms"].as_array().unwrap().iter().any(|it| it["kind"] == "second_cluster");
-    cluster[0].http.shows("/v1/cluster", has_alarm).await;
+    let has_alert = |view: &Value| view["alerts"].as_array().unwrap().iter().any(|it| it["kind"] == "second_cluster");
+    cluster[0].http.shows("/v1/cluster", has_alert).await;
     cluster[0].http.post("/v1/locks/l", json!({ "holder": "h", "lease_ms": 1_000 })).await.ok();
     let logged = || Some(cluster[1].stderr()).filter(|log| !log.contains("OtherCluster")).map_or(Ok(()), Err);
     until("the refusal", JOIN_TIMEOUT, async || logged()).await;

@@ -51,7 +51,7 @@ async fn every_node_reads_the_writes_of_all_nodes() {
         let itself: Vec<&Value> = members.iter().filter(|member| member["self"] == true).collect();
         assert!(itself.len() == 1 && itself[0]["node"] == node.id(), "{members:?}");
         assert_eq!((&view["partitioned"], &view["unreachable"]), (&json!(false), &json!([])));
-        assert_eq!(view["alarms"], json!([]));
+        assert_eq!(view["alerts"], json!([]));
     }
 }
 

@@ -101,7 +101,7 @@ async fn waiters_get_a_lock_in_order_and_need_few_ballots() {
     let decided = async || {
         let mut sum = 0;
         for node in 0..3 {
-            sum += cluster[node].http.get("/v1/ballots").await.ok()["decided"].as_u64().unwrap();
+            sum += cluster[node].http.metric_where("folkmoot_ballots_total", "\"decided\"").await as u64;
         }
         sum
     };
@@ -112,7 +112,7 @@ async fn waiters_get_a_lock_in_order_and_need_few_ballots() {
     }
     // Each holder claims and releases the lock. Now and then a waiter asks whether it missed a notification.
     let ballots = decided().await - before;
-    assert!(ballots < 60, "{ballots} ballots for 6 holders");
+    assert!((1..60).contains(&ballots), "{ballots} ballots for 6 holders");
 }
 
 #[tokio::test]

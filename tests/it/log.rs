@@ -278,7 +278,7 @@ async fn recovered_writes_outlast_a_failed_start_and_wait_for_the_member_that_th
     for node in &cluster.nodes {
         has_all_notes(node).await;
     }
-    eventually("the end of the alarm", async || waits(&cluster[1]).await, |waits| !waits).await;
+    eventually("the end of the alert", async || waits(&cluster[1]).await, |waits| !waits).await;
 }
 
 #[tokio::test]

@@ -1,4 +1,5 @@
-//! Each `folkmoot` command in backticks, in a message or in the documentation, must exist.
+//! Each `folkmoot` command in backticks, in a message or in the documentation, must exist. So must the commands and
+//! options in the examples of the help.
 
 use std::fs;
 use std::path::Path;
@@ -47,5 +48,48 @@ fn each_command_in_a_message_or_a_page_exists() {
         }
     }
     assert!(count > 100, "found only {count} commands");
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// clap wraps the help at this width if it does not write to a terminal. A wrapped example cannot be pasted.
+const HELP_WIDTH: usize = 100;
+
+/// Returns the first word of an example that is neither a subcommand nor an option of its command.
+fn unknown_word<'w>(mut command: &Command, words: &'w str) -> Option<&'w str> {
+    for word in words.split_whitespace().take_while(|word| !["--", "|", "#"].contains(word)) {
+        let word = word.trim_end_matches([')', '"']);
+        if let Some(option) = word.strip_prefix("--") {
+            if !command.get_arguments().any(|argument| argument.get_long() == Some(option)) {
+                return Some(word);
+            }
+        } else if let Some(subcommand) = command.find_subcommand(word) {
+            command = subcommand;
+        } else if command.is_subcommand_required_set() {
+            return Some(word);
+        }
+    }
+    None
+}
+
+#[test]
+fn each_example_of_the_help_fits_and_uses_only_existing_options() {
+    let mut program = Cli::command();
+    program.build();
+    assert_eq!(unknown_word(&program, "task extend t1"), Some("extend"));
+    assert_eq!(unknown_word(&program, "conflicts resolve ID --preview"), Some("--preview"));
+    let (mut commands, mut count, mut wrong) = (vec![&program], 0, Vec::new());
+    while let Some(command) = commands.pop() {
+        commands.extend(command.get_subcommands());
+        for line in command.get_after_long_help().map(ToString::to_string).unwrap_or_default().lines() {
+            if line.chars().count() > HELP_WIDTH {
+                wrong.push(format!("too wide: {line}"));
+            }
+            if let Some(words) = line.strip_prefix("  folkmoot ") {
+                wrong.extend(unknown_word(&program, words).map(|word| format!("`{word}` does not exist: {line}")));
+                count += 1;
+            }
+        }
+    }
+    assert!(count > 100, "found only {count} examples");
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }

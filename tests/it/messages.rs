@@ -92,6 +92,47 @@ async fn a_mailbox_keeps_a_thousand_messages_and_tells_both_sides_of_a_drop() {
 }
 
 #[tokio::test]
+async fn an_urgent_message_overtakes_the_backlog_of_a_busy_subscriber() {
+    let cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    for body in ["first", "second", "third"] {
+        send(http, "ash", body).await;
+    }
+    let mut peer = Peer::open(http).await;
+    peer.subscribe(json!({ "kind": "messages", "name": "ash" })).await;
+    assert_eq!(peer.frame().await["body"], "first");
+    http.post("/v1/messages", json!({ "to": "all", "body": "stop", "priority": "urgent" })).await.ok();
+    peer.ack().await;
+    for body in ["stop", "second", "third"] {
+        assert_eq!(peer.event().await["body"], body);
+    }
+}
+
+#[tokio::test]
+async fn the_inboxes_of_one_token_cannot_take_all_watches() {
+    let cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    let (greedy, mut peers) = (bearer(http, "greedy", json!(["inboxes"])).await, Vec::new());
+    let groups: Vec<_> = (0..16).map(|n| n.to_string()).collect();
+    // Each inbox has 18 mailboxes, and a token may watch 24,576.
+    let fitting = 24_576 / 18;
+    for n in 0..=fitting {
+        if n % 64 == 0 {
+            peers.push(Peer::with(http, "", &[("authorization", &greedy)]).await);
+        }
+        let peer = peers.last_mut().unwrap();
+        let request = json!({ "sub": n.to_string(), "kind": "messages", "name": "ash", "groups": groups });
+        if n < fitting {
+            peer.subscribe(request).await;
+            assert_eq!(peer.frame().await["event"], "synced");
+        } else {
+            assert_eq!(peer.try_subscribe(request).await["problem"]["status"], 429);
+        }
+    }
+    Peer::open(http).await.subscribe(json!({ "kind": "messages", "name": "elm", "groups": groups })).await;
+}
+
+#[tokio::test]
 async fn an_expired_message_is_hidden_and_then_removed() {
     let cluster = Cluster::start(1).await;
     let http = &cluster[0].http;

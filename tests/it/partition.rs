@@ -59,7 +59,7 @@ async fn cut_for(span: Duration) {
         node.http.get("/v1/docs/vms/vm-3").await.refused(404, "not-found");
         assert_eq!(node.http.list("tasks").await.len(), written);
         assert_eq!(node.http.fields("fleet/totals").await["requests"], written);
-        assert_eq!(node.http.cluster().await["alarms"], json!([]), "a partition leaves no alert");
+        assert_eq!(node.http.cluster().await["alerts"], json!([]), "a partition leaves no alert");
     }
     // All nodes show the same winner. The next write resolves the conflict.
     cluster[2].http.ops("vms/vm-1", json!([{ "field": "power_state", "set": "running" }])).await.ok();

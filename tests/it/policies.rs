@@ -97,7 +97,7 @@ async fn a_policy_is_previewed_activated_on_all_nodes_and_named_with_its_version
     assert!(world.cli(&["policy", "ls"]).await.ok().starts_with("fleet\t"));
 
     // `resolve` passes the options of the rule to the resolver.
-    let path = format!("/v1/conflicts/{}/resolve?preview=true", id(&by_policy));
+    let path = format!("/v1/conflicts/{}/resolve?dry_run=true", id(&by_policy));
     assert_eq!(world.post(0, &path, json!({ "resolver": "priority" })).await["value"], "running");
     world.cli(&["policy", "rm", "fleet"]).await.ok();
     assert_eq!(world.conflict_by(&["stopped"]).await, by_schema);

@@ -24,7 +24,7 @@ async fn a_document_is_written_changed_read_and_deleted() {
     at(&cluster, &["incr", "vms/vm-1", "restarts"]).await.ok();
     at(&cluster, &["incr", "vms/vm-1", "restarts", "--", "-4"]).await.ok();
     at(&cluster, &["add", "vms/vm-1", "labels", "gpu", "8080"]).await.ok();
-    at(&cluster, &["rm", "vms/vm-1", "labels", "old"]).await.ok();
+    at(&cluster, &["remove", "vms/vm-1", "labels", "old"]).await.ok();
     at(&cluster, &["patch", "vms/vm-1", r#"{"power_state":"stopped"}"#]).await.ok();
     at(&cluster, &["patch", "vms/vm-1", "--ops", r#"[{"field":"restarts","incr":10}]"#]).await.ok();
     let patch = r#"[{"op":"add","path":"/note","value":"n"}]"#;
@@ -37,9 +37,9 @@ async fn a_document_is_written_changed_read_and_deleted() {
     let etag = whole["etag"].as_str().unwrap().to_owned();
     at(&cluster, &["put", "vms/vm-1", "{}", "--if-match", &etag]).await.ok();
     at(&cluster, &["put", "vms/vm-1", "{}", "--if-match", &etag]).await.failed(5);
-    at(&cluster, &["del", "vms/vm-1"]).await.ok();
+    at(&cluster, &["rm", "vms/vm-1"]).await.ok();
     at(&cluster, &["get", "vms/vm-1"]).await.failed(4);
-    at(&cluster, &["del", "vms/vm-1"]).await.failed(4);
+    at(&cluster, &["rm", "vms/vm-1"]).await.failed(4);
     at(&cluster, &["patch", "vms/vm-1", "{}"]).await.failed(4);
     at(&cluster, &["patch", "vms/vm-1", r#"{"n":1}"#, "--upsert"]).await.ok();
 }
@@ -203,17 +203,29 @@ async fn config_show_prints_each_setting_with_its_origin() {
     std::fs::write(&file, "# a node\nname = \"from-file\"\nstore = \"redb\"\n").unwrap();
     let config = format!("--config={}", file.display());
     let args = ["config", "show", "--origin", "--json", &config, "--api=127.0.0.1:9999"];
-    let variables = [("FOLKMOOT_STORE", "memory"), ("FOLKMOOT_MAX_CLOCK_SKEW_MS", "250")];
+    let variables = [("FOLKMOOT_STORE", "memory"), ("FOLKMOOT_MAX_CLOCK_SKEW", "250ms")];
     let shown = run_with_input(&args, &variables, "", LIMIT).await.json();
     let of = |key: &str| (shown[key]["value"].clone(), shown[key]["origin"].as_str().unwrap().to_owned());
     assert_eq!(of("name"), (json!("from-file"), format!("{}:2", file.display())));
     assert_eq!(of("store"), (json!("memory"), "$FOLKMOOT_STORE".to_owned()));
-    assert_eq!(of("max_clock_skew_ms"), (json!(250), "$FOLKMOOT_MAX_CLOCK_SKEW_MS".to_owned()));
+    assert_eq!(of("max_clock_skew"), (json!("250ms"), "$FOLKMOOT_MAX_CLOCK_SKEW".to_owned()));
     assert_eq!(of("api"), (json!("127.0.0.1:9999"), "--api".to_owned()));
     assert_eq!(of("chaos"), (json!(false), "default".to_owned()));
     std::fs::write(&file, "name = \"x\"\ncolour = \"red\"\n").unwrap();
     let bad = run(&["config", "show", &config], LIMIT).await;
     assert!(bad.failed(2).contains("colour"), "{bad:?}");
+}
+
+#[tokio::test]
+async fn a_usage_error_shows_the_subcommands_or_an_example() {
+    for (line, hint) in [
+        ("service status web", "The subcommands of `folkmoot service` are: add, "),
+        ("--json lock release backup", "Examples:\n  folkmoot lock release backup --token 5"),
+        ("queue push images {}", "Examples:\n  folkmoot queue push "),
+    ] {
+        let ended = run(&line.split(' ').collect::<Vec<_>>(), LIMIT).await;
+        assert!(ended.failed(2).contains(hint), "{ended:?}");
+    }
 }
 
 #[tokio::test]

@@ -131,7 +131,7 @@ async fn the_openb_trace_gives_equal_digests_and_correct_counts_on_three_nodes()
     cluster.agree().await;
     for node in &cluster.nodes {
         assert_eq!(node.http.list("pods").await.len(), 8_152);
-        assert_eq!(node.http.cluster().await["alarms"], json!([]));
+        assert_eq!(node.http.cluster().await["alerts"], json!([]));
     }
 }
 

@@ -34,17 +34,17 @@ async fn write(node: &Node, part: &str) -> Vec<String> {
     dots
 }
 
-async fn alarm_of(node: &Node, kind: &str) -> Value {
-    until(&format!("the alarm {kind} of {}", node.launch.name), DIGESTS_TIMEOUT, async || {
+async fn alert_of(node: &Node, kind: &str) -> Value {
+    until(&format!("the alert {kind} of {}", node.launch.name), DIGESTS_TIMEOUT, async || {
         let view = node.http.cluster().await;
-        let found = view["alarms"].as_array().unwrap().iter().find(|alarm| alarm["kind"] == kind).cloned();
-        found.ok_or_else(|| view["alarms"].to_string())
+        let found = view["alerts"].as_array().unwrap().iter().find(|alert| alert["kind"] == kind).cloned();
+        found.ok_or_else(|| view["alerts"].to_string())
     })
     .await
 }
 
 #[tokio::test]
-async fn a_rolled_back_node_raises_an_alarm_reuses_no_dot_and_loses_nothing() {
+async fn a_rolled_back_node_raises_an_alert_reuses_no_dot_and_loses_nothing() {
     for store in ["sled", "redb"] {
         let mut cluster = Cluster::start_on(&["sled", store]).await;
         let mut dots = write(&cluster[1], "before").await;
@@ -62,9 +62,9 @@ async fn a_rolled_back_node_raises_an_alarm_reuses_no_dot_and_loses_nothing() {
 
         cluster.restart(1).await;
         dots.extend(write(&cluster[1], "after").await);
-        let alarm = alarm_of(&cluster[1], "rolled_back").await;
-        assert_eq!((&alarm["ours"], &alarm["peer"]), (&json!(0), &json!(cluster[0].id())), "{alarm}");
-        assert!(alarm["text"].as_str().unwrap().contains("rolled back or copied"), "{alarm}");
+        let alert = alert_of(&cluster[1], "rolled_back").await;
+        assert_eq!((&alert["ours"], &alert["peer"]), (&json!(0), &json!(cluster[0].id())), "{alert}");
+        assert!(alert["text"].as_str().unwrap().contains("rolled back or copied"), "{alert}");
         assert!(cluster[1].stderr().contains("rolled back or copied"), "{}", cluster[1].stderr());
 
         cluster.all_joined().await;

@@ -162,7 +162,7 @@ async fn usage_errors_have_exit_code_2_even_if_the_node_finds_them() {
     let wrong: &[&[&str]] = &[
         &["conflicts", "ls", "--status", "closed"],
         &["conflicts", "ls", "--collection", "No Such"],
-        &["conflicts", "ls", "--older-than-ms", "soon"],
+        &["conflicts", "ls", "--older-than", "soon"],
         &["conflicts", "show", ""],
         &["conflicts", "show", "4f"],
         &["conflicts", "resolve", "4f2c"],
@@ -174,7 +174,7 @@ async fn usage_errors_have_exit_code_2_even_if_the_node_finds_them() {
         &["audit", "query", "--conflict", "4f0"],
         &["audit", "query", "--conflict", "nonsense"],
         &["audit", "query", "--document", "vms"],
-        &["audit", "query", "--since-ms", "soon"],
+        &["audit", "query", "--from", "soon"],
         &["audit", "import", &good],
         &["policy", "put", "fleet", &empty],
         &["policy", "put", "fleet", &twice],

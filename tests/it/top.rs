@@ -146,4 +146,10 @@ async fn a_node_of_a_large_cluster_does_not_call_unlinked_members_down() {
     for member in lag["members"].as_array().unwrap().iter().filter(|member| member["state"] == "unlinked") {
         assert!(member["lacks"].is_null() && member["missing"].is_null() && member["behind"] == false, "{member}");
     }
+    assert!(count(&http.cluster().await, "unlinked") >= 26);
+    let metrics = String::from_utf8(http.get("/metrics").await.body).unwrap();
+    let down = metrics.lines().find_map(|line| line.strip_prefix(r#"folkmoot_members{state="down"} "#)).unwrap();
+    assert!(down.parse::<f64>().unwrap() <= 6.0, "{down} members are down");
+    let status = cluster[0].cli(&["status"]).await;
+    assert!(status.stdout.matches("unlinked").count() >= 26, "{}", status.stdout);
 }

@@ -3,7 +3,8 @@
 from .cache import Cache, Hit
 from .client import Client
 from .documents import Document, Neighbour, Receipt, pack
-from .errors import FolkmootError, OutcomeUnknown, QueueFull, Refused, Unavailable, Untrusted
+from .errors import FolkmootError, LockLost, OutcomeUnknown, QueueFull, Refused, Unavailable, Untrusted
+from .locks import Lock
 from .messages import Dropped, Inbox, Message, Priority, Sent
 from .retry import Backoff
 from .subscription import Change, Enter, Leave, Synced, Update
@@ -21,6 +22,8 @@ __all__ = [
     "Hit",
     "Inbox",
     "Leave",
+    "Lock",
+    "LockLost",
     "Message",
     "Neighbour",
     "OutcomeUnknown",

@@ -1,9 +1,11 @@
 """The cache of a node: the results of slow tools."""
 
 import asyncio
+import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from time import monotonic
 from typing import Any, TypeVar, cast
 from weakref import WeakValueDictionary
 
@@ -18,6 +20,8 @@ T = TypeVar("T")
 LEASE = 10.0
 # At most this many lookups of a client wait at a node. Each occupies one of the client's 100 connections.
 WAITING_MAX = 32
+# If a node has no room for a lookup, the next lookup follows after a random pause from this range, in seconds.
+PAUSE = (0.2, 1.0)
 
 
 @dataclass(frozen=True)
@@ -73,18 +77,22 @@ class Cache:
         ttl: float | None = None,
         tags: Sequence[str] = (),
         replicate: bool = False,
+        wait: float = 600.0,
     ) -> T:
         """Returns the cached value, or computes and stores it. Other callers at this node wait for the computation.
 
-        The value must be JSON. If the node does not store it, the client logs a warning and returns the value.
+        A caller waits for `wait` seconds. Then it computes the value for itself, and does not store it.
+        The value must be JSON. If the request to store it fails, the client logs a warning and returns the value.
         """
-        entry = _entry(key, ttl, tags, replicate)
+        entry, deadline = _entry(key, ttl, tags, replicate), monotonic() + wait
         answer = await self._look_up(key, wait=0)
-        while answer["state"] == "busy":
+        while answer["state"] == "busy" and monotonic() < deadline:
             async with self._waiters.turn(self._path, key):
-                answer = await self._look_up(key, wait=min(LEASE, self._nodes.timeout / 2))
+                answer = await self._wait_for(key, deadline)
         if answer["state"] == "hit":
             return cast(T, answer["value"])
+        if answer["state"] == "busy":
+            return await compute()
         lease = {"key": key, "lease": answer["lease"]}
         renewing, is_stored = asyncio.create_task(self._renew(lease)), False
         try:
@@ -97,12 +105,33 @@ class Cache:
                 await self._try("DELETE", "lease", lease)
 
     def invalidate(self, key: str | None = None, *, tag: str | None = None) -> asyncio.Future[int]:
-        """Invalidates one key, the entries with a tag, or all entries of the tool, on all nodes.
+        """Invalidates one key, or the entries with a tag, on all nodes.
 
         The request is queued behind your earlier writes. Its result counts the entries that the current node removed.
         """
-        request = Request.of("DELETE", self._path, {"key": key, "tag": tag})
-        return self._writes.add(request, lambda body: int(body["removed"]))
+        if (key is None) == (tag is None):
+            raise TypeError("`invalidate` needs either a key or a tag. For the whole tool, call `invalidate_all`")
+        return self._invalidate({"tag": tag} if key is None else {"key": key})
+
+    def invalidate_all(self) -> asyncio.Future[int]:
+        """Like `invalidate`, for all entries of the tool."""
+        return self._invalidate({})
+
+    def _invalidate(self, selection: dict[str, Any]) -> asyncio.Future[int]:
+        return self._writes.add(Request.of("DELETE", self._path, selection), lambda body: int(body["removed"]))
+
+    async def _wait_for(self, key: str, deadline: float) -> Any:
+        """One waiting lookup. A node without room answers at once, so this call then pauses."""
+        until = min(deadline, monotonic() + min(LEASE, self._nodes.timeout / 2))
+        try:
+            answer = await self._look_up(key, wait=max(0, until - monotonic()))
+        except Refused as error:
+            if error.status != 429 and error.code != "busy":
+                raise
+            answer = {"state": "busy"}
+        if answer["state"] == "busy":
+            await asyncio.sleep(min(random.uniform(*PAUSE), until - monotonic()))
+        return answer
 
     async def _look_up(self, key: str, wait: float) -> Any:
         lookup = {"key": key, "lease_ms": round(LEASE * 1000), "wait_ms": round(wait * 1000)}

@@ -8,6 +8,7 @@ from typing import Any, Self, get_args
 from .cache import Cache, Waiters
 from .documents import Document, Neighbour, Receipt, pack, path_of
 from .errors import Refused
+from .locks import Lock
 from .messages import Inbox, Priority, Sent
 from .nodes import Nodes, Request, segment
 from .retry import Backoff, Session, log
@@ -128,6 +129,9 @@ class Client:
 
     def queue(self, name: str) -> Queue:
         return Queue(self._nodes, self._writes, name)
+
+    def lock(self, name: str) -> Lock:
+        return Lock(self._nodes, name)
 
     def cache(self, tool: str) -> Cache:
         return Cache(self._nodes, self._session, self._writes, self._waiters, tool)

@@ -30,6 +30,10 @@ class OutcomeUnknown(FolkmootError):
     """The request may have been applied, or may be applied later. Read the state before you repeat it."""
 
 
+class LockLost(FolkmootError):
+    """The client could not renew the lease of a lock. The handler may have done some or all of its work."""
+
+
 class QueueFull(FolkmootError):
     """Too many writes wait for a node. This write was not queued, and will not be sent."""
 

@@ -76,6 +76,10 @@ class Nodes:
         self.sockets: set[ClientConnection] = set()
         self._backoff, self._closed = backoff, asyncio.Event()
         self._http = httpx.AsyncClient(verify=self.tls, headers=self.headers, trust_env=False)
+        # Each idle worker occupies a connection while it waits for a task. In a limited pool, the idle workers would
+        # leave no connection to renew a lease. The number of workers and locks bounds this pool.
+        unlimited = httpx.Limits(max_connections=None, max_keepalive_connections=None)
+        self._worker_http = httpx.AsyncClient(verify=self.tls, headers=self.headers, trust_env=False, limits=unlimited)
 
     @property
     def is_closed(self) -> bool:
@@ -91,14 +95,21 @@ class Nodes:
             self.current = following
         return following
 
-    async def send(self, node: int, request: Request, clock: str | None = None, timeout: float | None = None) -> Answer:
+    async def send(
+        self,
+        node: int,
+        request: Request,
+        clock: str | None = None,
+        timeout: float | None = None,
+        http: httpx.AsyncClient | None = None,
+    ) -> Answer:
         """One attempt at one node."""
         url, headers = self.urls[node], {**request.headers, **({} if clock is None else {CLOCK: clock})}
         if self.is_closed:
             raise Unavailable("the client is closed")
         limits = httpx.Timeout(timeout or self.timeout, connect=CONNECT_TIMEOUT)
         try:
-            response = await self._http.request(
+            response = await (http or self._http).request(
                 request.method, url + request.path, content=request.body, headers=headers, timeout=limits
             )
         except (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout) as error:
@@ -133,11 +144,11 @@ class Nodes:
         raise Unavailable(str(last)) if isinstance(last, OutcomeUnknown) else last
 
     async def insist(self, request: Request, timeout: float) -> Any:
-        """Repeats a request at any node until it gets a final answer. A repeat of this request must do no harm."""
+        """Repeats a request about a task or a lock at any node, until it gets a final answer. It must be repeatable."""
         node, retry = self.current, self.retry()
         while True:
             try:
-                return (await self.send(node, request, timeout=timeout)).body
+                return (await self.send(node, request, timeout=timeout, http=self._worker_http)).body
             except FolkmootError as error:
                 if not is_temporary(error) or self.is_closed:
                     raise
@@ -153,6 +164,7 @@ class Nodes:
     async def close(self) -> None:
         self._closed.set()
         await self._http.aclose()
+        await self._worker_http.aclose()
         await asyncio.gather(*(socket.close() for socket in self.sockets))
 
 
@@ -187,6 +199,8 @@ def unreachable(url: str, error: BaseException) -> Unavailable:
 
 
 def _checked(url: str, has_token: bool) -> str:
+    if url.count("://") > 1:
+        raise ValueError("a string names one node: for several nodes, pass a list of URLs")
     parts = urlsplit(url)
     # The message does not quote the URL, because it may contain a secret.
     if parts.scheme not in ("http", "https") or not parts.hostname or parts.port == 0 or re.search("[@?#]", url):

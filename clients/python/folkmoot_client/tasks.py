@@ -36,7 +36,7 @@ class Task:
         except Unavailable as error:
             log.warning("dropped a progress report: %s", error)
 
-    async def extend(self) -> bool:
+    async def renew(self) -> bool:
         """Renews the lease. Returns True if somebody has cancelled the task."""
         asked = _now()
         answer = await self._call("PUT", "claim", {"token": self.token}, self._expires)
@@ -68,7 +68,7 @@ class Task:
         """Renews the lease until the task is cancelled. Raises if the lease is lost."""
         while True:
             await asyncio.sleep(self._expires - _now() - self._lease * 2 / 3)
-            if await self.extend():
+            if await self.renew():
                 return
 
 
@@ -81,11 +81,22 @@ class Queue:
     def __init__(self, nodes: Nodes, writes: Writes, name: str) -> None:
         self._nodes, self._writes, self._path = nodes, writes, f"/v1/queues/{segment(name)}"
 
-    def push(self, payload: Any, **options: int) -> asyncio.Future[str]:
+    def push(
+        self,
+        payload: Any,
+        *,
+        priority: int | None = None,
+        max_attempts: int | None = None,
+        backoff: float | None = None,
+        delay: float | None = None,
+    ) -> asyncio.Future[str]:
         """Adds a task, and returns its id. The write is queued like any other.
 
-        The options are `priority`, `max_attempts`, `backoff_ms` and `delay_ms`.
+        `backoff` is the pause before the second attempt, and `delay` is the pause before the first. Both are seconds.
         """
+        backoff_ms, delay_ms = (None if seconds is None else round(seconds * 1000) for seconds in (backoff, delay))
+        options = {"priority": priority, "max_attempts": max_attempts, "backoff_ms": backoff_ms, "delay_ms": delay_ms}
+        options = {name: value for name, value in options.items() if value is not None}
         request = Request.of("POST", self._path, {"payload": payload, **options})
         return self._writes.add(request, lambda body: str(body["id"]))
 

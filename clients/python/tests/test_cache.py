@@ -5,8 +5,8 @@ from functools import partial
 
 import pytest
 
-from folkmoot_client import Client
-from folkmoot_client.cache import LEASE
+from folkmoot_client import Client, Refused
+from folkmoot_client.cache import LEASE, Cache
 
 
 def test_one_caller_computes_and_another_takes_over_after_a_failure(nodes: list[str]) -> None:
@@ -58,3 +58,45 @@ def test_waiting_lookups_leave_connections_for_other_requests(nodes: list[str], 
 
     asyncio.run(main())
     assert sorted(computed) == sorted(set(keys))
+
+
+def test_a_missing_key_does_not_invalidate_the_whole_tool(nodes: list[str]) -> None:
+    async def main() -> None:
+        async with Client(nodes) as client:
+            cache = client.cache("invalidated")
+            for key in "abc":
+                await cache.put(key, 1)
+            with pytest.raises(TypeError, match="invalidate_all"):
+                await cache.invalidate(None)
+            assert (await cache.invalidate("a"), await cache.invalidate_all()) == (1, 2)
+
+    asyncio.run(main())
+
+
+def test_a_computation_that_needs_its_own_key_does_not_wait_forever(nodes: list[str]) -> None:
+    async def main() -> None:
+        async with Client(nodes) as client, asyncio.timeout(LEASE - 1):
+            cache = client.cache("nested")
+            inner = partial(cache.get_or_compute, "k", partial(asyncio.sleep, 0, "inner"), wait=0.05)
+            assert await cache.get_or_compute("k", inner) == "inner"
+
+    asyncio.run(main())
+
+
+def test_a_caller_pauses_and_asks_again_if_the_node_has_no_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    lookups = 0
+
+    async def look_up(cache: Cache, key: str, wait: float) -> dict[str, str]:
+        nonlocal lookups
+        lookups += 1
+        if lookups == 2:
+            raise Refused(429, {})
+        return {"state": "busy"}
+
+    async def main() -> None:
+        async with Client("http://127.0.0.1:1") as client:
+            assert await client.cache("full").get_or_compute("k", partial(asyncio.sleep, 0, 7), wait=0.3) == 7
+
+    monkeypatch.setattr(Cache, "_look_up", look_up)
+    asyncio.run(main())
+    assert lookups <= 4

@@ -3,13 +3,15 @@
 import { FolkmootError, Refused } from "./errors.js";
 import { type Nodes, type RequestOptions, request, segment } from "./nodes.js";
 import { checkOptions } from "./options.js";
-import type { Session } from "./retry.js";
+import { type Session, sleep } from "./retry.js";
 import type { Writes } from "./writes.js";
 
 /** The lease for a computation, and the longest wait of one lookup. */
 const LEASE_MS = 10_000;
 /** At most this many lookups of a client wait at a node. */
 const WAITING_MAX = 32;
+/** If a node has no room for a lookup, the next lookup follows after a random pause between these times. */
+const [PAUSE_MS_MIN, PAUSE_MS_MAX] = [200, 1_000];
 
 export interface Hit<V = unknown> {
   value: V;
@@ -24,6 +26,11 @@ export interface EntryOptions {
   tags?: string[];
   /** If true, all nodes get a copy. */
   replicate?: boolean;
+}
+
+export interface ComputeOptions extends EntryOptions {
+  /** The longest wait for another caller. Then this caller computes, but does not store. The default is 10 minutes. */
+  waitMs?: number;
 }
 
 /** Limits the waiting lookups of one client, because a node refuses a lookup if too many wait. */
@@ -68,21 +75,23 @@ export class Cache<V = unknown> {
 
   /** Stores a JSON value at the current node. */
   async put(key: string, value: V, options: EntryOptions = {}): Promise<void> {
-    await this.#call("PUT", "entry", { body: { ...entryOf("put", key, options), value } });
+    checkOptions("put", options, ["ttlMs", "tags", "replicate"]);
+    await this.#call("PUT", "entry", { body: { ...entryOf(key, options), value } });
   }
 
   /**
    * Returns the cached value, or computes and stores it. Other callers at this node wait for the computation.
-   * The value must be JSON. If the node does not store it, the client warns and returns the value.
+   * The value must be JSON. If the request to store it fails, the client warns and returns the value.
    */
-  async getOrCompute(key: string, compute: () => Promise<V>, options: EntryOptions = {}): Promise<V> {
-    const entry = entryOf("getOrCompute", key, options);
-    const waitMs = Math.min(LEASE_MS, Math.round(this.nodes.timeoutMs / 2));
+  async getOrCompute(key: string, compute: () => Promise<V>, options: ComputeOptions = {}): Promise<V> {
+    checkOptions("getOrCompute", options, ["ttlMs", "tags", "replicate", "waitMs"]);
+    const [entry, deadline] = [entryOf(key, options), performance.now() + (options.waitMs ?? 600_000)];
     let answer = await this.#lookUp(key, 0);
-    while (answer.state === "busy") {
-      answer = await this.waiters.inTurn(`${this.#path}/${key}`, () => this.#lookUp(key, waitMs));
+    while (answer.state === "busy" && performance.now() < deadline) {
+      answer = await this.waiters.inTurn(`${this.#path}/${key}`, () => this.#waitFor(key, deadline));
     }
     if (answer.state === "hit") return answer.value;
+    if (answer.state === "busy") return compute();
     const lease = { key, lease: answer.lease };
     const renewing = setInterval(() => void this.#try("PUT", "lease", lease), LEASE_MS / 3);
     let isStored = false;
@@ -97,12 +106,38 @@ export class Cache<V = unknown> {
   }
 
   /**
-   * Invalidates one key, the entries with a tag, or all entries of the tool, on all nodes. The request is queued
-   * behind your earlier writes. Its result counts the entries that the current node removed.
+   * Invalidates one key, or the entries with a tag, on all nodes. The request is queued behind your earlier writes.
+   * Its result counts the entries that the current node removed.
    */
-  async invalidate(selection: { key?: string; tag?: string } = {}): Promise<number> {
+  async invalidate(selection: { key: string } | { tag: string }): Promise<number> {
     checkOptions("invalidate", selection, ["key", "tag"]);
+    const names = Object.values(selection);
+    if (names.length !== 1 || typeof names[0] !== "string") {
+      throw new TypeError("`invalidate` needs either a key or a tag. For the whole tool, call `invalidateAll`");
+    }
+    return this.#invalidate(selection);
+  }
+
+  /** Like `invalidate`, for all entries of the tool. */
+  invalidateAll(): Promise<number> {
+    return this.#invalidate({});
+  }
+
+  async #invalidate(selection: object): Promise<number> {
     return (await this.writes.add(request("DELETE", this.#path, { body: selection }))).removed;
+  }
+
+  /** One waiting lookup. A node without room answers at once, so this call then pauses. */
+  async #waitFor(key: string, deadline: number): Promise<any> {
+    const until = Math.min(deadline, performance.now() + Math.min(LEASE_MS, this.nodes.timeoutMs / 2));
+    const leftMs = () => Math.max(0, Math.ceil(until - performance.now()));
+    const answer = await this.#lookUp(key, leftMs()).catch((error) => {
+      if (error instanceof Refused && (error.status === 429 || error.code === "busy")) return { state: "busy" };
+      throw error;
+    });
+    const pauseMs = PAUSE_MS_MIN + Math.random() * (PAUSE_MS_MAX - PAUSE_MS_MIN);
+    if (answer.state === "busy") await sleep(Math.min(pauseMs, leftMs()), this.nodes.closing.signal);
+    return answer;
   }
 
   #lookUp(key: string, waitMs: number): Promise<any> {
@@ -125,7 +160,6 @@ export class Cache<V = unknown> {
   }
 }
 
-function entryOf(method: string, key: string, options: EntryOptions): object {
-  checkOptions(method, options, ["ttlMs", "tags", "replicate"]);
+function entryOf(key: string, options: EntryOptions): object {
   return { key, ttl_ms: options.ttlMs, tags: options.tags, replicate: options.replicate };
 }

@@ -2,6 +2,7 @@ import { Cache, Waiters } from "./cache.js";
 import type { Document, Fields, NearestOptions, Neighbour, Operation, Receipt, WriteOptions } from "./documents.js";
 import { pack, pathOf } from "./documents.js";
 import { Refused } from "./errors.js";
+import { Lock } from "./locks.js";
 import { Inbox, type InboxOptions, type SendOptions, type Sent } from "./messages.js";
 import { Nodes, type Platform, type RequestOptions, request, segment } from "./nodes.js";
 import { checkOptions } from "./options.js";
@@ -139,6 +140,10 @@ export class Client {
   /** Yields the raw events of any subscription, such as `{ kind: "conflicts" }`. You must handle `gap`. */
   events(options: { kind: string } & Fields, signal?: AbortSignal): AsyncGenerator<Frame, void> {
     return events(this.#nodes, this.#session.fork(), options, signal);
+  }
+
+  lock(name: string): Lock {
+    return new Lock(this.#nodes, name);
   }
 
   queue<P = unknown>(name: string): Queue<P> {

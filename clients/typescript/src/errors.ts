@@ -28,6 +28,9 @@ export class Untrusted extends Unavailable {}
 /** The request may have been applied, or may be applied later. Read the state before you repeat it. */
 export class OutcomeUnknown extends FolkmootError {}
 
+/** The client could not renew the lease of a lock. The handler may have done some or all of its work. */
+export class LockLost extends FolkmootError {}
+
 /** Too many writes wait for a node. This write was not queued, and will not be sent. */
 export class QueueFull extends FolkmootError {}
 

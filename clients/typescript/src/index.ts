@@ -1,10 +1,11 @@
 // The entry point for browsers. The manual is docs/clients.md in the repository.
 
-export type { Cache, EntryOptions, Hit } from "./cache.js";
+export type { Cache, ComputeOptions, EntryOptions, Hit } from "./cache.js";
 export { Client, type ClientOptions } from "./client.js";
 export type { Document, Fields, NearestOptions, Neighbour, Operation, Receipt, WriteOptions } from "./documents.js";
 export { pack } from "./documents.js";
-export { FolkmootError, OutcomeUnknown, QueueFull, Refused, Unavailable, Untrusted } from "./errors.js";
+export { FolkmootError, LockLost, OutcomeUnknown, QueueFull, Refused, Unavailable, Untrusted } from "./errors.js";
+export type { Lock, LockHandler, LockOptions } from "./locks.js";
 export type { Dropped, Inbox, InboxOptions, Message, Priority, SendOptions, Sent } from "./messages.js";
 export type { RequestOptions } from "./nodes.js";
 export type { Backoff } from "./retry.js";

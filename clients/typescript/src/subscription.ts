@@ -46,6 +46,8 @@ export async function* events(nodes: Nodes, session: Session, options: Frame, si
       const subscribe = { ...options, type: "subscribe", sub: "s", since, clock: session.clock };
       try {
         for await (const frame of frames(nodes, node, subscribe, life.signal)) {
+          // The socket can still hold frames that arrived before the abort.
+          if (life.signal.aborted) return;
           if (frame.type !== "subscribed" && frame.type !== "event") continue;
           isSubscribed = true;
           session.succeeded(frame.clock);

@@ -61,7 +61,7 @@ export class Task<P = unknown> {
   }
 
   /** Renews the lease. Returns true if somebody has cancelled the task. */
-  async extend(signal?: AbortSignal): Promise<boolean> {
+  async renew(signal?: AbortSignal): Promise<boolean> {
     const asked = performance.now();
     const answer = await this.#call("PUT", "claim", { token: this.token }, this.#leftMs(), signal);
     this.#expires = asked + answer.expires_in_ms;
@@ -71,7 +71,7 @@ export class Task<P = unknown> {
   /** Renews the lease until `signal` aborts, or until somebody cancels the task. Throws if the lease is lost. */
   async keep(signal: AbortSignal): Promise<void> {
     do await sleep(this.#leftMs() - (this.#leaseMs * 2) / 3, signal);
-    while (!signal.aborted && !(await this.extend(signal)));
+    while (!signal.aborted && !(await this.renew(signal)));
   }
 
   /** Reports that the task is done. Tries until a node accepts or refuses the report. */

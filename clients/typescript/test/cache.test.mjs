@@ -1,4 +1,4 @@
-// A client limits its waiting lookups. A fake node counts them. Run `tsc` first.
+// Tests the cache against a fake node. Run `tsc` first.
 
 import assert from "node:assert/strict";
 import { setMaxListeners } from "node:events";
@@ -24,5 +24,34 @@ test("at most 32 lookups wait, and only one for each key", async () => {
   const keys = Array.from({ length: 150 }, (_, n) => `key ${Math.floor(n / 3)}`);
   const values = await Promise.all(keys.map((key) => client.cache("tool").getOrCompute(key, assert.fail)));
   assert.deepEqual({ values, most, repeated }, { values: keys, most: 32, repeated: 0 });
+  await client.close();
+});
+
+test("a caller pauses if the node has no room, and computes the value after its wait", async () => {
+  let lookups = 0;
+  async function fetch(_url, { body }) {
+    const { wait_ms } = await new Response(body).json();
+    lookups += 1;
+    return wait_ms === 0 ? Response.json({ state: "busy" }) : Response.json({}, { status: 429 });
+  }
+  const client = new Client({ nodes: "http://127.0.0.1:1" }, { fetch, unsent: () => undefined });
+  assert.equal(await client.cache("tool").getOrCompute("k", async () => 7, { waitMs: 300 }), 7);
+  assert.ok(lookups < 20, `${lookups} lookups`);
+  await client.close();
+});
+
+test("a missing key does not invalidate the whole tool", async () => {
+  const sent = [];
+  async function fetch(_url, { body }) {
+    sent.push(await new Response(body).json());
+    return Response.json({ removed: 1 });
+  }
+  const client = new Client({ nodes: "http://127.0.0.1:1" }, { fetch, unsent: () => undefined });
+  const cache = client.cache("tool");
+  for (const selection of [undefined, {}, { key: undefined }, { tag: null }]) {
+    await assert.rejects(cache.invalidate(selection), TypeError);
+  }
+  await Promise.all([cache.invalidate({ key: "k" }), cache.invalidateAll()]);
+  assert.deepEqual(sent, [{ key: "k" }, {}]);
   await client.close();
 });

@@ -4,7 +4,7 @@ import { useEffect, useErrorBoundary } from './vendor/hooks.js';
 import { render } from './vendor/preact.js';
 import { signal } from './vendor/signals.js';
 import { logOut, needsLogin } from './api.js';
-import { alarms, conflicts, editing, nodeName, silentSince, start } from './live.js';
+import { alerts, conflicts, editing, nodeName, silentSince, start } from './live.js';
 import { link, route } from './route.js';
 import { compact, time } from './parts/text.js';
 import { empty, failure, html } from './parts/view.js';
@@ -60,7 +60,7 @@ function Boundary({ children }) {
 }
 
 function Navigation({ page }) {
-  const counts = { Conflicts: conflicts.value.data?.waiting.length, Alerts: alarms.value.data?.length };
+  const counts = { Conflicts: conflicts.value.data?.waiting.length, Alerts: alerts.value.data?.length };
   const item = (title) => html`<li>
     <a href=${link(title.toLowerCase())} aria-current=${[page, `${page}s`].includes(title.toLowerCase()) && 'page'}>
       ${title}${counts[title] > 0 && html`<span class="badge warn">${compact(counts[title])}</span>`}

@@ -1,4 +1,4 @@
-// The state that all pages share: the lag of the members, the conflicts, the alarms, and the age of this data.
+// The state that all pages share: the lag of the members, the conflicts, the alerts, and the age of this data.
 
 import { computed, signal } from './vendor/signals.js';
 import { follow, needsLogin } from './api.js';
@@ -18,7 +18,7 @@ const SILENCE_MS = 4_000;
 const RECONNECT_MS = 1_000;
 const PUBLISH_MS = 100;
 /** The page holds at most this many waiting conflicts, and the same number of resolved conflicts. */
-export const CONFLICTS_MAX = 5_000;
+const CONFLICTS_MAX = 5_000;
 
 export const editing = signal(false);
 export const nodeName = signal('');
@@ -26,10 +26,10 @@ export const nodeName = signal('');
 export const lag = signal({});
 /** About one sample per second: `{ at, writes, rate, worst }`. `worst` is the largest lag. */
 export const samples = signal([]);
-/** `{ data: { waiting, settled }, error }`. */
+/** `{ data: { waiting, settled, hasMore }, error }`. `hasMore` says of each list whether it is incomplete. */
 export const conflicts = signal({});
 /** `{ data, error }`. */
-export const alarms = signal({});
+export const alerts = signal({});
 /** Null while the node answers. After a silence or a lost connection, the time of the node's last frame. */
 export const silentSince = signal(null);
 
@@ -80,7 +80,8 @@ function connect() {
   const own = (socket = new WebSocket(new URL('v1/ws', document.baseURI).href.replace(/^http/, 'ws')));
   const send = (frame) => own.readyState === WebSocket.OPEN && own.send(JSON.stringify(frame));
   const subscribe = (kind) => send({ type: 'subscribe', sub: kind, kind });
-  const feeds = { conflicts: [conflicts, conflictFeed()], alerts: [alarms, alarmFeed] };
+  const newConflictFeed = () => conflictFeed(() => send({ type: 'unsubscribe', sub: 'conflicts' }));
+  const feeds = { conflicts: [conflicts, newConflictFeed()], alerts: [alerts, alertFeed] };
   own.onclose = () => {
     silentSince.value = heardAt;
     setSender(null);
@@ -98,6 +99,9 @@ function connect() {
     } else if (frame.type === 'event') {
       feed?.(frame);
       send({ type: 'ack', seq: frame.seq });
+    } else if (frame.type === 'unsubscribed' && frame.sub === 'conflicts') {
+      feeds.conflicts = [conflicts, newConflictFeed()];
+      subscribe('conflicts');
     } else if (frame.type === 'error' && state) {
       state.value = { error: new Error(frame.problem.detail) };
       if (frame.problem.status >= 429) setTimeout(() => own.close(), RECONNECT_MS);
@@ -105,23 +109,29 @@ function connect() {
   };
 }
 
-function alarmFeed(event) {
-  if (event.event === 'alerts') alarms.value = { data: event.alarms };
+function alertFeed(event) {
+  if (event.event === 'alerts') alerts.value = { data: event.alerts };
 }
 
-function conflictFeed() {
-  const [waiting, settled] = [new Map(), new Map()];
-  let synced, timer;
+/** The node sends each conflict once. If one did not fit, the feed calls `restart` when there is room again. */
+function conflictFeed(restart) {
+  const groups = { waiting: new Map(), settled: new Map() };
+  let [hasMore, synced, isOver, timer] = [{}, false, false, null];
   function publish() {
     timer = null;
-    if (synced) conflicts.value = { data: { waiting: [...waiting.values()], settled: [...settled.values()] } };
+    if (!synced || isOver) return;
+    const [waiting, settled] = [[...groups.waiting.values()], [...groups.settled.values()]];
+    conflicts.value = { data: { waiting, settled, hasMore: { ...hasMore } } };
+    isOver = Object.keys(hasMore).some((name) => groups[name].size <= CONFLICTS_MAX / 2);
+    if (isOver) restart();
   }
   return (event) => {
-    if (event.event === 'gap') [waiting, settled].forEach((group) => group.clear());
+    if (event.event === 'gap') [groups.waiting, groups.settled, hasMore] = [new Map(), new Map(), {}];
     if (event.event === 'gap' || event.event === 'synced') synced = event.event === 'synced';
-    [waiting, settled].forEach((group) => group.delete(event.id));
-    const group = event.status === 'settled' ? settled : waiting;
-    if (event.event === 'conflict' && group.size < CONFLICTS_MAX) group.set(event.id, event);
+    Object.values(groups).forEach((group) => group.delete(event.id));
+    const name = event.status === 'settled' ? 'settled' : 'waiting';
+    if (event.event === 'conflict' && groups[name].size < CONFLICTS_MAX) groups[name].set(event.id, event);
+    else if (event.event === 'conflict') hasMore[name] = true;
     timer ??= setTimeout(publish, PUBLISH_MS);
   };
 }

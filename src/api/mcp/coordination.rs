@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 use super::call::{Call, Failure, segment};
 use super::tool::{Outcome, PAGE_LEN_DEFAULT, wait_ms};
-use crate::contract::{InboxItem, InboxPage, LockGrant, QueueClaim, Sent, TaskExtended, TaskPushed};
+use crate::api::locks::HELD_ADVICE;
+use crate::contract::{InboxItem, InboxPage, LockGrant, QueueClaim, Sent, TaskPushed, TaskRenewed};
 use crate::domain::tasks::{Task, TaskState};
 
 /// An agent can renew a lease only between two steps of its work, and a step can take minutes.
@@ -72,12 +73,12 @@ pub(super) struct ReportProgress {
 pub(super) async fn report_progress(call: Call, ReportProgress { id, token, progress }: ReportProgress) -> Outcome {
     let (path, token) = (format!("/v1/tasks/{}", segment(&id)?), json!({ "token": token }));
     // Renew first, so that an agent that has lost its task reports nothing.
-    let extended: TaskExtended = call.send(Method::PUT, &format!("{path}/claim"), token.clone()).await?;
-    if !extended.cancel && call.get::<Task>(&path, Value::Null).await?.state == TaskState::Claimed {
+    let renewed: TaskRenewed = call.send(Method::PUT, &format!("{path}/claim"), token.clone()).await?;
+    if !renewed.cancel && call.get::<Task>(&path, Value::Null).await?.state == TaskState::Claimed {
         call.post::<IgnoredAny>(&format!("{path}/start"), token).await?;
     }
     call.post::<IgnoredAny>(&format!("{path}/progress"), json!({ "progress": progress })).await?;
-    Ok(json!({ "expires_in_ms": extended.expires_in_ms, "cancel": extended.cancel }).into())
+    Ok(json!({ "expires_in_ms": renewed.expires_in_ms, "cancel": renewed.cancel }).into())
 }
 
 /// Ends your task with a result, or with an error. After an error, it may be tried again.
@@ -123,8 +124,17 @@ pub(super) async fn acquire_lock(call: Call, acquire: AcquireLock) -> Outcome {
         Some(token) => (Method::PUT, json!({ "token": token })),
         None => (Method::POST, json!({ "holder": holder, "lease_ms": lease_ms, "wait_ms": wait_ms })),
     };
-    let grant: LockGrant = call.send(method, &format!("/v1/locks/{}", segment(&name)?), request).await?;
+    let answer = call.send(method, &format!("/v1/locks/{}", segment(&name)?), request).await;
+    let grant: LockGrant = answer.map_err(advise_agent)?;
     Ok(json!({ "token": grant.token, "expires_in_ms": grant.expires_in_ms }).into())
+}
+
+/// The API's advice for a held lock names flags of the command line. An agent has only the arguments of the tool.
+fn advise_agent(mut failure: Failure) -> Failure {
+    if failure.is("held") {
+        failure.message = failure.message.replace(HELD_ADVICE, "to wait for it, set `wait_seconds`");
+    }
+    failure
 }
 
 /// Frees a lock that you hold.

@@ -7,7 +7,7 @@ use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
 use super::call::{Call, Failure, document_path};
-use super::tool::{Outcome, page_len};
+use super::tool::{Outcome, check_writable, page_len};
 use crate::contract::url::query;
 use crate::contract::{Document, Embedding, Listing, NearestQuery, Neighbours};
 use crate::document::Address;
@@ -42,7 +42,7 @@ pub(super) async fn read(call: Call, Read { document, at }: Read) -> Outcome {
 pub(super) struct Write {
     /// collection/id
     document: String,
-    /// Fields to set. null removes a field
+    /// Fields to set. Objects merge with the old value, and null removes a field
     set: Option<Map<String, Value>>,
     /// Integers to add to counters, by field
     increment: Option<OrderedMap<String, i64>>,
@@ -53,6 +53,7 @@ pub(super) struct Write {
 
 pub(super) async fn write(call: Call, Write { document, set, increment, delete, if_match }: Write) -> Outcome {
     let address = Address::parse(&document)?;
+    check_writable(&document)?;
     let mut writes = Vec::new();
     writes.extend(set.map(|fields| json!({ "op": "patch", "fields": fields, "upsert": true })));
     let ops: Vec<_> =

@@ -5,7 +5,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::call::{Call, document_path, segment};
-use super::tool::{Outcome, PAGE_LEN_DEFAULT};
+use super::tool::{Outcome, PAGE_LEN_DEFAULT, check_writable};
 use crate::contract::{Conflict, Conflicts, Document, KnowledgeAdded, KnowledgeItem, KnowledgeListing, Resolved};
 use crate::document::Address;
 use crate::node::knowledge::COLLECTION;
@@ -103,7 +103,8 @@ pub(super) struct ResolveConflict {
 }
 
 pub(super) async fn resolve_conflict(call: Call, ResolveConflict { id, value }: ResolveConflict) -> Outcome {
-    let path = format!("/v1/conflicts/{}/resolve", segment(&id)?);
-    let resolved: Resolved = call.post(&path, json!({ "value": value, "by": "mcp" })).await?;
+    let path = format!("/v1/conflicts/{}", segment(&id)?);
+    check_writable(&call.get::<Conflict>(&path, Value::Null).await?.document)?;
+    let resolved: Resolved = call.post(&format!("{path}/resolve"), json!({ "value": value, "by": "mcp" })).await?;
     Ok(json!({ "document": resolved.conflict.document, "value": resolved.value }).into())
 }

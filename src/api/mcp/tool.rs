@@ -11,11 +11,13 @@ use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
 use schemars::{JsonSchema, Schema};
 use serde::de::DeserializeOwned;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::call::{Call, Failure};
 use super::{changes, coordination, documents, knowledge, memory};
 use crate::api::WAIT_MS_MAX;
+use crate::document::address::collection_of;
+use crate::node::access::is_system;
 
 /// The maximum size of the result of a read. It has room for the largest value, 1 MiB. A result is sent as text and as
 /// JSON, and the official SDK refuses a message over 10 MiB.
@@ -128,6 +130,16 @@ pub(super) fn too_large() -> Failure {
     ))
 }
 
+/// An agent on the node's host has the role `admin`. A text that it reads must not make it create a token, for example.
+pub(super) fn check_writable(document: &str) -> Outcome<()> {
+    let collection = collection_of(document);
+    if is_system(collection) {
+        let advice = "Ask the user to do this with the command `folkmoot`";
+        return Err(Failure::new(format!("tools cannot change the system collection `{collection}`. {advice}")));
+    }
+    Ok(())
+}
+
 /// Shortens a text for an error message.
 pub(super) fn shown(text: &str) -> &str {
     &text[..text.floor_char_boundary(80)]
@@ -149,7 +161,8 @@ fn describe(name: &'static str, effect: Effect, schema: &Schema) -> model::Tool 
     let mut schema = schema.as_object().cloned().unwrap_or_default();
     let says = schema.remove("description").and_then(|says| says.as_str().map(str::to_owned)).unwrap_or_default();
     // Some clients refuse an object without `properties`.
-    schema.entry("properties").or_insert_with(|| Map::new().into());
+    let arguments = schema.entry("properties").or_insert_with(|| Map::new().into());
+    arguments.as_object_mut().into_iter().flat_map(Map::values_mut).for_each(list_all_types);
     let mut annotations = ToolAnnotations::default();
     match effect {
         Effect::Reads => annotations.read_only_hint = Some(true),
@@ -158,6 +171,15 @@ fn describe(name: &'static str, effect: Effect, schema: &Schema) -> model::Tool 
     let mut tool = model::Tool::new(name, says, schema);
     tool.annotations = Some(annotations);
     tool
+}
+
+/// Some clients send an argument as a string if its schema names no type. They would turn 8 into "8".
+fn list_all_types(argument: &mut Value) {
+    if let Some(argument) = argument.as_object_mut().filter(|argument| !argument.contains_key("type")) {
+        let plain = ["string", "number", "boolean", "null", "object"].map(|name| json!({ "type": name }));
+        let all = plain.into_iter().chain([json!({ "type": "array", "items": {} })]);
+        argument.entry("anyOf").or_insert_with(|| all.collect());
+    }
 }
 
 /// Removes the keywords that cost tokens and tell an agent nothing. Some models also refuse a list of types.

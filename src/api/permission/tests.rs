@@ -26,7 +26,7 @@ const WRITE: &str = "addService removeService \
     releaseCacheLease publishWorkerMetrics \
     putDocument patchDocument deleteDocument writeBatch importDocuments restoreDocuments \
     resolveConflict acquireLock renewLock releaseLock createVm runVm renewVm stopVm migrateVm growVmDisk snapshotVm \
-    createTask claimTask extendTask giveTaskBack startTask progressTask completeTask failTask cancelTask retryTask \
+    createTask claimTask renewTask giveTaskBack startTask progressTask completeTask failTask cancelTask retryTask \
     pushTask claimFromQueue joinAgent changeAgent leaveAgent sendMessage registerWorker updateWorker leaveWorker \
     heartbeatWorker drainWorker undrainWorker setCapacity place releasePlacement giveBackCapacity addKnowledge";
 

@@ -97,6 +97,12 @@ impl Feed {
         Ok(Self::Docs(interest))
     }
 
+    /// The number of the node's watches that the events need at most.
+    pub fn watches(&self) -> usize {
+        // `follow` refuses an invalid inbox.
+        if let Self::Messages(inbox) = self { inbox.prefixes().map_or(0, |prefixes| prefixes.len()) } else { 1 }
+    }
+
     /// Returns the position before the first event, and the events. Without `since`, they begin with the state.
     pub fn follow(&self, api: &Arc<Api>, caller: &Caller, since: Option<&str>) -> Result<(String, Events), Problem> {
         match self {
@@ -215,7 +221,7 @@ fn alerts(api: Arc<Api>, since: Option<&str>) -> (String, Events) {
             if list.hash != sent {
                 sent.clone_from(&list.hash);
                 let position = format!("{}{sent}", if is_synced { "" } else { UNSYNCED });
-                yield Ok(SubscriptionEvent::Alerts { alarms: list.firing.clone(), position });
+                yield Ok(SubscriptionEvent::Alerts { alerts: list.firing.clone(), position });
             }
             if !std::mem::replace(&mut is_synced, true) {
                 yield Ok(SubscriptionEvent::Synced { position: sent.clone() });

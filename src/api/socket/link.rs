@@ -68,6 +68,18 @@ impl End {
         }
     }
 
+    /// A client connects again after a close frame. The problem tells it that the same frame would fail again.
+    fn problem(&self) -> Option<Problem> {
+        match self {
+            Self::BadFrame(detail) => Some(Problem::new(Kind::BadRequest, format!("{detail}. See docs/websocket.md"))),
+            Self::TooLarge => {
+                let detail = "a frame can have at most 8 KiB: shorten the filter or the other options of `subscribe`";
+                Some(Problem::new(Kind::BodyTooLarge, detail))
+            }
+            _ => None,
+        }
+    }
+
     fn frame(&self) -> Option<CloseFrame> {
         let (code, reason) = match self {
             Self::Left => return None,
@@ -158,8 +170,7 @@ impl Link {
     /// Tells the client why the connection ends, if it listens.
     pub async fn close(&mut self, end: &End) {
         let closing = async {
-            if let End::BadFrame(detail) = end {
-                let problem = Problem::new(Kind::BadRequest, format!("{detail}. See docs/websocket.md"));
+            if let Some(problem) = end.problem() {
                 self.send(&error_frame(None, &problem)).await.ok()?;
             }
             match end.frame() {

@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     async fn send(pace: &Pace, mut sent: StateEvents, events: u64) {
-        let event = SubscriptionEvent::Alerts { alarms: Vec::new(), position: String::new() };
+        let event = SubscriptionEvent::Alerts { alerts: Vec::new(), position: String::new() };
         for _ in 0..events {
             pace.wait(&sent).await;
             sent.count(&event);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_tungstenite::tungstenite::Message;
@@ -47,6 +47,8 @@ struct Running {
     key: u64,
     sub: String,
     task: JoinHandle<()>,
+    /// The task waits until the client has acknowledged the event with this `seq`.
+    pause: Option<(u64, oneshot::Sender<()>)>,
     _place: Place,
 }
 
@@ -129,7 +131,12 @@ impl Session {
                 self.subscriptions.retain(|running| running.sub != sub);
                 self.link.send(&ServerFrame::Unsubscribed { sub }).await?;
             }
-            ClientFrame::Ack { seq } => self.window.acknowledge(seq)?,
+            ClientFrame::Ack { seq } => {
+                self.window.acknowledge(seq)?;
+                for running in &mut self.subscriptions {
+                    running.pause.take_if(|(awaited, _)| *awaited <= seq);
+                }
+            }
             ClientFrame::Ping => self.link.send(&ServerFrame::Pong).await?,
         }
         match self.waiting.take().map(|(outgoing, _)| outgoing) {
@@ -167,7 +174,7 @@ impl Session {
         self.next_key += 1;
         let (key, sub) = (self.next_key, request.sub.clone());
         let task = tokio::spawn(Subscription::open(subscriber, key, request).await?.run());
-        self.subscriptions.push(Running { key, sub, task, _place });
+        self.subscriptions.push(Running { key, sub, task, pause: None, _place });
         Ok(())
     }
 
@@ -184,7 +191,9 @@ impl Session {
         self.check_token()?;
         match outgoing.content {
             Ok(mut unsent) => {
-                let text = unsent.take_text(self.window.sent() + 1);
+                let seq = self.window.sent() + 1;
+                let text = unsent.take_text(seq);
+                self.subscriptions[index].pause = unsent.take_pause().map(|pause| (seq, pause));
                 self.window.push(text.len());
                 self.subscriber.api.sockets.events.fetch_add(1, Ordering::Relaxed);
                 self.link.send_text(text).await

@@ -15,8 +15,11 @@ use crate::node::figures::{counter, gauge, labelled};
 use crate::node::watch::WATCHES_MAX;
 use crate::ordered::OrderedMap;
 
-/// The other half of the node's watches is for `/v1/watch` and for programs that embed the node.
+/// A subscription needs at least one of the node's watches.
 const SUBSCRIPTIONS_MAX: usize = WATCHES_MAX / 2;
+/// `messages` needs a watch for each mailbox. The last quarter of the watches is for `/v1/watch`, for the node itself,
+/// and for programs that embed the node.
+const SUBSCRIBED_WATCHES_MAX: usize = WATCHES_MAX / 4 * 3;
 /// Checking a new filter runs a search. More checks at once would take the threads that HTTP searches need.
 const FILTER_CHECKS_MAX: usize = 32;
 
@@ -24,6 +27,7 @@ const FILTER_CHECKS_MAX: usize = 32;
 pub(in crate::api) struct Sockets {
     pub connections: RequestLimit,
     pub(super) subscriptions: RequestLimit,
+    pub(super) watches: RequestLimit,
     pub(super) filter_checks: RequestLimit,
     pub(super) pools: Pools,
     pub(super) pace: Pace,
@@ -39,6 +43,7 @@ impl Sockets {
         Self {
             connections: RequestLimit::new(connections_max, "WebSockets are open"),
             subscriptions: RequestLimit::new(SUBSCRIPTIONS_MAX, "subscriptions are open"),
+            watches: RequestLimit::new(SUBSCRIBED_WATCHES_MAX, "mailboxes and prefixes are watched"),
             filter_checks: RequestLimit::new(FILTER_CHECKS_MAX, "new filters are being checked"),
             pools: Pools::new(),
             pace: Pace::new(std::thread::available_parallelism().map_or(1, usize::from)),

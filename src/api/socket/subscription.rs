@@ -15,6 +15,7 @@ use super::memory::{Memory, Reservation};
 use super::pace::StateEvents;
 use crate::api::caller::Caller;
 use crate::api::problem::{Kind, Problem};
+use crate::api::room::Place;
 use crate::api::serve::Api;
 use crate::api::wire;
 use crate::contract::{ServerFrame, Subscribe, SubscriptionEvent};
@@ -47,7 +48,8 @@ pub(super) struct Outgoing {
 pub(super) struct Unsent {
     text: String,
     _memory: Reservation,
-    _done: oneshot::Sender<()>,
+    done: Option<oneshot::Sender<()>>,
+    is_of_inbox: bool,
 }
 
 impl Unsent {
@@ -55,6 +57,12 @@ impl Unsent {
     pub fn take_text(&mut self, seq: u64) -> String {
         self.text.replace_range(BEFORE_SEQ.len()..=BEFORE_SEQ.len(), &seq.to_string());
         std::mem::take(&mut self.text)
+    }
+
+    /// For the event of an inbox, returns a value that pauses the subscription. Keep it until the client acknowledges
+    /// the event. An urgent message could not overtake the messages that already wait in the client's buffer.
+    pub fn take_pause(&mut self) -> Option<oneshot::Sender<()>> {
+        self.done.take_if(|_| self.is_of_inbox)
     }
 }
 
@@ -67,6 +75,7 @@ pub(super) struct Subscription {
     /// The position of the last event that was handed to the connection.
     position: String,
     state_events: StateEvents,
+    _watches: Vec<Place>,
 }
 
 impl Subscription {
@@ -77,10 +86,13 @@ impl Subscription {
             api.node.wait_for(&clock.parse::<Token>()?, CLOCK_WAIT).await?;
         }
         let feed = Feed::of(api, caller, &request).await?;
+        let token = caller.token().map(|token| token.id.as_str());
+        let _watches =
+            (0..feed.watches()).map(|_| api.sockets.watches.try_enter_as(token)).collect::<Result<_, _>>()?;
         let since = request.since.as_deref().filter(|since| !since.is_empty());
         let (position, events) = resume(&subscriber, &feed, since)?;
         let state_events = StateEvents::new(since.is_none());
-        Ok(Self { subscriber, key, sub: request.sub, feed, events, position, state_events })
+        Ok(Self { subscriber, key, sub: request.sub, feed, events, position, state_events, _watches })
     }
 
     /// Runs until the subscription fails, and then tells the connection.
@@ -111,10 +123,10 @@ impl Subscription {
             (_, self.events) = resume(&self.subscriber, &self.feed, Some(&self.position))?;
             return Ok(Some(reserved));
         };
-        let (_done, done) = oneshot::channel();
+        let ((done, is_done), is_of_inbox) = (oneshot::channel(), matches!(self.feed, Feed::Messages(_)));
         self.position = position;
-        self.hand_over(Ok(Unsent { text, _memory, _done })).await;
-        let _ = done.await;
+        self.hand_over(Ok(Unsent { text, _memory, done: Some(done), is_of_inbox })).await;
+        let _ = is_done.await;
         self.subscriber.api.sockets.pace.wait(&self.state_events).await;
         Ok(None)
     }

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::archive::{Archive, pack};
 use super::{log, parts};
 use crate::cli::doctor::gather::Facts;
-use crate::cli::run::SettingArgs;
+use crate::cli::run::{SettingArgs, hide_most_settings};
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Output, Table, bytes};
 
@@ -36,6 +36,7 @@ Examples:
   sudo folkmoot debug bundle --config /etc/folkmoot/folkmoot.toml
   folkmoot debug bundle h1.tar.gz --log-file node.log
   kubectl -n folkmoot exec POD -- folkmoot debug bundle - > h1.tar.gz")]
+#[command(mut_args = hide_most_settings)]
 pub struct BundleArgs {
     /// The new file, or - for stdout. Only you can read the file. An existing file is never replaced [default:
     /// folkmoot-bundle-TIME.tar.gz]

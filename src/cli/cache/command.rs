@@ -20,14 +20,14 @@ use crate::terminal::output::{Block, Output, bytes};
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot cache run dns --ttl 1m -- getent hosts localhost    runs it only after a miss
+  folkmoot cache run dns --ttl 1m -- getent hosts localhost  # runs it only after a miss
   folkmoot cache put search 'rust crdt' '[1,2]' --tag web --replicate
   folkmoot cache get search 'rust crdt'
-  folkmoot cache invalidate search 'rust crdt'                 one entry
-  folkmoot cache invalidate search                             all entries of a tool
-  folkmoot cache invalidate --tag web                          a group of entries
+  folkmoot cache invalidate search 'rust crdt'               # one entry
+  folkmoot cache invalidate search                           # all entries of a tool
+  folkmoot cache invalidate --tag web                        # a group of entries
   folkmoot cache warm dns --keys hosts.txt -- getent hosts {}
-  folkmoot cache run dns --key oak -- getent hosts oak         uses the warmed entry oak
+  folkmoot cache run dns --key oak -- getent hosts oak       # uses the warmed entry oak
   folkmoot cache stats")]
 pub enum CacheCommand {
     /// Print the cached output of a command, or run the command and cache its output
@@ -81,7 +81,7 @@ pub enum CacheCommand {
         /// The name of the tool
         tool: String,
         /// The maximum number of keys to list
-        #[arg(long, default_value_t = 1_000)]
+        #[arg(long, value_name = "N", default_value_t = 1_000)]
         limit: u64,
     },
     /// Show the size of this node's cache, and its hits and misses
@@ -91,7 +91,7 @@ pub enum CacheCommand {
 #[derive(Debug, Args)]
 pub struct KeepArgs {
     /// The time to live [default: the node's setting `cache_ttl`]
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "DURATION")]
     pub ttl: Option<Millis>,
     /// Add the entry to a group that you can invalidate. You can repeat this option
     #[arg(long = "tag", value_name = "TAG")]

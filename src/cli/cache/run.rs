@@ -61,10 +61,10 @@ struct FillArgs {
     keep: KeepArgs,
     /// If this process is killed, a waiting caller takes over after this time. The lease is renewed while the command
     /// runs
-    #[arg(long, value_name = "TIME", default_value = "5s")]
+    #[arg(long, value_name = "DURATION", default_value = "5s")]
     lease: Millis,
     /// The longest wait for another caller that runs the command. After this time, the command runs without the cache
-    #[arg(long, value_name = "TIME", default_value = "10m")]
+    #[arg(long, value_name = "DURATION", default_value = "10m")]
     wait: Millis,
     /// The command and its arguments. No shell reads them, so use `sh -c` for pipes
     #[arg(last = true, required = true, value_name = "COMMAND")]

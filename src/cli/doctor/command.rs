@@ -5,7 +5,7 @@ use clap::Args;
 use super::finding::Level;
 use super::gather::Facts;
 use super::judge::judge;
-use crate::cli::run::SettingArgs;
+use crate::cli::run::{SettingArgs, hide_most_settings};
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Block, Output, many};
 
@@ -31,6 +31,7 @@ Each finding has a level:
   failure   the node cannot start, cannot do its work, or puts data at risk
 
 The exit code is 1 if there is a failure, and 0 otherwise.")]
+#[command(mut_args = hide_most_settings)]
 pub struct DoctorArgs {
     #[command(flatten)]
     settings: SettingArgs,

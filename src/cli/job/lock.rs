@@ -38,8 +38,8 @@ pub const NOT_STARTED: u8 = 125;
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot lock run deploy -- ./deploy.sh              fails if somebody else holds the lock
-  folkmoot lock run deploy --wait 10m -- ./deploy.sh   waits up to 10 minutes for the lock
+  folkmoot lock run deploy -- ./deploy.sh             # fails if somebody else holds the lock
+  folkmoot lock run deploy --wait 10m -- ./deploy.sh  # waits up to 10 minutes for the lock
   folkmoot lock run backup --once $(date -u +%F) --wait 6h -- ./backup.sh
                                                        runs once a day, on one of the hosts
 
@@ -63,11 +63,11 @@ pub struct RunArgs {
     #[arg(long, requires = "once")]
     quiet: bool,
     /// The maximum time to wait for the lock, for a node, and for a quorum
-    #[arg(long, value_name = "TIME", default_value = "0s")]
+    #[arg(long, value_name = "DURATION", default_value = "0s")]
     wait: Millis,
     /// The length of the lease. The command survives an outage of a little less than half of this time. After SIGTERM,
     /// it has a tenth of this time to end
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_lease)]
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_lease)]
     lease: Duration,
     /// The holder's name, which is shown to other users [default: the name of this host]
     #[arg(long)]

@@ -38,7 +38,7 @@ const OUTPUT_WAIT: Duration = Duration::from_secs(1);
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot queue work mail -- ./send.sh                        runs until you stop it
+  folkmoot queue work mail -- ./send.sh  # runs until you stop it
   folkmoot queue work mail --jobs 4 --until-empty -- ./send.sh
 
 After SIGTERM or Ctrl-C, the worker finishes its tasks and exits.
@@ -58,7 +58,7 @@ pub struct WorkArgs {
     no_retry_on: Vec<u8>,
     /// The length of the lease. A command survives an outage of a little less than half of this time. After SIGTERM, it
     /// has a tenth of this time to end
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_lease)]
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_lease)]
     lease: Duration,
     /// The worker's name [default: the name of this host]
     #[arg(long)]

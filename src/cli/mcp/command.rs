@@ -22,17 +22,18 @@ use crate::terminal::output::Output;
 /// Give AI agents a shared memory, tasks, locks and messages.
 ///
 /// Without a subcommand, this is a server of the Model Context Protocol (MCP) on stdin and stdout. Your MCP client
-/// starts it. It uses the node on this host. If none runs, it starts one, which keeps running in the background.
+/// starts it. It uses your node on this host. If none runs, it starts one, which keeps running in the background. Other
+/// users of the host need a token for that node.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Add this line to the mcpServers of your client:
   \"memory\": { \"command\": \"folkmoot\", \"args\": [\"mcp\"] }
 
 Examples:
-  folkmoot mcp import memory.jsonl          add the file of the reference memory server
-  folkmoot mcp export                       print the memory
-  folkmoot mcp --memory project-x export    print a separate memory
-  folkmoot mcp stop                         stop the node that this command has started")]
+  folkmoot mcp import memory.jsonl        # add the file of the reference memory server
+  folkmoot mcp export                     # print the memory
+  folkmoot mcp --memory project-x export  # print a separate memory
+  folkmoot mcp stop                       # stop the node that this command has started")]
 pub struct McpArgs {
     /// The collection of the knowledge graph. Choose another one to keep the memory of a project separate
     #[arg(long, value_name = "NAME", default_value = MEMORY_DEFAULT, value_parser = input::collection, global = true)]

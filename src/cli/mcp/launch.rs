@@ -16,9 +16,11 @@ use rustix::process::{Pid, Signal, kill_process, setsid};
 use serde_json::json;
 use tokio::process::{Child, Command};
 
+use super::privacy::{local_client, node_flags};
 use crate::cli::daemon::check_owner;
 use crate::cli::run::SettingArgs;
 use crate::client::{self, Client};
+use crate::node::huge_pages;
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
 use crate::terminal::local::{self, CONFIG_FILE_DEFAULT};
@@ -35,10 +37,9 @@ const LOOK_EVERY: Duration = Duration::from_millis(20);
 pub(super) async fn connect(api: &ApiArg, output: Output) -> Result<Client, Error> {
     let (started, mut child, mut log_start) = (Instant::now(), None::<Child>, 0);
     loop {
-        // The client prefers the node's socket, which may have appeared by now.
-        let client = api.client()?;
-        let unreachable = match client.get("/healthz").await {
-            Ok(_) => return Ok(client),
+        let unreachable = match local_client(api)?.get("/healthz").await {
+            // A node opens its port before its socket. By now it has the socket, where it needs no token.
+            Ok(_) => return local_client(api),
             Err(error @ client::Error::Unreachable { .. }) if !local::means_service() => error,
             Err(error) => return Err(error.into()),
         };
@@ -73,8 +74,13 @@ pub(super) async fn connect(api: &ApiArg, output: Output) -> Result<Client, Erro
 
 /// Runs in the new process. Without its own session, the node would get the signals that end the MCP client.
 pub(super) fn detach(log: &Path) -> Error {
+    let flags = match SettingArgs::default().load() {
+        Ok(config) => node_flags(&config),
+        Err(error) => return error,
+    };
+    huge_pages::resume();
     let error = match setsid().map_err(io::Error::from).and_then(|_| program()) {
-        Ok(program) => std::process::Command::new(program).args(["run", "--rotate-log"]).arg(log).exec(),
+        Ok(program) => std::process::Command::new(program).args(["run", "--rotate-log"]).arg(log).args(flags).exec(),
         Err(error) => error,
     };
     Error::Failed(format!("cannot run the node: {error}"))
@@ -127,7 +133,8 @@ fn start(dir: &Path) -> io::Result<Option<Child>> {
     let mut command = Command::new(program()?);
     command.args(["mcp", "detach", "--"]).arg(&log);
     // The MCP client reads this process's stdout until all copies are closed. So the node must not inherit it.
-    let child = command.stdin(pid_file.try_clone()?).stdout(Stdio::null()).stderr(open(&log)?).spawn()?;
+    command.stdin(pid_file.try_clone()?).stdout(Stdio::null()).stderr(open(&log)?);
+    let child = huge_pages::restored_for(|| command.spawn())?;
     pid_file.write_all(format!("{}\n", child.id().unwrap_or_default()).as_bytes())?;
     Ok(Some(child))
 }

@@ -43,8 +43,8 @@ pub struct BenchArgs {
     /// Take fewer samples
     #[arg(long)]
     quick: bool,
-    /// The store: sled, redb or memory
-    #[arg(long, value_name = "sled|redb|memory", value_parser = ["sled", "redb", "memory"])]
+    /// The store of the nodes
+    #[arg(long, value_parser = ["sled", "redb", "memory"])]
     store: Option<String>,
     /// Measure only the core, or only whole clusters
     #[arg(long, value_name = "core|cluster", value_parser = ["core", "cluster"])]

@@ -201,13 +201,13 @@ impl Clients {
         let answer = self.nodes[*elsewhere].send(reqwest::Method::GET, &path, None, &terms).await;
         let (what, saw) = match answer {
             Ok(_) => (What::Read, "is there"),
-            Err(error) if error.status() == Some(404) => (What::Alarm, "is missing"),
+            Err(error) if error.status() == Some(404) => (What::Alert, "is missing"),
             Err(_) => (What::Read, "no answer"),
         };
         self.note(*elsewhere, what, format!("{id}, read in its session: {saw}"));
         let mut history = self.history.lock();
         history.reads += 1;
-        if what == What::Alarm {
+        if what == What::Alert {
             history
                 .stale
                 .push(format!("{id} was written at n{node}, but is missing at n{elsewhere} in the same session"));

@@ -40,7 +40,7 @@ Examples:
   folkmoot chaos simulations/lab/worst-case-20s.toml --store redb --report run.json
   folkmoot chaos simulations/networks-of-all-shapes.toml --report run.html
   folkmoot chaos simulations/lab/vm-owner-is-cut-off.toml --repeat 20
-  folkmoot chaos --clean                              remove what a killed run left behind")]
+  folkmoot chaos --clean  # remove what a killed run left behind")]
 pub struct ChaosArgs {
     /// The scenario
     #[arg(value_name = "SCENARIO.toml", required_unless_present = "clean")]
@@ -56,7 +56,7 @@ pub struct ChaosArgs {
     store: String,
     /// Keep data and logs here [default: a temporary directory, removed at the end]
     #[arg(long, value_name = "DIR")]
-    data_dir: Option<PathBuf>,
+    dir: Option<PathBuf>,
     /// Write a report of all steps and results. The format is JSON, or HTML if FILE ends in .html
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
@@ -91,7 +91,7 @@ pub async fn chaos(args: ChaosArgs, output: Output) -> Result<(), Error> {
 
 async fn once(args: &ChaosArgs, scenario: &Scenario, output: Output) -> Result<(), Error> {
     let plan = Plan::new(scenario, args.seed);
-    let report = run(args, args.data_dir.clone(), &plan, output).await?;
+    let report = run(args, args.dir.clone(), &plan, output).await?;
     let written = args.report.as_ref().map_or(Ok(()), |path| file::write(path, &report.for_file(path, &plan)));
     // Print the findings even if the report cannot be written.
     output.either(&json!(report), || Block(report.text()))?;
@@ -105,7 +105,7 @@ async fn once(args: &ChaosArgs, scenario: &Scenario, output: Output) -> Result<(
 async fn many_times(args: &ChaosArgs, scenario: &Scenario, output: Output) -> Result<(), Error> {
     let mut reports = Vec::new();
     for number in 1..=args.repeat {
-        let dir = args.data_dir.as_ref().map(|dir| dir.join(number.to_string()));
+        let dir = args.dir.as_ref().map(|dir| dir.join(number.to_string()));
         let report = run(args, dir, &Plan::new(scenario, args.seed + number - 1), output).await?;
         match output.json {
             true => output.say(report.line(number)),
@@ -148,7 +148,7 @@ async fn run(args: &ChaosArgs, dir: Option<PathBuf>, plan: &Plan, output: Output
     let within = equal_within(&plan.scenario);
     let equal_at_us = stage.wait_equal(within).await.then(now_us);
     stage.check_processes();
-    report.entries.extend(stage.alarms(start));
+    report.entries.extend(stage.alerts(start));
     report.entries.extend(equal_at_us.map(|at_us| entry(at_us, 0, What::Event, "all nodes are equal")));
     let quiet_ms = plan.scenario.workload.until.0.max(report.done.last().map_or(0, |(at_ms, _)| *at_ms));
     report.equal_after_ms = equal_at_us.map(|at_us| (at_us / 1_000).saturating_sub(quiet_ms));

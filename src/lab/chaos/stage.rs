@@ -34,14 +34,14 @@ pub struct Stage {
     /// The address of the first node, which the others join.
     join: Option<String>,
     stopped: OrderedSet<usize>,
-    alarms: Vec<Alarm>,
+    failures: Vec<Failure>,
     /// The highest memory use of any node, in KiB.
     pub memory_kib_max: u64,
 }
 
 /// A problem that an oracle found on a node.
 #[derive(Debug)]
-struct Alarm {
+struct Failure {
     oracle: &'static str,
     at: Instant,
     node: usize,
@@ -55,7 +55,7 @@ impl Stage {
             nodes: plan.names.iter().map(|_| None).collect(),
             join: None,
             stopped: OrderedSet::new(),
-            alarms: Vec::new(),
+            failures: Vec::new(),
             memory_kib_max: 0,
             plan,
             hosts,
@@ -139,7 +139,7 @@ impl Stage {
                 for (node, name) in nodes.iter().map(|node| (*node, &self.plan.names[*node])) {
                     if views.iter().any(|view| view.name == *name && !view.partitioned) {
                         let text = format!("{name} reports that it reaches all members");
-                        self.alarms.push(Alarm { oracle: SPLITS, at: Instant::now(), node, text });
+                        self.failures.push(Failure { oracle: SPLITS, at: Instant::now(), node, text });
                     }
                 }
             }
@@ -203,8 +203,8 @@ impl Stage {
             let Some(process) = process else { continue };
             if let Some((status, words)) = process.ended() {
                 let text = format!("{} ended unexpectedly ({status}):\n{words}", process.name);
-                if self.alarms.iter().all(|known| known.text != text) {
-                    self.alarms.push(Alarm { oracle: DEATHS, at: Instant::now(), node, text });
+                if self.failures.iter().all(|known| known.text != text) {
+                    self.failures.push(Failure { oracle: DEATHS, at: Instant::now(), node, text });
                 }
             }
             self.memory_kib_max = self.memory_kib_max.max(process.id().and_then(memory_kib).unwrap_or(0));
@@ -214,17 +214,17 @@ impl Stage {
     /// Judges the processes themselves, after `steps` steps of the timeline.
     pub fn verdicts(&self, nodes: usize, steps: usize) -> Vec<Verdict> {
         let judge = |oracle, checked| {
-            let alarms = self.alarms.iter().filter(|alarm| alarm.oracle == oracle);
-            Verdict::new(oracle, checked, alarms.map(|alarm| alarm.text.clone()).collect())
+            let failures = self.failures.iter().filter(|failure| failure.oracle == oracle);
+            Verdict::new(oracle, checked, failures.map(|failure| failure.text.clone()).collect())
         };
         vec![judge(SPLITS, steps), judge(DEATHS, nodes), Verdict::new("nothing panics", nodes, self.panics())]
     }
 
-    /// Converts the alarms to entries for the HTML report. `start` is the start time of the run.
-    pub fn alarms(&self, start: Instant) -> impl Iterator<Item = Entry> {
-        self.alarms.iter().map(move |Alarm { at, node, text, .. }| {
+    /// Converts the failures to entries for the HTML report. `start` is the start time of the run.
+    pub fn alerts(&self, start: Instant) -> impl Iterator<Item = Entry> {
+        self.failures.iter().map(move |Failure { at, node, text, .. }| {
             let at_us = at.saturating_duration_since(start).as_micros() as u64;
-            entry(at_us, *node, What::Alarm, text.lines().next().unwrap_or_default())
+            entry(at_us, *node, What::Alert, text.lines().next().unwrap_or_default())
         })
     }
 

@@ -159,8 +159,8 @@ impl Timeline {
         for expect in &scenario.expects {
             match (expect.oracle, &expect.kind) {
                 (Expectation::Converged, _) => {}
-                (Expectation::Alarm, Some(kind)) => {
-                    self.skip(&format!("expected alarm {kind}: alarms are not checked"));
+                (Expectation::Alert, Some(kind)) => {
+                    self.skip(&format!("expected alert {kind}: alerts are not checked"));
                 }
                 (other, _) => {
                     self.skip(&format!("expected {other:?}: the paths inside a real node are not visible"));

@@ -26,14 +26,14 @@ use crate::terminal::signals::{Signals, stopped};
 #[command(after_long_help = "\
 Examples:
   folkmoot demo
-  folkmoot demo --keep                       keep the nodes running, to try commands on them
+  folkmoot demo --keep  # keep the nodes running, to try commands on them
   folkmoot demo --json | jq .healed_ms")]
 pub struct DemoArgs {
     /// Keep the cluster running at the end, until Ctrl-C
     #[arg(long)]
     keep: bool,
-    /// The store: sled, redb or memory
-    #[arg(long, value_name = "sled|redb|memory", value_parser = ["sled", "redb", "memory"])]
+    /// The store of the nodes
+    #[arg(long, value_parser = ["sled", "redb", "memory"])]
     store: Option<String>,
 }
 

@@ -21,7 +21,7 @@ use crate::terminal::signals::Signals;
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot sim run simulations                                   every scenario, its own seeds
+  folkmoot sim run simulations  # every scenario, its own seeds
   folkmoot sim run simulations/everything-at-once.toml --seeds 1..5000
   folkmoot sim replay simulations/split-brain-heals.toml --seed 13
   folkmoot sim report simulations/split-brain-heals.toml --seed 13 --out run.html")]

@@ -81,6 +81,9 @@ impl std::str::FromStr for AlertSettings {
 fn without_value(message: &str) -> String {
     match message.rsplit_once(", expected ").filter(|_| !message.starts_with("unknown field")) {
         Some((_, "struct RuleSpec")) => "a rule must be a table. Put all other keys before the rules".to_owned(),
+        Some((_, "f64")) => "the value must be a number, without quotes".to_owned(),
+        Some((_, "a string")) => "the value must be a text in quotes. A duration has a unit, like \"5m\"".to_owned(),
+        Some((_, "a map")) => "the value must be a table, like [rules.NAME] or labels = { a = \"b\" }".to_owned(),
         Some((_, expected)) => format!("the value must be {expected}"),
         None => message.to_owned(),
     }

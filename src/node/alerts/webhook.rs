@@ -3,7 +3,7 @@
 //! The node sends one notification at a time, so they arrive in order. The queue is only in memory.
 //! The outbox remembers which firing alerts it has queued. So a webhook that was down, or is new, still gets them.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::error::Error;
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::contract::{AlertNotification, AlertSeverity, AlertState, WebhookStatu
 use crate::domain::alerts::Alert;
 use crate::node::Node;
 
-/// A notification has about 1 KB. If the queue is full, the oldest notification is dropped.
+/// A notification has about 1 KB. If the queue is full, a notification is dropped.
 const QUEUE_MAX: usize = 256;
 /// The pauses between these attempts take about four minutes: 0.5 + 1 + … + 32 + 3 × 60 s.
 const ATTEMPTS_MAX: u32 = 11;
@@ -84,11 +84,10 @@ impl Outbox {
         if alert.state == AlertState::Firing {
             queue.queued.insert(key, Queued { id: id.clone(), severity: alert.severity });
         }
-        if queue.waiting.len() == QUEUE_MAX {
-            queue.waiting.pop_front();
-            queue.status.dropped += 1;
-        }
         queue.waiting.push_back(notification);
+        if queue.waiting.len() > QUEUE_MAX {
+            queue.drop_one();
+        }
         self.filled.notify_one();
     }
 
@@ -152,6 +151,18 @@ impl Outbox {
 impl Queue {
     fn wants(&self, severity: AlertSeverity) -> bool {
         self.webhook.as_ref().is_some_and(|webhook| severity >= webhook.severity)
+    }
+
+    /// Drops the oldest notification that is outdated by a later one. So an alert that flaps cannot displace others.
+    /// Without such a notification, drops the oldest. The next evaluation queues it again if its alert still fires.
+    fn drop_one(&mut self) {
+        let mut later = HashSet::new();
+        let alerts = self.waiting.iter().map(|notification| &notification.alert).enumerate().rev();
+        let outdated = alerts.filter(|&(_, alert)| !later.insert((&alert.kind, &alert.subject)));
+        let index = outdated.map(|(index, _)| index).min().unwrap_or(0);
+        let Some(dropped) = self.waiting.remove(index) else { return };
+        self.queued.retain(|_, queued| queued.id != dropped.id);
+        self.status.dropped += 1;
     }
 }
 
@@ -224,6 +235,22 @@ mod tests {
         let status = outbox.status().unwrap();
         assert_eq!((status.waiting, status.dropped), (QUEUE_MAX as u64, 2));
         assert_eq!(outbox.take().unwrap().id, "2");
+    }
+
+    #[test]
+    fn a_full_queue_does_not_lose_a_firing_alert() {
+        let fired = Evaluator::default().evaluate(vec![Condition::new("fenced", "")], Now { wall_ms: 0, mono_us: 0 });
+        for (subjects, first, is_queued_again) in [(1, "fenced", false), (QUEUE_MAX, "lag", true)] {
+            let outbox = Outbox::default();
+            outbox.configure("webhook = 'http://127.0.0.1:1/'".parse::<AlertSettings>().unwrap().webhook);
+            let others = (0..QUEUE_MAX).map(|n| ("lag", (n % subjects).to_string()));
+            for (id, (kind, subject)) in [("fenced", String::new())].into_iter().chain(others).enumerate() {
+                let alert = AlertView { kind: kind.into(), subject, ..AlertView::default() };
+                outbox.push(AlertNotification { id: id.to_string(), alert, ..AlertNotification::default() });
+            }
+            assert_eq!(outbox.take().unwrap().alert.kind, first);
+            assert_eq!(outbox.lacks(&fired[0]), is_queued_again);
+        }
     }
 
     #[test]

@@ -59,7 +59,11 @@ impl Node {
     ) -> (Vec<Conflict>, Option<String>) {
         let now_ms = self.now().wall_ms;
         let replica = self.inner.replica.read();
-        let listed = replica.conflicts().above(filter.after.as_deref());
+        let (all, after) = (replica.conflicts(), filter.after.as_deref());
+        let listed: Box<dyn Iterator<Item = &Conflict>> = match filter.status {
+            Some(status) => Box::new(all.with_status(status, after)),
+            None => Box::new(all.above(after)),
+        };
         let listed = listed.filter(|conflict| filter.takes(conflict, now_ms) && wanted(&conflict.document));
         page(listed.cloned(), limit, |conflict| &conflict.id)
     }

@@ -28,12 +28,12 @@ pub enum Resolution {
     With(Resolver),
 }
 
-/// The result of resolving a conflict, or of a preview.
+/// The result of resolving a conflict, or of a dry run.
 #[derive(Debug, Clone)]
 pub struct Resolved {
     pub conflict: Conflict,
     pub value: Json,
-    /// `None` if this was a preview and nothing was written.
+    /// `None` if this was a dry run and nothing was written.
     pub receipt: Option<Receipt>,
 }
 
@@ -53,13 +53,13 @@ struct Overruled {
 }
 
 impl Node {
-    /// Resolves a conflict. A preview writes nothing.
+    /// Resolves a conflict. A dry run writes nothing.
     pub async fn resolve(
         &self,
         id: &str,
         resolution: &Resolution,
         by: &str,
-        preview: bool,
+        dry_run: bool,
         durability: Durability,
     ) -> Result<Resolved, ResolveError> {
         // Read everything under one lock. The etag and the siblings must come from the same version of the document.
@@ -72,7 +72,7 @@ impl Node {
             })
         };
         let (conflict, value, etag, contested) = found.ok_or_else(|| self.missing_conflict(id))??;
-        if preview {
+        if dry_run {
             return Ok(Resolved { conflict, value, receipt: None });
         }
         let field = conflict.field.clone().unwrap_or_default();

@@ -3,7 +3,7 @@
 //! Writes do nothing for this copy. Each search first brings it up to date, from the ring of changed names. It reads
 //! all documents instead at the first search, after the ring has dropped a change, and after a new schema or policy.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 
@@ -20,21 +20,44 @@ use crate::query::{Fields, Reader};
 /// each document. So it needs less memory than its documents.
 const MATRICES_MAX: usize = 32;
 
-/// The matrices of a node. The most recently used one comes last.
+/// The matrices of a node.
+///
+/// A new matrix replaces the one with the lowest *worth*: its number of rows, plus the floor at its last use. The floor
+/// is the worth of the last matrix that was dropped. So searches in empty or small fields do not push out a large
+/// matrix, but an unused one goes in the end. This is the algorithm GreedyDual (Young, 1994).
 #[derive(Debug, Default)]
-pub(super) struct Matrices(Mutex<VecDeque<Arc<Matrix>>>);
+pub(super) struct Matrices(Mutex<Kept>);
+
+#[derive(Debug, Default)]
+struct Kept {
+    /// Each matrix with the floor at its last use. The most recently used one comes last.
+    all: Vec<(usize, Arc<Matrix>)>,
+    floor: usize,
+}
 
 impl Matrices {
     pub fn of(&self, collection: &str, field: &str) -> Arc<Matrix> {
-        let mut all = self.0.lock();
-        let known = all.iter().position(|matrix| matrix.collection == collection && matrix.field == field);
-        let matrix = known.and_then(|at| all.remove(at)).unwrap_or_else(|| Arc::new(Matrix::new(collection, field)));
-        let oldest = (all.len() == MATRICES_MAX).then(|| all.pop_front());
-        all.push_back(matrix.clone());
+        let mut kept = self.0.lock();
+        let known = kept.all.iter().position(|(_, matrix)| matrix.collection == collection && matrix.field == field);
+        let matrix = known.map_or_else(|| Arc::new(Matrix::new(collection, field)), |at| kept.all.remove(at).1);
+        let dropped = kept.make_room();
+        let floor = kept.floor;
+        kept.all.push((floor, matrix.clone()));
         // Freeing a large matrix takes milliseconds, so do it without the lock.
-        drop(all);
-        drop(oldest);
+        drop(kept);
+        drop(dropped);
         matrix
+    }
+}
+
+impl Kept {
+    fn make_room(&mut self) -> Option<Arc<Matrix>> {
+        if self.all.len() < MATRICES_MAX {
+            return None;
+        }
+        let (worth, at) = self.all.iter().map(|(floor, matrix)| floor + matrix.rows.read().len()).zip(0..).min()?;
+        self.floor = self.floor.max(worth);
+        Some(self.all.remove(at).1)
     }
 }
 
@@ -185,8 +208,26 @@ fn changed(walk: &Walk<'_>, mut count: u64, end: u64) -> Option<BTreeSet<Arc<str
 mod tests {
     use serde_json::json;
 
+    use super::*;
     use crate::contract::{Embedding, NearestQuery};
     use crate::node::{DocumentWrite, Durability, Node, WriteBody};
+
+    #[test]
+    fn empty_fields_never_push_out_a_matrix_and_small_ones_do_so_late() {
+        let matrices = Matrices::default();
+        let search = |field: String, rows: usize| {
+            let row =
+                |n: usize| (n.to_string().into(), Row { embeddings: Err(VectorError::Zero), version: None, round: 0 });
+            let matrix = matrices.of("notes", &field);
+            matrix.rows.write().extend((0..rows).map(row));
+            Arc::downgrade(&matrix)
+        };
+        let large = search("large".to_owned(), 10);
+        for (rows, rounds, stays) in [(0, 20, true), (1, 5, true), (1, 10, false)] {
+            (0..rounds * MATRICES_MAX).for_each(|n| drop(search(format!("{rows} {rounds} {n}"), rows)));
+            assert_eq!(large.upgrade().is_some(), stays, "{rounds} rounds with {rows} rows");
+        }
+    }
 
     #[tokio::test]
     async fn a_search_sees_the_changes_that_the_ring_has_dropped() {

@@ -185,7 +185,7 @@ fn alive(view: &Value) -> usize {
 fn summary(view: &Value) -> String {
     let short = |key: &str| view[key].as_str().unwrap_or_default().chars().take(8).collect::<String>();
     format!(
-        "{}: clock {} state {} alive {} partitioned {} documents {} cells {} entries {} alarms {}",
+        "{}: clock {} state {} alive {} partitioned {} documents {} cells {} entries {} alerts {}",
         view["name"],
         short("clock_digest"),
         short("state_digest"),
@@ -194,7 +194,7 @@ fn summary(view: &Value) -> String {
         view["documents"],
         view["cells"],
         view["entries"],
-        view["alarms"],
+        view["alerts"],
     )
 }
 

@@ -160,6 +160,24 @@ async fn a_command_reads_the_terminal_and_gets_ctrl_c() {
 }
 
 #[tokio::test]
+async fn an_import_restores_a_missing_record_but_does_not_rewind_one() {
+    let [old, new] = [Cluster::start(1).await, Cluster::start(1).await];
+    lock_run(&old[0], "l --once 01", &["true"]).await.ok();
+    let backup = old.dir().join("backup");
+    std::fs::write(&backup, old[0].cli(&["export"]).await.ok()).unwrap();
+    let import = async || new[0].cli(&["import", backup.to_str().unwrap()]).await;
+    let start = async |period: &str| lock_run(&new[0], &format!("l --once {period}"), &["echo", "ran"]).await;
+    import().await.ok();
+    assert_eq!((start("01").await.ok(), start("02").await.ok()), ("", "ran\n"));
+    assert!(import().await.stderr.contains("runs"), "the import must report the record that it kept");
+    assert_eq!(start("02").await.ok(), "");
+    // Now only the voters have the record.
+    new[0].cli(&["del", "locks/l"]).await.ok();
+    import().await;
+    assert_eq!(start("02").await.ok(), "");
+}
+
+#[tokio::test]
 async fn a_command_inherits_the_settings_of_the_caller_and_not_those_of_the_allocator() {
     let cluster = Cluster::start(1).await;
     let settings = ["sh", "-c", "grep -E 'THP_enabled|SigBlk' /proc/self/status; cat /proc/self/limits"];

@@ -80,14 +80,14 @@ async fn a_first_host_that_lost_its_directory_stops_when_the_members_look_for_it
     let marker = launch.data_dir.join("second-cluster");
     assert!(launch.refused().await.failed(DENIED).contains(&format!("delete {}", marker.display())));
 
-    // The operator keeps the new cluster. It is no longer new, so a claim only raises an alarm.
+    // The operator keeps the new cluster. It is no longer new, so a claim only raises an alert.
     fs::remove_file(marker).unwrap();
     restart(&mut cluster[1], &[]).await;
     let kept = launch.start().await;
-    let has_alarm = |view: &serde_json::Value| view["alarms"].to_string().contains("second_cluster");
-    kept.http.shows("/v1/cluster", has_alarm).await;
+    let has_alert = |view: &serde_json::Value| view["alerts"].to_string().contains("second_cluster");
+    kept.http.shows("/v1/cluster", has_alert).await;
     // This node may have the only copy of its documents.
-    kept.http.shows("/v1/cluster", |view| view["alarms"].to_string().contains("`folkmoot export`")).await;
+    kept.http.shows("/v1/cluster", |view| view["alerts"].to_string().contains("`folkmoot export`")).await;
     kept.http.post("/v1/locks/l", json!({ "holder": "h", "lease_ms": 1_000 })).await.ok();
 }
 

@@ -69,6 +69,15 @@ async fn a_tool_does_only_what_its_token_allows() {
 }
 
 #[tokio::test]
+async fn not_even_an_admin_can_change_a_system_collection_with_a_tool() {
+    let cluster = Cluster::start(1).await;
+    for document in ["tokens/mine", "members/a"] {
+        let write = request("write_document", json!({ "document": document, "set": { "role": "admin" } }));
+        assert!(failed(post(&cluster[0].http, &[], write).await.ok()).contains("cannot change the system collection"));
+    }
+}
+
+#[tokio::test]
 async fn a_lock_does_not_stay_with_a_client_that_has_disconnected() {
     let cluster = Cluster::start(1).await;
     let http = &cluster[0].http;

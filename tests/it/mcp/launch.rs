@@ -12,7 +12,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
 use super::agent::{call, entity, failed, post, relation, request, succeeded};
-use crate::harness::{Cluster, Ended, LIMIT, program, run_with_input};
+use crate::harness::{Cluster, Ended, Http, LIMIT, Reaped, eventually, free_port, program, run_with_input};
 
 /// The settings of a user who has never run a node. Dropping it stops the node.
 struct User {
@@ -116,6 +116,25 @@ async fn clients_that_start_together_share_one_node_which_outlives_them() {
 }
 
 #[tokio::test]
+async fn other_users_need_a_token_for_a_started_node_unless_its_settings_trust_them() {
+    for (setting, status) in [("", 401), ("trust_loopback = 'on'", 200)] {
+        let (cluster, api) = (Cluster::empty().await, format!("127.0.0.1:{}", free_port()));
+        let user = User::new(&cluster, &api);
+        let settings = fs::read_to_string(&user.config).unwrap().replace("trust_loopback = 'off'", setting);
+        fs::write(&user.config, settings).unwrap();
+        // Skip the first step of the command, because it would try the default port.
+        let mut detach = program();
+        detach.args(["mcp", "detach"]).arg(cluster.dir().join("mcp.log")).env("FOLKMOOT_CONFIG", &user.config);
+        let _node = Reaped(detach.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+        let http = Http::new(&format!("http://{api}"));
+        let read = async || http.send("GET", "/v1/docs/memory", &[], "").await.ok().map(|reply| reply.status);
+        eventually("an answer", read, Option::is_some).await;
+        assert_eq!(read().await, Some(status));
+        assert_eq!(user.run(&["mcp", "export"]).await.ok(), "");
+    }
+}
+
+#[tokio::test]
 async fn a_restart_after_an_upgrade_keeps_the_log_and_limits_its_size() {
     let cluster = Cluster::empty().await;
     let user = User::new(&cluster, "127.0.0.1:0");
@@ -145,6 +164,9 @@ async fn a_client_that_closes_stdin_stops_waiting_for_a_lock() {
     let http = &cluster[0].http;
     call(http, "acquire_lock", json!({ "name": "l", "holder": "ada" })).await;
     let mut agent = Agent::start("FOLKMOOT_API", &http.base).await;
+    agent.send(request("acquire_lock", json!({ "name": "l", "holder": "bob" }))).await;
+    let held = failed(agent.answer().await);
+    assert!(held.contains("`ada` has the lock") && held.contains("`wait_seconds`") && !held.contains("--"), "{held}");
     agent.send(request("acquire_lock", json!({ "name": "l", "holder": "bob", "wait_seconds": 30 }))).await;
     http.shows("/v1/locks/l", |lock| lock["waiting"] != json!([])).await;
     drop(agent.child.stdin.take());

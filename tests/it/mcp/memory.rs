@@ -97,6 +97,18 @@ async fn a_deletion_spares_a_creation_that_it_has_not_seen() {
     assert_eq!(call(east, "read_graph", json!({})).await["entities"], expected);
 }
 
+/// Some clients send each argument without a type as a string.
+#[tokio::test]
+async fn each_argument_of_a_tool_has_a_type() {
+    let cluster = Cluster::start(1).await;
+    let list = post(&cluster[0].http, &[], json!({ "jsonrpc": "2.0", "id": 1, "method": "tools/list" })).await.ok();
+    for tool in list["result"]["tools"].as_array().unwrap() {
+        for (name, schema) in tool["inputSchema"]["properties"].as_object().unwrap() {
+            assert!(schema["type"].is_string() || schema["anyOf"].is_array(), "{} {name}: {schema}", tool["name"]);
+        }
+    }
+}
+
 #[tokio::test]
 async fn a_deletion_hides_concurrent_relations_and_two_types_are_a_conflict() {
     let cluster = Cluster::start(2).await;

@@ -107,6 +107,7 @@ async fn a_flood_is_slowed_down_and_bad_frames_close_their_connection() {
     for bytes in [exabytes, fragments] {
         let mut peer = Peer::open(http).await;
         peer.socket.get_mut().write_all(&bytes).await.unwrap();
+        assert_eq!(peer.frame().await["problem"]["status"], 413);
         assert_eq!(peer.frame().await, json!({ "closed": 1009 }));
     }
 }

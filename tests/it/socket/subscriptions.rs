@@ -94,7 +94,7 @@ async fn conflicts_and_alerts_follow_a_partition_and_a_clock_refuses_a_node_that
     cluster.schema("things", MANUAL).await;
     let mut alerted = Peer::open(http).await;
     alerted.subscribe(alerts.clone()).await;
-    assert_eq!(alerted.expect(&["alerts"]).await["alarms"], json!([]));
+    assert_eq!(alerted.expect(&["alerts"]).await["alerts"], json!([]));
     alerted.expect(&["synced"]).await;
     let (calm, conflicts) = (alerted.position.clone(), json!({ "kind": "conflicts", "prefix": "things/" }));
     let mut live = Peer::open(http).await;
@@ -105,10 +105,10 @@ async fn conflicts_and_alerts_follow_a_partition_and_a_clock_refuses_a_node_that
     for (node, name) in [(0, "things/a"), (0, "things/b"), (2, "things/a"), (2, "things/b")] {
         cluster.http(node).put(name, json!({ "f": node })).await.ok();
     }
-    assert_eq!(alerted.expect(&["alerts"]).await["alarms"][0]["kind"], "voter_lost");
+    assert_eq!(alerted.expect(&["alerts"]).await["alerts"][0]["kind"], "voter_lost");
     let mut alerted = Peer::open(http).await;
     alerted.subscribe(since(&alerts, &calm)).await;
-    assert_eq!(alerted.expect(&["alerts"]).await["alarms"][0]["kind"], "voter_lost");
+    assert_eq!(alerted.expect(&["alerts"]).await["alerts"][0]["kind"], "voter_lost");
     let mut west = Peer::open(http).await;
     west.subscribe(docs("things/a")).await;
     let moved = json!({ "kind": "docs", "prefix": "things/a", "clock": west.expect(&["enter a"]).await["clock"] });

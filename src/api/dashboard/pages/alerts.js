@@ -1,7 +1,7 @@
 // The alerts of this node, its health score, and its rules.
 
 import { useAnswer } from '../api.js';
-import { alarms } from '../live.js';
+import { alerts } from '../live.js';
 import { PagedTable } from '../parts/listing.js';
 import { duration, many, names, number, time, words } from '../parts/text.js';
 import { Card, Table, badge, code, html, prose, shown } from '../parts/view.js';
@@ -45,7 +45,7 @@ const RULES = {
 
 export function Alerts() {
   // A new `version` reads the lists at once when an alert fires or ends.
-  const options = { everyMs: EVERY_MS, version: alarms.value.data?.map(({ kind, subject }) => kind + subject).join() };
+  const options = { everyMs: EVERY_MS, version: alerts.value.data?.map(({ kind, subject }) => kind + subject).join() };
   const [list, rules] = [useAnswer('v1/alerts', options), useAnswer('v1/alerts/rules', options)];
   const ownFirst = ({ rules }) => [...rules].sort((a, b) => a.built_in - b.built_in);
   return html`<p class="muted">Each node has its own alerts. These are the alerts of this node.</p>

@@ -59,7 +59,7 @@ function outcome({ resolver, status, siblings: [newest, next] = [] }) {
 function Sibling({ conflict, sibling, path, onDone }) {
   const other = conflict.siblings.find(({ dot }) => dot !== sibling.dot) ?? sibling;
   const body = { choose: sibling.dot, by: 'dashboard' };
-  const send = (isPreview) => request('POST', `${path}/resolve?preview=${isPreview}`, { body });
+  const send = (isPreview) => request('POST', `${path}/resolve?dry_run=${isPreview}`, { body });
   const show = ({ value }) => html`<div class="siblings">
     <div><h3>Readers see now</h3>${marked(conflict.value, value)}</div>
     <div><h3>Readers will see</h3>${marked(value, conflict.value)}</div>

@@ -1,7 +1,7 @@
 // The conflicts that wait for a person, and those that a rule has resolved.
 
 import { useComputed } from '../vendor/signals.js';
-import { conflicts, CONFLICTS_MAX, lag } from '../live.js';
+import { conflicts, lag } from '../live.js';
 import { link } from '../route.js';
 import { isAway } from '../parts/fleet.js';
 import { PagedTable } from '../parts/listing.js';
@@ -22,17 +22,17 @@ const COLUMNS = {
 export function Conflicts() {
   // The lag changes several times per second. The tables render again only if this answer changes.
   const isSplit = useComputed(() => lag.value.data?.members.some(isAway)).value;
-  return shown(conflicts.value, ({ waiting, settled }) => [
+  return shown(conflicts.value, ({ waiting, settled, hasMore }) => [
     isSplit && html`<p class="note">
       Some members are unreachable. Conflicts with their writes appear when they connect again.
     </p>`,
-    group('Waiting for a decision', waiting, 'No conflict waits for a decision.'),
-    group('Resolved by a rule', settled, 'No conflict is resolved by a rule.'),
+    group('Waiting for a decision', waiting, hasMore.waiting, 'No conflict waits for a decision.'),
+    group('Resolved by a rule', settled, hasMore.settled, 'No conflict is resolved by a rule.'),
   ]);
 }
 
-function group(title, rows, none) {
-  return html`<${Card} title="${title} · ${number(rows.length)}${rows.length >= CONFLICTS_MAX ? ' or more' : ''}">
+function group(title, rows, hasMore, none) {
+  return html`<${Card} title="${title} · ${hasMore ? 'over ' : ''}${number(rows.length)}">
     <${PagedTable} label=${title} columns=${COLUMNS} rows=${rows} none=${none} />
   <//>`;
 }

@@ -1,7 +1,7 @@
 // The state of the fleet on one page: missing writes, conflicts and recent changes.
 
 import { useAnswer } from '../api.js';
-import { alarms, conflicts, lag, silentSince } from '../live.js';
+import { alerts, conflicts, lag, silentSince } from '../live.js';
 import { link } from '../route.js';
 import { Charts } from '../parts/chart.js';
 import { fieldChanges } from '../parts/diff.js';
@@ -18,8 +18,8 @@ const ROUTINE = /^(members|workers|partitions)\//;
 
 export function Overview() {
   // The WebSocket sends the firing alerts. The health score changes with them.
-  const { data } = useAnswer('v1/alerts', { version: alarms.value, everyMs: ALERTS_EVERY_MS });
-  const firing = alarms.value.data ?? [];
+  const { data } = useAnswer('v1/alerts', { version: alerts.value, everyMs: ALERTS_EVERY_MS });
+  const firing = alerts.value.data ?? [];
   return html`<${Verdict} firing=${firing} />
     <div class="columns">
       <div class="stack">
@@ -47,11 +47,13 @@ function Verdict({ firing }) {
       <strong>${page ? html`<a href=${link(page)}>${title}</a>` : title}.</strong> ${prose(advice)}
     </p>`)}
     ${settled > 0 && html`<p>
-      ${many(settled, 'conflict')} ${settled === 1 ? 'was' : 'were'} settled automatically.
+      ${over('settled')}${many(settled, 'conflict')} ${settled === 1 ? 'was' : 'were'} resolved by a rule.
       ${' '}<a href=${link('conflicts')}>Review ${settled === 1 ? 'it' : 'them'}</a>.
     </p>`}
   </div>`;
 }
+
+const over = (list) => (conflicts.value.data.hasMore[list] ? 'Over ' : '');
 
 /** Lists what is wrong and what to do, the most urgent first. */
 function findings(members, voters, firing) {
@@ -63,7 +65,7 @@ function findings(members, voters, firing) {
   const away = members.filter(isAway);
   const behind = members.filter((member) => isReached(member) && member.behind);
   const [waiting, notReady] = [conflicts.value.data?.waiting.length, lag.value.data.not_ready?.[0]];
-  const alerts = firing.filter(({ severity }) => severity !== 'info');
+  const serious = firing.filter(({ severity }) => severity !== 'info');
   const found = [
     notReady && {
       tone: 'bad',
@@ -89,20 +91,20 @@ function findings(members, voters, firing) {
     },
     waiting > 0 && {
       tone: 'warn',
-      title: `${many(waiting, 'conflict')} ${waiting === 1 ? 'waits' : 'wait'} for a decision`,
+      title: `${over('waiting')}${many(waiting, 'conflict')} ${waiting === 1 ? 'waits' : 'wait'} for a decision`,
       advice: 'Compare the values, and keep one.',
       page: 'conflicts',
     },
-    alerts.length > 0 && {
-      tone: alerts.some(({ severity }) => severity === 'critical') ? 'bad' : 'warn',
-      title: `This node has ${many(alerts.length, 'alert')}`,
+    serious.length > 0 && {
+      tone: serious.some(({ severity }) => severity === 'critical') ? 'bad' : 'warn',
+      title: `This node has ${many(serious.length, 'alert')}`,
       advice: '',
       page: 'alerts',
     },
   ].filter(Boolean).sort((a, b) => (b.tone === 'bad') - (a.tone === 'bad'));
   if (found.length) return found;
   // A missing answer may hide a problem.
-  if (!voters || !conflicts.value.data || !alarms.value.data) {
+  if (!voters || !conflicts.value.data || !alerts.value.data) {
     return [{ tone: '', title: 'Checking the fleet…', advice: 'The page waits for the voters, conflicts and alerts.' }];
   }
   const reached = members.filter(isReached).length;
@@ -131,11 +133,12 @@ function Fleet() {
 }
 
 function Conflicts() {
-  return shown(conflicts.value, ({ waiting, settled }) => {
+  return shown(conflicts.value, ({ waiting, settled, hasMore }) => {
     const all = [...waiting, ...settled];
     const isSplit = lag.value.data?.members.some(isAway);
     const none = isSplit ? 'None so far. Conflicts can appear when the nodes connect again.' : 'No conflicts.';
-    return lines(all, none, (conflict) => html`${conflictLink(conflict)} ${badge(conflict.status)}`);
+    const line = (conflict) => html`${conflictLink(conflict)} ${badge(conflict.status)}`;
+    return lines(all, none, line, hasMore.waiting || hasMore.settled);
   });
 }
 

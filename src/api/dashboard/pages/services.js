@@ -11,8 +11,12 @@ const COLUMNS = {
   Available: ({ available }) => (available ? 'yes' : 'no'),
   Breaker: ({ breaker }) => badge(breaker),
   Failures: ({ failures }) => failures,
-  'Last check': ({ last_check: check }) => (check ? `${duration(check.age_ms)} ago, by ${check.node}` : 'never'),
+  'Last check': ({ last_check: check }) =>
+    check ? `${answer(check.answer)}, ${duration(check.age_ms)} ago, by ${check.node}` : 'never',
 };
+
+/** For example `timed out`, or `bad status 503`. */
+const answer = ({ outcome, code }) => `${outcome.replaceAll('_', ' ')} ${code ?? ''}`.trim();
 
 export function Services() {
   return html`<${Listing} label="Services" path="v1/services" watch="services/" everyMs=${TIMED_REFRESH_MS}

@@ -15,9 +15,14 @@ const COLUMNS = {
   Worker: ({ worker }) => worker,
   Attempt: (task) => `${task.attempt} of ${task.max_attempts}`,
   Created: (task) => time(task.created_ms),
-  Details: ({ error, result, progress, payload }) =>
-    error ? code(cut(error, 120)) : code(json(result ?? progress ?? payload ?? undefined, 60)),
+  Details: details,
 };
+
+function details(task) {
+  if (task.error) return code(`error: ${cut(task.error, 120)}`);
+  const field = ['result', 'progress', 'payload'].find((name) => task[name] != null);
+  return field && code(`${field}: ${json(task[field], 60)}`);
+}
 
 export function Tasks({ state = '' }) {
   return html`<div class="tabs">

@@ -81,7 +81,7 @@ impl Live {
 
     /// True if the node has missed a rotation of the cluster key.
     pub fn has_old_key(&self) -> bool {
-        self.view.alarms.iter().any(|alert| alert.kind == "key_rotated")
+        self.view.alerts.iter().any(|alert| alert.kind == "key_rotated")
     }
 }
 

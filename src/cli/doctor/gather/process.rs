@@ -1,16 +1,15 @@
 //! Finds the process of the node, and reads its limits from `/proc`.
 
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, ErrorKind, Read};
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
 use super::bounded::Probe;
+use crate::terminal::listeners::{Listener, listeners};
 
-/// The state of a socket that listens, in `/proc/net/tcp`.
-const LISTEN: &str = "0A";
 /// A process id has at most 10 digits.
 const PID_BYTES_MAX: u64 = 32;
 
@@ -118,10 +117,7 @@ impl Process {
             resident_bytes: number(&status, "VmRSS:", 0)? << 10,
             host_memory_bytes: number(&memory, "MemTotal:", 0)? << 10,
             cgroup_memory_bytes: cgroup_limit(Path::new("/sys/fs/cgroup"), &text("cgroup").unwrap_or_default()),
-            listening_ports: ["net/tcp", "net/tcp6"]
-                .iter()
-                .flat_map(|name| listening(&dir.join(name), &open))
-                .collect(),
+            listening_ports: listening(&dir, &open),
         })
     }
 }
@@ -131,16 +127,10 @@ fn field<'a>(text: &'a str, label: &str, column: usize) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(label))?.split_whitespace().nth(column)
 }
 
-/// The ports in `table` on which one of the `open` files listens.
-fn listening(table: &Path, open: &[PathBuf]) -> Vec<u16> {
-    let port = |line: String| {
-        let columns: Vec<&str> = line.split_whitespace().collect();
-        let socket = || PathBuf::from(format!("socket:[{}]", columns.get(9).unwrap_or(&"")));
-        let is_own = *columns.get(3)? == LISTEN && open.contains(&socket());
-        u16::from_str_radix(columns[1].rsplit_once(':')?.1, 16).ok().filter(|_| is_own)
-    };
-    let lines = File::open(table).into_iter().flat_map(|table| BufReader::new(table).lines().map_while(Result::ok));
-    lines.filter_map(port).collect()
+/// The ports on which one of the `open` files of a process listens.
+fn listening(process: &Path, open: &[PathBuf]) -> Vec<u16> {
+    let is_own = |listener: &Listener| open.contains(&format!("socket:[{}]", listener.inode).into());
+    listeners(process).into_iter().filter(is_own).map(|listener| listener.port).collect()
 }
 
 /// `groups` is the text of `/proc/PID/cgroup`. Version 2 of cgroups has no controller in its line.

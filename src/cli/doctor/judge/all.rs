@@ -25,7 +25,7 @@ fn of_node(facts: &NodeFacts, synchronized: Finding) -> Vec<Finding> {
     let state = facts.failure.as_deref().map_or_else(|| node::state(presence, process, live), node::failed);
     let mut findings = vec![node::settings(config, has_key, presence), state, synchronized];
     findings.extend(live.iter().flat_map(|live| node::join_string(&settings.join, live.key.as_ref()?)));
-    findings.extend(live.iter().flat_map(|live| clock::skew(&live.offsets, settings.max_clock_skew_ms)));
+    findings.extend(live.iter().flat_map(|live| clock::skew(&live.offsets, settings.max_clock_skew.0)));
     match files {
         Ok(files) => {
             findings.extend([disk::space(&files.mount), disk::file_system(&files.mount, &settings.store)]);
@@ -64,7 +64,7 @@ fn of_other_node(NodeFacts { config, presence, process, live, .. }: &NodeFacts, 
     );
     let mut findings = vec![skipped, node::state(presence, process, live), synchronized];
     if let Ok(live) = live {
-        findings.extend(clock::skew(&live.offsets, settings.max_clock_skew_ms));
+        findings.extend(clock::skew(&live.offsets, settings.max_clock_skew.0));
         findings.extend(ports::members(live));
         findings.push(versions::node(&live.view.version));
         findings.extend(versions::members(live));
@@ -79,7 +79,7 @@ fn of_cluster(live: &Result<Live, Silence>) -> Vec<Finding> {
         Ok(live) => {
             findings.push(node::ready(&live.not_ready, live.view.has_cluster() && live.view.lacks_data));
             findings.extend(node::quorum_of(live));
-            findings.extend(node::alerts(&live.view.alarms));
+            findings.extend(node::alerts(&live.view.alerts));
         }
         Err(_) => findings.push(Check("cluster").unknown(
             "the quorum, the alerts, and the clocks and versions of the members need an answer from the node",

@@ -122,7 +122,7 @@ fn quorum(voters: &Probe<Voters>) -> Finding {
 
 /// Reports the latest firing alert of each kind. The check keeps its older name, because programs depend on it.
 pub fn alerts(alerts: &[AlertView]) -> Vec<Finding> {
-    let check = Check("cluster.alarms");
+    let check = Check("cluster.alerts");
     let latest: OrderedMap<&str, &AlertView> = alerts.iter().map(|alert| (alert.kind.as_str(), alert)).collect();
     let judge = |alert: &&AlertView| {
         let (level, fix) = advice(&alert.kind);
@@ -217,9 +217,9 @@ pub(super) mod tests {
     fn a_node_with_an_old_key_is_not_told_to_evict_or_to_recover() {
         let mut live = live(json!([{ "node": "a", "name": "a", "state": "down" }]), json!([]));
         assert!(quorum_of(&live).is_some() && !members(&live).is_empty());
-        live.view.alarms = vec![from_value(json!({ "kind": "key_rotated", "text": "" })).unwrap()];
+        live.view.alerts = vec![from_value(json!({ "kind": "key_rotated", "text": "" })).unwrap()];
         assert!(quorum_of(&live).is_none() && members(&live).is_empty());
-        alerts(&live.view.alarms)[0].assert(Level::Failure, &["/etc/folkmoot/join"]);
+        alerts(&live.view.alerts)[0].assert(Level::Failure, &["/etc/folkmoot/join"]);
     }
 
     #[test]

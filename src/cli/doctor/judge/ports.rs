@@ -63,7 +63,7 @@ pub fn members(live @ Live { view, peers, key, .. }: &Live) -> Vec<Finding> {
         let (name, peer) = (&member.name, peers.iter().flatten().find(|peer| peer.node == member.node));
         let error = peer.and_then(|peer| peer.last_error.as_deref()).unwrap_or("it does not answer");
         match member.state.as_str() {
-            "alive" | "left" => peer.filter(|peer| peer.lagging).map(|_| {
+            "alive" | "left" | "unlinked" => peer.filter(|peer| peer.lagging).map(|_| {
                 let text = format!("{name} is slow: it lacks {} of this node", many(member.lacks_of_us, "write"));
                 check.warning(text, format!("Run the doctor on {name}, and check the network between the hosts"))
             }),
@@ -90,7 +90,8 @@ pub fn members(live @ Live { view, peers, key, .. }: &Live) -> Vec<Finding> {
         findings.push(check.warning(format!("cannot join at {}: {error}", seed.address), fix));
     }
     if findings.is_empty() && view.has_cluster() {
-        findings.push(check.ok(format!("this node reaches all members ({})", view.alive())));
+        let all = if view.has_unlinked() { "all its peers" } else { "all members" };
+        findings.push(check.ok(format!("this node reaches {all} ({})", view.alive())));
     }
     findings
 }
@@ -132,7 +133,7 @@ mod tests {
         findings[0].assert(Level::Warning, &["cannot reach a: refused", "peers evict a"]);
         findings[1].assert(Level::Warning, &["b is slow", "9 writes"]);
         assert_eq!(findings.len(), 2);
-        members(&live(json!([member("c", "alive")]), json!([])))[0].assert(Level::Ok, &[]);
+        members(&live(json!([member("c", "alive"), member("e", "unlinked")]), json!([])))[0].assert(Level::Ok, &[]);
         let rotated = Live { key: Some(key(2)), ..live(json!([member("a", "down")]), json!([])) };
         members(&rotated)[0].assert(Level::Warning, &["cannot reach a", "missed a rotation", "folkmoot invite"]);
     }

@@ -32,8 +32,8 @@ pub struct LocksArgs {
     /// Run fewer rounds, with fewer samples
     #[arg(long)]
     quick: bool,
-    /// The store of the nodes: sled, redb or memory
-    #[arg(long, value_name = "sled|redb|memory", value_parser = ["sled", "redb", "memory"], default_value = "sled")]
+    /// The store of the nodes
+    #[arg(long, value_parser = ["sled", "redb", "memory"], default_value = "sled")]
     store: String,
     /// The cluster sizes
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "3,5", value_parser = clap::value_parser!(u8).range(3..=5))]

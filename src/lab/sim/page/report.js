@@ -7,7 +7,7 @@ import { go, Lanes, Legend, view, zoom } from './lanes.js';
 import { endUs, entries, faults, finding, firstAt, lab, ms, nodes, run, seed, steps } from './run.js';
 
 const LINES_MAX = 30;
-const TROUBLE = ['finding', 'alarm', 'fault', 'failed'];
+const TROUBLE = ['finding', 'alert', 'fault', 'failed'];
 const TITLE = `${run.scenario}, seed ${seed}${lab ? ', on real processes' : ''}`;
 
 function Report() {
@@ -97,11 +97,11 @@ function NearCursor() {
   return html`<${Card} title="Steps near the cursor">${list(near, 'This run has no steps.', cursor)}<//>`;
 }
 
-/** Lists the last steps of the node whose check failed. Without a failed check, lists the alarms. */
+/** Lists the last steps of the node whose check failed. Without a failed check, lists the alerts. */
 function Trouble() {
   if (!finding?.at_us) {
-    const alarms = entries.filter(({ what }) => what === 'alarm' || what === 'finding');
-    return html`<${Card} title="Alarms">${list(alarms.slice(0, LINES_MAX), 'No node raised an alarm.')}<//>`;
+    const alerts = entries.filter(({ what }) => what === 'alert' || what === 'finding');
+    return html`<${Card} title="Alerts">${list(alerts.slice(0, LINES_MAX), 'No node raised an alert.')}<//>`;
   }
   const matters = ({ node, peer, what }) => [node, peer].includes(finding.node) || ['fault', 'healed'].includes(what);
   const before = steps.slice(0, firstAt(steps, finding.at_us + 1)).filter(matters).slice(-LINES_MAX);

@@ -29,7 +29,7 @@ export const MARKS = {
   link: { says: 'A link opens or closes', colour: '--report', shape: box(2, 6), offset: -14 },
   start: { says: 'The node starts', colour: '--good', shape: play, offset: 0 },
   stop: { says: 'The node stops', colour: '--bad', shape: box(10, 10), offset: 0 },
-  alarm: { says: 'The node raises an alarm', colour: '--bad', shape: letter('!'), offset: -16 },
+  alert: { says: 'The node raises an alert', colour: '--bad', shape: letter('!'), offset: -16 },
 };
 
 /** The user cannot hide these symbols. */

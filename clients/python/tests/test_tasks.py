@@ -1,0 +1,24 @@
+"""Many workers share one client."""
+
+import asyncio
+
+from folkmoot_client import Client
+
+
+def test_idle_workers_leave_connections_for_other_requests(nodes: list[str]) -> None:
+    async def main() -> None:
+        # An idle worker waits for 30 s at the node.
+        async with Client(nodes) as client, asyncio.timeout(20):
+            await client.queue("busy").push(1)
+            task = await client.queue("busy").claim()
+            assert task
+            idle = [asyncio.create_task(client.queue("idle").claim()) for _ in range(110)]
+            # The first turn of the event loop sends the claims. The next request then queues behind them.
+            await asyncio.sleep(0)
+            await task.complete()
+            await client.put("reports/1", {})
+            for claim in idle:
+                claim.cancel()
+            await asyncio.gather(*idle, return_exceptions=True)
+
+    asyncio.run(main())

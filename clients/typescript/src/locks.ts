@@ -1,0 +1,145 @@
+// Runs a function under a lock.
+
+import { FolkmootError, LockLost, Refused } from "./errors.js";
+import { type Nodes, request, segment } from "./nodes.js";
+import { checkOptions } from "./options.js";
+import { scope, sleep } from "./retry.js";
+
+/** The longest time that a node waits for a lock. */
+const WAIT_MS_MAX = 30_000;
+/** The longest time that the client tries to release a lock. The end of the lease also frees the lock. */
+const RELEASE_MS_MAX = 5_000;
+
+export interface LockOptions {
+  /** The name that other users see. The default is random. */
+  holder?: string;
+  /** The default is 30 s. */
+  leaseMs?: number;
+  /** The time to wait while somebody else has the lock. The default has no limit. */
+  waitMs?: number;
+  /** Ends the wait for the lock, and aborts the signal of the handler. */
+  signal?: AbortSignal;
+}
+
+/** `token` is the fencing token. `signal` aborts if the lease is lost. */
+export type LockHandler<T> = (token: number, signal: AbortSignal) => T | Promise<T>;
+
+/** A lock of the cluster. `Client.lock` returns one. */
+export class Lock {
+  #nodes: Nodes;
+  #name: string;
+  #path: string;
+
+  constructor(nodes: Nodes, name: string) {
+    this.#nodes = nodes;
+    this.#name = name;
+    this.#path = `/v1/locks/${segment(name)}`;
+  }
+
+  /**
+   * Acquires the lock, calls `handler`, and releases the lock. Returns the result of the handler.
+   * Throws `Refused` with the code `held` if somebody else still has the lock after `waitMs`.
+   * Throws `LockLost` after the handler has ended, if the client could not renew the lease.
+   */
+  async run<T>(handler: LockHandler<T>, options: LockOptions = {}): Promise<T> {
+    checkOptions("run", options, ["holder", "leaseMs", "waitMs", "signal"]);
+    const { holder = `client-${randomHex(4)}`, leaseMs = 30_000, waitMs = Infinity, signal } = options;
+    const token = await this.#acquire(holder, leaseMs, waitMs, signal);
+    const lease = new Lease(this.#nodes, this.#name, this.#path, token, leaseMs);
+    try {
+      // The client does not know how long the grant was in transit. A renewal gives the lease a known start.
+      await lease.renew();
+      return await lease.guard(handler, signal);
+    } finally {
+      await lease.release();
+    }
+  }
+
+  async #acquire(holder: string, leaseMs: number, waitMs: number, signal?: AbortSignal): Promise<number> {
+    // With the request id, a repeat at any node keeps the place in the queue, or gets the same grant.
+    const body = { holder, lease_ms: leaseMs, request: randomHex(16) };
+    const deadline = performance.now() + waitMs;
+    for (;;) {
+      const leftMs = Math.max(deadline - performance.now(), 0);
+      const turnMs = Math.round(Math.min(leftMs, WAIT_MS_MAX));
+      const call = request("POST", this.#path, { body: { ...body, wait_ms: turnMs } });
+      try {
+        return (await this.#nodes.insist(call, turnMs + this.#nodes.timeoutMs, signal)).token;
+      } catch (error) {
+        if (!(error instanceof Refused && error.code === "held") || leftMs <= WAIT_MS_MAX) throw error;
+      }
+    }
+  }
+}
+
+class Lease {
+  private start = performance.now();
+
+  constructor(
+    private nodes: Nodes,
+    private name: string,
+    private path: string,
+    private token: number,
+    private lengthMs: number,
+  ) {}
+
+  async guard<T>(handler: LockHandler<T>, signal?: AbortSignal): Promise<T> {
+    // The renewals continue until the handler has ended, even after `signal` aborts.
+    const [work, renewals] = [scope([signal, this.nodes.closing.signal]), new AbortController()];
+    let lost: unknown;
+    const keeping = this.keep(renewals.signal).catch((error) => {
+      if (!renewals.signal.aborted) lost = error;
+      work.abort();
+    });
+    const [result] = await Promise.allSettled([(async () => handler(this.token, work.signal))()]);
+    const isLate = this.untilMs(1) < 0;
+    renewals.abort();
+    work.abort();
+    await keeping;
+    if (lost) throw lost;
+    if (result.status === "rejected") throw result.reason;
+    if (!isLate) return result.value;
+    throw new LockLost(`the lease of the lock ${this.name} ended before the handler. Did it block the event loop?`);
+  }
+
+  async renew(signal?: AbortSignal): Promise<void> {
+    const asked = performance.now();
+    try {
+      // The handler gets the last fifth of the lease to stop.
+      await this.call("PUT", this.untilMs(4 / 5), signal);
+    } catch (error) {
+      throw error instanceof FolkmootError ? new LockLost(`lost the lock ${this.name}: ${error.message}`) : error;
+    }
+    this.start = asked;
+  }
+
+  async release(): Promise<void> {
+    await this.call("DELETE", Math.min(this.untilMs(1), RELEASE_MS_MAX)).catch(() =>
+      this.nodes.warn(`could not release the lock ${this.name}: it is free when its lease has ended`),
+    );
+  }
+
+  private async keep(signal: AbortSignal): Promise<void> {
+    for (;;) {
+      await sleep(this.untilMs(1 / 3), signal);
+      if (signal.aborted) return;
+      await this.renew(signal);
+    }
+  }
+
+  private call(method: string, totalMs: number, signal?: AbortSignal): Promise<unknown> {
+    // A node that hangs must leave enough of the lease to ask another node.
+    const timeoutMs = Math.min(this.nodes.timeoutMs, Math.max(this.lengthMs / 5, 1_000));
+    return this.nodes.insist(request(method, this.path, { body: { token: this.token } }), timeoutMs, signal, totalMs);
+  }
+
+  /** The time until this share of the lease has passed. */
+  private untilMs(share: number): number {
+    return this.start + this.lengthMs * share - performance.now();
+  }
+}
+
+function randomHex(bytes: number): string {
+  const random = crypto.getRandomValues(new Uint8Array(bytes));
+  return Array.from(random, (byte) => byte.toString(16).padStart(2, "0")).join("");
+}

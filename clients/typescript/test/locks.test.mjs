@@ -1,0 +1,42 @@
+// Tests locks against a fake node. Run `tsc` first.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import test from "node:test";
+
+import { Client } from "../dist/client.js";
+import { LockLost } from "../dist/errors.js";
+
+const problem = (status, code) => Response.json({ type: `urn:folkmoot:${code}`, detail: code }, { status });
+
+/** `answer` gets all requests so far. If it returns nothing, the node grants the request. */
+function fake(answer) {
+  const sent = [];
+  async function fetch(_url, { method, body }) {
+    sent.push({ method, ...(await new Response(body).json()) });
+    return answer(sent) ?? Response.json({ token: 7 });
+  }
+  const options = { nodes: ["http://127.0.0.1:1", "http://127.0.0.1:2"] };
+  return [new Client(options, { fetch, unsent: () => undefined }), sent];
+}
+
+test("the client repeats its request with one id, and releases the lock after an error", async () => {
+  const [client, sent] = fake((sent) => [problem(504, "undecided"), problem(423, "held")][sent.length - 1]);
+  await assert.rejects(client.lock("l").run((token) => Promise.reject(new Error(`under ${token}`))), /under 7/);
+  assert.deepEqual(sent.map(({ method }) => method), ["POST", "POST", "POST", "PUT", "DELETE"]);
+  assert.match(sent[0].request, /^[0-9a-f]{32}$/);
+  assert.deepEqual([sent[1].request, sent[2].request], [sent[0].request, sent[0].request]);
+  await client.close();
+});
+
+test("the wait for a held lock ends", async () => {
+  const [client] = fake(() => problem(423, "held"));
+  await assert.rejects(client.lock("l").run(assert.fail, { waitMs: 0 }), { code: "held" });
+  await client.close();
+});
+
+test("the handler is told to stop if no node renews the lease", async () => {
+  const [client] = fake((sent) => (sent.length > 2 ? problem(503, "no-quorum") : undefined));
+  await assert.rejects(client.lock("l").run((_, signal) => once(signal, "abort"), { leaseMs: 500 }), LockLost);
+  await client.close();
+});

@@ -1,0 +1,57 @@
+//! Keeps the memories of the users of one host apart.
+//!
+//! By default, a node trusts every user of its host, and a command trusts whoever listens on the default port. A person
+//! who only adds an MCP server to a client has chosen neither of these.
+
+use std::path::Path;
+
+use rustix::process::geteuid;
+
+use crate::cli::config::Config;
+use crate::client::Client;
+use crate::terminal::api::ApiArg;
+use crate::terminal::exit::Error;
+use crate::terminal::listeners::{Listener, listeners};
+use crate::terminal::local::{self, socket_path};
+
+const API_PORT_DEFAULT: u16 = 7117;
+const PEER_PORT_DEFAULT: u16 = 7118;
+
+/// A client of this user's node, of the service, or of a node that root runs.
+pub(super) fn local_client(api: &ApiArg) -> Result<Client, Error> {
+    let is_of_stranger = |it: &Listener| it.port == API_PORT_DEFAULT && ![0, geteuid().as_raw()].contains(&it.user);
+    if local::means_service() || !on_this_host().iter().any(is_of_stranger) {
+        return api.client();
+    }
+    let Some(socket) = local::node()?.socket else {
+        return Err(Error::Usage(format!(
+            "another user listens on the port {API_PORT_DEFAULT}, and the socket of your node is off. Remove the \
+             setting `socket`, or name a node with --api"
+        )));
+    };
+    ApiArg { url: Some(format!("unix:{}", socket.display())), ..api.clone() }.client()
+}
+
+/// The flags for a node that `folkmoot mcp` starts. They replace only defaults, and never a setting of the user.
+pub(super) fn node_flags(Config { settings, given }: &Config) -> Vec<&'static str> {
+    let is_default = |key: &'static str| given[key].origin == "default";
+    let listeners = on_this_host();
+    let is_taken = |port: u16| listeners.iter().any(|it| it.port == port);
+    let mut flags = Vec::new();
+    // Without its socket, the node would also refuse its own user.
+    if is_default("trust_loopback") && socket_path(settings.socket.as_deref(), &settings.data_dir).is_some() {
+        flags.push("--trust-loopback=off");
+    }
+    if is_default("api") && is_taken(API_PORT_DEFAULT) {
+        flags.push("--api=127.0.0.1:0");
+    }
+    // A node with peers on other hosts has another default, and must keep its port.
+    if is_default("listen") && settings.listen == given["listen"].texts && is_taken(PEER_PORT_DEFAULT) {
+        flags.push("--listen=/ip4/127.0.0.1/tcp/0");
+    }
+    flags
+}
+
+fn on_this_host() -> Vec<Listener> {
+    listeners(Path::new("/proc/self"))
+}
