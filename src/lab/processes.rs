@@ -293,10 +293,6 @@ impl Process {
         self.child.id()
     }
 
-    pub fn pid(&self) -> Option<u32> {
-        self.child.id()
-    }
-
     pub fn signal(&self, number: Signal) {
         signal(&self.child, number);
     }
@@ -312,8 +308,9 @@ pub fn program() -> Result<PathBuf, Error> {
     std::env::current_exe().map_err(|error| Error::Failed(format!("cannot find this program: {error}")))
 }
 
-/// Starts a child process that ends when this process ends. The child's stderr goes to `log`. The child inherits no
-/// environment variables with the prefix `settings`, so only its arguments configure it.
+/// Starts a child process that is killed when its handle is dropped. After `kill -9` of this process, only a child that
+/// watches its parent ends. The child's stderr goes to `log`. The child inherits no environment variables with the
+/// prefix `settings`, so only its arguments configure it.
 pub fn spawn(mut command: Command, settings: &str, log: &Path) -> Result<Child, Error> {
     for (variable, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with(settings)) {
         command.env_remove(variable);
@@ -339,6 +336,15 @@ pub fn allocated_bytes(id: u32) -> Option<u64> {
 /// The most memory that a process has allocated so far. This assumes that it has unmapped no file.
 pub fn peak_allocated_bytes(id: u32) -> Option<u64> {
     Some(status_bytes(id, "VmHWM:")?.saturating_sub(status_bytes(id, "RssFile:")?))
+}
+
+/// The time that all threads of a process have spent in the program and in the kernel. Linux counts it in steps of
+/// 10 ms.
+pub fn processor_s(id: u32) -> Option<f64> {
+    let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
+    // The fields 14 and 15 are the two times. Field 2 can contain spaces.
+    let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
+    times.map(|ticks| Some(ticks.parse::<f64>().ok()? / 100.0)).sum()
 }
 
 fn status_bytes(id: u32, name: &str) -> Option<u64> {

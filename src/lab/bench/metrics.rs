@@ -14,10 +14,10 @@ use serde_json::json;
 
 use super::command::profile;
 use super::figure::{Figure, Target, table};
+use super::scratch::Scratch;
 use super::writes::{Protocol, Server};
 use crate::engine::timing::Timing;
-use crate::lab::cluster::directory;
-use crate::lab::processes::{Plan, Process, until_signal};
+use crate::lab::processes::{self, Plan, Process, until_signal};
 use crate::telemetry::{Metrics, Scrape};
 use crate::terminal::exit::Error;
 use crate::terminal::output::Output;
@@ -56,7 +56,8 @@ pub async fn metrics(args: &MetricsArgs, output: Output) -> Result<(), Error> {
 }
 
 async fn measure(args: &MetricsArgs) -> Result<Vec<Figure>, Error> {
-    let (dir, _temporary) = directory(None)?;
+    let data = Scratch::new(None)?;
+    let dir = data.path().to_owned();
     // Checkpoints and history would make a write look more expensive, and the share of the metrics smaller.
     let flags = ["--checkpoint-every=off", "--history=off"].map(String::from).into();
     let node = Process::start(&Plan { names: vec!["metrics".into()], dir, flags, ..Plan::default() }, 0, None).await?;
@@ -136,11 +137,7 @@ fn each(step: impl Fn()) -> f64 {
     (thread_s() - before_s) / f64::from(CALLS)
 }
 
-/// The time that all threads of the node have spent in the program and in the kernel. Linux counts it in steps of
-/// 10 ms.
 fn processor_s(node: &Process) -> Result<f64, Error> {
-    let stat = node.pid().and_then(|pid| std::fs::read_to_string(format!("/proc/{pid}/stat")).ok());
-    let times = stat.as_ref().and_then(|stat| stat.rsplit_once(") ")).map(|(_, rest)| rest.split(' ').skip(11).take(2));
-    let ticks: Option<f64> = times.and_then(|times| times.map(|ticks| ticks.parse::<f64>().ok()).sum());
-    ticks.map(|ticks| ticks / 100.0).ok_or_else(|| Error::Failed("cannot read the node's processor time".to_owned()))
+    let seconds = node.id().and_then(processes::processor_s);
+    seconds.ok_or_else(|| Error::Failed("cannot read the node's processor time".to_owned()))
 }

@@ -9,7 +9,7 @@
 //! `load` has the long runs: a high load, an overload, and a soak with faults.
 //! `peers` compares with etcd, Redis and NATS, and checks all targets. `growth` measures larger and larger sizes. Both
 //! use `run` to run their parts, `page` to write the results, and `plot` to draw them. `part` takes one measurement in
-//! a new process. `metrics` measures the cost of metrics and alerts.
+//! a new process. `metrics` measures the cost of metrics and alerts. `scratch` removes the data of a run.
 
 mod cache;
 mod cluster;
@@ -28,6 +28,7 @@ mod part;
 mod peers;
 mod plot;
 mod run;
+mod scratch;
 mod sockets;
 mod sync;
 mod systems;

@@ -12,7 +12,7 @@ const LINE_CHARS_MAX: usize = 120;
 #[derive(Debug)]
 pub struct Page {
     out: PathBuf,
-    name: &'static str,
+    name: String,
     markdown: Vec<String>,
     terminal: Vec<String>,
 }
@@ -20,9 +20,18 @@ pub struct Page {
 impl Page {
     /// The page will be `out/name.md`, and its plots will be in `out/name/`. This creates the directories, so that a
     /// wrong path is found before the measurements.
-    pub fn new(out: &Path, name: &'static str, title: &str) -> Result<Self, Error> {
+    pub fn new(out: &Path, name: &str, title: &str) -> Result<Self, Error> {
         directory(Some(out.join(name)))?;
-        Ok(Self { out: out.to_owned(), name, markdown: vec![format!("# {title}")], terminal: Vec::new() })
+        let markdown = vec![format!("# {title}")];
+        Ok(Self { out: out.to_owned(), name: name.to_owned(), markdown, terminal: Vec::new() })
+    }
+
+    /// Changes the name, so that the page and its plots do not replace those of a complete run.
+    pub fn mark_incomplete(&mut self) -> Result<(), Error> {
+        // This removes only an empty directory.
+        let _ = std::fs::remove_dir(self.out.join(&self.name));
+        self.name += "-incomplete";
+        directory(Some(self.out.join(&self.name))).map(drop)
     }
 
     pub fn heading(&mut self, title: &str) {

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
+use rustix::process::{Signal, set_parent_process_death_signal};
 use serde_json::{Value, json};
 
 use crate::lab::bench::{core, growth, history};
@@ -32,6 +33,8 @@ enum Part {
 }
 
 pub async fn part(args: &PartArgs, output: Output) -> Result<(), Error> {
+    // A part can take gigabytes for minutes, so it must not outlive a killed benchmark.
+    let _ = set_parent_process_death_signal(Some(Signal::KILL));
     let measured = measure(args, output).await.map_err(|error| Error::Failed(error.to_string()))?;
     output.compact(&measured)
 }

@@ -9,24 +9,22 @@ use clap::Args;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use tempfile::TempDir;
 use tokio::process::Command;
 
 use crate::lab::bench::command::profile;
 use crate::lab::bench::page::Page;
+use crate::lab::bench::scratch::Scratch;
 use crate::lab::cluster::directory;
-use crate::lab::processes::{log_tail, program, spawn, until, until_signal};
+use crate::lab::processes::{log_tail, program, spawn, until_signal};
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Output, many};
 
 /// The slowest part simulates 1,000 nodes. It takes a few minutes.
 const PART_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-/// A killed process can still create files for a moment.
-const REMOVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Args)]
 pub struct RunArgs {
-    /// Write the page and its plots into this directory
+    /// Write the page and its plots into this directory. Only a complete run replaces an earlier page
     #[arg(long, value_name = "DIR")]
     pub out: PathBuf,
     /// A directory on the disk to measure [default: the system's temporary directory]
@@ -43,15 +41,13 @@ pub struct Run {
     output: Output,
     profile: &'static str,
     start: Instant,
-    data: TempDir,
+    data: Scratch,
     failures: RefCell<Vec<String>>,
 }
 
 impl Run {
     pub fn new(args: &RunArgs, output: Output) -> Result<Self, Error> {
-        let (parent, _) = directory(Some(args.dir.clone().unwrap_or_else(std::env::temp_dir)))?;
-        let failed = |error| Error::Failed(format!("cannot create a directory in {}: {error}", parent.display()));
-        let data = tempfile::Builder::new().prefix("folkmoot-").tempdir_in(&parent).map_err(failed)?;
+        let data = Scratch::new(args.dir.clone())?;
         let (profile, failures) = (profile(output), RefCell::default());
         Ok(Self { tiny: args.tiny, output, profile, start: Instant::now(), data, failures })
     }
@@ -102,12 +98,13 @@ impl Run {
             Ok(())
         });
         self.keep("the run", measured.await);
-        let remove = async || Ok(std::fs::remove_dir_all(self.dir()).ok());
-        self.keep("the clean-up", until("the data is removed", REMOVE_TIMEOUT, remove).await);
     }
 
-    /// Adds a note on how the page was made, and which parts are missing.
+    /// Adds a note on how the page was made, and which parts are missing. Call this before the first plot.
     pub fn introduce(&self, page: &mut Page, command: &str) {
+        if !self.failures.borrow().is_empty() {
+            self.keep("the page", page.mark_incomplete());
+        }
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         page.paragraph(&format!(
             "`folkmoot bench {command}` wrote this page. All figures are from one run of {} s, with a {} build of \

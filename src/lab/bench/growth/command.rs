@@ -23,7 +23,8 @@ Examples:
 pub struct GrowthArgs {
     #[command(flatten)]
     run: RunArgs,
-    /// The sizes of the simulated clusters. 1,000 nodes need about 7 GB of memory
+    /// The sizes of the simulated clusters. 1,000 nodes need about 7 GB of memory, and twice as many need far more
+    /// than twice as much
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "3,10,30,100,300,1000")]
     #[arg(conflicts_with = "tiny", value_parser = clap::value_parser!(u16).range(2..=4096))]
     nodes: Vec<u16>,

@@ -125,10 +125,12 @@ impl Report {
             page.heading("More nodes");
             page.paragraph(&format!(
                 "The simulator runs the real core of each node in virtual time, so the delays include no CPU time. \
-                 Each link has a delay of 1 to 10 ms. Clients make 50 small writes per second for one second. Up to {} \
-                 nodes, each node has a link to every other. Larger clusters relay writes along trees. The bytes do \
-                 not include encryption and TCP. The memory includes the simulated disk, and the copies that the \
-                 checks of the simulator keep.",
+                 Each link has a delay of 1 to 10 ms. Clients make 50 small writes per second for one second. Each \
+                 size ran once, without faults. Up to {} nodes, each node has a link to every other. Larger clusters \
+                 relay writes along trees. The figures for one write count only the messages that carry it. All other \
+                 messages, such as heartbeats and acknowledgements, count as other traffic. The bytes do not include \
+                 encryption and TCP. The memory is that of the simulator, not of a real node. It includes the \
+                 simulated disk, and the copies that the checks of the simulator keep.",
                 Limits::default().mesh_members
             ));
             section(page, "nodes", &self.nodes, |it| it.nodes, &NODE_TOPICS)?;

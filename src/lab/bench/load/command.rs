@@ -10,7 +10,7 @@ use super::generator::{Generator, Outcome, Pace, Phase, READ, REFUSED_WRITE, WRI
 use super::ledger::Ledger;
 use super::nodes::{NODES, Nodes, NodesArgs};
 use super::report::{Criterion, Report};
-use super::sampler::{LAG, LOG, MEMORY, P50, Sampler};
+use super::sampler::{CURVE_FILE, LAG, LOG, MEMORY, P50, Sampler};
 use crate::lab::bench::command::profile;
 use crate::lab::bench::figure::{Figure, round};
 use crate::lab::bench::plot::{Axis, Lines};
@@ -22,9 +22,9 @@ use crate::terminal::output::Output;
 ///
 /// The command finds the maximum rate of durable writes, and measures the latency at lower rates. Then it sends 80 % of
 /// the maximum for `--minutes`. Queues and memory must not grow, and the 99th percentile of the latency must stay
-/// within 3 times that of unloaded nodes. Then it tries to send 10 times the maximum. Each write must succeed or be
-/// refused clearly, and reads must stay fast. At the end, the command kills all nodes, starts them again, and counts
-/// the writes.
+/// within 3 times that of unloaded nodes. Then thousands of writers send as fast as they get answers, up to 10 times
+/// the maximum. Each write must succeed or be refused clearly, and reads must stay fast. At the end, the command kills
+/// all nodes, starts them again, and counts the writes.
 ///
 /// The exit code is 9 if a criterion is missed. Use a release build on an idle machine. docs/load.md defines the terms.
 #[derive(Debug, Clone, Args)]
@@ -202,13 +202,14 @@ impl Run<'_> {
         self.add_latencies("overload", &outcome);
         let Outcome { failed_writes, failed_reads, first_failure, .. } = outcome;
         let first = first_failure.map(|failure| format!("; first failure: {failure}")).unwrap_or_default();
+        let untested = if refused.count == 0 { "; so refusals were not tested" } else { "" };
         let (slowest, read_ms) = (writes.max.max(refused.max), reads.percentile_ms(99));
         self.report.criteria.extend([
             Criterion::new(
                 format!("overload: each write succeeds or gets `busy` within {} s", ANSWER_TIME_MAX.as_secs()),
                 writes.count > 0 && failed_writes == 0 && slowest <= ANSWER_TIME_MAX,
                 format!(
-                    "{} succeeded, {} busy, {failed_writes} unclear; slowest {} ms{first}",
+                    "{} succeeded, {} busy{untested}; {failed_writes} unclear; slowest {} ms{first}",
                     writes.count,
                     refused.count,
                     slowest.as_millis()
@@ -226,7 +227,7 @@ impl Run<'_> {
     async fn verify(&mut self) -> Result<(), Error> {
         let (nodes, ledger, criteria) = (&self.nodes, &self.generator.ledger, &mut self.report.criteria);
         criteria.push(nodes.judge_equal("the nodes become equal").await);
-        criteria.push(ledger.check("no acknowledged write is lost", &nodes.clients).await?);
+        criteria.push(ledger.check("no acknowledged write is lost", &nodes.clients).await);
         for node in 0..NODES {
             nodes.kill(node).await;
         }
@@ -234,13 +235,17 @@ impl Run<'_> {
             nodes.restart(node).await?;
         }
         criteria.push(nodes.judge_equal("the nodes become equal after kill -9 of all").await);
-        criteria.push(ledger.check("no acknowledged write is lost after kill -9 of all", &nodes.clients).await?);
+        criteria.push(ledger.check("no acknowledged write is lost after kill -9 of all", &nodes.clients).await);
         Ok(())
     }
 
     fn add_latencies(&mut self, phase: &str, outcome: &Outcome) {
         let figures = outcome.latencies.0.iter().map(|(kind, times)| times.figure(format!("{phase}: one {kind}")));
         self.report.figures.extend(figures);
+        // A failed request has no latency, so the times alone would look too good.
+        let failed = outcome.failed_writes + outcome.failed_reads;
+        let figure = Figure::once(format!("{phase}: failed"), failed as f64, "requests");
+        self.report.figures.extend((failed > 0).then_some(figure));
     }
 
     fn plot_curve(&mut self) -> Result<(), Error> {
@@ -251,6 +256,6 @@ impl Run<'_> {
         };
         let series = [(WRITE, 50), (WRITE, 99), (READ, 50), (READ, 99)].map(line).to_vec();
         Lines { title: "Latency by load", x: Axis::Linear("writes per second"), y: Axis::Log("ms"), series }
-            .write(&self.args.nodes.out.join("latency-by-load.svg"))
+            .write(&self.args.nodes.out.join(CURVE_FILE))
     }
 }

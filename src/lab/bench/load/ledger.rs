@@ -9,7 +9,6 @@ use super::report::Criterion;
 use crate::client::Client;
 use crate::lab::documents;
 use crate::ordered::OrderedMap;
-use crate::terminal::exit::Error;
 
 pub const COLLECTION: &str = "load";
 /// The field that counts the writes of a document. The id of a document is its number.
@@ -44,10 +43,13 @@ impl Ledger {
     }
 
     /// Reads all documents of each node. Call this after the nodes have become equal.
-    pub async fn check(&self, name: &str, clients: &[Client]) -> Result<Criterion, Error> {
+    pub async fn check(&self, name: &str, clients: &[Client]) -> Criterion {
         let (mut lost, mut extra) = (Vec::new(), Vec::new());
         for client in clients {
-            let (lacks, exceeds) = self.compare(&documents::read(client, COLLECTION).await?);
+            let (lacks, exceeds) = match documents::read(client, COLLECTION).await {
+                Ok(documents) => self.compare(&documents),
+                Err(error) => return Criterion::new(name, false, error.to_string()),
+            };
             lost.push(lacks);
             extra.push(exceeds);
         }
@@ -56,7 +58,7 @@ impl Ledger {
         let unknown: u64 = writes.iter().map(|writes| writes.unknown).sum();
         let held = acknowledged > 0 && lost.iter().chain(&extra).all(|count| *count == 0);
         let found = format!("{acknowledged} acknowledged, {unknown} unknown; by node: lost {lost:?}, extra {extra:?}");
-        Ok(Criterion::new(name, held, found))
+        Criterion::new(name, held, found)
     }
 
     /// Returns the number of missing writes, and the number of unexpected writes.

@@ -7,12 +7,12 @@ use std::time::Duration;
 use clap::Args;
 use parking_lot::Mutex;
 use serde_json::json;
-use tempfile::TempDir;
 
 use super::report::Criterion;
 use crate::client::Client;
 use crate::client::view::{all_equal, read_all};
 use crate::contract::{Block, ClockOffset};
+use crate::lab::bench::scratch::Scratch;
 use crate::lab::cluster::directory;
 use crate::lab::processes::{LocalCluster, Plan, Process, all_met, until, wait_for_voters};
 use crate::terminal::exit::Error;
@@ -25,7 +25,8 @@ const PORT_TRIES_MAX: usize = 100;
 
 #[derive(Debug, Clone, Args)]
 pub struct NodesArgs {
-    /// The directory for the report, the plots, the samples and the logs of the nodes
+    /// The directory for the report, the plots, the samples and the logs of the nodes. They replace those of an earlier
+    /// run
     #[arg(long, value_name = "DIR")]
     pub out: PathBuf,
     /// A directory on the disk for the nodes' data [default: the system's temporary directory]
@@ -44,16 +45,14 @@ pub struct Nodes {
     processes: Mutex<Vec<Option<Process>>>,
     plan: Plan,
     out: PathBuf,
-    _data: TempDir,
+    _data: Scratch,
 }
 
 impl Nodes {
     /// Waits until all nodes are voters and have the same state. `flags` are passed to `folkmoot run`.
     pub async fn start(args: &NodesArgs, flags: Vec<String>) -> Result<Self, Error> {
         let (out, _) = directory(Some(args.out.clone()))?;
-        let (parent, _) = directory(Some(args.dir.clone().unwrap_or_else(std::env::temp_dir)))?;
-        let failed = |error| Error::Failed(format!("cannot create a directory in {}: {error}", parent.display()));
-        let data = tempfile::Builder::new().prefix("folkmoot-").tempdir_in(&parent).map_err(failed)?;
+        let data = Scratch::new(args.dir.clone())?;
         let plan = Plan {
             names: (0..NODES).map(name).collect(),
             dir: data.path().to_owned(),

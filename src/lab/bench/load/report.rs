@@ -8,6 +8,9 @@ use crate::lab::bench::figure::{Figure, table};
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Block, Output, Table};
 
+pub const TEXT_FILE: &str = "report.txt";
+pub const JSON_FILE: &str = "report.json";
+
 #[derive(Debug, Clone, Serialize)]
 pub struct Criterion {
     name: String,
@@ -43,9 +46,11 @@ impl Report {
 
     /// Prints the report, and saves it in `out`. Fails if a criterion was missed.
     pub fn finish(&self, out: &Path, output: Output) -> Result<(), Error> {
-        output.either(self, || self.text())?;
-        save(&out.join("report.txt"), format!("{}\n", self.text().0))?;
-        save(&out.join("report.json"), serde_json::to_string_pretty(self).unwrap_or_default())?;
+        // A closed terminal must not lose the report, and a full disk must not hide it.
+        let printed = output.either(self, || self.text());
+        save(&out.join(TEXT_FILE), format!("{}\n", self.text().0))?;
+        save(&out.join(JSON_FILE), serde_json::to_string_pretty(self).unwrap_or_default())?;
+        printed?;
         let missed: Vec<&str> = self.criteria.iter().filter(|it| !it.held).map(|it| it.name.as_str()).collect();
         if missed.is_empty() {
             return Ok(());

@@ -14,11 +14,11 @@ use tokio::time::{sleep, timeout};
 
 use super::latency::Recent;
 use super::nodes::{NODES, Nodes, name};
-use super::report::{Criterion, cannot_write};
+use super::report::{Criterion, JSON_FILE, TEXT_FILE, cannot_write};
 use crate::contract::Lag;
 use crate::lab::bench::figure::{Figure, median, round};
 use crate::lab::bench::plot::{Axis, Lines};
-use crate::lab::processes::sum_of;
+use crate::lab::processes::{processor_s, resident_bytes, sum_of};
 use crate::ordered::{OrderedMap, OrderedSet};
 use crate::terminal::exit::Error;
 
@@ -42,6 +42,8 @@ const RATE: Measure = Measure { key: "rate", title: "Finished operations", unit:
 const CPU: Measure = Measure { key: "cpu", title: "Processor time", unit: "% of one core" };
 const MEASURES: [Measure; 10] = [MEMORY, DISK, DISK_PARTS, DESCRIPTORS, LOG, LAG, P50, P99, RATE, CPU];
 
+pub const CURVE_FILE: &str = "latency-by-load.svg";
+
 /// A run of any length has about this many samples. So its plots stay small.
 const SAMPLES: u32 = 300;
 const INTERVAL_MIN: Duration = Duration::from_millis(200);
@@ -50,8 +52,8 @@ const PLOT_EVERY: Duration = Duration::from_secs(60);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// A value has levelled off if it grows by at most this factor, plus an allowance for noise.
 const GROWTH_MAX: f64 = 1.1;
-/// Linux reports processor time in these ticks.
-const TICKS_PER_S: f64 = 100.0;
+/// The median of fewer values says too little about a third of a phase.
+const VALUES_MIN: usize = 10;
 
 #[derive(Debug, Clone, Default, Serialize)]
 struct Sample {
@@ -80,12 +82,17 @@ pub struct Sampler {
     sampled: Instant,
     plotted: Instant,
     /// The processor time of each process at the last sample.
-    ticks: OrderedMap<u32, f64>,
+    processor_s: OrderedMap<u32, f64>,
 }
 
 impl Sampler {
-    /// `length` is the length of the run's longest phase.
+    /// `length` is the length of the run's longest phase. Removes the report and the plots of an earlier run, because
+    /// they would look like the result of the new samples.
     pub fn new(out: &Path, length: Duration) -> Result<Self, Error> {
+        let plots = MEASURES.map(|measure| format!("{}.svg", measure.key));
+        for file in plots.iter().map(String::as_str).chain([CURVE_FILE, TEXT_FILE, JSON_FILE]) {
+            let _ = fs::remove_file(out.join(file));
+        }
         let (path, now) = (out.join("samples.jsonl"), Instant::now());
         Ok(Self {
             recent: Arc::default(),
@@ -96,7 +103,7 @@ impl Sampler {
             start: now,
             sampled: now,
             plotted: now,
-            ticks: OrderedMap::new(),
+            processor_s: OrderedMap::new(),
         })
     }
 
@@ -108,7 +115,7 @@ impl Sampler {
         work: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
         self.recent.lock().0.clear();
-        (self.sampled, self.ticks) = (Instant::now(), OrderedMap::new());
+        (self.sampled, self.processor_s) = (Instant::now(), OrderedMap::new());
         let sampling = async {
             loop {
                 sleep(self.interval).await;
@@ -137,7 +144,7 @@ impl Sampler {
         for (node, pid) in (0..NODES).filter_map(|node| Some((node, nodes.pid(node)?))) {
             let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok().map(|open| open.count() as f64);
             sample.set(DESCRIPTORS, &name(node), descriptors);
-            sample.set(MEMORY, &name(node), resident_bytes(pid).map(|bytes| bytes / 1e6));
+            sample.set(MEMORY, &name(node), resident_bytes(pid).map(|bytes| bytes as f64 / 1e6));
             sample.set(DISK, &name(node), Some(disk_bytes(&nodes.data_dir(node)) as f64 / 1e6));
             sample.set(CPU, &name(node), self.cpu_percent(pid, seconds));
         }
@@ -165,11 +172,8 @@ impl Sampler {
     }
 
     fn cpu_percent(&mut self, pid: u32, seconds: f64) -> Option<f64> {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // The fields 14 and 15 are the times in the program and in the kernel. Field 2 can contain spaces.
-        let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
-        let ticks: f64 = times.filter_map(|ticks| ticks.parse::<f64>().ok()).sum();
-        Some((ticks - self.ticks.insert(pid, ticks)?) / TICKS_PER_S / seconds * 100.0)
+        let now_s = processor_s(pid)?;
+        Some((now_s - self.processor_s.insert(pid, now_s)?) / seconds * 100.0)
     }
 
     /// Writes one plot for each measure. Another thread draws them, so that they delay no client.
@@ -198,8 +202,9 @@ impl Sampler {
     /// The result shows the series that comes nearest to its limit.
     pub fn judge_level(&self, criterion: &str, phase: &str, measure: Measure, noise: f64) -> Criterion {
         let samples: Vec<&Sample> = self.samples.iter().filter(|sample| sample.phase == phase).collect();
-        let Some(Growth { series, middle, last, limit }) = worst_growth(&samples, measure, noise) else {
-            return Criterion::new(criterion, false, "too few samples");
+        let Growth { series, middle, last, limit } = match worst_growth(&samples, measure, noise) {
+            Ok(growth) => growth,
+            Err(cause) => return Criterion::new(criterion, false, cause),
         };
         let found = format!("{series}: {} → {} {} (limit {})", round(middle), round(last), measure.unit, round(limit));
         Criterion::new(criterion, last <= limit, found)
@@ -215,18 +220,22 @@ struct Growth {
     limit: f64,
 }
 
-fn worst_growth(samples: &[&Sample], measure: Measure, noise: f64) -> Option<Growth> {
-    let medians = |third: usize| -> OrderedMap<String, f64> {
-        let series = series(&samples[samples.len() * third / 3..samples.len() * (third + 1) / 3], measure);
-        series.into_iter().map(|(name, points)| (name, median(points.iter().map(|point| point.1).collect()))).collect()
+/// Fails if a series of the phase has too few values. For example, a node has stopped answering.
+fn worst_growth(samples: &[&Sample], measure: Measure, noise: f64) -> Result<Growth, String> {
+    let growth = |(series, _): (String, _)| {
+        let [middle, last] = [1, 2].map(|third| -> Vec<f64> {
+            let samples = &samples[samples.len() * third / 3..samples.len() * (third + 1) / 3];
+            samples.iter().filter_map(|sample| sample.values.get(measure.key)?.get(&series).copied()).collect()
+        });
+        if middle.len().min(last.len()) < VALUES_MIN.max(middle.len() / 2) {
+            return Err(format!("{series}: too few samples: {}, and then {}", middle.len(), last.len()));
+        }
+        let (middle, last) = (median(middle), median(last));
+        Ok(Growth { series, middle, last, limit: middle * GROWTH_MAX + noise })
     };
-    let (middle, last) = (medians(1), medians(2));
-    // A series that ends early has failed. For example, no write succeeds anymore.
-    let growth = middle.into_iter().map(|(series, middle)| {
-        let last = last.get(&series).copied().unwrap_or(f64::INFINITY);
-        Growth { series, middle, last, limit: middle * GROWTH_MAX + noise }
-    });
-    growth.max_by(|a, b| (a.last / a.limit).total_cmp(&(b.last / b.limit)))
+    let all = series(samples, measure).into_iter().map(growth).collect::<Result<Vec<_>, String>>()?;
+    let worst = all.into_iter().max_by(|a, b| (a.last / a.limit).total_cmp(&(b.last / b.limit)));
+    worst.ok_or_else(|| "no samples".to_owned())
 }
 
 /// The name of each series, and its points as minutes and values.
@@ -235,12 +244,6 @@ fn series(samples: &[&Sample], measure: Measure) -> Vec<(String, Vec<(f64, f64)>
     let names: OrderedSet<&String> = values().flat_map(|(_, values)| values.keys()).collect();
     let points = |name: &String| values().filter_map(|(at, values)| Some((at, *values.get(name)?))).collect();
     names.into_iter().map(|name| (name.clone(), points(name))).collect()
-}
-
-fn resident_bytes(pid: u32) -> Option<f64> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?.split_whitespace().next()?;
-    kib.parse::<f64>().ok().map(|kib| kib * 1_024.0)
 }
 
 /// The space that the files take on the disk. A file that vanishes meanwhile does not count.
@@ -264,7 +267,7 @@ mod tests {
             sample
         };
         let samples: Vec<Sample> = (0..90).map(sample).collect();
-        worst_growth(&samples.iter().collect::<Vec<_>>(), MEMORY, 1.0).is_some_and(|it| it.last <= it.limit)
+        worst_growth(&samples.iter().collect::<Vec<_>>(), MEMORY, 1.0).is_ok_and(|it| it.last <= it.limit)
     }
 
     #[test]
@@ -273,5 +276,7 @@ mod tests {
         assert!(levels_off(|n| Some(50.0 + n % 10.0)));
         assert!(!levels_off(|n| Some(50.0 + n / 2.0)));
         assert!(!levels_off(|n| (n < 60.0).then_some(50.0)), "the series ends early");
+        assert!(!levels_off(|n| (n < 30.0).then_some(50.0)), "the series ends in the warm-up");
+        assert!(!levels_off(|n| (n < 62.0).then_some(50.0)), "the last third has only two values");
     }
 }

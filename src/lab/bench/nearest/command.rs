@@ -111,7 +111,7 @@ async fn measure(queries: &[Vec<f32>], documents: &[Vec<f32>]) -> Result<Vec<Fig
         after_write.push(search(&node, &CASES[0], query).await?.1);
     }
     figures.push(Figure::times("all documents, after a write", &after_write));
-    figures.push(Figure::times("brute force over plain arrays", &brute_force));
+    figures.push(Figure::times("the check: brute force, not optimized", &brute_force));
     node.shutdown().await;
     Ok(figures)
 }

@@ -20,6 +20,9 @@ use crate::terminal::output::Output;
 /// client. Each figure is shown with the promise that the system makes for it. A system that is not installed is left
 /// out (Debian: etcd-server, redis-server, nats-server). The last table shows which targets Folkmoot meets. The command
 /// writes peers.md and its plots. It takes about three minutes, and needs a quiet machine.
+///
+/// A missed target does not change the exit code. Stop the command with Ctrl-C: after `kill -9`, the servers of the
+/// other systems keep running.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:

@@ -44,7 +44,8 @@ pub const REPLICATED_WRITES: Comparison = Comparison {
     id: "replicated",
     title: "Writes to three nodes",
     about: "The answer comes when two of the three nodes have the write. etcd and NATS also put all writes into one \
-            order. Folkmoot does not: any node accepts writes, and concurrent writes are merged later.",
+            order. Folkmoot does not: any node accepts writes, and concurrent writes are merged later. The replicas \
+            of Redis also sync each write. Redis pays for that, although `WAIT` does not promise it.",
     clients: Some(64),
     entries: &[
         entry(Folkmoot, ReplicatedWrite, "Folkmoot, synced", "synced on two nodes (`replicas:2`); not linearizable"),
@@ -87,8 +88,9 @@ pub const LOCKS: Comparison = Comparison {
 pub const PROPAGATION: Comparison = Comparison {
     id: "propagation",
     title: "From a write to the watchers on three nodes",
-    about: "One client writes to the first node, as in the writes to three nodes. Each of the other two nodes has a \
-            watcher. The time starts at the write request, and ends when both watchers have the event.",
+    about: "One client writes to the leader or to the first node, as in the writes to three nodes. Each of the other \
+            two nodes has a watcher. The time starts at the write request, and ends when both watchers have the \
+            event.",
     clients: None,
     entries: &[
         entry(Folkmoot, ReplicatedWrite, "Folkmoot", "the watcher's node has applied the write; a watch can resume"),

@@ -8,6 +8,15 @@ use crate::lab::bench::page::Page;
 use crate::lab::bench::plot::{Bar, Bars, short};
 use crate::terminal::exit::Error;
 
+const CAVEATS: [&str; 3] = [
+    "**etcd is at a disadvantage.** It gets JSON through its gateway, which translates each request to gRPC. Its \
+     usual clients use gRPC directly, and avoid this cost. The local read of etcd shows how large the cost can be.",
+    "**The rates are those of short bursts.** A system can put off work, such as a flush or a compaction, until the \
+     turn of another system. Folkmoot does so: it flushes its log to the store later. `folkmoot bench load` measures \
+     a lasting rate.",
+    "**A p99 is rough.** With one client, it can rest on a few requests of a turn.",
+];
+
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
     pub sizes: Sizes,
@@ -28,12 +37,13 @@ impl Report {
             self.systems.join(", ")
         ));
         page.paragraph(&format!(
-            "All nodes and the client share the cores and one disk, and talk over loopback. The same client code \
-             sends all requests to the leader or to the first node. Each client waits for its answer before it sends \
-             again. The systems take turns of {turn_ms} ms on {keys} keys. Each figure is the median of {rounds} \
-             rounds. Folkmoot gets JSON over HTTP. etcd gets JSON through its gateway, and can be faster with gRPC. \
-             Redis and the key-value store of NATS JetStream get their own protocols."
+            "All nodes and the client share the cores and one disk, and talk over loopback. The same client code sends \
+             all requests to the leader or to the first node. Each client waits for its answer before it sends again. \
+             The systems take turns of {turn_ms} ms on {keys} keys. Each time and each rate of a comparison is the \
+             median of {rounds} rounds. Folkmoot gets JSON over HTTP. Redis and the key-value store of NATS JetStream \
+             get their own protocols."
         ));
+        page.list(&CAVEATS.map(String::from));
         page.list(&self.left_out);
         for compared in self.comparisons.iter().filter(|compared| !compared.rows.is_empty()) {
             comparison(page, compared)?;
@@ -48,9 +58,10 @@ impl Report {
     fn write_memory(&self, page: &mut Page) -> Result<(), Error> {
         page.heading("Memory of one node");
         page.paragraph(
-            "The figure is the resident memory of the process. It includes the program, and files that the process \
-             has mapped. Each key was written once, with a value of 100 bytes. Folkmoot and Redis keep all values in \
-             memory. etcd and NATS keep an index in memory, and read the values from files.",
+            "The figure is the resident memory of the process, measured once. It includes the program, and files that \
+             the process has mapped. Each key was written once, with a value of 100 bytes. The last column follows a \
+             few seconds after these writes, so it includes memory that a system has not yet returned. Folkmoot and \
+             Redis keep all values in memory. etcd and NATS keep an index in memory, and read the values from files.",
         );
         let (filled, mb) = (format!("{} keys", short(self.sizes.memory_keys as f64)), |bytes: u64| bytes as f64 / 1e6);
         let cell = |bytes: Option<u64>| bytes.map(|bytes| format!("{} MB", short(mb(bytes)))).unwrap_or_default();
@@ -77,9 +88,12 @@ impl Report {
     fn write_targets(&self, page: &mut Page) {
         page.heading("The targets of Folkmoot");
         page.paragraph(
-            "The nodes use the default store, sled. The time until a write is visible starts at its answer, and \
-             includes one read over HTTP at each other node. The partition lasts 20 s, and each side writes 10,000 \
-             documents. The memory of a document is the growth of the process.",
+            "The nodes use the default store, sled. Each of the million documents has one field. The writes on five \
+             nodes have the durability `memory`. The time until a write is visible starts at its answer, and includes \
+             one read over HTTP at each other node. The bytes include heartbeats. The partition lasts 20 s, and each \
+             side writes 10,000 documents. The restart reads cached files. The partition and the restart were measured \
+             once. The memory of a document is the growth of the process. The target for locks is the time of etcd \
+             through its gateway, so a narrow lead does not show that Folkmoot is faster than etcd with gRPC.",
         );
         let row = |it: &targets::Row| {
             let figure = it.value.map_or("not measured".to_owned(), |value| format!("{} {}", short(value), it.unit));

@@ -10,9 +10,9 @@ use super::CLIENTS;
 use super::load::{KEYS, Protocol, Server};
 use super::report::{Report, Rounds};
 use crate::lab::bench::command::profile;
+use crate::lab::bench::scratch::Scratch;
 use crate::lab::bench::sync;
 use crate::lab::bench::systems::{Servers, version};
-use crate::lab::cluster::directory;
 use crate::lab::processes::{Plan, Process, until_signal};
 use crate::terminal::exit::Error;
 use crate::terminal::output::Output;
@@ -59,9 +59,7 @@ pub async fn writes(args: &WritesArgs, output: Output) -> Result<(), Error> {
 
 /// Runs the whole comparison. An early return drops the servers, which kills them.
 pub async fn measure(args: &WritesArgs, output: Output) -> Result<Report, Error> {
-    let (parent, _temporary) = directory(args.dir.clone())?;
-    let failed = |error| Error::Failed(format!("cannot create a directory in {}: {error}", parent.display()));
-    let data = tempfile::Builder::new().prefix("folkmoot-").tempdir_in(&parent).map_err(failed)?;
+    let data = Scratch::new(args.dir.clone())?;
     let dir = data.path();
     let (mut servers, mut notes) = (Vec::new(), Vec::new());
     let (mut nodes, mut peers) = (Vec::new(), Vec::new());

@@ -81,7 +81,8 @@ impl Server {
         let inbox = stream.local_addr()?.port();
         stream.write_all(&self.protocol.greeting(inbox)).await?;
         let (mut times, mut body, mut buffer) = (Vec::new(), Vec::new(), Vec::with_capacity(4 << 10));
-        while Instant::now() < end && next.get() < self.written_max {
+        // Without a request, the turn would have a latency of zero.
+        while (times.is_empty() || Instant::now() < end) && next.get() < self.written_max {
             self.format_request(next.replace(next.get() + 1), inbox, &mut body, &mut buffer)?;
             let before = Instant::now();
             stream.write_all(&buffer).await?;

@@ -30,7 +30,7 @@ impl Server {
         let mut watches = others.iter().map(|other| watch(self.protocol, other)).collect::<io::Result<Vec<_>>>()?;
         let (mut writer, inbox) = connect(self.protocol, &self.address)?;
         let (mut times, mut body, mut request, start) = (Vec::new(), Vec::new(), Vec::new(), Instant::now());
-        while start.elapsed() < length {
+        while times.is_empty() || start.elapsed() < length {
             let n = self.written + times.len() as u64;
             let key = format!("k{:05}", n % self.keys);
             let key = if self.protocol == Protocol::Etcd { base64(&key).to_string() } else { key };

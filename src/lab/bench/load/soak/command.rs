@@ -73,7 +73,7 @@ async fn run(args: &SoakArgs, mut report: Report, output: Output) -> Result<Repo
         };
         let (faults, of_clients) = sampler.during(PHASE, &nodes, both).await?;
         report.criteria.push(nodes.judge_equal("the nodes become equal").await);
-        report.criteria.push(ledger.check("no acknowledged write is lost", clients).await?);
+        report.criteria.push(ledger.check("no acknowledged write is lost", clients).await);
         report.criteria.extend(of_clients);
         report.criteria.push(watches.judge(clients).await);
         Ok::<_, Error>(faults)
@@ -84,7 +84,8 @@ async fn run(args: &SoakArgs, mut report: Report, output: Output) -> Result<Repo
         never = alerts.poll(clients, start) => match never {},
     };
     sampler.plot().await?;
-    report.criteria.extend([workload.judge_failures(&faults), alerts.judge_silent(&faults)]);
+    report.criteria.extend(workload.requests.lock().judge(&faults));
+    report.criteria.push(alerts.judge_silent(&faults));
     match every / 3 >= FAULT_MIN {
         true => report.criteria.push(alerts.judge_fired(&faults)),
         false => output.say("The faults were too short to check that they fire their alerts."),

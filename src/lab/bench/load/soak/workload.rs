@@ -1,6 +1,5 @@
 //! The clients of a soak. Each request goes to a random node, even if that node is down or cut off.
 
-use std::ops::Range;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -8,7 +7,8 @@ use reqwest::Method;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::faults::{Fault, RECOVERY};
+use super::faults::RECOVERY;
+use super::requests::Requests;
 use crate::client::{self, Body, Client, Terms};
 use crate::contract::{Acknowledgement, InboxItem, LockRequest, NewMessage, QueueClaim, QueueClaimRequest, TaskResult};
 use crate::domain::tasks::TaskSpec;
@@ -18,6 +18,9 @@ use crate::lab::bench::load::report::Criterion;
 use crate::ordered::OrderedSet;
 
 const WRITE_PAUSE: Duration = Duration::from_millis(100);
+/// The writes go to a window of this many documents, which moves over all documents during the run. So the last writes
+/// of the documents happen at all times, and no later event hides from the final check that a watch has lost one.
+const WINDOW: usize = 20;
 /// The pause between two locks, two tasks, or two messages.
 const PAUSE: Duration = Duration::from_secs(1);
 /// The pause after the end of the load, while tasks or messages are left.
@@ -38,12 +41,6 @@ pub struct Workload<'a> {
     pub requests: Mutex<Requests>,
 }
 
-#[derive(Debug, Default)]
-pub struct Requests {
-    count: u64,
-    failed: Vec<(Range<Duration>, String)>,
-}
-
 impl Workload<'_> {
     /// Returns the criteria of the locks, the tasks and the messages.
     pub async fn run(&self) -> [Criterion; 3] {
@@ -51,27 +48,21 @@ impl Workload<'_> {
         [locks, tasks, messages]
     }
 
-    pub fn judge_failures(&self, faults: &[Fault]) -> Criterion {
-        let Requests { count, failed } = &*self.requests.lock();
-        let unexplained = failed.iter().filter(|(time, _)| !faults.iter().any(|fault| fault.overlaps(time, RECOVERY)));
-        let wrong: Vec<_> =
-            unexplained.map(|(time, error)| format!("at {} s: {error}", time.start.as_secs())).collect();
-        let what = format!("requests, {} failed", failed.len());
-        Criterion::without("no request fails between the faults", &wrong, *count, &what)
-    }
-
     async fn documents(&self) {
         while self.is_loading() {
-            let document = rand::random_range(0..self.ledger.documents());
+            let progress = self.start.elapsed().div_duration_f64(self.length).min(1.0);
+            let first = (progress * (self.ledger.documents() - WINDOW) as f64) as usize;
+            let document = first + rand::random_range(0..WINDOW);
             let (node, path) = (rand::random_range(0..self.clients.len()), format!("/v1/docs/{COLLECTION}/{document}"));
             // Each node has its own text, so the sides of a partition cause no conflicts.
             let text = format!("{:032x}", rand::random::<u128>());
             let ops = json!([{ "field": COUNTER, "incr": 1 }, { "field": format!("text{node}"), "set": text }]);
             let (client, upsert, terms) = (&self.clients[node], format!("{path}?upsert=true"), Terms::default());
-            match self.timed("write", client.send(Method::PATCH, &upsert, Some(Body::operations(ops)), &terms)).await {
+            let write = client.send(Method::PATCH, &upsert, Some(Body::operations(ops)), &terms);
+            match self.timed("write", Some(node), write).await {
                 Ok(_) => {
                     self.ledger.on_acknowledged(document);
-                    let _ = self.timed("read", client.get(&path)).await;
+                    let _ = self.timed("read", Some(node), client.get(&path)).await;
                 }
                 Err(error) if error.may_retry() => {}
                 Err(_) => self.ledger.on_unknown(document),
@@ -86,7 +77,7 @@ impl Workload<'_> {
             // Each request has its own holder. So no grant can repeat an earlier one.
             let holder = format!("{NAME}-{}", self.start.elapsed().as_millis());
             let request = LockRequest { holder, lease_ms: LEASE_MS, wait_ms: 0, request: None };
-            if let Ok(grant) = self.timed("lock", self.any().locks().acquire(NAME, &request)).await {
+            if let Ok(grant) = self.timed("lock", None, self.any().locks().acquire(NAME, &request)).await {
                 if grant.token <= last {
                     wrong.push(format!("the token {} came after {last}", grant.token));
                 }
@@ -108,7 +99,9 @@ impl Workload<'_> {
                 open.insert(id);
                 created += 1;
             }
-            while let Ok(QueueClaim::Claimed(it)) = self.timed("claim", self.any().queues().claim(NAME, &claim)).await {
+            while let Ok(QueueClaim::Claimed(it)) =
+                self.timed("claim", None, self.any().queues().claim(NAME, &claim)).await
+            {
                 let (id, result) = (it.task.id, TaskResult { token: it.token, result: json!(null) });
                 if completed.contains(&id) {
                     wrong.push(format!("the completed task {id} was claimed again"));
@@ -137,7 +130,7 @@ impl Workload<'_> {
         while self.continues(&open) {
             let (id, ttl_ms) = (self.start.elapsed().as_millis().to_string(), self.message_ttl.as_millis() as u64);
             let message = NewMessage { id: Some(id.clone()), ttl_ms: Some(ttl_ms), ..NewMessage::new(NAME, "hello") };
-            if self.is_loading() && self.timed("message", self.any().messages().send(&message)).await.is_ok() {
+            if self.is_loading() && self.timed("message", None, self.any().messages().send(&message)).await.is_ok() {
                 open.insert(id);
                 sent += 1;
             }
@@ -177,20 +170,29 @@ impl Workload<'_> {
         sleep(if self.is_loading() { PAUSE } else { DRAIN_PAUSE }).await;
     }
 
-    /// Like [`Workload::counted`], and records the latency of a success.
+    /// Like [`Workload::counted_at`], and records the latency of a success.
     async fn timed<T>(
         &self,
         kind: &'static str,
+        node: Option<usize>,
         request: impl Future<Output = Result<T, client::Error>>,
     ) -> Result<T, client::Error> {
         let before = Instant::now();
-        self.counted(request).await.inspect(|_| self.recent.lock().add(kind, before.elapsed()))
+        self.counted_at(node, request).await.inspect(|_| self.recent.lock().add(kind, before.elapsed()))
     }
 
     async fn counted<T>(&self, request: impl Future<Output = Result<T, client::Error>>) -> Result<T, client::Error> {
+        self.counted_at(None, request).await
+    }
+
+    /// Pass the `node` if the request needs no other node.
+    async fn counted_at<T>(
+        &self,
+        node: Option<usize>,
+        request: impl Future<Output = Result<T, client::Error>>,
+    ) -> Result<T, client::Error> {
         let (before, result) = (self.start.elapsed(), request.await);
-        let mut requests = self.requests.lock();
-        requests.count += 1;
-        result.inspect_err(|error| requests.failed.push((before..self.start.elapsed(), error.cause())))
+        self.requests.lock().add(node, before..self.start.elapsed(), result.as_ref().err().map(client::Error::cause));
+        result
     }
 }
