@@ -3,13 +3,13 @@
 import asyncio
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from time import monotonic
 from typing import Any, TypeVar, cast
 from weakref import WeakValueDictionary
 
-from .errors import FolkmootError, Refused
+from .errors import FolkmootError, Refused, is_crowded
 from .nodes import Nodes, Request, segment
 from .retry import Session, log
 from .writes import Writes
@@ -40,9 +40,16 @@ class Waiters:
         self._locks: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
 
     @asynccontextmanager
-    async def turn(self, path: str, key: str) -> AsyncIterator[None]:
-        """Each key takes at most one place, so that a popular key does not delay the others."""
-        async with self._locks.setdefault((path, key), asyncio.Lock()), self._places:
+    async def turn(self, path: str, key: str, deadline: float) -> AsyncIterator[None]:
+        """Each key takes at most one place, so that a popular key does not delay the others.
+
+        At the deadline, the caller continues without a place. Its lookup then does not wait.
+        """
+        async with AsyncExitStack() as taken:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(deadline - monotonic()):
+                    await taken.enter_async_context(self._locks.setdefault((path, key), asyncio.Lock()))
+                    await taken.enter_async_context(self._places)
             yield
 
 
@@ -87,7 +94,7 @@ class Cache:
         entry, deadline = _entry(key, ttl, tags, replicate), monotonic() + wait
         answer = await self._look_up(key, wait=0)
         while answer["state"] == "busy" and monotonic() < deadline:
-            async with self._waiters.turn(self._path, key):
+            async with self._waiters.turn(self._path, key, deadline):
                 answer = await self._wait_for(key, deadline)
         if answer["state"] == "hit":
             return cast(T, answer["value"])
@@ -126,7 +133,7 @@ class Cache:
         try:
             answer = await self._look_up(key, wait=max(0, until - monotonic()))
         except Refused as error:
-            if error.status != 429 and error.code != "busy":
+            if not is_crowded(error):
                 raise
             answer = {"state": "busy"}
         if answer["state"] == "busy":
@@ -135,7 +142,9 @@ class Cache:
 
     async def _look_up(self, key: str, wait: float) -> Any:
         lookup = {"key": key, "lease_ms": round(LEASE * 1000), "wait_ms": round(wait * 1000)}
-        return await self._call("POST", "lookup", lookup)
+        request = Request.of("POST", f"{self._path}/lookup", lookup)
+        # Only this node knows the running computation. Another node would start a second one.
+        return (await self._nodes.ask(request, self._session, stays_if_crowded=wait > 0)).body
 
     async def _renew(self, lease: dict[str, str]) -> None:
         while not self._nodes.is_closed:

@@ -38,6 +38,11 @@ class QueueFull(FolkmootError):
     """Too many writes wait for a node. This write was not queued, and will not be sent."""
 
 
+def is_crowded(error: FolkmootError) -> bool:
+    """True if the node works, but has no room for this request."""
+    return isinstance(error, Refused) and (error.status == 429 or error.code == "busy")
+
+
 def is_temporary(error: FolkmootError) -> bool:
     """True if another node, or a later attempt, may succeed."""
     return not isinstance(error, Refused) or error.status in (408, 429, 503)

@@ -6,11 +6,12 @@ import math
 import os
 import secrets
 import socket
+import sys
 import time
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from .errors import FolkmootError, LockLost, Refused
+from .errors import FolkmootError, LockLost, Refused, is_temporary
 from .nodes import Nodes, Request, segment
 from .retry import log
 
@@ -18,6 +19,12 @@ from .retry import log
 WAIT_MAX = 30.0
 # The longest time that the client tries to release a lock, in seconds. The end of the lease also frees the lock.
 RELEASE_MAX = 5.0
+# The time limit of one decision, in seconds. A node waits 5 s for the voters, and then answers with an error.
+DECISION_TIME = 6.0
+# Timers stop while the host is suspended. So the client reads the clock at least this often, in seconds.
+LOOK = 0.1
+# The handler must stop when this share of the lease has passed. It gets the rest of the lease for that.
+STOP = 4 / 5
 
 T = TypeVar("T")
 
@@ -38,8 +45,9 @@ class Lock:
     ) -> T:
         """Acquires the lock, calls `handler` with the fencing token, and releases the lock. Returns its result.
 
-        Raises `Refused` with the code `held` if somebody else still has the lock after `wait` seconds. If the client
-        cannot renew the lease, it cancels the handler and raises `LockLost`. The handler must not block the event loop.
+        Raises `Refused` with the code `held` if somebody else still has the lock after `wait` seconds. If no node has
+        decided by then, it raises the last error. If the client cannot renew the lease, it cancels the handler and
+        raises `LockLost`. The handler must not block the event loop. Cancellation does not stop a thread.
         """
         token = await self._acquire(holder or f"{socket.gethostname()}-{os.getpid()}", lease, wait)
         held = _Lease(self._nodes, self._name, self._path, token, lease)
@@ -53,50 +61,66 @@ class Lock:
     async def _acquire(self, holder: str, lease: float, wait: float) -> int:
         # With the request id, a repeat at any node keeps the place in the queue, or gets the same grant.
         body = {"holder": holder, "lease_ms": round(lease * 1000), "request": secrets.token_hex(16)}
-        deadline = time.monotonic() + wait
+        deadline, nodes = _now() + wait, self._nodes
+        node, retry, late_failures = nodes.current, nodes.retry(), 0
         while True:
-            left = max(deadline - time.monotonic(), 0)
+            left = max(deadline - _now(), 0)
             turn = min(left, WAIT_MAX)
             request = Request.of("POST", self._path, {**body, "wait_ms": round(turn * 1000)})
             try:
-                return int((await self._nodes.insist(request, turn + self._nodes.timeout))["token"])
-            except Refused as error:
-                if error.code != "held" or left <= WAIT_MAX:
+                timeout = turn + min(nodes.timeout, DECISION_TIME)
+                return int((await nodes.send(node, request, timeout=timeout, is_urgent=True)).body["token"])
+            except FolkmootError as error:
+                if isinstance(error, Refused) and error.code == "held" and left > WAIT_MAX:
+                    retry = nodes.retry()
+                    continue
+                # After the deadline, each node gets one more attempt. The first may fail on a broken connection.
+                late_failures += left == 0
+                if not is_temporary(error) or nodes.is_closed or late_failures > len(nodes.urls):
                     raise
+                node = nodes.leave(node)
+                await retry.after(error, max(deadline - _now(), 0))
 
 
 class _Lease:
     def __init__(self, nodes: Nodes, name: str, path: str, token: int, length: float) -> None:
         self._nodes, self._name, self._path, self._token, self._length = nodes, name, path, token, length
-        self._start = time.monotonic()
+        self._start = _now()
 
     async def guard(self, handler: Callable[[int], Awaitable[T]]) -> T:
         async def handle() -> T:
+            self._check()
             work = handler(self._token)
             if not inspect.isawaitable(work):
-                raise TypeError("the handler must be `async def`. Run blocking code with `await asyncio.to_thread(…)`")
+                raise TypeError("the handler must be `async def`")
             return await work
 
         working, keeping = asyncio.create_task(handle()), asyncio.create_task(self._keep())
+        watching = asyncio.create_task(self._watch())
+        # Cancel the handler only once for a lost lease. A second cancellation would interrupt its cleanup.
+        keeping.add_done_callback(lambda _: watching.cancel())
+        watching.add_done_callback(lambda _: working.cancel())
         try:
-            done, _ = await asyncio.wait([working, keeping], return_when=asyncio.FIRST_COMPLETED)
+            # If the caller is cancelled, this cancels the handler. The renewals continue until the handler has ended.
+            await asyncio.gather(working, return_exceptions=True)
             is_late = self._until(1) < 0
         finally:
-            working.cancel()
             keeping.cancel()
-            await asyncio.gather(working, keeping, return_exceptions=True)
-        if keeping in done:
-            keeping.result()
+            watching.cancel()
+            ends = await asyncio.gather(keeping, watching, return_exceptions=True)
+        for end in ends:
+            if isinstance(end, Exception):
+                raise end
         result = working.result()
         if is_late:
             raise LockLost(f"the lease of the lock {self._name} ended before the handler. Did it block the event loop?")
         return result
 
     async def renew(self) -> None:
-        asked = time.monotonic()
+        self._check()
+        asked = _now()
         try:
-            # The handler gets the last fifth of the lease to stop.
-            await self._call("PUT", self._until(4 / 5))
+            await self._call("PUT", self._until(STOP))
         except (FolkmootError, TimeoutError) as error:
             raise LockLost(f"lost the lock {self._name}: {str(error) or 'no node renewed it in time'}") from error
         self._start = asked
@@ -104,20 +128,38 @@ class _Lease:
     async def release(self) -> None:
         try:
             await self._call("DELETE", min(self._until(1), RELEASE_MAX))
-        except (FolkmootError, TimeoutError):
-            log.warning("could not release the lock %s: it is free when its lease has ended", self._name)
+        except (FolkmootError, TimeoutError) as error:
+            # A repeat gets `not-holder` if the first attempt has passed the lock on.
+            if not (isinstance(error, Refused) and error.code == "not-holder"):
+                log.warning("could not release the lock %s: it is free when its lease has ended", self._name)
 
     async def _keep(self) -> None:
         while True:
-            await asyncio.sleep(self._until(1 / 3))
+            while (left := self._until(1 / 3)) > 0:
+                await asyncio.sleep(min(left, LOOK))
             await self.renew()
+
+    async def _watch(self) -> None:
+        while True:
+            self._check()
+            await asyncio.sleep(min(self._until(STOP), LOOK))
+
+    def _check(self) -> None:
+        if self._until(STOP) <= 0:
+            raise LockLost(f"lost the lock {self._name}: no node renewed it in time")
 
     async def _call(self, method: str, seconds: float) -> None:
         request = Request.of(method, self._path, {"token": self._token})
+        # A node that hangs, and a pause between attempts, must leave time for further attempts.
+        timeout = min(self._nodes.timeout, DECISION_TIME, max(seconds / 3, 1.0))
         async with asyncio.timeout(seconds):
-            # A node that hangs must leave enough of the lease to ask another node.
-            await self._nodes.insist(request, min(self._nodes.timeout, max(self._length / 5, 1.0)))
+            await self._nodes.insist(request, timeout, pause_max=self._length / 10)
 
     def _until(self, share: float) -> float:
         """The seconds until this share of the lease has passed."""
-        return self._start + self._length * share - time.monotonic()
+        return self._start + self._length * share - _now()
+
+
+def _now() -> float:
+    """A clock that nobody can set. On Linux, it includes the time in which the host was suspended."""
+    return time.clock_gettime(time.CLOCK_BOOTTIME) if sys.platform == "linux" else time.monotonic()

@@ -3,6 +3,7 @@
 import asyncio
 import ipaddress
 import json
+import math
 import re
 import ssl
 from collections.abc import Mapping, Sequence
@@ -13,7 +14,8 @@ from urllib.parse import quote, urlencode, urlsplit
 import httpx
 from websockets.asyncio.client import ClientConnection
 
-from .errors import FolkmootError, OutcomeUnknown, Refused, Unavailable, Untrusted, is_temporary
+from .connections import Connections
+from .errors import FolkmootError, OutcomeUnknown, Refused, Unavailable, Untrusted, is_crowded, is_temporary
 from .retry import Backoff, Retry, Session
 
 CLOCK = "folkmoot-clock"
@@ -75,11 +77,7 @@ class Nodes:
         self.tls = ssl.create_default_context(cafile=ca_file) if uses_tls else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self.sockets: set[ClientConnection] = set()
         self._backoff, self._closed = backoff, asyncio.Event()
-        self._http = httpx.AsyncClient(verify=self.tls, headers=self.headers, trust_env=False)
-        # Each idle worker occupies a connection while it waits for a task. In a limited pool, the idle workers would
-        # leave no connection to renew a lease. The number of workers and locks bounds this pool.
-        unlimited = httpx.Limits(max_connections=None, max_keepalive_connections=None)
-        self._worker_http = httpx.AsyncClient(verify=self.tls, headers=self.headers, trust_env=False, limits=unlimited)
+        self._connections = Connections(self.tls, self.headers)
 
     @property
     def is_closed(self) -> bool:
@@ -101,17 +99,19 @@ class Nodes:
         request: Request,
         clock: str | None = None,
         timeout: float | None = None,
-        http: httpx.AsyncClient | None = None,
+        is_urgent: bool = False,
     ) -> Answer:
-        """One attempt at one node."""
+        """One attempt at one node. A request about a lease is urgent: it does not wait behind other requests."""
         url, headers = self.urls[node], {**request.headers, **({} if clock is None else {CLOCK: clock})}
         if self.is_closed:
             raise Unavailable("the client is closed")
-        limits = httpx.Timeout(timeout or self.timeout, connect=CONNECT_TIMEOUT)
+        timeout = timeout or self.timeout
+        limits = httpx.Timeout(timeout, connect=min(timeout, CONNECT_TIMEOUT))
         try:
-            response = await (http or self._http).request(
-                request.method, url + request.path, content=request.body, headers=headers, timeout=limits
-            )
+            async with self._connections.lend(url, timeout, is_urgent) as http:
+                response = await http.request(
+                    request.method, url + request.path, content=request.body, headers=headers, timeout=limits
+                )
         except (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout) as error:
             raise unreachable(url, error) from error
         except (httpx.RequestError, OSError) as error:
@@ -124,7 +124,7 @@ class Nodes:
         except ValueError as error:
             raise OutcomeUnknown(f"{url} answered with malformed JSON") from error
 
-    async def ask(self, request: Request, session: Session) -> Answer:
+    async def ask(self, request: Request, session: Session, stays_if_crowded: bool = False) -> Answer:
         """Tries each node, without a pause. Only a read is repeated after a node may have received it."""
         node, reads = self.current, request.method == "GET" or request.path.startswith("/v1/nearest/")
         # Allow one extra attempt, because the first may fail on an idle connection that is broken.
@@ -132,7 +132,7 @@ class Nodes:
             try:
                 answer = await self.send(node, request, session.clock)
             except FolkmootError as error:
-                if not is_temporary(error):
+                if not is_temporary(error) or (stays_if_crowded and is_crowded(error)):
                     raise
                 session.failed(error)
                 node, last = self.leave(node), error
@@ -143,17 +143,17 @@ class Nodes:
                 return answer
         raise Unavailable(str(last)) if isinstance(last, OutcomeUnknown) else last
 
-    async def insist(self, request: Request, timeout: float) -> Any:
+    async def insist(self, request: Request, timeout: float, pause_max: float = math.inf) -> Any:
         """Repeats a request about a task or a lock at any node, until it gets a final answer. It must be repeatable."""
         node, retry = self.current, self.retry()
         while True:
             try:
-                return (await self.send(node, request, timeout=timeout, http=self._worker_http)).body
+                return (await self.send(node, request, timeout=timeout, is_urgent=True)).body
             except FolkmootError as error:
                 if not is_temporary(error) or self.is_closed:
                     raise
                 node = self.leave(node)
-                await retry.after(error)
+                await retry.after(error, pause_max)
 
     async def any_answers(self) -> bool:
         """False if this client seems to be offline."""
@@ -163,8 +163,7 @@ class Nodes:
 
     async def close(self) -> None:
         self._closed.set()
-        await self._http.aclose()
-        await self._worker_http.aclose()
+        await self._connections.close()
         await asyncio.gather(*(socket.close() for socket in self.sockets))
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 import random
 import time
 from contextlib import suppress
@@ -29,18 +30,18 @@ class Retry:
         self._round: list[FolkmootError] = []
         self._pause = backoff.first
 
-    async def after(self, error: FolkmootError) -> None:
+    async def after(self, error: FolkmootError, pause_max: float = math.inf) -> None:
         """Waits until the next attempt is due. Raises if no node is trusted, because waiting cannot fix that."""
         self._round.append(error)
         if len(self._round) < self._nodes:
             return
         if all(isinstance(failure, Untrusted) for failure in self._round):
             raise error
-        await self.pause(error)
+        await self.pause(error, pause_max)
 
-    async def pause(self, error: FolkmootError) -> None:
+    async def pause(self, error: FolkmootError, pause_max: float = math.inf) -> None:
         # The jitter keeps clients from returning to a restarted node all at once.
-        pause = min(self._pause, self._backoff.max) * random.uniform(0.5, 1.0)
+        pause = min(self._pause, self._backoff.max, pause_max) * random.uniform(0.5, 1.0)
         self._round, self._pause = [], min(self._pause * self._backoff.factor, self._backoff.max)
         log.warning("trying again in %.1f s: %s", pause, error)
         with suppress(TimeoutError):

@@ -137,8 +137,12 @@ async def _run(handler: Handler, task: Task) -> None:
         done, _ = await asyncio.wait([working, keeping], return_when=asyncio.FIRST_COMPLETED)
     finally:
         working.cancel()
-        keeping.cancel()
-        await asyncio.gather(working, keeping, return_exceptions=True)
+        try:
+            # The renewals continue during the handler's cleanup.
+            await asyncio.gather(working, return_exceptions=True)
+        finally:
+            keeping.cancel()
+            await asyncio.gather(keeping, return_exceptions=True)
     if working not in done:
         keeping.result()
         await task.give_back(cancelled=True)

@@ -1,12 +1,18 @@
 """The cache computes a value once, and passes on the lease after a failure."""
 
 import asyncio
+import json
 from functools import partial
 
 import pytest
 
 from folkmoot_client import Client, Refused
 from folkmoot_client.cache import LEASE, Cache
+from folkmoot_client.nodes import Answer, Nodes, Request
+
+
+async def own() -> str:
+    return "own"
 
 
 def test_one_caller_computes_and_another_takes_over_after_a_failure(nodes: list[str]) -> None:
@@ -77,8 +83,8 @@ def test_a_computation_that_needs_its_own_key_does_not_wait_forever(nodes: list[
     async def main() -> None:
         async with Client(nodes) as client, asyncio.timeout(LEASE - 1):
             cache = client.cache("nested")
-            inner = partial(cache.get_or_compute, "k", partial(asyncio.sleep, 0, "inner"), wait=0.05)
-            assert await cache.get_or_compute("k", inner) == "inner"
+            inner = partial(cache.get_or_compute, "k", own, wait=0.05)
+            assert await cache.get_or_compute("k", inner) == "own"
 
     asyncio.run(main())
 
@@ -95,8 +101,44 @@ def test_a_caller_pauses_and_asks_again_if_the_node_has_no_room(monkeypatch: pyt
 
     async def main() -> None:
         async with Client("http://127.0.0.1:1") as client:
-            assert await client.cache("full").get_or_compute("k", partial(asyncio.sleep, 0, 7), wait=0.3) == 7
+            assert await client.cache("full").get_or_compute("k", own, wait=0.3) == "own"
 
     monkeypatch.setattr(Cache, "_look_up", look_up)
     asyncio.run(main())
     assert lookups <= 4
+
+
+def test_the_wait_ends_behind_a_caller_that_waits_longer(nodes: list[str]) -> None:
+    async def main() -> None:
+        async with Client(nodes) as client, asyncio.timeout(LEASE - 1):
+            cache = client.cache("queued")
+
+            async def compute() -> str:
+                patient = asyncio.create_task(cache.get_or_compute("k", compute))
+                while not client._waiters._locks:
+                    await asyncio.sleep(0.01)
+                value = await cache.get_or_compute("k", own, wait=0.3)
+                patient.cancel()
+                return value
+
+            assert await cache.get_or_compute("k", compute) == "own"
+
+    asyncio.run(main())
+
+
+def test_a_caller_stays_at_a_node_that_has_no_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    asked = set()
+
+    async def send(nodes: Nodes, node: int, request: Request, clock: str | None) -> Answer:
+        asked.add(node)
+        if json.loads(request.body)["wait_ms"]:
+            raise Refused(429, {})
+        return Answer({"state": "busy"}, {})
+
+    async def main() -> None:
+        async with Client(["http://127.0.0.1:1", "http://127.0.0.1:2"]) as client:
+            await client.cache("full").get_or_compute("k", own, wait=0.1)
+
+    monkeypatch.setattr(Nodes, "send", send)
+    asyncio.run(main())
+    assert asked == {0}

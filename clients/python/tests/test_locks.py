@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from folkmoot_client import Client, LockLost, OutcomeUnknown, Refused
+from folkmoot_client import Backoff, Client, LockLost, OutcomeUnknown, Refused, Unavailable, locks
+from folkmoot_client.nodes import Answer, Nodes, Request
 
 
 async def same(token: int) -> int:
@@ -61,3 +62,82 @@ def test_a_lost_lease_is_an_error(nodes: list[str]) -> None:
                     await client.lock("gone").run(handler, lease=1)
 
     asyncio.run(main())
+
+
+def test_a_cancelled_holder_keeps_the_lock_during_its_cleanup(nodes: list[str]) -> None:
+    async def main() -> None:
+        async with Client(nodes) as client:
+            started, refusals = asyncio.Event(), list[str]()
+
+            async def hold(_: int) -> None:
+                try:
+                    started.set()
+                    await asyncio.Event().wait()
+                finally:
+                    try:
+                        await client.lock("cleaned").run(same, wait=2.5)
+                    except Refused as error:
+                        refusals.append(error.code)
+
+            holder = asyncio.create_task(client.lock("cleaned").run(hold, lease=2))
+            await started.wait()
+            holder.cancel()
+            await asyncio.wait([holder])
+            assert holder.cancelled() and refusals == ["held"]
+            await client.lock("cleaned").run(same, wait=0)
+
+    asyncio.run(main())
+
+
+def test_the_wait_ends_if_no_node_answers() -> None:
+    async def main() -> None:
+        async with Client("http://127.0.0.1:1", backoff=Backoff(first=60)) as client, asyncio.timeout(20):
+            with pytest.raises(Unavailable):
+                await client.lock("offline").run(same, wait=0.05)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("is_started", [False, True])
+def test_a_suspended_holder_does_not_continue(monkeypatch: pytest.MonkeyPatch, is_started: bool) -> None:
+    now, calls = 0.0, 0
+
+    async def send(nodes: Nodes, node: int, request: Request, **options: Any) -> Answer:
+        nonlocal now
+        now += 3_600 if request.method == "PUT" and not is_started else 0
+        return Answer({"token": 1}, {})
+
+    async def hold(_: int) -> None:
+        nonlocal now, calls
+        now, calls = now + 3_600, calls + 1
+        await asyncio.Event().wait()
+
+    async def main() -> None:
+        async with Client("http://127.0.0.1:1") as client, asyncio.timeout(20):
+            with pytest.raises(LockLost):
+                await client.lock("suspended").run(hold, lease=600)
+
+    monkeypatch.setattr(locks, "_now", lambda: now)
+    monkeypatch.setattr(Nodes, "send", send)
+    asyncio.run(main())
+    assert calls == is_started
+
+
+def test_a_node_that_hangs_leaves_time_to_release_at_another_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    released = []
+
+    async def send(nodes: Nodes, node: int, request: Request, timeout: float, **options: Any) -> Answer:
+        if request.method == "DELETE" and node == 0:
+            # A longer attempt would use up all the time for the release.
+            assert timeout < locks.RELEASE_MAX / 2
+            raise OutcomeUnknown("timed out")
+        released.append(request.method == "DELETE")
+        return Answer({"token": 1}, {})
+
+    async def main() -> None:
+        async with Client(["http://127.0.0.1:1", "http://127.0.0.1:2"]) as client:
+            await client.lock("hung").run(same)
+
+    monkeypatch.setattr(Nodes, "send", send)
+    asyncio.run(main())
+    assert any(released)

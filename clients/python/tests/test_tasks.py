@@ -1,8 +1,8 @@
-"""Many workers share one client."""
+"""Workers of a queue."""
 
 import asyncio
 
-from folkmoot_client import Client
+from folkmoot_client import Client, Task
 
 
 def test_idle_workers_leave_connections_for_other_requests(nodes: list[str]) -> None:
@@ -20,5 +20,27 @@ def test_idle_workers_leave_connections_for_other_requests(nodes: list[str]) -> 
             for claim in idle:
                 claim.cancel()
             await asyncio.gather(*idle, return_exceptions=True)
+
+    asyncio.run(main())
+
+
+def test_a_cancelled_worker_keeps_its_task_during_the_cleanup(nodes: list[str]) -> None:
+    async def main() -> None:
+        async with Client(nodes) as client, asyncio.timeout(30):
+            queue, started, stolen = client.queue("cleaned"), asyncio.Event(), list[Task | None]()
+
+            async def handle(_: Task) -> None:
+                try:
+                    started.set()
+                    await asyncio.Event().wait()
+                finally:
+                    stolen.append(await queue.claim(wait=6))
+
+            await queue.push(1)
+            worker = asyncio.create_task(queue.work(handle, lease=2))
+            await started.wait()
+            worker.cancel()
+            await asyncio.wait([worker])
+            assert stolen == [None]
 
     asyncio.run(main())

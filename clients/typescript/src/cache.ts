@@ -1,9 +1,9 @@
 // The cache of a node: the results of slow tools.
 
-import { FolkmootError, Refused } from "./errors.js";
+import { FolkmootError, Refused, isCrowded } from "./errors.js";
 import { type Nodes, type RequestOptions, request, segment } from "./nodes.js";
 import { checkOptions } from "./options.js";
-import { type Session, sleep } from "./retry.js";
+import { type Session, scope, sleep } from "./retry.js";
 import type { Writes } from "./writes.js";
 
 /** The lease for a computation, and the longest wait of one lookup. */
@@ -37,11 +37,19 @@ export interface ComputeOptions extends EntryOptions {
 export class Waiters {
   #running = new Map<string, Promise<unknown>>();
 
-  /** Each name takes at most one place, so that a popular key does not delay the others. */
-  async inTurn<T>(name: string, lookUp: () => Promise<T>): Promise<T> {
+  /**
+   * Each name takes at most one place, so that a popular key does not delay the others.
+   * At the deadline, the caller continues without a place. Its lookup then does not wait.
+   */
+  async inTurn<T>(name: string, deadline: number, lookUp: () => Promise<T>): Promise<T> {
+    // A timer fires at once if its time is too long.
+    const timer = scope([], Math.min(deadline - performance.now(), 2 ** 31 - 1));
+    const late = new Promise((resolve) => timer.signal.addEventListener("abort", resolve));
     while (this.#running.has(name) || this.#running.size >= WAITING_MAX) {
-      await (this.#running.get(name) ?? Promise.race(this.#running.values()));
+      await Promise.race([late, this.#running.get(name) ?? Promise.race(this.#running.values())]);
+      if (timer.signal.aborted) return lookUp();
     }
+    timer.abort();
     const [answer, leave] = [lookUp(), () => this.#running.delete(name)];
     this.#running.set(name, answer.then(leave, leave));
     return answer;
@@ -88,7 +96,7 @@ export class Cache<V = unknown> {
     const [entry, deadline] = [entryOf(key, options), performance.now() + (options.waitMs ?? 600_000)];
     let answer = await this.#lookUp(key, 0);
     while (answer.state === "busy" && performance.now() < deadline) {
-      answer = await this.waiters.inTurn(`${this.#path}/${key}`, () => this.#waitFor(key, deadline));
+      answer = await this.waiters.inTurn(`${this.#path}/${key}`, deadline, () => this.#waitFor(key, deadline));
     }
     if (answer.state === "hit") return answer.value;
     if (answer.state === "busy") return compute();
@@ -132,7 +140,7 @@ export class Cache<V = unknown> {
     const until = Math.min(deadline, performance.now() + Math.min(LEASE_MS, this.nodes.timeoutMs / 2));
     const leftMs = () => Math.max(0, Math.ceil(until - performance.now()));
     const answer = await this.#lookUp(key, leftMs()).catch((error) => {
-      if (error instanceof Refused && (error.status === 429 || error.code === "busy")) return { state: "busy" };
+      if (isCrowded(error)) return { state: "busy" };
       throw error;
     });
     const pauseMs = PAUSE_MS_MIN + Math.random() * (PAUSE_MS_MAX - PAUSE_MS_MIN);
@@ -140,8 +148,10 @@ export class Cache<V = unknown> {
     return answer;
   }
 
-  #lookUp(key: string, waitMs: number): Promise<any> {
-    return this.#call("POST", "lookup", { body: { key, lease_ms: LEASE_MS, wait_ms: waitMs } });
+  async #lookUp(key: string, waitMs: number): Promise<any> {
+    const lookup = request("POST", `${this.#path}/lookup`, { body: { key, lease_ms: LEASE_MS, wait_ms: waitMs } });
+    // Only this node knows the running computation. Another node would start a second one.
+    return (await this.nodes.ask(lookup, this.session, waitMs > 0)).body;
   }
 
   async #try(method: string, part: string, body: object): Promise<boolean> {

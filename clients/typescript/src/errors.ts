@@ -54,3 +54,8 @@ export function refusal(status: number, body: string): FolkmootError {
   const isCertain = status < 500 || (status === 503 && refused.code);
   return isCertain ? refused : new OutcomeUnknown(refused.message, { cause: refused });
 }
+
+/** True if the node works, but has no room for this request. */
+export function isCrowded(error: unknown): boolean {
+  return error instanceof Refused && (error.status === 429 || error.code === "busy");
+}

@@ -1,6 +1,6 @@
 // Runs a function under a lock.
 
-import { FolkmootError, LockLost, Refused } from "./errors.js";
+import { FolkmootError, LockLost, Refused, temporary } from "./errors.js";
 import { type Nodes, request, segment } from "./nodes.js";
 import { checkOptions } from "./options.js";
 import { scope, sleep } from "./retry.js";
@@ -9,6 +9,10 @@ import { scope, sleep } from "./retry.js";
 const WAIT_MS_MAX = 30_000;
 /** The longest time that the client tries to release a lock. The end of the lease also frees the lock. */
 const RELEASE_MS_MAX = 5_000;
+/** The time limit of one decision. A node waits 5 s for the voters, and then answers with an error. */
+const DECISION_MS = 6_000;
+/** The handler must stop when this share of the lease has passed. It gets the rest of the lease for that. */
+const STOP = 4 / 5;
 
 export interface LockOptions {
   /** The name that other users see. The default is random. */
@@ -17,11 +21,11 @@ export interface LockOptions {
   leaseMs?: number;
   /** The time to wait while somebody else has the lock. The default has no limit. */
   waitMs?: number;
-  /** Ends the wait for the lock, and aborts the signal of the handler. */
+  /** Ends the wait for the lock: `run` throws the signal's reason. Later, it aborts the signal of the handler. */
   signal?: AbortSignal;
 }
 
-/** `token` is the fencing token. `signal` aborts if the lease is lost. */
+/** `token` is the fencing token. `signal` aborts if the lease is lost. Its reason is then a `LockLost`. */
 export type LockHandler<T> = (token: number, signal: AbortSignal) => T | Promise<T>;
 
 /** A lock of the cluster. `Client.lock` returns one. */
@@ -39,6 +43,7 @@ export class Lock {
   /**
    * Acquires the lock, calls `handler`, and releases the lock. Returns the result of the handler.
    * Throws `Refused` with the code `held` if somebody else still has the lock after `waitMs`.
+   * If no node has decided by then, it throws the last error.
    * Throws `LockLost` after the handler has ended, if the client could not renew the lease.
    */
   async run<T>(handler: LockHandler<T>, options: LockOptions = {}): Promise<T> {
@@ -58,16 +63,34 @@ export class Lock {
   async #acquire(holder: string, leaseMs: number, waitMs: number, signal?: AbortSignal): Promise<number> {
     // With the request id, a repeat at any node keeps the place in the queue, or gets the same grant.
     const body = { holder, lease_ms: leaseMs, request: randomHex(16) };
-    const deadline = performance.now() + waitMs;
-    for (;;) {
-      const leftMs = Math.max(deadline - performance.now(), 0);
-      const turnMs = Math.round(Math.min(leftMs, WAIT_MS_MAX));
-      const call = request("POST", this.#path, { body: { ...body, wait_ms: turnMs } });
-      try {
-        return (await this.#nodes.insist(call, turnMs + this.#nodes.timeoutMs, signal)).token;
-      } catch (error) {
-        if (!(error instanceof Refused && error.code === "held") || leftMs <= WAIT_MS_MAX) throw error;
+    const [deadline, nodes] = [performance.now() + waitMs, this.#nodes];
+    const untilDeadlineMs = () => Math.max(deadline - performance.now(), 0);
+    const life = scope([nodes.closing.signal, signal]);
+    let [node, retry, lateFailures] = [nodes.current, nodes.retry(life.signal), 0];
+    try {
+      for (;;) {
+        signal?.throwIfAborted();
+        const leftMs = untilDeadlineMs();
+        const turnMs = Math.round(Math.min(leftMs, WAIT_MS_MAX));
+        const call = request("POST", this.#path, { body: { ...body, wait_ms: turnMs } });
+        const timeoutMs = turnMs + Math.min(nodes.timeoutMs, DECISION_MS);
+        try {
+          return (await nodes.send(node, call, undefined, timeoutMs, signal)).body.token;
+        } catch (error) {
+          signal?.throwIfAborted();
+          if (error instanceof Refused && error.code === "held" && leftMs > WAIT_MS_MAX) {
+            retry = nodes.retry(life.signal);
+            continue;
+          }
+          const failure = temporary(error);
+          // After the deadline, each node gets one more attempt. The first may fail on a broken connection.
+          if (nodes.isClosed || (leftMs === 0 && ++lateFailures > nodes.urls.length)) throw failure;
+          node = nodes.leave(node);
+          await retry.after(failure, untilDeadlineMs());
+        }
       }
+    } finally {
+      life.abort();
     }
   }
 }
@@ -84,12 +107,13 @@ class Lease {
   ) {}
 
   async guard<T>(handler: LockHandler<T>, signal?: AbortSignal): Promise<T> {
+    signal?.throwIfAborted();
     // The renewals continue until the handler has ended, even after `signal` aborts.
     const [work, renewals] = [scope([signal, this.nodes.closing.signal]), new AbortController()];
     let lost: unknown;
     const keeping = this.keep(renewals.signal).catch((error) => {
       if (!renewals.signal.aborted) lost = error;
-      work.abort();
+      work.abort(lost);
     });
     const [result] = await Promise.allSettled([(async () => handler(this.token, work.signal))()]);
     const isLate = this.untilMs(1) < 0;
@@ -103,20 +127,28 @@ class Lease {
   }
 
   async renew(signal?: AbortSignal): Promise<void> {
+    this.check();
     const asked = performance.now();
     try {
-      // The handler gets the last fifth of the lease to stop.
-      await this.call("PUT", this.untilMs(4 / 5), signal);
+      await this.call("PUT", this.untilMs(STOP), signal);
     } catch (error) {
       throw error instanceof FolkmootError ? new LockLost(`lost the lock ${this.name}: ${error.message}`) : error;
     }
     this.start = asked;
+    // A process that was paused can see the answer after the new lease has ended.
+    this.check();
   }
 
   async release(): Promise<void> {
-    await this.call("DELETE", Math.min(this.untilMs(1), RELEASE_MS_MAX)).catch(() =>
-      this.nodes.warn(`could not release the lock ${this.name}: it is free when its lease has ended`),
-    );
+    await this.call("DELETE", Math.min(this.untilMs(1), RELEASE_MS_MAX)).catch((error) => {
+      // A repeat gets `not-holder` if the first attempt has passed the lock on.
+      if (error instanceof Refused && error.code === "not-holder") return;
+      this.nodes.warn(`could not release the lock ${this.name}: it is free when its lease has ended`);
+    });
+  }
+
+  private check(): void {
+    if (this.untilMs(STOP) <= 0) throw new LockLost(`lost the lock ${this.name}: no node renewed it in time`);
   }
 
   private async keep(signal: AbortSignal): Promise<void> {
@@ -128,9 +160,10 @@ class Lease {
   }
 
   private call(method: string, totalMs: number, signal?: AbortSignal): Promise<unknown> {
-    // A node that hangs must leave enough of the lease to ask another node.
-    const timeoutMs = Math.min(this.nodes.timeoutMs, Math.max(this.lengthMs / 5, 1_000));
-    return this.nodes.insist(request(method, this.path, { body: { token: this.token } }), timeoutMs, signal, totalMs);
+    // A node that hangs, and a pause between attempts, must leave time for further attempts.
+    const timeoutMs = Math.min(this.nodes.timeoutMs, DECISION_MS, Math.max(totalMs / 3, 1_000));
+    const call = request(method, this.path, { body: { token: this.token } });
+    return this.nodes.insist(call, timeoutMs, signal, totalMs, this.lengthMs / 10);
   }
 
   /** The time until this share of the lease has passed. */

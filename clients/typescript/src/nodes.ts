@@ -1,6 +1,6 @@
 // Sends requests to the nodes, and moves to the next node after a failure.
 
-import { type FolkmootError, OutcomeUnknown, Unavailable, refusal, temporary } from "./errors.js";
+import { type FolkmootError, OutcomeUnknown, Unavailable, isCrowded, refusal, temporary } from "./errors.js";
 import { type Backoff, Retry, type Session, type Warn, scope } from "./retry.js";
 
 export const CLOCK = "folkmoot-clock";
@@ -120,7 +120,7 @@ export class Nodes {
   }
 
   /** Tries each node, without a pause. Only a read is repeated after a node may have received it. */
-  async ask(request: Request, session: Session): Promise<Answer> {
+  async ask(request: Request, session: Session, staysIfCrowded = false): Promise<Answer> {
     let [node, last] = [this.current, undefined as FolkmootError | undefined];
     // Allow one extra attempt, because the first may fail on an idle connection that is broken.
     for (let attempt = 0; attempt <= this.urls.length; attempt++) {
@@ -129,6 +129,7 @@ export class Nodes {
         session.succeeded();
         return answer;
       } catch (error) {
+        if (staysIfCrowded && isCrowded(error)) throw error;
         session.failed((last = temporary(error)));
         node = this.leave(node);
         const reads = request.method === "GET" || request.path.startsWith("/v1/nearest/");
@@ -139,7 +140,7 @@ export class Nodes {
   }
 
   /** Repeats a request at any node until it gets a final answer. A repeat of this request must do no harm. */
-  async insist(request: Request, timeoutMs: number, signal?: AbortSignal, totalMs?: number): Promise<any> {
+  async insist(request: Request, timeoutMs: number, signal?: AbortSignal, totalMs?: number, pauseMsMax?: number) {
     const all = scope([this.closing.signal, signal], totalMs);
     const retry = this.retry(all.signal);
     try {
@@ -147,7 +148,7 @@ export class Nodes {
         try {
           return (await this.send(node, request, undefined, timeoutMs, all.signal)).body;
         } catch (error) {
-          await retry.after(temporary(error));
+          await retry.after(temporary(error), pauseMsMax);
         }
       }
     } finally {

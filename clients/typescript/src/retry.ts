@@ -26,16 +26,16 @@ export class Retry {
   }
 
   /** Waits until the next attempt is due. Throws if no node is trusted, because waiting cannot fix that. */
-  async after(error: FolkmootError): Promise<void> {
+  async after(error: FolkmootError, pauseMsMax = Infinity): Promise<void> {
     if (this.round.push(error) < this.nodes) return;
     if (this.round.every((failure) => failure instanceof Untrusted)) throw error;
-    await this.pause(error);
+    await this.pause(error, pauseMsMax);
   }
 
-  async pause(error: FolkmootError): Promise<void> {
+  async pause(error: FolkmootError, pauseMsMax = Infinity): Promise<void> {
     if (this.signal.aborted) return;
     // The jitter keeps clients from returning to a restarted node all at once.
-    const pauseMs = (this.pauseMs * (1 + Math.random())) / 2;
+    const pauseMs = (Math.min(this.pauseMs, pauseMsMax) * (1 + Math.random())) / 2;
     this.round = [];
     this.pauseMs = Math.min(this.pauseMs * this.backoff.factor, this.backoff.maxMs);
     this.warn(`trying again in ${(pauseMs / 1000).toFixed(1)} s: ${error.message}`);

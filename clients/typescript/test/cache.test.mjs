@@ -55,3 +55,32 @@ test("a missing key does not invalidate the whole tool", async () => {
   assert.deepEqual(sent, [{ key: "k" }, {}]);
   await client.close();
 });
+
+test("the wait ends behind a caller that waits longer", { timeout: 20_000 }, async () => {
+  let answer;
+  const computed = new Promise((resolve) => (answer = resolve));
+  async function fetch(_url, { body }) {
+    const { wait_ms } = await new Response(body).json();
+    return Response.json(wait_ms > 1_000 ? await computed : { state: "busy" });
+  }
+  const client = new Client({ nodes: "http://127.0.0.1:1" }, { fetch, unsent: () => undefined });
+  const patient = client.cache("tool").getOrCompute("k", assert.fail);
+  assert.equal(await client.cache("tool").getOrCompute("k", async () => 7, { waitMs: 300 }), 7);
+  answer({ state: "hit", value: 8 });
+  assert.equal(await patient, 8);
+  await client.close();
+});
+
+test("a caller stays at a node that has no room", async () => {
+  const asked = new Set();
+  async function fetch(url, { body }) {
+    asked.add(url);
+    const { wait_ms } = await new Response(body).json();
+    return wait_ms === 0 ? Response.json({ state: "busy" }) : Response.json({}, { status: 429 });
+  }
+  const nodes = ["http://127.0.0.1:1", "http://127.0.0.1:2"];
+  const client = new Client({ nodes }, { fetch, unsent: () => undefined });
+  await client.cache("tool").getOrCompute("k", async () => 7, { waitMs: 300 });
+  assert.equal(asked.size, 1);
+  await client.close();
+});

@@ -40,3 +40,28 @@ test("the handler is told to stop if no node renews the lease", async () => {
   await assert.rejects(client.lock("l").run((_, signal) => once(signal, "abort"), { leaseMs: 500 }), LockLost);
   await client.close();
 });
+
+test("the wait ends if no node has a quorum", { timeout: 20_000 }, async (t) => {
+  const [client] = fake(() => problem(503, "no-quorum"));
+  t.after(() => client.close());
+  await assert.rejects(client.lock("l").run(assert.fail, { waitMs: 50 }), { code: "no-quorum" });
+});
+
+test("the handler does not start after an abort, and the lock is released", async () => {
+  for (const methods of [[], ["POST", "PUT", "DELETE"]]) {
+    const [stop, reason] = [new AbortController(), new Error("stop")];
+    const [client, sent] = fake((sent) => void (sent.length === 2 && stop.abort(reason)));
+    if (!methods.length) stop.abort(reason);
+    await assert.rejects(client.lock("l").run(assert.fail, { signal: stop.signal }), reason);
+    assert.deepEqual(sent.map(({ method }) => method), methods);
+    await client.close();
+  }
+});
+
+test("the handler does not start if the process was paused during the renewal", async (t) => {
+  let now = 0;
+  t.mock.method(performance, "now", () => now);
+  const [client] = fake((sent) => void (sent.length === 2 && (now += 60_000)));
+  await assert.rejects(client.lock("l").run(assert.fail), LockLost);
+  await client.close();
+});
