@@ -139,7 +139,7 @@ impl From<MessagesError> for Problem {
             MessagesError::Write(error) => return error.into(),
             MessagesError::Watch(error) => return error.into(),
             MessagesError::Message(MessageError::Full) => Kind::Busy,
-            MessagesError::Message(_) => Kind::BadMessage,
+            MessagesError::Message(_) | MessagesError::GroupPrefix(_) => Kind::BadMessage,
         };
         Self::new(kind, error.to_string())
     }

@@ -73,7 +73,7 @@ pub async fn run(
     if encryption_key.is_some() {
         tracing::info!("the data directory and the checkpoints are encrypted");
     }
-    if node.has_cluster_key() && !settings.listen.iter().any(|address| is_open(address)) {
+    if node.has_cluster_key() && settings.trust_loopback && !settings.listen.iter().any(|address| is_open(address)) {
         tracing::warn!(
             "this node has a cluster key, but other hosts cannot connect to it. If they should, set --listen"
         );
@@ -232,6 +232,7 @@ fn builder(settings: &NodeSettings) -> Result<Builder, RunError> {
         .chaos(settings.chaos)
         .host_report(settings.host_report)
         .insecure(settings.insecure)
+        .trust_loopback(settings.trust_loopback)
         .mdns(settings.mdns.unwrap_or_else(|| settings.listen.iter().any(|address| is_open(address))))
         .region(&settings.region)
         .checkpoints(Schedule {

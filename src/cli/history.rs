@@ -10,6 +10,8 @@ use crate::contract::{
 };
 use crate::document::Address;
 use crate::document::address::check_collection;
+use crate::domain::cache;
+use crate::node::access::is_internal;
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Block, Output, many, word};
@@ -170,6 +172,11 @@ pub struct RestoreArgs {
 
 pub async fn restore(args: RestoreArgs, output: Output) -> Result<(), Error> {
     let RestoreArgs { documents, at, dry_run, force, api } = args;
+    let collection = documents.split(['=', '/']).find(|part| !part.is_empty()).unwrap_or_default();
+    let skips = is_internal(collection) || collection == cache::COLLECTION;
+    if skips {
+        output.say("warning: a restore always skips messages, cache entries and idempotency keys");
+    }
     let mut request = RestoreRequest { documents, at, dry_run, force, after: None };
     if dry_run {
         return preview(request, &api, output).await;
@@ -190,7 +197,7 @@ pub async fn restore(args: RestoreArgs, output: Output) -> Result<(), Error> {
     }
     if created + changed + deleted == 0 {
         text = format!("nothing to restore at {}", request.at);
-        if report.left_alone_count == 0 {
+        if report.left_alone_count == 0 && !skips {
             text += ": the documents have not changed since. For a deleted document, use a time before the deletion";
         }
     }

@@ -102,7 +102,7 @@ pub struct SettingArgs {
     #[arg(long, value_name = "PATH|off")]
     socket: Option<String>,
     /// Let every user of this host use the API over loopback without a token, as an admin. With `off`, only the Unix
-    /// socket needs no token [default: on]
+    /// socket needs no token, and nodes on this host also need the cluster key [default: on]
     #[arg(long, value_name = "on|off")]
     trust_loopback: Option<String>,
     /// Use the certificate chain in this PEM file for the API. The node notices when the file changes [default: the

@@ -22,15 +22,18 @@ use crate::terminal::output::{Output, many};
 /// Write documents to stdout as JSON lines.
 ///
 /// An export holds only values, without clocks, siblings or history. Schemas come first, so that an import knows the
-/// types. The collections that describe the running cluster itself (members, replicas, conflicts, partitions) are
-/// exported only if you name them. The exit code is not 0 if the node has not yet received the data of its cluster.
+/// types. The exit code is not 0 if the node has not yet received the data of its cluster.
+///
+/// The collections that describe the running cluster (tokens, members, replicas, conflicts, partitions) are exported
+/// only if you name them. Messages, idempotency keys and the cache are left out, and an import cannot write them. For a
+/// backup of everything, use `folkmoot checkpoint`.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
   folkmoot export > fleet.jsonl
   folkmoot export vms tasks | gzip > some.jsonl.gz")]
 pub struct ExportArgs {
-    /// Export only these collections [default: all, except the collections that describe the cluster]
+    /// Export only these collections [default: all, with the exceptions that --help lists]
     #[arg(value_parser = input::collection)]
     collections: Vec<String>,
     #[command(flatten)]

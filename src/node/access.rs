@@ -30,9 +30,10 @@ const NAME_BYTES_MAX: usize = 48;
 const SCOPES_MAX: usize = 64;
 /// Each token takes about 500 bytes on every node.
 pub const TOKENS_MAX: usize = 10_000;
-/// The node deletes expired tokens only if it has at least this many tokens. So a wrong clock rarely deletes a valid
-/// token.
+/// The node deletes expired tokens only if it has at least this many tokens.
 const PRUNED_FROM: usize = 1_000;
+/// This node's clock may be far ahead. So a token is deleted only if this many tokens were created after it expired.
+const LATER_TOKENS_MIN: usize = PRUNED_FROM / 2;
 /// A hundred years. A longer time is a mistake in the unit.
 const TTL_MS_MAX: u64 = 100 * 365 * 86_400_000;
 /// A change of tokens waits this long for the members that are alive. They report every 400 ms.
@@ -194,15 +195,21 @@ impl AccessTokens<'_> {
         if tokens.len() < PRUNED_FROM {
             return Ok(());
         }
-        let is_over = |token: &&AccessToken| match token.expires_ms {
-            Some(expires_ms) => expires_ms <= now_ms,
-            None => token.state == TokenState::Revoked,
-        };
-        let over = tokens.iter().filter(is_over).filter_map(|token| address(&token.id));
-        let deletions: Vec<_> = over.map(|address| DocumentWrite::new(address, WriteBody::Delete)).collect();
-        if tokens.len() - deletions.len() >= TOKENS_MAX {
+        let mut created_ms: Vec<_> = tokens.iter().map(|token| token.created_ms).collect();
+        created_ms.sort_unstable();
+        let passed_ms = created_ms[tokens.len() - LATER_TOKENS_MIN];
+        let end_ms = |token: &AccessToken| token.expires_ms.or((token.state == TokenState::Revoked).then_some(0));
+        let ends = tokens.iter().filter_map(|token| Some((end_ms(token)?, &token.id)));
+        let mut over: Vec<_> = ends.filter(|(end_ms, _)| *end_ms <= now_ms).collect();
+        // At the limit, this node's clock decides alone, but only for the tokens that must go.
+        let excess = (tokens.len() + 1).saturating_sub(TOKENS_MAX);
+        if over.len() < excess {
             return Err(TokensError::TooMany);
         }
+        over.sort_unstable();
+        over.truncate(over.partition_point(|(end_ms, _)| *end_ms <= passed_ms).max(excess));
+        let over = over.into_iter().filter_map(|(_, id)| address(id));
+        let deletions: Vec<_> = over.map(|address| DocumentWrite::new(address, WriteBody::Delete)).collect();
         match self.0.write(deletions, Durability::Memory).await {
             // Another request has deleted the tokens first.
             Ok(_) | Err(WriteError::NotFound { .. }) => Ok(()),

@@ -42,6 +42,7 @@ pub struct Builder {
     join: Vec<Result<Join, String>>,
     swarm_key: Option<SwarmKey>,
     insecure: bool,
+    trust_loopback: bool,
     chaos: bool,
     host_report: bool,
     region: String,
@@ -79,6 +80,7 @@ impl Node {
             join: Vec::new(),
             swarm_key: None,
             insecure: false,
+            trust_loopback: true,
             chaos: false,
             host_report: false,
             region: String::new(),
@@ -161,6 +163,13 @@ impl Builder {
     /// an allow list, anybody who reaches it can read and change everything.
     pub fn insecure(mut self, on: bool) -> Self {
         self.insecure = on;
+        self
+    }
+
+    /// With `false`, the node needs a cluster key even if it listens only on loopback. Otherwise any user of this host
+    /// can join the cluster, and can then read and change everything.
+    pub fn trust_loopback(mut self, on: bool) -> Self {
+        self.trust_loopback = on;
         self
     }
 
@@ -406,7 +415,9 @@ impl Builder {
         }
         // Every node that connects becomes a member and gets all data. So an open listener needs a key or a list.
         let needs_key = !self.insecure && self.network.allow.is_none();
-        let exposed = self.network.listen.iter().find(|address| needs_key && net::is_open(address)).cloned();
+        let open = self.network.listen.iter().find(|address| net::is_open(address));
+        let exposed = open.or(self.network.listen.first().filter(|_| !self.trust_loopback));
+        let exposed = exposed.filter(|_| needs_key).cloned();
         let swarm_key = self.swarm_key.map(|key| key.0);
         Ok(Sources { string, swarm_key, exposed, joins: !self.network.seeds.is_empty() })
     }

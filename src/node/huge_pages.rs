@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use nix::sys::prctl::{get_thp_disable, set_thp_disable};
 use parking_lot::Mutex;
 
-/// A heap of this size gets huge pages.
-const LARGE_KIB: u64 = 48 << 10;
+/// A heap of this size gets huge pages. They added 70 MB to a heap of 48 MiB, so a smaller limit wastes too much.
+const LARGE_KIB: u64 = 256 << 10;
 /// A node loads its data when it starts, so the first checks of the heap follow each other quickly.
 const CHECK_EVERY_MIN: Duration = Duration::from_millis(10);
 const CHECK_EVERY_MAX: Duration = Duration::from_secs(1);
@@ -30,7 +30,7 @@ pub fn resume() {
     }
 }
 
-/// Restores that setting only while `spawn` starts another program, because the program inherits it.
+/// Restores the first setting only while `spawn` starts another program, because the program inherits it.
 pub fn restored_for<T>(spawn: impl FnOnce() -> T) -> T {
     // All threads share the setting, so the lock is held until the end.
     let is_suspended = IS_SUSPENDED.lock();

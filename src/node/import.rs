@@ -46,6 +46,10 @@ impl Node {
         if cache::is_copy(address.as_str()) {
             return Ok(Vec::new());
         }
+        // An older invalidation would make invalid cache entries valid again.
+        if address.collection() == cache::INVALIDATIONS {
+            return Ok(differing(&exported, &self.fields_here(address)));
+        }
         let wanted = match address.collection() {
             vms::COLLECTION => vms::restored(exported),
             tasks::COLLECTION if tasks::is_task(address.id()) => tasks::restored(exported, self.wall_ms()),

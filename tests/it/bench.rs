@@ -52,6 +52,21 @@ async fn the_comparison_measures_every_target_and_names_a_broken_peer() {
 }
 
 #[tokio::test]
+async fn an_interrupted_run_keeps_the_earlier_page() {
+    let dir = tempfile::tempdir().unwrap();
+    // `bench peers` asks etcd for its version first. This program answers with Ctrl-C.
+    let etcd = dir.path().join("etcd");
+    fs::write(&etcd, "#!/bin/sh\nkill -INT $PPID\nexec sleep 60\n").unwrap();
+    fs::set_permissions(&etcd, fs::Permissions::from_mode(0o755)).unwrap();
+    let earlier = dir.path().join("out/peers.md");
+    fs::create_dir(dir.path().join("out")).and_then(|()| fs::write(&earlier, "earlier")).unwrap();
+    let path = format!("{}:{}", dir.path().display(), std::env::var("PATH").unwrap());
+    let ended = bench("peers", dir.path(), &[("PATH", &path)]).await;
+    assert_eq!((ended.code, fs::read_to_string(earlier).unwrap().as_str()), (Some(1), "earlier"), "{ended:?}");
+    assert!(page(dir.path(), "peers-incomplete", 0).contains("stopped before the end"));
+}
+
+#[tokio::test]
 async fn the_growth_of_costs_is_plotted() {
     let dir = tempfile::tempdir().unwrap();
     let results = bench("growth", dir.path(), &[]).await.json()["results"].take();

@@ -326,3 +326,22 @@ async fn a_local_time_in_an_unknown_zone_is_not_read_as_utc() {
     let ended = crate::harness::run_with_input(&args, &zone, "", crate::harness::LIMIT).await;
     assert!(ended.failed(2).contains("TZ=Europe/Berlim"), "{}", ended.stderr);
 }
+
+#[tokio::test]
+async fn a_restore_or_an_import_does_not_take_back_messages_or_invalidations_and_says_so() {
+    let cluster = Cluster::start(1).await;
+    let (node, http) = (&cluster[0], &cluster[0].http);
+    node.cli(&["cache", "invalidate", "dns"]).await.ok();
+    let (at, backup) = (now(http).await, cluster.dir().join("backup"));
+    std::fs::write(&backup, node.cli(&["export", "invalidations"]).await.ok()).unwrap();
+    node.cli(&["cache", "invalidate", "dns"]).await.ok();
+    node.cli(&["message", "send", "ash", "hello"]).await.ok();
+    let invalidations = http.list("invalidations").await;
+    for documents in ["mailboxes/", "invalidations"] {
+        let restored = node.cli(&["restore", documents, "--at", &at]).await;
+        assert!(!restored.ok().contains("not changed") && restored.stderr.contains("always skips"), "{restored:?}");
+    }
+    let imported = node.cli(&["import", backup.to_str().unwrap()]).await;
+    assert!(imported.stderr.contains("invalidations/"), "{imported:?}");
+    assert_eq!(http.list("invalidations").await, invalidations);
+}

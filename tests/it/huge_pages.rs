@@ -17,7 +17,7 @@ async fn a_node_turns_huge_pages_on_when_its_heap_has_grown() {
     let node = &cluster[0];
     assert!(!may_use_huge_pages(node.pid()));
     let text = "x".repeat(900_000);
-    for n in 0..60 {
+    for n in 0..300 {
         if may_use_huge_pages(node.pid()) {
             return;
         }

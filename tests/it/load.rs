@@ -51,6 +51,8 @@ async fn the_load_test_finds_exactly_the_one_write_that_was_taken_away() {
 async fn a_tiny_soak_loses_nothing_in_a_partition_a_crash_and_a_clock_step() {
     let place = Cluster::empty().await;
     let out = place.dir().join("out");
+    let earlier = out.join("latency-by-load.svg");
+    std::fs::create_dir(&out).and_then(|()| std::fs::write(&earlier, "")).unwrap();
     let ended =
         run(&["bench", "soak", "--minutes=0.06", "--fault-every=0.02", "--out", out.to_str().unwrap()], LIMIT).await;
     assert!(matches!(ended.code, Some(0 | 9)) && ended.stderr.contains("fault 3 of 3: clock step"), "{ended:?}");
@@ -61,9 +63,11 @@ async fn a_tiny_soak_loses_nothing_in_a_partition_a_crash_and_a_clock_step() {
         "each task is done, and not claimed again",
         "each message comes once",
         "each watch ends with the documents of its node",
+        "each running node reads and writes documents",
         "no alert fires without its fault",
     ] {
         let (held, found) = criterion(&out, name);
         assert!(held, "{name}: {found}");
     }
+    assert!(!earlier.exists(), "a plot of an earlier run is left");
 }

@@ -181,6 +181,7 @@ async fn a_bad_request_is_refused_and_changes_nothing() {
     let http = &cluster[0].http;
     for message in [
         json!({ "to": "", "body": 1 }),
+        json!({ "to": "group:group:ops", "body": 1 }),
         json!({ "to": "ash", "body": "x".repeat(17_000) }),
         json!({ "to": "ash", "body": 1, "ttl_ms": 0 }),
     ] {
@@ -189,6 +190,9 @@ async fn a_bad_request_is_refused_and_changes_nothing() {
     let deep = (0..70).fold(json!(1), |inner, _| json!([inner]));
     http.post("/v1/messages", json!({ "to": "ash", "body": deep })).await.refused(422, "does-not-fit");
     http.post("/v1/inboxes/ash/acknowledge", json!({ "position": "7" })).await.refused(422, "bad-message");
+    for inbox in ["ash?groups=group:ops", "group:ops"] {
+        assert!(http.get(&format!("/v1/inboxes/{inbox}")).await.refused(422, "bad-message").contains("leave out"));
+    }
     http.get("/v1/inboxes/ash?since=7").await.refused(400, "bad-parameter");
     http.put("mailboxes/order", json!({})).await.refused(422, "does-not-fit");
     http.ask("DELETE", "/v1/docs/mailboxes/order", &[], Value::Null).await.refused(422, "does-not-fit");
@@ -199,6 +203,8 @@ async fn a_bad_request_is_refused_and_changes_nothing() {
     for request in [json!({ "kind": "messages" }), json!({ "kind": "docs", "prefix": "vms", "name": "ash" })] {
         assert_eq!(peer.try_subscribe(request).await["problem"]["status"], 400);
     }
+    let request = json!({ "kind": "messages", "name": "ash", "groups": ["group:ops"] });
+    assert_eq!(peer.try_subscribe(request).await["problem"]["status"], 422);
 }
 
 #[tokio::test]

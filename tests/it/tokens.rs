@@ -129,3 +129,22 @@ async fn one_token_cannot_use_up_the_idempotency_keys() {
     assert!(put(&greedy, 4).await.refused(503, "busy").contains("this token holds 4"));
     put(&other, 4).await.ok();
 }
+
+#[tokio::test]
+async fn a_clock_that_is_far_ahead_deletes_only_tokens_that_have_really_expired() {
+    let cluster = Cluster::start(1).await;
+    let (node, http) = (&cluster[0], &cluster[0].http);
+    let valid = create(node, "valid").await;
+    let mut fields = http.list("tokens").await.remove(0).1;
+    let put = |n| json!({ "op": "put", "collection": "tokens", "id": format!("copy.{n}"), "fields": fields });
+    http.post("/v1/batch", json!({ "writes": (0..1_000).map(put).collect::<Vec<_>>() })).await.ok();
+    fields["grant"]["expires_ms"] = 1.into();
+    http.put("tokens/expired.0", fields).await.ok();
+    http.post("/v1/chaos/clock", json!({ "offset_ms": 100 * 86_400_000_u64 })).await.ok();
+    for name in ["first", "second"] {
+        create(node, name).await;
+    }
+    http.post("/v1/chaos/clock", json!({ "offset_ms": 0 })).await.ok();
+    assert!((200..300).contains(&status(node, &valid).await));
+    http.get("/v1/docs/tokens/expired.0").await.refused(404, "not-found");
+}

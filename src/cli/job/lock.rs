@@ -41,7 +41,7 @@ Examples:
   folkmoot lock run deploy -- ./deploy.sh             # fails if somebody else holds the lock
   folkmoot lock run deploy --wait 10m -- ./deploy.sh  # waits up to 10 minutes for the lock
   folkmoot lock run backup --once $(date -u +%F) --wait 6h -- ./backup.sh
-                                                       runs once a day, on one of the hosts
+                                                      # runs once a day, on one of the hosts
 
 Exit codes:
   The code of the command, or 128 plus the number of the signal that ended it. Otherwise:

@@ -6,7 +6,7 @@ use super::join::{JoinString, Target};
 use super::key::Key;
 use super::keyring::Keyring;
 use crate::clock::ClusterId;
-use crate::net::{NetworkKeys, Secret};
+use crate::net::{NetworkKeys, Secret, is_open};
 use crate::node::settings::RunError;
 use crate::store::{DataDir, durable};
 
@@ -24,7 +24,7 @@ pub(crate) fn has_remote_peers(data_dir: &Path) -> bool {
 pub(in crate::node) struct Sources {
     pub string: Option<JoinString>,
     pub swarm_key: Option<Secret>,
-    /// A listen address that other hosts can reach. It is set only if the node needs a key to keep strangers out.
+    /// A listen address that strangers can reach. It is set only if the node needs a key to keep them out.
     pub exposed: Option<String>,
     /// True if the node has addresses to join.
     pub joins: bool,
@@ -49,8 +49,9 @@ impl Start {
         let ring = stored.clone().unwrap_or_else(Keyring::new);
         let has_key = ring.current.is_some() || sources.string.is_some() || sources.swarm_key.is_some();
         if let Some(address) = sources.exposed.as_ref().filter(|_| sources.joins && !has_key) {
+            let strangers = if is_open(address) { "other hosts" } else { "`trust_loopback` is off, and other users" };
             return Err(RunError::Settings(format!(
-                "other hosts can reach --listen {address}, so this node needs the key of its cluster. Run `folkmoot \
+                "{strangers} can reach --listen {address}, so this node needs the key of its cluster. Run `folkmoot \
                  invite` on a member, and give the printed string to --join. If the cluster has no key, name the nodes \
                  that may connect with --allow, or accept the risk with --insecure"
             )));

@@ -8,7 +8,10 @@ use futures::stream::BoxStream;
 
 use crate::document::{Address, Write};
 use crate::domain::Host;
-use crate::domain::messages::{Delivery, Inbox, KEPT_MAX, Letter, MessageError, Page, Position, plan_send, read_task};
+use crate::domain::messages::{
+    Delivery, Inbox, KEPT_MAX, Letter, MessageError, Page, Position, Recipient, plan_send, read_task,
+};
+use crate::domain::name::shortened;
 use crate::node::idempotency::Replay;
 use crate::node::watch::Open;
 use crate::node::watchers::Wants;
@@ -41,6 +44,11 @@ pub enum InboxEvent {
 pub enum MessagesError {
     #[error("{0}; nothing was changed")]
     Message(#[from] MessageError),
+    #[error(
+        "`{0}` cannot be the name of a group or a receiver: leave out `group:`. To read the messages to a group, give \
+         your own name, and list the group in `groups`; nothing was changed"
+    )]
+    GroupPrefix(String),
     #[error(transparent)]
     Write(#[from] WriteError),
     #[error(transparent)]
@@ -72,6 +80,9 @@ impl Messages {
         id: Option<&str>,
         durability: Durability,
     ) -> Result<Sent, MessagesError> {
+        if let Recipient::Group(name) = &letter.to {
+            check_no_prefix(name)?;
+        }
         let written = self.node.write_planned(durability, |replica, now| {
             let sending = plan_send(replica, letter, KEPT_MAX, now)?;
             let id = id.map_or(sending.id, str::to_owned);
@@ -86,6 +97,7 @@ impl Messages {
 
     /// Reads the next messages that neither `since` nor the stored acknowledgement covers. Changes nothing.
     pub async fn read(&self, inbox: &Inbox, since: &Position, limit: usize) -> Result<Page, MessagesError> {
+        check_names(inbox)?;
         let now = self.node.now();
         let page = inbox.read(&self.node.inner.replica.read(), since, limit, &*self.may_read, now)?;
         // If a crash lost a message after the receiver got it, the sender's repeat would be a second message. A node
@@ -109,6 +121,7 @@ impl Messages {
         position: &Position,
         durability: Durability,
     ) -> Result<Receipt, MessagesError> {
+        check_names(inbox)?;
         let written = self.node.write_planned(durability, |replica, _| {
             let write = inbox.plan_acknowledgement(replica, position)?;
             Ok::<_, MessagesError>((write.into_iter().map(document_write).collect(), ()))
@@ -121,6 +134,7 @@ impl Messages {
     /// It reads a message only when you ask for it. So a slow reader needs no queue, and an urgent message overtakes
     /// all waiting ones.
     pub fn subscribe(&self, inbox: Inbox, since: Position) -> Result<BoxStream<'static, InboxEvent>, MessagesError> {
+        check_names(&inbox)?;
         let mut watches = Vec::new();
         for prefix in inbox.prefixes()? {
             watches.push((Open::new(&self.node, &prefix, Wants::Documents)?, self.node.inner.ring.count()));
@@ -158,6 +172,18 @@ impl From<Replay> for Sent {
     fn from(Replay { receipt, created_id }: Replay) -> Self {
         let mut ids = created_id.split('\n').map(str::to_owned);
         Self { id: ids.next().unwrap_or_default(), dropped: ids.collect(), receipt }
+    }
+}
+
+fn check_names(inbox: &Inbox) -> Result<(), MessagesError> {
+    inbox.groups.iter().chain([&inbox.name]).try_for_each(|name| check_no_prefix(name))
+}
+
+/// A reader of the group `group:x` would never get the messages to the group `x`.
+fn check_no_prefix(name: &str) -> Result<(), MessagesError> {
+    match Recipient::from(name) {
+        Recipient::Group(_) => Err(MessagesError::GroupPrefix(shortened(name))),
+        _ => Ok(()),
     }
 }
 

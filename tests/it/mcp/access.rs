@@ -78,6 +78,22 @@ async fn not_even_an_admin_can_change_a_system_collection_with_a_tool() {
 }
 
 #[tokio::test]
+async fn a_tool_cannot_resolve_a_conflict_in_a_system_collection() {
+    let cluster = Cluster::start(2).await;
+    cluster.partition(&[&[0], &[1]]).await;
+    for node in 0..2 {
+        cluster[node].http.put("invalidations/a", json!({ "note": node.to_string() })).await.ok();
+    }
+    cluster.heal().await;
+    let http = &cluster[0].http;
+    http.shows("/v1/conflicts", |page| page["items"][0]["document"] == "invalidations/a").await;
+    let id = http.get("/v1/conflicts").await.ok()["items"][0]["id"].clone();
+    let resolve = request("resolve_conflict", json!({ "id": id, "value": "new" }));
+    assert!(failed(post(http, &[], resolve).await.ok()).contains("cannot change the system collection"));
+    assert_ne!(http.fields("invalidations/a").await["note"], "new");
+}
+
+#[tokio::test]
 async fn a_lock_does_not_stay_with_a_client_that_has_disconnected() {
     let cluster = Cluster::start(1).await;
     let http = &cluster[0].http;

@@ -131,6 +131,8 @@ async fn other_users_need_a_token_for_a_started_node_unless_its_settings_trust_t
         eventually("an answer", read, Option::is_some).await;
         assert_eq!(read().await, Some(status));
         assert_eq!(user.run(&["mcp", "export"]).await.ok(), "");
+        let invited = user.run(&["invite"]).await;
+        assert_eq!(invited.stdout.starts_with("fm1"), status == 401, "only a key keeps other nodes out: {invited:?}");
     }
 }
 

@@ -120,7 +120,7 @@ fn quorum(voters: &Probe<Voters>) -> Finding {
     }
 }
 
-/// Reports the latest firing alert of each kind. The check keeps its older name, because programs depend on it.
+/// Reports the latest firing alert of each kind.
 pub fn alerts(alerts: &[AlertView]) -> Vec<Finding> {
     let check = Check("cluster.alerts");
     let latest: OrderedMap<&str, &AlertView> = alerts.iter().map(|alert| (alert.kind.as_str(), alert)).collect();
