@@ -26,7 +26,7 @@ use crate::terminal::output::{Output, many};
 ///
 /// The collections that describe the running cluster (tokens, members, replicas, conflicts, partitions) are exported
 /// only if you name them. Messages, idempotency keys and the cache are left out, and an import cannot write them. For a
-/// backup of everything, use `folkmoot checkpoint`.
+/// backup of everything, use `folkmoot checkpoint create`.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:

@@ -16,6 +16,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -24,6 +25,8 @@ use crate::harness::{Cluster, free_port};
 
 /// The number of blocks that are not tested. Adding one needs a good reason.
 const BY_HAND: usize = 27;
+/// The commands of a page mostly wait, so several pages run at once.
+const PAGES_AT_ONCE: usize = 3;
 /// A command with a wrong argument ends within this time.
 const FAILS_WITHIN: Duration = Duration::from_millis(300);
 
@@ -164,6 +167,29 @@ impl Page {
         wrong
     }
 
+    /// Runs all blocks of the page. Returns everything that went differently than the page says.
+    fn run_all(&self, blocks: &[Block]) -> Vec<String> {
+        let mut wrong = Vec::new();
+        let mut lines = blocks.iter().filter(|block| block.info == "sh").flat_map(|block| block.text.lines());
+        if !lines.any(|line| ["folkmoot run", "folkmoot cluster --"].iter().any(|start| line.starts_with(start))) {
+            wrong.extend(self.run(0, "folkmoot run  # Ctrl-C ends it\n"));
+        }
+        for block in blocks {
+            match (block.info.as_str(), block.text.strip_prefix("# folkmoot ")) {
+                ("sh", _) => wrong.extend(self.run(block.line, &block.text)),
+                ("toml", Some(sent)) => {
+                    let (command, schema) = sent.split_once('\n').unwrap();
+                    let file = command.split(' ').find(|word| word.ends_with(".toml")).expect("it names a file");
+                    fs::write(self.dir.path().join(file), schema).unwrap();
+                    wrong.extend(self.run(block.line, &format!("folkmoot {command}\n")));
+                }
+                _ => {}
+            }
+        }
+        wrong.extend(self.ended_early());
+        wrong
+    }
+
     /// The process ids in a file that the scripts write.
     fn pids(&self, file: &str) -> Vec<Pid> {
         let text = fs::read_to_string(self.dir.path().join(file)).unwrap_or_default();
@@ -218,41 +244,22 @@ fn pages() -> Vec<PathBuf> {
 #[tokio::test]
 async fn every_command_of_the_docs_does_what_its_page_says() {
     let _room = Cluster::empty().await;
-    let (mut wrong, mut by_hand) = (Vec::new(), 0);
+    let read = |path: PathBuf| {
+        (path.file_name().unwrap().to_string_lossy().into_owned(), blocks(&fs::read_to_string(&path).unwrap()))
+    };
+    let pages: Vec<(String, Vec<Block>)> = pages().into_iter().map(read).collect();
+    let by_hand = pages.iter().flat_map(|(_, blocks)| blocks).filter(|block| block.info == "sh by-hand").count();
+    assert_eq!(by_hand, BY_HAND, "blocks marked `sh by-hand`");
     // Set this variable to test a single page.
     let only = std::env::var("FOLKMOOT_PAGE").unwrap_or_default();
-    for path in pages() {
-        let name = path.file_name().unwrap().to_string_lossy().into_owned();
-        let blocks = blocks(&fs::read_to_string(&path).unwrap());
-        by_hand += blocks.iter().filter(|block| block.info == "sh by-hand").count();
-        if !name.contains(&only) || !blocks.iter().any(|block| block.info == "sh") {
-            continue;
-        }
-        let page = Page::new(&name);
-        let starts = |block: &Block| {
-            block.info == "sh"
-                && block
-                    .text
-                    .lines()
-                    .any(|line| ["folkmoot run", "folkmoot cluster --"].iter().any(|start| line.starts_with(start)))
-        };
-        if !blocks.iter().any(starts) {
-            wrong.extend(page.run(0, "folkmoot run  # Ctrl-C ends it\n"));
-        }
-        for block in &blocks {
-            match (block.info.as_str(), block.text.strip_prefix("# folkmoot ")) {
-                ("sh", _) => wrong.extend(page.run(block.line, &block.text)),
-                ("toml", Some(sent)) => {
-                    let (command, schema) = sent.split_once('\n').unwrap();
-                    let file = command.split(' ').find(|word| word.ends_with(".toml")).expect("it names a file");
-                    fs::write(page.dir.path().join(file), schema).unwrap();
-                    wrong.extend(page.run(block.line, &format!("folkmoot {command}\n")));
-                }
-                _ => {}
-            }
-        }
-        wrong.extend(page.ended_early());
-    }
+    let to_run = pages.iter().filter(|(name, blocks)| name.contains(&only) && blocks.iter().any(|it| it.info == "sh"));
+    // The pages choose their ports one after the other, because each needs consecutive ones.
+    let queue = Mutex::new(to_run.map(|(name, blocks)| (Page::new(name), blocks)));
+    let next = || queue.lock().unwrap().next();
+    let work = || Vec::from_iter(std::iter::from_fn(next).flat_map(|(page, blocks)| page.run_all(blocks)));
+    let wrong: Vec<String> = std::thread::scope(|scope| {
+        let threads: Vec<_> = (0..PAGES_AT_ONCE).map(|_| scope.spawn(work)).collect();
+        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
+    });
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    assert_eq!(by_hand, BY_HAND, "blocks marked `sh by-hand`");
 }
