@@ -126,7 +126,7 @@ async fn read(ask: Ask) -> Outcome {
         ask.node.read_decided(&address).await?;
     }
     let lacks_data = ask.node.lacks_data().is_some();
-    // The JSON of a large document takes milliseconds, and this request may run on the front thread.
+    // Encoding a large document as JSON takes milliseconds, and this request may run on the front thread.
     ask.node.read_with(&address, |read| answer_read(&ask, &address, read, conditions, lacks_data))
 }
 

@@ -178,8 +178,8 @@ impl RequestLimit {
         self.enter_part_as(None, token).await
     }
 
-    /// Like [`RequestLimit::enter_as`], but first waits for a permit of `part`. The request then counts for its token
-    /// only in `part`. Otherwise a flood of writes would make the node refuse the lock renewals of the same token.
+    /// Like [`RequestLimit::enter_as`], but first waits for a permit of `part`. Only the token's limit in `part`
+    /// applies. Otherwise a flood of writes would make the node refuse the lock renewals of the same token.
     async fn enter_part_as(&self, part: Option<&Self>, token: Option<&str>) -> Result<Place, Problem> {
         let of_token = token.map(|token| part.unwrap_or(self).count(token)).transpose()?;
         let of_part = match part {

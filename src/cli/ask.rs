@@ -22,7 +22,7 @@ pub struct Ask<C: Subcommand> {
     pub command: C,
 }
 
-/// The help of an id, until `describe_id` replaces it.
+/// The default help text of an id. `describe_id` replaces it.
 const ID: &str = "The id or the name";
 
 /// Says what the id of [`Id`] and [`HoldArgs`] means in a subcommand.

@@ -220,7 +220,7 @@ pub struct SettingArgs {
     config: Option<PathBuf>,
 }
 
-/// Shortens the help of a command that takes the settings of `run`. Only the settings that name the node stay visible.
+/// Shortens the help of a command that takes the settings of `run`. Only the settings that select a node stay visible.
 pub fn hide_most_settings(argument: Arg) -> Arg {
     let names_node = matches!(argument.get_id().as_str(), "data_dir" | "api" | "encryption_key_file" | "config");
     if argument.get_help_heading() == Some("Settings") && !names_node { argument.hide(true) } else { argument }

@@ -48,8 +48,8 @@ pub struct ExportArgs {
 ///
 /// A quorum must approve the restored values of quorum fields. VMs are restored as stopped. Tasks that a worker had
 /// claimed are restored as pending. Fencing tokens are not restored: a new cluster counts them from the beginning. If
-/// somebody holds a VM, a task or a lock in this cluster, the import does not change it. It also keeps an
-/// existing record of `lock run --once`.
+/// somebody holds a VM, a task or a lock in this cluster, the import does not change it. The import also keeps
+/// an existing record of `lock run --once`.
 ///
 /// Some fields cannot go back to an older value, such as a counter that only grows. These fields keep their current
 /// value, and the import reports them. An expired field is written again, so its ttl_ms starts again.

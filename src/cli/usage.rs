@@ -1,4 +1,4 @@
-//! Adds the right spelling to an error of the argument parser.
+//! Adds a usage hint to an error of the argument parser.
 
 use clap::Command;
 use clap::error::ErrorKind;
@@ -26,7 +26,7 @@ pub(super) fn hint(root: &Command, kind: ErrorKind, arguments: &[String]) -> Opt
     }
 }
 
-/// The command that the arguments name, after its parents. The list does not include `root`.
+/// Returns the chain of subcommands in the arguments, outermost first. The list does not include `root`.
 fn named_commands<'c>(root: &'c Command, arguments: &[String]) -> Vec<&'c Command> {
     let mut path = Vec::new();
     for argument in arguments.iter().skip(1).filter(|argument| *argument != "--json") {

@@ -87,7 +87,8 @@ pub struct JoiningView {
 pub struct MemberView {
     pub node: String,
     pub name: String,
-    /// `alive`, `suspect`, `down` or `left`. `unlinked` if this node of a large cluster does not connect to it.
+    /// `alive`, `suspect`, `down`, `left` or `unlinked`. In a large cluster, `unlinked` means that this node does not
+    /// connect to the member.
     pub state: String,
     #[serde(rename = "self")]
     pub is_self: bool,

@@ -308,9 +308,11 @@ pub fn program() -> Result<PathBuf, Error> {
     std::env::current_exe().map_err(|error| Error::Failed(format!("cannot find this program: {error}")))
 }
 
-/// Starts a child process that is killed when its handle is dropped. After `kill -9` of this process, only a child that
-/// watches its parent ends. The child's stderr goes to `log`. The child inherits no environment variables with the
-/// prefix `settings`, so only its arguments configure it.
+/// Starts a child process that is killed when its handle is dropped. After `kill -9` of this process, the child ends
+/// only if it watches its parent.
+///
+/// The child's stderr goes to `log`. The child inherits no environment variables with the prefix `settings`, so only
+/// its arguments configure it.
 pub fn spawn(mut command: Command, settings: &str, log: &Path) -> Result<Child, Error> {
     for (variable, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with(settings)) {
         command.env_remove(variable);
@@ -342,7 +344,7 @@ pub fn peak_allocated_bytes(id: u32) -> Option<u64> {
 /// 10 ms.
 pub fn processor_s(id: u32) -> Option<f64> {
     let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
-    // The fields 14 and 15 are the two times. Field 2 can contain spaces.
+    // Fields 14 and 15 are the two times. Field 2 can contain spaces.
     let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
     times.map(|ticks| Some(ticks.parse::<f64>().ok()? / 100.0)).sum()
 }

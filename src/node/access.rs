@@ -201,7 +201,7 @@ impl AccessTokens<'_> {
         let end_ms = |token: &AccessToken| token.expires_ms.or((token.state == TokenState::Revoked).then_some(0));
         let ends = tokens.iter().filter_map(|token| Some((end_ms(token)?, &token.id)));
         let mut over: Vec<_> = ends.filter(|(end_ms, _)| *end_ms <= now_ms).collect();
-        // At the limit, this node's clock decides alone, but only for the tokens that must go.
+        // At the limit, trust this node's clock, but only to make room for the new token.
         let excess = (tokens.len() + 1).saturating_sub(TOKENS_MAX);
         if over.len() < excess {
             return Err(TokensError::TooMany);

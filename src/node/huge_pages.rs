@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use nix::sys::prctl::{get_thp_disable, set_thp_disable};
 use parking_lot::Mutex;
 
-/// A heap of this size gets huge pages. They added 70 MB to a heap of 48 MiB, so a smaller limit wastes too much.
+/// Huge pages start at this heap size. A smaller heap wastes too much memory: they added 70 MB to a heap of 48 MiB.
 const LARGE_KIB: u64 = 256 << 10;
 /// A node loads its data when it starts, so the first checks of the heap follow each other quickly.
 const CHECK_EVERY_MIN: Duration = Duration::from_millis(10);
@@ -30,7 +30,7 @@ pub fn resume() {
     }
 }
 
-/// Restores the first setting only while `spawn` starts another program, because the program inherits it.
+/// Restores the original setting while `spawn` starts another program, because that program inherits the setting.
 pub fn restored_for<T>(spawn: impl FnOnce() -> T) -> T {
     // All threads share the setting, so the lock is held until the end.
     let is_suspended = IS_SUSPENDED.lock();

@@ -230,7 +230,7 @@ impl Node {
             // A backup never decides which host runs a VM.
             vms::COLLECTION => Decision::default(),
             tasks::COLLECTION => tasks::decision_of_backup(set, here),
-            // An older record would let the newer periods start again. So a backup restores only a missing record.
+            // With an older record, a job could run twice in one period. So restore only a missing record.
             runs::COLLECTION => {
                 set.retain(|(field, _)| field != runs::FIELD || !here.contains_key(field));
                 let record = set.iter().filter(|(field, _)| field == runs::FIELD);

@@ -146,7 +146,7 @@ pub(super) fn state_of(replica: &Replica, id: &NodeId) -> &'static str {
     if is_unlinked(replica, id) { "unlinked" } else { liveness_name(replica.liveness(id)) }
 }
 
-/// In a large cluster, a node connects only to some members. The silence of the others means nothing.
+/// In a large cluster, a node connects only to some members. It expects no heartbeats from the others.
 pub(super) fn is_unlinked(replica: &Replica, id: &NodeId) -> bool {
     let mesh_members = replica.config().limits.mesh_members;
     let is_large = || replica.members().present().nth(mesh_members).is_some();

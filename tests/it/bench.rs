@@ -54,7 +54,7 @@ async fn the_comparison_measures_every_target_and_names_a_broken_peer() {
 #[tokio::test]
 async fn an_interrupted_run_keeps_the_earlier_page() {
     let dir = tempfile::tempdir().unwrap();
-    // `bench peers` asks etcd for its version first. This program answers with Ctrl-C.
+    // `bench peers` asks etcd for its version first. This fake etcd then sends it SIGINT, like Ctrl-C.
     let etcd = dir.path().join("etcd");
     fs::write(&etcd, "#!/bin/sh\nkill -INT $PPID\nexec sleep 60\n").unwrap();
     fs::set_permissions(&etcd, fs::Permissions::from_mode(0o755)).unwrap();

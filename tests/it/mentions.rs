@@ -1,5 +1,5 @@
-//! Each `folkmoot` command in backticks, in a message or in the documentation, must exist. So must the commands and
-//! options in the examples of the help.
+//! Each `folkmoot` command in backticks, in a message or in the documentation, must exist. The commands and options
+//! in the examples of the help must also exist.
 
 use std::fs;
 use std::path::Path;

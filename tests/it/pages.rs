@@ -127,7 +127,7 @@ impl Page {
         text.lines().map(beside).chain(["true\n".to_owned()]).collect()
     }
 
-    /// Runs a block. Returns everything that went differently than the page says.
+    /// Runs a block. Returns each result that differs from the page.
     fn run(&self, line: usize, text: &str) -> Vec<String> {
         let file = |name: &str| self.dir.path().join(name);
         let (script, failed) = (self.script(text), file("failed"));
@@ -167,7 +167,7 @@ impl Page {
         wrong
     }
 
-    /// Runs all blocks of the page. Returns everything that went differently than the page says.
+    /// Runs all blocks of the page. Returns each result that differs from the page.
     fn run_all(&self, blocks: &[Block]) -> Vec<String> {
         let mut wrong = Vec::new();
         let mut lines = blocks.iter().filter(|block| block.info == "sh").flat_map(|block| block.text.lines());
@@ -253,7 +253,7 @@ async fn every_command_of_the_docs_does_what_its_page_says() {
     // Set this variable to test a single page.
     let only = std::env::var("FOLKMOOT_PAGE").unwrap_or_default();
     let to_run = pages.iter().filter(|(name, blocks)| name.contains(&only) && blocks.iter().any(|it| it.info == "sh"));
-    // The pages choose their ports one after the other, because each needs consecutive ones.
+    // The pages choose their ports one after the other, because each page needs consecutive ports.
     let queue = Mutex::new(to_run.map(|(name, blocks)| (Page::new(name), blocks)));
     let next = || queue.lock().unwrap().next();
     let work = || Vec::from_iter(std::iter::from_fn(next).flat_map(|(page, blocks)| page.run_all(blocks)));

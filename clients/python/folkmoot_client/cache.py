@@ -20,7 +20,7 @@ T = TypeVar("T")
 LEASE = 10.0
 # At most this many lookups of a client wait at a node. Each occupies one of the client's 100 connections.
 WAITING_MAX = 32
-# If a node has no room for a lookup, the next lookup follows after a random pause from this range, in seconds.
+# If a node is too busy for a lookup, the next lookup follows after a random pause from this range, in seconds.
 PAUSE = (0.2, 1.0)
 
 
@@ -128,7 +128,7 @@ class Cache:
         return self._writes.add(Request.of("DELETE", self._path, selection), lambda body: int(body["removed"]))
 
     async def _wait_for(self, key: str, deadline: float) -> Any:
-        """One waiting lookup. A node without room answers at once, so this call then pauses."""
+        """Sends one lookup that waits. If the node is too busy, it answers at once, and this call pauses instead."""
         until = min(deadline, monotonic() + min(LEASE, self._nodes.timeout / 2))
         try:
             answer = await self._look_up(key, wait=max(0, until - monotonic()))

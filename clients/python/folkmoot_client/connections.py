@@ -30,7 +30,7 @@ class Connections:
 
     @asynccontextmanager
     async def lend(self, url: str, timeout: float, is_urgent: bool) -> AsyncIterator[httpx.AsyncClient]:
-        """An urgent request does not wait for its turn. The number of workers and locks bounds these requests."""
+        """An urgent request does not wait for its turn. The number of workers and locks limits such requests."""
         if not is_urgent:
             await self._enter(timeout)
         try:

@@ -39,7 +39,7 @@ class QueueFull(FolkmootError):
 
 
 def is_crowded(error: FolkmootError) -> bool:
-    """True if the node works, but has no room for this request."""
+    """True if the node works, but is too busy for this request."""
     return isinstance(error, Refused) and (error.status == 429 or error.code == "busy")
 
 

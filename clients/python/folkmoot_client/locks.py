@@ -23,7 +23,7 @@ RELEASE_MAX = 5.0
 DECISION_TIME = 6.0
 # Timers stop while the host is suspended. So the client reads the clock at least this often, in seconds.
 LOOK = 0.1
-# The handler must stop when this share of the lease has passed. It gets the rest of the lease for that.
+# The handler must stop when this share of the lease has passed. It can clean up in the remaining time.
 STOP = 4 / 5
 
 T = TypeVar("T")
@@ -43,7 +43,7 @@ class Lock:
         lease: float = 30,
         wait: float = math.inf,
     ) -> T:
-        """Acquires the lock, calls `handler` with the fencing token, and releases the lock. Returns its result.
+        """Acquires the lock, calls `handler` with the fencing token, releases the lock, and returns the result.
 
         Raises `Refused` with the code `held` if somebody else still has the lock after `wait` seconds. If no node has
         decided by then, it raises the last error. If the client cannot renew the lease, it cancels the handler and
@@ -129,7 +129,7 @@ class _Lease:
         try:
             await self._call("DELETE", min(self._until(1), RELEASE_MAX))
         except (FolkmootError, TimeoutError) as error:
-            # A repeat gets `not-holder` if the first attempt has passed the lock on.
+            # A repeat gets `not-holder` if the first attempt succeeded and the lock has a new holder.
             if not (isinstance(error, Refused) and error.code == "not-holder"):
                 log.warning("could not release the lock %s: it is free when its lease has ended", self._name)
 
@@ -150,7 +150,7 @@ class _Lease:
 
     async def _call(self, method: str, seconds: float) -> None:
         request = Request.of(method, self._path, {"token": self._token})
-        # A node that hangs, and a pause between attempts, must leave time for further attempts.
+        # Limit each attempt and each pause, so that there is time for further attempts.
         timeout = min(self._nodes.timeout, DECISION_TIME, max(seconds / 3, 1.0))
         async with asyncio.timeout(seconds):
             await self._nodes.insist(request, timeout, pause_max=self._length / 10)
@@ -161,5 +161,5 @@ class _Lease:
 
 
 def _now() -> float:
-    """A clock that nobody can set. On Linux, it includes the time in which the host was suspended."""
+    """A monotonic clock. On Linux, it includes the time in which the host was suspended."""
     return time.clock_gettime(time.CLOCK_BOOTTIME) if sys.platform == "linux" else time.monotonic()

@@ -92,7 +92,7 @@ class Queue:
     ) -> asyncio.Future[str]:
         """Adds a task, and returns its id. The write is queued like any other.
 
-        `backoff` is the pause before the second attempt, and `delay` is the pause before the first. Both are seconds.
+        `backoff` is the pause before the second attempt, and `delay` is the pause before the first, in seconds.
         """
         backoff_ms, delay_ms = (None if seconds is None else round(seconds * 1000) for seconds in (backoff, delay))
         options = {"priority": priority, "max_attempts": max_attempts, "backoff_ms": backoff_ms, "delay_ms": delay_ms}

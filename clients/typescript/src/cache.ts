@@ -10,7 +10,7 @@ import type { Writes } from "./writes.js";
 const LEASE_MS = 10_000;
 /** At most this many lookups of a client wait at a node. */
 const WAITING_MAX = 32;
-/** If a node has no room for a lookup, the next lookup follows after a random pause between these times. */
+/** If a node is too busy for a lookup, the next lookup follows after a random pause between these times. */
 const [PAUSE_MS_MIN, PAUSE_MS_MAX] = [200, 1_000];
 
 export interface Hit<V = unknown> {
@@ -135,7 +135,7 @@ export class Cache<V = unknown> {
     return (await this.writes.add(request("DELETE", this.#path, { body: selection }))).removed;
   }
 
-  /** One waiting lookup. A node without room answers at once, so this call then pauses. */
+  /** Sends one lookup that waits. If the node is too busy, it answers at once, and this call pauses instead. */
   async #waitFor(key: string, deadline: number): Promise<any> {
     const until = Math.min(deadline, performance.now() + Math.min(LEASE_MS, this.nodes.timeoutMs / 2));
     const leftMs = () => Math.max(0, Math.ceil(until - performance.now()));

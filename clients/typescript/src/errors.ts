@@ -55,7 +55,7 @@ export function refusal(status: number, body: string): FolkmootError {
   return isCertain ? refused : new OutcomeUnknown(refused.message, { cause: refused });
 }
 
-/** True if the node works, but has no room for this request. */
+/** True if the node works, but is too busy for this request. */
 export function isCrowded(error: unknown): boolean {
   return error instanceof Refused && (error.status === 429 || error.code === "busy");
 }

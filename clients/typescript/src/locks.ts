@@ -11,7 +11,7 @@ const WAIT_MS_MAX = 30_000;
 const RELEASE_MS_MAX = 5_000;
 /** The time limit of one decision. A node waits 5 s for the voters, and then answers with an error. */
 const DECISION_MS = 6_000;
-/** The handler must stop when this share of the lease has passed. It gets the rest of the lease for that. */
+/** The handler must stop when this share of the lease has passed. It can clean up in the remaining time. */
 const STOP = 4 / 5;
 
 export interface LockOptions {
@@ -19,9 +19,9 @@ export interface LockOptions {
   holder?: string;
   /** The default is 30 s. */
   leaseMs?: number;
-  /** The time to wait while somebody else has the lock. The default has no limit. */
+  /** The time to wait while somebody else has the lock. By default, there is no limit. */
   waitMs?: number;
-  /** Ends the wait for the lock: `run` throws the signal's reason. Later, it aborts the signal of the handler. */
+  /** Ends the wait for the lock: `run` throws the signal's reason. If the handler runs, aborts its signal. */
   signal?: AbortSignal;
 }
 
@@ -141,7 +141,7 @@ class Lease {
 
   async release(): Promise<void> {
     await this.call("DELETE", Math.min(this.untilMs(1), RELEASE_MS_MAX)).catch((error) => {
-      // A repeat gets `not-holder` if the first attempt has passed the lock on.
+      // A repeat gets `not-holder` if the first attempt succeeded and the lock has a new holder.
       if (error instanceof Refused && error.code === "not-holder") return;
       this.nodes.warn(`could not release the lock ${this.name}: it is free when its lease has ended`);
     });
@@ -160,7 +160,7 @@ class Lease {
   }
 
   private call(method: string, totalMs: number, signal?: AbortSignal): Promise<unknown> {
-    // A node that hangs, and a pause between attempts, must leave time for further attempts.
+    // Limit each attempt and each pause, so that there is time for further attempts.
     const timeoutMs = Math.min(this.nodes.timeoutMs, DECISION_MS, Math.max(totalMs / 3, 1_000));
     const call = request(method, this.path, { body: { token: this.token } });
     return this.nodes.insist(call, timeoutMs, signal, totalMs, this.lengthMs / 10);

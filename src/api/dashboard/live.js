@@ -26,7 +26,7 @@ export const nodeName = signal('');
 export const lag = signal({});
 /** About one sample per second: `{ at, writes, rate, worst }`. `worst` is the largest lag. */
 export const samples = signal([]);
-/** `{ data: { waiting, settled, hasMore }, error }`. `hasMore` says of each list whether it is incomplete. */
+/** `{ data: { waiting, settled, hasMore }, error }`. `hasMore` says which lists are incomplete. */
 export const conflicts = signal({});
 /** `{ data, error }`. */
 export const alerts = signal({});

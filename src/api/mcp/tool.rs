@@ -130,7 +130,8 @@ pub(super) fn too_large() -> Failure {
     ))
 }
 
-/// An agent on the node's host has the role `admin`. A text that it reads must not make it create a token, for example.
+/// An agent on the node's host has the role `admin`. Without this check, a malicious text could trick the agent into
+/// creating a token, for example.
 pub(super) fn check_writable(document: &str) -> Outcome<()> {
     let collection = collection_of(document);
     if is_system(collection) {

@@ -97,7 +97,7 @@ impl Feed {
         Ok(Self::Docs(interest))
     }
 
-    /// The number of the node's watches that the events need at most.
+    /// The maximum number of watches that this feed needs on the node.
     pub fn watches(&self) -> usize {
         // `follow` refuses an invalid inbox.
         if let Self::Messages(inbox) = self { inbox.prefixes().map_or(0, |prefixes| prefixes.len()) } else { 1 }

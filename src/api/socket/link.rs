@@ -68,7 +68,7 @@ impl End {
         }
     }
 
-    /// A client connects again after a close frame. The problem tells it that the same frame would fail again.
+    /// A client reconnects after a close frame. This error tells the client not to send the bad frame again.
     fn problem(&self) -> Option<Problem> {
         match self {
             Self::BadFrame(detail) => Some(Problem::new(Kind::BadRequest, format!("{detail}. See docs/websocket.md"))),

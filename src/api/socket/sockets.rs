@@ -17,8 +17,8 @@ use crate::ordered::OrderedMap;
 
 /// A subscription needs at least one of the node's watches.
 const SUBSCRIPTIONS_MAX: usize = WATCHES_MAX / 2;
-/// `messages` needs a watch for each mailbox. The last quarter of the watches is for `/v1/watch`, for the node itself,
-/// and for programs that embed the node.
+/// A subscription to `messages` needs a watch for each mailbox. A quarter of the watches is reserved for `/v1/watch`,
+/// for the node itself, and for programs that embed the node.
 const SUBSCRIBED_WATCHES_MAX: usize = WATCHES_MAX / 4 * 3;
 /// Checking a new filter runs a search. More checks at once would take the threads that HTTP searches need.
 const FILTER_CHECKS_MAX: usize = 32;

@@ -60,7 +60,7 @@ impl Unsent {
     }
 
     /// For the event of an inbox, returns a value that pauses the subscription. Keep it until the client acknowledges
-    /// the event. An urgent message could not overtake the messages that already wait in the client's buffer.
+    /// the event. Without the pause, messages would pile up in the client's buffer and delay an urgent one.
     pub fn take_pause(&mut self) -> Option<oneshot::Sender<()>> {
         self.done.take_if(|_| self.is_of_inbox)
     }

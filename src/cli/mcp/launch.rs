@@ -38,7 +38,7 @@ pub(super) async fn connect(api: &ApiArg, output: Output) -> Result<Client, Erro
     let (started, mut child, mut log_start) = (Instant::now(), None::<Child>, 0);
     loop {
         let unreachable = match local_client(api)?.get("/healthz").await {
-            // A node opens its port before its socket. By now it has the socket, where it needs no token.
+            // A node opens its port before its socket. The socket exists by now, and we need no token there.
             Ok(_) => return local_client(api),
             Err(error @ client::Error::Unreachable { .. }) if !local::means_service() => error,
             Err(error) => return Err(error.into()),

@@ -1,7 +1,7 @@
-//! Keeps the memories of the users of one host apart.
+//! Keeps each user's memory private from the other users of the host.
 //!
-//! By default, a node trusts every user of its host, and a command trusts whoever listens on the default port. A person
-//! who only adds an MCP server to a client has chosen neither of these.
+//! By default, a node trusts every user of its host, and a command trusts any process on the default port. A user who
+//! only adds an MCP server to a client has not agreed to these defaults.
 
 use std::path::Path;
 
@@ -17,7 +17,7 @@ use crate::terminal::local::{self, socket_path};
 const API_PORT_DEFAULT: u16 = 7117;
 const PEER_PORT_DEFAULT: u16 = 7118;
 
-/// A client of this user's node, of the service, or of a node that root runs.
+/// Returns a client for a trusted node: this user's node, the service, or a node that root runs.
 pub(super) fn local_client(api: &ApiArg) -> Result<Client, Error> {
     let is_of_stranger = |it: &Listener| it.port == API_PORT_DEFAULT && ![0, geteuid().as_raw()].contains(&it.user);
     if local::means_service() || !on_this_host().iter().any(is_of_stranger) {

@@ -33,7 +33,7 @@ enum Part {
 }
 
 pub async fn part(args: &PartArgs, output: Output) -> Result<(), Error> {
-    // A part can take gigabytes for minutes, so it must not outlive a killed benchmark.
+    // A part can use gigabytes of memory for minutes, so it must stop when the benchmark is killed.
     let _ = set_parent_process_death_signal(Some(Signal::KILL));
     let measured = measure(args, output).await.map_err(|error| Error::Failed(error.to_string()))?;
     output.compact(&measured)

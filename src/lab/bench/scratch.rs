@@ -12,7 +12,7 @@ use crate::terminal::exit::Error;
 const REMOVE_TRIES_MAX: usize = 500;
 const REMOVE_PAUSE: Duration = Duration::from_millis(10);
 
-/// Dropping it removes the directory. Drop the processes first.
+/// Dropping this value removes the directory. Drop the processes first.
 #[derive(Debug)]
 pub struct Scratch(TempDir);
 

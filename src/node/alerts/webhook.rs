@@ -153,8 +153,9 @@ impl Queue {
         self.webhook.as_ref().is_some_and(|webhook| severity >= webhook.severity)
     }
 
-    /// Drops the oldest notification that is outdated by a later one. So an alert that flaps cannot displace others.
-    /// Without such a notification, drops the oldest. The next evaluation queues it again if its alert still fires.
+    /// Drops the oldest outdated notification, so that a flapping alert cannot push out other alerts. A notification is
+    /// outdated if the queue has a later one for the same alert. If none is outdated, drops the oldest notification.
+    /// The next evaluation queues that one again if its alert still fires.
     fn drop_one(&mut self) {
         let mut later = HashSet::new();
         let alerts = self.waiting.iter().map(|notification| &notification.alert).enumerate().rev();

@@ -24,7 +24,7 @@ const MATRICES_MAX: usize = 32;
 ///
 /// A new matrix replaces the one with the lowest *worth*: its number of rows, plus the floor at its last use. The floor
 /// is the worth of the last matrix that was dropped. So searches in empty or small fields do not push out a large
-/// matrix, but an unused one goes in the end. This is the algorithm GreedyDual (Young, 1994).
+/// matrix, but an unused matrix is dropped eventually. This is the GreedyDual algorithm (Young, 1994).
 #[derive(Debug, Default)]
 pub(super) struct Matrices(Mutex<Kept>);
 

@@ -179,7 +179,7 @@ fn check_names(inbox: &Inbox) -> Result<(), MessagesError> {
     inbox.groups.iter().chain([&inbox.name]).try_for_each(|name| check_no_prefix(name))
 }
 
-/// A reader of the group `group:x` would never get the messages to the group `x`.
+/// Rejects the prefix `group:`. A reader that names its group `group:x` would never get the messages for the group `x`.
 fn check_no_prefix(name: &str) -> Result<(), MessagesError> {
     match Recipient::from(name) {
         Recipient::Group(_) => Err(MessagesError::GroupPrefix(shortened(name))),

@@ -97,7 +97,7 @@ async fn a_deletion_spares_a_creation_that_it_has_not_seen() {
     assert_eq!(call(east, "read_graph", json!({})).await["entities"], expected);
 }
 
-/// Some clients send each argument without a type as a string.
+/// Some clients send an argument as a string if its schema names no type.
 #[tokio::test]
 async fn each_argument_of_a_tool_has_a_type() {
     let cluster = Cluster::start(1).await;

@@ -127,7 +127,7 @@ fn field<'a>(text: &'a str, label: &str, column: usize) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(label))?.split_whitespace().nth(column)
 }
 
-/// The ports on which one of the `open` files of a process listens.
+/// The ports on which a process listens. `open` lists its open files.
 fn listening(process: &Path, open: &[PathBuf]) -> Vec<u16> {
     let is_own = |listener: &Listener| open.contains(&format!("socket:[{}]", listener.inode).into());
     listeners(process).into_iter().filter(is_own).map(|listener| listener.port).collect()

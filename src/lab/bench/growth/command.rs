@@ -23,8 +23,8 @@ Examples:
 pub struct GrowthArgs {
     #[command(flatten)]
     run: RunArgs,
-    /// The sizes of the simulated clusters. 1,000 nodes need about 7 GB of memory, and twice as many need far more
-    /// than twice as much
+    /// The sizes of the simulated clusters. 1,000 nodes need about 7 GB of memory. 2,000 nodes need far more than
+    /// 14 GB
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "3,10,30,100,300,1000")]
     #[arg(conflicts_with = "tiny", value_parser = clap::value_parser!(u16).range(2..=4096))]
     nodes: Vec<u16>,

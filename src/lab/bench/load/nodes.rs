@@ -25,8 +25,8 @@ const PORT_TRIES_MAX: usize = 100;
 
 #[derive(Debug, Clone, Args)]
 pub struct NodesArgs {
-    /// The directory for the report, the plots, the samples and the logs of the nodes. They replace those of an earlier
-    /// run
+    /// The directory for the report, the plots, the samples and the logs of the nodes. The files of an earlier run are
+    /// replaced
     #[arg(long, value_name = "DIR")]
     pub out: PathBuf,
     /// A directory on the disk for the nodes' data [default: the system's temporary directory]

@@ -46,7 +46,7 @@ impl Report {
 
     /// Prints the report, and saves it in `out`. Fails if a criterion was missed.
     pub fn finish(&self, out: &Path, output: Output) -> Result<(), Error> {
-        // A closed terminal must not lose the report, and a full disk must not hide it.
+        // Save the report even if the terminal is closed. Print it even if the disk is full.
         let printed = output.either(self, || self.text());
         save(&out.join(TEXT_FILE), format!("{}\n", self.text().0))?;
         save(&out.join(JSON_FILE), serde_json::to_string_pretty(self).unwrap_or_default())?;

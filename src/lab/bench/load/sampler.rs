@@ -52,7 +52,7 @@ const PLOT_EVERY: Duration = Duration::from_secs(60);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// A value has levelled off if it grows by at most this factor, plus an allowance for noise.
 const GROWTH_MAX: f64 = 1.1;
-/// The median of fewer values says too little about a third of a phase.
+/// A third of a phase needs this many values for a reliable median.
 const VALUES_MIN: usize = 10;
 
 #[derive(Debug, Clone, Default, Serialize)]

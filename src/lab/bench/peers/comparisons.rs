@@ -45,7 +45,7 @@ pub const REPLICATED_WRITES: Comparison = Comparison {
     title: "Writes to three nodes",
     about: "The answer comes when two of the three nodes have the write. etcd and NATS also put all writes into one \
             order. Folkmoot does not: any node accepts writes, and concurrent writes are merged later. The replicas \
-            of Redis also sync each write. Redis pays for that, although `WAIT` does not promise it.",
+            of Redis also sync each write. This slows Redis, although `WAIT` does not promise a sync.",
     clients: Some(64),
     entries: &[
         entry(Folkmoot, ReplicatedWrite, "Folkmoot, synced", "synced on two nodes (`replicas:2`); not linearizable"),

@@ -11,10 +11,10 @@ use crate::terminal::exit::Error;
 const CAVEATS: [&str; 3] = [
     "**etcd is at a disadvantage.** It gets JSON through its gateway, which translates each request to gRPC. Its \
      usual clients use gRPC directly, and avoid this cost. The local read of etcd shows how large the cost can be.",
-    "**The rates are those of short bursts.** A system can put off work, such as a flush or a compaction, until the \
+    "**The rates are those of short bursts.** A system can postpone work, such as a flush or a compaction, until the \
      turn of another system. Folkmoot does so: it flushes its log to the store later. `folkmoot bench load` measures \
-     a lasting rate.",
-    "**A p99 is rough.** With one client, it can rest on a few requests of a turn.",
+     a sustained rate.",
+    "**A p99 is rough.** With one client, it can depend on a few requests of a turn.",
 ];
 
 #[derive(Debug, Default, Serialize)]
@@ -59,9 +59,10 @@ impl Report {
         page.heading("Memory of one node");
         page.paragraph(
             "The figure is the resident memory of the process, measured once. It includes the program, and files that \
-             the process has mapped. Each key was written once, with a value of 100 bytes. The last column follows a \
-             few seconds after these writes, so it includes memory that a system has not yet returned. Folkmoot and \
-             Redis keep all values in memory. etcd and NATS keep an index in memory, and read the values from files.",
+             the process has mapped. Each key was written once, with a value of 100 bytes. The last column was \
+             measured a few seconds after these writes, so it includes memory that a system has not yet returned. \
+             Folkmoot and Redis keep all values in memory. etcd and NATS keep an index in memory, and read the values \
+             from files.",
         );
         let (filled, mb) = (format!("{} keys", short(self.sizes.memory_keys as f64)), |bytes: u64| bytes as f64 / 1e6);
         let cell = |bytes: Option<u64>| bytes.map(|bytes| format!("{} MB", short(mb(bytes)))).unwrap_or_default();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::faults::{Fault, Kind, RECOVERY};
 use crate::lab::bench::load::report::Criterion;
 
-/// A fault may break a request that began this long before it. An older request was hanging already.
+/// A fault explains a failed request that began at most this long before the fault. An older request was already stuck.
 const RUNNING_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
@@ -31,7 +31,7 @@ struct Failure {
 }
 
 impl Requests {
-    /// `node` is the node of a request for a document. `cause` is `None` after a success.
+    /// `node` is set only for a request for a document. `cause` is `None` after a success.
     pub fn add(&mut self, node: Option<usize>, time: Range<Duration>, cause: Option<String>) {
         let tally = if node.is_some() { &mut self.documents } else { &mut self.others };
         tally.count += 1;

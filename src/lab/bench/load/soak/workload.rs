@@ -18,8 +18,8 @@ use crate::lab::bench::load::report::Criterion;
 use crate::ordered::OrderedSet;
 
 const WRITE_PAUSE: Duration = Duration::from_millis(100);
-/// The writes go to a window of this many documents, which moves over all documents during the run. So the last writes
-/// of the documents happen at all times, and no later event hides from the final check that a watch has lost one.
+/// The writes go to a window of this many documents, which moves over all documents during the run. So documents get
+/// their last write throughout the run. If a watch loses such a write, no later write hides that from the final check.
 const WINDOW: usize = 20;
 /// The pause between two locks, two tasks, or two messages.
 const PAUSE: Duration = Duration::from_secs(1);
