@@ -46,11 +46,6 @@ impl World {
         let key = self.rng.below(8);
         if let Ok(address) = Address::new("things", &key.to_string()) {
             let edit = Edit::Set { field: "state".into(), value: self.rng.below(1_000).into() };
-            if does == Attack::Fork
-                && let Some(id) = self.hosts[host].replica().map(|replica| replica.id())
-            {
-                self.ledger.dispute(&id);
-            }
             self.write(host, &[(address, Write::Upsert(vec![edit]))]);
         }
         let bad = match does {
@@ -137,6 +132,7 @@ impl World {
         let (first, seq) = (batch.first, batch.last());
         let batch = Batch { signature, ops: &ops, ..batch };
         let sent: Arc<[u8]> = Message::Batch { batch, prompt }.encode().into();
+        self.ledger.dispute(&replica.id());
         self.hosts[host].fork = Some(Fork { seq, head: hash, last: Some((first, sent.clone())) });
         Some(sent)
     }

@@ -30,7 +30,8 @@ pub enum Delivery {
     Dropped(Dropped),
 }
 
-/// The next messages of an inbox: the highest priority first, and the lowest number first within a priority.
+/// The next messages of an inbox, the highest priority first. Within a priority, the notices come first, and then the
+/// messages in the order of their numbers.
 #[derive(Clone, Debug, Default)]
 pub struct Page {
     start: Position,
@@ -216,7 +217,10 @@ impl<'a> Reader<'a> {
     fn add_head(&self, stream: &'a str, number: u64, heads: &mut Heads<'a>) {
         let after = layout::entry_name(stream, number, "~");
         if let Some(entry) = layout::entries(self.replica.state(), stream, &after).next() {
-            heads.insert((Reverse(entry.priority), entry.number, entry.name), entry);
+            // A notice also stands for earlier messages, and another node may still have them. So the receiver must
+            // pass the notice before any later message. But the mark of a space would skip other mailboxes' messages.
+            let rank = if entry.is_notice() && !self.reads_space { 0 } else { entry.number };
+            heads.insert((Reverse(entry.priority), rank, entry.name), entry);
         }
     }
 

@@ -85,6 +85,23 @@ fn a_full_mailbox_reports_only_the_drops_of_unacknowledged_messages() {
 }
 
 #[test]
+fn a_node_that_lags_does_not_show_a_dropped_message_after_a_later_one() {
+    let (mut net, bob) = (TestCluster::new(2), Inbox::of("bob"));
+    for (to, body) in [("bob", "1"), ("all", "2"), ("bob", "3")] {
+        send(&mut net, 0, Letter::new("ada", to, body));
+    }
+    net.settle();
+    net.partition(&[0], &[1]);
+    for body in ["4", "5", "6"] {
+        send(&mut net, 0, Letter::new("ada", "bob", body));
+    }
+    let page = read(&net, 0, &bob, &Position::default());
+    assert_eq!(bodies(&page), ["dropped in bob", "2", "4", "5", "6"]);
+    let (_, after_2) = page.deliveries().nth(1).unwrap();
+    assert_eq!(bodies(&read(&net, 1, &bob, &after_2)), [""; 0]);
+}
+
+#[test]
 fn an_expired_message_is_hidden_and_the_counter_never_expires() {
     let mut net = TestCluster::new(1);
     send(&mut net, 0, Letter { ttl_ms: Some(500), ..Letter::new("ada", "bob", "short") });
@@ -135,7 +152,7 @@ fn reports_displace_only_reports() {
         send(&mut net, 0, report(body));
         may_have_dropped(net.replica(0), &report("1"), KEPT, before_ms)
     });
-    assert_eq!(unread(&net, 0, &Inbox::of("bob")), ["mail", "dropped in bob", "2", "3", "4"]);
+    assert_eq!(unread(&net, 0, &Inbox::of("bob")), ["dropped in bob", "mail", "2", "3", "4"]);
     assert_eq!(is_full, [false, false, true, true]);
     assert!(!may_have_dropped(net.replica(0), &report("5"), KEPT, net.now.wall_ms), "a new subject is reported");
 }
