@@ -28,8 +28,8 @@ Examples:
 Prints one document per line, in the order of the ids: its id and its fields, separated by a tab. If
 fields expired (ttl_ms), another column names them. With --json, prints one object per line.
 
-A filter is a CEL expression. A bare name is a field, and `id` is the id. A missing field is null. If
-no document has the field, a bare name is an error. To allow it, write doc.name or doc[\"name\"].")]
+A filter is a CEL expression. A bare name is a field, and `id` is the id. A missing field is null.
+If no document has the field, a bare name is an error. To allow it, write doc.name or doc[\"name\"].")]
 pub struct LsArgs {
     /// The collection. If you omit it, the command lists all collections with their document counts
     #[arg(value_parser = input::collection)]
