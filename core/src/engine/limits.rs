@@ -95,8 +95,8 @@ pub struct Limits {
     /// The target number of voters. It must be odd. A cluster with too few members uses the highest possible odd
     /// number.
     pub voters: usize,
-    /// Above this number of registers, a voter frees the unused ones. Each takes about 500 bytes, so the default needs
-    /// 8 MB.
+    /// Above this number of registers, a voter frees the unused ones. Each takes about 500 bytes, and each full
+    /// checkpoint contains it.
     pub registers: usize,
     /// The maximum number of registers that one voter keeps. The default needs half a gigabyte. During a change of
     /// voters, the limit is multiplied by `voters`, because a new voter must hold the registers of all old voters.
@@ -145,7 +145,7 @@ impl Default for Limits {
             indexed_together: 64,
             incidents: 64,
             voters: 5,
-            registers: 16_384,
+            registers: 1_024,
             registers_max: 1 << 20,
             flush_bytes: 8 << 20,
             flush_ms: 60_000,
