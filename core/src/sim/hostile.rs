@@ -132,7 +132,7 @@ impl World {
         let (first, seq) = (batch.first, batch.last());
         let batch = Batch { signature, ops: &ops, ..batch };
         let sent: Arc<[u8]> = Message::Batch { batch, prompt }.encode().into();
-        self.ledger.dispute(&replica.id());
+        self.ledger.on_fork(&replica.id(), first);
         self.hosts[host].fork = Some(Fork { seq, head: hash, last: Some((first, sent.clone())) });
         Some(sent)
     }

@@ -44,8 +44,9 @@ pub struct Ledger {
     replicas: Vec<ReplicaId>,
     numbers: OrderedMap<ReplicaId, u32>,
     ops: Vec<Vec<Op>>,
-    /// Replicas that sent different data to different nodes on purpose. There is no correct state for their writes.
-    disputed: Vec<bool>,
+    /// For each replica that forked on purpose, the seq of its first forked op. From this op on, different nodes get
+    /// different data, so there is no correct state.
+    forks: OrderedMap<u32, u64>,
 }
 
 impl Ledger {
@@ -56,7 +57,6 @@ impl Ledger {
         let number = self.replicas.len() as u32;
         self.replicas.push(*id);
         self.ops.push(Vec::new());
-        self.disputed.push(false);
         self.numbers.insert(*id, number);
         number
     }
@@ -80,13 +80,15 @@ impl Ledger {
         all.filter(|(_, op)| op.entry.is_some() && op.killed_by.is_empty())
     }
 
-    pub fn dispute(&mut self, id: &ReplicaId) {
-        let number = self.number(id) as usize;
-        self.disputed[number] = true;
+    pub fn on_fork(&mut self, id: &ReplicaId, seq: u64) {
+        let number = self.number(id);
+        let first = self.forks.entry(number).or_insert(seq);
+        *first = seq.min(*first);
     }
 
-    pub fn is_disputed(&self, number: u32) -> bool {
-        self.disputed[number as usize]
+    /// The first forked op of each replica that has one.
+    pub fn forks(&self) -> impl Iterator<Item = GlobalDot> {
+        self.forks.iter().map(|(number, seq)| (*number, *seq))
     }
 
     pub fn name(&self, dot: GlobalDot) -> String {

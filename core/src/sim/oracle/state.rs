@@ -16,7 +16,7 @@ pub struct Shadow {
     slots: Slots,
     clock: Clock,
     digest: u128,
-    /// Set once the node has data of a replica that forked on purpose. From then on, the node's digest proves nothing.
+    /// Set once the clock covers an op that was forked on purpose. From then on, the node's digest proves nothing.
     blind: bool,
     /// Dots that entered the clock since the last call of `take_arrived`.
     arrived: Vec<GlobalDot>,
@@ -55,9 +55,16 @@ impl Shadow {
 
     /// Advances the expected state to the node's clock. Then compares the expected digest with the node's digest.
     pub fn check(&mut self, replica: &Replica, ledger: &mut Ledger) -> Verdict {
-        if self.clock.compare(&replica.state().clock) != Order::Equal {
+        let clock = &replica.state().clock;
+        let has_moved = self.clock.compare(clock) != Order::Equal;
+        if has_moved {
             self.slots.follow(replica, ledger);
-            self.follow(&replica.state().clock, ledger)?;
+        }
+        // Check this even if the clock has not moved. A repair can replace an op with its forked version.
+        let is_covered = |(number, seq)| self.slots.slot(number).is_some_and(|slot| clock.get(slot) >= seq);
+        self.blind |= ledger.forks().any(is_covered);
+        if has_moved {
+            self.follow(clock, ledger)?;
         }
         if self.digest != replica.state().digest() && !self.blind {
             return wrong("state", "the state is not the join of the ops in the clock");
@@ -69,7 +76,6 @@ impl Shadow {
         let mut new: Vec<GlobalDot> = Vec::new();
         for (slot, to) in clock.iter() {
             let (number, from) = (self.slots.number(slot), self.clock.get(slot));
-            self.blind |= to > from && ledger.is_disputed(number);
             if to < from {
                 let replica = ledger.replica(number);
                 return wrong("state", format!("the clock went back from {from} to {to} for {replica:?}"));
