@@ -64,8 +64,7 @@ impl Endpoint {
                 .filter(Self::is_local)
                 .or_else(|| Self::of(&format!("https://{text}"))),
         };
-        let advice = "write https://host:port, http://127.0.0.1:port or unix:PATH";
-        endpoint.ok_or_else(|| Error::Address(format!("`{api}` is not an API address; {advice}")))
+        endpoint.ok_or_else(|| Error::Address(format!("`{api}` is not an API address; {}", advice(text))))
     }
 
     fn of(text: &str) -> Option<Self> {
@@ -82,6 +81,15 @@ impl Endpoint {
     pub fn is_local(&self) -> bool {
         let host = self.url.host_str().unwrap_or_default();
         host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+    }
+}
+
+/// Says how to correct an address that was refused.
+fn advice(text: &str) -> String {
+    let rest = text.split_once("://").map_or(text, |(_, rest)| rest);
+    match Url::parse(&format!("https://{rest}")) {
+        Err(cause) if !rest.is_empty() => format!("correct its host or port: {cause}"),
+        _ => "write https://host:port, http://127.0.0.1:port or unix:PATH".to_owned(),
     }
 }
 
@@ -106,6 +114,20 @@ mod tests {
         }
         for bad in ["ftp://a", "http://a/b", "", "http://", "a:", "unix:", "https://a:1?x", "https://a:1#x"] {
             assert!(Endpoint::parse(bad).is_err(), "{bad:?} was accepted");
+        }
+    }
+
+    #[test]
+    fn an_error_names_the_part_that_is_wrong() {
+        for (bad, advice) in [
+            ("http://999.1.1.1/", "host or port: invalid IPv4 address"),
+            ("localhost:99999", "host or port: invalid port number"),
+            ("ftp://a", "write https://host:port"),
+            ("unix:", "write https://host:port"),
+            ("", "write https://host:port"),
+        ] {
+            let error = Endpoint::parse(bad).unwrap_err().to_string();
+            assert!(error.contains(advice), "{error}");
         }
     }
 

@@ -166,9 +166,10 @@ export class Nodes {
 
 function checked(text: string, hasToken: boolean): string {
   // The message does not quote the URL, because it may contain a secret.
-  if (!/^https?:\/\/[^@?#]+$/.test(text) || !URL.canParse(text)) {
+  if (!/^https?:\/\/[^@?#]+$/.test(text)) {
     throw new TypeError("the URL of a node must look like https://host:7117 or http://127.0.0.1:7117");
   }
+  if (!URL.canParse(text)) throw new TypeError("the URL of a node has an invalid host or port");
   const url = new URL(text);
   if (hasToken && url.protocol === "http:" && !/^(localhost|127(\.\d+){3}|\[::1\])$/.test(url.hostname)) {
     throw new TypeError(`${text} is not encrypted, so others could read the token: use https://`);
