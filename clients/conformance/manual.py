@@ -26,6 +26,7 @@ async def check(cluster: Cluster, adapters: dict[str, Adapter]) -> None:
             await _finishes(await _start(cluster, adapters[client], f"cached.{suffix}"), "removed 1")
             await _finishes(await _start(cluster, adapters[client], f"locked.{suffix}"), "saved under the token")
     if "python" in adapters:
+        await _finishes(await _start(cluster, adapters["python"], "threaded.py"), "copied b.db")
         worker = await _start(cluster, adapters["python"], "worker.py")
         try:
             await _completes_a_task(cluster)

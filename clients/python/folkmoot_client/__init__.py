@@ -3,7 +3,8 @@
 from .cache import Cache, Hit
 from .client import Client
 from .documents import Document, Neighbour, Receipt, pack
-from .errors import FolkmootError, LockLost, OutcomeUnknown, QueueFull, Refused, Unavailable, Untrusted
+from .errors import FolkmootError, LeaseEnded, LockLost, OutcomeUnknown, QueueFull, Refused, Unavailable, Untrusted
+from .leases import check_lease
 from .locks import Lock
 from .messages import Dropped, Inbox, Message, Priority, Sent
 from .retry import Backoff
@@ -21,6 +22,7 @@ __all__ = [
     "FolkmootError",
     "Hit",
     "Inbox",
+    "LeaseEnded",
     "Leave",
     "Lock",
     "LockLost",
@@ -38,5 +40,6 @@ __all__ = [
     "Unavailable",
     "Untrusted",
     "Update",
+    "check_lease",
     "pack",
 ]

@@ -30,7 +30,11 @@ class OutcomeUnknown(FolkmootError):
     """The request may have been applied, or may be applied later. Read the state before you repeat it."""
 
 
-class LockLost(FolkmootError):
+class LeaseEnded(FolkmootError):
+    """The work for a lock or a task must stop. `check_lease` raises this error."""
+
+
+class LockLost(LeaseEnded):
     """The client could not renew the lease of a lock. The handler may have done some or all of its work."""
 
 

@@ -6,11 +6,10 @@ import math
 import os
 import secrets
 import socket
-import sys
-import time
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from . import leases
 from .errors import FolkmootError, LockLost, Refused, is_temporary
 from .nodes import Nodes, Request, segment
 from .retry import log
@@ -21,8 +20,6 @@ WAIT_MAX = 30.0
 RELEASE_MAX = 5.0
 # The time limit of one decision, in seconds. A node waits 5 s for the voters, and then answers with an error.
 DECISION_TIME = 6.0
-# Timers stop while the host is suspended. So the client reads the clock at least this often, in seconds.
-LOOK = 0.1
 # The handler must stop when this share of the lease has passed. It can clean up in the remaining time.
 STOP = 4 / 5
 
@@ -47,7 +44,7 @@ class Lock:
 
         Raises `Refused` with the code `held` if somebody else still has the lock after `wait` seconds. If no node has
         decided by then, it raises the last error. If the client cannot renew the lease, it cancels the handler and
-        raises `LockLost`. The handler must not block the event loop. Cancellation does not stop a thread.
+        raises `LockLost`. The handler must not block the event loop. Its threads must call `check_lease`.
         """
         token = await self._acquire(holder or f"{socket.gethostname()}-{os.getpid()}", lease, wait)
         held = _Lease(self._nodes, self._name, self._path, token, lease)
@@ -61,10 +58,10 @@ class Lock:
     async def _acquire(self, holder: str, lease: float, wait: float) -> int:
         # With the request id, a repeat at any node keeps the place in the queue, or gets the same grant.
         body = {"holder": holder, "lease_ms": round(lease * 1000), "request": secrets.token_hex(16)}
-        deadline, nodes = _now() + wait, self._nodes
+        deadline, nodes = leases.now() + wait, self._nodes
         node, retry, late_failures = nodes.current, nodes.retry(), 0
         while True:
-            left = max(deadline - _now(), 0)
+            left = max(deadline - leases.now(), 0)
             turn = min(left, WAIT_MAX)
             request = Request.of("POST", self._path, {**body, "wait_ms": round(turn * 1000)})
             try:
@@ -79,13 +76,13 @@ class Lock:
                 if not is_temporary(error) or nodes.is_closed or late_failures > len(nodes.urls):
                     raise
                 node = nodes.leave(node)
-                await retry.after(error, max(deadline - _now(), 0))
+                await retry.after(error, max(deadline - leases.now(), 0))
 
 
 class _Lease:
     def __init__(self, nodes: Nodes, name: str, path: str, token: int, length: float) -> None:
         self._nodes, self._name, self._path, self._token, self._length = nodes, name, path, token, length
-        self._start = _now()
+        self._start = leases.now()
 
     async def guard(self, handler: Callable[[int], Awaitable[T]]) -> T:
         async def handle() -> T:
@@ -95,30 +92,34 @@ class _Lease:
                 raise TypeError("the handler must be `async def`")
             return await work
 
-        working, keeping = asyncio.create_task(handle()), asyncio.create_task(self._keep())
-        watching = asyncio.create_task(self._watch())
+        working = leases.Work(handle(), self._check)
+        keeping, watching = asyncio.create_task(self._keep()), asyncio.create_task(self._watch())
         # Cancel the handler only once for a lost lease. A second cancellation would interrupt its cleanup.
         keeping.add_done_callback(lambda _: watching.cancel())
-        watching.add_done_callback(lambda _: working.cancel())
+        watching.add_done_callback(lambda _: working.stop())
         try:
-            # If the caller is cancelled, this cancels the handler. The renewals continue until the handler has ended.
-            await asyncio.gather(working, return_exceptions=True)
+            await asyncio.wait([working.task])
             is_late = self._until(1) < 0
         finally:
-            keeping.cancel()
-            watching.cancel()
-            ends = await asyncio.gather(keeping, watching, return_exceptions=True)
+            working.stop()
+            try:
+                # If the caller is cancelled, the renewals continue during the handler's cleanup.
+                await asyncio.gather(working.task, return_exceptions=True)
+            finally:
+                keeping.cancel()
+                watching.cancel()
+                ends = await asyncio.gather(keeping, watching, return_exceptions=True)
         for end in ends:
             if isinstance(end, Exception):
                 raise end
-        result = working.result()
+        result = working.task.result()
         if is_late:
             raise LockLost(f"the lease of the lock {self._name} ended before the handler. Did it block the event loop?")
         return result
 
     async def renew(self) -> None:
         self._check()
-        asked = _now()
+        asked = leases.now()
         try:
             await self._call("PUT", self._until(STOP))
         except (FolkmootError, TimeoutError) as error:
@@ -135,14 +136,13 @@ class _Lease:
 
     async def _keep(self) -> None:
         while True:
-            while (left := self._until(1 / 3)) > 0:
-                await asyncio.sleep(min(left, LOOK))
+            await leases.sleep_until(lambda: self._until(1 / 3))
             await self.renew()
 
     async def _watch(self) -> None:
         while True:
             self._check()
-            await asyncio.sleep(min(self._until(STOP), LOOK))
+            await leases.sleep_until(lambda: self._until(STOP))
 
     def _check(self) -> None:
         if self._until(STOP) <= 0:
@@ -157,9 +157,4 @@ class _Lease:
 
     def _until(self, share: float) -> float:
         """The seconds until this share of the lease has passed."""
-        return self._start + self._length * share - _now()
-
-
-def _now() -> float:
-    """A monotonic clock. On Linux, it includes the time in which the host was suspended."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME) if sys.platform == "linux" else time.monotonic()
+        return self._start + self._length * share - leases.now()

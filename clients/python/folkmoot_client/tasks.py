@@ -7,7 +7,8 @@ import socket
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from .errors import FolkmootError, Refused, Unavailable
+from . import leases
+from .errors import FolkmootError, LeaseEnded, Refused, Unavailable
 from .nodes import Nodes, Request, segment
 from .retry import log
 from .writes import Writes
@@ -21,25 +22,27 @@ ERROR_LEN_MAX = 1_000
 class Task:
     """A task that this worker has claimed. Pass `token` to every system that the work writes to."""
 
-    def __init__(self, nodes: Nodes, claim: dict[str, Any], lease: float) -> None:
+    def __init__(self, nodes: Nodes, claim: dict[str, Any], lease: float, asked: float) -> None:
         self.id: str = claim["task"]["id"]
         self.payload: Any = claim["task"]["payload"]
         self.attempt: int = claim["task"]["attempt"]
         self.token: int = claim["token"]
         self._nodes, self._lease = nodes, lease
-        self._expires: float = _now() + claim["expires_in_ms"] / 1000
+        # The lease began at some point during the claim.
+        self._claim_time = leases.now() - asked
+        self._expires: float = asked + self._claim_time + claim["expires_in_ms"] / 1000
 
     async def progress(self, progress: Any) -> None:
         """Reports any JSON value. The client drops the report if no node accepts it within a third of the lease."""
         try:
-            await self._call("POST", "progress", {"progress": progress}, min(self._expires, _now() + self._lease / 3))
+            await self._call("POST", "progress", {"progress": progress}, min(self._left(), self._lease / 3))
         except Unavailable as error:
             log.warning("dropped a progress report: %s", error)
 
     async def renew(self) -> bool:
         """Renews the lease. Returns True if somebody has cancelled the task."""
-        asked = _now()
-        answer = await self._call("PUT", "claim", {"token": self.token}, self._expires)
+        asked = leases.now()
+        answer = await self._call("PUT", "claim", {"token": self.token}, self._left())
         self._expires = asked + answer["expires_in_ms"] / 1000
         return bool(answer["cancel"])
 
@@ -55,21 +58,44 @@ class Task:
         """Returns the task to its queue, and the attempt does not count. With `cancelled`, the task ends instead."""
         await self._call("DELETE", "claim", {"token": self.token, "cancelled": cancelled})
 
-    async def _call(self, method: str, action: str, body: Any, deadline: float | None = None) -> Any:
+    async def _call(self, method: str, action: str, body: Any, seconds: float | None = None) -> Any:
         request = Request.of(method, f"/v1/tasks/{segment(self.id)}/{action}", body)
         try:
-            async with asyncio.timeout_at(deadline):
+            async with asyncio.timeout(seconds):
                 # A node that hangs must leave enough of the lease to ask another node.
                 return await self._nodes.insist(request, min(self._nodes.timeout, max(self._lease / 4, 1.0)))
         except TimeoutError:
             raise Unavailable(f"no node confirmed `{action}` for the task {self.id} in time") from None
 
+    async def _begin(self) -> bool:
+        """Gives the lease a known start. Returns True if somebody has cancelled the task."""
+        is_cancelled = False
+        if self._claim_time > self._lease / 10:
+            is_cancelled = await self.renew()
+        else:
+            self._expires -= self._claim_time
+        self._check()
+        return is_cancelled
+
     async def _keep(self) -> None:
         """Renews the lease until the task is cancelled. Raises if the lease is lost."""
         while True:
-            await asyncio.sleep(self._expires - _now() - self._lease * 2 / 3)
+            await leases.sleep_until(lambda: self._left() - self._lease * 2 / 3)
             if await self.renew():
                 return
+
+    async def _watch(self) -> None:
+        """Raises when the lease has ended. The time limit of a renewal does not count a suspend."""
+        while True:
+            self._check()
+            await leases.sleep_until(self._left)
+
+    def _check(self) -> None:
+        if self._left() <= 0:
+            raise LeaseEnded(f"no node renewed the lease of the task {self.id} in time")
+
+    def _left(self) -> float:
+        return self._expires - leases.now()
 
 
 Handler = Callable[[Task], Awaitable[Any]]
@@ -104,14 +130,16 @@ class Queue:
         """Waits for a node with a quorum, and then up to `wait` seconds for a task. You must renew its lease."""
         worker = worker or f"{socket.gethostname()}-{os.getpid()}"
         body = {"worker": worker, "lease_ms": round(lease * 1000), "wait_ms": round(wait * 1000)}
+        asked = leases.now()
         claim = await self._nodes.insist(Request.of("POST", f"{self._path}/claim", body), wait + self._nodes.timeout)
-        return Task(self._nodes, claim, lease) if claim["task"] else None
+        return Task(self._nodes, claim, lease, asked) if claim["task"] else None
 
     async def work(self, handler: Handler, *, worker: str | None = None, lease: float = 30) -> None:
         """Runs `handler` for one task at a time, and renews the lease meanwhile. Ends when the client is closed.
 
         The value that the handler returns completes the task. An exception fails the attempt. The handler is
-        cancelled if the task is cancelled or the lease is lost. It must not block the event loop.
+        cancelled if the task is cancelled or the lease is lost. It must not block the event loop. Its threads must
+        call `check_lease`.
         """
         while not self._nodes.is_closed:
             task = None
@@ -132,19 +160,23 @@ async def _run(handler: Handler, task: Task) -> None:
             raise TypeError("the handler must be `async def`. Run blocking code with `await asyncio.to_thread(…)`")
         return await work
 
-    working, keeping = asyncio.create_task(handle()), asyncio.create_task(task._keep())
+    if await task._begin():
+        return await task.give_back(cancelled=True)
+    work = leases.Work(handle(), task._check)
+    working, keeping, watching = work.task, asyncio.create_task(task._keep()), asyncio.create_task(task._watch())
     try:
-        done, _ = await asyncio.wait([working, keeping], return_when=asyncio.FIRST_COMPLETED)
+        done, _ = await asyncio.wait([working, keeping, watching], return_when=asyncio.FIRST_COMPLETED)
     finally:
-        working.cancel()
+        work.stop()
         try:
             # The renewals continue during the handler's cleanup.
             await asyncio.gather(working, return_exceptions=True)
         finally:
             keeping.cancel()
-            await asyncio.gather(keeping, return_exceptions=True)
+            watching.cancel()
+            await asyncio.gather(keeping, watching, return_exceptions=True)
     if working not in done:
-        keeping.result()
+        (keeping if keeping in done else watching).result()
         await task.give_back(cancelled=True)
     elif error := asyncio.CancelledError() if working.cancelled() else working.exception():
         log.warning("attempt %d of the task %s failed", task.attempt, task.id, exc_info=error)
@@ -161,7 +193,3 @@ async def _complete(task: Task, result: Any) -> None:
             raise
         log.warning("cannot store the result of the task %s: %s", task.id, error)
         await task.fail(f"cannot store the result: {error}")
-
-
-def _now() -> float:
-    return asyncio.get_running_loop().time()

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from folkmoot_client import Backoff, Client, LockLost, OutcomeUnknown, Refused, Unavailable, locks
+from folkmoot_client import Backoff, Client, LockLost, OutcomeUnknown, Refused, Unavailable, leases, locks
 from folkmoot_client.nodes import Answer, Nodes, Request
 
 
@@ -117,7 +117,7 @@ def test_a_suspended_holder_does_not_continue(monkeypatch: pytest.MonkeyPatch, i
             with pytest.raises(LockLost):
                 await client.lock("suspended").run(hold, lease=600)
 
-    monkeypatch.setattr(locks, "_now", lambda: now)
+    monkeypatch.setattr(leases, "now", lambda: now)
     monkeypatch.setattr(Nodes, "send", send)
     asyncio.run(main())
     assert calls == is_started

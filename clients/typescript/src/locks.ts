@@ -1,9 +1,10 @@
 // Runs a function under a lock.
 
+import { now, sleepUntil } from "./clock.js";
 import { FolkmootError, LockLost, Refused, temporary } from "./errors.js";
 import { type Nodes, request, segment } from "./nodes.js";
 import { checkOptions } from "./options.js";
-import { scope, sleep } from "./retry.js";
+import { scope } from "./retry.js";
 
 /** The longest time that a node waits for a lock. */
 const WAIT_MS_MAX = 30_000;
@@ -96,7 +97,7 @@ export class Lock {
 }
 
 class Lease {
-  private start = performance.now();
+  private start = now();
 
   constructor(
     private nodes: Nodes,
@@ -111,7 +112,7 @@ class Lease {
     // The renewals continue until the handler has ended, even after `signal` aborts.
     const [work, renewals] = [scope([signal, this.nodes.closing.signal]), new AbortController()];
     let lost: unknown;
-    const keeping = this.keep(renewals.signal).catch((error) => {
+    const keeping = Promise.all([this.keep(renewals.signal), this.watch(renewals.signal)]).catch((error) => {
       if (!renewals.signal.aborted) lost = error;
       work.abort(lost);
     });
@@ -128,7 +129,7 @@ class Lease {
 
   async renew(signal?: AbortSignal): Promise<void> {
     this.check();
-    const asked = performance.now();
+    const asked = now();
     try {
       await this.call("PUT", this.untilMs(STOP), signal);
     } catch (error) {
@@ -153,9 +154,17 @@ class Lease {
 
   private async keep(signal: AbortSignal): Promise<void> {
     for (;;) {
-      await sleep(this.untilMs(1 / 3), signal);
+      await sleepUntil(() => this.untilMs(1 / 3), signal);
       if (signal.aborted) return;
       await this.renew(signal);
+    }
+  }
+
+  /** The time limit of a renewal does not count a suspend. So this method watches the clock meanwhile. */
+  private async watch(signal: AbortSignal): Promise<void> {
+    while (!signal.aborted) {
+      this.check();
+      await sleepUntil(() => this.untilMs(STOP), signal);
     }
   }
 
@@ -168,7 +177,7 @@ class Lease {
 
   /** The time until this share of the lease has passed. */
   private untilMs(share: number): number {
-    return this.start + this.lengthMs * share - performance.now();
+    return this.start + this.lengthMs * share - now();
   }
 }
 

@@ -1,9 +1,10 @@
 // Task queues, and the loop of a worker.
 
+import { now, sleepUntil } from "./clock.js";
 import { FolkmootError, Refused, Unavailable } from "./errors.js";
 import { type Nodes, request, segment } from "./nodes.js";
 import { checkOptions } from "./options.js";
-import { scope, sleep } from "./retry.js";
+import { scope } from "./retry.js";
 import type { Writes } from "./writes.js";
 
 /** The longest time that a node waits for a task. */
@@ -41,13 +42,16 @@ export class Task<P = unknown> {
   #nodes: Nodes;
   #leaseMs: number;
   #expires: number;
+  /** The time that the claim took. The lease began at some point in this time. */
+  #claimMs: number;
 
-  constructor(nodes: Nodes, claim: any, leaseMs: number) {
+  constructor(nodes: Nodes, claim: any, leaseMs: number, asked: number) {
     ({ id: this.id, payload: this.payload, attempt: this.attempt } = claim.task);
     this.token = claim.token;
     this.#nodes = nodes;
     this.#leaseMs = leaseMs;
-    this.#expires = performance.now() + claim.expires_in_ms;
+    this.#claimMs = now() - asked;
+    this.#expires = asked + this.#claimMs + claim.expires_in_ms;
   }
 
   /** Reports any JSON value. The client drops the report if no node accepts it within a third of the lease. */
@@ -62,16 +66,25 @@ export class Task<P = unknown> {
 
   /** Renews the lease. Returns true if somebody has cancelled the task. */
   async renew(signal?: AbortSignal): Promise<boolean> {
-    const asked = performance.now();
+    const asked = now();
     const answer = await this.#call("PUT", "claim", { token: this.token }, this.#leftMs(), signal);
     this.#expires = asked + answer.expires_in_ms;
     return answer.cancel;
   }
 
+  /** Gives the lease a known start. Call it once, before the work. Returns true if somebody has cancelled the task. */
+  async begin(signal?: AbortSignal): Promise<boolean> {
+    let isCancelled = false;
+    if (this.#claimMs > this.#leaseMs / 10) isCancelled = await this.renew(signal);
+    else this.#expires -= this.#claimMs;
+    this.#check();
+    return isCancelled;
+  }
+
   /** Renews the lease until `signal` aborts, or until somebody cancels the task. Throws if the lease is lost. */
   async keep(signal: AbortSignal): Promise<void> {
-    do await sleep(this.#leftMs() - (this.#leaseMs * 2) / 3, signal);
-    while (!signal.aborted && !(await this.renew(signal)));
+    const life = scope([signal]);
+    await Promise.race([this.#renewUntilCancelled(life.signal), this.#watch(life.signal)]).finally(() => life.abort());
   }
 
   /** Reports that the task is done. Tries until a node accepts or refuses the report. */
@@ -94,8 +107,25 @@ export class Task<P = unknown> {
     await this.#call("DELETE", "claim", { token: this.token, cancelled });
   }
 
+  async #renewUntilCancelled(signal: AbortSignal): Promise<void> {
+    do await sleepUntil(() => this.#leftMs() - (this.#leaseMs * 2) / 3, signal);
+    while (!signal.aborted && !(await this.renew(signal)));
+  }
+
+  /** The time limit of a renewal does not count a suspend. So this method watches the clock meanwhile. */
+  async #watch(signal: AbortSignal): Promise<void> {
+    while (!signal.aborted) {
+      this.#check();
+      await sleepUntil(() => this.#leftMs(), signal);
+    }
+  }
+
+  #check(): void {
+    if (this.#leftMs() <= 0) throw new Unavailable(`no node renewed the lease of the task ${this.id} in time`);
+  }
+
   #leftMs(): number {
-    return this.#expires - performance.now();
+    return this.#expires - now();
   }
 
   #call(method: string, action: string, body: object, totalMs?: number, signal?: AbortSignal) {
@@ -132,8 +162,9 @@ export class Queue<P = unknown> {
     checkOptions("claim", options, [...WORK_OPTIONS, "waitMs"]);
     const { worker = this.#worker, leaseMs = 30_000, waitMs = CLAIM_WAIT_MS_MAX, signal } = options;
     const call = request("POST", `${this.#path}/claim`, { body: { worker, lease_ms: leaseMs, wait_ms: waitMs } });
+    const asked = now();
     const claim = await this.#nodes.insist(call, waitMs + this.#nodes.timeoutMs, signal);
-    return claim.task ? new Task<P>(this.#nodes, claim, leaseMs) : undefined;
+    return claim.task ? new Task<P>(this.#nodes, claim, leaseMs, asked) : undefined;
   }
 
   /**
@@ -160,6 +191,7 @@ export class Queue<P = unknown> {
   }
 
   async #run(handler: Handler<P>, task: Task<P>, life: AbortSignal): Promise<void> {
+    if (await task.begin(life)) return task.giveBack({ cancelled: true });
     const attempt = scope([life]);
     const [working, keeping] = [(async () => handler(task, attempt.signal))(), task.keep(attempt.signal)];
     const outcome = await Promise.race([Promise.allSettled([working]), keeping.catch(() => {})]);
