@@ -25,6 +25,7 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   const [first, second, third] = nodes;
   const see = (text) => page.getByText(text).first().waitFor();
   const click = (name) => page.getByRole('button', { name, exact: true }).click();
+  const edit = page.getByRole('button', { name: 'Edit', exact: true });
   const field = async (node, name) => (await ask(node, 'GET', 'docs/apps/web')).fields[name];
 
   const { secret } = await fill(nodes, HOSTILE);
@@ -79,8 +80,12 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await see('The later write won');
   await see(/\d\d:\d\d:\d\d\.\d{3}/);
   await open('conflicts');
+  await edit.waitFor({ state: 'detached' });
+  // On a read-only page, this key does nothing.
+  await page.keyboard.press('e');
   await page.getByText('apps/web · image').click();
   await see('node-3 wrote');
+  await edit.waitFor();
   assert.equal(await page.getByRole('button', { name: /^Keep/ }).count(), 0, 'pages are read-only at first');
   await click('Edit to keep a value');
   await page.keyboard.press('e');
@@ -116,7 +121,7 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
 
   // A table does not poll. The WebSocket tells it about a write on another node.
   let reads = 0;
-  page.on('request', (request) => (reads += request.url().includes('v1/docs/apps?')));
+  page.on('response', (response) => (reads += response.url().includes('v1/docs/apps?')));
   await open('documents?collection=apps');
   await until('the subscription has begun', async () => reads === 2);
   await ask(third, 'PUT', 'docs/apps/late', { image: 'late:1' });
@@ -127,6 +132,7 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   for (const [address, text] of Object.entries(PAGES)) {
     await open(address);
     await see(text);
+    assert.equal(await edit.count(), 0, `${address} is read-only`);
     await checkAccess(page);
   }
 

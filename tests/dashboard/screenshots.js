@@ -52,8 +52,8 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
     await save(address.split('?')[0]);
   }
 
-  await page.keyboard.press('e');
   await open('document?name=apps/web');
+  await page.getByRole('button', { name: 'Edit', exact: true }).click();
   await page.getByRole('slider').press('Home');
   await save('document');
   await open('conflicts');

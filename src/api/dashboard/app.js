@@ -32,7 +32,10 @@ const GROUPS = [
   { Checkpoints, Alerts, Audit },
 ];
 const PAGES = Object.entries(Object.assign({ Conflict, Document }, ...GROUPS));
+const toggleEditing = () => (editing.value = !editing.value);
 const hasCookie = signal(false);
+/** Only these pages can change something. */
+const mayEdit = () => ['conflict', 'document'].includes(route.value.page);
 
 function App() {
   const { page, parameters } = route.value;
@@ -70,7 +73,8 @@ function Navigation({ page }) {
     <p class="brand"><img src="dashboard/icon.svg" alt="" width="20" height="20" />Folkmoot</p>
     ${GROUPS.map((group) => html`<ul>${Object.keys(group).map(item)}</ul>`)}
     <p class="keys">
-      <kbd>1</kbd>–<kbd>5</kbd> <kbd>[</kbd> <kbd>]</kbd> pages<br /><kbd>/</kbd> search <kbd>e</kbd> edit
+      <kbd>1</kbd>–<kbd>5</kbd> <kbd>[</kbd> <kbd>]</kbd> pages<br />
+      <kbd>/</kbd> search${mayEdit() && html` <kbd>e</kbd> edit`}
     </p>
   </nav>`;
 }
@@ -78,7 +82,7 @@ function Navigation({ page }) {
 function Controls() {
   const state = silentSince.value ? ['down', 'no answer'] : nodeName.value ? ['alive', 'live'] : ['', 'connecting'];
   return html`<span class="chip ${state[0]}">${nodeName.value}<small>${state[1]}</small></span>
-    <button aria-pressed=${editing.value} onClick=${() => (editing.value = !editing.value)}>Edit</button>
+    ${mayEdit() && html`<button aria-pressed=${editing.value} onClick=${toggleEditing}>Edit</button>`}
     ${hasCookie.value && html`<button onClick=${logOut}>Log out</button>`}`;
 }
 
@@ -95,7 +99,7 @@ addEventListener('keydown', (event) => {
   const search = document.querySelector('.wide input');
   if (title) location.hash = link(title.toLowerCase());
   else if (event.key === '[' || event.key === ']') turnPage(event.key === ']' ? 1 : -1);
-  else if (event.key === 'e') editing.value = !editing.value;
+  else if (event.key === 'e' && mayEdit()) toggleEditing();
   else if (event.key === '/' && search) search.focus();
   else if (event.key === '/') location.hash = link('documents');
   else return;
