@@ -154,13 +154,14 @@ impl Queue {
     }
 
     /// Drops the oldest outdated notification, so that a flapping alert cannot push out other alerts. A notification is
-    /// outdated if the queue has a later one for the same alert. If none is outdated, drops the oldest notification.
-    /// The next evaluation queues that one again if its alert still fires.
+    /// outdated if the queue has a later one for the same alert. If none is outdated, drops the oldest `firing`.
+    /// The next evaluation queues that one again if its alert still fires. A lost `resolved` is never repeated.
     fn drop_one(&mut self) {
         let mut later = HashSet::new();
         let alerts = self.waiting.iter().map(|notification| &notification.alert).enumerate().rev();
         let outdated = alerts.filter(|&(_, alert)| !later.insert((&alert.kind, &alert.subject)));
-        let index = outdated.map(|(index, _)| index).min().unwrap_or(0);
+        let firing = || self.waiting.iter().position(|notification| notification.alert.state == AlertState::Firing);
+        let index = outdated.map(|(index, _)| index).min().or_else(firing).unwrap_or(0);
         let Some(dropped) = self.waiting.remove(index) else { return };
         self.queued.retain(|_, queued| queued.id != dropped.id);
         self.status.dropped += 1;
@@ -251,6 +252,21 @@ mod tests {
             }
             assert_eq!(outbox.take().unwrap().alert.kind, first);
             assert_eq!(outbox.lacks(&fired[0]), is_queued_again);
+        }
+    }
+
+    #[test]
+    fn a_full_queue_drops_a_resolved_notification_last() {
+        for (others, first) in [(AlertState::Firing, "0"), (AlertState::Resolved, "1")] {
+            let outbox = Outbox::default();
+            outbox.configure("webhook = 'http://127.0.0.1:1/'".parse::<AlertSettings>().unwrap().webhook);
+            for n in 0..=QUEUE_MAX {
+                let state = if n == 0 { AlertState::Resolved } else { others };
+                let alert = AlertView { subject: n.to_string(), state, ..AlertView::default() };
+                outbox.push(AlertNotification { id: n.to_string(), alert, ..AlertNotification::default() });
+            }
+            assert_eq!(outbox.status().unwrap().dropped, 1);
+            assert_eq!(outbox.take().unwrap().id, first);
         }
     }
 
