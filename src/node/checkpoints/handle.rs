@@ -125,8 +125,7 @@ impl Checkpoints {
     /// `None` if the node has no schedule.
     pub(in crate::node) fn age(&self) -> Option<CheckpointAge> {
         let (writer, now) = (self.node.inner.checkpoints.get()?, self.node.now());
-        let last_ms = writer.health.lock().last.as_ref().map(|last| last.at);
-        let age_ms = last_ms.map_or(now.mono_ms(), |at_ms| now.wall_ms.saturating_sub(at_ms));
+        let age_ms = writer.health.lock().age().map_or(now.mono_ms(), |age| age.as_millis() as u64);
         Some(CheckpointAge { age_ms, every_ms: writer.every?.as_millis() as u64 })
     }
 
@@ -135,8 +134,7 @@ impl Checkpoints {
         let health = writer.health.lock();
         let help = "Failed attempts to write, verify, list or delete this node's checkpoints";
         let failures = counter("folkmoot_checkpoint_failures", help, health.failures);
-        let Some(last) = &health.last else { return vec![failures] };
-        let age = self.node.wall_ms().saturating_sub(last.at) as f64 / 1e3;
+        let Some(age) = health.age().map(|age| age.as_secs_f64()) else { return vec![failures] };
         vec![failures, gauge("folkmoot_checkpoint_age_seconds", "Age of this node's last verified checkpoint", age)]
     }
 

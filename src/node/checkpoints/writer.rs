@@ -78,11 +78,20 @@ pub(super) struct Chain {
 #[derive(Debug, Default)]
 pub(super) struct Health {
     pub last: Option<CheckpointView>,
+    /// The age of `last` at one instant. From then on, a step of the wall clock does not change the age.
+    measured: Option<(Duration, Instant)>,
     /// The error of the last attempt, if it failed.
     pub failure: Option<String>,
     pub failures: u64,
     /// The time from the start of the last attempt until its file was durable. The verification comes afterwards.
     pub write_time: Option<Duration>,
+}
+
+impl Health {
+    /// The age of the last verified checkpoint.
+    pub fn age(&self) -> Option<Duration> {
+        self.measured.map(|(age, at)| age + at.elapsed())
+    }
 }
 
 impl Writer {
@@ -119,8 +128,7 @@ impl Writer {
         }
         let Some(every) = self.every else { return };
         // The first pause counts from the last checkpoint, so that frequent restarts do not prevent checkpoints.
-        let age_ms = self.health.lock().last.as_ref().map_or(0, |last| node.wall_ms().saturating_sub(last.at));
-        let mut pause = every.saturating_sub(Duration::from_millis(age_ms));
+        let mut pause = every.saturating_sub(self.health.lock().age().unwrap_or_default());
         loop {
             tokio::time::sleep(pause).await;
             node.inner.wait_until(RETRY_AFTER, || node.may_checkpoint().is_ok()).await;
@@ -132,14 +140,14 @@ impl Writer {
 
     /// Writes and verifies a checkpoint, and then applies the retention rule.
     pub(super) async fn create(&self, node: &Node, series: &mut Series, wait: Duration) -> Result<CheckpointView> {
-        let is_incremental = series.chain.is_some();
+        let (started, is_incremental) = (Instant::now(), series.chain.is_some());
         let mut written = self.write(node, series, wait).await;
         if is_incremental && let Err(CheckpointsError::Unusable(reason)) = &written {
             tracing::warn!(reason, "the chain of checkpoints is broken; this node writes a full checkpoint");
             written = self.write(node, series, wait).await;
         }
         let view = written.inspect_err(|error| self.on_failure(error))?;
-        self.on_verified(&view);
+        self.on_verified(&view, started);
         let position = series.files.partition_point(|newer| newer.id > view.id);
         series.files.insert(position, view.clone());
         if let Err(error) = self.delete(&expired(&series.files, &view.id, self.keep)).await {
@@ -205,9 +213,11 @@ impl Writer {
         ids.retain(|id| !series.has(id));
         series.files.extend(self.destination.describe_all(&ids).await?);
         series.files.sort_by(|a, b| b.id.cmp(&a.id));
-        let last = &mut self.health.lock().last;
+        let Health { last, measured, .. } = &mut *self.health.lock();
         if last.as_ref().is_none_or(|last| !series.has(&last.id)) {
             *last = series.files.iter().find(|view| view.unreadable.is_none()).cloned();
+            let age = last.as_ref().map(|last| Duration::from_millis(node.wall_ms().saturating_sub(last.at)));
+            *measured = age.map(|age| (age, Instant::now()));
             series.chain = None;
         }
         Ok(())
@@ -221,10 +231,11 @@ impl Writer {
         Ok(())
     }
 
-    fn on_verified(&self, view: &CheckpointView) {
+    fn on_verified(&self, view: &CheckpointView, started: Instant) {
         tracing::debug!(file = view.file, bytes = view.bytes, "wrote and verified a checkpoint");
         let mut health = self.health.lock();
         (health.last, health.failure) = (Some(view.clone()), None);
+        health.measured = Some((Duration::ZERO, started));
     }
 
     fn on_failure(&self, error: &CheckpointsError) {
@@ -276,6 +287,17 @@ mod tests {
         let ahead = new_id(node.wall_ms() + DAY_MS, "a");
         std::fs::write(dir.path().join(file_name(&ahead).unwrap()), "").unwrap();
         assert!(node.checkpoints().create(true, Duration::ZERO).await.unwrap().id > ahead);
+    }
+
+    #[tokio::test]
+    async fn a_step_of_the_clock_does_not_age_a_checkpoint() {
+        let dir = tempfile::tempdir().unwrap();
+        let schedule = Schedule { destination: Some(dir.path().display().to_string()), ..Schedule::default() };
+        let node = Node::builder().checkpoints(schedule).start().await.unwrap();
+        node.checkpoints().create(true, Duration::ZERO).await.unwrap();
+        node.set_clock_offset(DAY_MS as i64);
+        let age = node.checkpoints().age().unwrap();
+        assert!(age.age_ms < age.every_ms, "{} ms", age.age_ms);
     }
 
     #[tokio::test]
