@@ -23,6 +23,20 @@ tests:
               runbook: docs/alerts.md#no_quorum
       - { eval_time: 4m, alertname: FolkmootAlert, exp_alerts: [] }
 
+  - name: an alert of your own rule links to a section that exists
+    interval: 1m
+    input_series:
+      - series: folkmoot_alerts_firing{job="folkmoot", instance="oak", kind="lag_of_jobs", severity="warning"}
+        values: 1x1
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: FolkmootAlert
+        exp_alerts:
+          - exp_labels: { job: folkmoot, instance: oak, kind: lag_of_jobs, severity: warning }
+            exp_annotations:
+              summary: lag_of_jobs fires on oak. Run `folkmoot alerts` there.
+              runbook: docs/alerts.md#add-your-own-rules
+
   - name: a node is down, but one failed scrape does not count
     interval: 1m
     input_series:

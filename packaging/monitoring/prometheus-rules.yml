@@ -10,7 +10,13 @@ groups:
         expr: folkmoot_alerts_firing > 0
         annotations:
           summary: "{{ $labels.kind }} fires on {{ $labels.instance }}. Run `folkmoot alerts` there."
-          runbook: "docs/alerts.md#{{ $labels.kind }}"
+          # Only the built-in alerts have an entry of their own.
+          runbook: "docs/alerts.md#{{ if match `^(\
+            no_quorum|voter_lost|not_voting|key_rotated|set_back|partition|not_joined|name_shared|\
+            second_cluster|cloned|lag|diverged|mended|forked|forged|fenced|discarded|storage_failed|\
+            rolled_back|writes_waiting|history_failed|history_damaged|checkpoint_stale|checkpoint_failed|\
+            skewed|clock_behind|conflict_backlog\
+            )$` $labels.kind }}{{ $labels.kind }}{{ else }}add-your-own-rules{{ end }}"
 
       # The other rules cover problems for which a node has no alert.
       - alert: FolkmootNodeDown

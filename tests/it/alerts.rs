@@ -239,13 +239,24 @@ async fn a_node_has_every_metric_that_the_rules_the_panels_and_the_manual_name()
     cluster[0].cli(&["checkpoint", "create"]).await.ok();
     let metrics = String::from_utf8(cluster[0].http.get("/metrics").await.body).unwrap();
     let series: Vec<&str> = metrics.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
-    serde_json::from_str::<Value>(&read("packaging/monitoring/grafana.json")).unwrap();
     for file in ["packaging/monitoring/prometheus-rules.yml", "packaging/monitoring/grafana.json", "docs/alerts.md"] {
         let text = read(file);
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         let names: Vec<&str> = words.filter(|word| word.starts_with("folkmoot_")).collect();
         let missing: Vec<_> = names.iter().filter(|name| !series.contains(name)).collect();
         assert!(names.len() > 5 && missing.is_empty(), "{file} names {missing:?}");
+    }
+}
+
+#[test]
+fn each_panel_has_the_lists_that_the_schema_of_grafana_requires() {
+    let dashboard: Value = serde_json::from_str(&read("packaging/monitoring/grafana.json")).unwrap();
+    for panel in dashboard["panels"].as_array().unwrap() {
+        let is_complete = match panel["type"].as_str() {
+            Some("row") => panel["panels"].is_array() && panel["collapsed"].is_boolean(),
+            _ => panel["fieldConfig"]["overrides"].is_array(),
+        };
+        assert!(is_complete, "{}", panel["title"]);
     }
 }
 
@@ -260,6 +271,8 @@ fn the_runbook_has_exactly_one_entry_for_each_alert() {
     for alert in of_prometheus {
         assert!(rules.contains(&format!("runbook: docs/alerts.md#{}\n", alert.to_lowercase())), "{alert}");
     }
+    let kinds = BUILT_INS.iter().map(|alert| alert.kind).collect::<Vec<_>>().join("|");
+    assert!(rules.replace(['\\', '\n', ' '], "").contains(&format!("^({kinds})$")), "FolkmootAlert must list {kinds}");
     for alert in &BUILT_INS {
         let start = format!("### `{}`\n\n{}", alert.kind, alert.severity);
         assert!(manual.to_lowercase().contains(&start), "the entry of {} names another severity", alert.kind);
