@@ -59,8 +59,17 @@ fn no_hot_path_needs_more_instructions_than_its_baseline() {
     );
 }
 
+/// With another compiler, the comparison is skipped. So without this test, an upgrade of Rust would turn it off.
 #[test]
-#[ignore = "the other test runs this one under callgrind"]
+fn the_baseline_is_for_the_rust_version_of_the_project() {
+    let baseline: Counts = toml::from_str(include_str!("baseline.toml")).unwrap();
+    let compiler = concat!("rustc ", env!("CARGO_PKG_RUST_VERSION"), ".");
+    let is_written = env::var(MODE).is_ok_and(|mode| mode == "write");
+    assert!(is_written || baseline.build.contains(compiler), "run `just instructions-baseline` with {compiler}x");
+}
+
+#[test]
+#[ignore = "the first test runs this one under callgrind"]
 fn cases() {
     CASES.iter().for_each(|(_, case)| case());
 }
