@@ -112,7 +112,7 @@ clients faults="1000" seed="1" venv="target/mypy":
 # Run one test suite against the Python client's store for LangGraph and against InMemoryStore. Installs both from PyPI.
 langgraph venv="target/langgraph":
     test -x {{venv}}/bin/pytest || { python3 -m venv {{venv}} && {{venv}}/bin/pip install langgraph==1.3.6 \
-        langgraph-checkpoint==4.4.2 pytest==9.2.0 mypy==2.5.0 -r clients/conformance/requirements.txt; }
+        langgraph-checkpoint==4.4.2 mypy==2.5.0 -r clients/conformance/requirements.txt; }
     {{venv}}/bin/mypy --strict clients/python/folkmoot_client clients/python/tests examples/two_agents.py
     cargo build --locked
     FOLKMOOT_PROGRAM="${CARGO_TARGET_DIR:-target}/debug/folkmoot" {{venv}}/bin/pytest clients/python

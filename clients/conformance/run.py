@@ -6,6 +6,7 @@ packages of the clients into a cache.
 
 import argparse
 import asyncio
+import os
 import random
 import shlex
 import sys
@@ -48,7 +49,9 @@ async def adapters(args: argparse.Namespace, directory: Path) -> dict[str, tools
 
 
 async def check(args: argparse.Namespace, directory: Path, cleanup: AsyncExitStack) -> None:
-    cluster = Cluster(str(Path(args.program).resolve()), directory)
+    # The unit tests of the Python client read this variable.
+    os.environ["FOLKMOOT_PROGRAM"] = program = str(Path(args.program).resolve())
+    cluster = Cluster(program, directory)
     for node in cluster.nodes:
         cleanup.push_async_callback(node.stop)
     found, _ = await asyncio.gather(adapters(args, directory), cluster.start())
