@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::clock::{boot_time, sleep_until};
 use super::failover::DECISION_TIME;
 use super::{Client, Error, Failover};
 use crate::domain::leases::{Grant, LeaseKeeper, LockError, NotRenewed, Renewer};
+use crate::node::boot_clock::{boot_time, sleep_until};
 
 /// Says whether a lease belongs to a lock or to a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,7 +7,6 @@
 //! `holding` renews the lease of a lock or a task, at any node that can do it (`failover`).
 
 pub mod address;
-pub mod clock;
 mod connection;
 mod documents;
 mod error;

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::time::timeout_at;
 
+use super::boot_clock::{self, boot_time};
 use super::handle::Node;
 pub use crate::contract::Lock as LockStatus;
 use crate::domain::Host;
-use crate::domain::leases::{self, LeaseKeeper, held};
+use crate::domain::leases::{self, LeaseKeeper, NotRenewed, Renewer, held};
 pub use crate::domain::leases::{LockError, Lost};
 use crate::engine::consensus::AskError;
 use crate::engine::consensus::decision::{check_holder, check_lease, check_lock};
@@ -213,7 +214,7 @@ pub struct LockGuard {
 /// another holder can get the lock.
 pub(super) fn keep(node: &Node, grant: &Grant, lease: Duration) -> LockGuard {
     let (told, lost) = watch::channel(None);
-    let mut keeper = LeaseKeeper::of(node.clone(), grant, lease);
+    let mut keeper = LeaseKeeper::of(Holder::of(node), grant, lease);
     let keeper = tokio::spawn(async move {
         loop {
             if let Err(lost) = keeper.renewed().await {
@@ -222,6 +223,38 @@ pub(super) fn keep(node: &Node, grant: &Grant, lease: Duration) -> LockGuard {
         }
     });
     LockGuard { lost, keeper }
+}
+
+/// Renews a lease at a node. Its clock begins at the present `Instant`, but also runs while the host is suspended.
+struct Holder {
+    node: Node,
+    start: Instant,
+    /// The [`boot_time`] at `start`.
+    boot_start: Duration,
+}
+
+impl Holder {
+    fn of(node: &Node) -> Self {
+        Self { node: node.clone(), boot_start: boot_time(), start: Instant::now() }
+    }
+}
+
+impl Renewer for Holder {
+    type Time = Instant;
+
+    fn time(&self) -> Instant {
+        self.start + boot_time().saturating_sub(self.boot_start)
+    }
+
+    fn wait_until(&self, at: Instant) -> impl Future<Output = ()> + Send {
+        boot_clock::sleep_until(self.boot_start + at.saturating_duration_since(self.start))
+    }
+
+    async fn renew(&self, name: &str, token: u64) -> Result<Instant, NotRenewed> {
+        // Measure this before the request. A suspend during the request uses up the new lease.
+        let suspended = self.time().saturating_duration_since(Instant::now());
+        Ok(Renewer::renew(&self.node, name, token).await? + suspended)
+    }
 }
 
 impl LockGuard {
@@ -257,6 +290,24 @@ mod tests {
         assert!(matches!(refused, LockError::Held { ref holder, .. } if holder == "ada"), "{refused}");
         lock.release(grant.token).await.unwrap();
         assert!(matches!(kept.lost().await, Lost::Taken(LockError::NotHolder { .. })));
+        node.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn a_suspend_of_the_host_uses_up_the_lease() {
+        let node = Node::builder().start().await.unwrap();
+        let (lock, lease) = (node.lock("l"), Duration::from_secs(600));
+        let grant = lock.acquire("ada", lease, Duration::ZERO).await.unwrap();
+        let after_suspend = |suspend| {
+            let holder = Holder::of(&node);
+            LeaseKeeper::of(Holder { start: holder.start + suspend, ..holder }, &grant, lease)
+        };
+        assert!(matches!(after_suspend(lease).renewed().await, Err(Lost::RunsOut { left_ms: 0, .. })));
+
+        // After half of the lease, the renewal is due at once. It gives a whole lease on the holder's clock.
+        let mut keeper = after_suspend(lease / 2);
+        tokio::time::timeout(lease / 10, keeper.renewed()).await.unwrap().unwrap();
+        assert!(keeper.ends_at() > grant.expires + lease / 3);
         node.shutdown().await;
     }
 

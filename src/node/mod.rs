@@ -34,6 +34,7 @@ pub mod alerts;
 mod archive;
 pub mod audit;
 pub mod ballots;
+pub(crate) mod boot_clock;
 pub mod builder;
 pub mod cache;
 pub mod capacity;

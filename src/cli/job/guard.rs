@@ -15,7 +15,7 @@ use tokio::signal::unix::{self, SignalKind};
 
 use super::processes::{adopt_orphans, signal_descendants};
 use super::protocol::{Channel, Ending, Order, Report};
-use crate::client::clock::{boot_time, sleep_until};
+use crate::node::boot_clock::{boot_time, sleep_until};
 use crate::node::huge_pages;
 use crate::terminal::children::cannot_run;
 use crate::terminal::exit::Error;

@@ -8,12 +8,12 @@ use serde_json::{Map, Value, json};
 
 use super::holder::REPORT_TIME;
 use super::lock::{STOPPED, UNKNOWN};
-use crate::client::clock::boot_time;
 use crate::client::{self, Body, Client, DECISION_TIME, Failover, Holding, Terms, WriteOptions};
 use crate::document::Address;
 use crate::domain::runs::{COLLECTION, FIELD, RUNS_MAX, Refusal, Run, RunState, Runs, TEXT_MAX};
 use crate::engine::consensus::LeaseState;
 use crate::node::Durability;
+use crate::node::boot_clock::boot_time;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Output, word};
 use crate::terminal::signals::Relay;

@@ -1,4 +1,4 @@
-//! The clock of leases in a client.
+//! The clock on which the holder of a lock counts its lease.
 
 use std::time::Duration;
 
