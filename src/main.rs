@@ -1,9 +1,15 @@
 //! The `folkmoot` command.
 
+use mimalloc::{MiMalloc, option_set, sys};
+
 /// With the allocator of glibc, a busy node spends a fifth of its time on allocations.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: MiMalloc = MiMalloc;
 
 fn main() -> std::process::ExitCode {
+    // With the defaults of mimalloc, the memory of a lightly loaded node grows for hours, although its data does not.
+    // So each thread looks for its unused pages more often, and free ranges of 64 KiB or more go back to the system.
+    option_set(sys::mi_option_generic_collect, 100);
+    option_set(sys::mi_option_arena_purge_min_size, 64);
     folkmoot::cli::main()
 }
