@@ -9,6 +9,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::archive::{HistoryThread, Request};
+use super::driver::spawn_thread;
 use super::front_thread;
 use super::handle::{Inner, StorageTrouble};
 use crate::engine::disk::log::Append;
@@ -103,10 +104,10 @@ impl DiskThreads {
         history: HistoryThread,
     ) {
         let node = inner.clone();
-        let history_thread = std::thread::spawn(move || history.run(&node));
+        let history_thread = spawn_thread("history", move || history.run(&node));
         let (mut store, mut log) = files.map(|(store, log)| ((store, log.dir().clone()), log)).unzip();
         let node = inner.clone();
-        let log_thread = std::thread::spawn(move || {
+        let log_thread = spawn_thread("log", move || {
             for job in self.appends {
                 job.run(&node, |append| {
                     log.iter_mut().try_for_each(|log| log.append(append))?;
@@ -116,7 +117,7 @@ impl DiskThreads {
             }
         });
         let node = inner.clone();
-        std::thread::spawn(move || {
+        spawn_thread("store", move || {
             for job in self.flushes {
                 job.run(&node, |flush| {
                     node.save_history(flush);

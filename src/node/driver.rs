@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -12,6 +13,7 @@ use super::disk::{Disk, DiskThreads};
 use super::handle::{Inner, Node};
 use super::membership::name_of;
 use super::shared::Holder;
+use super::signatures;
 use crate::conflict::Conflict;
 use crate::conflict::policy::To;
 use crate::domain::vms::ONE_HOST;
@@ -24,19 +26,13 @@ use crate::store::{DataDir, Log, Store};
 
 /// The node refuses writes if the free disk space falls below this size. The store needs this space to finish its work.
 pub const FREE_BYTES_MIN: u64 = 48 << 20;
-/// The maximum number of signatures that wait for verification. If the queue is full, new signatures are skipped. The
-/// hash of a batch covers all earlier batches, so the next verified signature also covers the skipped ones.
-const CLAIMS_MAX: usize = 4_096;
-/// The signature thread collects signatures for this time. So it does not wake up for each batch, and does not compete
-/// with the readers of that batch.
-const CLAIMS_WAIT: Duration = Duration::from_millis(20);
 
 /// Channels to the network, the disk, the signature thread and the timer.
 pub(super) struct Effects {
     pub net: Option<net::Handle>,
     pub history: History,
     disk: Disk,
-    claims: mpsc::SyncSender<Signed>,
+    signed: mpsc::SyncSender<Signed>,
     /// The time of the next tick.
     wake_us: watch::Sender<u64>,
     /// The time at which the timer wakes up by itself.
@@ -47,17 +43,17 @@ pub(super) struct Effects {
 pub(super) struct Engines {
     history: HistoryThread,
     disk: DiskThreads,
-    claims: mpsc::Receiver<Signed>,
+    signed: mpsc::Receiver<Signed>,
     wake_us: watch::Receiver<u64>,
 }
 
 impl Effects {
     pub fn new(net: Option<net::Handle>, history: (History, HistoryThread)) -> (Self, Engines) {
         let (disk, threads) = Disk::new();
-        let (claims, claimed) = mpsc::sync_channel(CLAIMS_MAX);
+        let (signed, unchecked) = mpsc::sync_channel(signatures::WAITING_MAX);
         let (wake_us, woken) = watch::channel(0);
-        let effects = Self { net, history: history.0, disk, claims, wake_us, armed_us: AtomicU64::new(0) };
-        (effects, Engines { history: history.1, disk: threads, claims: claimed, wake_us: woken })
+        let effects = Self { net, history: history.0, disk, signed, wake_us, armed_us: AtomicU64::new(0) };
+        (effects, Engines { history: history.1, disk: threads, signed: unchecked, wake_us: woken })
     }
 
     /// Closes the network, and then the store.
@@ -78,22 +74,17 @@ impl Engines {
         dir: Option<Arc<DataDir>>,
         keys: Arc<dyn Keys>,
     ) {
-        let Self { history, disk, claims, wake_us } = self;
+        let Self { history, disk, signed, wake_us } = self;
         disk.start(inner, store, dir, history);
         let checker = Arc::downgrade(inner);
-        std::thread::spawn(move || {
-            while let Ok(first) = claims.recv() {
-                std::thread::sleep(CLAIMS_WAIT);
-                for claim in std::iter::once(first).chain(claims.try_iter()) {
-                    let Some(inner) = checker.upgrade() else { return };
-                    if !keys.verify(&claim.replica.node, &claim.hash, &claim.signature) {
-                        inner.input(Input::Forged { replica: claim.replica, seq: claim.seq });
-                    }
-                }
-            }
-        });
+        spawn_thread("signatures", move || signatures::check(&checker, &signed, &*keys));
         tokio::spawn(run_timer(Arc::downgrade(inner), wake_us));
     }
+}
+
+/// Like [`thread::spawn`], but `top -H` and profilers show the name.
+pub(super) fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
+    thread::Builder::new().name(name.to_owned()).spawn(work).expect("the system starts a thread")
 }
 
 async fn run_timer(inner: std::sync::Weak<Inner>, mut wake_us: watch::Receiver<u64>) {
@@ -170,8 +161,8 @@ impl Inner {
             Output::Archive { peer, message } => {
                 _ = self.effects.history.requests.try_send(Request::Message { peer, message })
             }
-            Output::Verify(claim) => {
-                let _ = self.effects.claims.try_send(claim);
+            Output::Verify(signed) => {
+                let _ = self.effects.signed.try_send(signed);
             }
             Output::Emit(event) => self.on_event(event, replica),
         }

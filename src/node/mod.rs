@@ -7,7 +7,7 @@
 //! | topic | files |
 //! |---|---|
 //! | starting | [`builder`], [`settings`], [`open`] |
-//! | running | `driver` (outputs of the replica), `disk`, `shared` (the lock), `front_thread` |
+//! | running | `driver` (outputs of the replica), `disk`, `shared` (the lock), `signatures`, `front_thread` |
 //! | reading | [`read`], [`find`], [`collection`] (Rust values), [`token`] (sessions) |
 //! | watching | [`watch`], [`filtered`], `watchers` (which watch a change wakes) |
 //! | writing | [`write`](mod@write), `plan` and `patch`, [`drafting`] (large writes), [`idempotency`], [`schemas`] |
@@ -74,6 +74,7 @@ mod second_cluster;
 pub mod services;
 pub mod settings;
 mod shared;
+mod signatures;
 pub mod status;
 mod sweep;
 pub mod tasks;

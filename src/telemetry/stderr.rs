@@ -70,7 +70,7 @@ fn queue() -> &'static SyncSender<Job> {
     QUEUE.get_or_init(|| {
         let (queue, jobs) = sync_channel(LINES_MAX);
         // If the thread cannot start, all lines count as lost.
-        let _ = thread::Builder::new().name("log".to_owned()).spawn(move || write_all(&jobs, io::stderr()));
+        let _ = thread::Builder::new().name("stderr".to_owned()).spawn(move || write_all(&jobs, io::stderr()));
         queue
     })
 }

@@ -1,0 +1,61 @@
+//! Checks the signatures of batches that came directly from their authors.
+//!
+//! The connection has already authenticated such a batch, so the node applies it first. The hash of a batch covers all
+//! earlier batches of its replica. So one correct signature confirms all of them.
+
+use std::sync::{Weak, mpsc};
+use std::time::Duration;
+
+use super::handle::Inner;
+use crate::engine::Input;
+use crate::engine::io::Signed;
+use crate::engine::keys::Keys;
+use crate::ordered::OrderedMap;
+
+/// The maximum number of signatures that wait for a check. If the queue is full, new signatures are skipped.
+pub(super) const WAITING_MAX: usize = 4_096;
+/// The thread collects signatures for this time. So it does not wake up for each batch, and does not compete with the
+/// readers of that batch.
+const COLLECT_TIME: Duration = Duration::from_millis(20);
+
+/// Runs until the node is gone. Blocks its thread.
+pub(super) fn check(node: &Weak<Inner>, waiting: &mpsc::Receiver<Signed>, keys: &dyn Keys) {
+    while let Ok(first) = waiting.recv() {
+        std::thread::sleep(COLLECT_TIME);
+        let collected = std::iter::once(first).chain(waiting.try_iter().take(WAITING_MAX));
+        for Signed { replica, seq, .. } in forged(collected, keys) {
+            let Some(node) = node.upgrade() else { return };
+            node.input(Input::Forged { replica, seq });
+        }
+    }
+}
+
+/// Checks the last signature of each replica, and returns the wrong ones.
+fn forged(batches: impl Iterator<Item = Signed>, keys: &dyn Keys) -> impl Iterator<Item = Signed> {
+    let mut last = OrderedMap::new();
+    for batch in batches {
+        last.insert(batch.replica, batch);
+    }
+    last.into_values().filter(|batch| !keys.verify(&batch.replica.node, &batch.hash, &batch.signature))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::clock::{Incarnation, ReplicaId};
+    use crate::engine::keys::Ed25519;
+
+    #[test]
+    fn later_batches_of_other_replicas_do_not_hide_a_wrong_signature() {
+        let [ash, elm] = [1, 2].map(|seed| Ed25519::from_seed(&[seed; 32]));
+        let batch = |author: &Ed25519, run: u8, seq: u8, signer: &Ed25519| Signed {
+            replica: ReplicaId { node: author.node(), incarnation: Incarnation([run; 16]) },
+            seq: seq.into(),
+            hash: [seq; 32],
+            signature: signer.sign(&[seq; 32]),
+        };
+        let wrong = batch(&ash, 1, 2, &elm);
+        let batches = [batch(&ash, 1, 1, &ash), wrong.clone(), batch(&ash, 2, 3, &ash), batch(&elm, 1, 4, &elm)];
+        assert_eq!(Vec::from_iter(forged(batches.into_iter(), &elm)), [wrong]);
+    }
+}
