@@ -18,7 +18,7 @@ use super::report::{Criterion, JSON_FILE, TEXT_FILE, cannot_write};
 use crate::contract::Lag;
 use crate::lab::bench::figure::{Figure, median, round};
 use crate::lab::bench::plot::{Axis, Lines};
-use crate::lab::processes::{processor_s, resident_bytes, sum_of};
+use crate::lab::processes::{allocated_bytes, processor_s, sum_of};
 use crate::ordered::{OrderedMap, OrderedSet};
 use crate::terminal::exit::Error;
 
@@ -30,7 +30,7 @@ pub struct Measure {
     unit: &'static str,
 }
 
-pub const MEMORY: Measure = Measure { key: "memory", title: "Resident memory", unit: "MB" };
+pub const MEMORY: Measure = Measure { key: "memory", title: "Memory without mapped files", unit: "MB" };
 pub const DISK: Measure = Measure { key: "disk", title: "Size of the data directory", unit: "MB" };
 pub const DESCRIPTORS: Measure = Measure { key: "descriptors", title: "Open file descriptors", unit: "descriptors" };
 pub const LOG: Measure = Measure { key: "log", title: "Size of the write-ahead log", unit: "MB" };
@@ -144,7 +144,7 @@ impl Sampler {
         for (node, pid) in (0..NODES).filter_map(|node| Some((node, nodes.pid(node)?))) {
             let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok().map(|open| open.count() as f64);
             sample.set(DESCRIPTORS, &name(node), descriptors);
-            sample.set(MEMORY, &name(node), resident_bytes(pid).map(|bytes| bytes as f64 / 1e6));
+            sample.set(MEMORY, &name(node), allocated_bytes(pid).map(|bytes| bytes as f64 / 1e6));
             sample.set(DISK, &name(node), Some(disk_bytes(&nodes.data_dir(node)) as f64 / 1e6));
             sample.set(CPU, &name(node), self.cpu_percent(pid, seconds));
         }
