@@ -13,6 +13,7 @@ use futures::{FutureExt, TryFutureExt};
 
 use super::caller::{Caller, no_token};
 use super::dashboard::{self, File};
+use super::host::check_site;
 use super::operation::{Outcome, clock_of, with_clock};
 use super::problem::{Kind, Problem};
 use super::routes::Route;
@@ -34,12 +35,14 @@ pub(super) async fn gate(api: Arc<Api>, route: Route, request: Request) -> Respo
     let file = File::of(request.method(), uri.path());
     let outcome = match (admit(&api, &request), file) {
         (Err(problem), _) => Err(problem),
-        // The token is not checked, because a browser with an expired cookie needs the login page.
+        // A browser with an expired cookie needs the login page, and other sites may link to the dashboard.
         (Ok(()), Some(file)) => Ok(file.answer(request.headers())),
-        (Ok(()), None) => match Caller::of(&api, &request).map(|caller| (route.operation(request.method()), caller)) {
-            Ok((Some(operation), caller)) => without_panic(operation.serve(api.clone(), caller, request)).await,
-            Ok((None, Caller::Anonymous)) => Err(no_token()),
-            Ok((None, _)) => Ok(route.refuse(request.method(), instance)),
+        (Ok(()), None) => match check_site(request.headers()).and_then(|()| Caller::of(&api, &request)) {
+            Ok(caller) => match (route.operation(request.method()), caller) {
+                (Some(operation), caller) => without_panic(operation.serve(api.clone(), caller, request)).await,
+                (None, Caller::Anonymous) => Err(no_token()),
+                (None, _) => Ok(route.refuse(request.method(), instance)),
+            },
             Err(problem) => Err(problem),
         },
     };
@@ -98,6 +101,19 @@ mod tests {
         wrong.problem("method-not-allowed");
         assert!(wrong.header("allow").contains("PATCH"), "{:?}", wrong.headers);
         server.ask("DELETE", "/v1/batch", &[], b"").await.problem("method-not-allowed");
+    }
+
+    #[tokio::test]
+    async fn a_page_of_another_origin_can_only_link_to_the_dashboard() {
+        let server = Server::start().await;
+        let get = async |path, site| server.ask("GET", path, &[("sec-fetch-site", site)], b"").await;
+        for site in ["cross-site", "same-site"] {
+            get("/v1/docs/vms", site).await.problem("foreign-origin");
+            assert_eq!(get("/", site).await.status, 200);
+        }
+        for site in ["same-origin", "none"] {
+            assert_eq!(get("/v1/docs/vms", site).await.status, 200);
+        }
     }
 
     #[tokio::test]

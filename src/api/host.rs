@@ -1,9 +1,12 @@
 //! Refuses requests that were not meant for this API, or that crossed the network without TLS.
 //!
-//! A web page can make a browser send requests to a loopback port. Two checks refuse such requests. First, the `Host`
-//! must be an address or a name of this API. This check stops DNS rebinding: if an attacker's domain resolves to
-//! 127.0.0.1, the browser still sends that domain as `Host`. Second, an `Origin` header must name this API. Browsers
-//! add this header to cross-site writes.
+//! A web page can make a browser send requests to a loopback port. Three checks refuse such requests:
+//!
+//! - The `Host` must be an address or a name of this API. This check stops DNS rebinding: if an attacker's domain
+//!   resolves to 127.0.0.1, the browser still sends that domain as `Host`.
+//! - An `Origin` header must name this API. Browsers add this header to cross-site writes.
+//! - `Sec-Fetch-Site` must not name another site (W3C, "Fetch Metadata Request Headers"). A page cannot read the answer
+//!   to its `GET`. But it can measure the time of a filter, and so guess the values of fields.
 
 use std::net::IpAddr;
 
@@ -12,6 +15,8 @@ use axum::http::{HeaderMap, HeaderName, Request, header};
 use super::problem::{Kind, Problem};
 use super::tls::OverTls;
 use super::via::Via;
+
+static FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 /// The names of this API.
 #[derive(Debug, Default)]
@@ -73,6 +78,8 @@ impl Hosts {
         let Some(name) = name_of(host) else { return false };
         let is_own = || is_tls && self.own.as_ref().is_some_and(|own| own.eq_ignore_ascii_case(name));
         match name.parse::<IpAddr>() {
+            // These addresses lead to this host, but browsers send no `Sec-Fetch-Site` to them over plain HTTP.
+            Ok(address) if !is_tls && (address.is_unspecified() || address.to_canonical() != address) => false,
             Ok(address) => self.is_open || address.is_loopback() || self.is_configured(name),
             Err(_) => name.eq_ignore_ascii_case("localhost") || self.is_configured(name) || is_own(),
         }
@@ -81,6 +88,16 @@ impl Hosts {
     fn is_configured(&self, name: &str) -> bool {
         self.configured.iter().any(|configured| configured.eq_ignore_ascii_case(name))
     }
+}
+
+/// Refuses a request that a page of another origin has caused. `none` means that the user has typed the address.
+pub(super) fn check_site(headers: &HeaderMap) -> Result<(), Problem> {
+    if headers.get_all(&FETCH_SITE).iter().all(|site| site == "same-origin" || site == "none") {
+        return Ok(());
+    }
+    let detail =
+        "web pages of other origins may not use this API. If you followed a link, paste it into the address bar";
+    Err(Problem::new(Kind::ForeignOrigin, detail))
 }
 
 fn tls_required(headers: &HeaderMap) -> Problem {
@@ -190,7 +207,9 @@ mod tests {
     #[test]
     fn an_open_api_accepts_ip_addresses_but_not_foreign_host_names() {
         assert_eq!(ask(true, "10.0.0.1:7070", None), None);
-        assert_eq!(ask(true, "evil.example:7070", None), Some(Kind::ForeignHost));
+        for host in ["evil.example:7070", "0.0.0.0:7070", "[::]:7070", "[::ffff:7f00:1]:7070"] {
+            assert_eq!(ask(true, host, None), Some(Kind::ForeignHost), "{host}");
+        }
     }
 
     #[test]
