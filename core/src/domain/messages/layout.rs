@@ -20,9 +20,9 @@ use super::letter::{Letter, Message, Priority, Recipient, TTL_MS_MAX};
 use super::position::{Mark, stream_hash};
 use crate::crdt::Value;
 use crate::document::{Address, Document, exists};
-use crate::engine::Replica;
 pub use crate::engine::conflicts::MAILBOXES as COLLECTION;
 use crate::engine::state::State;
+use crate::engine::{Now, Replica};
 
 /// The id of the counter's document.
 pub const COUNTER: &str = "order";
@@ -69,6 +69,11 @@ impl<'s> Entry<'s> {
 
     pub fn is_notice(&self) -> bool {
         self.suffix == DROPPED
+    }
+
+    /// True if the time to live has ended.
+    pub fn is_over(&self, replica: &Replica, now: Now) -> bool {
+        replica.state().document(self.name).is_some_and(|it| is_over(it, |field| replica.age_ms(it, field, now)))
     }
 
     pub fn mark(&self) -> Mark {

@@ -238,8 +238,7 @@ impl<'a> Reader<'a> {
         if entry.is_notice() {
             return Some(Delivery::Dropped(Dropped { to: message.letter.to, priority: entry.priority }));
         }
-        let is_over = layout::is_over(document, |field| self.replica.age_ms(document, field, self.now));
-        if is_over || !(self.is_wanted)(&message.letter) {
+        if entry.is_over(self.replica, self.now) || !(self.is_wanted)(&message.letter) {
             return None;
         }
         message.letter.body = layout::values(document, BODY).next().unwrap_or_default();

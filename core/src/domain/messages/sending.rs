@@ -30,9 +30,11 @@ pub struct Sending {
 pub fn plan_send(replica: &Replica, letter: &Letter, kept_max: usize, now: Now) -> Result<Sending, MessageError> {
     letter.check()?;
     let lane = layout::lane(letter);
-    let kept: Vec<Entry<'_>> = layout::entries(replica.state(), &lane, &lane).collect();
+    let mut kept: Vec<Entry<'_>> = layout::entries(replica.state(), &lane, &lane).collect();
     let suffix = letter.id.as_ref().map_or_else(String::new, |id| layout::id_suffix(letter, id));
-    if let Some(id) = letter.id.clone().filter(|_| kept.iter().any(|entry| entry.suffix == suffix)) {
+    let is_copy = |entry: &Entry<'_>| letter.id.is_some() && entry.suffix == suffix;
+    let is_repeated = kept.iter().any(|entry| is_copy(entry) && !entry.is_over(replica, now));
+    if let Some(id) = letter.id.clone().filter(|_| is_repeated) {
         return Ok(Sending { id, ..Sending::default() });
     }
     check_room(replica)?;
@@ -48,7 +50,11 @@ pub fn plan_send(replica: &Replica, letter: &Letter, kept_max: usize, now: Now) 
     let envelope = Envelope { id: id.clone(), at_ms: now.wall_ms, letter: letter.clone() };
     let ttl_ms = letter.ttl_ms.unwrap_or(TTL_MS_DEFAULT);
     let message = put([(LETTER, json!(envelope)), (BODY, letter.body.clone()), (TTL_MS, ttl_ms.into())]);
-    let writes = vec![(Address::parse(&name)?, message), (counter, put([(NUMBER, number.into())]))];
+    let mut writes = vec![(Address::parse(&name)?, message), (counter, put([(NUMBER, number.into())]))];
+    // Receivers would take the new message for a repeat of an expired copy.
+    for expired in kept.extract_if(.., |entry| is_copy(entry)) {
+        writes.push((Address::parse(expired.name)?, Write::Delete));
+    }
     let mut sending = Sending { id, writes, dropped: Vec::new() };
     sending.make_room(replica, letter, &kept, kept_max, now)?;
     Ok(sending)
@@ -102,8 +108,7 @@ impl Sending {
             self.writes.push((Address::parse(entry.name)?, Write::Delete));
             let Some(document) = replica.state().document(entry.name) else { continue };
             // Without the wall clock, an age is never too high.
-            let is_over = layout::is_over(document, |field| replica.age_ms(document, field, Now { wall_ms: 0, ..now }));
-            if is_unread(entry) && !is_over {
+            if is_unread(entry) && !entry.is_over(replica, Now { wall_ms: 0, ..now }) {
                 self.dropped.extend(layout::envelope(document).map(|message| message.id));
                 last_dropped.insert(entry.stream, entry.number);
             }

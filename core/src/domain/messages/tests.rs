@@ -116,6 +116,18 @@ fn an_expired_message_is_hidden_and_the_counter_never_expires() {
 }
 
 #[test]
+fn the_id_of_an_expired_message_is_free_before_the_message_is_deleted() {
+    let (mut net, bob) = (TestCluster::new(1), Inbox::of("bob"));
+    let letter = |body: &str| Letter { id: Some("x".into()), ttl_ms: Some(500), ..Letter::new("ada", "bob", body) };
+    send(&mut net, 0, letter("old"));
+    let position = read(&net, 0, &bob, &Position::default()).next();
+    net.pass(600);
+    send(&mut net, 0, letter("new"));
+    send(&mut net, 0, letter("repeat"));
+    assert_eq!(bodies(&read(&net, 0, &bob, &position)), ["new"]);
+}
+
+#[test]
 fn numbers_rise_after_the_counter_falls_or_is_forged() {
     let (mut net, bob) = (TestCluster::new(1), Inbox::of("bob"));
     let count = |number: u64| sending::put([(layout::NUMBER, number.into())]);
