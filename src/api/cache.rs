@@ -117,6 +117,7 @@ async fn lookup(ask: Ask, CacheLookup { key, lease_ms, wait_ms }: CacheLookup) -
             Ok(CacheAnswer::Fill { lease: lease.to_string() })
         }
         Lookup::Busy => Ok(CacheAnswer::Busy),
+        Lookup::Full => Ok(CacheAnswer::Full),
     }
 }
 

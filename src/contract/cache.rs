@@ -48,6 +48,8 @@ pub enum CacheAnswer {
     },
     /// Another caller still computes the value. Ask again, or compute it without storing it.
     Busy,
+    /// The node has no lease left. Compute the value without storing it.
+    Full,
 }
 
 /// A value to store.

@@ -159,7 +159,7 @@ async fn look_up(cache: Cache<SimHost>, call: Call) {
                 host.reached(Probe::CacheFillInvalidated);
             }
         }
-        Lookup::Busy => {}
+        Lookup::Busy | Lookup::Full => {}
     }
 }
 

@@ -78,7 +78,7 @@ pub async fn run(cache: CacheClient<'_>, RunArgs { key, fill }: RunArgs, output:
         Ok(CacheAnswer::Hit(hit)) if output.json => return output.compact(&json!({ "hit": true, "value": hit.value })),
         Ok(CacheAnswer::Hit(hit)) => return print(&hit.value, output),
         Ok(CacheAnswer::Fill { lease }) => Some(CacheLease { key, lease }),
-        Ok(CacheAnswer::Busy) => {
+        Ok(CacheAnswer::Busy | CacheAnswer::Full) => {
             output.say("the cache is busy with other callers, so the command runs without it");
             None
         }
@@ -147,11 +147,10 @@ impl FillArgs {
         let began = Instant::now();
         let left_ms = || self.wait.0.saturating_sub(began.elapsed().as_millis() as u64);
         loop {
-            let (wait_ms, asked) = (left_ms().min(WAIT_MS_MAX), Instant::now());
+            let wait_ms = left_ms().min(WAIT_MS_MAX);
             let lookup = CacheLookup { key: key.to_owned(), lease_ms: self.lease.0, wait_ms };
             match cache.lookup(&self.tool, &lookup).await {
-                // A node without a free lease answers at once.
-                Ok(CacheAnswer::Busy) if asked.elapsed() >= Duration::from_millis(wait_ms / 2) => {}
+                Ok(CacheAnswer::Busy) => {}
                 // If all these callers ran the command now, they would overload the tool.
                 Err(client::Error::Refused(problem)) if problem.status == 429 || problem.code() == Some("busy") => {
                     tokio::time::sleep(Duration::from_millis(rand::random_range(PAUSE_MS).min(left_ms()))).await;
@@ -167,7 +166,7 @@ impl FillArgs {
     async fn warm(&self, cache: CacheClient<'_>, key: &str, output: Output) -> Result<Warmed, Error> {
         let failure = match self.look_up(cache, key).await? {
             CacheAnswer::Hit(_) => return Ok(Warmed::Present),
-            CacheAnswer::Busy => "the cache is busy with other callers".to_owned(),
+            CacheAnswer::Busy | CacheAnswer::Full => "the cache is busy with other callers".to_owned(),
             CacheAnswer::Fill { lease } => {
                 let with_key =
                     |argument: &OsString| if argument == PLACEHOLDER { key.into() } else { argument.clone() };

@@ -119,9 +119,10 @@ pub enum Lookup {
     Hit(Hit),
     /// The value is missing. The caller must compute it, and store it with this lease.
     Fill(FillLease),
-    /// Another caller still computes the value, or the node has no lease left. The caller may compute the value for
-    /// itself, but must not store it.
+    /// Another caller still computes the value. The caller may ask again, or compute the value without storing it.
     Busy,
+    /// The value is missing, and the node has no lease left. The caller must compute the value without storing it.
+    Full,
 }
 
 /// The result of storing a value.

@@ -53,7 +53,7 @@ impl<H: Host> Cache<H> {
                     Err(_) => break None,
                 },
                 Lookup::Fill(lease) => break Some(lease),
-                Lookup::Busy => break None,
+                Lookup::Busy | Lookup::Full => break None,
             }
         };
         let Some(lease) = lease else { return compute().await };
@@ -206,7 +206,7 @@ impl<H: Host> Cache<H> {
             memory.counted.misses += 1;
             let lease = FillLease(self.host.draw().0);
             let began = memory.fills.begin(key, lease, length_ms, &replica.state().clock, now.mono_ms());
-            Ok(if began { Lookup::Fill(lease) } else { Lookup::Busy })
+            Ok(if began { Lookup::Fill(lease) } else { Lookup::Full })
         })
     }
 
