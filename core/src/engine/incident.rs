@@ -82,7 +82,7 @@ impl Incident {
 
     /// True if this node keeps refusing the writes of a replica after the incident.
     pub(super) fn lasts(&self) -> bool {
-        matches!(self, Incident::Fenced { .. } | Incident::Forked { .. } | Incident::Forged { .. })
+        matches!(self, Self::Fenced { .. } | Self::Discarded { .. } | Self::Forked { .. } | Self::Forged { .. })
     }
 }
 
