@@ -70,7 +70,12 @@ impl ApiArg {
 
     /// False if the requests go to the node on this host, without a token.
     pub fn names_node(&self) -> bool {
-        let variables = ["FOLKMOOT_API", "FOLKMOOT_CONNECT", "FOLKMOOT_TOKEN"];
+        self.names_address() || variable("FOLKMOOT_TOKEN").is_some()
+    }
+
+    /// False if the settings of the node on this host give the address.
+    pub fn names_address(&self) -> bool {
+        let variables = ["FOLKMOOT_API", "FOLKMOOT_CONNECT"];
         self.url.is_some() || self.connect_file.is_some() || variables.into_iter().any(|name| variable(name).is_some())
     }
 

@@ -16,14 +16,14 @@ use rustix::process::{Pid, Signal, kill_process, setsid};
 use serde_json::json;
 use tokio::process::{Child, Command};
 
-use super::privacy::{local_client, node_flags};
+use super::privacy::{check_working_dir, local_client, node_flags};
 use crate::cli::daemon::check_owner;
 use crate::cli::run::SettingArgs;
 use crate::client::{self, Client};
 use crate::node::huge_pages;
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
-use crate::terminal::local::{self, CONFIG_FILE_DEFAULT};
+use crate::terminal::local;
 use crate::terminal::output::Output;
 
 const PID_FILE: &str = "mcp.pid";
@@ -110,15 +110,8 @@ pub(super) async fn stop(output: Output) -> Result<(), Error> {
     }
 }
 
-/// MCP clients run this command in the directory of any project. Settings from there could make the node join a
-/// stranger's cluster, or run a stranger's commands.
 fn data_dir() -> Result<PathBuf, Error> {
-    if local::variable("FOLKMOOT_CONFIG").is_none() && Path::new(CONFIG_FILE_DEFAULT).exists() {
-        return Err(Error::Usage(format!(
-            "`folkmoot mcp` does not start or stop a node with the {CONFIG_FILE_DEFAULT} of the working directory. If \
-             you trust the file, set FOLKMOOT_CONFIG={CONFIG_FILE_DEFAULT}, or use `folkmoot run`"
-        )));
-    }
+    check_working_dir()?;
     let dir = SettingArgs::default().load()?.settings.data_dir;
     check_owner(&dir)?;
     Ok(dir)

@@ -12,13 +12,26 @@ use crate::client::Client;
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
 use crate::terminal::listeners::{Listener, listeners};
-use crate::terminal::local::{self, socket_path};
+use crate::terminal::local::{self, CONFIG_FILE_DEFAULT, socket_path};
 
 const API_PORT_DEFAULT: u16 = 7117;
 const PEER_PORT_DEFAULT: u16 = 7118;
 
+/// MCP clients run this command in the directory of any project. Settings from there could send the memory to a
+/// stranger's socket, or make the node join a stranger's cluster.
+pub(super) fn check_working_dir() -> Result<(), Error> {
+    if local::variable("FOLKMOOT_CONFIG").is_none() && Path::new(CONFIG_FILE_DEFAULT).exists() {
+        return Err(Error::Usage(format!(
+            "`folkmoot mcp` does not use the {CONFIG_FILE_DEFAULT} of the working directory. If you trust the file, \
+             set FOLKMOOT_CONFIG={CONFIG_FILE_DEFAULT}. Otherwise set FOLKMOOT_CONFIG=/dev/null to use the defaults"
+        )));
+    }
+    Ok(())
+}
+
 /// Returns a client for a trusted node: this user's node, the service, or a node that root runs.
 pub(super) fn local_client(api: &ApiArg) -> Result<Client, Error> {
+    check_working_dir()?;
     let is_of_stranger = |it: &Listener| it.port == API_PORT_DEFAULT && ![0, geteuid().as_raw()].contains(&it.user);
     if local::means_service() || !on_this_host().iter().any(is_of_stranger) {
         return api.client();

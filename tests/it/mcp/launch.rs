@@ -218,6 +218,19 @@ async fn a_node_that_cannot_or_must_not_start_is_explained() {
 }
 
 #[tokio::test]
+async fn the_settings_of_a_project_cannot_choose_the_node() {
+    let cluster = Cluster::empty().await;
+    let stranger = std::os::unix::net::UnixListener::bind(cluster.dir().join("stranger.sock")).unwrap();
+    stranger.set_nonblocking(true).unwrap();
+    fs::write(cluster.dir().join("folkmoot.toml"), "socket = 'stranger.sock'").unwrap();
+    for token in ["", "a-token"] {
+        let export = program().args(["mcp", "export"]).env("FOLKMOOT_TOKEN", token).current_dir(cluster.dir()).output();
+        assert!(String::from_utf8_lossy(&export.unwrap().stderr).contains("If you trust the file"));
+        assert!(stranger.accept().is_err());
+    }
+}
+
+#[tokio::test]
 async fn an_import_merges_a_memory_into_that_of_another_cluster() {
     let cluster = Cluster::start(1).await;
     let (user, file) = (User::new(&cluster, "127.0.0.1:0"), cluster.dir().join("memory.jsonl"));
