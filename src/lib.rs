@@ -69,3 +69,34 @@ pub mod node;
 pub mod store;
 pub mod telemetry;
 pub mod terminal;
+
+/// The pages with Rust examples. `cargo test --doc` compiles these examples.
+#[cfg(doctest)]
+mod pages {
+    #[doc = include_str!("../README.md")]
+    mod readme {}
+    #[doc = include_str!("../docs/cache.md")]
+    mod cache {}
+    #[doc = include_str!("../docs/capacity.md")]
+    mod capacity {}
+    #[doc = include_str!("../docs/clients.md")]
+    mod clients {}
+    #[doc = include_str!("../docs/conflicts.md")]
+    mod conflicts {}
+    #[doc = include_str!("../docs/find.md")]
+    mod find {}
+    #[doc = include_str!("../docs/locks.md")]
+    mod locks {}
+    #[doc = include_str!("../docs/messages.md")]
+    mod messages {}
+    #[doc = include_str!("../docs/partitions.md")]
+    mod partitions {}
+    #[doc = include_str!("../docs/replicas.md")]
+    mod replicas {}
+    #[doc = include_str!("../docs/teams.md")]
+    mod teams {}
+    #[doc = include_str!("../docs/vms.md")]
+    mod vms {}
+    #[doc = include_str!("../docs/workers.md")]
+    mod workers {}
+}

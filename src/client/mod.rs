@@ -43,3 +43,4 @@ pub use watch::{Watch, WatchError, WatchOptions};
 pub use writes::Pending;
 
 pub use crate::contract::Document;
+pub use crate::node::boot_clock::boot_time;

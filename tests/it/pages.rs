@@ -241,6 +241,17 @@ fn pages() -> Vec<PathBuf> {
     pages
 }
 
+#[test]
+fn every_page_with_a_rust_block_is_a_doctest() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let library = fs::read_to_string(root.join("src/lib.rs")).unwrap();
+    for page in pages() {
+        let has_rust = fs::read_to_string(&page).unwrap().contains("```rust");
+        let line = format!("#[doc = include_str!(\"../{}\")]", page.strip_prefix(root).unwrap().display());
+        assert!(!has_rust || library.contains(&line), "add `{line}` to `mod pages` in src/lib.rs");
+    }
+}
+
 #[tokio::test]
 async fn every_command_of_the_docs_does_what_its_page_says() {
     let _room = Cluster::empty().await;
