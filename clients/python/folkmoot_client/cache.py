@@ -89,6 +89,7 @@ class Cache:
         """Returns the cached value, or computes and stores it. Other callers at this node wait for the computation.
 
         A caller waits for `wait` seconds. Then it computes the value for itself, and does not store it.
+        If the node has no lease left, each caller does that at once.
         The value must be JSON. If the request to store it fails, the client logs a warning and returns the value.
         """
         entry, deadline = _entry(key, ttl, tags, replicate), monotonic() + wait
@@ -98,7 +99,7 @@ class Cache:
                 answer = await self._wait_for(key, deadline)
         if answer["state"] == "hit":
             return cast(T, answer["value"])
-        if answer["state"] == "busy":
+        if answer["state"] != "fill":
             return await compute()
         lease = {"key": key, "lease": answer["lease"]}
         renewing, is_stored = asyncio.create_task(self._renew(lease)), False

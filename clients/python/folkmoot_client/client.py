@@ -45,7 +45,7 @@ class Client:
     ) -> None:
         if nodes is None:
             nodes = os.getenv("FOLKMOOT_API") or "http://127.0.0.1:7117"
-        token = token or os.getenv("FOLKMOOT_TOKEN") or None
+        token = os.getenv("FOLKMOOT_TOKEN") if token is None else token
         ca_file = ca_file or os.getenv("FOLKMOOT_CA_FILE") or None
         self._nodes = Nodes([nodes] if isinstance(nodes, str) else nodes, token, ca_file, backoff, timeout)
         self._session, self._failover_wait = Session(failover_wait), failover_wait

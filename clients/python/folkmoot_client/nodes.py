@@ -66,6 +66,9 @@ class Nodes:
             raise ValueError("a client needs the URL of at least one node")
         # A token from a file ends with a line break.
         token = token and token.strip()
+        # Without a token, a client on the node's host is an admin. So a token that failed to load must not pass.
+        if token == "":
+            raise ValueError("the token is empty: pass a token, or leave out `token` and unset FOLKMOOT_TOKEN")
         if token is not None and not re.fullmatch(r"fmt1_[!-~]+", token):
             raise ValueError("a token starts with `fmt1_`: `folkmoot token create` prints one if you add --bearer")
         self.urls = [_checked(url, has_token=token is not None) for url in urls]
@@ -83,8 +86,8 @@ class Nodes:
     def is_closed(self) -> bool:
         return self._closed.is_set()
 
-    def retry(self) -> Retry:
-        return Retry(self._backoff, len(self.urls), self._closed)
+    def retry(self, session: Session | None = None) -> Retry:
+        return Retry(self._backoff, len(self.urls), self._closed, session)
 
     def leave(self, node: int) -> int:
         """Returns the node after `node`. New requests start there too."""
@@ -127,6 +130,7 @@ class Nodes:
     async def ask(self, request: Request, session: Session, stays_if_crowded: bool = False) -> Answer:
         """Tries each node, without a pause. Only a read is repeated after a node may have received it."""
         node, reads = self.current, request.method == "GET" or request.path.startswith("/v1/nearest/")
+        failures: list[FolkmootError] = []
         # Allow one extra attempt, because the first may fail on an idle connection that is broken.
         for _ in range(len(self.urls) + 1):
             try:
@@ -134,13 +138,15 @@ class Nodes:
             except FolkmootError as error:
                 if not is_temporary(error) or (stays_if_crowded and is_crowded(error)):
                     raise
-                session.failed(error)
+                failures.append(error)
                 node, last = self.leave(node), error
                 if isinstance(error, OutcomeUnknown) and not reads:
                     raise
             else:
                 session.succeeded()
                 return answer
+        if session.forgets_clock_after(failures):
+            return await self.ask(request, session, stays_if_crowded)
         raise Unavailable(str(last)) if isinstance(last, OutcomeUnknown) else last
 
     async def insist(self, request: Request, timeout: float, pause_max: float = math.inf) -> Any:

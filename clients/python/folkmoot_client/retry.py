@@ -25,8 +25,8 @@ class Backoff:
 class Retry:
     """The failed attempts of one operation. It tries each node once, and then pauses."""
 
-    def __init__(self, backoff: Backoff, nodes: int, closed: asyncio.Event) -> None:
-        self._backoff, self._nodes, self._closed = backoff, nodes, closed
+    def __init__(self, backoff: Backoff, nodes: int, closed: asyncio.Event, session: "Session | None") -> None:
+        self._backoff, self._nodes, self._closed, self._session = backoff, nodes, closed, session
         self._round: list[FolkmootError] = []
         self._pause = backoff.first
 
@@ -37,7 +37,10 @@ class Retry:
             return
         if all(isinstance(failure, Untrusted) for failure in self._round):
             raise error
-        await self.pause(error, pause_max)
+        if self._session and self._session.forgets_clock_after(self._round):
+            self._round = []
+        else:
+            await self.pause(error, pause_max)
 
     async def pause(self, error: FolkmootError, pause_max: float = math.inf) -> None:
         # The jitter keeps clients from returning to a restarted node all at once.
@@ -60,12 +63,17 @@ class Session:
     def succeeded(self, clock: str | None = None) -> None:
         self.clock, self._behind_since = clock or self.clock, None
 
-    def failed(self, error: FolkmootError) -> None:
-        """Forgets the clock if the nodes stay behind. The only node that has this data may be lost forever."""
-        if not (isinstance(error, Refused) and error.code == "behind"):
-            return
+    def forgets_clock_after(self, failures: list[FolkmootError]) -> bool:
+        """Forgets the clock if the nodes stay behind. The only node that has this data may be lost forever.
+
+        Call this only after each node has failed. Otherwise the next node may have the data.
+        """
+        if self.clock is None or not any(isinstance(it, Refused) and it.code == "behind" for it in failures):
+            return False
         if self._behind_since is None:
             self._behind_since = time.monotonic()
-        elif time.monotonic() - self._behind_since >= self._failover_wait:
-            log.warning("no reachable node has the latest data of this client: continuing with older data")
-            self.clock = self._behind_since = None
+        if time.monotonic() - self._behind_since < self._failover_wait:
+            return False
+        log.warning("no reachable node has the latest data of this client: continuing with older data")
+        self.clock = self._behind_since = None
+        return True

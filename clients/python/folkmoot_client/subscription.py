@@ -9,14 +9,15 @@ from typing import Any
 
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketException
+from websockets.frames import CloseCode
 
 from .documents import Document
 from .errors import FolkmootError, Refused, Unavailable, is_temporary
 from .nodes import CONNECT_TIMEOUT, Nodes, refusal, unreachable
 from .retry import Session
 
-# An event is as large as its document.
-EVENT_BYTES_MAX = 64 << 20
+# A node sends an error in place of a larger event.
+EVENT_BYTES_MAX = 16 << 20
 
 
 @dataclass(frozen=True)
@@ -89,7 +90,7 @@ class _View:
 
 
 async def events(nodes: Nodes, session: Session, options: Mapping[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
-    node, retry, position = nodes.current, nodes.retry(), options.get("since")
+    node, retry, position = nodes.current, nodes.retry(session), options.get("since")
     while not nodes.is_closed:
         is_subscribed = False
         subscribe = {**options, "type": "subscribe", "sub": "s", "since": position, "clock": session.clock}
@@ -110,10 +111,9 @@ async def events(nodes: Nodes, session: Session, options: Mapping[str, Any]) -> 
                 raise
             if is_subscribed and not isinstance(error, Refused):
                 # Only the same node can resume without sending all documents again.
-                retry = nodes.retry()
+                retry = nodes.retry(session)
                 await retry.pause(error)
             else:
-                session.failed(error)
                 node = (node + 1) % len(nodes.urls)
                 await retry.after(error)
 
@@ -132,6 +132,10 @@ async def _frames(nodes: Nodes, node: int, subscribe: dict[str, Any]) -> AsyncGe
             if frame["type"] == "event":
                 await socket.send(json.dumps({"type": "ack", "seq": frame["seq"]}))
     except ConnectionClosed as error:
+        # The library has further limits of its own. A new connection would fail at the same event.
+        if error.sent and error.sent.code == CloseCode.MESSAGE_TOO_BIG and not error.rcvd_then_sent:
+            detail = f"a document is too large for a subscription: make it smaller, or filter it out ({error.sent})"
+            raise Refused(413, {"type": "urn:folkmoot:problem:body-too-large", "detail": detail}) from error
         raise Unavailable(f"the connection to {nodes.urls[node]} broke: {error}") from error
     finally:
         nodes.sockets.discard(socket)

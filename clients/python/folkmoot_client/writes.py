@@ -93,7 +93,7 @@ class Writes:
 
     async def _deliver(self, request: Request) -> Answer:
         """Tries the nodes in turn, until one may have received the write."""
-        node, retry = self._nodes.current, self._nodes.retry()
+        node, retry = self._nodes.current, self._nodes.retry(self._session)
         while True:
             try:
                 return await self._nodes.send(node, request, self._session.clock)
@@ -102,7 +102,6 @@ class Writes:
             except FolkmootError as error:
                 if not is_temporary(error):
                     raise
-                self._session.failed(error)
                 node = self._nodes.leave(node)
                 await retry.after(error)
 

@@ -142,3 +142,21 @@ def test_a_caller_stays_at_a_node_that_has_no_room(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(Nodes, "send", send)
     asyncio.run(main())
     assert asked == {0}
+
+
+def test_all_callers_compute_at_once_if_the_node_has_no_lease_left(monkeypatch: pytest.MonkeyPatch) -> None:
+    states = iter(["busy", "busy"])
+
+    async def send(nodes: Nodes, node: int, request: Request, clock: str | None) -> Answer:
+        assert request.path.endswith("/lookup"), "nothing is stored"
+        await asyncio.sleep(0)
+        return Answer({"state": next(states, "full")}, {})
+
+    async def main() -> None:
+        async with Client("http://127.0.0.1:1") as client, asyncio.timeout(LEASE - 1):
+            together = asyncio.Barrier(3)
+            calls = [client.cache("full").get_or_compute("k", together.wait) for _ in range(3)]
+            assert sorted(await asyncio.gather(*calls)) == [0, 1, 2]
+
+    monkeypatch.setattr(Nodes, "send", send)
+    asyncio.run(main())

@@ -89,6 +89,7 @@ export class Cache<V = unknown> {
 
   /**
    * Returns the cached value, or computes and stores it. Other callers at this node wait for the computation.
+   * If the node has no lease left, each caller computes the value at once, and does not store it.
    * The value must be JSON. If the request to store it fails, the client warns and returns the value.
    */
   async getOrCompute(key: string, compute: () => Promise<V>, options: ComputeOptions = {}): Promise<V> {
@@ -99,7 +100,7 @@ export class Cache<V = unknown> {
       answer = await this.waiters.inTurn(`${this.#path}/${key}`, deadline, () => this.#waitFor(key, deadline));
     }
     if (answer.state === "hit") return answer.value;
-    if (answer.state === "busy") return compute();
+    if (answer.state !== "fill") return compute();
     const lease = { key, lease: answer.lease };
     const renewing = setInterval(() => void this.#try("PUT", "lease", lease), LEASE_MS / 3);
     let isStored = false;

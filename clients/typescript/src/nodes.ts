@@ -1,6 +1,7 @@
 // Sends requests to the nodes, and moves to the next node after a failure.
 
 import { type FolkmootError, OutcomeUnknown, Unavailable, isCrowded, refusal, temporary } from "./errors.js";
+import { parse, stringify } from "./json.js";
 import { type Backoff, Retry, type Session, type Warn, scope } from "./retry.js";
 
 export const CLOCK = "folkmoot-clock";
@@ -49,7 +50,7 @@ export function request(method: string, path: string, { body, params, headers }:
   return {
     method: method.toUpperCase(),
     path: query.length ? `${path}?${query.join("&")}` : path,
-    body: body === undefined ? undefined : new TextEncoder().encode(JSON.stringify(body)),
+    body: body === undefined ? undefined : new TextEncoder().encode(stringify(body)),
     headers: named,
   };
 }
@@ -77,6 +78,10 @@ export class Nodes {
     if (!urls.length) throw new TypeError("a client needs the URL of at least one node");
     // A token from a file ends with a line break.
     token = token?.trim();
+    // Without a token, a client on the node's host is an admin. So a token that failed to load must not pass.
+    if (token === "") {
+      throw new TypeError("the token is empty: pass a token, or leave out `token` and unset FOLKMOOT_TOKEN");
+    }
     if (token && !/^fmt1_[!-~]+$/.test(token)) {
       throw new TypeError("a token starts with `fmt1_`: `folkmoot token create` prints one if you add --bearer");
     }
@@ -88,8 +93,8 @@ export class Nodes {
     return this.closing.signal.aborted;
   }
 
-  retry(signal = this.closing.signal): Retry {
-    return new Retry(this.backoff, this.urls.length, this.warn, signal);
+  retry(signal = this.closing.signal, session?: Session): Retry {
+    return new Retry(this.backoff, this.urls.length, this.warn, signal, session);
   }
 
   /** Returns the node after `node`. New requests start there too. */
@@ -109,7 +114,7 @@ export class Nodes {
     try {
       response = await this.platform.fetch(url + request.path, { ...init, redirect: "manual", cache: "no-store" });
       body = await response.text();
-      if (response.ok && response.headers.get("content-type")?.startsWith("application/json")) body = JSON.parse(body);
+      if (response.ok && response.headers.get("content-type")?.startsWith("application/json")) body = parse(body);
     } catch (cause) {
       throw this.platform.unsent(url, cause) ?? new OutcomeUnknown(`${url} did not answer: ${cause}`, { cause });
     } finally {
@@ -121,21 +126,23 @@ export class Nodes {
 
   /** Tries each node, without a pause. Only a read is repeated after a node may have received it. */
   async ask(request: Request, session: Session, staysIfCrowded = false): Promise<Answer> {
-    let [node, last] = [this.current, undefined as FolkmootError | undefined];
+    const failures: FolkmootError[] = [];
     // Allow one extra attempt, because the first may fail on an idle connection that is broken.
-    for (let attempt = 0; attempt <= this.urls.length; attempt++) {
+    for (let node = this.current; failures.length <= this.urls.length; ) {
       try {
         const answer = await this.send(node, request, session.clock);
         session.succeeded();
         return answer;
       } catch (error) {
         if (staysIfCrowded && isCrowded(error)) throw error;
-        session.failed((last = temporary(error)));
+        failures.push(temporary(error));
         node = this.leave(node);
         const reads = request.method === "GET" || request.path.startsWith("/v1/nearest/");
         if (error instanceof OutcomeUnknown && !reads) throw error;
       }
     }
+    if (session.forgetsClockAfter(failures)) return this.ask(request, session, staysIfCrowded);
+    const last = failures.at(-1);
     throw last instanceof OutcomeUnknown ? new Unavailable(last.message) : last;
   }
 

@@ -21,6 +21,7 @@ export class Retry {
     private nodes: number,
     private warn: Warn,
     private signal: AbortSignal,
+    private session?: Session,
   ) {
     this.pauseMs = Math.min(backoff.firstMs, backoff.maxMs);
   }
@@ -29,7 +30,8 @@ export class Retry {
   async after(error: FolkmootError, pauseMsMax = Infinity): Promise<void> {
     if (this.round.push(error) < this.nodes) return;
     if (this.round.every((failure) => failure instanceof Untrusted)) throw error;
-    await this.pause(error, pauseMsMax);
+    if (this.session?.forgetsClockAfter(this.round)) this.round = [];
+    else await this.pause(error, pauseMsMax);
   }
 
   async pause(error: FolkmootError, pauseMsMax = Infinity): Promise<void> {
@@ -63,15 +65,17 @@ export class Session {
     this.behindSince = undefined;
   }
 
-  /** Forgets the clock if the nodes stay behind. The only node that has this data may be lost forever. */
-  failed(error: FolkmootError): void {
-    if (!(error instanceof Refused && error.code === "behind")) return;
-    if (this.behindSince === undefined) {
-      this.behindSince = performance.now();
-    } else if (performance.now() - this.behindSince >= this.failoverWaitMs) {
-      this.warn("no reachable node has the latest data of this client: continuing with older data");
-      this.clock = this.behindSince = undefined;
-    }
+  /**
+   * Forgets the clock if the nodes stay behind. The only node that has this data may be lost forever.
+   * Call this only after each node has failed. Otherwise the next node may have the data.
+   */
+  forgetsClockAfter(failures: FolkmootError[]): boolean {
+    if (!this.clock || !failures.some((it) => it instanceof Refused && it.code === "behind")) return false;
+    this.behindSince ??= performance.now();
+    if (performance.now() - this.behindSince < this.failoverWaitMs) return false;
+    this.warn("no reachable node has the latest data of this client: continuing with older data");
+    this.clock = this.behindSince = undefined;
+    return true;
   }
 }
 

@@ -2,6 +2,7 @@
 
 import type { Document, Fields } from "./documents.js";
 import { Refused, Unavailable, Untrusted, refusal, temporary } from "./errors.js";
+import { parse, stringify } from "./json.js";
 import { CONNECT_TIMEOUT_MS, type Nodes, request } from "./nodes.js";
 import { type Session, scope } from "./retry.js";
 
@@ -23,7 +24,7 @@ export async function* changes<F>(source: AsyncIterable<Frame>): AsyncGenerator<
     if (event === "gap") {
       unconfirmed = new Set(texts.keys());
     } else if (event === "enter" || event === "update") {
-      const [before, now] = [texts.get(id), JSON.stringify([fields, siblings])];
+      const [before, now] = [texts.get(id), stringify([fields, siblings])];
       texts.set(id, now);
       const document = { collection, id, fields, siblings };
       if (before !== now) yield { event: before ? "update" : "enter", id, document };
@@ -39,7 +40,7 @@ export async function* changes<F>(source: AsyncIterable<Frame>): AsyncGenerator<
 
 export async function* events(nodes: Nodes, session: Session, options: Frame, signal?: AbortSignal) {
   const life = scope([nodes.closing.signal, signal]);
-  let [node, retry, since] = [nodes.current, nodes.retry(life.signal), options.since as string | undefined];
+  let [node, retry, since] = [nodes.current, nodes.retry(life.signal, session), options.since as string | undefined];
   try {
     while (!life.signal.aborted) {
       let isSubscribed = false;
@@ -58,9 +59,8 @@ export async function* events(nodes: Nodes, session: Session, options: Frame, si
         const failure = temporary(error);
         if (isSubscribed && !(error instanceof Refused)) {
           // Only the same node can resume without sending all documents again.
-          await (retry = nodes.retry(life.signal)).pause(failure);
+          await (retry = nodes.retry(life.signal, session)).pause(failure);
         } else {
-          session.failed(failure);
           node = (node + 1) % nodes.urls.length;
           await retry.after(failure);
         }
@@ -130,6 +130,6 @@ class Socket {
       await new Promise<void>((resolve) => (timer = setTimeout((this.wake = resolve), timeoutMs / 2)));
       clearTimeout(timer);
     }
-    return this.received.length ? JSON.parse(this.received.shift()!) : undefined;
+    return this.received.length ? parse(this.received.shift()!) : undefined;
   }
 }

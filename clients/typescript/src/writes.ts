@@ -50,13 +50,12 @@ export class Writes {
 
   /** Tries the nodes in turn, until one may have received the write. */
   private async deliver(request: Request): Promise<Answer> {
-    const retry = this.nodes.retry();
+    const retry = this.nodes.retry(this.nodes.closing.signal, this.session);
     for (let node = this.nodes.current; !this.nodes.isClosed; node = this.nodes.leave(node)) {
       try {
         return await this.nodes.send(node, request, this.session.clock);
       } catch (error) {
         if (error instanceof OutcomeUnknown) return await this.repeat(node, request);
-        this.session.failed(temporary(error));
         await retry.after(temporary(error));
       }
     }

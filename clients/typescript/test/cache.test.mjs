@@ -84,3 +84,17 @@ test("a caller stays at a node that has no room", async () => {
   assert.equal(asked.size, 1);
   await client.close();
 });
+
+test("all callers compute at once if the node has no lease left", { timeout: 20_000 }, async () => {
+  const [states, asked] = [["busy", "busy"], new Set()];
+  async function fetch(url) {
+    asked.add(url.split("/").at(-1));
+    return Response.json({ state: states.pop() ?? "full" });
+  }
+  const client = new Client({ nodes: "http://127.0.0.1:1" }, { fetch, unsent: () => undefined });
+  const running = [];
+  const compute = () => new Promise((resolve) => running.push(resolve) === 3 && running.forEach((end, n) => end(n)));
+  const values = await Promise.all([1, 2, 3].map(() => client.cache("tool").getOrCompute("k", compute)));
+  assert.deepEqual([values.sort(), [...asked]], [[0, 1, 2], ["lookup"]]);
+  await client.close();
+});

@@ -1,0 +1,39 @@
+// JSON that keeps each number. `JSON.parse` rounds integers above 2^53, and `JSON.stringify` writes NaN as null.
+
+/**
+ * Node 20 has no `JSON.rawJSON`, and does not show a reviver the text of a number. So a large number passes through
+ * `JSON` as a string with this prefix. The prefix is random, so that no real string has it.
+ */
+const MARK = `${crypto.getRandomValues(new Uint32Array(4)).join("-")}:`;
+const MARKED = new RegExp(`"${MARK}([^"]+)"`, "g");
+/** An escape, a quote or a number. A pattern for a whole string would overflow the stack on a long one. */
+const TOKEN = /\\.|"|-?\d[\d.eE+-]*/g;
+
+/** Returns a bigint for each integer that a number cannot hold safely. */
+export function parse(text: string): any {
+  if (!/[:,[]\s*-?\d{16}|^\s*-?\d{16}/.test(text)) return JSON.parse(text);
+  let isInString = false;
+  const marked = text.replace(TOKEN, (token) => {
+    if (token === '"') isInString = !isInString;
+    return !isInString && /^-?\d+$/.test(token) && !Number.isSafeInteger(Number(token)) ? `"${MARK}${token}"` : token;
+  });
+  const isMarked = (value: unknown) => typeof value === "string" && value.startsWith(MARK);
+  return JSON.parse(marked, (_, value) => (isMarked(value) ? BigInt(value.slice(MARK.length)) : value));
+}
+
+/** Writes a bigint as an integer. Throws for a value that would become null or {}: in a patch, null deletes a field. */
+export function stringify(body: unknown): string {
+  function replace(this: any, key: string, value: unknown): unknown {
+    // `value` is already the result of `toJSON`.
+    const given = this[key];
+    if (typeof given === "bigint") return MARK + given;
+    const number = given instanceof Date ? given.getTime() : value;
+    if ((typeof number === "number" && !Number.isFinite(number)) || value instanceof Map || value instanceof Set) {
+      throw new TypeError(`JSON cannot hold ${given}, the value of "${key}"`);
+    }
+    // Without an exponent, this float would become an integer with other digits.
+    const isLarge = typeof value === "number" && Math.abs(value) > Number.MAX_SAFE_INTEGER;
+    return isLarge ? MARK + value.toExponential() : value;
+  }
+  return JSON.stringify(body, replace)?.replace(MARKED, "$1");
+}
