@@ -5,9 +5,10 @@
 //! order.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures::io::{AsyncReadExt, AsyncWriteExt, BufReader, ReadHalf, WriteHalf};
+use futures::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, ReadHalf, WriteHalf};
 use libp2p::Stream;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
@@ -21,7 +22,7 @@ use super::link_sender::{Closing, LinkSender, Queued};
 use super::shared::Shared;
 use crate::clock::NodeId;
 
-/// The buffer for a frame grows in steps of this size, as the frame arrives.
+/// The reader takes at most this many bytes from the stream at once.
 const READ_BYTES: usize = 64 << 10;
 /// After a connection is lost, the reader gets this much time to read the remaining bytes.
 const LOST_GRACE: Duration = Duration::from_millis(500);
@@ -185,7 +186,7 @@ async fn read(reader: ReadHalf<Stream>, peer: NodeId, sender: Arc<LinkSender>, r
             Ok(header) => header,
             Err(error) => return lie(error),
         };
-        if let Err(error) = read_body(&mut reader, &mut body, header.body_bytes).await {
+        if let Err(error) = read_body(&mut reader, &mut body, header.body_bytes, &sender).await {
             return broke(&error);
         }
         let payload = match frame::open(header, &body, &mut scratch, max) {
@@ -228,12 +229,22 @@ async fn read_head(reader: &mut BufReader<ReadHalf<Stream>>, head: &mut [u8; HEA
 }
 
 /// Allocates memory only for the bytes that arrive, not for the length that the peer claims.
-async fn read_body(reader: &mut BufReader<ReadHalf<Stream>>, body: &mut Vec<u8>, bytes: usize) -> std::io::Result<()> {
+async fn read_body(
+    reader: &mut BufReader<ReadHalf<Stream>>,
+    body: &mut Vec<u8>,
+    bytes: usize,
+    sender: &LinkSender,
+) -> std::io::Result<()> {
     body.clear();
     while body.len() < bytes {
-        let at = body.len();
-        body.resize(bytes.min(at + READ_BYTES), 0);
-        reader.read_exact(&mut body[at..]).await?;
+        let arrived = reader.fill_buf().await?;
+        let count = arrived.len().min(bytes - body.len());
+        if count == 0 {
+            return Err(std::io::ErrorKind::UnexpectedEof.into());
+        }
+        body.extend_from_slice(&arrived[..count]);
+        reader.consume_unpin(count);
+        sender.has_heard.store(true, Ordering::Relaxed);
     }
     Ok(())
 }

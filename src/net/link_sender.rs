@@ -1,6 +1,7 @@
 //! The sending end of a link. It has a queue with a limit in bytes, and a signal that closes the link.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
@@ -48,6 +49,8 @@ pub(super) struct LinkSender {
     pub link: LinkId,
     pub closing: watch::Sender<Closing>,
     pub traffic: Arc<Traffic>,
+    /// The reader sets this flag when bytes arrive. The check for dead connections clears it.
+    pub has_heard: AtomicBool,
     queue: mpsc::UnboundedSender<Queued>,
     free_bytes: Arc<Semaphore>,
     queue_bytes_max: usize,
@@ -61,7 +64,8 @@ impl LinkSender {
         let (queue, receiver) = mpsc::unbounded_channel();
         let queue_bytes_max = queue_bytes_max.min(u32::MAX as usize);
         let free_bytes = Arc::new(Semaphore::new(queue_bytes_max));
-        (Self { link, closing: watch::Sender::default(), traffic, queue, free_bytes, queue_bytes_max }, receiver)
+        let (closing, has_heard) = Default::default();
+        (Self { link, closing, traffic, has_heard, queue, free_bytes, queue_bytes_max }, receiver)
     }
 
     /// Queues a message if it fits into the free bytes. An empty queue accepts a message of any size. Because the bytes

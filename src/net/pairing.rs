@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -35,7 +36,8 @@ use crate::ordered::{OrderedMap, OrderedSet};
 
 /// A connection is closed if it has carried no link for this long.
 const LINKLESS_MAX: Duration = Duration::from_secs(10);
-/// A connection counts as dead if the peer has answered no ping for this long.
+/// A connection counts as dead if neither data nor the answer to a ping has arrived for this long. On a slow link,
+/// pings wait behind the data.
 const SILENT_MAX: Duration = Duration::from_secs(8);
 /// The time to wait for the answer to a greeting. After this time, the node may try another connection.
 const ATTEMPT_PATIENCE: Duration = Duration::from_millis(500);
@@ -406,12 +408,12 @@ impl Pairing {
     pub fn on_tick(&mut self, paused: bool) {
         let mut useless = Vec::new();
         for (id, connection) in &mut self.connections {
-            if paused {
+            let link = self.links.get(&connection.peer).filter(|link| link.connection == *id);
+            if paused || link.is_some_and(|link| link.sender.has_heard.swap(false, Ordering::Relaxed)) {
                 connection.heard = Instant::now();
             }
-            let carries = self.links.get(&connection.peer).is_some_and(|link| link.connection == *id);
             let silent = connection.answers_pings && connection.heard.elapsed() > SILENT_MAX;
-            if silent || !carries && connection.since.elapsed() > LINKLESS_MAX {
+            if silent || link.is_none() && connection.since.elapsed() > LINKLESS_MAX {
                 useless.push(*id);
             }
         }

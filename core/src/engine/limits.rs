@@ -59,7 +59,8 @@ pub struct Limits {
     /// The maximum number of catch-up sessions that a node serves at once. The snapshot of a session keeps old versions
     /// of changed pages in memory.
     pub serves: usize,
-    /// The timeout for a session without progress, in ms. After the timeout, the node asks another peer.
+    /// The timeout for a session without progress, in ms. After the timeout, the node asks another peer. The
+    /// timeout grows for a peer that has missed it.
     pub session_stall_ms: u64,
     /// The time limit for resuming a session after its link broke, in ms.
     pub session_resume_ms: u64,

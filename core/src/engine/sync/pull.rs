@@ -23,6 +23,11 @@ use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The delay before a retry, if a peer refused a session or stopped answering.
 const RETRY_MS: u64 = 500;
+/// Each stall multiplies the time limit of a peer by this factor. On a slow link, an answer waits behind earlier data.
+/// With a fixed limit, each new session would only add more such data, and none would ever end.
+const STALL_FACTOR: u64 = 4;
+/// By default, the longest time limit is 192 s.
+const STALLS_MAX: u32 = 3;
 
 /// Schedules the catch-ups and repairs of this node. Only one session runs at a time, and the others wait.
 #[derive(Debug)]
@@ -30,6 +35,8 @@ pub struct Puller {
     wanted: OrderedSet<NodeId>,
     /// The time of the next attempt for each peer that refused a session or stopped answering.
     retries_ms: OrderedMap<NodeId, u64>,
+    /// The number of stalled sessions of each peer, since its link came up or a session with it was fast.
+    stalls: OrderedMap<NodeId, u32>,
     /// The next repair.
     repair: Option<(NodeId, Shards, Repair)>,
     pub(in crate::engine) current: Option<Pull>,
@@ -86,6 +93,7 @@ impl Puller {
         Self {
             wanted: OrderedSet::new(),
             retries_ms: OrderedMap::new(),
+            stalls: OrderedMap::new(),
             repair: None,
             current: None,
             next_session: u64::from_le_bytes(*seed),
@@ -104,6 +112,12 @@ impl Puller {
 
     pub fn waiting(&self) -> usize {
         self.wanted.len()
+    }
+
+    /// The factor for the time limit of a session with `peer`. A slow peer must not hold up a faster one.
+    fn stall_factor(&self, peer: &NodeId) -> u64 {
+        let peers = self.wanted.iter().chain(self.repair.iter().map(|(peer, ..)| peer)).chain([peer]);
+        STALL_FACTOR.pow(peers.map(|peer| self.stalls.get(peer).copied().unwrap_or(0)).min().unwrap_or(0))
     }
 
     /// The next session to start. A repair comes first, because there is at most one, and it is small.
@@ -320,6 +334,9 @@ impl Replica {
 
     /// Joins everything in one atomic step: first the staged cells, then the clock, then the floor.
     fn finish_pull(&mut self, pull: Pull, table: &[Slot], now: Now) {
+        if now.mono_ms() < pull.started_ms + self.config.limits.session_stall_ms {
+            self.puller.stalls.remove(&pull.peer);
+        }
         if let Aim::Repair(_, how) = pull.aim {
             self.finish_repair(pull, how, table, now);
             return;
@@ -442,6 +459,7 @@ impl Replica {
     pub(in crate::engine) fn suspend_pull(&mut self, peer: NodeId, now: Now) {
         self.puller.wanted.remove(&peer);
         self.puller.retries_ms.remove(&peer);
+        self.puller.stalls.remove(&peer);
         if let Some(pull) = self.puller.current.as_mut().filter(|pull| pull.peer == peer) {
             pull.link = None;
             self.tally.pulls_broken += 1;
@@ -453,8 +471,13 @@ impl Replica {
     pub(in crate::engine) fn check_pulls(&mut self, now: Now) {
         if let Some(pull) = &self.puller.current {
             let Limits { session_stall_ms, session_resume_ms, .. } = self.config.limits;
-            let patience_ms = if pull.link.is_some() { session_stall_ms } else { session_resume_ms };
+            let stall_ms = session_stall_ms * self.puller.stall_factor(&pull.peer);
+            let patience_ms = if pull.link.is_some() { stall_ms } else { session_resume_ms };
             if now.mono_ms() >= pull.touched_ms + patience_ms {
+                if pull.link.is_some() {
+                    let stalls = self.puller.stalls.entry(pull.peer).or_insert(0);
+                    *stalls = (*stalls + 1).min(STALLS_MAX);
+                }
                 if pull.aim == Aim::CatchUp {
                     // Ask the other peers first. Otherwise a peer that never answers could block all catch-ups.
                     self.puller.wanted.remove(&pull.peer);

@@ -206,3 +206,22 @@ fn a_peer_that_stalls_a_catch_up_is_not_asked_again_before_the_others() {
     replica.check_pulls(now);
     assert_eq!(replica.puller().current(), Some((other, 0)));
 }
+
+#[test]
+fn a_slow_peer_gets_more_time_unless_a_faster_peer_waits() {
+    let mut world = world_of(3);
+    let (slow, other) = (world.id(0), world.id(1));
+    let (mut now, replica) = (world.now, &mut world.nodes[2].replica);
+    let stall_us = replica.config().limits.session_stall_ms * 1_000;
+    replica.want_pull(slow, now);
+    // The first session stalls, the second one starts, and it outlives the first time limit.
+    let running = [(); 4].map(|()| {
+        now.mono_us += stall_us;
+        replica.check_pulls(now);
+        replica.puller().current().is_some()
+    });
+    assert_eq!(running, [false, true, true, true]);
+    replica.want_pull(other, now);
+    replica.check_pulls(now);
+    assert_eq!(replica.puller().current(), Some((other, 0)));
+}
