@@ -49,9 +49,9 @@ pub(super) fn operations(api: &mut Operations) {
     api.on("POST /v1/leave", "leave", leave)
         .says(
             "Removes this node from the cluster permanently. The others stop waiting for it. Its data stays on its \
-             disk.",
+             disk. A voter first hands its vote over, if the others need it for a majority.",
         )
-        .problems(&[Kind::Storage, Kind::Fenced, Kind::ShuttingDown]);
+        .problems(&[Kind::Storage, Kind::Fenced, Kind::NoQuorum, Kind::ShuttingDown]);
     api.on("POST /v1/chaos/block", "block", block)
         .says("Blocks the connections to exactly these peers, and unblocks all others. Needs `--chaos`.")
         .body::<Block>()

@@ -28,7 +28,6 @@ use crate::domain::capacity::Accounts;
 use crate::domain::tasks::queue_index::QueueIndex;
 pub use crate::domain::write::StorageTrouble;
 use crate::engine::message::Refusal;
-use crate::engine::write;
 use crate::engine::{Now, Replica};
 
 /// A running node. Cloning is cheap. The node runs until [`Node::shutdown`], or until the process ends.
@@ -60,6 +59,7 @@ pub(super) struct Inner {
     pub effects: Effects,
     pub keeper: Keeper,
     pub ring: Ring,
+    pub over_conflicts: super::conflicts::OverConflicts,
     pub filtered: super::filtered::Sessions,
     pub lag_samples: super::lag::Samples,
     /// Requests to the quorum.
@@ -81,7 +81,7 @@ pub(super) struct Inner {
     pub disk_is_full: AtomicBool,
     pub refused: watch::Sender<Option<Refusal>>,
     pub second_cluster: SecondCluster,
-    pub alerts: super::alerts::Watch,
+    pub alerts: super::alerts::Alerting,
     /// The address of the API in this node's member document. It is `None` before the first announcement.
     pub announced_api: Mutex<Option<String>>,
     pub checks: Mutex<Arc<super::CheckSettings>>,
@@ -107,24 +107,6 @@ pub(super) struct Inner {
     keys: Mutex<(usize, Arc<FxHashMap<u64, Slot>>)>,
 }
 
-/// The reason why a node cannot leave its cluster.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum LeaveError {
-    #[error("this node is shutting down")]
-    ShuttingDown,
-    #[error("this node could not record its departure: {detail}; it is still a member")]
-    Storage { detail: String },
-    /// The members know that this node is leaving, but the node could not save this on its disk. The node keeps
-    /// running.
-    #[error(
-        "the other members know that this node leaves, but it could not save this on its own disk: {0}. Try again when \
-         the disk works"
-    )]
-    NotDurable(StorageTrouble),
-    #[error("{0}; this node is still a member")]
-    Fenced(String),
-}
-
 impl Inner {
     pub fn new(replica: Replica, effects: Effects, keeper: Keeper, chaos: bool, key_retention: KeyRetention) -> Self {
         let id = replica.id();
@@ -144,6 +126,7 @@ impl Inner {
             keeper,
             asks: Asks::default(),
             ring: Ring::new(u32::from_le_bytes(*low)),
+            over_conflicts: Default::default(),
             filtered: super::filtered::Sessions::default(),
             lag_samples: super::lag::Samples::default(),
             progress: watch::channel(()).0,
@@ -356,43 +339,6 @@ impl Node {
             reasons.push("shutting down".to_owned());
         }
         reasons
-    }
-
-    /// Leaves the cluster permanently. The node informs the members, and waits until one of them has saved the message
-    /// on its disk. Then the node stops.
-    pub async fn leave(&self) -> Result<(), LeaveError> {
-        if self.inner.is_stopping() {
-            return Err(LeaveError::ShuttingDown);
-        }
-        let storage = |detail: String| LeaveError::Storage { detail };
-        if let Some(trouble) = self.inner.storage_trouble() {
-            return Err(storage(trouble.to_string()));
-        }
-        // Do not announce this node again: that would cancel the departure.
-        let announced = self.inner.announced_api.lock().take();
-        let farewell = self.inner.with_replica(|replica, now| replica.announce_leaving(now)).map_err(|error| {
-            *self.inner.announced_api.lock() = announced;
-            match error {
-                write::WriteError::Fenced { .. } => LeaveError::Fenced(error.to_string()),
-                error => storage(error.to_string()),
-            }
-        });
-        let (farewell, inner) = (farewell?, self.inner.clone());
-        // The members know that this node is leaving. So the node must stop even if the client disconnects.
-        self.to_end(async move {
-            if let Some(seq) = farewell {
-                let durable = inner.wait_durable(|| inner.is_durable(seq), Duration::from_secs(5)).await;
-                durable.map_err(LeaveError::NotDurable)?;
-                let heard = || {
-                    let replica = inner.replica.read();
-                    replica.replicated(seq) > 1 || replica.neighbour_count() == 0
-                };
-                inner.wait_until(Duration::from_secs(5), heard).await;
-            }
-            inner.stopping.send_replace(true);
-            Ok(())
-        })
-        .await
     }
 
     /// Returns when the node was told to stop or has left.

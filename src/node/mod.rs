@@ -19,8 +19,8 @@
 //! | health checks | [`services`] |
 //! | memory | `huge_pages` |
 //! | history | `archive` (its thread), [`past`] (`get --at`, `diff`, `restore`) |
-//! | backups | [`checkpoints`], `disaster` (`run --restore`), [`import`] |
-//! | members | [`membership`], `second_cluster`, [`replicas`], [`keys`] (the cluster key) |
+//! | backups | [`checkpoints`], `disaster` (`run --restore`), [`import`], `parts` (large documents) |
+//! | members | [`membership`], `leave`, `second_cluster`, [`replicas`], [`keys`] (the cluster key) |
 //! | clients | [`access`] (their tokens) |
 //! | monitoring | [`status`], [`figures`], [`alerts`] |
 //!
@@ -59,11 +59,13 @@ pub mod import;
 pub mod keys;
 pub mod knowledge;
 mod lag;
+mod leave;
 pub mod lock;
 pub mod membership;
 pub mod messages;
 mod namesakes;
 pub mod open;
+mod parts;
 pub mod past;
 mod patch;
 mod plan;
@@ -97,14 +99,15 @@ pub use cache::Cache;
 pub use capacity::{Capacities, EscrowError, Reclaimed, Released};
 pub use checkpoints::{Checkpoints, CheckpointsError};
 pub use collection::{Collection, CollectionError};
-pub use conflicts::{ConflictFilter, PartitionError, Resolution, ResolveError, Resolved};
+pub use conflicts::{ConflictFilter, DataSources, PartitionError, Resolution, ResolveError, Resolved};
 pub use decide::{DecideError, Decided, Decision, Take};
 pub(crate) use disaster::was_restored;
 pub(crate) use driver::FREE_BYTES_MIN;
 pub use figures::{Figure, FigureKind};
 pub use filtered::{FilterEvent, FilterEvents};
 pub use find::{FindError, Query};
-pub use handle::{LeaveError, Node, StorageTrouble};
+pub use handle::{Node, StorageTrouble};
+pub use leave::LeaveError;
 pub use idempotency::{IdempotencyError, IdempotencyKey, KeyRetention};
 pub use import::ImportError;
 pub use keys::{JoinString, JoinStringError, KeysError, Rotate};
@@ -114,7 +117,6 @@ pub use lock::{Grant, Lock, LockError, LockGuard, LockStatus, Lost};
 pub use membership::{EvictError, RecoverError};
 pub use messages::{InboxEvent, Messages, MessagesError, Sent};
 pub use past::{Moment, PastError};
-pub use patch::DEPTH_MAX;
 pub use read::{Behind, Read, Shown};
 pub use replicas::{FenceError, Replicas};
 pub use services::{CheckSettings, CheckTarget, NamedCommand, Services, ServicesError};

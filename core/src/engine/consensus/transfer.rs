@@ -251,10 +251,7 @@ impl Consensus {
             let new = member.acceptor.filter(|store| *store != voter.store && self.is_ready(&voter.node, voters, cx));
             match new {
                 // Add the replacement in the same change. A smaller set may not survive the next failure.
-                _ if member.left && voters.set.len() > 1 => {
-                    Some(others.chain(self.candidates(voters, cx).first().copied()).collect())
-                }
-                _ if member.left => None,
+                _ if member.left => Some(others.chain(self.candidates(voters, cx).first().copied()).collect()),
                 Some(store) => Some(others.chain([Voter { node: voter.node, store }]).collect()),
                 None => None,
             }

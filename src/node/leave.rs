@@ -1,0 +1,101 @@
+//! Removes a running node from its cluster.
+
+use std::time::Duration;
+
+use super::handle::{Node, StorageTrouble};
+use super::membership::names_of;
+use crate::clock::NodeId;
+use crate::domain::Host;
+use crate::engine::consensus::Voter;
+use crate::engine::members::detector::Liveness;
+use crate::engine::{Replica, write};
+
+/// A voter that leaves waits this long until the other members no longer need its vote.
+const HANDOVER_MAX: Duration = Duration::from_secs(20);
+
+/// The reason why a node cannot leave its cluster.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum LeaveError {
+    #[error("this node is shutting down")]
+    ShuttingDown,
+    #[error("this node could not record its departure: {detail}; it is still a member")]
+    Storage { detail: String },
+    /// The members know that this node is leaving, but the node could not save this on its disk. The node keeps
+    /// running.
+    #[error(
+        "the other members know that this node leaves, but it could not save this on its own disk: {0}. Try again when \
+         the disk works"
+    )]
+    NotDurable(StorageTrouble),
+    #[error("{0}; this node is still a member")]
+    Fenced(String),
+    #[error(
+        "the other members would have no majority of the voters, because this node cannot reach {}. Bring these voters \
+         back, or evict them first; this node is still a member",
+        .0.join(", ")
+    )]
+    VotersDown(Vec<String>),
+    #[error(
+        "the other members know that this node leaves, but they still need its vote. So it keeps running: try again"
+    )]
+    StillNeeded,
+}
+
+impl Node {
+    /// Leaves the cluster permanently. The node informs the members, and waits until one of them has saved the message
+    /// on its disk. A voter also waits until the others have a majority without it. Then the node stops.
+    pub async fn leave(&self) -> Result<(), LeaveError> {
+        if self.inner.is_stopping() {
+            return Err(LeaveError::ShuttingDown);
+        }
+        let storage = |detail: String| LeaveError::Storage { detail };
+        if let Some(trouble) = self.inner.storage_trouble() {
+            return Err(storage(trouble.to_string()));
+        }
+        check_handover(&self.inner.replica.read())?;
+        // Do not announce this node again: that would cancel the departure.
+        let announced = self.inner.announced_api.lock().take();
+        let farewell = self.inner.with_replica(|replica, now| replica.announce_leaving(now)).map_err(|error| {
+            *self.inner.announced_api.lock() = announced;
+            match error {
+                write::WriteError::Fenced { .. } => LeaveError::Fenced(error.to_string()),
+                error => storage(error.to_string()),
+            }
+        });
+        let (farewell, inner) = (farewell?, self.inner.clone());
+        // The members know that this node is leaving. So the node must stop even if the client disconnects.
+        self.to_end(async move {
+            if let Some(seq) = farewell {
+                let durable = inner.wait_durable(|| inner.is_durable(seq), Duration::from_secs(5)).await;
+                durable.map_err(LeaveError::NotDurable)?;
+                let heard = || {
+                    let replica = inner.replica.read();
+                    replica.replicated(seq) > 1 || replica.neighbour_count() == 0
+                };
+                inner.wait_until(Duration::from_secs(5), heard).await;
+            }
+            if !inner.wait_until(HANDOVER_MAX, || !is_vote_needed(&inner.replica.read())).await {
+                return Err(LeaveError::StillNeeded);
+            }
+            inner.stopping.send_replace(true);
+            Ok(())
+        })
+        .await
+    }
+}
+
+/// True if the other members can decide only with the vote of this node.
+fn is_vote_needed(replica: &Replica) -> bool {
+    let own = replica.id().node;
+    let Some(voters) = replica.ballots().voters().filter(|voters| voters.nodes().contains(&own)) else { return false };
+    let stays = |voter: &Voter| voter.node != own && replica.liveness(&voter.node) == Liveness::Alive;
+    replica.members().present().any(|id| id != own) && !voters.is_quorum(stays)
+}
+
+/// Fails if the voters could not replace this node, because some of them are down.
+fn check_handover(replica: &Replica) -> Result<(), LeaveError> {
+    let is_down = |id: &NodeId| *id != replica.id().node && replica.liveness(id) != Liveness::Alive;
+    let down =
+        names_of(replica, replica.members().present().filter(|id| replica.ballots().is_voter(id) && is_down(id)));
+    if down.is_empty() || !is_vote_needed(replica) { Ok(()) } else { Err(LeaveError::VotersDown(down)) }
+}
