@@ -22,7 +22,6 @@ use super::token::{Token, replica_key};
 use super::watch::Ring;
 use crate::clock::{Clock, NodeId, ReplicaId, ReplicaTable, Slot};
 use crate::contract::{CATCHING_UP, LACKS_DATA, NO_CLUSTER};
-use crate::domain::Host;
 use crate::domain::cache::CacheMemory;
 use crate::domain::capacity::Accounts;
 use crate::domain::tasks::queue_index::QueueIndex;
