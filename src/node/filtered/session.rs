@@ -15,6 +15,7 @@ use super::mirror::{Mirror, Weight};
 use super::stream::FilterEvent;
 use crate::conflict::variables::{STEPS_MAX, Spent};
 use crate::document::Address;
+use crate::node::find::WithDefaults;
 use crate::node::watch::Open;
 use crate::node::{Node, Shown, WatchError};
 use crate::query::Filter;
@@ -155,7 +156,9 @@ impl Session {
         let Some(address) = Address::parse(&name).ok().filter(|_| may_read(&name)) else { return Ok(None) };
         let (id, document) = (address.id().to_owned(), node.read(&address).document);
         let (deleted, spent) = (document.is_none(), Spent::default());
-        let test = |shown: &Shown| filter.test_within(&(address.collection(), &*id, &shown.view.fields), &spent);
+        let test = |shown: &Shown| {
+            filter.test_within(&WithDefaults(&(address.collection(), &*id, &shown.view.fields)), &spent)
+        };
         let document = document.filter(|shown| test(shown) == Ok(true));
         self.steps = spent.steps().max(self.steps * 7 / 8);
         let (before, hash) = (self.mirror.hash_of(&name), document.as_ref().map(hash_of));

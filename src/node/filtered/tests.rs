@@ -7,7 +7,7 @@ use serde_json::{Value as Json, json};
 
 use super::*;
 use crate::document::Edit;
-use crate::node::{DocumentWrite, Durability, Node, Position, WatchError, WriteBody};
+use crate::node::{DocumentWrite, Durability, Node, Position, Query, WatchError, WriteBody};
 use crate::query::Filter;
 
 async fn write(node: &Node, name: &str, body: WriteBody) {
@@ -94,6 +94,19 @@ async fn a_schema_or_a_policy_moves_documents_that_nobody_wrote() {
     let policy = json!({ "rules": [{ "name": "low", "resolver": "min" }] });
     put(&node, "policies/p", json!({ "definition": policy })).await;
     expect(&mut events, &["leave a"]).await;
+}
+
+#[tokio::test]
+async fn a_task_without_a_stored_state_is_pending_in_watches_and_counts() {
+    let node = Node::builder().start().await.unwrap();
+    put(&node, "tasks/a", json!({ "payload": 1 })).await;
+    put(&node, "tasks/a/agents/ada", json!({ "agent_role": "lead" })).await;
+    let filter = Filter::parse("state == 'pending' && attempt == 0 && !cancel").unwrap();
+    let mut events = node.watch_where("tasks", filter, None).unwrap();
+    expect(&mut events, &["enter a", "synced 1"]).await;
+    let query = Query { count_by: Some("state".to_owned()), ..Query::default() };
+    let groups = node.find("tasks", &query, Default::default()).await.unwrap().groups.unwrap();
+    assert!(groups.iter().any(|group| group.value == "pending" && group.count == 1), "{groups:?}");
 }
 
 #[tokio::test]

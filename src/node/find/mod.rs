@@ -3,6 +3,7 @@
 //! `request` has [`Query`] and [`Node::find`](super::Node::find). `walk` visits the documents that match, with an index
 //! if there is one. `search` makes a page from them, and `sorted` makes a page in the order of field values.
 //! `cursors` keeps that order between pages. `names` detects typos and wrong types. `turns` shares the threads.
+//! `defaults` supplies the values that a task does not store.
 //!
 //! `nearest` finds documents by their embeddings. `vector` reads and compresses them, and `matrix` keeps the result.
 //!
@@ -10,6 +11,7 @@
 //! their memory with the originals. It evaluates the filter without the lock.
 
 mod cursors;
+mod defaults;
 mod matrix;
 mod names;
 mod nearest;
@@ -22,6 +24,7 @@ mod turns;
 mod vector;
 mod walk;
 
+pub(super) use defaults::WithDefaults;
 pub use nearest::Nearest;
 pub use request::{FindError, Found, Paging, Query};
 pub(super) use turns::Searches;

@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::defaults::WithDefaults;
 use super::nearest::RESULT_BYTES_MAX;
 use super::search::{GROUPS_MAX, search};
 use super::sorted::SORT_BYTES_MAX;
@@ -165,7 +166,7 @@ impl Node {
             let (start, mut names, mut next) = (Instant::now(), Vec::new(), None);
             walk.each_within(after.as_deref(), &walk.restrictions(&filter), &mut |(name, _), reader| {
                 // The filter must not see other documents: its running time would reveal their values.
-                if may_read(name) && filter.test(reader) == Ok(true) {
+                if may_read(name) && filter.test(&WithDefaults(reader)) == Ok(true) {
                     names.push(name.clone());
                 }
                 next = (names.len() == limit || start.elapsed() > SCAN_STEP_MAX).then(|| name.clone());

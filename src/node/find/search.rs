@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 use std::time::Instant;
 
+use super::defaults::WithDefaults;
 use super::turns::Turn;
 use super::walk::{Copied, Walk};
 use super::{FindError, Found, Paging, Query};
@@ -107,7 +108,7 @@ impl Walk<'_> {
     fn count_each(&self, path: &Path) -> Result<Vec<(Key, u64)>, FindError> {
         let mut counts: OrderedMap<Key, u64> = OrderedMap::new();
         self.each(None, None, &mut |_, reader| {
-            *counts.entry(Key::of(&path.read(reader))).or_default() += 1;
+            *counts.entry(Key::of(&path.read(&WithDefaults(reader)))).or_default() += 1;
             if counts.len() > GROUPS_MAX { Err(FindError::TooManyGroups) } else { Ok(ControlFlow::Continue(())) }
         })?;
         Ok(counts.into_iter().collect())
@@ -133,7 +134,8 @@ fn counts_of(index: &Index) -> Option<Vec<(Key, u64)>> {
 /// Keeps only the selected values, and the marks of their fields.
 pub(super) fn select(collection: &str, id: &str, shown: &mut Shown, columns: &[Column]) {
     let Shown { view, expired, stale, .. } = shown;
-    let value = |column: &Column| (column.name.clone(), column.path.read(&(collection, id, &view.fields)).into_owned());
+    let document = (collection, id, &view.fields);
+    let value = |column: &Column| (column.name.clone(), column.path.read(&WithDefaults(&document)).into_owned());
     view.fields = columns.iter().map(value).collect();
     let is_selected = |name: &str| {
         let is_within = |field| name.strip_prefix(field).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'));

@@ -11,6 +11,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::cursors::{Order, Position};
+use super::defaults::WithDefaults;
 use super::search::Page;
 use super::walk::{Copied, Restriction, Walk};
 use super::{FindError, Query};
@@ -116,6 +117,6 @@ impl Walk<'_> {
 
 fn key_of(sort: &[Column], reader: &Reader<'_>) -> Key {
     let mut key = Key::default();
-    sort.iter().for_each(|column| key.push(&Key::of(&column.path.read(reader)), column.descending));
+    sort.iter().for_each(|column| key.push(&Key::of(&column.path.read(&WithDefaults(reader))), column.descending));
     key
 }

@@ -11,6 +11,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::FindError;
+use super::defaults::{WithDefaults, has_default};
 use super::turns::Turn;
 use crate::conflict::judge::id_of;
 use crate::contract::Explanation;
@@ -179,7 +180,7 @@ impl<'a> Walk<'a> {
     /// Calls `read` under the lock, if the path has an index that is ready.
     pub fn with_index<R>(&self, path: &Path, read: impl FnOnce(&Index) -> Option<R>) -> Option<R> {
         // An index has all documents of the collection, and only their current values.
-        if self.past.is_some() || self.has_prefix() {
+        if self.past.is_some() || self.has_prefix() || has_default(self.collection, path) {
             return None;
         }
         let replica = self.read_indexed();
@@ -203,7 +204,8 @@ impl<'a> Walk<'a> {
         let replica = self.read_indexed();
         let paths: Vec<Path> = replica.indexes(self.collection).iter().map(|field| field.path.clone()).collect();
         drop(replica);
-        paths.into_iter().filter_map(|path| filter.ranges(&path).map(|ranges| (path, ranges))).collect()
+        let stored = paths.into_iter().filter(|path| !has_default(self.collection, path));
+        stored.filter_map(|path| filter.ranges(&path).map(|ranges| (path, ranges))).collect()
     }
 
     /// Copies all candidates, sorted by name. `None` if there are too many.
@@ -245,7 +247,7 @@ impl<'a> Walk<'a> {
 
     fn matches(&self, name: &str, reader: &Reader<'_>) -> bool {
         self.explanation.borrow_mut().examined += 1;
-        match self.filter.as_ref().map_or(Ok(true), |filter| filter.test(reader)) {
+        match self.filter.as_ref().map_or(Ok(true), |filter| filter.test(&WithDefaults(reader))) {
             Ok(matches) => matches,
             Err(Undecided::Null) => false,
             Err(Undecided::Failed(cause)) => {

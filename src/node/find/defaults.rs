@@ -1,0 +1,43 @@
+//! Values that a query sees, although the document does not store them.
+//!
+//! A task stores no `state` while it is pending, because only a quorum can write that field. Without a default, the
+//! filter `state == "pending"` would find nothing.
+
+use std::borrow::Cow;
+
+use serde_json::{Value as Json, json};
+
+use crate::domain::tasks::{self, TaskState, is_task};
+use crate::query::{Fields, Path};
+
+/// A document in which a missing field has its default.
+pub(in crate::node) struct WithDefaults<'a>(pub &'a dyn Fields);
+
+impl Fields for WithDefaults<'_> {
+    fn collection(&self) -> &str {
+        self.0.collection()
+    }
+
+    fn id(&self) -> &str {
+        self.0.id()
+    }
+
+    fn field(&self, name: &str) -> Option<Cow<'_, Json>> {
+        let default = || default_of(self.collection(), name).filter(|_| is_task(self.id()));
+        self.0.field(name).or_else(|| default().map(Cow::Owned))
+    }
+}
+
+/// An index has only the stored values. So a query must not use the index of such a path.
+pub(super) fn has_default(collection: &str, path: &Path) -> bool {
+    path.field().is_some_and(|field| default_of(collection, field).is_some())
+}
+
+fn default_of(collection: &str, field: &str) -> Option<Json> {
+    match (collection, field) {
+        (tasks::COLLECTION, "state") => Some(json!(TaskState::Pending)),
+        (tasks::COLLECTION, "attempt") => Some(json!(0)),
+        (tasks::COLLECTION, "cancel") => Some(json!(false)),
+        _ => None,
+    }
+}
