@@ -69,14 +69,18 @@ pub async fn history(args: HistoryArgs, output: Output) -> Result<(), Error> {
     }
 }
 
-fn describe(DocumentVersion { at, by, diff, complete, .. }: &DocumentVersion) -> Block {
+fn describe(DocumentVersion { at, by, diff, written, complete, .. }: &DocumentVersion) -> Block {
     let event = match diff {
         _ if by.is_empty() => "older than the history".to_owned(),
         Some(diff) => format!("{} by {}", verb(diff.change), by.join(", ")),
         None => format!("written by {}, no visible change", by.join(", ")),
     };
     let doubt = if *complete { "" } else { "\tincomplete" };
-    with_fields(format!("{at}\t{}{doubt}", word(&event)), diff.as_ref().map_or(&[], |diff| &diff.fields))
+    let mut head = format!("{at}\t{}{doubt}", word(&event));
+    for (field, value) in written.iter().flatten() {
+        head += &format!("\n  {}: wrote {value}", word(field));
+    }
+    with_fields(head, diff.as_ref().map_or(&[], |diff| &diff.fields))
 }
 
 /// Show how documents differ between two times.

@@ -78,6 +78,10 @@ pub struct DocumentVersion {
     pub fields: Option<Map<String, Value>>,
     /// The difference from the previous version. Null if readers saw no change.
     pub diff: Option<DocumentDiff>,
+    /// The values of a write that readers did not see, for example because the document was deleted. A map or a set has
+    /// only the written elements. A counter has only the writer's share, and a text can be incomplete.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub written: Option<Map<String, Value>>,
     /// False if the history lacks writes that may matter for this version.
     pub complete: bool,
 }

@@ -132,8 +132,14 @@ pub(super) async fn history(call: Call, ReadHistory { document, entity, before, 
 }
 
 /// For an entity, shows the observations that came and went, instead of the maps that store them.
-fn past_change(DocumentVersion { at, by, diff, .. }: DocumentVersion, is_entity: bool) -> Option<Value> {
-    let diff = diff?;
+fn past_change(DocumentVersion { at, by, diff, written, .. }: DocumentVersion, is_entity: bool) -> Option<Value> {
+    let Some(diff) = diff else {
+        let mut written = written?;
+        if let Some(observations) = written.get_mut(OBSERVATIONS).filter(|_| is_entity) {
+            *observations = only_in(&Some(observations.take()), &None);
+        }
+        return Some(json!({ "at": at, "by": by, "change": "none", "written": written }));
+    };
     let mut change = json!({ "at": at, "by": by, "change": diff.change });
     if !is_entity {
         change["fields"] = json!(diff.fields);

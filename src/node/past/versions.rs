@@ -4,12 +4,15 @@ use std::collections::HashMap;
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use serde_json::{Map, Value};
 
 use super::ahead::note_base_ahead;
 use super::{Moment, PAGE_BYTES_MAX, PastError};
 use crate::clock::HybridTime;
 use crate::contract::{Coverage, DocumentDiff, DocumentVersion, History, Time};
-use crate::document::Address;
+use crate::document::expiry::MARK_KEY;
+use crate::document::view::EXISTENCE_KEY;
+use crate::document::{Address, Document, EntryRef};
 use crate::history::archive::{Changed, Selection, Timeline, View};
 use crate::node::access::is_internal;
 use crate::node::membership::name_of;
@@ -63,11 +66,14 @@ impl Node {
             let at = writes[0].at;
             until = previous(at);
             let older = fields_at(until)?;
-            bytes += fields.iter().flat_map(|fields| fields.values()).map(text_bytes).sum::<usize>();
+            let diff = DocumentDiff::between(name, older.as_ref(), fields.as_ref());
+            let written = if diff.is_none() { self.written(view, name, at)? } else { None };
+            bytes += fields.iter().chain(&written).flat_map(|fields| fields.values()).map(text_bytes).sum::<usize>();
             page.items.push(DocumentVersion {
                 at: Time(at),
                 by: writes.iter().map(|write| name_of(&self.inner.replica.read(), &write.writer.node)).collect(),
-                diff: DocumentDiff::between(name, older.as_ref(), fields.as_ref()),
+                diff,
+                written,
                 fields: std::mem::replace(&mut fields, older),
                 complete: view.at(at).is_complete(),
             });
@@ -81,7 +87,7 @@ impl Node {
             // The document is older than the history. Its first known state needs a time too.
             let at = until.min(page.coverage.at.0);
             let (diff, complete) = (DocumentDiff::between(name, None, fields.as_ref()), view.at(at).is_complete());
-            page.items.push(DocumentVersion { at: Time(at), by: Vec::new(), fields, diff, complete });
+            page.items.push(DocumentVersion { at: Time(at), by: Vec::new(), fields, diff, written: None, complete });
         }
         Ok(())
     }
@@ -93,6 +99,16 @@ impl Node {
         prefix: &str,
         from: &Moment,
     ) -> Result<(BoxStream<'static, Result<PastChange, PastError>>, Coverage), PastError> {
+        self.replay_of(|_| true, prefix, from).await
+    }
+
+    /// Like [`Node::replay`], but reads a document only if `is_wanted` accepts its name.
+    pub(crate) async fn replay_of(
+        &self,
+        is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
+        prefix: &str,
+        from: &Moment,
+    ) -> Result<(BoxStream<'static, Result<PastChange, PastError>>, Coverage), PastError> {
         let (node, selection, from) = (self.clone(), Selection::prefix(prefix), self.time_of(from).await?);
         let (view, mut coverage) = self.view_at(&selection, from, from).await?;
         // A replay needs every later time too.
@@ -101,10 +117,13 @@ impl Node {
         let changes = async_stream::try_stream! {
             let mut next = Some(from);
             while let Some(from) = next {
-                let changes = beside_others(|| view.changes(&selection, from..=LAST, REPLAYED_AT_ONCE, false))?;
+                // If no document is wanted, this is the only point at which the reader can end the replay.
+                tokio::task::yield_now().await;
+                let mut changes = beside_others(|| view.changes(&selection, from..=LAST, REPLAYED_AT_ONCE, false))?;
                 next = changes.last().and_then(|last| last.at.0.checked_add(1)).map(HybridTime);
+                changes.retain(|change| !is_internal(&change.document) && is_wanted(&change.document));
                 let mut timelines = Timelines::new(&changes);
-                for Changed { at, document: name, .. } in changes.into_iter().filter(|it| !is_internal(&it.document)) {
+                for Changed { at, document: name, .. } in changes {
                     let Ok(address) = Address::parse(&name) else { continue };
                     let document = beside_others(|| timelines.version(&node, &view, &name, at))?;
                     yield PastChange { at: Time(at), address, document };
@@ -117,6 +136,13 @@ impl Node {
     fn version(&self, view: &View, name: &str, at: HybridTime) -> Result<Option<Shown>, PastError> {
         let found = view.at(at).documents(&Selection::document(name)).next().transpose()?;
         Ok(found.and_then(|(_, document)| self.show_past(name, &document)))
+    }
+
+    /// The values that were written at this time. `None` if the write only removed values.
+    fn written(&self, view: &View, name: &str, at: HybridTime) -> Result<Option<Map<String, Value>>, PastError> {
+        let found = view.at(at).documents(&Selection::document(name)).next().transpose()?;
+        let shown = found.and_then(|(_, document)| self.show_past(name, &only_written_at(&document, at)));
+        Ok(shown.map(|shown| shown.view.fields).filter(|fields| !fields.is_empty()))
     }
 }
 
@@ -145,6 +171,23 @@ impl Timelines {
         };
         Ok(node.show_past(name, kept.insert(timeline).advance(at)))
     }
+}
+
+/// A document with only the values of this stamp. It is visible, even if the original is deleted or expired.
+fn only_written_at(document: &Document, at: HybridTime) -> Document {
+    let (mut written, mut existence) = (Document::default(), Vec::new());
+    for cell in document.cells().filter(|cell| cell.key != MARK_KEY) {
+        let mut packed = Vec::new();
+        for entry in cell.valued().filter(|entry| entry.at == at) {
+            entry.encode_into(&mut packed);
+            if existence.is_empty() {
+                EntryRef { value: Some(&[]), ..entry }.encode_into(&mut existence);
+            }
+        }
+        written.put(cell.key, &packed);
+    }
+    written.put(EXISTENCE_KEY, &existence);
+    written
 }
 
 fn previous(at: HybridTime) -> HybridTime {

@@ -132,6 +132,9 @@ async fn a_deletion_hides_concurrent_relations_and_two_types_are_a_conflict() {
     cluster.heal().await;
     cluster.agree().await;
     assert_eq!(succeeded(post(east, &[], read).await.ok()), json!({ "entities": [], "relations": [] }));
+    let history = call(west, "read_history", json!({ "entity": "bob" })).await;
+    assert_eq!(history["changes"][0]["written"]["observations"], json!(["late"]), "{history}");
+    assert!(cluster[0].cli(&["history", "memory/entities/bob"]).await.stdout.contains("late"));
     call(west, "create_entities", json!({ "entities": [entity("bob", &["new"])] })).await;
     let rex = json!({ "name": "rex", "entityType": "dog", "observations": ["cat", "dog"] });
     let expected = json!({ "entities": [entity("ada", &[]), rex, entity("bob", &["new"])], "relations": [dangling] });
