@@ -10,8 +10,10 @@ use crate::contract::{
     Queue, QueueClaim, QueueClaimRequest, Queues, TaskClaim, TaskClaimRequest, TaskFailure, TaskGivenBack,
     TaskProgress, TaskPushed, TaskRenewed, TaskResult, Tasks, Token,
 };
+use crate::domain::leases::LockError;
+use crate::domain::tasks::working::address;
 use crate::domain::tasks::{Ended, NAME_MAX, QUEUE_DEFAULT, Task, TaskError, TaskSpec, TaskState};
-use crate::node::{Claim, Depth, Receipt, TasksError};
+use crate::node::{Claim, DecideError, Depth, Receipt, TasksError};
 
 const WRITES: &[&[Kind]] =
     &[OF_WRITES, &[Kind::NotFound, Kind::BadTask, Kind::PreconditionFailed, Kind::Frozen, Kind::DoesNotFit]];
@@ -63,7 +65,10 @@ pub(super) fn operations(api: &mut Operations) {
         .problems_of(DECIDES);
     api.on("POST /v1/tasks/{id}/progress", "progressTask", progress)
         .honours_key()
-        .says("Reports the worker's progress, as any JSON value. This needs no quorum.")
+        .says(
+            "Reports the worker's progress, as any JSON value. This needs no quorum and no token, so a worker that has \
+             lost the task can still overwrite the progress.",
+        )
         .problems_of(WRITES);
     api.on("POST /v1/tasks/{id}/complete", "completeTask", complete)
         .needs_no_key()
@@ -133,7 +138,13 @@ fn claimed(claim: Claim) -> TaskClaim {
 
 async fn renew(ask: Ask, Token { token }: Token) -> Outcome<TaskRenewed> {
     ask.wait_for_others().await?;
-    let renewed = ask.node.tasks().renew(ask.name(), token).await?;
+    let renewed = match ask.node.tasks().renew(ask.name(), token).await {
+        // Unlike the lock's error, this one names the task.
+        Err(TasksError::Lock(LockError::NotHolder { token, now })) => {
+            Err(DecideError::NotHolder { address: address(ask.name())?, token, now }.into())
+        }
+        renewed => renewed,
+    }?;
     let expires_in_ms = left_ms(renewed.grant.expires);
     Ok(TaskRenewed { token, expires_in_ms, cancel: renewed.cancel })
 }
@@ -231,6 +242,10 @@ impl From<TasksError> for Problem {
             TasksError::Task(TaskError::Cancelled | TaskError::Early { .. }) => unchanged(Kind::WrongState),
             TasksError::Task(_) => unchanged(Kind::BadTask),
             TasksError::Address(error) => error.into(),
+            TasksError::Decide(DecideError::NotHolder { address, now, .. }) => {
+                let said = said.replacen(&format!("the lock of {address}"), &format!("task `{}`", address.id()), 1);
+                Self::new(Kind::NotHolder, said).with("token", now)
+            }
             TasksError::Decide(error) => error.into(),
             TasksError::Lock(error) => error.into(),
             TasksError::Write(error) => error.into(),

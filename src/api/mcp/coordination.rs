@@ -7,8 +7,8 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::call::{Call, Failure, segment};
-use super::tool::{Outcome, PAGE_LEN_DEFAULT, wait_ms};
-use crate::api::locks::HELD_ADVICE;
+use super::tool::{Outcome, PAGE_LEN_DEFAULT, check_writable, wait_ms};
+use crate::api::permission::document_of_lock;
 use crate::contract::{InboxItem, InboxPage, LockGrant, QueueClaim, Sent, TaskPushed, TaskRenewed};
 use crate::domain::tasks::{Task, TaskState};
 
@@ -99,7 +99,9 @@ pub(super) async fn complete_task(call: Call, CompleteTask { id, token, result, 
         _ => return Err(Failure::new("give either `result` or `error`; nothing was changed")),
     };
     let task: Task = call.post(&format!("/v1/tasks/{}/{verb}", segment(&id)?), report).await?;
-    Ok(json!({ "state": task.state }).into())
+    // No worker gets such a task again, and a voter cancels it shortly.
+    let state = if task.cancel && task.state == TaskState::Pending { TaskState::Cancelled } else { task.state };
+    Ok(json!({ "state": state }).into())
 }
 
 /// Takes a lock that only one agent can hold, until its lease ends. Keep the token.
@@ -113,7 +115,7 @@ pub(super) struct AcquireLock {
     lease_seconds: Option<u64>,
     /// 0 to 30
     wait_seconds: Option<u64>,
-    /// Renews the lease that you hold
+    /// Renews your lease, for its first length
     token: Option<u64>,
 }
 
@@ -124,17 +126,8 @@ pub(super) async fn acquire_lock(call: Call, acquire: AcquireLock) -> Outcome {
         Some(token) => (Method::PUT, json!({ "token": token })),
         None => (Method::POST, json!({ "holder": holder, "lease_ms": lease_ms, "wait_ms": wait_ms })),
     };
-    let answer = call.send(method, &format!("/v1/locks/{}", segment(&name)?), request).await;
-    let grant: LockGrant = answer.map_err(advise_agent)?;
+    let grant: LockGrant = call.send(method, &lock_path(&name)?, request).await?;
     Ok(json!({ "token": grant.token, "expires_in_ms": grant.expires_in_ms }).into())
-}
-
-/// The API's advice for a held lock names flags of the command line. An agent has only the arguments of the tool.
-fn advise_agent(mut failure: Failure) -> Failure {
-    if failure.is("held") {
-        failure.message = failure.message.replace(HELD_ADVICE, "to wait for it, set `wait_seconds`");
-    }
-    failure
 }
 
 /// Frees a lock that you hold.
@@ -146,8 +139,7 @@ pub(super) struct ReleaseLock {
 }
 
 pub(super) async fn release_lock(call: Call, ReleaseLock { name, token }: ReleaseLock) -> Outcome {
-    let path = format!("/v1/locks/{}", segment(&name)?);
-    call.send::<IgnoredAny>(Method::DELETE, &path, json!({ "token": token })).await?;
+    call.send::<IgnoredAny>(Method::DELETE, &lock_path(&name)?, json!({ "token": token })).await?;
     Ok(json!({ "released": true }).into())
 }
 
@@ -190,11 +182,26 @@ pub(super) async fn read_messages(call: Call, ReadMessages { name, groups, ackno
     let parameters = json!({ "groups": groups.map(|groups| groups.join(",")), "limit": PAGE_LEN_DEFAULT });
     let page: InboxPage = call.get(&path, parameters).await?;
     let shown = |item| match item {
-        InboxItem::Message(it) => json!({ "from": it.from, "to": it.to, "body": it.body, "at_ms": it.at_ms }),
+        InboxItem::Message(it) => {
+            let mut shown = json!({ "from": it.from, "to": it.to, "body": it.body, "at_ms": it.at_ms });
+            // A sender chooses `from`, but cannot forge these two.
+            for (key, value) in [("kind", it.kind), ("token", it.token)] {
+                if let Some(value) = value {
+                    shown[key] = json!(value);
+                }
+            }
+            shown
+        }
         InboxItem::Dropped(it) => json!({ "to": it.to, "notice": "the full mailbox has dropped messages" }),
     };
     let messages: Vec<_> = page.items.into_iter().map(shown).collect();
     Ok(json!({ "messages": messages, "next": page.next, "more": page.more }).into())
+}
+
+/// The nodes use locks in system collections, for example to rotate the cluster key.
+fn lock_path(name: &str) -> Outcome<String> {
+    check_writable(&document_of_lock(name))?;
+    Ok(format!("/v1/locks/{}", segment(name)?))
 }
 
 fn lease_ms(seconds: Option<u64>) -> u64 {

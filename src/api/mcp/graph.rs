@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::call::{Call, Failure, document_path};
 use super::layout::{ENTITIES, Ends, RELATIONS, StoredEntity, StoredRelation, entity_id, relation_id};
-use super::tool::{Outcome, shown, too_large};
+use super::tool::{Outcome, check_writable, shown, too_large};
 use crate::contract::{BatchWrite, Document, Indexed, Listing, Op, PATCH_OPS_MAX, Verb, WRITES_MAX};
 use crate::document::Address;
 use crate::ordered::{OrderedMap, OrderedSet};
@@ -256,6 +256,7 @@ impl<'c> Change<'c> {
 }
 
 async fn write(call: &Call, writes: &[BatchWrite]) -> Outcome<()> {
+    check_writable(&format!("{}/", call.memory))?;
     call.post::<IgnoredAny>("/v1/batch", json!({ "writes": writes })).await.map(drop)
 }
 
@@ -292,7 +293,8 @@ async fn scan<T: DeserializeOwned>(
 
 fn parse<T: DeserializeOwned>(call: &Call, Document { id, fields, .. }: Document) -> Outcome<T> {
     serde_json::from_value(Value::Object(fields)).map_err(|error| {
-        Failure::new(format!("the document {}/{id} is not a part of a graph: {error}. Delete it", call.memory))
+        let advice = "Correct that field, for example with write_document. Delete the document only if nobody needs it";
+        Failure::new(format!("the document {}/{id} is not a part of a graph: {error}. {advice}", call.memory))
     })
 }
 

@@ -7,6 +7,7 @@
 //! `server` speaks the protocol, and `tool` lists the tools. `memory` has the tools of the knowledge graph, `graph`
 //! reads and changes the graph, and `layout` maps it to documents. Start reading in `tool`.
 
+mod advice;
 mod call;
 mod changes;
 mod coordination;

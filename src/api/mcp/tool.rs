@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
 use super::call::{Call, Failure};
-use super::{changes, coordination, documents, knowledge, memory};
+use super::{advice, changes, coordination, documents, knowledge, memory};
 use crate::api::WAIT_MS_MAX;
 use crate::document::address::collection_of;
 use crate::node::access::is_system;
@@ -113,7 +113,7 @@ impl Tool {
     }
 
     pub async fn call(&self, call: Call, arguments: Map<String, Value>) -> Outcome {
-        let answer = (self.run)(call, Value::Object(arguments)).await?;
+        let answer = (self.run)(call, Value::Object(arguments)).await.map_err(advice::for_agent)?;
         // The result of a write is always sent, because the agent must learn that the write was made.
         if self.effect == Effect::Reads && answer.text.len() > RESULT_BYTES_MAX {
             return Err(too_large());

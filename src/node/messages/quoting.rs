@@ -8,7 +8,7 @@ use crate::document::rule::Severity;
 use crate::domain::knowledge::{Finding, Item};
 use crate::domain::messages::{BODY_BYTES_MAX, Letter, Priority, Recipient};
 use crate::domain::{agents, tasks, vms, workers};
-use crate::node::knowledge;
+use crate::node::{DataSources, knowledge};
 use crate::ordered::OrderedSet;
 
 /// The sender of the messages that the nodes send themselves.
@@ -18,6 +18,8 @@ const QUOTED_BYTES_MAX: usize = BODY_BYTES_MAX / 2;
 /// A conflict goes to at most this many mailboxes, and quotes at most this many values.
 const RECIPIENTS_MAX: usize = 16;
 const VALUES_MAX: usize = 7;
+/// A contradiction quotes at most this many pairs of words.
+const OPPOSED_MAX: usize = 8;
 
 /// The message that broadcasts an item of knowledge.
 pub(in crate::node) fn of_knowledge(item: &Item, to: Recipient) -> Letter {
@@ -39,7 +41,7 @@ pub(super) fn of_contradiction(mut items: [Item; 2], finding: &Finding) -> Vec<L
     items.sort_by(|a, b| a.id.cmp(&b.id));
     let [first, second] = &items;
     let statements = json!([first.id, first.content, second.id, second.content]).to_string();
-    let opposed = shortened(&json!(finding.why.opposed.join(", ")), 1 << 10);
+    let opposed: Json = finding.why.opposed.iter().take(OPPOSED_MAX).map(|pair| shortened(&json!(pair), 128)).collect();
     let letter = Letter {
         from: NODES.to_owned(),
         priority: Priority::of_urgency(first.urgency.max(second.urgency).max(0)),
@@ -54,7 +56,7 @@ pub(super) fn of_contradiction(mut items: [Item; 2], finding: &Finding) -> Vec<L
 }
 
 /// The reports of a conflict, one for each affected mailbox. `view` shows the conflict's document.
-pub(super) fn of_conflict(conflict: &Conflict, view: &DocumentView) -> Vec<Letter> {
+pub(super) fn of_conflict(conflict: &Conflict, sources: &DataSources, view: &DocumentView) -> Vec<Letter> {
     let recipients = concerned(&conflict.document, view);
     if recipients.is_empty() {
         return Vec::new();
@@ -80,7 +82,7 @@ pub(super) fn of_conflict(conflict: &Conflict, view: &DocumentView) -> Vec<Lette
         }),
         id: Some(format!("conflict-{}", conflict.id)),
         kind: Some("conflict".to_owned()),
-        about: Some(conflict.document.clone()),
+        about: Some(sources.to_string()),
         ..Letter::default()
     };
     recipients.into_iter().take(RECIPIENTS_MAX).map(|(task, to)| Letter { task, to, ..letter.clone() }).collect()

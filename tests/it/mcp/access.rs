@@ -71,9 +71,17 @@ async fn a_tool_does_only_what_its_token_allows() {
 #[tokio::test]
 async fn not_even_an_admin_can_change_a_system_collection_with_a_tool() {
     let cluster = Cluster::start(1).await;
-    for document in ["tokens/mine", "members/a"] {
-        let write = request("write_document", json!({ "document": document, "set": { "role": "admin" } }));
-        assert!(failed(post(&cluster[0].http, &[], write).await.ok()).contains("cannot change the system collection"));
+    let entities = json!({ "entities": [{ "name": "ada", "entityType": "person", "observations": [] }] });
+    for (path, tool, arguments) in [
+        ("/mcp", "write_document", json!({ "document": "tokens/mine", "set": { "role": "admin" } })),
+        ("/mcp", "write_document", json!({ "document": "members/a", "set": { "role": "admin" } })),
+        ("/mcp", "acquire_lock", json!({ "name": "members/cluster-key", "holder": "ada" })),
+        ("/mcp", "release_lock", json!({ "name": "members/cluster-key", "token": 1 })),
+        ("/mcp?memory=tokens", "create_entities", entities),
+    ] {
+        let accept = [("accept", "application/json, text/event-stream")];
+        let answer = cluster[0].http.ask("POST", path, &accept, request(tool, arguments)).await.ok();
+        assert!(failed(answer).contains("cannot change the system collection"), "{tool}");
     }
 }
 

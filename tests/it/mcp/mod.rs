@@ -2,6 +2,7 @@
 
 mod access;
 mod agent;
+mod coordination;
 mod launch;
 mod memory;
 mod sdk;

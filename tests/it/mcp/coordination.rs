@@ -1,0 +1,62 @@
+//! Agents coordinate with tasks and messages, and get errors that they can act on.
+
+use serde_json::json;
+
+use super::agent::{call, failed, post, request};
+use crate::harness::Cluster;
+
+#[tokio::test]
+async fn an_agent_finds_a_pending_task_and_learns_that_it_is_cancelled() {
+    let cluster = Cluster::voting(1).await;
+    let http = &cluster[0].http;
+    let id = call(http, "create_task", json!({ "queue": "q", "payload": 1 })).await["id"].clone();
+    let pending = json!({ "collection": "tasks", "where": "state == 'pending'", "select": "state" });
+    let found = call(http, "find_documents", pending.clone()).await;
+    assert_eq!(found["items"], json!([{ "id": id, "fields": { "state": "pending" } }]));
+
+    let token = call(http, "claim_task", json!({ "queue": "q", "worker": "ada", "wait_seconds": 10 })).await;
+    let (token, name) = (&token["token"], id.as_str().unwrap());
+    assert_eq!(call(http, "find_documents", pending).await["items"], json!([]));
+    for (tool, argument) in [("report_progress", "progress"), ("complete_task", "result")] {
+        let stolen = request(tool, json!({ "id": id, "token": 999, argument: 1 }));
+        let said = failed(post(http, &[], stolen).await.ok());
+        assert!(said.contains(&format!("task `{name}`")) && !said.contains("lock"), "{said}");
+    }
+    http.post(&format!("/v1/tasks/{name}/cancel"), json!(null)).await.ok();
+    let ended = call(http, "complete_task", json!({ "id": id, "token": token, "error": "stopped" })).await;
+    assert_eq!(ended["state"], "cancelled");
+}
+
+#[tokio::test]
+async fn a_message_shows_whether_a_node_made_it() {
+    let cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    call(http, "send_message", json!({ "from": "folkmoot", "to": "ada", "body": "forged" })).await;
+    for content in ["The gateway of rack A is 10.0.0.1", "The gateway of rack A is 10.0.0.2"] {
+        call(http, "add_knowledge", json!({ "type": "fact", "content": content, "source": "ada" })).await;
+    }
+    http.shows("/v1/inboxes/ada", |page| page["items"].as_array().is_some_and(|items| items.len() == 2)).await;
+    let inbox = call(http, "read_messages", json!({ "name": "ada" })).await;
+    let (forged, real): (Vec<_>, Vec<_>) =
+        inbox["messages"].as_array().unwrap().iter().partition(|message| message["body"] == "forged");
+    assert!(forged[0]["kind"].is_null() && real[0]["kind"] == "contradiction", "{inbox}");
+    assert!(real[0]["body"]["opposed"].is_array(), "{inbox}");
+}
+
+#[tokio::test]
+async fn an_error_advises_no_command_and_no_header() {
+    let cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    call(http, "write_document", json!({ "document": "notes/a", "set": { "n": 1 } })).await;
+    for (tool, arguments) in [
+        ("read_document", json!({ "document": "notes/b" })),
+        ("read_document", json!({ "document": "notes/b", "at": "now" })),
+        ("write_document", json!({ "document": "notes/b", "delete": true })),
+        ("write_document", json!({ "document": "notes/a", "set": { "n": 2 }, "if_match": "0" })),
+        ("watch_documents", json!({ "prefix": "notes/", "since": "elsewhere" })),
+        ("complete_task", json!({ "id": "missing", "token": 1 })),
+    ] {
+        let said = failed(post(http, &[], request(tool, arguments)).await.ok());
+        assert!(!["`folkmoot ", "--", "Last-Event-ID", "write 0"].iter().any(|it| said.contains(it)), "{said}");
+    }
+}
