@@ -214,7 +214,7 @@ fn yes_or_no(is_true: bool) -> String {
 
 fn health(service: &Service) -> String {
     let is_old = service.stale && service.health != Health::Unknown;
-    let recovery = if service.lacks_recovery { " (unknown recovery command)" } else { "" };
+    let recovery = if service.lacks_recovery { " (no recovery command for this service)" } else { "" };
     format!("{}{}{recovery}", service.health, if is_old { " (stale)" } else { "" })
 }
 
@@ -232,13 +232,12 @@ fn details(ServiceStatus { service, available }: &ServiceStatus) -> Table {
         None | Some([]) => "none".to_owned(),
         Some(nodes) => nodes.join(", "),
     };
-    let backoff = service.backoff_ms.map(|ms| format!(" for {} more", Millis(ms))).unwrap_or_default();
     let failures = format!("{} in a row, limit {}", many(service.failures, "failure"), spec.failures);
     let mut table = Table::new([""; 0]);
     for (name, value) in [
         ("available", yes_or_no(*available)),
         ("health", health(service)),
-        ("breaker", format!("{}{backoff}; {failures}", service.breaker)),
+        ("breaker", format!("{}{}; {failures}", service.breaker, backoff(service))),
         ("last check", last(service.last_check.as_ref())),
         ("check", format!("{}, every {}, timeout {}", spec.check, Millis(spec.interval_ms), Millis(spec.timeout_ms()))),
         ("recovery", spec.recover.clone().unwrap_or_else(|| "none".to_owned())),
@@ -248,6 +247,11 @@ fn details(ServiceStatus { service, available }: &ServiceStatus) -> Table {
         table.add_row([name, value.as_str()]);
     }
     table
+}
+
+/// The time comes from the last report. So it says nothing after the reports have stopped.
+fn backoff(service: &Service) -> String {
+    service.backoff_ms.filter(|_| !service.stale).map(|ms| format!(" for {} more", Millis(ms))).unwrap_or_default()
 }
 
 /// Explains a status whose cause is not the service itself.
@@ -260,9 +264,14 @@ fn advice(service: &Service) -> Option<String> {
              reachable"
         ),
         _ if service.stale => format!("the reports of {node} have stopped: `folkmoot status` shows if it is reachable"),
-        (_, Outcome::Forbidden) => {
-            format!("add the target to the setting check_targets of {node}, whose default allows no public address")
+        (_, Outcome::Forbidden) if is_unspecified(&service.spec.check) => {
+            "a service can listen on this address, but a check cannot connect to it: write 127.0.0.1 or [::1]"
+                .to_owned()
         }
+        (_, Outcome::Forbidden) => format!(
+            "add the target's address to the setting check_targets of {node}, whose default allows only loopback and \
+             private addresses"
+        ),
         (_, Outcome::NotStarted) => format!("check the DNS resolver, the free sockets and the commands of {node}"),
         (_, Outcome::UnknownCommand) => {
             format!("a service only names a command: define it as NAME=COMMAND in the setting check_commands of {node}")
@@ -277,9 +286,31 @@ fn advice(service: &Service) -> Option<String> {
     })
 }
 
+fn is_unspecified(check: &Check) -> bool {
+    let (Check::Http(target) | Check::Tcp(target)) = check else { return false };
+    let host = target.split_once("://").map_or(target.as_str(), |(_, rest)| rest);
+    host.starts_with("[::]") || host.split([':', '/']).next() == Some("0.0.0.0")
+}
+
 fn event_cells(event: &ServiceEvent) -> [String; 4] {
     let time = i64::try_from(event.at_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok()).unwrap_or_default();
     let backoff = event.backoff_ms.map(|ms| format!("for {}", Millis(ms)));
     let detail = event.answer.map(|answer| answer.to_string()).or(backoff).unwrap_or_default();
     [format!("{time:.3}"), event.node.clone(), event.kind.to_string(), detail]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stale_service_shows_no_countdown() {
+        let open = serde_json::json!({
+            "name": "db", "spec": { "check": { "tcp": "10.0.0.7:5432" } }, "health": "failing", "breaker": "open",
+            "stale": false, "has_passed": true, "lacks_recovery": false, "failures": 5, "backoff_ms": 4_000,
+        });
+        let open: Service = serde_json::from_value(open).unwrap();
+        assert_eq!(backoff(&open), " for 4s more");
+        assert_eq!(backoff(&Service { stale: true, ..open }), "");
+    }
 }

@@ -16,7 +16,7 @@ const PAGES = {
   tasks: 'builds',
   vms: '2 GiB',
   locks: 'deployer',
-  services: /passed, .* ago, by node-1/,
+  services: /passed, .* ago on node-1/,
   checkpoints: 'full',
   audit: 'member changed',
 };

@@ -262,6 +262,7 @@ async fn a_check_reaches_only_the_targets_that_the_host_allows() {
     for n in 0..forbidden.len() {
         all_show(&cluster, &format!("forbidden-{n}"), is_forbidden).await;
     }
+    assert!(node.cli(&["service", "show", "forbidden-4"]).await.stderr.contains("write 127.0.0.1"));
     // This API trusts other clients on loopback.
     node.http.get("/v1/tokens").await.ok();
     add(node, "api", json!({ "check": { "http": format!("{}/v1/tokens", node.http.base) } })).await;

@@ -86,6 +86,7 @@ async fn the_first_check_shows_a_wrong_target_and_a_wrong_recovery_command() {
     define(5).await;
     all_show(&cluster, "web", |it| it["health"] == "failing" && it["available"] == false).await;
     assert!(cluster[0].cli(&["service", "show", "web"]).await.stderr.contains("`typo for web=COMMAND`"));
+    assert!(cluster[0].cli(&["service", "ls"]).await.stdout.contains("no recovery command for this service"));
     // Each new definition starts a check. After one pass, a single failure leaves the service available.
     define(6).await;
     all_show(&cluster, "web", |it| it["health"] == "healthy").await;

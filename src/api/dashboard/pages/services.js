@@ -12,7 +12,7 @@ const COLUMNS = {
   Breaker: ({ breaker }) => badge(breaker),
   Failures: ({ failures }) => failures,
   'Last check': ({ last_check: check }) =>
-    check ? `${answer(check.answer)}, ${duration(check.age_ms)} ago, by ${check.node}` : 'never',
+    check ? `${answer(check.answer)}, ${duration(check.age_ms)} ago on ${check.node}` : 'never',
 };
 
 /** For example `timed out`, or `bad status 503`. */
