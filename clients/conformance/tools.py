@@ -18,12 +18,12 @@ class Missing(Exception):
 
 
 def python(cache: Path, scratch: Path) -> Adapter:
-    """Also runs the unit tests of the package. `just langgraph` runs the tests that need LangGraph."""
+    """Also runs the unit tests of the package. `just langgraph` runs the test files that mention `langgraph`."""
     requirements = HERE / "requirements.txt"
     pip = [sys.executable, "-m", "pip", "install", "--no-deps", "--no-compile", "-r", str(requirements), "--target"]
     packages = _cached(cache, requirements, sys.version, lambda target: _install([*pip, str(target)], target))
     paths = os.pathsep.join([str(HERE.parent / "python"), str(packages)])
-    tests = [HERE / f"../python/tests/test_{name}.py" for name in ("cache", "leases", "locks", "tasks")]
+    tests = sorted(test for test in HERE.parent.glob("python/tests/test_*.py") if b"langgraph" not in test.read_bytes())
     pytest = [sys.executable, "-B", "-m", "pytest", "--quiet", "-p", "no:cacheprovider", *map(str, tests)]
     subprocess.run(pytest, env=os.environ | {"PYTHONPATH": paths}, stdout=sys.stderr, check=True)
     return [sys.executable, str(HERE / "adapter.py")], {"PYTHONPATH": paths}
