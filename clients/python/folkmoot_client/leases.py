@@ -1,16 +1,25 @@
-"""The clock of leases, and the handler that runs under a lease."""
+"""Keeps the lease of a lock or task while its handler runs."""
 
 import asyncio
 import contextvars
+import inspect
+import math
 import sys
 import threading
 import time
-from collections.abc import Callable, Coroutine
-from typing import Any, Generic, TypeVar
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
 
-from .errors import LeaseEnded
+from .errors import FolkmootError, LeaseEnded
+from .nodes import Nodes, Request
 
-# Timers stop while the host is suspended. So `sleep_until` reads the clock at least this often, in seconds.
+# The client renews the lease when this share of it has passed.
+RENEW = 1 / 3
+# The handler must stop when this share of the lease has passed. It can clean up in the remaining time.
+STOP = 4 / 5
+# The time limit of one decision, in seconds. A node waits 5 s for the voters, and then answers with an error.
+DECISION_TIME = 6.0
+# Timers stop while the host is suspended. So a lease reads the clock at least this often, in seconds.
 LOOK = 0.1
 
 T = TypeVar("T")
@@ -29,23 +38,119 @@ def check_lease() -> None:
     check()
 
 
-class Work(Generic[T]):
-    """Runs a handler. `check` raises if its lease has ended, and must be safe to call from any thread."""
+class Lease:
+    """The lease of a lock or task. A PUT to `path` renews it. `lost` turns a reason into an error.
 
-    def __init__(self, handler: Coroutine[Any, Any, T], check: Callable[[], None]) -> None:
-        self._check_time, self._stopped = check, threading.Event()
-        context = contextvars.copy_context()
-        context.run(_check.set, self._check)
-        self.task = asyncio.create_task(handler, context=context)
+    `asked` is the time just before the request that got the token. Without it, `guard` starts with a renewal.
+    """
 
-    def stop(self) -> None:
-        """Cancels the handler, and tells its threads to stop. Also call this after the handler has ended."""
-        self._stopped.set()
-        self.task.cancel()
+    def __init__(
+        self,
+        nodes: Nodes,
+        path: str,
+        token: int,
+        length: float,
+        lost: Callable[[str], LeaseEnded],
+        asked: float = -math.inf,
+    ) -> None:
+        self._nodes, self._path, self._token, self._lost = nodes, path, token, lost
+        self.length, self._asked, self._start = length, asked, now()
+        self._stopped = threading.Event()
 
-    def _check(self) -> None:
+    async def guard(self, handler: Callable[[], Awaitable[T]]) -> asyncio.Task[T] | None:
+        """Runs `handler`, and renews the lease until the handler has ended, also during its cleanup.
+
+        Returns the ended handler, or None if somebody has cancelled the task. Raises if the lease is lost.
+        """
+        if await self._begin():
+            return None
+        context, cancelled = contextvars.copy_context(), asyncio.Event()
+        context.run(_check.set, self._check_thread)
+        working = asyncio.create_task(self._handle(handler), context=context)
+        watchers = [asyncio.create_task(watch) for watch in (self._keep(cancelled), self._watch(), cancelled.wait())]
+        try:
+            done, _ = await asyncio.wait([working, *watchers], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            self._stopped.set()
+            working.cancel()
+            try:
+                await asyncio.gather(working, return_exceptions=True)
+            finally:
+                for watcher in watchers:
+                    watcher.cancel()
+                ends = await asyncio.gather(*watchers, return_exceptions=True)
+        if working in done:
+            return working
+        for end in ends:
+            if isinstance(end, Exception):
+                raise end
+        return None
+
+    async def renew(self) -> bool:
+        """Returns True if somebody has cancelled the task."""
+        asked = now()
+        answer = await self.call("PUT", self.until(1))
+        self._start = asked
+        return bool(answer.get("cancel"))
+
+    async def call(self, method: str, seconds: float) -> Any:
+        """Sends the token to any node, for at most `seconds`."""
+        # Limit each attempt and each pause, so that there is time for further attempts.
+        timeout = min(self._nodes.timeout, DECISION_TIME, max(seconds / 4, 1.0))
+        request = Request.of(method, self._path, {"token": self._token})
+        return await self._nodes.insist(request, timeout, seconds, self.length / 10)
+
+    def until(self, share: float) -> float:
+        """The seconds until this share of the lease has passed."""
+        return self._start + self.length * share - now()
+
+    async def _begin(self) -> bool:
+        # The lease began at some point after `asked`. If that was long ago, a renewal gives it a known start.
+        is_cancelled = False
+        if self._start - self._asked > self.length / 10:
+            is_cancelled = await self._renew_or_lose()
+        else:
+            self._start = self._asked
+        self._check(STOP)
+        return is_cancelled
+
+    async def _handle(self, handler: Callable[[], Awaitable[T]]) -> T:
+        self._check(STOP)
+        work = handler()
+        if not inspect.isawaitable(work):
+            raise TypeError("the handler must be `async def`. Run blocking code with `await asyncio.to_thread(…)`")
+        return await work
+
+    async def _keep(self, cancelled: asyncio.Event) -> None:
+        while True:
+            await self._sleep_until(RENEW)
+            if await self._renew_or_lose():
+                cancelled.set()
+
+    async def _watch(self) -> None:
+        """The time limit of a renewal does not count a suspend. So this method watches the clock meanwhile."""
+        while True:
+            await self._sleep_until(STOP)
+            self._check(STOP)
+
+    async def _renew_or_lose(self) -> bool:
+        self._check(1)
+        try:
+            return await self.renew()
+        except FolkmootError as error:
+            raise self._lost(str(error)) from error
+
+    async def _sleep_until(self, share: float) -> None:
+        while (seconds := self.until(share)) > 0:
+            await asyncio.sleep(min(seconds, LOOK))
+
+    def _check(self, share: float) -> None:
+        if self.until(share) <= 0:
+            raise self._lost("no node renewed the lease in time")
+
+    def _check_thread(self) -> None:
         # The thread reads the clock itself, because the event loop may be late or blocked.
-        self._check_time()
+        self._check(STOP)
         if self._stopped.is_set():
             raise LeaseEnded("the handler was cancelled or has ended")
 
@@ -58,9 +163,3 @@ def now() -> float:
     if sys.platform == "darwin":
         return time.clock_gettime(time.CLOCK_MONOTONIC)
     return time.monotonic()
-
-
-async def sleep_until(left: Callable[[], float]) -> None:
-    """Waits until `left` returns 0 or less."""
-    while (seconds := left()) > 0:
-        await asyncio.sleep(min(seconds, LOOK))

@@ -7,6 +7,7 @@ import math
 import re
 import ssl
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import quote, urlencode, urlsplit
@@ -149,17 +150,22 @@ class Nodes:
             return await self.ask(request, session, stays_if_crowded)
         raise Unavailable(str(last)) if isinstance(last, OutcomeUnknown) else last
 
-    async def insist(self, request: Request, timeout: float, pause_max: float = math.inf) -> Any:
+    async def insist(
+        self, request: Request, timeout: float, total: float | None = None, pause_max: float = math.inf
+    ) -> Any:
         """Repeats a request about a task or a lock at any node, until it gets a final answer. It must be repeatable."""
         node, retry = self.current, self.retry()
-        while True:
-            try:
-                return (await self.send(node, request, timeout=timeout, is_urgent=True)).body
-            except FolkmootError as error:
-                if not is_temporary(error) or self.is_closed:
-                    raise
-                node = self.leave(node)
-                await retry.after(error, pause_max)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(total):
+                while True:
+                    try:
+                        return (await self.send(node, request, timeout=timeout, is_urgent=True)).body
+                    except FolkmootError as error:
+                        if not is_temporary(error) or self.is_closed:
+                            raise
+                        node = self.leave(node)
+                        await retry.after(error, pause_max)
+        raise Unavailable(f"no node confirmed {request.method} {request.path} in time")
 
     async def any_answers(self) -> bool:
         """False if this client seems to be offline."""

@@ -1,7 +1,6 @@
 """Task queues, and the loop of a worker."""
 
 import asyncio
-import inspect
 import os
 import socket
 from collections.abc import Awaitable, Callable
@@ -27,24 +26,20 @@ class Task:
         self.payload: Any = claim["task"]["payload"]
         self.attempt: int = claim["task"]["attempt"]
         self.token: int = claim["token"]
-        self._nodes, self._lease = nodes, lease
-        # The lease began at some point during the claim.
-        self._claim_time = leases.now() - asked
-        self._expires: float = asked + self._claim_time + claim["expires_in_ms"] / 1000
+        self._nodes, self._path = nodes, f"/v1/tasks/{segment(self.id)}"
+        self._lease = leases.Lease(nodes, f"{self._path}/claim", self.token, lease, LeaseEnded, asked)
 
     async def progress(self, progress: Any) -> None:
         """Reports any JSON value. The client drops the report if no node accepts it within a third of the lease."""
+        seconds = min(self._lease.until(1), self._lease.length / 3)
         try:
-            await self._call("POST", "progress", {"progress": progress}, min(self._left(), self._lease / 3))
+            await self._call("POST", "progress", {"progress": progress}, seconds)
         except Unavailable as error:
             log.warning("dropped a progress report: %s", error)
 
     async def renew(self) -> bool:
         """Renews the lease. Returns True if somebody has cancelled the task."""
-        asked = leases.now()
-        answer = await self._call("PUT", "claim", {"token": self.token}, self._left())
-        self._expires = asked + answer["expires_in_ms"] / 1000
-        return bool(answer["cancel"])
+        return await self._lease.renew()
 
     async def complete(self, result: Any = None) -> None:
         """Reports that the task is done. Tries until a node accepts or refuses the report."""
@@ -59,43 +54,9 @@ class Task:
         await self._call("DELETE", "claim", {"token": self.token, "cancelled": cancelled})
 
     async def _call(self, method: str, action: str, body: Any, seconds: float | None = None) -> Any:
-        request = Request.of(method, f"/v1/tasks/{segment(self.id)}/{action}", body)
-        try:
-            async with asyncio.timeout(seconds):
-                # A node that hangs must leave enough of the lease to ask another node.
-                return await self._nodes.insist(request, min(self._nodes.timeout, max(self._lease / 4, 1.0)))
-        except TimeoutError:
-            raise Unavailable(f"no node confirmed `{action}` for the task {self.id} in time") from None
-
-    async def _begin(self) -> bool:
-        """Gives the lease a known start. Returns True if somebody has cancelled the task."""
-        is_cancelled = False
-        if self._claim_time > self._lease / 10:
-            is_cancelled = await self.renew()
-        else:
-            self._expires -= self._claim_time
-        self._check()
-        return is_cancelled
-
-    async def _keep(self) -> None:
-        """Renews the lease until the task is cancelled. Raises if the lease is lost."""
-        while True:
-            await leases.sleep_until(lambda: self._left() - self._lease * 2 / 3)
-            if await self.renew():
-                return
-
-    async def _watch(self) -> None:
-        """Raises when the lease has ended. The time limit of a renewal does not count a suspend."""
-        while True:
-            self._check()
-            await leases.sleep_until(self._left)
-
-    def _check(self) -> None:
-        if self._left() <= 0:
-            raise LeaseEnded(f"no node renewed the lease of the task {self.id} in time")
-
-    def _left(self) -> float:
-        return self._expires - leases.now()
+        # A node that hangs must leave enough of the lease to ask another node.
+        timeout = min(self._nodes.timeout, max(self._lease.length / 4, 1.0))
+        return await self._nodes.insist(Request.of(method, f"{self._path}/{action}", body), timeout, seconds)
 
 
 Handler = Callable[[Task], Awaitable[Any]]
@@ -154,29 +115,8 @@ class Queue:
 
 
 async def _run(handler: Handler, task: Task) -> None:
-    async def handle() -> Any:
-        work = handler(task)
-        if not inspect.isawaitable(work):
-            raise TypeError("the handler must be `async def`. Run blocking code with `await asyncio.to_thread(…)`")
-        return await work
-
-    if await task._begin():
-        return await task.give_back(cancelled=True)
-    work = leases.Work(handle(), task._check)
-    working, keeping, watching = work.task, asyncio.create_task(task._keep()), asyncio.create_task(task._watch())
-    try:
-        done, _ = await asyncio.wait([working, keeping, watching], return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        work.stop()
-        try:
-            # The renewals continue during the handler's cleanup.
-            await asyncio.gather(working, return_exceptions=True)
-        finally:
-            keeping.cancel()
-            watching.cancel()
-            await asyncio.gather(keeping, watching, return_exceptions=True)
-    if working not in done:
-        (keeping if keeping in done else watching).result()
+    working = await task._lease.guard(lambda: handler(task))
+    if not working:
         await task.give_back(cancelled=True)
     elif error := asyncio.CancelledError() if working.cancelled() else working.exception():
         log.warning("attempt %d of the task %s failed", task.attempt, task.id, exc_info=error)

@@ -20,9 +20,12 @@ class Host:
     """A node with one lock and one task. The clock moves only if a test moves it, as in a suspend."""
 
     def __init__(self) -> None:
-        self.now, self.claim_time, self.hangs = 0.0, 0.0, False
+        self.now, self.claim_time, self.cancel = 0.0, 0.0, False
         self.requests = list[str]()
         self.renewing, self.idle = asyncio.Event(), asyncio.Event()
+        # A renewal hangs while this event is clear.
+        self.answers = asyncio.Event()
+        self.answers.set()
 
     async def send(self, node: int, request: Request, **options: Any) -> Answer:
         if request.path.startswith("/v1/queues/"):
@@ -31,11 +34,18 @@ class Host:
                 await asyncio.Event().wait()
             self.now += self.claim_time
         self.requests.append(request.method)
-        if request.method == "PUT" and self.hangs:
+        if request.method == "PUT":
             self.renewing.set()
-            await asyncio.Event().wait()
+            await self.answers.wait()
         task = {"id": "t", "payload": None, "attempt": 1}
-        return Answer({"token": 1, "task": task, "expires_in_ms": LEASE * 1000, "cancel": False}, {})
+        return Answer({"token": 1, "task": task, "expires_in_ms": LEASE * 1000, "cancel": self.cancel}, {})
+
+    async def next_renewal(self) -> None:
+        """Lets half of the lease pass, and waits for the request that renews it."""
+        self.renewing.clear()
+        self.now += LEASE / 2
+        async with asyncio.timeout(5):
+            await self.renewing.wait()
 
     def run(self, kind: str, handler: Handler, test: Callable[[asyncio.Task[None]], Awaitable[object]]) -> None:
         async def main() -> None:
@@ -63,15 +73,44 @@ def test_a_suspend_during_a_renewal_cancels_the_handler(host: Host, kind: str) -
     cancelled = asyncio.Event()
 
     async def handle(_: Any) -> None:
-        host.hangs, host.now = True, LEASE / 2
+        host.answers.clear()
         try:
-            await host.renewing.wait()
+            await host.next_renewal()
             host.now += LEASE
             await asyncio.Event().wait()
         finally:
             cancelled.set()
 
     host.run(kind, handle, lambda _: cancelled.wait())
+
+
+@both
+def test_the_handler_stops_early_and_a_late_renewal_protects_its_cleanup(host: Host, kind: str) -> None:
+    cleaned = asyncio.Event()
+
+    async def handle(_: Any) -> None:
+        host.answers.clear()
+        await host.next_renewal()
+        host.now = LEASE * 0.81
+        with pytest.raises(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        host.answers.set()
+        await host.next_renewal()
+        cleaned.set()
+
+    host.run(kind, handle, lambda _: cleaned.wait())
+
+
+def test_a_cancelled_task_is_renewed_during_the_cleanup(host: Host) -> None:
+    async def handle(_: Any) -> None:
+        host.cancel, host.now = True, LEASE / 2
+        with pytest.raises(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        await host.next_renewal()
+        await host.next_renewal()
+
+    host.run("task", handle, lambda _: host.idle.wait())
+    assert host.requests == ["POST", "PUT", "PUT", "PUT", "DELETE"]
 
 
 @pytest.mark.parametrize("claim_time, expected", [(1, ["POST"]), (LEASE * 2, ["POST", "PUT"])])

@@ -1,7 +1,7 @@
 // Runs a function under a lock.
 
-import { now, sleepUntil } from "./clock.js";
-import { FolkmootError, LockLost, Refused, temporary } from "./errors.js";
+import { LockLost, Refused, temporary } from "./errors.js";
+import { DECISION_MS, Lease } from "./leases.js";
 import { type Nodes, request, segment } from "./nodes.js";
 import { checkOptions } from "./options.js";
 import { scope } from "./retry.js";
@@ -10,10 +10,6 @@ import { scope } from "./retry.js";
 const WAIT_MS_MAX = 30_000;
 /** The longest time that the client tries to release a lock. The end of the lease also frees the lock. */
 const RELEASE_MS_MAX = 5_000;
-/** The time limit of one decision. A node waits 5 s for the voters, and then answers with an error. */
-const DECISION_MS = 6_000;
-/** The handler must stop when this share of the lease has passed. It can clean up in the remaining time. */
-const STOP = 4 / 5;
 
 export interface LockOptions {
   /** The name that other users see. The default is random. */
@@ -51,13 +47,16 @@ export class Lock {
     checkOptions("run", options, ["holder", "leaseMs", "waitMs", "signal"]);
     const { holder = `client-${randomHex(4)}`, leaseMs = 30_000, waitMs = Infinity, signal } = options;
     const token = await this.#acquire(holder, leaseMs, waitMs, signal);
-    const lease = new Lease(this.#nodes, this.#name, this.#path, token, leaseMs);
+    const lost = (reason: string) => new LockLost(`lost the lock ${this.#name}: ${reason}`);
+    const lease = new Lease(this.#nodes, this.#path, token, leaseMs, lost);
     try {
-      // The client does not know how long the grant was in transit. A renewal gives the lease a known start.
-      await lease.renew();
-      return await lease.guard(handler, signal);
+      // Only a task can be cancelled, so there is an outcome.
+      const outcome = (await lease.guard((stop) => handler(token, stop), signal))!;
+      if (outcome.status === "rejected") throw outcome.reason;
+      if (lease.untilMs(1) < 0) throw lost("the lease ended before the handler. Did it block the event loop?");
+      return outcome.value;
     } finally {
-      await lease.release();
+      await this.#release(lease);
     }
   }
 
@@ -94,90 +93,13 @@ export class Lock {
       life.abort();
     }
   }
-}
 
-class Lease {
-  private start = now();
-
-  constructor(
-    private nodes: Nodes,
-    private name: string,
-    private path: string,
-    private token: number,
-    private lengthMs: number,
-  ) {}
-
-  async guard<T>(handler: LockHandler<T>, signal?: AbortSignal): Promise<T> {
-    signal?.throwIfAborted();
-    // The renewals continue until the handler has ended, even after `signal` aborts.
-    const [work, renewals] = [scope([signal, this.nodes.closing.signal]), new AbortController()];
-    let lost: unknown;
-    const keeping = Promise.all([this.keep(renewals.signal), this.watch(renewals.signal)]).catch((error) => {
-      if (!renewals.signal.aborted) lost = error;
-      work.abort(lost);
-    });
-    const [result] = await Promise.allSettled([(async () => handler(this.token, work.signal))()]);
-    const isLate = this.untilMs(1) < 0;
-    renewals.abort();
-    work.abort();
-    await keeping;
-    if (lost) throw lost;
-    if (result.status === "rejected") throw result.reason;
-    if (!isLate) return result.value;
-    throw new LockLost(`the lease of the lock ${this.name} ended before the handler. Did it block the event loop?`);
-  }
-
-  async renew(signal?: AbortSignal): Promise<void> {
-    this.check();
-    const asked = now();
-    try {
-      await this.call("PUT", this.untilMs(STOP), signal);
-    } catch (error) {
-      throw error instanceof FolkmootError ? new LockLost(`lost the lock ${this.name}: ${error.message}`) : error;
-    }
-    this.start = asked;
-    // A process that was paused can see the answer after the new lease has ended.
-    this.check();
-  }
-
-  async release(): Promise<void> {
-    await this.call("DELETE", Math.min(this.untilMs(1), RELEASE_MS_MAX)).catch((error) => {
+  async #release(lease: Lease): Promise<void> {
+    await lease.call("DELETE", Math.min(lease.untilMs(1), RELEASE_MS_MAX)).catch((error) => {
       // A repeat gets `not-holder` if the first attempt succeeded and the lock has a new holder.
       if (error instanceof Refused && error.code === "not-holder") return;
-      this.nodes.warn(`could not release the lock ${this.name}: it is free when its lease has ended`);
+      this.#nodes.warn(`could not release the lock ${this.#name}: it is free when its lease has ended`);
     });
-  }
-
-  private check(): void {
-    if (this.untilMs(STOP) <= 0) throw new LockLost(`lost the lock ${this.name}: no node renewed it in time`);
-  }
-
-  private async keep(signal: AbortSignal): Promise<void> {
-    for (;;) {
-      await sleepUntil(() => this.untilMs(1 / 3), signal);
-      if (signal.aborted) return;
-      await this.renew(signal);
-    }
-  }
-
-  /** The time limit of a renewal does not count a suspend. So this method watches the clock meanwhile. */
-  private async watch(signal: AbortSignal): Promise<void> {
-    while (!signal.aborted) {
-      this.check();
-      await sleepUntil(() => this.untilMs(STOP), signal);
-    }
-  }
-
-  private call(method: string, totalMs: number, signal?: AbortSignal): Promise<unknown> {
-    // Limit each attempt and each pause, so that there is time for further attempts.
-    const timeoutMs = Math.min(this.nodes.timeoutMs, DECISION_MS, Math.max(totalMs / 3, 1_000));
-    const call = request(method, this.path, { body: { token: this.token } });
-    return this.nodes.insist(call, timeoutMs, signal, totalMs, this.lengthMs / 10);
-  }
-
-  /** The time until this share of the lease has passed. */
-  private untilMs(share: number): number {
-    return this.start + this.lengthMs * share - now();
   }
 }
 

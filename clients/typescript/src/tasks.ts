@@ -1,7 +1,8 @@
 // Task queues, and the loop of a worker.
 
-import { now, sleepUntil } from "./clock.js";
+import { now } from "./clock.js";
 import { FolkmootError, Refused, Unavailable } from "./errors.js";
+import { Lease } from "./leases.js";
 import { type Nodes, request, segment } from "./nodes.js";
 import { checkOptions } from "./options.js";
 import { scope } from "./retry.js";
@@ -40,24 +41,27 @@ export class Task<P = unknown> {
   readonly token: number;
   // These are hidden at run time too, so that a log of the task does not show the access token.
   #nodes: Nodes;
-  #leaseMs: number;
-  #expires: number;
-  /** The time that the claim took. The lease began at some point in this time. */
-  #claimMs: number;
+  #path: string;
+  #lease: Lease;
 
   constructor(nodes: Nodes, claim: any, leaseMs: number, asked: number) {
     ({ id: this.id, payload: this.payload, attempt: this.attempt } = claim.task);
     this.token = claim.token;
     this.#nodes = nodes;
-    this.#leaseMs = leaseMs;
-    this.#claimMs = now() - asked;
-    this.#expires = asked + this.#claimMs + claim.expires_in_ms;
+    this.#path = `/v1/tasks/${segment(this.id)}`;
+    const lost = (reason: string) => new Unavailable(reason);
+    this.#lease = new Lease(nodes, `${this.#path}/claim`, this.token, leaseMs, lost, asked);
+  }
+
+  /** Only `Queue` can call this: the package exports `Task` as a type. */
+  static leaseOf(task: Task): Lease {
+    return task.#lease;
   }
 
   /** Reports any JSON value. The client drops the report if no node accepts it within a third of the lease. */
   async progress(progress: unknown): Promise<void> {
     try {
-      await this.#call("POST", "progress", { progress }, Math.min(this.#leftMs(), this.#leaseMs / 3));
+      await this.#call("POST", "progress", { progress }, Math.min(this.#lease.untilMs(1), this.#lease.lengthMs / 3));
     } catch (error) {
       if (!(error instanceof Unavailable)) throw error;
       this.#nodes.warn(`dropped a progress report: ${error.message}`);
@@ -65,26 +69,8 @@ export class Task<P = unknown> {
   }
 
   /** Renews the lease. Returns true if somebody has cancelled the task. */
-  async renew(signal?: AbortSignal): Promise<boolean> {
-    const asked = now();
-    const answer = await this.#call("PUT", "claim", { token: this.token }, this.#leftMs(), signal);
-    this.#expires = asked + answer.expires_in_ms;
-    return answer.cancel;
-  }
-
-  /** Gives the lease a known start. Call it once, before the work. Returns true if somebody has cancelled the task. */
-  async begin(signal?: AbortSignal): Promise<boolean> {
-    let isCancelled = false;
-    if (this.#claimMs > this.#leaseMs / 10) isCancelled = await this.renew(signal);
-    else this.#expires -= this.#claimMs;
-    this.#check();
-    return isCancelled;
-  }
-
-  /** Renews the lease until `signal` aborts, or until somebody cancels the task. Throws if the lease is lost. */
-  async keep(signal: AbortSignal): Promise<void> {
-    const life = scope([signal]);
-    await Promise.race([this.#renewUntilCancelled(life.signal), this.#watch(life.signal)]).finally(() => life.abort());
+  renew(signal?: AbortSignal): Promise<boolean> {
+    return this.#lease.renew(signal);
   }
 
   /** Reports that the task is done. Tries until a node accepts or refuses the report. */
@@ -107,32 +93,10 @@ export class Task<P = unknown> {
     await this.#call("DELETE", "claim", { token: this.token, cancelled });
   }
 
-  async #renewUntilCancelled(signal: AbortSignal): Promise<void> {
-    do await sleepUntil(() => this.#leftMs() - (this.#leaseMs * 2) / 3, signal);
-    while (!signal.aborted && !(await this.renew(signal)));
-  }
-
-  /** The time limit of a renewal does not count a suspend. So this method watches the clock meanwhile. */
-  async #watch(signal: AbortSignal): Promise<void> {
-    while (!signal.aborted) {
-      this.#check();
-      await sleepUntil(() => this.#leftMs(), signal);
-    }
-  }
-
-  #check(): void {
-    if (this.#leftMs() <= 0) throw new Unavailable(`no node renewed the lease of the task ${this.id} in time`);
-  }
-
-  #leftMs(): number {
-    return this.#expires - now();
-  }
-
-  #call(method: string, action: string, body: object, totalMs?: number, signal?: AbortSignal) {
+  #call(method: string, action: string, body: object, totalMs?: number) {
     // A node that hangs must leave enough of the lease to ask another node.
-    const timeoutMs = Math.min(this.#nodes.timeoutMs, Math.max(this.#leaseMs / 4, 1_000));
-    const call = request(method, `/v1/tasks/${segment(this.id)}/${action}`, { body });
-    return this.#nodes.insist(call, timeoutMs, signal, totalMs);
+    const timeoutMs = Math.min(this.#nodes.timeoutMs, Math.max(this.#lease.lengthMs / 4, 1_000));
+    return this.#nodes.insist(request(method, `${this.#path}/${action}`, { body }), timeoutMs, undefined, totalMs);
   }
 }
 
@@ -191,16 +155,10 @@ export class Queue<P = unknown> {
   }
 
   async #run(handler: Handler<P>, task: Task<P>, life: AbortSignal): Promise<void> {
-    if (await task.begin(life)) return task.giveBack({ cancelled: true });
-    const attempt = scope([life]);
-    const [working, keeping] = [(async () => handler(task, attempt.signal))(), task.keep(attempt.signal)];
-    const outcome = await Promise.race([Promise.allSettled([working]), keeping.catch(() => {})]);
-    attempt.abort();
-    await Promise.allSettled([working, keeping]);
+    const result = await Task.leaseOf(task).guard((signal) => handler(task, signal), life);
     // If the worker stops, its task returns to the queue when the lease ends.
     if (life.aborted) return;
-    if (!outcome) return keeping.then(() => task.giveBack({ cancelled: true }));
-    const [result] = outcome;
+    if (!result) return task.giveBack({ cancelled: true });
     try {
       if (result.status === "fulfilled") return await task.complete(result.value);
     } catch (error) {

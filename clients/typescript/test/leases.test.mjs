@@ -1,7 +1,7 @@
 // Tests the leases of locks and tasks while the wall clock steps. A suspend looks like a forward step. Run `tsc` first.
 
 import assert from "node:assert/strict";
-import { once } from "node:events";
+import { EventEmitter, once } from "node:events";
 import test from "node:test";
 
 import { Client } from "../dist/client.js";
@@ -18,15 +18,21 @@ function wallClock(t) {
   return (ms) => void (offsetMs += ms);
 }
 
-/** A node with a lock and a task. `onRequest` gets the method, and returns true if the node must hang. */
-function fake(t, onRequest) {
+/** A node with a lock and a task. `onRequest` gets the method. If it returns true, the node hangs. */
+function fake(t, onRequest, cancel = false) {
   async function fetch(_url, { method, signal }) {
-    if (onRequest(method)) throw await once(signal, "abort");
-    return Response.json({ token: 7, task: { id: "t" }, expires_in_ms: leaseMs, cancel: false });
+    if (await onRequest(method)) throw signal.aborted || (await once(signal, "abort"));
+    return Response.json({ token: 7, task: { id: "t" }, expires_in_ms: leaseMs, cancel });
   }
   const client = new Client({ nodes: "http://127.0.0.1:1", onWarning() {} }, { fetch, unsent: () => undefined });
   t.after(() => client.close());
   return client;
+}
+
+/** Lets a share of the lease pass, and waits for the request that renews it. */
+function nextRenewal(step, node, share = 1 / 2) {
+  step(leaseMs * share);
+  return once(node, "PUT");
 }
 
 /** Runs `handler` for one task. */
@@ -59,7 +65,53 @@ for (const [kind, hold] of Object.entries(HOLDERS)) {
     });
     assert.equal(renewals, 1);
   });
+
+  test(`the handler of a ${kind} stops early, and a late renewal protects its cleanup`, LIMIT, async (t) => {
+    const [step, node] = [wallClock(t), new EventEmitter()];
+    let [answer, isClean] = [undefined, false];
+    const client = fake(t, async (method) => void (node.emit(method) && (await answer)));
+    await hold(client, async (_, signal) => {
+      answer = once(signal, "abort");
+      await nextRenewal(step, node);
+      step(leaseMs * 0.31);
+      await answer;
+      await nextRenewal(step, node, 0.1);
+      isClean = true;
+    });
+    assert.ok(isClean);
+  });
 }
+
+const STOPPABLE = {
+  lock: (client, handler, signal) => client.lock("l").run(handler, { leaseMs, signal }),
+  task: (client, handler, signal) => client.queue("q").work(handler, { leaseMs, signal }),
+};
+
+for (const [kind, hold] of Object.entries(STOPPABLE)) {
+  test(`a stopped holder renews its ${kind} during the cleanup`, LIMIT, async (t) => {
+    const [step, node, stop] = [wallClock(t), new EventEmitter(), new AbortController()];
+    let isClean = false;
+    async function handle(_, signal) {
+      stop.abort();
+      await nextRenewal(step, node);
+      isClean = signal.aborted;
+    }
+    await hold(fake(t, (method) => void node.emit(method)), handle, stop.signal);
+    assert.ok(isClean);
+  });
+}
+
+test("a cancelled task is renewed during the cleanup, and then given back", LIMIT, async (t) => {
+  const [step, node, stop, sent] = [wallClock(t), new EventEmitter(), new AbortController(), []];
+  node.on("DELETE", () => stop.abort());
+  async function handle(_, signal) {
+    step(leaseMs / 2);
+    await once(signal, "abort");
+    await nextRenewal(step, node);
+  }
+  await STOPPABLE.task(fake(t, (method) => void (sent.push(method), node.emit(method)), true), handle, stop.signal);
+  assert.deepEqual(sent, ["POST", "PUT", "PUT", "DELETE"]);
+});
 
 test("a worker renews a late claim before it starts", LIMIT, async (t) => {
   const step = wallClock(t);

@@ -1,0 +1,114 @@
+// Keeps the lease of a lock or task while its handler runs.
+
+import { now, sleepUntil } from "./clock.js";
+import { FolkmootError } from "./errors.js";
+import { type Nodes, request } from "./nodes.js";
+import { scope } from "./retry.js";
+
+/** The client renews the lease when this share of it has passed. */
+const RENEW = 1 / 3;
+/** The handler must stop when this share of the lease has passed. It can clean up in the remaining time. */
+const STOP = 4 / 5;
+/** The time limit of one decision. A node waits 5 s for the voters, and then answers with an error. */
+export const DECISION_MS = 6_000;
+
+/**
+ * The lease of a lock or task. A PUT to `path` renews it. `lost` turns a reason into an error.
+ * `asked` is the time just before the request that got the token. Without it, `guard` starts with a renewal.
+ */
+export class Lease {
+  private start = now();
+
+  constructor(
+    private nodes: Nodes,
+    private path: string,
+    private token: number,
+    readonly lengthMs: number,
+    private lost: (reason: string) => FolkmootError,
+    private asked = -Infinity,
+  ) {}
+
+  /**
+   * Runs `handler`, and renews the lease until the handler has ended, also during its cleanup.
+   * Returns the outcome of the handler, or undefined if somebody has cancelled the task. Throws if the lease is lost.
+   */
+  async guard<T>(handler: (signal: AbortSignal) => T | Promise<T>, signal?: AbortSignal) {
+    let isCancelled = await this.begin(signal).finally(() => signal?.throwIfAborted());
+    if (isCancelled) return undefined;
+    // `work` tells the handler to stop. Only the end of the handler aborts `renewals`.
+    const [work, renewals] = [scope([signal, this.nodes.closing.signal]), new AbortController()];
+    let lost: unknown;
+    const onCancel = () => {
+      isCancelled = true;
+      work.abort();
+    };
+    const onLoss = (error: unknown) => {
+      if (!renewals.signal.aborted) work.abort((lost ??= error));
+    };
+    const watchers = [this.keep(renewals.signal, onCancel).catch(onLoss), this.watch(renewals.signal).catch(onLoss)];
+    const [settled] = await Promise.allSettled([(async () => handler(work.signal))()]);
+    const outcome = isCancelled ? undefined : settled;
+    renewals.abort();
+    work.abort();
+    await Promise.all(watchers);
+    if (lost) throw lost;
+    return outcome;
+  }
+
+  /** Returns true if somebody has cancelled the task. */
+  async renew(signal?: AbortSignal): Promise<boolean> {
+    const asked = now();
+    const answer = await this.call("PUT", this.untilMs(1), signal);
+    this.start = asked;
+    return Boolean(answer.cancel);
+  }
+
+  /** Sends the token to any node, for at most `totalMs`. */
+  call(method: string, totalMs: number, signal?: AbortSignal) {
+    // Limit each attempt and each pause, so that there is time for further attempts.
+    const timeoutMs = Math.min(this.nodes.timeoutMs, DECISION_MS, Math.max(totalMs / 4, 1_000));
+    const call = request(method, this.path, { body: { token: this.token } });
+    return this.nodes.insist(call, timeoutMs, signal, totalMs, this.lengthMs / 10);
+  }
+
+  /** The time until this share of the lease has passed. */
+  untilMs(share: number): number {
+    return this.start + this.lengthMs * share - now();
+  }
+
+  private async begin(signal?: AbortSignal): Promise<boolean> {
+    // The lease began at some point after `asked`. If that was long ago, a renewal gives it a known start.
+    let isCancelled = false;
+    if (this.start - this.asked > this.lengthMs / 10) isCancelled = await this.renewOrLose(signal);
+    else this.start = this.asked;
+    this.check(STOP);
+    return isCancelled;
+  }
+
+  private async keep(signal: AbortSignal, onCancel: () => void): Promise<void> {
+    for (;;) {
+      await sleepUntil(() => this.untilMs(RENEW), signal);
+      if (signal.aborted) return;
+      if (await this.renewOrLose(signal)) onCancel();
+    }
+  }
+
+  /** The time limit of a renewal does not count a suspend. So this method watches the clock meanwhile. */
+  private async watch(signal: AbortSignal): Promise<void> {
+    while (!signal.aborted) {
+      await sleepUntil(() => this.untilMs(STOP), signal);
+      this.check(STOP);
+    }
+  }
+
+  private renewOrLose(signal?: AbortSignal): Promise<boolean> {
+    this.check(1);
+    return this.renew(signal).catch((error) => {
+      throw error instanceof FolkmootError ? this.lost(error.message) : error;
+    });
+  }
+
+  private check(share: number): void {
+    if (this.untilMs(share) <= 0) throw this.lost("no node renewed the lease in time");
+  }
+}
