@@ -47,7 +47,9 @@ class Task:
 
     async def fail(self, error: str, *, retry: bool = True) -> None:
         """Ends this attempt. With `retry`, the task returns to its queue if it has attempts left."""
-        await self._call("POST", "fail", {"token": self.token, "error": error[:ERROR_LEN_MAX], "retry": retry})
+        # A node refuses a lone surrogate. Python puts one into a file name that is not UTF-8.
+        error = error[:ERROR_LEN_MAX].encode(errors="replace").decode()
+        await self._call("POST", "fail", {"token": self.token, "error": error, "retry": retry})
 
     async def give_back(self, *, cancelled: bool = False) -> None:
         """Returns the task to its queue, and the attempt does not count. With `cancelled`, the task ends instead."""

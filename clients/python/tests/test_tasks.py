@@ -44,3 +44,14 @@ def test_a_cancelled_worker_keeps_its_task_during_the_cleanup(nodes: list[str]) 
             assert stolen == [None]
 
     asyncio.run(main())
+
+
+def test_a_failure_is_reported_without_a_lone_surrogate(nodes: list[str]) -> None:
+    async def main() -> None:
+        async with Client(nodes) as client, asyncio.timeout(20):
+            await client.queue("failing").push(1)
+            task = await client.queue("failing").claim()
+            assert task
+            await task.fail("no file \udcff")
+
+    asyncio.run(main())

@@ -60,8 +60,9 @@ export class Task<P = unknown> {
 
   /** Reports any JSON value. The client drops the report if no node accepts it within a third of the lease. */
   async progress(progress: unknown): Promise<void> {
+    const totalMs = Math.min(this.#lease.untilMs(1), this.#lease.lengthMs / 3);
     try {
-      await this.#call("POST", "progress", { progress }, Math.min(this.#lease.untilMs(1), this.#lease.lengthMs / 3));
+      await this.#call("POST", "progress", { progress }, undefined, totalMs);
     } catch (error) {
       if (!(error instanceof Unavailable)) throw error;
       this.#nodes.warn(`dropped a progress report: ${error.message}`);
@@ -73,30 +74,32 @@ export class Task<P = unknown> {
     return this.#lease.renew(signal);
   }
 
-  /** Reports that the task is done. Tries until a node accepts or refuses the report. */
-  async complete(result?: unknown): Promise<void> {
-    await this.#call("POST", "complete", { token: this.token, result });
+  /** Reports that the task is done. Tries until a node accepts or refuses the report, or until `signal` aborts. */
+  async complete(result?: unknown, options: { signal?: AbortSignal } = {}): Promise<void> {
+    checkOptions("complete", options, ["signal"]);
+    await this.#call("POST", "complete", { token: this.token, result }, options.signal);
   }
 
   /** Ends this attempt. With `retry`, the task returns to its queue if it has attempts left. */
-  async fail(error: string, options: { retry?: boolean } = {}): Promise<void> {
-    checkOptions("fail", options, ["retry"]);
-    const { retry = true } = options;
-    error = [...error].slice(0, ERROR_LENGTH_MAX).join("");
-    await this.#call("POST", "fail", { token: this.token, error, retry });
+  async fail(error: string, options: { retry?: boolean; signal?: AbortSignal } = {}): Promise<void> {
+    checkOptions("fail", options, ["retry", "signal"]);
+    const { retry = true, signal } = options;
+    // A node refuses half of a surrogate pair, as `slice` can leave it.
+    error = [...error].slice(0, ERROR_LENGTH_MAX).join("").replace(/\p{Surrogate}/gu, "\uFFFD");
+    await this.#call("POST", "fail", { token: this.token, error, retry }, signal);
   }
 
   /** Returns the task to its queue, and the attempt does not count. With `cancelled`, the task ends instead. */
-  async giveBack(options: { cancelled?: boolean } = {}): Promise<void> {
-    checkOptions("giveBack", options, ["cancelled"]);
-    const { cancelled = false } = options;
-    await this.#call("DELETE", "claim", { token: this.token, cancelled });
+  async giveBack(options: { cancelled?: boolean; signal?: AbortSignal } = {}): Promise<void> {
+    checkOptions("giveBack", options, ["cancelled", "signal"]);
+    const { cancelled = false, signal } = options;
+    await this.#call("DELETE", "claim", { token: this.token, cancelled }, signal);
   }
 
-  #call(method: string, action: string, body: object, totalMs?: number) {
+  #call(method: string, action: string, body: object, signal?: AbortSignal, totalMs?: number) {
     // A node that hangs must leave enough of the lease to ask another node.
     const timeoutMs = Math.min(this.#nodes.timeoutMs, Math.max(this.#lease.lengthMs / 4, 1_000));
-    return this.#nodes.insist(request(method, `${this.#path}/${action}`, { body }), timeoutMs, undefined, totalMs);
+    return this.#nodes.insist(request(method, `${this.#path}/${action}`, { body }), timeoutMs, signal, totalMs);
   }
 }
 
@@ -158,19 +161,19 @@ export class Queue<P = unknown> {
     const result = await Task.leaseOf(task).guard((signal) => handler(task, signal), life);
     // If the worker stops, its task returns to the queue when the lease ends.
     if (life.aborted) return;
-    if (!result) return task.giveBack({ cancelled: true });
+    if (!result) return task.giveBack({ cancelled: true, signal: life });
     try {
-      if (result.status === "fulfilled") return await task.complete(result.value);
+      if (result.status === "fulfilled") return await task.complete(result.value, { signal: life });
     } catch (error) {
       const isBad = error instanceof Refused ? [400, 413, 422].includes(error.status) : error instanceof TypeError;
       if (!isBad) throw error;
-      return this.#fail(task, `cannot store the result: ${error}`);
+      return this.#fail(task, `cannot store the result: ${error}`, life);
     }
-    await this.#fail(task, String(result.reason));
+    await this.#fail(task, String(result.reason), life);
   }
 
-  #fail(task: Task<P>, error: string): Promise<void> {
+  #fail(task: Task<P>, error: string, signal: AbortSignal): Promise<void> {
     this.#nodes.warn(`the task ${task.id} failed: ${error}`);
-    return task.fail(error);
+    return task.fail(error, { signal });
   }
 }

@@ -113,6 +113,34 @@ test("a cancelled task is renewed during the cleanup, and then given back", LIMI
   assert.deepEqual(sent, ["POST", "PUT", "PUT", "DELETE"]);
 });
 
+test("a worker stops while no node takes its report", LIMIT, async (t) => {
+  const step = wallClock(t);
+  const handlers = {
+    complete: () => 1,
+    "bad result": () => NaN,
+    fail: assert.fail,
+    cancel: (_, signal) => (step(leaseMs / 2), once(signal, "abort")),
+  };
+  for (const [name, handler] of Object.entries(handlers)) {
+    const stop = new AbortController();
+    let requests = 0;
+    const hangsAtReport = (method) => method !== "PUT" && ++requests > 1 && (stop.abort(), true);
+    await STOPPABLE.task(fake(t, hangsAtReport, name === "cancel"), handler, stop.signal);
+    assert.equal(requests, 2, name);
+  }
+});
+
+test("a failure is reported without half of a surrogate pair", async () => {
+  let sent;
+  async function fetch(_url, { body }) {
+    sent = await new Response(body).json();
+    return Response.json({ token: 7, task: { id: "t" } });
+  }
+  const task = await new Client({ nodes: "http://127.0.0.1:1" }, { fetch }).queue("q").claim();
+  await task.fail("😀😀".slice(0, 3));
+  assert.equal(sent.error, "😀\uFFFD");
+});
+
 test("a worker renews a late claim before it starts", LIMIT, async (t) => {
   const step = wallClock(t);
   for (const [claimMs, expected] of [[0, ["POST"]], [HOUR_MS, ["POST", "PUT"]]]) {
