@@ -181,3 +181,27 @@ impl From<CacheError> for Problem {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use serde_json::json;
+
+    use crate::api::server::Server;
+    use crate::domain::cache::{Key, Lookup};
+
+    #[tokio::test]
+    async fn a_lookup_answers_full_if_no_lease_is_left() {
+        let server = Server::start().await;
+        for n in 0..4_096 {
+            let key = Key::new("search", &n.to_string()).unwrap();
+            assert!(matches!(server.node.cache().try_lookup(&key, Duration::from_secs(600)), Some(Lookup::Fill(_))));
+        }
+        for (key, wait_ms, state) in [("other", 10_000, "full"), ("0", 0, "busy")] {
+            let answer =
+                server.json("POST", "/v1/cache/search/lookup", json!({ "key": key, "wait_ms": wait_ms })).await;
+            assert_eq!(answer.value(), json!({ "state": state }));
+        }
+    }
+}

@@ -113,7 +113,7 @@ pub(super) async fn read_body(api: &str, mut response: Response) -> Result<Vec<u
     let mut body = Vec::new();
     while let Some(chunk) = response.chunk().await.map_err(|error| failure(api, &error))? {
         if body.len() + chunk.len() > ANSWER_BYTES_MAX {
-            return Err(Error::Answer { api: api.to_owned(), cause: format!("it is over {ANSWER_BYTES_MAX} bytes") });
+            return Err(Error::TooLarge(format!("the answer of {api} is over {} MiB", ANSWER_BYTES_MAX >> 20)));
         }
         body.extend_from_slice(&chunk);
     }

@@ -36,6 +36,9 @@ pub enum Error {
     /// The answer does not have the expected form.
     #[error("cannot understand the answer of {api}: {cause}. Do the node and this command have the same version?")]
     Answer { api: String, cause: String },
+    /// The answer to a read, or an event of a watch, is larger than this client accepts.
+    #[error("{0}")]
+    TooLarge(String),
 }
 
 impl Error {
@@ -86,7 +89,7 @@ pub enum SessionError {
     /// The write was not queued, and will not be sent.
     #[error("the write was not queued, because the queue holds at most {writes_max} writes and {bytes_max} bytes")]
     QueueFull { writes_max: usize, bytes_max: usize },
-    /// A name, or the answer to a read, is malformed. Nothing was changed.
+    /// A name, or the answer to a read, is malformed or too large. Nothing was changed.
     #[error("{0}")]
     Invalid(String),
 }
@@ -106,6 +109,10 @@ impl SessionError {
         }
     }
 
+    pub(super) fn is_behind(&self) -> bool {
+        self.code() == Some("behind")
+    }
+
     /// The message without its advice.
     pub(super) fn cause(self) -> String {
         if let Self::OutcomeUnknown(cause) = self { cause } else { self.to_string() }
@@ -121,7 +128,9 @@ impl From<Error> for SessionError {
             Error::Refused(_) | Error::Answer { .. } => Self::OutcomeUnknown(error.to_string()),
             Error::Unreachable { .. } => Self::Unavailable(error.to_string()),
             Error::Untrusted { .. } => Self::Untrusted(error.to_string()),
-            Error::Address(_) | Error::Name(_) | Error::Setup(_) => Self::Invalid(error.to_string()),
+            Error::Address(_) | Error::Name(_) | Error::Setup(_) | Error::TooLarge(_) => {
+                Self::Invalid(error.to_string())
+            }
         }
     }
 }

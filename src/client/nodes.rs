@@ -51,7 +51,7 @@ impl Nodes {
     }
 
     pub fn retry(&self) -> Retry {
-        Retry::new(self.options.backoff, self.clients.len())
+        Retry::new(self.options, self.clients.len())
     }
 
     pub async fn closed(&self) {
@@ -59,8 +59,7 @@ impl Nodes {
     }
 
     /// Returns the node after `node`. New requests start there too.
-    pub fn leave(&self, node: usize, error: &SessionError) -> usize {
-        self.seen.lock().failed(error, self.options.failover_wait);
+    pub fn leave(&self, node: usize) -> usize {
         let following = (node + 1) % self.clients.len();
         let _ = self.current.compare_exchange(node, following, Ordering::Relaxed, Ordering::Relaxed);
         following
@@ -80,7 +79,7 @@ impl Nodes {
             return Err(SessionError::Unavailable("the session is closed".to_owned()));
         }
         // Allow one extra attempt, because the first may fail on an idle connection that is broken.
-        let (mut node, mut repeats) = (self.current(), self.clients.len());
+        let (mut node, mut failures, mut is_any_behind) = (self.current(), 0, false);
         loop {
             let error = match self.send(node, request, self.clock()).await {
                 Err(SessionError::OutcomeUnknown(cause)) if is_read(&request.method, &request.path) => {
@@ -89,11 +88,17 @@ impl Nodes {
                 Err(error) if error.is_temporary() => error,
                 result => return result.inspect(|_| self.seen.lock().succeeded(None)),
             };
-            node = self.leave(node, &error);
-            if repeats == 0 || matches!(error, SessionError::OutcomeUnknown(_)) {
+            (node, failures) = (self.leave(node), failures + 1);
+            is_any_behind |= error.is_behind();
+            if matches!(error, SessionError::OutcomeUnknown(_)) {
                 return Err(error);
             }
-            repeats -= 1;
+            if failures > self.clients.len() {
+                if !(is_any_behind && self.seen.lock().forgets_clock(self.options.failover_wait)) {
+                    return Err(error);
+                }
+                (failures, is_any_behind) = (0, false);
+            }
         }
     }
 
@@ -102,5 +107,49 @@ impl Nodes {
         let probe = Request::get("/healthz".to_owned());
         let probes: Vec<_> = (0..self.clients.len()).map(|node| self.send(node, &probe, None)).collect();
         join_all(probes).await.iter().any(Result::is_ok)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::AtomicBool;
+    use std::time::Duration;
+
+    use axum::http::{HeaderMap, StatusCode};
+    use axum::{Router, routing::any};
+
+    use super::*;
+    use crate::client::http::tests::serve;
+    use crate::client::writes::Writes;
+
+    /// A node that answers with its number. Only node 2 has the data of the clock.
+    async fn node(number: usize, is_lost: Arc<AtomicBool>) -> Client {
+        let answer = move |headers: HeaderMap| async move {
+            let code = match number {
+                2 if is_lost.load(Ordering::Relaxed) => "busy",
+                0 | 1 if headers.contains_key("folkmoot-clock") => "behind",
+                _ => return (StatusCode::OK, number.to_string()),
+            };
+            (StatusCode::SERVICE_UNAVAILABLE, format!(r#"{{"type":"urn:folkmoot:problem:{code}","title":"No"}}"#))
+        };
+        serve(Router::new().route("/x", any(answer))).await
+    }
+
+    #[tokio::test]
+    async fn the_clock_is_forgotten_only_after_each_node_has_failed() {
+        let is_lost = Arc::new(AtomicBool::new(false));
+        let clients = join_all((0..3).map(|number| node(number, is_lost.clone()))).await;
+        let options = SessionOptions { failover_wait: Duration::ZERO, ..SessionOptions::default() };
+        for (is_write, lost) in [(false, false), (false, true), (true, false), (true, true)] {
+            is_lost.store(lost, Ordering::Relaxed);
+            let (nodes, request) = (Arc::new(Nodes::new(clients.clone(), options)), Request::get("/x".to_owned()));
+            nodes.seen.lock().succeeded(Some("new".to_owned()));
+            let number: usize = match is_write {
+                true => Writes::start(nodes).add(Request { method: Method::PUT, ..request }).unwrap().await.unwrap(),
+                false => serde_json::from_slice(&nodes.ask(&request).await.unwrap().body).unwrap(),
+            };
+            assert_eq!(number == 2, !lost, "is_write: {is_write}");
+        }
     }
 }

@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use super::SessionError;
+use parking_lot::Mutex;
+
+use super::{SessionError, SessionOptions};
 
 /// The pauses between attempts. Each pause is shortened at random by up to a half.
 #[derive(Debug, Clone, Copy)]
@@ -20,27 +22,35 @@ impl Default for Backoff {
 
 /// The failed attempts of one operation. It tries each node once, and then pauses.
 pub(super) struct Retry {
-    backoff: Backoff,
+    options: SessionOptions,
     nodes: usize,
     pause: Duration,
     /// The failures since the last pause, and how many of them were refused certificates.
     failures: usize,
     untrusted: usize,
+    is_any_behind: bool,
 }
 
 impl Retry {
-    pub fn new(backoff: Backoff, nodes: usize) -> Self {
-        Self { backoff, nodes, pause: backoff.first.min(backoff.max), failures: 0, untrusted: 0 }
+    pub fn new(options: SessionOptions, nodes: usize) -> Self {
+        let pause = options.backoff.first.min(options.backoff.max);
+        Self { options, nodes, pause, failures: 0, untrusted: 0, is_any_behind: false }
     }
 
     /// Waits until the next attempt is due. Returns the error if waiting cannot help.
-    pub async fn after(&mut self, error: SessionError) -> Result<(), SessionError> {
+    pub async fn after(&mut self, error: SessionError, seen: &Mutex<Seen>) -> Result<(), SessionError> {
         self.failures += 1;
         self.untrusted += usize::from(matches!(error, SessionError::Untrusted(_)));
+        self.is_any_behind |= error.is_behind();
         if !error.is_temporary() || self.untrusted == self.nodes {
             return Err(error);
         }
-        if self.failures == self.nodes {
+        if self.failures < self.nodes {
+            return Ok(());
+        }
+        if self.is_any_behind && seen.lock().forgets_clock(self.options.failover_wait) {
+            *self = Self::new(self.options, self.nodes);
+        } else {
             self.pause(&error).await;
         }
         Ok(())
@@ -49,9 +59,9 @@ impl Retry {
     pub async fn pause(&mut self, error: &SessionError) {
         // The jitter keeps clients from returning to a restarted node all at once.
         let pause = self.pause.mul_f64(rand::random_range(0.5..=1.0));
-        let Backoff { factor, max, .. } = self.backoff;
+        let Backoff { factor, max, .. } = self.options.backoff;
         self.pause = Duration::try_from_secs_f64(self.pause.as_secs_f64() * factor).unwrap_or(max).min(max);
-        (self.failures, self.untrusted) = (0, 0);
+        (self.failures, self.untrusted, self.is_any_behind) = (0, 0, false);
         tracing::warn!(%error, "trying again in {pause:.1?}");
         tokio::time::sleep(pause).await;
     }
@@ -70,12 +80,15 @@ impl Seen {
     }
 
     /// Forgets the clock if the nodes stay behind. The only node that has this data may be lost forever.
-    pub fn failed(&mut self, error: &SessionError, failover_wait: Duration) {
-        if error.code() == Some("behind")
-            && self.behind_since.get_or_insert_with(Instant::now).elapsed() >= failover_wait
-        {
-            tracing::warn!("no reachable node has the latest data of this client: continuing with older data");
-            *self = Self::default();
+    ///
+    /// Call this only after each node has failed, and one of them with `behind`. Otherwise the next node may have the
+    /// data.
+    pub fn forgets_clock(&mut self, failover_wait: Duration) -> bool {
+        if self.clock.is_none() || self.behind_since.get_or_insert_with(Instant::now).elapsed() < failover_wait {
+            return false;
         }
+        tracing::warn!("no reachable node has the latest data of this client: continuing with older data");
+        *self = Self::default();
+        true
     }
 }

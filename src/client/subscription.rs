@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{SinkExt, StreamExt};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 use tokio_tungstenite::WebSocketStream;
@@ -65,8 +66,8 @@ fn translate(held: &mut Held, frame: Value) -> Result<Vec<Event>, SessionError> 
 }
 
 pub(super) fn events(nodes: Arc<Nodes>, subscribe: Subscribe) -> Subscription<Value> {
-    let (node, retry, mut seen) = (nodes.current(), nodes.retry(), Seen::default());
-    seen.succeeded(subscribe.clock.clone().or_else(|| nodes.clock()));
+    let (node, retry, seen) = (nodes.current(), nodes.retry(), Mutex::<Seen>::default());
+    seen.lock().succeeded(subscribe.clock.clone().or_else(|| nodes.clock()));
     let subscribe = Subscribe { sub: "s".to_owned(), ..subscribe };
     let mut reader = Reader { nodes: nodes.clone(), subscribe, node, retry, seen, socket: None, is_subscribed: false };
     let events = async_stream::try_stream! {
@@ -82,7 +83,7 @@ struct Reader {
     subscribe: Subscribe,
     node: usize,
     retry: Retry,
-    seen: Seen,
+    seen: Mutex<Seen>,
     socket: Option<Socket>,
     is_subscribed: bool,
 }
@@ -100,9 +101,8 @@ impl Reader {
                 self.retry = self.nodes.retry();
                 self.retry.pause(&error).await;
             } else {
-                self.seen.failed(&error, self.nodes.options.failover_wait);
                 self.node = (self.node + 1) % self.nodes.clients.len();
-                self.retry.after(error).await?;
+                self.retry.after(error, &self.seen).await?;
             }
         }
     }
@@ -111,7 +111,7 @@ impl Reader {
         let socket = match &mut self.socket {
             Some(socket) => socket,
             none => {
-                let subscribe = Subscribe { clock: self.seen.clock.clone(), ..self.subscribe.clone() };
+                let subscribe = Subscribe { clock: self.seen.get_mut().clock.clone(), ..self.subscribe.clone() };
                 none.insert(Socket::open(&self.nodes.clients[self.node], subscribe).await?)
             }
         };
@@ -120,7 +120,7 @@ impl Reader {
             match frame["type"].as_str() {
                 Some("subscribed") => {
                     self.is_subscribed = true;
-                    self.seen.succeeded(None);
+                    self.seen.get_mut().succeeded(None);
                 }
                 Some("error") => {
                     let problem: Problem = serde_json::from_value(frame["problem"].clone()).map_err(malformed)?;
@@ -128,7 +128,7 @@ impl Reader {
                 }
                 Some("event") => {
                     self.subscribe.since = frame["position"].as_str().map(str::to_owned);
-                    self.seen.succeeded(frame["clock"].as_str().map(str::to_owned));
+                    self.seen.get_mut().succeeded(frame["clock"].as_str().map(str::to_owned));
                     socket.unacknowledged = frame["seq"].as_u64();
                     return Ok(frame);
                 }

@@ -9,11 +9,13 @@ use serde_json::{Map, Value};
 use super::address::query;
 use super::resync::Held;
 use super::{Client, Error};
-use crate::contract::{Coverage, DocumentDeleted, DocumentPut, Event, Replay};
+use crate::contract::{Coverage, DocumentDeleted, DocumentPut, EVENT_BYTES_MAX, Event, Replay, event_too_large};
 
 /// A watch gives up after this many failures in a row, which takes about a minute.
 const RECONNECTS_MAX: u32 = 12;
 const BACKOFF_MAX: Duration = Duration::from_secs(8);
+/// The error about an event that is too large quotes this much of it.
+const QUOTED_BYTES: usize = 120;
 
 /// The changes to watch.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -153,7 +155,7 @@ impl Watch {
         let ended =
             || Error::NoAnswer { api: api.to_owned(), cause: String::from("the stream ended"), is_write: false };
         let bytes = self.client.next(response).await?.ok_or_else(ended)?;
-        self.ready.extend(parser.feed(&bytes).map_err(|cause| self.client.malformed(cause))?);
+        self.ready.extend(parser.feed(&bytes).map_err(Error::TooLarge)?);
         Ok(())
     }
 
@@ -192,9 +194,6 @@ impl Message {
     }
 }
 
-/// The maximum size of an event. A larger event means that the stream is broken or hostile.
-const EVENT_BYTES_MAX: usize = 16 << 20;
-
 /// Turns the bytes of an event stream into messages (WHATWG HTML, "Server-sent events"). The bytes can arrive in chunks
 /// of any size.
 #[derive(Debug, Default)]
@@ -214,7 +213,9 @@ impl Parser {
                 self.line.push(byte);
                 self.bytes += 1;
                 if self.bytes > EVENT_BYTES_MAX {
-                    return Err(format!("an event is over {EVENT_BYTES_MAX} bytes"));
+                    // The data of an event begins with the name of its document.
+                    let start = String::from_utf8_lossy(&self.line[..self.line.len().min(QUOTED_BYTES)]);
+                    return Err(event_too_large(&format!("that begins with `{start}`")));
                 }
                 continue;
             }
@@ -340,11 +341,12 @@ mod tests {
         }
     }
 
-    #[test]
-    fn an_event_without_an_end_is_refused_at_the_bound() {
-        let mut parser = Parser::default();
-        let piece = vec![b'x'; 1 << 20];
-        assert!((0..17).any(|_| parser.feed(&piece).is_err()));
+    #[tokio::test]
+    async fn an_event_over_the_bound_ends_the_watch_and_names_its_document() {
+        let endless = || async { format!(r#"data: {{"id":"huge","fields":"{}"#, "x".repeat(EVENT_BYTES_MAX)) };
+        let client = serve(Router::new().route("/v1/watch", get(endless))).await;
+        let error = client.watch(WatchOptions::default()).next().await.unwrap_err().to_string();
+        assert!(error.contains("huge") && error.contains("16 MiB") && !error.contains("version"), "{error}");
     }
 
     #[test]

@@ -119,8 +119,8 @@ async fn deliver(nodes: &Nodes, request: &Request) -> Outcome {
         match nodes.send(node, request, nodes.clock()).await {
             Err(SessionError::OutcomeUnknown(_)) => return repeat(nodes, node, request).await,
             Err(error) if error.is_temporary() => {
-                node = nodes.leave(node, &error);
-                retry.after(error).await?;
+                node = nodes.leave(node);
+                retry.after(error, &nodes.seen).await?;
             }
             outcome => return outcome,
         }
@@ -147,7 +147,6 @@ async fn repeat(nodes: &Nodes, node: usize, request: &Request) -> Outcome {
             break error.cause();
         }
     };
-    let error = SessionError::OutcomeUnknown(format!("{} has not confirmed it: {cause}", nodes.clients[node].api()));
-    nodes.leave(node, &error);
-    Err(error)
+    nodes.leave(node);
+    Err(SessionError::OutcomeUnknown(format!("{} has not confirmed it: {cause}", nodes.clients[node].api())))
 }

@@ -5,6 +5,19 @@ use serde::{Deserialize, Serialize};
 
 use super::{Coverage, Document, Time};
 
+/// The largest event of a WebSocket, and of a watch of the client. A document can be larger. Keep this below 32 MiB:
+/// Python's library `websockets` accepts only 4,096 fragments.
+pub const EVENT_BYTES_MAX: usize = 16 << 20;
+
+/// The message for an event over [`EVENT_BYTES_MAX`].
+pub fn event_too_large(document: &str) -> String {
+    format!(
+        "the document {document} is too large for an event, which can have {} MiB of JSON. Make the document smaller, \
+         or leave it out with a filter",
+        EVENT_BYTES_MAX >> 20
+    )
+}
+
 /// An event of a watch. In the stream, `event` is the name of the event, and the other fields are its data. The stream
 /// has two more kinds of events. `ready` gives the `position` where the stream begins. `gap` ends the stream if changes
 /// were lost.

@@ -103,7 +103,7 @@ impl Error {
             Self::Client(client::Error::Untrusted { .. }) | Self::Node(RunError::Denied(_)) => 6,
             Self::Tampered(_) | Self::Node(RunError::Integrity(_)) => 8,
             Self::Oracle(_) => 9,
-            Self::Client(client::Error::Setup(_) | client::Error::Answer { .. })
+            Self::Client(client::Error::Setup(_) | client::Error::Answer { .. } | client::Error::TooLarge(_))
             | Self::Node(RunError::Failed(_))
             | Self::Failed(_)
             | Self::Stdout(_) => 1,

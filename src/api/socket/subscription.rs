@@ -18,7 +18,7 @@ use crate::api::problem::{Kind, Problem};
 use crate::api::room::Place;
 use crate::api::serve::Api;
 use crate::api::wire;
-use crate::contract::{ServerFrame, Subscribe, SubscriptionEvent};
+use crate::contract::{EVENT_BYTES_MAX, ServerFrame, Subscribe, SubscriptionEvent, event_too_large};
 use crate::node::Token;
 
 /// How long a new subscription waits for its `clock`. The wait delays the other subscriptions of the connection.
@@ -149,9 +149,19 @@ impl Subscription {
         self.state_events.count(&event);
         // The clock is read after the event, so it covers the event.
         let (position, clock) = (event.position().to_owned(), self.subscriber.api.node.token().to_string());
-        let mut text = wire::text(&ServerFrame::Event { seq: 0, sub: self.sub.clone(), clock, event: Box::new(event) });
+        let frame = ServerFrame::Event { seq: 0, sub: self.sub.clone(), clock, event: Box::new(event) };
+        let mut text = wire::text(&frame);
         // Leave room for the digits of `seq`, and no more.
-        text.shrink_to(text.len() + 20);
+        let len = text.len() + 20;
+        // Some libraries drop the connection at a huge message, and hide the reason. Their client would never stop.
+        if len > EVENT_BYTES_MAX
+            && let ServerFrame::Event { event, .. } = frame
+            && let SubscriptionEvent::Enter(put) | SubscriptionEvent::Update(put) = *event
+        {
+            let name = format!("{}/{}", put.collection, put.document.id);
+            return Err(Problem::new(Kind::BodyTooLarge, event_too_large(&name)));
+        }
+        text.shrink_to(len);
         Ok((position, text))
     }
 

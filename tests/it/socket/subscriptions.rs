@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use folkmoot::client::{Change, Client};
+use futures::StreamExt;
 use serde_json::{Value, json};
 
 use super::peer::{Peer, docs, fill, since, summary_shows};
@@ -134,6 +136,22 @@ async fn conflicts_and_alerts_follow_a_partition_and_a_clock_refuses_a_node_that
     cluster.0.agree().await;
     elsewhere.subscribe(since(&conflicts, &peer.position)).await;
     elsewhere.expect(&["gap", &second, "synced"]).await;
+}
+
+#[tokio::test]
+async fn a_document_over_the_limit_ends_a_subscription_with_a_final_error() {
+    let cluster = Cluster::start(1).await;
+    // A control character takes six bytes in JSON. So each field has 6 MB.
+    let (http, text) = (&cluster[0].http, "\u{1}".repeat(1_000_000));
+    http.put("large/a", json!({ "a": text })).await.ok();
+    http.ops("large/a", json!([{ "field": "b", "set": text }])).await.ok();
+    let session = Client::new(&cluster[0].ready.api).unwrap().session(Default::default());
+    let mut changes = session.subscribe("large", None);
+    assert!(matches!(changes.next().await, Some(Ok(Change::Enter(_)))));
+    assert!(matches!(changes.next().await, Some(Ok(Change::Synced))));
+    http.ops("large/a", json!([{ "field": "c", "set": text }])).await.ok();
+    let error = changes.next().await.unwrap().map(drop).unwrap_err();
+    assert!(error.code() == Some("body-too-large") && error.to_string().contains("large/a"), "{error}");
 }
 
 /// Together, the events exceed the memory of a connection. So the node drops some, and builds them again.
