@@ -50,7 +50,7 @@ impl ApiArg {
         if let Some(api) = self.url.clone().or_else(|| variable("FOLKMOOT_API")) {
             target.addresses = vec![public("--api or FOLKMOOT_API", &api)?.to_owned()];
         }
-        if let Some(token) = variable("FOLKMOOT_TOKEN") {
+        if let Some(token) = credential("FOLKMOOT_TOKEN")? {
             if ClientString::resembles(&token) {
                 return Err(Error::Usage("FOLKMOOT_TOKEN has a client string: put it in FOLKMOOT_CONNECT".to_owned()));
             }
@@ -70,13 +70,13 @@ impl ApiArg {
 
     /// False if the requests go to the node on this host, without a token.
     pub fn names_node(&self) -> bool {
-        self.names_address() || variable("FOLKMOOT_TOKEN").is_some()
+        self.names_address() || std::env::var_os("FOLKMOOT_TOKEN").is_some()
     }
 
     /// False if the settings of the node on this host give the address.
     pub fn names_address(&self) -> bool {
-        let variables = ["FOLKMOOT_API", "FOLKMOOT_CONNECT"];
-        self.url.is_some() || self.connect_file.is_some() || variables.into_iter().any(|name| variable(name).is_some())
+        let has_variable = variable("FOLKMOOT_API").is_some() || std::env::var_os("FOLKMOOT_CONNECT").is_some();
+        self.url.is_some() || self.connect_file.is_some() || has_variable
     }
 
     /// The flags that were given, each with its value.
@@ -88,12 +88,23 @@ impl ApiArg {
     }
 
     fn client_string(&self) -> Result<Option<ClientString>, Error> {
-        let (origin, text) = match (&self.connect_file, variable("FOLKMOOT_CONNECT")) {
+        let (origin, text) = match (&self.connect_file, credential("FOLKMOOT_CONNECT")) {
             (Some(path), _) => (public("--connect-file", &path.to_string_lossy())?.to_owned(), read(path)?),
-            (None, Some(text)) => ("FOLKMOOT_CONNECT".to_owned(), text),
-            (None, None) => return Ok(None),
+            (None, Ok(Some(text))) => ("FOLKMOOT_CONNECT".to_owned(), text),
+            (None, Ok(None)) => return Ok(None),
+            (None, Err(error)) => return Err(error),
         };
         text.parse().map(Some).map_err(|error| Error::Usage(format!("{origin}: {error}")))
+    }
+}
+
+/// Without a credential, a command on the node's host is an admin. So a credential that failed to load must not pass.
+fn credential(name: &str) -> Result<Option<String>, Error> {
+    match variable(name) {
+        None if std::env::var_os(name).is_some() => {
+            Err(Error::Usage(format!("{name} is set, but empty: give it a value, or unset it")))
+        }
+        value => Ok(value),
     }
 }
 

@@ -165,6 +165,8 @@ async fn a_secret_in_the_wrong_place_is_refused_and_not_printed() {
         (&["status", "--ca-file", &string], ("A", ""), "FOLKMOOT_CONNECT"),
         (&["status"], ("FOLKMOOT_API", &*string), "FOLKMOOT_CONNECT"),
         (&["status"], ("FOLKMOOT_TOKEN", &string), "FOLKMOOT_CONNECT"),
+        (&["status"], ("FOLKMOOT_TOKEN", ""), "FOLKMOOT_TOKEN is set, but empty"),
+        (&["status"], ("FOLKMOOT_CONNECT", ""), "FOLKMOOT_CONNECT is set, but empty"),
         (&["status"], ("FOLKMOOT_CONNECT", &token), "not a client string"),
         (&["status"], ("FOLKMOOT_CONNECT", &string[..60]), "damaged"),
         (&["config", "show", "--api", &string], ("A", ""), "not a secret"),
