@@ -80,7 +80,7 @@ async fn list(ask: Ask) -> Outcome<contract::Conflicts> {
     };
     let limit = ask.params.limit();
     let behind = !ask.node.judged(JUDGED_WAIT).await;
-    let (items, next) = ask.node.conflicts_of(|name| ask.caller.has_collection_of(name), &filter, limit);
+    let (items, next) = ask.node.conflicts_of(|sources| ask.caller.may_see(sources), &filter, limit);
     let items = items.into_iter().map(contract::Conflict::from).collect();
     Ok(contract::Conflicts { items, next, behind })
 }
@@ -93,10 +93,10 @@ async fn read(ask: Ask) -> Outcome<contract::Conflict> {
 /// The conflict that the path names, if the caller may see it.
 fn named(ask: &Ask) -> Outcome<Conflict> {
     let id = ask.name();
-    match ask.node.conflict(id) {
-        Some(conflict) if ask.caller.has_collection_of(&conflict.document) => Ok(conflict),
+    match ask.node.conflict_with_sources(id) {
+        Some((conflict, sources)) if ask.caller.may_see(&sources) => Ok(conflict),
         // This error quotes the document `conflicts/<id>`.
-        None if ask.caller.has_collection_of(NOTES) => Err(ask.node.missing_conflict(id).into()),
+        None if ask.caller.has_collection(NOTES) => Err(ask.node.missing_conflict(id).into()),
         _ => Err(ResolveError::NotFound(id.to_owned()).into()),
     }
 }

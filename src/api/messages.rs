@@ -110,10 +110,10 @@ pub(super) fn position(since: Option<&str>) -> Outcome<Position> {
     })
 }
 
-/// If a message quotes a conflict or knowledge, its reader needs access to the whole collection of that document.
+/// Skips the messages that quote a conflict or knowledge that the caller may not see.
 pub(super) fn for_caller(node: &Node, caller: &Caller) -> Messages {
     let caller = caller.clone();
-    node.messages().limited_to(move |document| caller.has_collection_of(document))
+    node.messages().limited_to(move |sources| caller.may_see(sources))
 }
 
 pub(super) fn check_sender(caller: &Caller, task: Option<&str>, to: &Recipient) -> Outcome<()> {

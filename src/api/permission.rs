@@ -9,11 +9,10 @@ use super::caller::{Caller, no_token};
 use super::problem::{Kind, Problem};
 use crate::contract::{Role, Scope};
 use crate::document::Address;
-use crate::document::address::collection_of;
 use crate::domain::{cache, capacity, services, tasks, vms, workers};
 use crate::history::archive::Selection;
 use crate::node::access::is_system;
-use crate::node::knowledge;
+use crate::node::{DataSources, knowledge};
 
 /// Tokens name a lock as `locks/NAME`, unless the lock has the name of a document. This name also covers its runs.
 const LOCKS: &str = crate::domain::runs::COLLECTION;
@@ -124,10 +123,16 @@ impl Caller {
         self.allows(name, |scope| scope.has_document(name))
     }
 
-    /// True if the caller has the whole collection of a document. A conflict can involve other documents of its
-    /// collection.
-    pub fn has_collection_of(&self, name: &str) -> bool {
-        self.has_all(&format!("{}/", collection_of(name)))
+    /// Decides who sees a conflict, its events, and a message that quotes a conflict or knowledge. The caller needs
+    /// the whole of each collection, because the data can come from any of its documents.
+    ///
+    /// Hiding only the cause is not enough. A writer could find a hidden sum by testing which limits break the rule.
+    pub fn may_see(&self, sources: &DataSources) -> bool {
+        sources.collections().all(|collection| self.has_collection(collection))
+    }
+
+    pub fn has_collection(&self, collection: &str) -> bool {
+        self.has_all(&format!("{collection}/"))
     }
 
     fn has_all(&self, prefix: &str) -> bool {

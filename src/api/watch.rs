@@ -72,6 +72,8 @@ const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 /// If nothing changes for this long, the stream sends a comment. The comment keeps proxies from closing the stream. It
 /// also lets the server detect dead clients.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
+/// A stream without events checks its token this often. A replay can work for a long time without an event.
+const TOKEN_CHECK_PAUSE: Duration = Duration::from_secs(5);
 /// If no memory is free for a large event, the stream waits this long and then tries again.
 const ROOM_PAUSE: Duration = Duration::from_millis(250);
 
@@ -114,6 +116,10 @@ async fn watch(ask: Ask) -> Outcome {
             let event = tokio::select! {
                 () = sender.closed() => return,
                 event = events.next() => event,
+                () = tokio::time::sleep(TOKEN_CHECK_PAUSE) => match caller.check_current(&node) {
+                    Ok(()) => continue,
+                    Err(_) => return,
+                },
             };
             let Some(event) = event.filter(|_| caller.check_current(&node).is_ok()) else { return };
             if sender.send(event).await.is_err() {
@@ -135,14 +141,14 @@ async fn after_replay(
     start: Position,
     live: BoxStream<'static, Bytes>,
 ) -> Outcome<BoxStream<'static, Bytes>> {
-    let (changes, coverage) = ask.node.replay(ask.params.text(&PREFIX).unwrap_or(""), from).await?;
     let (room, stopping, caller) = (ask.api.rooms.events.clone(), ask.api.stopping.clone(), ask.caller.clone());
+    let prefix = ask.params.text(&PREFIX).unwrap_or("");
+    let (changes, coverage) = ask.node.replay_of(move |name| caller.has_document(name), prefix, from).await?;
     let events = async_stream::stream! {
         // With an `id`, a browser would skip the rest of the replay when it reconnects.
         yield Bytes::from(named("replay", None, &Replay { coverage, position: start.to_string() }));
         for await change in changes {
             let event = match change {
-                Ok(change) if !caller.has_document(change.address.as_str()) => continue,
                 Ok(PastChange { at, address, document }) => event(&address, document, None, Some(at)),
                 Err(error) => {
                     yield Bytes::from(named("gap", None, &json!({ "detail": error.to_string() })));
@@ -208,15 +214,17 @@ impl Subject {
         let start = since.unwrap_or_else(|| self.node.newest_position());
         let caller = self.caller.clone();
         let format = move |told| match told {
-            WatchEvent::Change(Change { position, address, document }) => caller
-                .has_document(address.as_str())
-                .then(|| (position, event(&address, document, Some(position), None))),
-            WatchEvent::Conflict { position, note, ended } => {
+            WatchEvent::Change(Change { position, address, document }) => {
+                Some((position, event(&address, document, Some(position), None)))
+            }
+            WatchEvent::Conflict { position, note, sources, ended } => {
                 let name = if ended { "conflict-ended" } else { "conflict" };
-                caller.has_collection_of(&note.document).then(|| (position, named(name, Some(position), &note)))
+                caller.may_see(&sources).then(|| (position, named(name, Some(position), &note)))
             }
         };
-        let changes = self.node.watch_all(&self.prefix, Some(start), self.conflicts)?;
+        let caller = self.caller.clone();
+        let is_wanted = move |name: &str| caller.has_document(name);
+        let changes = self.node.watch_of(is_wanted, &self.prefix, Some(start), self.conflicts)?;
         let changes = changes.filter_map(move |told| std::future::ready(format(told).map(Ok)));
         Ok((start, changes.chain(futures::stream::once(async { Err(too_slow()) })).boxed()))
     }

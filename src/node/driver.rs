@@ -208,12 +208,12 @@ impl Inner {
                 tracing::info!(peer = %peer.short(), cells, bytes, complete, took_ms, "caught up");
             }
             Event::Incident(incident) => tracing::error!("{incident}"),
-            Event::ConflictTurned(conflict) => self.ring.push_conflict(&conflict, false),
+            Event::ConflictTurned(conflict) => self.announce_conflict(&conflict, false, replica),
             Event::ConflictEscalated(conflict) => {
                 let to = conflict.escalated.map_or("", To::name);
                 tracing::warn!(id = conflict.id, document = conflict.document, to, "a conflict waited for too long");
             }
-            Event::ConflictDetected(conflict) => self.on_conflict(&conflict),
+            Event::ConflictDetected(conflict) => self.on_conflict(&conflict, replica),
             Event::Asked { id, outcome } => self.asks.told(id, outcome),
             // There may be no waiter.
             Event::LockPassed(request) => drop(self.asks.passed.send(request)),
@@ -223,17 +223,21 @@ impl Inner {
                 self.write_book(replica);
             }
             Event::ConflictEnded(conflict) => {
-                self.ring.push_conflict(&conflict, true);
+                self.announce_conflict(&conflict, true, replica);
                 tracing::debug!(id = conflict.id, document = conflict.document, "a conflict ended");
             }
         }
         self.moved();
     }
 
+    fn announce_conflict(&self, conflict: &Conflict, ended: bool, replica: &Replica) {
+        self.ring.push_conflict(conflict, self.over_conflicts.update(replica, conflict, ended), ended);
+    }
+
     /// Logs a conflict as a warning if it waits for a person. A conflict that was resolved automatically is logged at
     /// the debug level.
-    fn on_conflict(&self, conflict: &Conflict) {
-        self.ring.push_conflict(conflict, false);
+    fn on_conflict(&self, conflict: &Conflict, replica: &Replica) {
+        self.announce_conflict(conflict, false, replica);
         if conflict.rule.as_deref() == Some(ONE_HOST) {
             self.split_brains.fetch_add(1, Ordering::Relaxed);
         }

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch as signal;
 
 use super::access::is_internal;
+use super::conflicts::DataSources;
 use super::filtered::WATCHED_MAX;
 use super::handle::Node;
 use super::idempotency::is_record;
@@ -95,16 +96,16 @@ pub enum WatchError {
 #[derive(Debug, Clone, PartialEq)]
 pub enum WatchEvent {
     Change(Change),
-    Conflict { position: Position, note: ConflictNote, ended: bool },
+    Conflict { position: Position, note: ConflictNote, sources: DataSources, ended: bool },
 }
 
-/// An entry of the ring: the name of a document, or a conflict note of about 300 bytes.
+/// An entry of the ring: the name of a document, or a conflict note of about 400 bytes.
 #[derive(Debug, Clone)]
 enum Entry {
     Document(Arc<str>),
     /// The position of the note is set when a watch reads it.
     Conflict {
-        note: Arc<ConflictNote>,
+        note: Arc<(ConflictNote, DataSources)>,
         ended: bool,
     },
 }
@@ -113,7 +114,7 @@ impl Entry {
     fn name(&self) -> &str {
         match self {
             Entry::Document(name) => name,
-            Entry::Conflict { note, .. } => &note.document,
+            Entry::Conflict { note, .. } => &note.0.document,
         }
     }
 
@@ -156,8 +157,8 @@ impl Ring {
         self.extend(changed.iter().filter(|name| !is_record(name)).cloned().map(Entry::Document));
     }
 
-    pub fn push_conflict(&self, conflict: &Conflict, ended: bool) {
-        self.extend([Entry::Conflict { note: Arc::new(note_of(conflict)), ended }]);
+    pub fn push_conflict(&self, conflict: &Conflict, sources: DataSources, ended: bool) {
+        self.extend([Entry::Conflict { note: Arc::new((note_of(conflict), sources)), ended }]);
     }
 
     /// All entries must be of one kind.
@@ -298,7 +299,19 @@ impl Node {
         since: Option<Position>,
         conflicts: bool,
     ) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
-        self.watch_ring(prefix, since, if conflicts { Wants::DocumentsAndConflicts } else { Wants::Documents })
+        self.watch_of(|_| true, prefix, since, conflicts)
+    }
+
+    /// Like [`Node::watch_all`], but reads a changed document only if `is_wanted` accepts its name.
+    pub(crate) fn watch_of(
+        &self,
+        is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
+        prefix: &str,
+        since: Option<Position>,
+        conflicts: bool,
+    ) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
+        let wants = if conflicts { Wants::DocumentsAndConflicts } else { Wants::Documents };
+        self.watch_ring(is_wanted, prefix, since, wants)
     }
 
     /// Like [`Node::watch_all`], but reports only the conflicts.
@@ -307,7 +320,7 @@ impl Node {
         prefix: &str,
         since: Position,
     ) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
-        self.watch_ring(prefix, Some(since), Wants::Conflicts)
+        self.watch_ring(|_| true, prefix, Some(since), Wants::Conflicts)
     }
 
     /// Yields after a document under `prefix` has changed, if `is_wanted` accepts its name. One item stands for all
@@ -334,12 +347,15 @@ impl Node {
     }
 
     /// The notes of the next `limit` current conflicts whose ids sort after `after`. They have no positions.
-    pub(crate) fn conflict_notes(&self, after: &str, limit: usize) -> Vec<ConflictNote> {
-        self.inner.replica.read().conflicts().above(Some(after)).take(limit).map(note_of).collect()
+    pub(crate) fn conflict_notes(&self, after: &str, limit: usize) -> Vec<(ConflictNote, DataSources)> {
+        let replica = self.inner.replica.read();
+        let conflicts = replica.conflicts().above(Some(after)).take(limit);
+        conflicts.map(|conflict| (note_of(conflict), self.inner.over_conflicts.sources(&replica, conflict))).collect()
     }
 
     fn watch_ring(
         &self,
+        is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
         prefix: &str,
         since: Option<Position>,
         wants: Wants,
@@ -357,14 +373,16 @@ impl Node {
             while let Ok(entry) = ring.next(&mut count, &open.1) {
                 let position = Position { run: ring.run, count };
                 match entry {
+                    Some(Entry::Document(name)) if !is_wanted(&name) => {}
                     Some(Entry::Document(name)) => {
                         let Ok(address) = Address::parse(&name) else { continue };
                         let document = open.0.read(&address).document;
                         yield WatchEvent::Change(Change { position, address, document });
                     }
                     Some(Entry::Conflict { note, ended }) => {
-                        let note = ConflictNote { position: position.to_string(), ..(*note).clone() };
-                        yield WatchEvent::Conflict { position, note, ended };
+                        let (note, sources) = Arc::unwrap_or_clone(note);
+                        let note = ConflictNote { position: position.to_string(), ..note };
+                        yield WatchEvent::Conflict { position, note, sources, ended };
                     }
                     None => open.changed().await,
                 }
@@ -414,7 +432,7 @@ mod tests {
         assert_eq!(next(&mut last, "vms/999", false).unwrap().as_deref(), Some("vms/999"));
         let (_, mut newest) = ring.bounds();
         let mut without = newest;
-        ring.push_conflict(&Conflict::past("c", "vms/a", "f"), false);
+        ring.push_conflict(&Conflict::past("c", "vms/a", "f"), DataSources::from("vms/a"), false);
         assert_eq!(next(&mut newest, "vms/", true).unwrap().as_deref(), Some("vms/a"));
         assert_eq!(next(&mut without, "vms/", false), Ok(None), "a watch without conflicts returns none");
         assert_eq!(without, newest);

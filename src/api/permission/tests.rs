@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
+use futures::StreamExt;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::super::operation::Operation;
 use super::super::routes::operations;
-use super::super::server::{Answer, Server};
+use super::super::server::{Answer, Events, Server};
 use crate::contract::{NewToken, Role};
 use crate::document::{Address, Edit};
-use crate::node::{DocumentWrite, Durability, WriteBody};
+use crate::domain::messages::Inbox;
+use crate::node::{DocumentWrite, Durability, InboxEvent, WriteBody};
 
 const PUBLIC: &str = "health readiness readCa logOut";
 const READ: &str = "listServices readService listServiceEvents \
@@ -252,6 +254,51 @@ async fn lists_of_conflicts_and_locks_show_only_the_documents_of_the_token() {
     assert_eq!(resolve(&open).await.status, 200);
     let note = server.node.read(&Address::new("conflicts", &open).unwrap()).document.unwrap();
     assert_eq!(note.view.fields["by"], "root (token t)");
+}
+
+#[tokio::test]
+async fn a_conflict_of_a_rule_over_another_collection_needs_both_collections() {
+    let server = Server::with_tokens().await;
+    let admin = server.holder(json!({ "name": "admin", "role": "admin" })).await;
+    let one = server.holder(json!({ "name": "one", "role": "write", "collections": ["hosts", "inboxes"] })).await;
+    let both = json!({ "name": "both", "role": "read", "collections": ["hosts", "servers", "inboxes"] });
+    let both = server.holder(both).await;
+    let watch = async |holder: &Holder<'_>| server.events("/v1/watch?conflicts=true", &holder.header_line()).await;
+    let (mut of_one, mut of_both) = (watch(&one).await, watch(&both).await);
+    let next_conflict = async |events: &mut Events| loop {
+        let (name, _, note) = events.next().await.unwrap();
+        if name.starts_with("conflict") {
+            break (name, note);
+        }
+    };
+    let put = async |path: &str, body: Value| assert!(admin.ask("PUT", path, body).await.status < 300, "{path}");
+    let over = json!({ "collection": "servers", "where": "item.host == id", "sum": "mb" });
+    put("/v1/schemas/hosts", json!({ "rules": [{ "name": "fits", "over": over, "check": "total <= doc.mb" }] })).await;
+    put("/v1/docs/servers/web", json!({ "host": "oak", "mb": 777_123 })).await;
+    put("/v1/docs/hosts/oak", json!({ "mb": 0, "notify": ["ops"] })).await;
+    let (_, note) = next_conflict(&mut of_both).await;
+    let path = format!("/v1/conflicts/{}", note["id"].as_str().unwrap());
+    let mut inbox = server.node.messages().subscribe(Inbox::of("ops"), Default::default()).unwrap();
+    let reported = async { while !matches!(inbox.next().await, Some(InboxEvent::Delivery(..))) {} };
+    tokio::time::timeout(Duration::from_secs(30), reported).await.unwrap();
+
+    let assert_hidden = async |paths: &[&str]| {
+        for path in paths {
+            assert!(text(&both.get(path).await).contains("is 777123"), "{path}");
+            assert_eq!(one.get(path).await.value()["items"], json!([]), "{path}");
+        }
+    };
+    assert_hidden(&["/v1/conflicts", "/v1/inboxes/ops"]).await;
+    assert_eq!(both.get(&path).await.status, 200);
+    one.get(&path).await.problem("no-such-conflict");
+    one.ask("POST", &format!("{path}/resolve"), json!({ "value": 1 })).await.problem("no-such-conflict");
+
+    // The report and the events outlive the rule.
+    put("/v1/schemas/hosts", json!({ "rules": [{ "name": "other", "check": "true" }] })).await;
+    assert_eq!(next_conflict(&mut of_both).await.0, "conflict-ended");
+    assert_hidden(&["/v1/inboxes/ops"]).await;
+    server.plant_conflict("hosts/elm").await;
+    assert_eq!(next_conflict(&mut of_one).await.1["document"], "hosts/elm");
 }
 
 #[tokio::test]

@@ -24,7 +24,7 @@ use crate::contract::{
 use crate::document::address::collection_of;
 use crate::domain::messages::Inbox;
 use crate::node::filtered::Interest;
-use crate::node::{FilterEvent, InboxEvent, Node, Position, WatchError, WatchEvent};
+use crate::node::{DataSources, FilterEvent, InboxEvent, Node, Position, WatchError, WatchEvent};
 
 /// Matches all documents. The filter `true` would need the CEL interpreter, and a thread switch for each event.
 const EVERYTHING: &str = r#"id != """#;
@@ -172,13 +172,12 @@ fn conflicts(node: Node, caller: Caller, prefix: String, since: Option<&str>) ->
         None => (parse(&first)?, None),
     };
     let changes = node.watch_conflicts(&prefix, start)?;
-    let is_wanted =
-        move |note: &ConflictNote| note.document.starts_with(&prefix) && caller.has_collection_of(&note.document);
+    let is_wanted = move |sources: &DataSources| sources.document.starts_with(&prefix) && caller.may_see(sources);
     let events = async_stream::stream! {
         while let Some(last) = after {
             let notes = node.conflict_notes(&last, CONFLICTS_AT_ONCE);
-            after = notes.last().map(|note| note.id.clone());
-            for note in notes.into_iter().filter(&is_wanted) {
+            after = notes.last().map(|(note, _)| note.id.clone());
+            for (note, _) in notes.into_iter().filter(|(_, sources)| is_wanted(sources)) {
                 let position = format!("{start}/{}", note.id);
                 yield Ok(SubscriptionEvent::Conflict(ConflictNote { position, ..note }));
             }
@@ -188,7 +187,7 @@ fn conflicts(node: Node, caller: Caller, prefix: String, since: Option<&str>) ->
             }
         }
         for await change in changes {
-            if let WatchEvent::Conflict { note, ended, .. } = change && is_wanted(&note) {
+            if let WatchEvent::Conflict { note, sources, ended, .. } = change && is_wanted(&sources) {
                 let event = if ended { SubscriptionEvent::ConflictEnded } else { SubscriptionEvent::Conflict };
                 yield Ok(event(note));
             }

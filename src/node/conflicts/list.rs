@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::super::handle::Node;
 use super::super::read::{page, register_of};
 use super::note::ended;
-use super::{COLLECTION, ResolveError, SYSTEM};
+use super::{COLLECTION, DataSources, ResolveError, SYSTEM};
 use crate::conflict::policies::PREVIEWED;
 use crate::conflict::{Conflict, Policy, Status};
 use crate::contract::{LedgerItem, NamedPolicy, PolicyChange, PolicyPreview};
@@ -50,10 +50,10 @@ impl Node {
         self.conflicts_of(|_| true, filter, limit)
     }
 
-    /// Like [`Node::conflicts`], only for the documents whose names `wanted` accepts.
+    /// Like [`Node::conflicts`], only for the conflicts whose sources `wanted` accepts.
     pub(crate) fn conflicts_of(
         &self,
-        wanted: impl Fn(&str) -> bool,
+        wanted: impl Fn(&DataSources) -> bool,
         filter: &ConflictFilter,
         limit: usize,
     ) -> (Vec<Conflict>, Option<String>) {
@@ -64,12 +64,19 @@ impl Node {
             Some(status) => Box::new(all.with_status(status, after)),
             None => Box::new(all.above(after)),
         };
-        let listed = listed.filter(|conflict| filter.takes(conflict, now_ms) && wanted(&conflict.document));
+        let is_wanted = |conflict: &Conflict| wanted(&self.inner.over_conflicts.sources(&replica, conflict));
+        let listed = listed.filter(|conflict| filter.takes(conflict, now_ms) && is_wanted(conflict));
         page(listed.cloned(), limit, |conflict| &conflict.id)
     }
 
     pub fn conflict(&self, id: &str) -> Option<Conflict> {
-        self.inner.replica.read().conflicts().get(id).cloned()
+        self.conflict_with_sources(id).map(|(conflict, _)| conflict)
+    }
+
+    pub(crate) fn conflict_with_sources(&self, id: &str) -> Option<(Conflict, DataSources)> {
+        let replica = self.inner.replica.read();
+        let conflict = replica.conflicts().get(id)?;
+        Some((conflict.clone(), self.inner.over_conflicts.sources(&replica, conflict)))
     }
 
     /// The concurrent values that this node saw, the newest first.

@@ -4,20 +4,24 @@
 //!
 //! [`list`] shows the conflicts, the ledger and the effect of another policy. [`resolve`] resolves and reopens
 //! conflicts, and restores overruled values. The module `note` defines the document that records a decision.
-//! [`partition`] resolves all conflicts of a partition by one rule.
+//! [`partition`] resolves all conflicts of a partition by one rule. `sources` finds the collections whose data a
+//! conflict shows.
 
 pub mod error;
 pub mod list;
 mod note;
 pub mod partition;
 pub mod resolve;
+mod sources;
 
 pub use error::ResolveError;
 pub use list::ConflictFilter;
 pub use partition::PartitionError;
 pub use resolve::{Resolution, Resolved};
+pub use sources::DataSources;
 
 pub(super) use resolve::contested;
+pub(super) use sources::OverConflicts;
 
 use crate::engine::conflicts::SYSTEM;
 pub use crate::engine::conflicts::escalation::COLLECTION;

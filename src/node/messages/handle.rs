@@ -15,7 +15,7 @@ use crate::domain::name::shortened;
 use crate::node::idempotency::Replay;
 use crate::node::watch::Open;
 use crate::node::watchers::Wants;
-use crate::node::{DocumentWrite, Durability, Node, Receipt, WatchError, WriteBody, WriteError};
+use crate::node::{DataSources, DocumentWrite, Durability, Node, Receipt, WatchError, WriteBody, WriteError};
 
 #[derive(Clone)]
 pub struct Messages {
@@ -62,9 +62,9 @@ impl Node {
 }
 
 impl Messages {
-    /// Returns a handle that skips a message if it quotes a document for which `may_read` returns false.
-    pub fn limited_to(self, may_read: impl Fn(&str) -> bool + Send + Sync + 'static) -> Self {
-        Self { may_read: Arc::new(may_read), ..self }
+    /// Returns a handle that skips a message if `may_read` returns false for the sources of the data that it quotes.
+    pub fn limited_to(self, may_read: impl Fn(&DataSources) -> bool + Send + Sync + 'static) -> Self {
+        Self { may_read: Arc::new(move |about: &str| may_read(&DataSources::from(about))), ..self }
     }
 
     /// Sends a message. If you do not know whether a call succeeded, repeat it with the same [`Letter::id`].

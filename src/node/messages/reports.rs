@@ -71,9 +71,11 @@ async fn follow_conflicts(node: &Node) {
         if let Ok(mut events) = node.watch_conflicts("", node.newest_position()) {
             // The list has the conflicts from before the start of the watch.
             let mut after = String::new();
-            while let notes @ [.., last] = &node.conflict_notes(&after, 256)[..] {
+            while let notes @ [.., (last, _)] = &node.conflict_notes(&after, 256)[..] {
                 after.clone_from(&last.id);
-                notes.iter().for_each(|note| node.queue_report(Subject::Conflict { id: note.id.clone() }, false));
+                for (note, _) in notes {
+                    node.queue_report(Subject::Conflict { id: note.id.clone() }, false);
+                }
                 tokio::task::yield_now().await;
             }
             while let Some(event) = events.next().await {
@@ -150,7 +152,8 @@ impl Node {
                 let written_ms = || cells.flat_map(|cell| cell.valued()).map(|entry| entry.at.ms()).max();
                 let at_ms = conflict.siblings.iter().map(|sibling| sibling.at).max().or_else(written_ms);
                 let at_ms = at_ms.filter(|at_ms| is_recent(*at_ms))?;
-                Some((at_ms, of_conflict(conflict, &replica.view(&conflict.document)?)))
+                let sources = self.inner.over_conflicts.sources(&replica, conflict);
+                Some((at_ms, of_conflict(conflict, &sources, &replica.view(&conflict.document)?)))
             }
             Subject::Contradiction { item, finding } => match [item, &finding.id].map(|id| self.knowledge_item(id)) {
                 [Ok(one), Ok(other)]
