@@ -4,9 +4,12 @@ use std::sync::atomic::Ordering;
 
 use super::handle::Node;
 use super::status::state_of;
+use crate::conflict::Class;
+use crate::document::rule::Severity;
 use crate::domain::tasks::TaskState;
 use crate::engine::Replica;
 use crate::engine::timing::Timing;
+use crate::history::audit;
 use crate::net;
 
 pub use crate::telemetry::{Figure, FigureKind};
@@ -141,12 +144,16 @@ fn conflict_figures(replica: &Replica) -> Vec<Figure> {
             replica.audit().bytes() as f64,
         ),
     ];
-    figures.extend(counts.records.iter().map(|(kind, count)| {
-        labelled(counter("folkmoot_audit_events_total", "Audit records, by kind", *count), [("kind", kind.name())])
+    // Each series begins at 0. Otherwise `increase()` in Prometheus misses its first event.
+    figures.extend(audit::Kind::ALL.map(|kind| {
+        let count = counts.records.get(&kind).copied().unwrap_or_default();
+        labelled(counter("folkmoot_audit_events_total", "Audit records, by kind", count), [("kind", kind.name())])
     }));
-    figures.extend(counts.detected.iter().map(|((class, severity), count)| {
+    let kinds = Class::ALL.into_iter().flat_map(|class| Severity::ALL.map(|severity| (class, severity)));
+    figures.extend(kinds.map(|(class, severity)| {
+        let count = counts.detected.get(&(class, severity)).copied().unwrap_or_default();
         let labels = [("class", class.name()), ("severity", severity.name())];
-        labelled(counter("folkmoot_conflicts_detected_total", "Conflicts found", *count), labels)
+        labelled(counter("folkmoot_conflicts_detected_total", "Conflicts found", count), labels)
     }));
     figures.extend(counts.resolutions.iter().map(|((strategy, outcome), count)| {
         let figure = counter("folkmoot_conflicts_resolutions_total", "Results of conflicts, by strategy", *count);

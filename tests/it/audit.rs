@@ -33,6 +33,8 @@ async fn every_node_records_a_conflict_and_a_changed_record_is_detected() {
         let found = records(&cluster, node, &format!("conflict={id}&kind=detected")).await;
         assert_eq!((found.len(), &found[0]["document"]), (1, &json!("vms/vm-1")), "{found:?}");
         assert!(cluster[node].http.metric("folkmoot_conflicts_open").await >= 1.0);
+        // A series exists before its first event.
+        assert_eq!(cluster[node].http.metric(r#"folkmoot_audit_events_total{kind="undone"}"#).await, 0.0);
     }
     let body = json!({ "value": "h1", "by": "alice" });
     cluster[0].http.ask("POST", &format!("/v1/conflicts/{id}/resolve"), &[], body).await.ok();
