@@ -23,7 +23,7 @@ const AFTER: &str = "\
 
 The name of a document is collection/id, as in vms/vm-1. An id can contain
 slashes. A value on the command line is read as JSON if it is valid JSON, else
-as text. A value that begins like a JSON object or list must be valid JSON.
+as text. A value that begins with `{`, `[{`, `[[` or `[\"` must be valid JSON.
 A DURATION has a unit: 500ms, 30s, 10m, 2h or 7d. A TIME is a point in time:
 14:03, yesterday or -2h. Data goes to stdout, messages to stderr.
 

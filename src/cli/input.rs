@@ -16,8 +16,8 @@ use crate::terminal::exit::Error;
 const BODY_BYTES_MAX: u64 = 8 << 20;
 
 /// Parses the text as JSON. Text that is not valid JSON becomes a string. So `5` is a number, but `"5"` and `five` are
-/// strings. There is one exception: text that starts like an object or a list must be valid JSON. This rule catches
-/// typing errors.
+/// strings. There is one exception: text that starts with `{`, `[{`, `[[` or `["` must be valid JSON. This rule catches
+/// typing errors, and `[1/3] done` is still a string.
 pub fn value(text: &str) -> Result<Value, Error> {
     let meant_json = ["{", "[{", "[[", "[\""].iter().any(|start| text.starts_with(start));
     match serde_json::from_str(text) {
