@@ -9,9 +9,10 @@ use futures::StreamExt;
 use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::depth::{DEPTH_MAX, LINE_DEPTH_MAX, check_depth};
+use super::depth::{LINE_DEPTH_MAX, check_depth};
 use super::openapi::Shape;
 use super::problem::{Kind, Problem};
+use crate::crdt::value::LEVELS_MAX;
 use crate::document::number::check_numbers;
 
 /// The maximum size of a body, unless the body consists of JSON lines.
@@ -50,7 +51,7 @@ impl Received {
     }
 
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Problem> {
-        check_depth(&self.bytes, DEPTH_MAX).map_err(|cause| Problem::new(Kind::BadJson, cause))?;
+        check_depth(&self.bytes, LEVELS_MAX).map_err(|cause| Problem::new(Kind::BadJson, cause))?;
         check_numbers(&self.bytes).map_err(|error| {
             let problem = Problem::new(Kind::BadJson, format!("{error}; nothing was written"));
             problem.with("line", error.line).with("column", error.column)

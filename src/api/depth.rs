@@ -3,10 +3,10 @@
 //! Many parsers refuse JSON with 128 levels. An answer wraps a stored value in more levels than the request did. So
 //! without a lower limit, one accepted value could make a whole list unreadable.
 
-pub use crate::node::DEPTH_MAX;
+use crate::crdt::value::LEVELS_MAX;
 
 /// The limit for one line of an import. An export wraps each value, and the import must accept it again.
-pub(super) const LINE_DEPTH_MAX: usize = DEPTH_MAX + 10;
+pub(super) const LINE_DEPTH_MAX: usize = LEVELS_MAX + 10;
 
 /// The number of levels of arrays and objects in a JSON text.
 pub fn depth_of(text: &[u8]) -> usize {

@@ -33,7 +33,7 @@ use super::connection::{self, Activity, Exchange};
 use super::gate::gate;
 use super::health;
 use super::problem::{Kind, Problem};
-use super::room::{SMALL_WRITE_BYTES, Share};
+use super::room::{DOCUMENT_ROUTE, Share, is_small_write};
 use super::routes::Route;
 use super::serve::Api;
 use super::shortcut::Shortcut;
@@ -224,16 +224,12 @@ impl Dispatch {
 
     /// Returns `None` if a worker must run the request.
     fn shortcut(&self, route: Route, request: &Request<Incoming>) -> Option<&Shortcut> {
-        if route.label() != "/v1/docs/{collection}/{*id}" {
-            return None;
+        if is_small_write(request.method(), route.label(), request.body()) {
+            return Some(&self.writes);
         }
-        let is_small = request.body().size_hint().exact().is_some_and(|len| len <= SMALL_WRITE_BYTES);
-        match *request.method() {
-            Method::PUT | Method::PATCH | Method::DELETE if is_small => Some(&self.writes),
-            // A query parameter can ask for a past state, which needs a read from the disk.
-            Method::GET if request.uri().query().is_none() => Some(&self.reads),
-            _ => None,
-        }
+        let reads_document = route.label() == DOCUMENT_ROUTE && request.method() == Method::GET;
+        // A query parameter can ask for a past state, which needs a read from the disk.
+        (reads_document && request.uri().query().is_none()).then_some(&self.reads)
     }
 }
 

@@ -86,7 +86,7 @@ pub fn read_any_body(bytes: &[u8]) {
     let _ = std::str::from_utf8(bytes).map(crate::document::Schema::from_json);
 }
 
-pub use depth::{DEPTH_MAX, depth_of};
+pub use depth::depth_of;
 pub use operation::WAIT_MS_MAX;
 pub use serve::{Listeners, Options, serve};
 pub use tls::{CertificateError, CertificateFiles};

@@ -24,7 +24,7 @@ use super::openapi::{self, OBJECT, SCHEMA_TEXT, Shape};
 use super::permission::Permission;
 use super::problem::{ANY, Kind, OF_BODIES, OF_DURABLE_WRITES, OF_WRITES, Problem};
 use super::query::{Parameter, Params, Takes, decoded};
-use super::room::{RequestLimits, RequestPermit, SMALL_WRITE_BYTES, Share};
+use super::room::{RequestLimits, RequestPermit, Share, is_small_write};
 use super::serve::Api;
 use super::wire;
 use crate::contract;
@@ -452,8 +452,7 @@ impl Operation {
                 turn.leave();
             }
         }
-        let is_small_write =
-            self.path.starts_with("/v1/docs/") && body.size_hint().exact().is_some_and(|len| len <= SMALL_WRITE_BYTES);
+        let is_small = is_small_write(&self.method, self.path, &body);
         let body = match &self.accepts[..] {
             [] => None,
             accepts => Some(body::receive(&parts.headers, body, accepts, &api.rooms.bodies).await?),
@@ -464,7 +463,7 @@ impl Operation {
             _ if health::is_check(self.path) => {}
             Some(Durability::Replicas(2..)) => turn.enter(&api.rooms.others).await?,
             _ if self.method == Method::GET => turn.enter(&api.rooms.reads).await?,
-            _ => turn.enter_part(&api.rooms.work, is_small_write.then_some(&api.rooms.small_writes)).await?,
+            _ => turn.enter_part(&api.rooms.work, is_small.then_some(&api.rooms.small_writes)).await?,
         }
         // A client can delay its body or wait for a clock, to act after its token was revoked.
         caller.check_current(&api.node)?;

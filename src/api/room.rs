@@ -9,6 +9,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use axum::body::HttpBody;
+use axum::http::Method;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -31,12 +33,21 @@ const ANSWERS_BYTES_MAX: usize = 64 << 20;
 /// An answer up to this size needs no permit. So slow readers of large answers cannot block small answers.
 pub(super) const SMALL_ANSWER_BYTES: usize = 64 << 10;
 /// A write is small if its body has at most this size.
-pub(super) const SMALL_WRITE_BYTES: u64 = 2 << 10;
+const SMALL_WRITE_BYTES: u64 = 2 << 10;
+/// The route that reads and writes one document.
+pub(super) const DOCUMENT_ROUTE: &str = "/v1/docs/{collection}/{*id}";
 /// The maximum number of small writes that run at once. More would slow reads, which wait for the processor behind
 /// them. This also limits the small writes of one commit: with a sync of 2 ms, it allows 32,000 of them per second.
 const SMALL_WRITES_MAX: usize = 64;
 /// The maximum time that a request waits for a permit.
 const ENTER_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// True if a request writes one document, and has a small body.
+pub(super) fn is_small_write(method: &Method, route: &str, body: &impl HttpBody) -> bool {
+    route == DOCUMENT_ROUTE
+        && matches!(*method, Method::PUT | Method::PATCH | Method::DELETE)
+        && body.size_hint().exact().is_some_and(|len| len <= SMALL_WRITE_BYTES)
+}
 
 /// The resource limits of one API server.
 #[derive(Debug, Clone)]

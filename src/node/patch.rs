@@ -8,11 +8,11 @@ use json_patch::jsonptr::Pointer;
 use json_patch::{Patch, PatchOperation};
 use serde_json::Value;
 
+use crate::crdt::value::LEVELS_MAX;
+
 /// Limits the bytes that one patch copies or measures. The limit is this factor times the maximum document size.
 /// Without a limit, a thousand short operations could take half a minute.
 const WORK_MAX: usize = 4;
-/// The maximum nesting depth of a request, and of a document after a patch.
-pub const DEPTH_MAX: usize = crate::crdt::value::LEVELS_MAX;
 
 /// Applies `patch` to `document`. The JSON text of the document never exceeds `bytes_max`. After an error, discard the
 /// document, because earlier operations may have changed it.
@@ -28,8 +28,8 @@ pub fn apply_patch(document: &mut Value, patch: &Patch, bytes_max: usize) -> Res
             PatchOperation::Remove(_) | PatchOperation::Test(_) => None,
         };
         let path_depth = operation.path().as_str().matches('/').count();
-        if path_depth + added.map_or(0, depth) > DEPTH_MAX {
-            return Err(format!("operation {index} nests the document deeper than {DEPTH_MAX} levels"));
+        if path_depth + added.map_or(0, depth) > LEVELS_MAX {
+            return Err(format!("operation {index} nests the document deeper than {LEVELS_MAX} levels"));
         }
         let grows = added.map_or(0, text_bytes);
         work += grows + elements_beside(document, operation);

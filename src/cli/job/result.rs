@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::Receiver;
 
-use crate::api::{DEPTH_MAX, depth_of};
+use crate::api::depth_of;
+use crate::crdt::value::LEVELS_MAX;
 
 /// The longest output that becomes a result. A result has at most 64 KiB, and the stored form can be longer.
 const OUTPUT_BYTES_MAX: usize = 32 << 10;
@@ -47,7 +48,7 @@ impl Captured {
             Ok("") => Value::Null,
             Ok(text) if self.total_bytes <= OUTPUT_BYTES_MAX as u64 => {
                 // The request adds one level to the result.
-                let value = serde_json::from_str::<Value>(text).ok().filter(|_| depth_of(&self.kept) < DEPTH_MAX);
+                let value = serde_json::from_str::<Value>(text).ok().filter(|_| depth_of(&self.kept) < LEVELS_MAX);
                 value.unwrap_or_else(|| json!(text.strip_suffix('\n').unwrap_or(text)))
             }
             _ => self.summary(),

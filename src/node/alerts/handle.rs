@@ -27,7 +27,7 @@ pub struct Alerts {
 
 /// The state of a node's alerts.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Watch {
+pub(in crate::node) struct Alerting {
     /// Lock it before the replica, and never while you hold the replica's lock.
     state: Mutex<State>,
     /// The metrics of the API. They include those of the node.
@@ -62,7 +62,7 @@ impl Alerts {
             health: health(&active),
             alerts: active.iter().map(|alert| view(alert, rules)).collect(),
             resolved: state.evaluator.resolved().map(|alert| view(alert, rules)).collect(),
-            webhook: self.watch().outbox.status(),
+            webhook: self.alerting().outbox.status(),
         }
     }
 
@@ -84,19 +84,19 @@ impl Alerts {
 
     /// Replaces the rules and the webhook. Alerts continue if their rules still exist.
     pub fn configure(&self, settings: AlertSettings) {
-        let mut state = self.watch().state.lock();
+        let mut state = self.alerting().state.lock();
         state.evaluator.set_rules(settings.rules);
-        self.watch().outbox.configure(settings.webhook);
+        self.alerting().outbox.configure(settings.webhook);
     }
 
     /// Lets the rules use the metrics of an API, for as long as this API runs.
     pub(crate) fn use_metrics(&self, metrics: &Metrics) {
-        *self.watch().metrics.lock() = metrics.reader();
+        *self.alerting().metrics.lock() = metrics.reader();
     }
 
     /// Reports the last evaluation.
     pub(in crate::node) fn figures(&self) -> Vec<Figure> {
-        let state = self.watch().state.lock();
+        let state = self.alerting().state.lock();
         let active = state.evaluator.active();
         let health = health(&active);
         let (lag, ahead) = (state.lag_ms as f64 / 1e3, state.clock_ahead_ms as f64 / 1e3);
@@ -116,7 +116,7 @@ impl Alerts {
             let figure = gauge("folkmoot_alerts_firing", "Alerts that fire now", count);
             labelled(figure, [("kind", kind), ("severity", rule.severity.name())])
         }));
-        let status = self.watch().outbox.status().unwrap_or_default();
+        let status = self.alerting().outbox.status().unwrap_or_default();
         let outcomes = [("delivered", status.delivered), ("failed", status.failed), ("dropped", status.dropped)];
         figures.extend(outcomes.map(|(outcome, count)| {
             let figure = counter("folkmoot_alert_notifications", "Notifications for the webhook, by result", count);
@@ -125,12 +125,12 @@ impl Alerts {
         figures
     }
 
-    fn watch(&self) -> &Watch {
+    fn alerting(&self) -> &Alerting {
         &self.node.inner.alerts
     }
 
     fn evaluate(&self) -> MutexGuard<'_, State> {
-        let mut state = self.watch().state.lock();
+        let mut state = self.alerting().state.lock();
         // A node that stops closes its links. That is no reason for an alert.
         if self.node.inner.is_stopping() {
             return state;
@@ -140,7 +140,7 @@ impl Alerts {
         let changes = state.evaluator.evaluate(sample.conditions, self.node.now());
         changes.iter().for_each(log);
         let resolved = changes.into_iter().filter(|alert| alert.state == AlertState::Resolved);
-        let unsent = state.evaluator.active().into_iter().filter(|alert| self.watch().outbox.lacks(alert));
+        let unsent = state.evaluator.active().into_iter().filter(|alert| self.alerting().outbox.lacks(alert));
         for alert in resolved.chain(unsent) {
             state.notifications += 1;
             self.announce(view(&alert, state.evaluator.rules()), state.notifications, cluster_id);
@@ -180,23 +180,23 @@ impl Alerts {
         };
         let (id, node) = (format!("{}/{number}", self.node.inner.id_text), self.node.id().to_string());
         let cluster_id = cluster_id.map(|id| id.to_string());
-        self.watch().outbox.push(AlertNotification { id, name, node, cluster_id, text, alert });
+        self.alerting().outbox.push(AlertNotification { id, name, node, cluster_id, text, alert });
     }
 
     /// `None` if no rule needs the metrics.
     fn sample_every(&self) -> Option<Duration> {
-        let state = self.watch().state.lock();
+        let state = self.alerting().state.lock();
         let rules = state.evaluator.rules();
         (rules.over_metrics().count() > 0).then(|| Duration::from_millis(rules.sample_every().0))
     }
 
     /// Renders the metrics without the lock of the state, because the metrics of the alerts need that lock.
     fn sample_metrics(&self) {
-        let (reader, node) = (self.watch().metrics.lock().clone(), self.node.clone());
+        let (reader, node) = (self.alerting().metrics.lock().clone(), self.node.clone());
         let text = beside_others(|| reader.render().or_else(|| Metrics::new(move || node.figures()).render().ok()));
         let scrape = Scrape(text.unwrap_or_default());
         let value_of = |rule: &MetricRule| scrape.sum(&rule.name, rule.labels.iter());
-        self.watch().state.lock().evaluator.sample_metrics(value_of, self.node.now());
+        self.alerting().state.lock().evaluator.sample_metrics(value_of, self.node.now());
     }
 }
 

@@ -9,6 +9,6 @@ mod views;
 mod webhook;
 
 pub use handle::Alerts;
-pub(super) use handle::{Watch, evaluate_regularly};
+pub(super) use handle::{Alerting, evaluate_regularly};
 pub use settings::{AlertSettings, AlertSettingsError, Webhook};
 pub(super) use webhook::notify;
