@@ -19,10 +19,6 @@ use crate::domain::capacity::{self, Escrow};
 use crate::domain::deciding::decide_ahead;
 use crate::domain::{Host, cache, runs, tasks, vms, workers};
 
-/// A document that is too large for one write is restored in parts of this size.
-const PART_VALUES: usize = 10_000;
-const PART_BYTES: usize = 2 << 20;
-
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ImportError {
     #[error(transparent)]
@@ -93,55 +89,23 @@ impl Node {
         self.read(address).document.map(|shown| shown.view.fields).unwrap_or_default()
     }
 
-    /// Like [`Node::write_back`], for a document of any size. The fields in `untouched` keep their current values.
-    pub(super) async fn write_whole(
-        &self,
-        address: &Address,
-        wanted: &Map<String, Json>,
-        untouched: &OrderedSet<String>,
-        expected: Option<&Map<String, Json>>,
-    ) -> Result<(), ImportError> {
-        match self.write_back(address, wanted, untouched, expected).await {
-            Err(ImportError::Write(WriteError::TooLarge { .. })) => {
-                let mut expected = expected.cloned();
-                for part in self.parts(address, wanted) {
-                    self.write_back(address, &part, untouched, expected.as_ref()).await?;
-                    expected = expected.map(|_| self.fields_here(address));
-                }
-                self.write_back(address, wanted, untouched, expected.as_ref()).await
-            }
-            written => written,
-        }
-    }
-
-    /// Restores the fields that merge. If a field does not accept an older value, the field keeps its current value.
+    /// Restores the fields that are not in `stays`. If a field does not accept an older value, it is added to `stays`.
     /// If the write would replace a value that differs from `expected`, it fails with [`ImportError::Contended`].
-    async fn write_back(
+    pub(super) async fn write_back(
         &self,
         address: &Address,
         wanted: &Map<String, Json>,
-        untouched: &OrderedSet<String>,
+        stays: &mut OrderedSet<String>,
         expected: Option<&Map<String, Json>>,
     ) -> Result<(), ImportError> {
-        let (mut stays, mut tries) = (self.decided_fields(address), 0);
+        let mut tries = 0;
         while tries < TRIES_MAX {
             let here = self.read(address).document;
             let (etag, here) = here.map_or_else(Default::default, |shown| (Some(shown.etag), shown.view.fields));
-            let is_run = vms::is_run(&here);
-            let is_own = |field: &str| match address.collection() {
-                vms::COLLECTION => is_run && vms::OF_ITS_HOST.contains(&field),
-                // A heartbeat or a metric from a backup would look fresh.
-                workers::COLLECTION if ["heartbeat", workers::metrics::FIELD].contains(&field) => true,
-                workers::COLLECTION => !here.is_empty() && workers::is_own(field),
-                _ => is_revocation(address, field, &here),
-            };
-            let stay = |field: &str| stays.contains(field) || untouched.contains(field) || is_own(field);
-            let has_changed = |old: &Map<String, Json>| {
-                old.keys().chain(here.keys()).any(|field| !stay(field) && old.get(field) != here.get(field))
-            };
-            if expected.is_some_and(has_changed) {
+            if expected.is_some_and(|expected| has_changed(address, stays, expected, &here)) {
                 break;
             }
+            let stay = |field: &str| stays.contains(field) || is_protected(address, field, &here);
             let given = wanted.iter().filter(|(field, _)| !stay(field));
             let kept = here.iter().filter(|(field, _)| stay(field));
             let fields = given.chain(kept).map(|(field, value)| (field.clone(), value.clone())).collect();
@@ -176,41 +140,7 @@ impl Node {
         wanted
     }
 
-    /// Plans the steps to restore a document that is too large for one write. Each step contains the previous step and
-    /// one more part of the document.
-    fn parts(&self, address: &Address, wanted: &Map<String, Json>) -> Vec<Map<String, Json>> {
-        let sets = self.fields_of(address, FieldKind::is_set);
-        let mut parts = Vec::new();
-        let (mut fields, mut values, mut bytes) = (self.fields_here(address), 0, 0);
-        let mut add = |fields: &Map<String, Json>, size: usize| {
-            (values, bytes) = (values + 1, bytes + size);
-            if values >= PART_VALUES || bytes >= PART_BYTES {
-                (values, bytes) = (0, 0);
-                parts.push(fields.clone());
-            }
-        };
-        for (field, value) in wanted {
-            if let Json::Object(entries) = value {
-                fields.insert(field.clone(), Json::Object(Map::new()));
-                for (key, value) in entries {
-                    fields[field][key] = value.clone();
-                    add(&fields, value.to_string().len());
-                }
-                continue;
-            }
-            if let Some(elements) = value.as_array().filter(|_| sets.contains(field)) {
-                for end in (0..elements.len()).step_by(PART_VALUES).skip(1) {
-                    fields.insert(field.clone(), elements[..end].into());
-                    add(&fields, PART_BYTES);
-                }
-            }
-            fields.insert(field.clone(), value.clone());
-            add(&fields, value.to_string().len());
-        }
-        parts
-    }
-
-    fn decided_fields(&self, address: &Address) -> OrderedSet<String> {
+    pub(super) fn decided_fields(&self, address: &Address) -> OrderedSet<String> {
         self.fields_of(address, |kind| kind == FieldKind::Quorum)
     }
 
@@ -239,6 +169,28 @@ impl Node {
             _ => Decision { set, ..Decision::default() },
         }
     }
+}
+
+/// True if a field keeps its value in `here`, because a host or a worker owns it, or because it is a revocation.
+fn is_protected(address: &Address, field: &str, here: &Map<String, Json>) -> bool {
+    match address.collection() {
+        vms::COLLECTION => vms::OF_ITS_HOST.contains(&field) && vms::is_run(here),
+        // A heartbeat or a metric from a backup would look fresh.
+        workers::COLLECTION if ["heartbeat", workers::metrics::FIELD].contains(&field) => true,
+        workers::COLLECTION => !here.is_empty() && workers::is_own(field),
+        _ => is_revocation(address, field, here),
+    }
+}
+
+/// True if `old` and `here` differ in a field that [`Node::write_back`] would write.
+pub(super) fn has_changed(
+    address: &Address,
+    stays: &OrderedSet<String>,
+    old: &Map<String, Json>,
+    here: &Map<String, Json>,
+) -> bool {
+    let is_written = |field: &str| !stays.contains(field) && !is_protected(address, field, here);
+    old.keys().chain(here.keys()).any(|field| is_written(field) && old.get(field) != here.get(field))
 }
 
 /// If a write failed because a field does not accept an older value, returns that field. Returns `None` for all other

@@ -116,6 +116,35 @@ impl Node {
         }
     }
 
+    /// Applies many edits if the document has not changed since `copy`, and creates it if needed. Returns a copy of the
+    /// result, or `None` if the document has changed. Unlike a check of the ETag, this does not read the document.
+    pub(in crate::node) async fn edit_if_same(
+        &self,
+        address: &Address,
+        copy: &Document,
+        edits: &[Edit],
+    ) -> Result<Option<Document>, WriteError> {
+        let writes = [DocumentWrite::edit(address.clone(), edits.to_vec())];
+        let (stored, has_texts) = self.stored(&writes);
+        let _turn = self.inner.drafting.turn(writes[0].body.bytes(), stored, has_texts).await?;
+        self.check_writable()?;
+        beside_others(|| {
+            let plain = [(address.clone(), Write::Upsert(edits.to_vec()))];
+            let snapshot = self.inner.replica.read().write_snapshot(std::iter::once(address));
+            let planned = snapshot.plan(&plain).map_err(|error| WriteError::of(&plain, error))?;
+            let current = |replica: &Replica| replica.state().document(address.as_str()).cloned().unwrap_or_default();
+            self.inner.with_replica(|replica, now| {
+                if !planned.is_current(replica) || !current(replica).is_same(copy) {
+                    return Ok(None);
+                }
+                self.refuse_if_stopping()?;
+                refuse_all_frozen(replica, &writes)?;
+                let written = replica.write_planned(&plain, planned, Awaited::No, now);
+                written.map(|_| Some(current(replica))).map_err(|error| WriteError::of(&plain, error))
+            })
+        })
+    }
+
     /// Computes edits from the current state of a document, and applies them in the same step. The edits must not
     /// change fields of the type `text` or `json`.
     pub(in crate::node) fn edit_now(
