@@ -198,7 +198,8 @@ impl AccessTokens<'_> {
         let mut created_ms: Vec<_> = tokens.iter().map(|token| token.created_ms).collect();
         created_ms.sort_unstable();
         let passed_ms = created_ms[tokens.len() - LATER_TOKENS_MIN];
-        let end_ms = |token: &AccessToken| token.expires_ms.or((token.state == TokenState::Revoked).then_some(0));
+        // An import can bring back a deleted token. So a revoked token without an expiry is deleted only at the limit.
+        let end_ms = |token: &AccessToken| token.expires_ms.or((token.state == TokenState::Revoked).then_some(now_ms));
         let ends = tokens.iter().filter_map(|token| Some((end_ms(token)?, &token.id)));
         let mut over: Vec<_> = ends.filter(|(end_ms, _)| *end_ms <= now_ms).collect();
         // At the limit, trust this node's clock, but only to make room for the new token.
@@ -207,7 +208,7 @@ impl AccessTokens<'_> {
             return Err(TokensError::TooMany);
         }
         over.sort_unstable();
-        over.truncate(over.partition_point(|(end_ms, _)| *end_ms <= passed_ms).max(excess));
+        over.truncate(over.partition_point(|(end_ms, _)| *end_ms <= passed_ms && *end_ms < now_ms).max(excess));
         let over = over.into_iter().filter_map(|(_, id)| address(id));
         let deletions: Vec<_> = over.map(|address| DocumentWrite::new(address, WriteBody::Delete)).collect();
         match self.0.write(deletions, Durability::Memory).await {
@@ -327,13 +328,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let node = Node::builder().data_dir(dir.path()).start().await.unwrap();
         let tokens = node.access_tokens();
+        let too_early = crate::node::past::tests::now(&node);
         let Issued { token, secret, .. } = tokens.create(request("ci")).await.unwrap();
         let address = address(&token.id).unwrap();
         let (exported, at) = (node.fields_here(&address), crate::node::past::tests::now(&node));
         tokens.revoke("ci").await.unwrap();
         assert_eq!(node.import(&address, exported).await.unwrap(), [REVOKED]);
-        let request = serde_json::from_value(json!({ "documents": "tokens/", "at": at })).unwrap();
-        assert_eq!(node.restore_at(&request).await.unwrap().left_alone[0].fields, [REVOKED]);
+        let request = |at| serde_json::from_value(json!({ "documents": "tokens/", "at": at })).unwrap();
+        assert_eq!(node.restore_at(&request(too_early)).await.unwrap().deleted, 0);
+        assert_eq!(node.restore_at(&request(at)).await.unwrap().left_alone[0].fields, [REVOKED]);
         assert_eq!(tokens.check(&secret), Err(TokenRefusal::Revoked(token.id)));
         node.shutdown().await;
     }
@@ -344,6 +347,8 @@ mod tests {
         let tokens = node.access_tokens();
         let kept = tokens.create(request("kept")).await.unwrap().token;
         let mut fields = node.read(&address(&kept.id).unwrap()).document.unwrap().view.fields;
+        tokens.revoke("kept").await.unwrap();
+        let kept = AccessToken { state: TokenState::Revoked, ..kept };
         fields["grant"]["expires_ms"] = 1.into();
         let expired = |n| DocumentWrite::new(address(&format!("old.{n}")).unwrap(), WriteBody::Put(fields.clone()));
         node.write((0..PRUNED_FROM).map(expired).collect(), Durability::Memory).await.unwrap();

@@ -37,6 +37,10 @@ impl Comparison<'_> {
             _ if collection == capacity::COLLECTION => Some("only `folkmoot capacity …` changes capacity"),
             _ if !self.is_named && is_system(collection) => Some("a system collection is restored only if you name it"),
             (None, Some(_)) if self.runs() => Some("not deleted, because the VM is running"),
+            // Otherwise a second restore could create the token again, as it was before its revocation.
+            (None, Some(live)) if live.fields.keys().any(|field| is_revocation(self.address, field, &live.fields)) => {
+                Some("not deleted, because a revocation is final")
+            }
             (None, Some(live)) if !live.decided.is_empty() => Some("not deleted, because a quorum decided its fields"),
             (None, Some(live)) if live.fields.keys().any(|field| self.omitted.contains(field)) => {
                 Some("not deleted, because it has fields without history")

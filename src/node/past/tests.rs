@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use serde_json::{Value, json};
 
 use super::{Moment, PastError};
@@ -176,5 +176,9 @@ async fn a_replay_shows_every_version_of_a_busy_document() {
     let (changes, _) = node.replay("busy/", &Moment::At(HybridTime(0))).await.unwrap();
     let replayed = changes.map(|change| Value::from(change.unwrap().document.map(|shown| shown.view.fields)));
     assert_eq!(replayed.collect::<Vec<_>>().await, versions);
+
+    let (mut unwanted, _) = node.replay_of(|_| false, "busy/", &Moment::At(HybridTime(0))).await.unwrap();
+    assert!(unwanted.next().now_or_never().is_none(), "the reader can end a replay that has no changes for it");
+    assert!(unwanted.next().await.is_none());
     node.shutdown().await;
 }
