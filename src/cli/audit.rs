@@ -31,7 +31,7 @@ Examples:
   folkmoot audit query --kind resolved,undone --actor alice --from -2h
   folkmoot audit verify                                # check this node's chain
   folkmoot audit export > n1.jsonl
-  folkmoot audit verify n1.jsonl --api http://n2:7117  # check n1's chain against the anchors of n2
+  folkmoot audit verify n1.jsonl --api n2:7117         # check n1's chain against the anchors of n2
   folkmoot audit verify n1.jsonl --complete            # also fail if the newest records are missing
   folkmoot audit patterns                              # the fields with the most conflicts
 
@@ -171,7 +171,7 @@ pub async fn audit(Ask { api, command }: Ask<AuditCommand>, output: Output) -> R
             output.table(table)
         }
         AuditCommand::Export { node } => {
-            let lines = api.client()?.audit().export(node).await?;
+            let lines = api.client_of_one_node()?.audit().export(node).await?;
             output.line(Block(lines.trim_end_matches('\n').to_owned()))
         }
         AuditCommand::Import { file } => {

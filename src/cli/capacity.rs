@@ -73,7 +73,10 @@ pub struct WorkerArg {
 }
 
 pub async fn capacity(Ask { api, command }: Ask<CapacityCommand>, output: Output) -> Result<(), Error> {
-    let client = api.client()?;
+    let client = match command {
+        CapacityCommand::GiveBack(_) => api.client_of_one_node()?,
+        _ => api.client()?,
+    };
     let capacity = client.capacity();
     match command {
         CapacityCommand::Set { worker, limits } => {

@@ -229,7 +229,7 @@ async fn forget(api: &ApiArg, args: ForgetArgs, output: Output) -> Result<(), Er
     let [last, hourly, daily] = [args.keep_last, args.keep_hourly, args.keep_daily].map(Option::unwrap_or_default);
     let keep = args.ids.is_empty().then_some(KeepCheckpoints { last, hourly, daily });
     let request = ForgetCheckpoints { ids: args.ids, keep, dry_run: args.dry_run };
-    let gone = api.client()?.checkpoints().forget(&request).await?;
+    let gone = api.client_of_one_node()?.checkpoints().forget(&request).await?;
     let verb = if args.dry_run { "would delete" } else { "deleted" };
     output.say(format!("{verb} {}, {}", many(gone.ids.len() as u64, "checkpoint"), bytes(gone.bytes)));
     if output.json { output.compact(&gone) } else { gone.ids.iter().try_for_each(|id| output.line(id)) }

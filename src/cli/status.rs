@@ -145,17 +145,29 @@ pub async fn peers(Ask { api, command }: Ask<PeersCommand>, output: Output) -> R
             output.table(table)
         }
         PeersCommand::Evict { member, yes, keep_key, force } => {
-            let node = named(&ClusterView::read(&client).await?, &member)?;
+            let view = ClusterView::read(&client).await?;
+            let known = named(&view, &member)?;
             if !yes {
-                return Err(Error::Usage(format!(
-                    "This would remove {member} ({node}) from the cluster, and rotate the cluster key unless you add \
-                     --keep-key. If the member joins again, its unreplicated writes are copied to the cluster. To evict \
-                     it, add --yes"
-                )));
+                return Err(Error::Usage(eviction_preview(known, force)));
             }
-            let evicted = client.members().evict(&node, &actor_name(None), keep_key, force).await?;
+            let evicted = client.members().evict(&known.node, &actor_name(None), keep_key, force).await?;
             output.either(&evicted, || Block(eviction(&word(&member), &evicted)))
         }
+    }
+}
+
+fn eviction_preview(member: &MemberView, force: bool) -> String {
+    let who = format!("{} ({})", member.name, member.node);
+    match member.state.as_str() {
+        _ if member.is_self => format!("{who} cannot evict itself. Ask another node, or run `folkmoot leave`"),
+        "left" => format!("{who} has already left"),
+        "alive" if !force => {
+            format!("{who} is not lost. Stop it first, run `folkmoot leave` on it, or add --force and --yes")
+        }
+        _ => format!(
+            "This would remove {who} from the cluster, and rotate the cluster key unless you add --keep-key. If the \
+             member joins again, its unreplicated writes are copied to the cluster. To evict it, add --yes"
+        ),
     }
 }
 
@@ -172,15 +184,18 @@ fn eviction(member: &str, evicted: &Evicted) -> String {
 }
 
 /// Finds a member by its id or name. A member that has left is found only by its id.
-fn named(view: &ClusterView, member: &str) -> Result<String, Error> {
+fn named<'a>(view: &'a ClusterView, member: &str) -> Result<&'a MemberView, Error> {
     let is_it = |known: &&MemberView| known.node == member || known.name == member && known.state != "left";
-    let ids: Vec<&str> = view.members.iter().filter(is_it).map(|known| known.node.as_str()).collect();
-    match ids[..] {
-        [id] => Ok(id.to_owned()),
+    let found: Vec<&MemberView> = view.members.iter().filter(is_it).collect();
+    match found[..] {
+        [known] => Ok(known),
+        [] if view.members.iter().any(|known| known.name == member) => {
+            Err(Error::Nothing(format!("{member} has already left")))
+        }
         [] => Err(Error::Nothing(format!("no member has the id or the name {member}: `folkmoot status` lists them"))),
         _ => Err(Error::Usage(format!(
             "several members have the name {member}: give the id of one, {}",
-            ids.join(" or ")
+            found.iter().map(|known| known.node.as_str()).collect::<Vec<_>>().join(" or ")
         ))),
     }
 }
@@ -188,6 +203,7 @@ fn named(view: &ClusterView, member: &str) -> Result<String, Error> {
 /// Remove this node from its cluster permanently.
 ///
 /// The other nodes stop waiting for it. Its data stays on its disk. To come back, it must join again.
+/// With a client string, name the node with --api.
 #[derive(Debug, Clone, Args)]
 pub struct LeaveArgs {
     /// Really leave the cluster. Without this option, the command only shows what would happen
@@ -198,7 +214,7 @@ pub struct LeaveArgs {
 }
 
 pub async fn leave(args: LeaveArgs, output: Output) -> Result<(), Error> {
-    let client = args.api.client()?;
+    let client = args.api.client_of_one_node()?;
     let view = ClusterView::read(&client).await?;
     if !args.yes {
         let (name, id) = (&view.name, short(&view.node));

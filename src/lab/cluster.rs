@@ -59,6 +59,7 @@ enum ClusterCommand {
     /// partition, both sides decide independently: for example, two holders can get the same lock. Run this command on
     /// a voter, if one is left. The cluster forgets decisions that this node did not take part in. New tokens are
     /// higher than all old ones. The audit records the recovery. A node without the cluster's data refuses.
+    /// With a client string, name the node with --api.
     Recover {
         /// The version of the list of voters, as `folkmoot --json voters` shows it
         #[arg(long, value_name = "N")]
@@ -70,7 +71,7 @@ enum ClusterCommand {
 
 pub async fn cluster(args: ClusterArgs, output: Output) -> Result<(), Error> {
     if let Some(ClusterCommand::Recover { version, api }) = args.command {
-        let voters = api.client()?.members().recover(version).await?;
+        let voters = api.client_of_one_node()?.members().recover(version).await?;
         return output.either(&voters, || format!("this node decides alone, from version {} on", voters.version));
     }
     let (dir, _temporary) = directory(args.dir)?;

@@ -151,7 +151,8 @@ async fn a_quorum_evicts_a_member_only_if_it_is_lost() {
     let evict = ["peers", "evict", lost.as_str(), "--yes"];
     assert!(cluster[0].cli(&evict).await.failed(5).contains("is not lost"));
     let named = ["peers", "evict", "node-4"];
-    assert!(cluster[0].cli(&named).await.failed(2).contains(&lost), "the error shows the id and asks for --yes");
+    assert!(cluster[0].cli(&named).await.failed(2).contains(&format!("({lost}) is not lost")));
+    assert!(cluster[0].cli(&["peers", "evict", "node-4", "--force"]).await.failed(2).contains("would remove"));
     cluster[0].cli(&["peers", "evict", "nobody", "--yes"]).await.failed(4);
     cluster[0].http.ask("DELETE", "/v1/peers/nonsense", &[], Value::Null).await.refused(400, "bad-parameter");
     let own = format!("/v1/peers/{}", cluster[0].id());
@@ -163,6 +164,7 @@ async fn a_quorum_evicts_a_member_only_if_it_is_lost() {
     })
     .await;
     assert!(cluster[0].cli(&evict).await.failed(5).contains("was evicted already"));
+    assert!(cluster[0].cli(&named).await.failed(4).contains("node-4 has already left"));
     // The cluster does not wait for the evicted node any more, and the node is no voter.
     cluster.all_joined_of(4).await;
     until("the evicted node is not a voter", LIMIT, async || {

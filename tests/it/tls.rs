@@ -154,6 +154,24 @@ async fn a_client_string_reaches_only_the_cluster_of_its_ca() {
 }
 
 #[tokio::test]
+async fn a_client_string_does_not_choose_the_node_of_a_command_that_acts_on_one_node() {
+    let cluster = Cluster::start(1).await;
+    let url = cluster[0].ready.api.replace("http:", "https:");
+    let connect = [("FOLKMOOT_CONNECT", &*printed_string(&cluster[0]).await)];
+    for line in [
+        "leave --yes",
+        "cluster recover --version 1",
+        "checkpoint forget --keep-last 1",
+        "capacity give-back ash",
+        "audit export",
+    ] {
+        let ended = cli(&Vec::from_iter(line.split(' ')), &connect).await;
+        assert!(ended.failed(USAGE).contains("Add --api") && ended.stderr.contains(&url), "{line}: {ended:?}");
+    }
+    assert!(cli(&["leave", "--api", &url], &connect).await.failed(USAGE).contains("would remove node-0"));
+}
+
+#[tokio::test]
 async fn a_secret_in_the_wrong_place_is_refused_and_not_printed() {
     let token = format!("fmt1_ci_{}", "s".repeat(43));
     let string = ClientString { addresses: vec!["https://a:1".to_owned()], token: token.clone(), ca: None }.encode();
