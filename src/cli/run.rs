@@ -259,10 +259,15 @@ impl SettingArgs {
         self.config.is_none() && self.data_dir.is_none() && local::means_service()
     }
 
-    /// True if the user has given the address of an API, but no flag names a data directory or a settings file.
-    pub fn names_only_api(&self) -> bool {
-        let has_api = self.api.is_some() || local::variable("FOLKMOOT_API").is_some();
-        has_api && self.config.is_none() && self.data_dir.is_none()
+    /// The address of an API that the user has given, unless a flag names a data directory or a settings file.
+    pub fn only_api(&self) -> Option<String> {
+        let api = self.api.clone().or_else(|| local::variable("FOLKMOOT_API"));
+        api.filter(|_| self.config.is_none() && self.data_dir.is_none())
+    }
+
+    /// Replaces the address of the API with the port 0, so that the other settings can be read.
+    pub fn without_api(self) -> Self {
+        Self { api: Some("0".to_owned()), ..self }
     }
 
     /// The settings that were given as flags. Each field has the name of its setting.

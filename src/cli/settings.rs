@@ -215,7 +215,7 @@ fn join(text: &str) -> Result<Join, String> {
 }
 
 /// Accepts the same address formats as the client. So `run` and the other commands can share FOLKMOOT_API.
-fn socket(text: &str) -> Result<SocketAddr, String> {
+pub fn socket(text: &str) -> Result<SocketAddr, String> {
     if has_secret(text) {
         return Err(String::from("give the address to listen on, not a secret; write it as 127.0.0.1:7117"));
     }

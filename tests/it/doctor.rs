@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 use serde_json::{Value, json};
 
 use crate::harness::files::below;
-use crate::harness::{Cluster, LIMIT, Launch, Reaped, eventually, free_port, run};
+use crate::harness::{Cluster, LIMIT, Launch, Reaped, eventually, free_port, run, run_with_input};
 
 /// The documented time limit of the bundle. The limit of the doctor is lower.
 pub const TIME_MAX: Duration = Duration::from_secs(30);
@@ -88,11 +88,22 @@ async fn with_only_an_address_it_examines_the_node_at_that_address() {
     cluster.voters(1).await;
     let found = Findings::with(&[format!("--api={}", cluster[0].ready.api)]).await;
     found.assert(&[
-        ("settings", "unknown", "does not use the data directory"),
+        ("settings", "unknown", "only the answers"),
         ("node", "ok", "node-0 runs"),
         ("cluster.quorum", "ok", "(1)"),
     ]);
     assert!(found.0.iter().all(|it| it["check"] != "ports.api" && it["check"] != "disk.space"), "{found:?}");
+
+    let socket = format!("--api=unix:{}", cluster[0].launch.data_dir.join("api.sock").display());
+    Findings::with(&[socket]).await.assert(&[("node", "ok", "node-0 runs")]);
+    // No host has this address.
+    Findings::with(&["--api=http://192.0.2.1:7117".to_owned()]).await.assert(&[("node", "failure", "cannot ask")]);
+    let string = cluster[0].cli(&["token", "create", "doctor", "--role", "admin"]).await;
+    let (url, connect) = (cluster[0].ready.api.replace("http:", "https:"), [("FOLKMOOT_CONNECT", string.ok().trim())]);
+    let with_token = run_with_input(&["doctor", "--api", &url], &connect, "", TIME_MAX).await;
+    assert!(with_token.stdout.contains("node-0 runs"), "{with_token:?}");
+    // Without the CA, the doctor must not fall back to plain HTTP.
+    Findings::with(&[format!("--api={url}")]).await.assert(&[("node", "failure", "cannot ask")]);
 }
 
 #[tokio::test]

@@ -105,7 +105,7 @@ async fn ask(node: Probe<&NodeFacts>, name: &str, path: &str) -> Probe<Content> 
     let node = node?;
     let client = node.client.as_ref().ok_or_else(|| match &node.live {
         Err(Silence::NoAnswer(error)) => format!("the node does not answer: {error}"),
-        Err(Silence::Denied) => "the node answers only root and its own user".to_owned(),
+        Err(Silence::Denied) => "the node answers only root, its own user, and admin tokens".to_owned(),
         _ => "the node does not run".to_owned(),
     })?;
     match name.ends_with(".json") {

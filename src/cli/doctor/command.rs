@@ -16,6 +16,7 @@ use crate::terminal::output::{Block, Output, many};
 /// the user of the node. It changes nothing, and ends within 20 s even if the node hangs.
 ///
 /// If you give only `--api` and that node uses another data directory, the doctor checks only the node's answers.
+/// For a URL, it takes the token and the CA from $FOLKMOOT_CONNECT, or from $FOLKMOOT_TOKEN and $FOLKMOOT_CA_FILE.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:

@@ -14,8 +14,10 @@ use crate::cli::config::Config;
 use crate::cli::encryption::node_key;
 use crate::cli::run::SettingArgs;
 use crate::cli::secrets::read_swarm_key;
+use crate::cli::settings::socket;
 use crate::client::Client;
 use crate::node::NodeSettings;
+use crate::terminal::api::ApiArg;
 use crate::terminal::local::socket_path;
 
 #[derive(Debug)]
@@ -45,7 +47,7 @@ pub struct NodeFacts {
     /// The client that got the answers in `live`.
     pub client: Option<Client>,
     pub live: Result<Live, Silence>,
-    /// True if the user has named the API of a node that does not use the data directory of the settings. `client` and
+    /// True if the user has named the API of a node that may not use the data directory of the settings. `client` and
     /// `live` then belong to that node, and all other facts do not.
     pub is_other_node: bool,
 }
@@ -59,12 +61,17 @@ impl Facts {
 
 impl NodeFacts {
     async fn gather(arguments: SettingArgs) -> Probe<Self> {
-        let names_only_api = arguments.names_only_api();
+        let only_api = arguments.only_api();
+        let url = only_api.clone().filter(|api| api.contains("://") || api.starts_with("unix:"));
+        // A socket or a DNS name is a valid address for a client, but not for the setting `api`.
+        let is_no_setting = url.as_deref().is_some_and(|url| socket(url).is_err());
+        let (is_url, arguments) = (url.is_some(), if is_no_setting { arguments.without_api() } else { arguments });
         // This step can hang too, because the settings depend on files in the data directory.
-        let (config, join_error, presence, api) = bounded(move || {
+        let (config, join_error, presence, api, named) = bounded(move || {
             let (config, join_error) = load(&arguments.or_of_service())?;
             let (presence, api) = locate(&config.settings);
-            Ok((config, join_error, presence, api))
+            let named = only_api.map(|_| named_client(url, &config.settings));
+            Ok((config, join_error, presence, api, named))
         })
         .await
         .map_err(|error| match error == late() {
@@ -73,7 +80,7 @@ impl NodeFacts {
         })?;
         let settings = &config.settings;
         let client = api.and_then(|api| Client::new(&api).ok());
-        let named = names_only_api.then(|| Client::new(&tcp_address(settings)).ok()).flatten();
+        let named_live = async { Live::read(named.clone().transpose().map_err(Silence::NoAnswer)?.as_ref()).await };
         let of_process = presence.clone();
         let (has_key, process, files, sync_ms, seeds, lives, failure, has_read_only_checkpoints) = tokio::join!(
             with(settings, check_keys),
@@ -81,7 +88,7 @@ impl NodeFacts {
             with(settings, Files::read),
             with(settings, |settings| sync_time_ms(&settings.data_dir)),
             Seed::try_all(settings, &presence),
-            join(Live::read(client.as_ref()), Live::read(named.as_ref())),
+            join(Live::read(client.as_ref()), named_live),
             service::failure(&config, &presence),
             service::has_read_only_checkpoints(&config, &presence),
         );
@@ -91,11 +98,12 @@ impl NodeFacts {
         let is_foreign =
             |port: &Port| port.setting == "api" && matches!(port.state, PortState::Taken | PortState::Unusable(_));
         let is_other_node = match (&named_live, &live) {
+            _ if is_no_setting => true,
             (Ok(named), Ok(own)) if named.view.node != own.view.node => true,
             (Ok(_) | Err(Silence::Denied), _) => ports.iter().any(is_foreign),
-            _ => false,
+            _ => is_url && ports.iter().any(is_foreign),
         };
-        let (client, live) = if is_other_node { (named, named_live) } else { (client, live) };
+        let (client, live) = if is_other_node { (named.and_then(Result::ok), named_live) } else { (client, live) };
         let client = client.filter(|_| live.is_ok());
         Ok(Self {
             config,
@@ -112,6 +120,14 @@ impl NodeFacts {
             live,
             is_other_node,
         })
+    }
+}
+
+/// A URL gets the token and the CA, as in other commands. An address without a scheme is the setting of `run`.
+fn named_client(url: Option<String>, settings: &NodeSettings) -> Probe<Client> {
+    match url {
+        Some(_) => ApiArg { url, ..ApiArg::default() }.client().map_err(|error| error.to_string()),
+        None => Client::new(&tcp_address(settings)).map_err(|error| error.to_string()),
     }
 }
 

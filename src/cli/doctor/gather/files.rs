@@ -35,6 +35,8 @@ pub struct Files {
     pub mount: Probe<Mount>,
     /// The file system of `checkpoint_to`, if that setting names a directory.
     pub checkpoint_mount: Option<Probe<Mount>>,
+    /// The directory of `checkpoint_to`. If it does not exist, this is its nearest parent that exists.
+    pub checkpoint_dir: Option<Entry>,
     pub format: Result<Option<StoreFormat>, OpenError>,
 }
 
@@ -80,6 +82,7 @@ impl Files {
         let inputs = [&settings.join_file, &settings.psk, &settings.encryption_key_file, &settings.tls_key];
         let input = |path: &PathBuf| Some(users.entry(path, &fs::metadata(path).ok()?));
         let checkpoints = settings.checkpoint_to.as_deref().filter(|place| !place.contains("://"));
+        let checkpoints = checkpoints.map(|dir| nearest(Path::new(dir)));
         Ok(Self {
             user: users.owner(rustix::process::geteuid().as_raw()),
             dir: users.entry(&path, &metadata),
@@ -88,9 +91,15 @@ impl Files {
             listing: if exists { Listing::read(&path, &users) } else { Listing::default() },
             inputs: inputs.into_iter().flatten().filter_map(input).collect(),
             mount: Mount::read(&path),
-            checkpoint_mount: checkpoints.map(|dir| Mount::read(&nearest(Path::new(dir))?.0)),
+            checkpoint_mount: checkpoints.clone().map(|found| Mount::read(&found?.0)),
+            checkpoint_dir: checkpoints.and_then(Result::ok).map(|(dir, metadata, _)| users.entry(&dir, &metadata)),
             format: store::format_of(&settings.data_dir),
         })
+    }
+
+    /// True if `checkpoint_to` is on the file system of the data directory.
+    pub fn shares_mount(&self) -> bool {
+        matches!((&self.mount, &self.checkpoint_mount), (Ok(data), Some(Ok(other))) if data.device == other.device)
     }
 }
 

@@ -28,7 +28,8 @@ fn of_node(facts: &NodeFacts, synchronized: Finding) -> Vec<Finding> {
     findings.extend(live.iter().flat_map(|live| clock::skew(&live.offsets, settings.max_clock_skew.0)));
     match files {
         Ok(files) => {
-            findings.extend([disk::space(&files.mount), disk::file_system(&files.mount, &settings.store)]);
+            findings.push(disk::space(&files.mount, settings.checkpoint_to.is_none() || files.shares_mount()));
+            findings.push(disk::file_system(&files.mount, &settings.store));
             findings.extend(owners::judge(files));
             findings.extend([disk::sync(sync_ms), disk::checkpoints(settings, files, facts.has_read_only_checkpoints)]);
             findings.extend(disk::damaged_stores(files));
@@ -55,14 +56,21 @@ fn of_node(facts: &NodeFacts, synchronized: Finding) -> Vec<Finding> {
 fn of_other_node(NodeFacts { config, presence, process, live, .. }: &NodeFacts, synchronized: Finding) -> Vec<Finding> {
     let settings = &config.settings;
     let skipped = Check("settings").unknown(
-        format!(
-            "the node at {} does not use the data directory {}, so its disk, ports and limits are not checked",
-            settings.api,
-            settings.data_dir.display()
-        ),
-        "To check them, run the doctor on the host of that node, with its --config or --data-dir",
+        "the doctor checks only the answers of the named node, and not its disk, ports and limits",
+        "To check them, run the doctor on the host of that node, with its --config or --data-dir instead of --api",
     );
-    let mut findings = vec![skipped, node::state(presence, process, live), synchronized];
+    let state = match live {
+        Err(Silence::Denied) => Check("node").unknown(
+            "the named node refuses the requests",
+            "Use its https:// URL, and put the client string of an admin token in FOLKMOOT_CONNECT",
+        ),
+        Err(Silence::NoAnswer(error)) => Check("node").failure(
+            format!("cannot ask the named node: {error}"),
+            "Check the address and FOLKMOOT_CONNECT, or run the doctor on the host of that node",
+        ),
+        _ => node::state(presence, process, live),
+    };
+    let mut findings = vec![skipped, state, synchronized];
     if let Ok(live) = live {
         findings.extend(clock::skew(&live.offsets, settings.max_clock_skew.0));
         findings.extend(ports::members(live));

@@ -1,8 +1,8 @@
 //! Checks the file system of the data directory, and the place of the checkpoints.
 
 use super::AS_NODE_USER;
-use crate::cli::doctor::finding::{Check, Finding, size};
-use crate::cli::doctor::gather::{Files, Mount, Probe};
+use crate::cli::doctor::finding::{Check, Finding, Level, size};
+use crate::cli::doctor::gather::{Entry, Files, Mount, Probe};
 use crate::node::{FREE_BYTES_MIN, NodeSettings};
 
 /// The history and the checkpoints stop at less than 200 MiB. This limit leaves some time to act.
@@ -14,7 +14,7 @@ const IN_MEMORY: [&str; 2] = ["tmpfs", "ramfs"];
 const ON_NETWORK: [&str; 7] = ["nfs", "nfs4", "cifs", "smb3", "9p", "ceph", "virtiofs"];
 const OF_CONTAINERS: [&str; 2] = ["overlay", "fuse.fuse-overlayfs"];
 
-pub fn space(mount: &Probe<Mount>) -> Finding {
+pub fn space(mount: &Probe<Mount>, has_checkpoints: bool) -> Finding {
     let check = Check("disk.space");
     let mount = match mount {
         Ok(mount) if (mount.free_bytes, mount.total_bytes) == (0, 0) => {
@@ -25,8 +25,10 @@ pub fn space(mount: &Probe<Mount>) -> Finding {
     };
     let free =
         format!("{} of {} are free on {}", size(mount.free_bytes), size(mount.total_bytes), mount.point.display());
-    let fix =
-        "Free some space, or make the disk larger. `folkmoot checkpoint forget --keep-last 1` deletes old checkpoints";
+    // Checkpoints in another place free nothing here, and they may be the backups of all nodes.
+    let forget =
+        if has_checkpoints { ". `folkmoot checkpoint forget --keep-last 1` deletes old checkpoints" } else { "" };
+    let fix = format!("Free some space, or make the disk larger{forget}");
     match mount.free_bytes {
         0..FREE_BYTES_MIN => {
             check.failure(format!("{free}. Below {}, a node refuses writes", size(FREE_BYTES_MIN)), fix)
@@ -85,6 +87,7 @@ pub fn checkpoints(settings: &NodeSettings, files: &Files, is_read_only: bool) -
     let Some(place) = &settings.checkpoint_to else {
         return check.warning("the checkpoints are only in the data directory, so they are lost with this host", fix);
     };
+    let user = &files.dir.owner.name;
     match &files.checkpoint_mount {
         None if !(cfg!(feature = "s3") && place.starts_with("s3://")) => check.failure(
             format!("this program cannot write checkpoints to {place}"),
@@ -94,11 +97,17 @@ pub fn checkpoints(settings: &NodeSettings, files: &Files, is_read_only: bool) -
             format!("{place} is read-only for the node, so it writes no checkpoints"),
             format!("Run `systemctl edit folkmoot`, add ReadWritePaths=-{place}, and restart. Or check the mount"),
         ),
+        Some(Ok(mount)) if has_closed_checkpoints(files) => check.problem(
+            // The server of a network mount may map the user to the owner.
+            if is_remote(&mount.kind) { Level::Warning } else { Level::Failure },
+            format!("the owner and the mode of {place} do not let the user {user} write checkpoints"),
+            format!("Run `mkdir -p {place} && chown {user} {place} && chmod u+rwx {place}`"),
+        ),
         _ if settings.checkpoint_every.is_none() => {
             check.warning("the node writes no checkpoints by itself", "Remove the setting checkpoint_every = \"off\"")
         }
         Some(Err(error)) => check.unknown(error, AS_NODE_USER),
-        Some(Ok(mount)) if files.mount.as_ref().is_ok_and(|data| data.device == mount.device) => {
+        _ if files.shares_mount() => {
             check.warning(format!("{place} is on the same file system as the data directory"), fix)
         }
         Some(Ok(mount)) if !is_remote(&mount.kind) => {
@@ -106,6 +115,15 @@ pub fn checkpoints(settings: &NodeSettings, files: &Files, is_read_only: bool) -
         }
         _ => check.ok(format!("the checkpoints go to {place}")),
     }
+}
+
+/// True if the user of the node cannot write to `checkpoint_to`. The user may be in the group of the directory.
+fn has_closed_checkpoints(files: &Files) -> bool {
+    let owner = &files.dir.owner;
+    // A third user may see only a parent of the directory.
+    let is_known = files.exists && owner.uid != 0 && (files.user.uid == 0 || files.user == *owner);
+    let is_closed = |dir: &Entry| dir.mode & (if dir.owner == *owner { 0o200 } else { 0o022 }) == 0;
+    is_known && files.checkpoint_dir.as_ref().is_some_and(is_closed)
 }
 
 pub fn damaged_stores(files: &Files) -> Option<Finding> {
@@ -124,7 +142,6 @@ mod tests {
     use super::super::node::tests::config;
     use super::super::owners::tests::{entry, files};
     use super::*;
-    use crate::cli::doctor::finding::Level;
 
     fn mount(kind: &str, device: u64, free_bytes: u64) -> Probe<Mount> {
         Ok(Mount { kind: kind.to_owned(), device, free_bytes, ..Mount::default() })
@@ -132,6 +149,8 @@ mod tests {
 
     #[test]
     fn little_space_is_a_warning_until_the_node_refuses_writes() {
+        assert!(!format!("{:?}", space(&mount("ext4", 1, 48 << 20), false)).contains("checkpoint"));
+        let space = |mount: &Probe<Mount>| space(mount, true);
         space(&mount("ext4", 1, (48 << 20) - 1)).assert(Level::Failure, &["47 MiB", "refuses writes"]);
         space(&mount("ext4", 1, 48 << 20)).assert(Level::Warning, &["checkpoint forget"]);
         space(&mount("ext4", 1, 20 << 30)).assert(Level::Ok, &["20 GiB"]);
@@ -174,6 +193,19 @@ mod tests {
         let on_nfs = Files { checkpoint_mount: Some(mount("nfs4", 2, 0)), ..files() };
         checkpoints(&config(to).settings, &on_nfs, true).assert(Level::Failure, &["ReadWritePaths=-/b"]);
         judge("checkpoint_to = 'ftp://me:pw@h/b'", None).assert(Level::Failure, &["ftp://[hidden]@h/b"]);
+    }
+
+    #[test]
+    fn the_user_of_the_node_must_be_able_to_write_the_checkpoints() {
+        let judge = |kind, uid, mode| {
+            let (checkpoint_mount, checkpoint_dir) = (Some(mount(kind, 2, 0)), Some(entry("/b", uid, mode)));
+            let files = Files { checkpoint_mount, checkpoint_dir, ..files() };
+            checkpoints(&config("checkpoint_to = '/b'").settings, &files, false)
+        };
+        judge("ext4", 0, 0o755).assert(Level::Failure, &["chown u7 /b"]);
+        judge("nfs4", 0, 0o755).assert(Level::Warning, &["chown u7 /b"]);
+        judge("nfs4", 0, 0o775).assert(Level::Ok, &[]);
+        judge("nfs4", 7, 0o700).assert(Level::Ok, &[]);
     }
 
     #[test]

@@ -113,6 +113,7 @@ pub(super) mod tests {
             inputs: vec![entry("/etc/join", 7, 0o600), entry("/etc/tls.key", 0, 0o640)],
             mount: Ok(Mount::default()),
             checkpoint_mount: None,
+            checkpoint_dir: None,
             format: Ok(None),
         }
     }
