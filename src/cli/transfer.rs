@@ -58,7 +58,7 @@ pub struct ExportArgs {
 Examples:
   folkmoot import fleet.jsonl
   zcat fleet.jsonl.gz | folkmoot import
-  folkmoot export --api http://10.0.0.5:7117 | folkmoot import -")]
+  folkmoot export --connect-file old.connect | folkmoot import -")]
 pub struct ImportArgs {
     /// The file, or - for stdin
     #[arg(default_value = "-")]
@@ -70,12 +70,14 @@ pub struct ImportArgs {
 pub async fn export(args: ExportArgs, output: Output) -> Result<(), Error> {
     let client = args.api.client()?;
     let is_empty_node = lacks_data(&client).await;
-    let collections = match args.collections.is_empty() {
-        true => portable(super::read::collections(&client).await?.into_keys()),
-        false => schemas_first(args.collections),
+    let are_named = !args.collections.is_empty();
+    let collections = match are_named {
+        true => schemas_first(args.collections),
+        false => portable(super::read::collections(&client).await?.into_keys()),
     };
     let (mut documents, mut too_long) = (0u64, 0u64);
     for collection in collections {
+        let before = documents;
         let mut pages = client.documents().list(&collection, None);
         while let Some(page) = pages.next(&client, u64::MAX).await? {
             for document in page {
@@ -92,6 +94,10 @@ pub async fn export(args: ExportArgs, output: Output) -> Result<(), Error> {
                 output.line(text)?;
                 documents += 1;
             }
+        }
+        if are_named && documents == before {
+            output
+                .say(format!("warning: {collection} has no documents to export. `folkmoot ls` lists the collections"));
         }
     }
     output.say(many(documents, "document"));

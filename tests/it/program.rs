@@ -148,7 +148,8 @@ async fn an_export_imported_elsewhere_gives_the_same_documents() {
         cluster[0].http.put(&format!("vms/dir/vm-{n:02}"), fields).await.ok();
         cluster[0].http.incr(&format!("workers/w-{n}"), "tasks_started", n).await.ok();
     }
-    let exported = at(&cluster, &["export", "vms", "workers"]).await;
+    let exported = at(&cluster, &["export", "vms", "workers", "wrkers"]).await;
+    assert!(exported.stderr.starts_with("warning: wrkers has no documents"), "{exported:?}");
     let lines = exported.ok().to_owned();
     assert_eq!(lines.lines().count(), 60);
     let mut other = cluster.next("redb");
