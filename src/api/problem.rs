@@ -390,7 +390,7 @@ impl From<LeaveError> for Problem {
             LeaveError::ShuttingDown => Kind::ShuttingDown,
             LeaveError::Storage { .. } | LeaveError::NotDurable(_) => Kind::Storage,
             LeaveError::Fenced(_) => Kind::Fenced,
-            LeaveError::VotersDown(_) | LeaveError::StillNeeded => Kind::NoQuorum,
+            LeaveError::MembersDown(_) | LeaveError::StillNeeded => Kind::NoQuorum,
         };
         Self::new(kind, error.to_string())
     }

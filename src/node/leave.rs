@@ -10,7 +10,7 @@ use crate::engine::consensus::Voter;
 use crate::engine::members::detector::Liveness;
 use crate::engine::{Replica, write};
 
-/// A voter that leaves waits this long until the other members no longer need its vote.
+/// A voter that leaves waits up to this long until it is no longer a voter.
 const HANDOVER_MAX: Duration = Duration::from_secs(20);
 
 /// The reason why a node cannot leave its cluster.
@@ -30,11 +30,11 @@ pub enum LeaveError {
     #[error("{0}; this node is still a member")]
     Fenced(String),
     #[error(
-        "the other members would have no majority of the voters, because this node cannot reach {}. Bring these voters \
+        "the other members would have no majority of the voters, because this node cannot reach {}. Bring these members \
          back, or evict them first; this node is still a member",
         .0.join(", ")
     )]
-    VotersDown(Vec<String>),
+    MembersDown(Vec<String>),
     #[error(
         "the other members know that this node leaves, but they still need its vote. So it keeps running: try again"
     )]
@@ -43,7 +43,7 @@ pub enum LeaveError {
 
 impl Node {
     /// Leaves the cluster permanently. The node informs the members, and waits until one of them has saved the message
-    /// on its disk. A voter also waits until the others have a majority without it. Then the node stops.
+    /// on its disk. A voter also hands its vote over. Then the node stops.
     pub async fn leave(&self) -> Result<(), LeaveError> {
         if self.inner.is_stopping() {
             return Err(LeaveError::ShuttingDown);
@@ -74,7 +74,9 @@ impl Node {
                 };
                 inner.wait_until(Duration::from_secs(5), heard).await;
             }
-            if !inner.wait_until(HANDOVER_MAX, || !is_vote_needed(&inner.replica.read())).await {
+            // Wait even if the others have a majority now, because one of them may be leaving too.
+            inner.wait_until(HANDOVER_MAX, || !has_vote_to_hand_over(&inner.replica.read())).await;
+            if is_vote_needed(&inner.replica.read()) {
                 return Err(LeaveError::StillNeeded);
             }
             inner.stopping.send_replace(true);
@@ -84,18 +86,30 @@ impl Node {
     }
 }
 
-/// True if the other members can decide only with the vote of this node.
-fn is_vote_needed(replica: &Replica) -> bool {
-    let own = replica.id().node;
-    let Some(voters) = replica.ballots().voters().filter(|voters| voters.nodes().contains(&own)) else { return false };
-    let stays = |voter: &Voter| voter.node != own && replica.liveness(&voter.node) == Liveness::Alive;
-    replica.members().present().any(|id| id != own) && !voters.is_quorum(stays)
+/// True if this node is a voter, and other members stay.
+fn has_vote_to_hand_over(replica: &Replica) -> bool {
+    replica.ballots().is_voter(&replica.id().node) && others(replica).next().is_some()
 }
 
-/// Fails if the voters could not replace this node, because some of them are down.
+/// True if the members that stay can decide only with the vote of this node.
+fn is_vote_needed(replica: &Replica) -> bool {
+    let stays = |voter: &Voter| others(replica).any(|id| id == voter.node && is_alive(replica, &id));
+    has_vote_to_hand_over(replica) && replica.ballots().voters().is_some_and(|voters| !voters.is_quorum(stays))
+}
+
+/// Fails if no member could take over the vote of this node, because members are down.
 fn check_handover(replica: &Replica) -> Result<(), LeaveError> {
-    let is_down = |id: &NodeId| *id != replica.id().node && replica.liveness(id) != Liveness::Alive;
-    let down =
-        names_of(replica, replica.members().present().filter(|id| replica.ballots().is_voter(id) && is_down(id)));
-    if down.is_empty() || !is_vote_needed(replica) { Ok(()) } else { Err(LeaveError::VotersDown(down)) }
+    let is_cut_off = !others(replica).any(|id| is_alive(replica, &id));
+    let is_missed = |id: &NodeId| !is_alive(replica, id) && (is_cut_off || replica.ballots().is_voter(id));
+    let down = names_of(replica, others(replica).filter(is_missed));
+    if down.is_empty() || !is_vote_needed(replica) { Ok(()) } else { Err(LeaveError::MembersDown(down)) }
+}
+
+/// The other members that have not left.
+fn others(replica: &Replica) -> impl Iterator<Item = NodeId> {
+    replica.members().present().filter(|id| *id != replica.id().node)
+}
+
+fn is_alive(replica: &Replica, node: &NodeId) -> bool {
+    replica.liveness(node) == Liveness::Alive
 }

@@ -192,24 +192,29 @@ async fn a_lost_majority_is_recovered_only_at_the_voter_that_is_left() {
 #[tokio::test]
 async fn a_node_that_leaves_does_not_take_the_majority_with_it() {
     let lock = json!({ "holder": "ada", "lease_ms": 600_000 });
-    // Of two nodes, only the first one votes. Of three, two voters remain after the first has left.
+    // Of two nodes, only the first one votes. Of three, two voters leave at the same time.
     for nodes in [2, 3] {
         let mut cluster = Cluster::start_alone(nodes).await;
         cluster.voters(if nodes == 2 { 1 } else { 3 }).await;
         cluster[0].http.post("/v1/locks/old", lock.clone()).await.ok();
+        let leave = async |node: usize| cluster[node].http.post("/v1/leave", json!({})).await.ok();
+        futures::future::join_all((0..nodes - 1).map(leave)).await;
         for node in 0..nodes - 1 {
-            cluster[node].http.post("/v1/leave", json!({})).await.ok();
             assert_eq!(cluster.nodes[node].ended(LIMIT).await, Some(0));
         }
         let last = &cluster[nodes - 1].http;
         last.post("/v1/locks/new", lock.clone()).await.ok();
         last.post("/v1/locks/old", json!({ "holder": "bob", "lease_ms": 1_000 })).await.refused(423, "held");
     }
-    let mut cluster = Cluster::voting(3).await;
-    cluster.nodes[2].kill();
-    cluster[0].http.shows("/v1/cluster", |view| view["partitioned"] == true).await;
-    cluster[0].http.post("/v1/leave", json!({})).await.refused(503, "no-quorum");
-    cluster[0].http.post("/v1/locks/new", lock).await.ok();
+    for (nodes, voters) in [(2, 1), (3, 3)] {
+        let mut cluster = Cluster::start_alone(nodes).await;
+        cluster.voters(voters).await;
+        cluster.nodes[1].kill();
+        cluster[0].http.shows("/v1/cluster", |view| view["partitioned"] == true).await;
+        let refusal = cluster[0].http.post("/v1/leave", json!({})).await.refused(503, "no-quorum");
+        assert!(refusal.contains("still a member"), "{refusal}");
+        cluster[0].http.post("/v1/locks/new", lock.clone()).await.ok();
+    }
 }
 
 #[tokio::test]
