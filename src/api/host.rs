@@ -92,7 +92,9 @@ impl Hosts {
 
 /// Refuses a request that a page of another origin has caused. `none` means that the user has typed the address.
 pub(super) fn check_site(headers: &HeaderMap) -> Result<(), Problem> {
-    if headers.get_all(&FETCH_SITE).iter().all(|site| site == "same-origin" || site == "none") {
+    let is_own = headers.get_all(&FETCH_SITE).iter().all(|site| site == "same-origin" || site == "none");
+    // `Hosts::check` has compared an `Origin` exactly.
+    if is_own || headers.contains_key(header::ORIGIN) {
         return Ok(());
     }
     let detail =
