@@ -83,6 +83,9 @@ impl Connection {
         if let [only] = &*self.endpoints {
             return self.http.execute(request).await.map_err(|error| failure(&only.api, &error));
         }
+        if ["/v1/leave", "/v1/voters/recover"].contains(&request.url().path()) {
+            return Err(Error::Address("this request acts on one node: use a client with only its address".to_owned()));
+        }
         let (first, mut failures) = (self.current.load(Ordering::Relaxed), Vec::new());
         for index in (first..self.endpoints.len()).chain(0..first) {
             let endpoint = &self.endpoints[index];
@@ -247,6 +250,14 @@ mod tests {
         let text = error.to_string();
         assert!(error.may_retry() && text.contains(CLOSED) && text.contains(&plain), "{text}");
         assert!(text.contains("does not speak TLS"), "{text}");
+    }
+
+    #[tokio::test]
+    async fn a_request_that_acts_on_one_node_needs_one_address() {
+        let target = Target { addresses: vec!["127.0.0.1:1".into(), "127.0.0.1:2".into()], ..Target::default() };
+        let client = crate::client::Client::of(&target).unwrap();
+        assert!(matches!(client.members().leave().await, Err(Error::Address(_))));
+        assert!(matches!(client.members().recover(1).await, Err(Error::Address(_))));
     }
 
     #[test]
