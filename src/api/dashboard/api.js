@@ -43,7 +43,7 @@ export async function request(method, path, { body, headers } = {}) {
 export const logOut = () => request('DELETE', 'v1/login').finally(() => location.reload());
 
 /** JavaScript rounds integers above 2^53. Two different values would then look the same. */
-function keepLargeIntegers(_key, value, context) {
+export function keepLargeIntegers(_key, value, context) {
   return Number.isInteger(value) && !Number.isSafeInteger(value) && context ? JSON.rawJSON(context.source) : value;
 }
 

@@ -1,7 +1,7 @@
 // The state that all pages share: the lag of the members, the conflicts, the alerts, and the age of this data.
 
 import { computed, signal } from './vendor/signals.js';
-import { follow, needsLogin } from './api.js';
+import { follow, keepLargeIntegers, needsLogin } from './api.js';
 import { handleFrame, setSender } from './watch.js';
 
 /** Members report every 400 ms. No subscription announces these reports. */
@@ -88,7 +88,7 @@ function connect() {
     if (!needsLogin.value) setTimeout(connect, RECONNECT_MS * (1 + Math.random()));
   };
   own.onmessage = ({ data }) => {
-    const frame = JSON.parse(data);
+    const frame = JSON.parse(data, keepLargeIntegers);
     [heardAt, unanswered, silentSince.value] = [Date.now(), 0, null];
     const [state, feed] = feeds[frame.sub] ?? [];
     handleFrame(frame);
