@@ -11,7 +11,7 @@ use crate::engine::members::detector::Liveness;
 use crate::engine::{Replica, write};
 
 /// A voter that leaves waits up to this long until it is no longer a voter.
-const HANDOVER_MAX: Duration = Duration::from_secs(20);
+const HANDOVER_MAX: Duration = Duration::from_secs(10);
 
 /// The reason why a node cannot leave its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -88,7 +88,7 @@ impl Node {
 
 /// True if this node is a voter, and other members stay.
 fn has_vote_to_hand_over(replica: &Replica) -> bool {
-    replica.ballots().is_voter(&replica.id().node) && others(replica).next().is_some()
+    is_voter(replica, &replica.id().node) && others(replica).next().is_some()
 }
 
 /// True if the members that stay can decide only with the vote of this node.
@@ -100,7 +100,7 @@ fn is_vote_needed(replica: &Replica) -> bool {
 /// Fails if no member could take over the vote of this node, because members are down.
 fn check_handover(replica: &Replica) -> Result<(), LeaveError> {
     let is_cut_off = !others(replica).any(|id| is_alive(replica, &id));
-    let is_missed = |id: &NodeId| !is_alive(replica, id) && (is_cut_off || replica.ballots().is_voter(id));
+    let is_missed = |id: &NodeId| !is_alive(replica, id) && (is_cut_off || is_voter(replica, id));
     let down = names_of(replica, others(replica).filter(is_missed));
     if down.is_empty() || !is_vote_needed(replica) { Ok(()) } else { Err(LeaveError::MembersDown(down)) }
 }
@@ -108,6 +108,10 @@ fn check_handover(replica: &Replica) -> Result<(), LeaveError> {
 /// The other members that have not left.
 fn others(replica: &Replica) -> impl Iterator<Item = NodeId> {
     replica.members().present().filter(|id| *id != replica.id().node)
+}
+
+fn is_voter(replica: &Replica, node: &NodeId) -> bool {
+    replica.ballots().voters().is_some_and(|voters| voters.nodes().contains(node))
 }
 
 fn is_alive(replica: &Replica, node: &NodeId) -> bool {
