@@ -104,9 +104,10 @@ async fn planted_secrets_appear_in_no_output() {
     let all =
         [("FOLKMOOT_CONNECT", connect), ("FOLKMOOT_JOIN", &second_string), ("FOLKMOOT_ENCRYPTION_KEY", &key_text)];
     let reports = "status,status --json,peers ls --json,keys show --json,token ls --all --json,config show --origin,\
-                   config show --json,audit export,export,export tokens members,diff --from -1h --json,\
+                   config show --json,export,export tokens members,diff --from -1h --json,\
                    checkpoint create";
-    for line in reports.split(',') {
+    let audit = format!("audit export --api {}", cluster[0].ready.api);
+    for line in reports.split(',').chain([&*audit]) {
         assert_eq!(
             outputs.add_command(line, &all).await,
             Some(0),
