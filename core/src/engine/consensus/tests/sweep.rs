@@ -364,6 +364,13 @@ impl TestCluster {
             }
             self.pass(100);
         }
+        // A real link loses no messages, so a catch-up waits long for its cells. End the sessions that have lost some.
+        let now = self.now;
+        for node in self.nodes.iter_mut() {
+            if let Some((peer, session)) = node.replica.puller.current.as_ref().map(|pull| (pull.peer, pull.session)) {
+                node.replica.on_sync_gone(peer, session, now);
+            }
+        }
     }
 }
 
