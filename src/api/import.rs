@@ -17,16 +17,18 @@ use crate::node::{DocumentWrite, Durability, ImportError, Missing, WriteBody};
 const AT_ONCE: usize = 128;
 /// These problems affect the whole node, so they make the whole import fail.
 const OF_THE_NODE: [Kind; 5] = [Kind::Internal, Kind::Storage, Kind::StorageFull, Kind::Fenced, Kind::ShuttingDown];
+/// The member of a problem which says that a part of the document was written.
+const PARTIAL: &str = "partial";
 
 pub(super) fn operations(api: &mut Operations) {
     api.on("POST /v1/import", "importDocuments", import)
         .says(
             "Restores up to 1,000 documents from a backup. Each document succeeds or fails separately. `refused` \
-             lists the documents that were not written. The voters decide all quorum fields again. VMs are restored as \
-             stopped. Claimed tasks are restored as pending. If a VM, task or lock has a holder in this cluster, it \
-             does not change. Some fields cannot return to an older value, such as a grow-only counter. These fields \
-             keep their current value. `kept` lists the fields that differ from the backup. The body can also be the \
-             output of `folkmoot export`, up to 48 MiB.",
+             lists the documents that were not written, or only partly (`partial`). The voters decide all quorum \
+             fields again. VMs are restored as stopped. Claimed tasks are restored as pending. If a VM, task or lock \
+             has a holder in this cluster, it does not change. Some fields cannot return to an older value, such as a \
+             grow-only counter. These fields keep their current value. `kept` lists the fields that differ from the \
+             backup. The body can also be the output of `folkmoot export`, up to 48 MiB.",
         )
         .takes(&[&DURABILITY])
         .accepts(&[(JSON, openapi::of::<Import>()), (JSON_LINES, TEXT)])
@@ -69,7 +71,10 @@ async fn import(ask: Ask) -> Outcome {
             Ok(fields) => kept.push(KeptFields { index, document, fields }),
             // The node itself failed, and would fail for the next document, too.
             Err(problem) if OF_THE_NODE.contains(&problem.kind()) => return Err(problem),
-            Err(problem) => refused.push(RefusedDocument { index, document, cause: problem.detail().to_owned() }),
+            Err(problem) => {
+                let (cause, partial) = (problem.detail().to_owned(), problem.has(PARTIAL));
+                refused.push(RefusedDocument { index, document, cause, partial });
+            }
         }
     }
     // An empty write waits until all earlier writes are durable.
@@ -92,11 +97,30 @@ async fn restore(ask: &Ask, Exported { collection, id, fields, .. }: Exported) -
 
 impl From<ImportError> for Problem {
     fn from(error: ImportError) -> Self {
+        let said = error.to_string();
         match error {
             ImportError::Write(error) => error.into(),
             ImportError::Capacity(error) => error.into(),
-            ImportError::Contended(_) => Self::new(Kind::Busy, error.to_string()),
+            ImportError::Contended(_) => Self::new(Kind::Busy, said),
             ImportError::Decide(error) => error.into(),
+            ImportError::Partial { cause, .. } => {
+                let kind = cause.map_or(Kind::Busy, |cause| Self::from(*cause).kind());
+                Self::new(kind, said).with(PARTIAL, true)
+            }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::WriteError;
+
+    #[test]
+    fn a_partial_import_has_the_kind_of_its_cause() {
+        let cause = Some(Box::new(ImportError::Write(WriteError::ShuttingDown)));
+        let problem = Problem::from(ImportError::Partial { address: "c/a".parse().unwrap(), cause });
+        assert!(problem.kind() == Kind::ShuttingDown && problem.has(PARTIAL), "{problem:?}");
+        assert!(!problem.detail().contains("nothing was written"), "{problem:?}");
     }
 }

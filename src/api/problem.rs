@@ -177,6 +177,10 @@ impl Problem {
         self.kind
     }
 
+    pub fn has(&self, member: &str) -> bool {
+        self.members.contains_key(member)
+    }
+
     pub fn detail(&self) -> &str {
         &self.detail
     }

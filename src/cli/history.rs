@@ -232,9 +232,9 @@ async fn preview(mut request: RestoreRequest, api: &ApiArg, output: Output) -> R
 }
 
 fn say_left_alone(listed: &[LeftAlone], count: u64, output: Output) {
-    for LeftAlone { document, fields, reason } in listed {
+    for LeftAlone { document, fields, reason, partial } in listed {
         let kept = if fields.is_empty() { String::new() } else { format!(" keeps its present {}", fields.join(", ")) };
-        output.say(format!("left alone: {document}{kept}: {reason}"));
+        output.say(if *partial { reason.clone() } else { format!("left alone: {document}{kept}: {reason}") });
     }
     if let more @ 1.. = count.saturating_sub(listed.len() as u64) {
         output.say(format!("left alone: {more} more; repeat the command with --dry-run to list all"));

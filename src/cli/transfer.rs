@@ -159,7 +159,7 @@ pub async fn import(args: ImportArgs, output: Output) -> Result<(), Error> {
                 Ok(line) if (line.collection == SCHEMAS) == of_schemas => line,
                 Err(cause) if !of_schemas => {
                     summary.malformed += 1;
-                    summary.refuse(number, None, &cause);
+                    summary.refuse(number, None, &cause, false);
                     continue;
                 }
                 _ => continue,
@@ -262,7 +262,7 @@ async fn send(
         Ok(imported) => summary.take(&lines, imported),
         // At least one document is too long or too deeply nested. To find it, send the documents one by one.
         Err(client::Error::Refused(problem)) if matches!(problem.status, 400 | 413 | 422) => match &lines[..] {
-            [(number, line)] => summary.refuse(*number, Some(line), &problem.to_string()),
+            [(number, line)] => summary.refuse(*number, Some(line), &problem.to_string(), false),
             _ => {
                 for line in lines {
                     Box::pin(send(client, vec![line], summary, output)).await?;
@@ -308,9 +308,9 @@ struct Summary {
 impl Summary {
     fn take(&mut self, lines: &[(u64, Exported)], imported: Imported) {
         self.documents += imported.documents as u64;
-        for RefusedDocument { index, cause, .. } in imported.refused {
+        for RefusedDocument { index, cause, partial, .. } in imported.refused {
             let Some((number, line)) = lines.get(index) else { continue };
-            self.refuse(*number, Some(line), &cause);
+            self.refuse(*number, Some(line), &cause, partial);
         }
         for KeptFields { index, document, fields } in imported.kept {
             let Some((line, _)) = lines.get(index) else { continue };
@@ -322,12 +322,13 @@ impl Summary {
         }
     }
 
-    /// `document` is `None` if the line is not a document.
-    fn refuse(&mut self, line: u64, document: Option<&Exported>, cause: &str) {
+    /// `document` is `None` if the line is not a document. If `is_partial` is true, `cause` names the document.
+    fn refuse(&mut self, line: u64, document: Option<&Exported>, cause: &str, is_partial: bool) {
         self.refused += 1;
         if self.problems.len() < NAMED_MAX {
             let document = document.map(name);
-            let what = document.as_ref().map(|name| format!("{name} was not written: ")).unwrap_or_default();
+            let unwritten = document.as_ref().filter(|_| !is_partial);
+            let what = unwritten.map(|name| format!("{name} was not written: ")).unwrap_or_default();
             let json = json!({ "line": line, "document": document, "cause": cause });
             self.problems.push((format!("line {line}: {what}{cause}"), json));
         }
@@ -372,6 +373,16 @@ mod tests {
         let names = ["members", "vms", "schemas", "tasks", "locks", "conflicts"].map(String::from);
         assert_eq!(portable(names.into_iter()), ["schemas", "locks", "tasks", "vms"]);
         assert_eq!(schemas_first(["b", "schemas", "a", "b"].map(String::from).into()), ["schemas", "a", "b"]);
+    }
+
+    #[test]
+    fn a_partly_written_document_is_not_called_unwritten() {
+        let lines = [(1, parse(br#"{"collection":"c","id":"a","fields":{}}"#).unwrap())];
+        let refusal = |partial| RefusedDocument { index: 0, document: "c/a".into(), cause: "why".into(), partial };
+        let (mut summary, refused) = (Summary::default(), vec![refusal(false), refusal(true)]);
+        summary.take(&lines, Imported { documents: 0, refused, kept: Vec::new(), clock: String::new() });
+        assert_eq!(summary.problems[0].0, "line 1: c/a was not written: why");
+        assert_eq!(summary.problems[1].0, "line 1: why");
     }
 
     #[test]

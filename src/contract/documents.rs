@@ -160,7 +160,7 @@ pub struct Exported {
 pub struct Imported {
     /// How many documents were restored.
     pub documents: usize,
-    /// Documents that were not written.
+    /// Documents that were not written, or only partly.
     pub refused: Vec<RefusedDocument>,
     /// Documents that were written, but still differ from the backup in some fields.
     pub kept: Vec<KeptFields>,
@@ -173,6 +173,9 @@ pub struct RefusedDocument {
     pub index: usize,
     pub document: String,
     pub cause: String,
+    /// True if only a part of the document was written. It then has old and new values.
+    #[serde(default)]
+    pub partial: bool,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

@@ -205,4 +205,7 @@ pub struct LeftAlone {
     /// The fields that differ from their past values. Empty if the reason applies to the whole document.
     pub fields: Vec<String>,
     pub reason: String,
+    /// True if only a part of the document was written. It then has old and new values.
+    #[serde(default)]
+    pub partial: bool,
 }

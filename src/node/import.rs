@@ -18,6 +18,7 @@ use crate::document::{Address, PlanError};
 use crate::domain::capacity::{self, Escrow};
 use crate::domain::deciding::decide_ahead;
 use crate::domain::{Host, cache, runs, tasks, vms, workers};
+use crate::engine::conflicts::TOKENS;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ImportError {
@@ -29,6 +30,32 @@ pub enum ImportError {
     Capacity(#[from] EscrowError),
     #[error("other writers keep changing {0}: import it again")]
     Contended(Address),
+    /// An error after a write to the document. `cause` is `None` if the document needs too many slow parts.
+    #[error("{address} is only partly written, and has old and new values. {}", next_step(.cause.as_deref()))]
+    Partial { address: Address, cause: Option<Box<ImportError>> },
+}
+
+impl ImportError {
+    /// Marks an error that follows a write to the document.
+    pub(super) fn after_write(self, address: &Address) -> Self {
+        match self {
+            Self::Partial { .. } => self,
+            cause => Self::Partial { address: address.clone(), cause: Some(Box::new(cause)) },
+        }
+    }
+}
+
+fn next_step(cause: Option<&ImportError>) -> String {
+    match cause {
+        None => "Repeat the command to continue".to_owned(),
+        Some(ImportError::Contended(_) | ImportError::Write(WriteError::Precondition { .. })) => {
+            "Another writer has changed it. Repeat the command to continue".to_owned()
+        }
+        Some(cause) => {
+            let cause = cause.to_string().replace("; nothing was written", "");
+            format!("Fix the cause, then repeat the command. The last part failed: {cause}")
+        }
+    }
 }
 
 impl Node {
@@ -69,7 +96,7 @@ impl Node {
         self.write_whole(address, &wanted, &OrderedSet::new(), None).await?;
         // Repeat the decision now that the document exists. This writes the decided fields into the document, even if
         // the voters have already deleted the first decision.
-        decide().await?;
+        decide().await.map_err(|error| ImportError::from(error).after_write(address))?;
         let mut kept = differing(&wanted, &self.fields_here(address));
         kept.retain(|field| address.collection() != workers::COLLECTION || !workers::is_own(field));
         Ok(kept)
@@ -171,9 +198,15 @@ impl Node {
     }
 }
 
+/// True if [`is_protected`] can be true for a document of the collection.
+pub(super) fn has_protected_fields(collection: &str) -> bool {
+    [vms::COLLECTION, workers::COLLECTION, TOKENS].contains(&collection)
+}
+
 /// True if a field keeps its value in `here`, because a host or a worker owns it, or because it is a revocation.
 fn is_protected(address: &Address, field: &str, here: &Map<String, Json>) -> bool {
     match address.collection() {
+        collection if !has_protected_fields(collection) => false,
         vms::COLLECTION => vms::OF_ITS_HOST.contains(&field) && vms::is_run(here),
         // A heartbeat or a metric from a backup would look fresh.
         workers::COLLECTION if ["heartbeat", workers::metrics::FIELD].contains(&field) => true,

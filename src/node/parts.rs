@@ -7,20 +7,19 @@
 use serde_json::{Map, Value as Json};
 
 use super::handle::Node;
-use super::import::{ImportError, has_changed};
+use super::import::{ImportError, has_changed, has_protected_fields};
 use super::patch::text_bytes;
 use super::shared::beside_others;
 use super::write::{TRIES_MAX, WriteError};
 use crate::crdt::FieldKind;
 use crate::document::infer::fits;
 use crate::document::{Address, CellKey, CellRef, Document, Edit, Schema};
-use crate::domain::{vms, workers};
-use crate::engine::conflicts::TOKENS;
 use crate::ordered::OrderedSet;
 
-/// The size of a part, and the extra size of each of its edits. So a part has at most 26,215 edits. An edit usually has
-/// one or two ops, and a transaction can have 65,536.
+/// The approximate size of a part.
 const PART_BYTES: usize = 4 << 20;
+/// Each edit counts as its content plus this size, so a part has at most 26,215 edits. An edit usually has one or two
+/// ops, and a transaction can have 65,536.
 const EDIT_BYTES: usize = 160;
 /// If edits cannot write a part, the whole document is written. This limit keeps the total time linear.
 const WHOLE_WRITES_MAX: usize = 16;
@@ -40,33 +39,32 @@ impl Node {
     ) -> Result<(), ImportError> {
         let mut stays = self.decided_fields(address);
         stays.extend(untouched.iter().cloned());
-        let too_large = match self.write_back(address, wanted, &mut stays, expected).await {
-            Err(error @ ImportError::Write(WriteError::TooLarge { .. })) => error,
-            written => return written,
-        };
-        let (schema, known) = (self.schema(address.collection()).0, self.copy_of(address));
-        let mut writer = Writer { node: self, address, stays, known, is_guarded: expected.is_some() };
+        match self.write_back(address, wanted, &mut stays, expected).await {
+            Err(ImportError::Write(WriteError::TooLarge { .. })) => {
+                self.write_in_parts(address, wanted, stays, expected, PART_BYTES).await
+            }
+            written => written,
+        }
+    }
+
+    /// After the first part, each error is an [`ImportError::Partial`].
+    async fn write_in_parts(
+        &self,
+        address: &Address,
+        wanted: &Fields,
+        stays: OrderedSet<String>,
+        expected: Option<&Fields>,
+        part_bytes: usize,
+    ) -> Result<(), ImportError> {
+        let known = self.copy_of(address);
+        let mut writer =
+            Writer { node: self, address, stays, known, is_guarded: expected.is_some(), has_written: false };
         let here = writer.fields_of(&writer.known);
         if expected.is_some_and(|expected| has_changed(address, &writer.stays, expected, &here)) {
             return Err(ImportError::Contended(address.clone()));
         }
-        let slow = beside_others(|| slow_fields(&schema, &writer.known, wanted));
-        // Only `write_back` protects the fields of a running VM, of a worker and of a revoked token.
-        let is_protected = [vms::COLLECTION, workers::COLLECTION, TOKENS].contains(&address.collection());
-        let (mut edits, mut whole_writes) = (differences(&schema, &here, wanted), 0);
-        while let Some(mut part) = beside_others(|| take_part(address, &mut edits)) {
-            part.retain(|edit| !writer.stays.contains(edit.field()));
-            let is_slow = is_protected || part.iter().any(|edit| slow.contains(edit.field()));
-            if part.is_empty() || !is_slow && writer.edit(&part).await? {
-                continue;
-            }
-            whole_writes += 1;
-            if whole_writes > WHOLE_WRITES_MAX {
-                return Err(too_large);
-            }
-            writer.write(&edited(self.fields_here(address), part)).await?;
-        }
-        writer.write(wanted).await
+        let written = writer.write_all(&here, wanted, part_bytes).await;
+        written.map_err(|error| if writer.has_written { error.after_write(address) } else { error })
     }
 
     /// The copy shares its pages with the original. It is empty if the document does not exist.
@@ -85,9 +83,32 @@ struct Writer<'a> {
     known: Document,
     /// If true, a part fails with [`ImportError::Contended`] after a change by another writer.
     is_guarded: bool,
+    has_written: bool,
 }
 
 impl Writer<'_> {
+    async fn write_all(&mut self, here: &Fields, wanted: &Fields, part_bytes: usize) -> Result<(), ImportError> {
+        let (node, address) = (self.node, self.address);
+        let schema = node.schema(address.collection()).0;
+        let slow = beside_others(|| slow_fields(&schema, &self.known, wanted));
+        // Only `write_back` protects the fields of a running VM, of a worker and of a revoked token.
+        let is_protected = has_protected_fields(address.collection());
+        let (mut edits, mut whole_writes) = (differences(&schema, here, wanted), 0);
+        while let Some(mut part) = beside_others(|| take_part(address, &mut edits, part_bytes)) {
+            part.retain(|edit| !self.stays.contains(edit.field()));
+            let is_slow = is_protected || part.iter().any(|edit| slow.contains(edit.field()));
+            if part.is_empty() || !is_slow && self.edit(&part).await? {
+                continue;
+            }
+            whole_writes += 1;
+            if whole_writes > WHOLE_WRITES_MAX {
+                return Err(ImportError::Partial { address: address.clone(), cause: None });
+            }
+            self.write(&edited(node.fields_here(address), part)).await?;
+        }
+        self.write(wanted).await
+    }
+
     /// Returns false if a field refuses its edit. Then nothing was written.
     async fn edit(&mut self, part: &[Edit]) -> Result<bool, ImportError> {
         for _ in 0..TRIES_MAX {
@@ -101,6 +122,7 @@ impl Writer<'_> {
             match self.node.edit_if_same(self.address, &now, part).await {
                 Ok(Some(after)) => {
                     self.known = after;
+                    self.has_written = true;
                     return Ok(true);
                 }
                 Ok(None) => {}
@@ -116,6 +138,7 @@ impl Writer<'_> {
         let expected = self.is_guarded.then(|| self.fields_of(&self.known));
         self.node.write_back(self.address, fields, &mut self.stays, expected.as_ref()).await?;
         self.known = self.node.copy_of(self.address);
+        self.has_written = true;
         Ok(())
     }
 
@@ -132,7 +155,8 @@ fn container(schema: &Schema, field: &str, value: &Json) -> Option<FieldKind> {
     }
 }
 
-/// The maps and sets for which each edit would read the whole field. A time to live has this effect too.
+/// The maps and sets for which each edit reads the whole field: those with a time to live, or with large values of
+/// another type.
 fn slow_fields(schema: &Schema, document: &Document, wanted: &Fields) -> OrderedSet<String> {
     let is_slow = |field: &str, kind: FieldKind| {
         let is_other = |cell: &CellRef<'_>| CellKey::decode(cell.key).is_none_or(|key| key.tag != kind.tag());
@@ -172,9 +196,9 @@ fn differences<'a>(schema: &'a Schema, here: &'a Fields, wanted: &'a Fields) -> 
 }
 
 /// Returns `None` after the last part.
-fn take_part(address: &Address, edits: &mut Edits<'_>) -> Option<Vec<Edit>> {
+fn take_part(address: &Address, edits: &mut Edits<'_>, part_bytes: usize) -> Option<Vec<Edit>> {
     let (mut part, mut bytes) = (Vec::new(), 0);
-    while bytes < PART_BYTES {
+    while bytes < part_bytes {
         let Some(edit) = edits.next() else { break };
         bytes += EDIT_BYTES + address.as_str().len() + edit.field().len();
         bytes += match &edit {
@@ -244,12 +268,37 @@ mod tests {
         assert!((7..=12).contains(&count), "{count} versions");
     }
 
+    #[tokio::test]
+    async fn a_write_that_stops_after_a_part_says_that_it_is_partial() {
+        let node = Node::builder().start().await.unwrap();
+        let address: Address = "c/a".parse().unwrap();
+        let types = json!({ "aging": { "type": "map", "ttl_ms": 3_600_000 } });
+        put(&node, "schemas/c", json!({ "definition": { "fields": types } })).await;
+
+        // With parts of one byte, each edit is a part.
+        let slow = Map::from_iter([("aging".to_owned(), Json::Object(keys(WHOLE_WRITES_MAX + 1, 1)))]);
+        let stopped = node.write_in_parts(&address, &slow, OrderedSet::new(), None, 1).await;
+        assert_eq!(stopped, Err(ImportError::Partial { address: address.clone(), cause: None }));
+        assert_eq!(node.write_in_parts(&address, &slow, OrderedSet::new(), None, 1).await, Ok(()));
+        assert!(differing(&slow, &node.fields_here(&address)).is_empty());
+
+        // No write can set `b`. The second attempt fails in its first part, because `a` is already written.
+        let huge = Map::from_iter([("a".to_owned(), json!(1)), ("b".to_owned(), json!("x".repeat(17 << 20)))]);
+        for is_partial in [true, false] {
+            let error = node.write_in_parts(&address, &huge, OrderedSet::new(), None, 1).await.unwrap_err();
+            let said = error.to_string();
+            assert_eq!(said.starts_with("c/a is only partly written"), is_partial, "{said}");
+            assert_eq!(said.contains("nothing was written"), !is_partial, "{said}");
+        }
+    }
+
     #[test]
     fn the_parts_contain_each_difference_once() {
         let fields = |len| Map::from_iter([("map".to_owned(), Json::Object(keys(len, 1)))]);
         let (schema, here, wanted) = (Schema::default(), fields(10_000), fields(70_000));
         let (address, mut edits) = ("c/big".parse().unwrap(), differences(&schema, &here, &wanted));
-        let lens: Vec<_> = std::iter::from_fn(|| take_part(&address, &mut edits)).map(|part| part.len()).collect();
+        let lens: Vec<_> =
+            std::iter::from_fn(|| take_part(&address, &mut edits, PART_BYTES)).map(|part| part.len()).collect();
         assert_eq!((lens.len(), lens.iter().sum::<usize>()), (3, 60_000));
     }
 
@@ -258,7 +307,7 @@ mod tests {
         let node = Node::builder().start().await.unwrap();
         let address: Address = "c/a".parse().unwrap();
         let (stays, known) = (OrderedSet::new(), Document::default());
-        let mut writer = Writer { node: &node, address: &address, stays, known, is_guarded: true };
+        let mut writer = Writer { node: &node, address: &address, stays, known, is_guarded: true, has_written: false };
         let part = [Edit::Set { field: "v".to_owned(), value: json!("past") }];
         assert_eq!(writer.edit(&part).await, Ok(true));
         put(&node, "c/a", json!({ "v": "newer" })).await;

@@ -168,13 +168,7 @@ impl Restore<'_> {
         for step in batch.iter_mut().filter(|step| step.diff.is_some() && (failed || step.is_alone)) {
             match self.write_alone(step).await {
                 Ok(kept) => kept.into_iter().for_each(|field| step.keep(field, "it is frozen or was written again")),
-                Err(ImportError::Write(
-                    error @ (WriteError::Storage(_) | WriteError::Fenced(_) | WriteError::ShuttingDown),
-                )) => return Err(error),
-                Err(ImportError::Contended(_) | ImportError::Write(WriteError::Precondition { .. })) => {
-                    step.refuse("it changed during the restore: restore it again".to_owned());
-                }
-                Err(error) => step.refuse(error.to_string()),
+                Err(error) => step.fail(&error)?,
             }
         }
         Ok(())
@@ -187,7 +181,8 @@ impl Restore<'_> {
             return Ok(Vec::new());
         };
         self.node.write_whole(&step.address, target, &step.omitted, Some(&step.live)).await?;
-        self.overwrite_siblings(&step.address, target).await?;
+        let overwritten = self.overwrite_siblings(&step.address, target).await;
+        overwritten.map_err(|error| ImportError::from(error).after_write(&step.address))?;
         let mut kept = import::differing(target, &self.node.fields_here(&step.address));
         kept.retain(|field| !step.omitted.contains(field));
         Ok(kept)
@@ -225,16 +220,44 @@ impl Step {
         }
     }
 
+    /// Notes why the document was not restored. Returns an error of the node, because it stops the whole restore.
+    fn fail(&mut self, error: &ImportError) -> Result<(), WriteError> {
+        let cause = match error {
+            ImportError::Partial { cause: Some(cause), .. } => &**cause,
+            other => other,
+        };
+        if let ImportError::Write(cause) = cause
+            && matches!(cause, WriteError::Storage(_) | WriteError::Fenced(_) | WriteError::ShuttingDown)
+        {
+            return Err(cause.clone());
+        }
+        match error {
+            // The document still counts as changed, so the user learns how to undo the restore.
+            ImportError::Partial { .. } => {
+                self.left_alone = Some(LeftAlone { partial: true, ..self.left(error.to_string()) })
+            }
+            ImportError::Contended(_) | ImportError::Write(WriteError::Precondition { .. }) => {
+                self.refuse("it changed during the restore: restore it again".to_owned());
+            }
+            _ => self.refuse(error.to_string()),
+        }
+        Ok(())
+    }
+
+    fn left(&self, reason: String) -> LeftAlone {
+        LeftAlone { document: self.address.to_string(), fields: Vec::new(), reason, partial: false }
+    }
+
     /// Leaves the whole document alone.
     fn refuse(&mut self, reason: String) {
         self.diff = None;
-        self.left_alone = Some(LeftAlone { document: self.address.to_string(), fields: Vec::new(), reason });
+        self.left_alone = Some(self.left(reason));
     }
 
     /// Notes that a field does not get its past value.
     fn keep(&mut self, field: String, reason: &str) {
-        let new = || LeftAlone { document: self.address.to_string(), fields: Vec::new(), reason: reason.to_owned() };
-        let left = self.left_alone.get_or_insert_with(new);
+        let new = self.left(reason.to_owned());
+        let left = self.left_alone.get_or_insert(new);
         left.fields.push(field);
         if !left.reason.contains(reason) {
             left.reason.extend(["; ", reason]);
@@ -314,5 +337,13 @@ mod tests {
             [json!({ "v": "bad", "paid": true }), json!({ "v": "good" })]
         );
         assert!(batch[0].left_alone.as_ref().unwrap().reason.contains("changed during the restore"));
+
+        let (step, mut report) = (&mut batch[1], RestoreReport::default());
+        let address = step.address.clone();
+        step.fail(&ImportError::Contended(address.clone()).after_write(&address)).unwrap();
+        step.count(&mut report);
+        assert_eq!((report.changed, report.left_alone[0].partial), (1, true));
+        let stopping = ImportError::Write(WriteError::ShuttingDown).after_write(&address);
+        assert_eq!(step.fail(&stopping), Err(WriteError::ShuttingDown));
     }
 }
