@@ -30,9 +30,10 @@ pub struct Config {
 }
 
 /// Reads the settings from all sources.
-pub fn load(flags: Layer, file: Option<&Path>) -> Result<Config, Error> {
+pub fn load(flags: Layer, file: Option<&Path>, ignored_variable: Option<&str>) -> Result<Config, Error> {
     let variables: Vec<(String, String)> = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .filter(|(name, _)| Some(name.as_str()) != ignored_variable)
         .collect();
     let named = file.map(Path::to_owned).or_else(|| {
         let path = variables.iter().find(|(name, _)| name == "FOLKMOOT_CONFIG").map(|(_, path)| path);

@@ -288,16 +288,18 @@ impl SettingArgs {
 
     /// Reads the settings from the flags, the variables and the file.
     pub fn load(&self) -> Result<config::Config, Error> {
-        config::load(self.layer(), self.config.as_deref())
+        config::load(self.layer(), self.config.as_deref(), None)
     }
 
-    /// Like [`Self::load`], but ignores the join string. So the doctor can continue if only that string is bad.
-    pub fn load_without_join(&self) -> Result<config::Config, Error> {
-        let ignored = |key| (key, Given { texts: Vec::new(), origin: String::from("ignored") });
-        config::load(
-            self.layer().into_iter().chain(["join", "join_file"].map(ignored)).collect(),
-            self.config.as_deref(),
-        )
+    /// Like [`Self::load`], but ignores a variable, and the join string unless `with_join` is true. So the doctor can
+    /// continue if only these are bad.
+    pub fn load_ignoring(&self, variable: Option<&str>, with_join: bool) -> Result<config::Config, Error> {
+        let mut flags = self.layer();
+        if !with_join {
+            let ignored = |key| (key, Given { texts: Vec::new(), origin: String::from("ignored") });
+            flags.extend(["join", "join_file"].map(ignored));
+        }
+        config::load(flags, self.config.as_deref(), variable)
     }
 }
 

@@ -95,7 +95,12 @@ async fn with_only_an_address_it_examines_the_node_at_that_address() {
     assert!(found.0.iter().all(|it| it["check"] != "ports.api" && it["check"] != "disk.space"), "{found:?}");
 
     let socket = format!("--api=unix:{}", cluster[0].launch.data_dir.join("api.sock").display());
+    let data_dir = format!("--data-dir={}", cluster[0].launch.data_dir.display());
+    let variable = [("FOLKMOOT_API", socket.trim_start_matches("--api="))];
+    let with_dir = run_with_input(&["doctor", &data_dir], &variable, "", TIME_MAX).await;
+    assert!(with_dir.stdout.contains("node-0 runs"), "{with_dir:?}");
     Findings::with(&[socket]).await.assert(&[("node", "ok", "node-0 runs")]);
+    Findings::with(&["--api=no-such-host.invalid:7117".to_owned()]).await.assert(&[("node", "failure", "cannot ask")]);
     // No host has this address.
     Findings::with(&["--api=http://192.0.2.1:7117".to_owned()]).await.assert(&[("node", "failure", "cannot ask")]);
     let string = cluster[0].cli(&["token", "create", "doctor", "--role", "admin"]).await;

@@ -47,8 +47,8 @@ pub struct NodeFacts {
     /// The client that got the answers in `live`.
     pub client: Option<Client>,
     pub live: Result<Live, Silence>,
-    /// True if the user has named the API of a node that may not use the data directory of the settings. `client` and
-    /// `live` then belong to that node, and all other facts do not.
+    /// True if the user has named the API of a node whose data directory is different or unknown. `client` and `live`
+    /// then belong to that node, and all other facts do not.
     pub is_other_node: bool,
 }
 
@@ -62,7 +62,7 @@ impl Facts {
 impl NodeFacts {
     async fn gather(arguments: SettingArgs) -> Probe<Self> {
         let only_api = arguments.only_api();
-        let url = only_api.clone().filter(|api| api.contains("://") || api.starts_with("unix:"));
+        let url = only_api.clone().filter(|api| api.contains("://") || socket(api).is_err());
         // A socket or a DNS name is a valid address for a client, but not for the setting `api`.
         let is_no_setting = url.as_deref().is_some_and(|url| socket(url).is_err());
         let (is_url, arguments) = (url.is_some(), if is_no_setting { arguments.without_api() } else { arguments });
@@ -133,11 +133,13 @@ fn named_client(url: Option<String>, settings: &NodeSettings) -> Probe<Client> {
 
 /// If only the join string is bad, returns its error with the other settings.
 fn load(arguments: &SettingArgs) -> Probe<(Config, Option<String>)> {
-    let error = match arguments.load() {
+    // The variable may be meant for the other commands, which also accept a socket or a DNS name.
+    let variable = Some("FOLKMOOT_API").filter(|name| std::env::var(name).is_ok_and(|api| socket(&api).is_err()));
+    let error = match arguments.load_ignoring(variable, true) {
         Ok(config) => return Ok((config, None)),
         Err(error) => error.to_string(),
     };
-    arguments.load_without_join().map(|config| (config, Some(error.clone()))).map_err(|_| error)
+    arguments.load_ignoring(variable, false).map(|config| (config, Some(error.clone()))).map_err(|_| error)
 }
 
 async fn with<T: Send + 'static>(settings: &NodeSettings, step: fn(&NodeSettings) -> Probe<T>) -> Probe<T> {

@@ -57,7 +57,8 @@ fn of_other_node(NodeFacts { config, presence, process, live, .. }: &NodeFacts, 
     let settings = &config.settings;
     let skipped = Check("settings").unknown(
         "the doctor checks only the answers of the named node, and not its disk, ports and limits",
-        "To check them, run the doctor on the host of that node, with its --config or --data-dir instead of --api",
+        "To check them, run the doctor on the host of that node, with the same --config, --data-dir and other \
+         flags as the node",
     );
     let state = match live {
         Err(Silence::Denied) => Check("node").unknown(

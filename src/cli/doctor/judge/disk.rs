@@ -120,7 +120,7 @@ pub fn checkpoints(settings: &NodeSettings, files: &Files, is_read_only: bool) -
 /// True if the user of the node cannot write to `checkpoint_to`. The user may be in the group of the directory.
 fn has_closed_checkpoints(files: &Files) -> bool {
     let owner = &files.dir.owner;
-    // A third user may see only a parent of the directory.
+    // Only root and the node's user are sure to see the directory. Another user may see only its parent.
     let is_known = files.exists && owner.uid != 0 && (files.user.uid == 0 || files.user == *owner);
     let is_closed = |dir: &Entry| dir.mode & (if dir.owner == *owner { 0o200 } else { 0o022 }) == 0;
     is_known && files.checkpoint_dir.as_ref().is_some_and(is_closed)
