@@ -15,8 +15,23 @@ const COLUMNS = {
     check ? `${answer(check.answer)}, ${duration(check.age_ms)} ago on ${check.node}` : 'never',
 };
 
-/** For example `timed out`, or `bad status 503`. */
-const answer = ({ outcome, code }) => `${outcome.replaceAll('_', ' ')} ${code ?? ''}`.trim();
+/** The words of the commands. See `Answer` in core/src/domain/services/answer.rs. */
+const OUTCOMES = {
+  passed: 'passed',
+  bad_status: 'bad HTTP status',
+  exited: 'ended by a signal',
+  refused: 'connection refused',
+  broken: 'no valid response',
+  timed_out: 'timed out',
+  unreachable: 'no address or no route',
+  forbidden: 'target not allowed',
+  unknown_command: 'command not defined',
+  not_started: 'could not start',
+};
+const CODES = { bad_status: 'HTTP status', exited: 'exit code' };
+
+const answer = ({ outcome, code }) =>
+  Number.isInteger(code) && CODES[outcome] ? `${CODES[outcome]} ${code}` : (OUTCOMES[outcome] ?? outcome);
 
 export function Services() {
   return html`<${Listing} label="Services" path="v1/services" watch="services/" everyMs=${TIMED_REFRESH_MS}
