@@ -242,6 +242,10 @@ impl From<TasksError> for Problem {
             TasksError::Task(TaskError::Cancelled | TaskError::Early { .. }) => unchanged(Kind::WrongState),
             TasksError::Task(_) => unchanged(Kind::BadTask),
             TasksError::Address(error) => error.into(),
+            TasksError::Decide(DecideError::NotHolder { address, token: 1.., now: 0 }) => {
+                let said = format!("nobody has claimed task `{}`: check the name", address.id());
+                Self::new(Kind::NotHolder, said).with("token", 0)
+            }
             TasksError::Decide(DecideError::NotHolder { address, now, .. }) => {
                 let said = said.replacen(&format!("the lock of {address}"), &format!("task `{}`", address.id()), 1);
                 Self::new(Kind::NotHolder, said).with("token", now)

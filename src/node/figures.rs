@@ -144,7 +144,7 @@ fn conflict_figures(replica: &Replica) -> Vec<Figure> {
             replica.audit().bytes() as f64,
         ),
     ];
-    // Each series begins at 0. Otherwise `increase()` in Prometheus misses its first event.
+    // The series of the next two counters begin at 0. Otherwise `increase()` in Prometheus misses their first event.
     figures.extend(audit::Kind::ALL.map(|kind| {
         let count = counts.records.get(&kind).copied().unwrap_or_default();
         labelled(counter("folkmoot_audit_events_total", "Audit records, by kind", count), [("kind", kind.name())])
@@ -155,6 +155,7 @@ fn conflict_figures(replica: &Replica) -> Vec<Figure> {
         let labels = [("class", class.name()), ("severity", severity.name())];
         labelled(counter("folkmoot_conflicts_detected_total", "Conflicts found", count), labels)
     }));
+    // Users name policies and custom resolvers. The series of the other counters appear with their first event.
     figures.extend(counts.resolutions.iter().map(|((strategy, outcome), count)| {
         let figure = counter("folkmoot_conflicts_resolutions_total", "Results of conflicts, by strategy", *count);
         labelled(figure, [("strategy", strategy), ("outcome", outcome)])

@@ -110,6 +110,7 @@ fn others(replica: &Replica) -> impl Iterator<Item = NodeId> {
     replica.members().present().filter(|id| *id != replica.id().node)
 }
 
+/// `ballots().is_voter` also compares the id of the local store, so it is false for all other voters.
 fn is_voter(replica: &Replica, node: &NodeId) -> bool {
     replica.ballots().voters().is_some_and(|voters| voters.nodes().contains(node))
 }

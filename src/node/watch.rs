@@ -47,7 +47,7 @@ impl fmt::Display for Position {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a watch position: send an `id:` of this stream unchanged")]
+#[error("`{0}` is not a watch position: send the position of an earlier answer unchanged")]
 pub struct ParsePositionError(String);
 
 impl FromStr for Position {
@@ -173,10 +173,11 @@ impl Ring {
                     watcher.on_entry(entries.0);
                 }
             });
-            entries.1.push_back(entry);
-            if entries.1.len() > RING_MAX {
+            // In the other order, the buffer would double for one entry.
+            if entries.1.len() == RING_MAX {
                 entries.1.pop_front();
             }
+            entries.1.push_back(entry);
         }
         self.moved.send_replace(entries.0);
     }

@@ -68,13 +68,14 @@ impl ApiArg {
         Ok(Client::of(&target)?.with_rate_wait(RATE_WAIT_MAX).on_warning(warn))
     }
 
-    /// The client of a command for which it matters which node gets the request. A client string must not choose that
-    /// node: its first address that answers can be any host, and a repeated command can reach another one.
+    /// The client for a command that acts on one node. A client string must not choose that node: its first address
+    /// that answers can be any host, and a repeated command can reach another one.
     pub fn client_of_one_node(&self) -> Result<Client, Error> {
         match self.client_string()? {
             Some(string) if self.url.is_none() && variable("FOLKMOOT_API").is_none() => Err(Error::Usage(format!(
-                "this command acts on one node, so a client string cannot choose the node. Add --api with the URL of \
-                 that node, or run the command on its host without the string. The string has {}",
+                "this command acts on one node, but the client string does not say which one. Add --api with the URL \
+                 of the node, or run the command on its host without the client string. The client string has these \
+                 addresses: {}",
                 string.addresses.join(", ")
             ))),
             _ => self.client(),

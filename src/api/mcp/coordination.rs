@@ -115,7 +115,7 @@ pub(super) struct AcquireLock {
     lease_seconds: Option<u64>,
     /// 0 to 30
     wait_seconds: Option<u64>,
-    /// Renews your lease, for its first length
+    /// Renews your lease. The lease keeps its original length
     token: Option<u64>,
 }
 
@@ -184,7 +184,7 @@ pub(super) async fn read_messages(call: Call, ReadMessages { name, groups, ackno
     let shown = |item| match item {
         InboxItem::Message(it) => {
             let mut shown = json!({ "from": it.from, "to": it.to, "body": it.body, "at_ms": it.at_ms });
-            // A sender chooses `from`, but cannot forge these two.
+            // A sender chooses `from`, but cannot forge `kind` or `token`.
             for (key, value) in [("kind", it.kind), ("token", it.token)] {
                 if let Some(value) = value {
                     shown[key] = json!(value);

@@ -33,10 +33,11 @@ pub(super) struct OverHttp {
 impl OverHttp {
     /// Starts the local node if necessary. Does not contact a node that the user has named.
     pub async fn connect(api: ApiArg, closed: watch::Receiver<bool>, output: Output) -> Result<Self, Error> {
-        if !api.names_address() {
+        let is_local = !api.names_node();
+        // With only a token, the settings give the address too. For the local node, `launch::connect` checks them.
+        if !is_local && !api.names_address() {
             check_working_dir()?;
         }
-        let is_local = !api.names_node();
         let client = if is_local { launch::connect(&api, output).await? } else { api.client()? };
         Ok(Self { api, output, is_local, client: Mutex::new(client), clock: Mutex::default(), closed })
     }

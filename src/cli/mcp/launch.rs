@@ -35,6 +35,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// A client of the node on this host. Starts the node if none answers.
 pub(super) async fn connect(api: &ApiArg, output: Output) -> Result<Client, Error> {
+    check_working_dir()?;
     let (started, mut child, mut log_start) = (Instant::now(), None::<Child>, 0);
     loop {
         let unreachable = match local_client(api)?.get("/healthz").await {
@@ -87,6 +88,7 @@ pub(super) fn detach(log: &Path) -> Error {
 }
 
 pub(super) async fn stop(output: Output) -> Result<(), Error> {
+    check_working_dir()?;
     let dir = data_dir()?;
     let path = dir.join(PID_FILE);
     let failed = |error: io::Error| Error::Failed(format!("cannot stop the node in {}: {error}", dir.display()));
@@ -111,7 +113,6 @@ pub(super) async fn stop(output: Output) -> Result<(), Error> {
 }
 
 fn data_dir() -> Result<PathBuf, Error> {
-    check_working_dir()?;
     let dir = SettingArgs::default().load()?.settings.data_dir;
     check_owner(&dir)?;
     Ok(dir)

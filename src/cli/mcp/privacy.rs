@@ -31,7 +31,6 @@ pub(super) fn check_working_dir() -> Result<(), Error> {
 
 /// Returns a client for a trusted node: this user's node, the service, or a node that root runs.
 pub(super) fn local_client(api: &ApiArg) -> Result<Client, Error> {
-    check_working_dir()?;
     let is_of_stranger = |it: &Listener| it.port == API_PORT_DEFAULT && ![0, geteuid().as_raw()].contains(&it.user);
     if local::means_service() || !on_this_host().iter().any(is_of_stranger) {
         return api.client();

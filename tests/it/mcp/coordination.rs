@@ -57,6 +57,7 @@ async fn an_error_advises_no_command_and_no_header() {
         ("complete_task", json!({ "id": "missing", "token": 1 })),
     ] {
         let said = failed(post(http, &[], request(tool, arguments)).await.ok());
-        assert!(!["`folkmoot ", "--", "Last-Event-ID", "write 0"].iter().any(|it| said.contains(it)), "{said}");
+        let wrong = ["`folkmoot ", "--", "Last-Event-ID", "`id:`", "write 0", "been held"];
+        assert!(!wrong.iter().any(|it| said.contains(it)), "{said}");
     }
 }

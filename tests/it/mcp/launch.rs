@@ -223,8 +223,8 @@ async fn the_settings_of_a_project_cannot_choose_the_node() {
     let stranger = std::os::unix::net::UnixListener::bind(cluster.dir().join("stranger.sock")).unwrap();
     stranger.set_nonblocking(true).unwrap();
     fs::write(cluster.dir().join("folkmoot.toml"), "socket = 'stranger.sock'").unwrap();
-    for token in ["", "a-token"] {
-        let export = program().args(["mcp", "export"]).env("FOLKMOOT_TOKEN", token).current_dir(cluster.dir()).output();
+    for token in [None, Some(("FOLKMOOT_TOKEN", "a-token"))] {
+        let export = program().args(["mcp", "export"]).envs(token).current_dir(cluster.dir()).output();
         assert!(String::from_utf8_lossy(&export.unwrap().stderr).contains("If you trust the file"));
         assert!(stranger.accept().is_err());
     }
