@@ -394,7 +394,9 @@ impl From<LeaveError> for Problem {
             LeaveError::ShuttingDown => Kind::ShuttingDown,
             LeaveError::Storage { .. } | LeaveError::NotDurable(_) => Kind::Storage,
             LeaveError::Fenced(_) => Kind::Fenced,
-            LeaveError::MembersDown(_) | LeaveError::StillNeeded => Kind::NoQuorum,
+            LeaveError::MembersDown(_) | LeaveError::StillNeeded | LeaveError::CutOff | LeaveError::Unconfirmed => {
+                Kind::NoQuorum
+            }
         };
         Self::new(kind, error.to_string())
     }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::panic::Location;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use parking_lot::{Mutex, RwLock};
@@ -102,6 +102,8 @@ pub(super) struct Inner {
     /// Locked while the advisor is trained on this node.
     pub training: tokio::sync::Mutex<()>,
     pub stopping: watch::Sender<bool>,
+    /// The number of calls of [`Node::leave`] that are in their last step. The node refuses writes unless this is 0.
+    pub leaving: AtomicUsize,
     pub started: Instant,
     keys: Mutex<(usize, Arc<FxHashMap<u64, Slot>>)>,
 }
@@ -152,6 +154,7 @@ impl Inner {
             searches: Default::default(),
             training: tokio::sync::Mutex::default(),
             stopping: watch::channel(false).0,
+            leaving: AtomicUsize::new(0),
             started: Instant::now(),
             keys: Mutex::default(),
         }

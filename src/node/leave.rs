@@ -1,8 +1,9 @@
 //! Removes a running node from its cluster.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::handle::{Node, StorageTrouble};
+use super::handle::{Inner, Node, StorageTrouble};
 use super::membership::names_of;
 use crate::clock::NodeId;
 use crate::domain::Host;
@@ -12,6 +13,8 @@ use crate::engine::{Replica, write};
 
 /// A voter that leaves waits up to this long until it is no longer a voter.
 const HANDOVER_MAX: Duration = Duration::from_secs(10);
+/// A node that leaves waits up to this long until a member has saved all its writes.
+const CONFIRM_MAX: Duration = Duration::from_secs(5);
 
 /// The reason why a node cannot leave its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -20,12 +23,8 @@ pub enum LeaveError {
     ShuttingDown,
     #[error("this node could not record its departure: {detail}; it is still a member")]
     Storage { detail: String },
-    /// The members know that this node is leaving, but the node could not save this on its disk. The node keeps
-    /// running.
-    #[error(
-        "the other members know that this node leaves, but it could not save this on its own disk: {0}. Try again when \
-         the disk works"
-    )]
+    /// The node keeps running, but the members may already know that it is leaving.
+    #[error("this node has begun to leave, but could not save this on its disk: {0}. Try again when the disk works")]
     NotDurable(StorageTrouble),
     #[error("{0}; this node is still a member")]
     Fenced(String),
@@ -35,15 +34,23 @@ pub enum LeaveError {
         .0.join(", ")
     )]
     MembersDown(Vec<String>),
-    #[error(
-        "the other members know that this node leaves, but they still need its vote. So it keeps running: try again"
-    )]
+    #[error("this node has begun to leave, but the other members still need its vote. So it keeps running: try again")]
     StillNeeded,
+    #[error(
+        "this node cannot reach any other member, so its latest writes could be lost. Repair the network, or evict the \
+         members that are gone; this node is still a member"
+    )]
+    CutOff,
+    #[error(
+        "this node has begun to leave, but no other member has confirmed its latest writes. So it keeps running: try \
+         again when it can reach a member"
+    )]
+    Unconfirmed,
 }
 
 impl Node {
-    /// Leaves the cluster permanently. The node informs the members, and waits until one of them has saved the message
-    /// on its disk. A voter also hands its vote over. Then the node stops.
+    /// Leaves the cluster permanently. The node informs the members, and a voter hands its vote over. The node stops
+    /// only after a remaining member has saved all its writes on disk.
     pub async fn leave(&self) -> Result<(), LeaveError> {
         if self.inner.is_stopping() {
             return Err(LeaveError::ShuttingDown);
@@ -63,27 +70,40 @@ impl Node {
             }
         });
         let (farewell, inner) = (farewell?, self.inner.clone());
-        // The members know that this node is leaving. So the node must stop even if the client disconnects.
+        // The departure cannot be taken back. So it must continue even if the client disconnects.
         self.to_end(async move {
             if let Some(seq) = farewell {
                 let durable = inner.wait_durable(|| inner.is_durable(seq), Duration::from_secs(5)).await;
                 durable.map_err(LeaveError::NotDurable)?;
-                let heard = || {
-                    let replica = inner.replica.read();
-                    replica.replicated(seq) > 1 || replica.neighbour_count() == 0
-                };
-                inner.wait_until(Duration::from_secs(5), heard).await;
             }
             // Wait even if the others have a majority now, because one of them may be leaving too.
             inner.wait_until(HANDOVER_MAX, || !has_vote_to_hand_over(&inner.replica.read())).await;
             if is_vote_needed(&inner.replica.read()) {
                 return Err(LeaveError::StillNeeded);
             }
-            inner.stopping.send_replace(true);
-            Ok(())
+            stop_when_confirmed(&inner).await
         })
         .await
     }
+}
+
+/// Refuses new writes, and stops the node when a remaining member has all earlier ones. After a timeout, the node
+/// accepts writes again.
+async fn stop_when_confirmed(inner: &Inner) -> Result<(), LeaveError> {
+    inner.leaving.fetch_add(1, Ordering::SeqCst);
+    // A write checks `leaving` under the replica's lock. So this clock covers each write that was not refused.
+    let last = inner.replica.read().state().clock.clone();
+    let is_confirmed = || {
+        let replica = inner.replica.read();
+        let has_all = |id: NodeId| replica.peer(&id).is_some_and(|peer| peer.durable.covers_all(&last));
+        others(&replica).next().is_none() || others(&replica).any(has_all)
+    };
+    if !inner.wait_until(CONFIRM_MAX, is_confirmed).await {
+        inner.leaving.fetch_sub(1, Ordering::SeqCst);
+        return Err(LeaveError::Unconfirmed);
+    }
+    inner.stopping.send_replace(true);
+    Ok(())
 }
 
 /// True if this node is a voter, and other members stay.
@@ -97,11 +117,13 @@ fn is_vote_needed(replica: &Replica) -> bool {
     has_vote_to_hand_over(replica) && replica.ballots().voters().is_some_and(|voters| !voters.is_quorum(stays))
 }
 
-/// Fails if no member could take over the vote of this node, because members are down.
+/// Fails if no member could take over the writes or the vote of this node, because members are down.
 fn check_handover(replica: &Replica) -> Result<(), LeaveError> {
-    let is_cut_off = !others(replica).any(|id| is_alive(replica, &id));
-    let is_missed = |id: &NodeId| !is_alive(replica, id) && (is_cut_off || is_voter(replica, id));
-    let down = names_of(replica, others(replica).filter(is_missed));
+    let is_cut_off = others(replica).next().is_some() && !others(replica).any(|id| is_alive(replica, &id));
+    if is_cut_off || !replica.has_caught_up() {
+        return Err(LeaveError::CutOff);
+    }
+    let down = names_of(replica, others(replica).filter(|id| !is_alive(replica, id) && is_voter(replica, id)));
     if down.is_empty() || !is_vote_needed(replica) { Ok(()) } else { Err(LeaveError::MembersDown(down)) }
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::harness::{Cluster, JOIN_TIMEOUT, LIMIT, Launch, Node, eventually, run, stays, until};
@@ -214,6 +215,33 @@ async fn a_node_that_leaves_does_not_take_the_majority_with_it() {
         let refusal = cluster[0].http.post("/v1/leave", json!({})).await.refused(503, "no-quorum");
         assert!(refusal.contains("still a member"), "{refusal}");
         cluster[0].http.post("/v1/locks/new", lock.clone()).await.ok();
+    }
+}
+
+#[tokio::test]
+async fn a_node_leaves_only_when_a_member_has_all_its_writes() {
+    let mut cluster = Cluster::start(2).await;
+    cluster.voters(1).await;
+    let leave = async |cluster: &Cluster| cluster[1].http.post("/v1/leave", json!({})).await;
+    cluster.partition(&[&[0], &[1]]).await;
+    cluster[1].http.put("orders/a", json!({})).await.ok();
+    cluster[1].http.shows("/v1/cluster", |view| view["partitioned"] == true).await;
+    assert!(leave(&cluster).await.refused(503, "no-quorum").contains("still a member"));
+    cluster.heal().await;
+    cluster.agree().await;
+    cluster[1].http.shows("/v1/cluster", |view| view["partitioned"] == false).await;
+
+    // A paused member still counts as alive for a moment. Both refusals are right.
+    cluster[0].signal(Signal::STOP);
+    cluster[1].http.put("orders/b", json!({})).await.ok();
+    leave(&cluster).await.refused(503, "no-quorum");
+    cluster[1].http.put("orders/c", json!({})).await.ok();
+    cluster[0].signal(Signal::CONT);
+    let has_left = async || (leave(&cluster).await.status == 200).then_some(()).ok_or("refused".to_owned());
+    until("the departure", JOIN_TIMEOUT, has_left).await;
+    assert_eq!(cluster.nodes[1].ended(LIMIT).await, Some(0));
+    for id in ["a", "b", "c"] {
+        cluster[0].http.get(&format!("/v1/docs/orders/{id}")).await.ok();
     }
 }
 

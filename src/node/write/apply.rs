@@ -1,6 +1,8 @@
 //! Checks, plans and applies a transaction. A small one is planned under the replica's lock. A large one is planned on
 //! copies of its documents, so that other requests do not wait.
 
+use std::sync::atomic::Ordering;
+
 use super::{DocumentWrite, Durability, WriteBody, WriteError};
 use crate::clock::Clock;
 use crate::crdt::FieldKind;
@@ -200,7 +202,8 @@ impl Node {
 
     /// Writes check this again under the replica's lock. Otherwise a write could come after the last flush.
     fn refuse_if_stopping(&self) -> Result<(), WriteError> {
-        if self.inner.is_stopping() { Err(WriteError::ShuttingDown) } else { Ok(()) }
+        let is_leaving = self.inner.leaving.load(Ordering::SeqCst) > 0;
+        if is_leaving || self.inner.is_stopping() { Err(WriteError::ShuttingDown) } else { Ok(()) }
     }
 
     fn refuse_running(&self, writes: &[DocumentWrite]) -> Result<(), WriteError> {
