@@ -9,6 +9,7 @@ use axum::http::{HeaderMap, header};
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use parking_lot::Mutex;
 
+use super::host::{has_local_host, hides_site};
 use super::problem::{Kind, Problem};
 use super::serve::Api;
 use super::via::Via;
@@ -23,12 +24,18 @@ const OF_PROXIES: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "via
 const HOW_TO_GET_ONE: &str = "On a host of the cluster, run `folkmoot token create NAME --role read` (or `write`). \
                               It prints a value for FOLKMOOT_CONNECT. With --bearer, it prints a secret for the \
                               header `Authorization: Bearer SECRET`";
+const NEEDS_TOKEN: &str = "this request needs a token";
+const OTHER_NAME: &str = "this request needs a token, because web pages could send it under this host name, too. \
+                          Without a token, use `localhost` or a loopback address";
+const HIDDEN_SITE: &str = "this request needs a token, because it seems to come from a browser and has no header \
+                           `Sec-Fetch-Site`. So any web page could have sent it. Use a current browser with https:// \
+                           or `localhost`, or send the header `Authorization`";
 
 /// The sender of a request.
 #[derive(Debug, Clone)]
 pub(super) enum Caller {
-    /// The request has no token. It may call only the public operations.
-    Anonymous,
+    /// The request has no token. It may call only the public operations. The text says why the others need one.
+    Anonymous(&'static str),
     /// The request has no token, but comes through a trusted connection. It may do everything.
     Trusted,
     Token(Arc<AccessToken>),
@@ -38,6 +45,10 @@ impl Caller {
     /// The limits of a token apply even on a trusted connection. So a program can try its token on a laptop.
     pub fn of(api: &Api, request: &Request) -> Result<Self, Problem> {
         let headers = request.headers();
+        // A foreign page cannot add `Authorization`. But its requests use the browser's cookie and connection.
+        if hides_site(headers) && !headers.contains_key(header::AUTHORIZATION) {
+            return Ok(Self::Anonymous(HIDDEN_SITE));
+        }
         if let Some(secret) = secret(headers)? {
             if ClientString::resembles(secret) {
                 let detail = "this is a client string, which belongs in FOLKMOOT_CONNECT. For the header, run `folkmoot \
@@ -47,7 +58,7 @@ impl Caller {
             let token = match api.node.access_tokens().check(secret) {
                 // A browser must be able to delete an invalid cookie.
                 Err(_) if !headers.contains_key(header::AUTHORIZATION) && request.uri().path() == "/v1/login" => {
-                    return Ok(Self::Anonymous);
+                    return Ok(Self::Anonymous(NEEDS_TOKEN));
                 }
                 checked => checked?,
             };
@@ -55,13 +66,16 @@ impl Caller {
             return Ok(Self::Token(Arc::new(token)));
         }
         let is_direct = || !headers.keys().any(|name| OF_PROXIES.contains(&name.as_str()));
-        let is_trusted = match request.extensions().get::<Via>() {
-            _ if api.options.insecure => true,
+        let is_local = match request.extensions().get::<Via>() {
+            _ if api.options.insecure => return Ok(Self::Trusted),
             Some(Via::Socket) => is_direct(),
             Some(Via::Loopback) => !api.options.loopback_needs_token && is_direct(),
             Some(Via::Network) | None => false,
         };
-        Ok(if is_trusted { Self::Trusted } else { Self::Anonymous })
+        if !is_local {
+            return Ok(Self::Anonymous(NEEDS_TOKEN));
+        }
+        Ok(if has_local_host(request) { Self::Trusted } else { Self::Anonymous(OTHER_NAME) })
     }
 
     pub fn token(&self) -> Option<&AccessToken> {
@@ -81,7 +95,12 @@ impl Caller {
 }
 
 pub(super) fn no_token() -> Problem {
-    Problem::new(Kind::NoToken, format!("this request needs a token. {HOW_TO_GET_ONE}"))
+    needs_token(NEEDS_TOKEN)
+}
+
+/// `reason` comes from [`Caller::Anonymous`].
+pub(super) fn needs_token(reason: &str) -> Problem {
+    Problem::new(Kind::NoToken, format!("{reason}. {HOW_TO_GET_ONE}"))
 }
 
 /// The secret in the header `Authorization`, or else in the cookie of a login.

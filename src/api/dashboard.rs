@@ -4,7 +4,7 @@
 //! API, like any other client.
 
 use axum::body::Body;
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::Response;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -96,6 +96,8 @@ impl File {
             (header::CONTENT_TYPE, media),
             (header::CONTENT_SECURITY_POLICY, POLICY),
             (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+            // A page that opens the dashboard could otherwise keep changing its address, and so run many filters.
+            (HeaderName::from_static("cross-origin-opener-policy"), "same-origin"),
             // After an upgrade, a browser must not mix old and new files.
             (header::CACHE_CONTROL, "no-cache"),
         ] {

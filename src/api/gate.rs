@@ -11,7 +11,7 @@ use axum::http::{HeaderValue, Method};
 use axum::response::Response;
 use futures::{FutureExt, TryFutureExt};
 
-use super::caller::{Caller, no_token};
+use super::caller::{Caller, needs_token};
 use super::dashboard::{self, File};
 use super::host::check_site;
 use super::operation::{Outcome, clock_of, with_clock};
@@ -40,7 +40,7 @@ pub(super) async fn gate(api: Arc<Api>, route: Route, request: Request) -> Respo
         (Ok(()), None) => match check_site(request.headers()).and_then(|()| Caller::of(&api, &request)) {
             Ok(caller) => match (route.operation(request.method()), caller) {
                 (Some(operation), caller) => without_panic(operation.serve(api.clone(), caller, request)).await,
-                (None, Caller::Anonymous) => Err(no_token()),
+                (None, Caller::Anonymous(reason)) => Err(needs_token(reason)),
                 (None, _) => Ok(route.refuse(request.method(), instance)),
             },
             Err(problem) => Err(problem),
@@ -87,6 +87,8 @@ fn method_of(method: &Method) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use super::super::caller::COOKIE;
+    use super::super::serve::Options;
     use super::super::server::Server;
     use super::*;
     use serde_json::json;
@@ -113,6 +115,47 @@ mod tests {
         }
         for site in ["same-origin", "none"] {
             assert_eq!(get("/v1/docs/vms", site).await.status, 200);
+        }
+        for path in ["/", "/v1/docs/vms"] {
+            let prefetch = [("sec-fetch-site", "none"), ("sec-purpose", "prefetch")];
+            server.ask("GET", path, &prefetch, b"").await.problem("foreign-origin");
+        }
+        assert_eq!(server.get("/").await.header("cross-origin-opener-policy"), "same-origin");
+    }
+
+    #[tokio::test]
+    async fn loopback_is_trusted_only_under_the_names_to_which_browsers_send_the_site() {
+        let names = ["fleet.example", "203.0.113.7"];
+        let options = Options { names: names.map(|name| name.parse().unwrap()).to_vec(), ..Options::default() };
+        let server = Server::with_options(options).await;
+        for host in ["localhost:7117", "127.0.1.1", "[::1]:7117"] {
+            assert_eq!(server.ask("GET", "/v1/docs/vms", &[("host", host)], b"").await.status, 200, "{host}");
+        }
+        for host in names {
+            let detail = server.ask("GET", "/v1/docs/vms", &[("host", host)], b"").await.problem("no-token");
+            assert!(detail.contains("use `localhost`"), "{detail}");
+            assert_eq!(server.ask("GET", "/healthz", &[("host", host)], b"").await.status, 200, "{host}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_browser_that_hides_the_site_gains_nothing_from_its_connection_or_its_cookie() {
+        for insecure in [false, true] {
+            let server = Server::with_options(Options { insecure, ..Options::default() }).await;
+            let created = server.json("POST", "/v1/tokens", json!({ "name": "t", "role": "read" })).await.value();
+            let secret = created["secret"].as_str().unwrap();
+            let (cookie, bearer) = (format!("{COOKIE}={secret}"), format!("Bearer {secret}"));
+            let origin = format!("http://{}", server.address);
+            let browser = ("user-agent", "Mozilla/5.0");
+            for header in [("accept", "*/*"), ("cookie", cookie.as_str())] {
+                let detail = server.ask("GET", "/v1/docs/vms", &[browser, header], b"").await.problem("no-token");
+                assert!(detail.contains("`Sec-Fetch-Site`"), "{detail}");
+            }
+            for header in [("sec-fetch-site", "none"), ("origin", origin.as_str()), ("authorization", bearer.as_str())]
+            {
+                assert_eq!(server.ask("GET", "/v1/docs/vms", &[browser, header], b"").await.status, 200, "{header:?}");
+            }
+            assert_eq!(server.ask("GET", "/healthz", &[browser], b"").await.status, 200);
         }
     }
 

@@ -36,7 +36,7 @@ async fn healthy(_: Ask) -> Outcome<Health> {
 async fn ready(ask: Ask) -> Outcome<Ready> {
     let mut reasons = ask.node.readiness();
     // The reasons can name paths and members.
-    if matches!(ask.caller, Caller::Anonymous) && !reasons.is_empty() {
+    if matches!(ask.caller, Caller::Anonymous(_)) && !reasons.is_empty() {
         reasons = vec!["this node is not ready, and `folkmoot status` on its host says why".to_owned()];
     }
     readiness(reasons)?;

@@ -1,12 +1,17 @@
 //! Refuses requests that were not meant for this API, or that crossed the network without TLS.
 //!
-//! A web page can make a browser send requests to a loopback port. Three checks refuse such requests:
+//! A web page can make a browser send requests to a loopback port. Four checks refuse such requests:
 //!
 //! - The `Host` must be an address or a name of this API. This check stops DNS rebinding: if an attacker's domain
 //!   resolves to 127.0.0.1, the browser still sends that domain as `Host`.
 //! - An `Origin` header must name this API. Browsers add this header to cross-site writes.
 //! - `Sec-Fetch-Site` must not name another site (W3C, "Fetch Metadata Request Headers"). A page cannot read the answer
 //!   to its `GET`. But it can measure the time of a filter, and so guess the values of fields.
+//! - The request must not be a prefetch, which has the header `Sec-Purpose`.
+//!
+//! Browsers send `Sec-Fetch-Site` only over HTTPS, and to `localhost` and loopback addresses. Elsewhere, a request of a
+//! foreign page looks like any other. So it must gain nothing from its connection or from a cookie: see
+//! [`has_local_host`] and [`hides_site`].
 
 use std::net::IpAddr;
 
@@ -54,6 +59,12 @@ impl Hosts {
             );
             return Err(Problem::new(Kind::ForeignHost, detail));
         }
+        // A foreign page can start a prefetch with `Sec-Fetch-Site: none`. Refuse the dashboard's files, too: a browser
+        // then loads the page again when the user opens it.
+        if headers.contains_key("sec-purpose") {
+            let detail = "a browser may not load this address in advance, because any web page can ask for that";
+            return Err(Problem::new(Kind::ForeignOrigin, detail));
+        }
         single(headers, header::ORIGIN)?.map_or(Ok(()), |origin| self.check_origin(origin, host, is_tls))
     }
 
@@ -67,9 +78,10 @@ impl Hosts {
         if is_own {
             return Ok(());
         }
-        let shown: String = origin.chars().take(80).collect();
+        let [origin, host] = [origin, host].map(|text| text.chars().take(80).collect::<String>());
         let detail = format!(
-            "web pages from `{shown}` may not use this API: call it from a program, or from a page of its own origin"
+            "web pages from `{origin}` may not use this API at `{host}`: call it from a program, or from a page of its \
+             own origin. A proxy must keep the header `Host` with its port, and its name must be in `api_names`"
         );
         Err(Problem::new(Kind::ForeignOrigin, detail))
     }
@@ -100,6 +112,27 @@ pub(super) fn check_site(headers: &HeaderMap) -> Result<(), Problem> {
     let detail =
         "web pages of other origins may not use this API. If you followed a link, paste it into the address bar";
     Err(Problem::new(Kind::ForeignOrigin, detail))
+}
+
+/// True if `Host` is `localhost` or a loopback address. Call [`Hosts::check`] first.
+///
+/// Other names can lead to this host, too, but an attacker on the LAN can serve a page under them. TLS changes nothing,
+/// because a proxy may have added it.
+pub(super) fn has_local_host<B>(request: &Request<B>) -> bool {
+    let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
+    let host = host.or(request.uri().authority().map(|authority| authority.as_str()));
+    host.and_then(name_of).is_some_and(|name| {
+        name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+    })
+}
+
+/// True if a browser has sent the request, and does not say which page caused it.
+///
+/// The `Host` does not show this if a proxy has replaced it, or if the browser is old. The `User-Agent` of every
+/// browser starts with `Mozilla/`. A page can change that header only in requests that have an `Origin`.
+pub(super) fn hides_site(headers: &HeaderMap) -> bool {
+    let is_browser = headers.get(header::USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"));
+    is_browser && !headers.contains_key(&FETCH_SITE) && !headers.contains_key(header::ORIGIN)
 }
 
 fn tls_required(headers: &HeaderMap) -> Problem {
@@ -222,6 +255,13 @@ mod tests {
         {
             assert_eq!(ask(false, "localhost:7070", Some(origin)), Some(Kind::ForeignOrigin), "{origin}");
         }
+    }
+
+    #[test]
+    fn the_error_shows_that_a_proxy_has_dropped_the_port() {
+        let request = request(Via::Loopback, false, "db.example.com", Some("http://db.example.com:8080"));
+        let problem = format!("{:?}", hosts(false).check(&request).unwrap_err());
+        assert!(problem.contains("`http://db.example.com:8080`") && problem.contains("`db.example.com`"), "{problem}");
     }
 
     #[test]

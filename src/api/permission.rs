@@ -5,7 +5,7 @@
 
 use axum::http::Method;
 
-use super::caller::{Caller, no_token};
+use super::caller::{Caller, needs_token, no_token};
 use super::problem::{Kind, Problem};
 use crate::contract::{Role, Scope};
 use crate::document::Address;
@@ -85,7 +85,7 @@ impl Permission {
         let Self::Needs(role, subject) = self else { return Ok(()) };
         let token = match caller {
             Caller::Trusted => return Ok(()),
-            Caller::Anonymous => return Err(no_token()),
+            Caller::Anonymous(reason) => return Err(needs_token(reason)),
             Caller::Token(token) => token,
         };
         if token.role < role {
@@ -165,7 +165,7 @@ impl Caller {
     /// `start` is a name, or the start of names. Without a slash, it could match a system collection.
     fn allows(&self, start: &str, is_in: impl Fn(&Scope) -> bool) -> bool {
         match self {
-            Self::Anonymous => false,
+            Self::Anonymous(_) => false,
             Self::Trusted => true,
             Self::Token(token) if token.role == Role::Admin => true,
             Self::Token(token) => {

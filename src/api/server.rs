@@ -47,6 +47,10 @@ impl Server {
         Self::of(node(false).await, options, RequestLimits::of(32)).await
     }
 
+    pub async fn with_options(options: Options) -> Self {
+        Self::of(node(false).await, options, RequestLimits::of_this_process()).await
+    }
+
     pub async fn with_chaos() -> Self {
         Self::of(node(true).await, Options::default(), RequestLimits::of_this_process()).await
     }

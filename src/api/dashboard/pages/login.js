@@ -16,6 +16,7 @@ export function Login() {
     <p>This node needs a token. To create one, run this command on a host of the cluster:</p>
     <p>${code('folkmoot token create NAME --role admin --bearer')}</p>
     <p class="muted">Only the role admin can see members, checkpoints, alerts and the audit.</p>
+    ${!window.isSecureContext && html`<p>You cannot log in over plain HTTP. Open this page with https://.</p>`}
     <form onSubmit=${logIn}>
       <label class="wide">Token<input name="token" type="password" autocomplete="off" required autofocus /></label>
       <button class="primary">Log in</button>
