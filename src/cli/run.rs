@@ -256,7 +256,7 @@ impl SettingArgs {
 
     /// True if this host has a service, and the user has named no other node.
     pub fn means_service(&self) -> bool {
-        self.config.is_none() && self.data_dir.is_none() && local::means_service()
+        self.config.is_none() && self.data_dir.is_none() && !local::has_default_config() && local::means_service()
     }
 
     /// The address of an API that the user has given, unless a flag names a data directory or a settings file.

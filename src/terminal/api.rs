@@ -84,13 +84,8 @@ impl ApiArg {
 
     /// False if the requests go to the node on this host, without a token.
     pub fn names_node(&self) -> bool {
-        self.names_address() || std::env::var_os("FOLKMOOT_TOKEN").is_some()
-    }
-
-    /// False if the settings of the node on this host give the address.
-    pub fn names_address(&self) -> bool {
-        let has_variable = variable("FOLKMOOT_API").is_some() || std::env::var_os("FOLKMOOT_CONNECT").is_some();
-        self.url.is_some() || self.connect_file.is_some() || has_variable
+        let has_credential = ["FOLKMOOT_CONNECT", "FOLKMOOT_TOKEN"].into_iter().find_map(std::env::var_os).is_some();
+        self.url.is_some() || self.connect_file.is_some() || variable("FOLKMOOT_API").is_some() || has_credential
     }
 
     /// The flags that were given, each with its value.

@@ -83,14 +83,28 @@ pub struct LocalNode {
     pub trusts_loopback: bool,
 }
 
-/// The node that `folkmoot run` would start with the same variables, in the same working directory. If the user has
-/// named no node and has no node of their own, this is the service.
+/// The node that `folkmoot run` would start with the same variables. If the user has named no node and has no node of
+/// their own, this is the service.
+///
+/// The settings file of the working directory never chooses the node, because it may come from a cloned repository. A
+/// check of the socket's owner would not be enough: the path can lead to another socket at each new connection.
 pub fn node() -> Result<LocalNode, Error> {
-    let own = match variable("FOLKMOOT_CONFIG") {
-        Some(path) => node_in(&path, std::fs::read_to_string(&path), data_dir_default())?,
-        None => node_in(CONFIG_FILE_DEFAULT, read_default_config()?, data_dir_default())?,
-    };
-    if means_service() { own.or_service(std::fs::read_to_string(SERVICE_CONFIG_FILE)) } else { Ok(own) }
+    if let Some(path) = variable("FOLKMOOT_CONFIG") {
+        return node_in(&path, std::fs::read_to_string(&path), data_dir_default());
+    }
+    let of_file = node_in(CONFIG_FILE_DEFAULT, read_default_config()?, data_dir_default())?;
+    let own = node_in(CONFIG_FILE_DEFAULT, Ok(String::new()), data_dir_default())?;
+    let moves_socket = of_file.socket != own.socket;
+    let node = if means_service() { own.or_service(std::fs::read_to_string(SERVICE_CONFIG_FILE))? } else { own };
+    // If we only ignored the file, a command like `leave` could act on a node that the user does not mean.
+    if moves_socket && of_file.socket != node.socket {
+        return Err(Error::Usage(format!(
+            "{CONFIG_FILE_DEFAULT} in the working directory sets `socket` or `data_dir`, so it would choose the node \
+             that gets your data. If you trust the file, set FOLKMOOT_CONFIG={CONFIG_FILE_DEFAULT}. Otherwise change \
+             to another directory, or use --api"
+        )));
+    }
+    Ok(LocalNode { trusts_loopback: node.trusts_loopback && of_file.trusts_loopback, ..node })
 }
 
 impl LocalNode {
@@ -104,11 +118,14 @@ impl LocalNode {
     }
 }
 
-/// True if a variable or the working directory names a node.
+/// True if a variable names a node.
 fn is_named() -> bool {
-    let variables = ["FOLKMOOT_CONFIG", "FOLKMOOT_DATA_DIR", "FOLKMOOT_SOCKET"];
-    let has_file = std::fs::symlink_metadata(CONFIG_FILE_DEFAULT).is_ok_and(|file| is_trusted(&file));
-    has_file || variables.into_iter().find_map(variable).is_some()
+    ["FOLKMOOT_CONFIG", "FOLKMOOT_DATA_DIR", "FOLKMOOT_SOCKET"].into_iter().find_map(variable).is_some()
+}
+
+/// True if the working directory has a settings file for `folkmoot run`.
+pub fn has_default_config() -> bool {
+    std::fs::symlink_metadata(CONFIG_FILE_DEFAULT).is_ok_and(|file| is_trusted(&file))
 }
 
 /// True if the host has a service, and the user has named no node and runs no node of their own.

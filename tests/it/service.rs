@@ -181,6 +181,29 @@ async fn the_settings_of_another_user_in_the_working_directory_are_refused() {
     assert!(output(["config", "show"], ("SUDO_UID", "1000")).contains("belongs to the user with the id 4242"));
 }
 
+/// After `git clone`, the file belongs to the user, although a stranger wrote it.
+#[test]
+fn the_settings_in_the_working_directory_choose_the_node_only_if_the_user_names_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let stranger = std::os::unix::net::UnixListener::bind(dir.path().join("api.sock")).unwrap();
+    stranger.set_nonblocking(true).unwrap();
+    let put = |settings: &str, variable: Option<(&str, &str)>| {
+        std::fs::write(dir.path().join("folkmoot.toml"), settings).unwrap();
+        let output = program().args(["put", "a/b", "{}"]).envs(variable).current_dir(dir.path()).output();
+        String::from_utf8_lossy(&output.unwrap().stderr).into_owned()
+    };
+    // Without the check, the last two would lead to the loopback port.
+    for settings in ["socket = 'api.sock'", "data_dir = '.'", "data_dir = 'missing'", "socket = 'off'"] {
+        for token in [None, Some(("FOLKMOOT_TOKEN", "fmt1_ci_s3cret"))] {
+            let error = put(settings, token);
+            assert!(error.contains("If you trust the file"), "{settings}: {error}");
+            assert!(stranger.accept().is_err());
+        }
+    }
+    let error = put("socket = 'named.sock'\ntrust_loopback = 'off'", Some(("FOLKMOOT_CONFIG", "folkmoot.toml")));
+    assert!(error.contains("named.sock"), "{error}");
+}
+
 /// Every user can listen on the default port while the node is down.
 #[tokio::test]
 async fn a_command_does_not_try_the_loopback_port_of_a_node_that_distrusts_its_users() {

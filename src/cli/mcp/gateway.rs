@@ -6,7 +6,6 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::launch;
-use super::privacy::check_working_dir;
 use crate::api::mcp::{Events, Failure, Gateway, Reply, Request};
 use crate::client::{self, Answer, Body, Client, Terms};
 use crate::node::Token;
@@ -34,10 +33,6 @@ impl OverHttp {
     /// Starts the local node if necessary. Does not contact a node that the user has named.
     pub async fn connect(api: ApiArg, closed: watch::Receiver<bool>, output: Output) -> Result<Self, Error> {
         let is_local = !api.names_node();
-        // With only a token, the settings give the address too. For the local node, `launch::connect` checks them.
-        if !is_local && !api.names_address() {
-            check_working_dir()?;
-        }
         let client = if is_local { launch::connect(&api, output).await? } else { api.client()? };
         Ok(Self { api, output, is_local, client: Mutex::new(client), clock: Mutex::default(), closed })
     }

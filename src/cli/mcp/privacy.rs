@@ -17,10 +17,11 @@ use crate::terminal::local::{self, CONFIG_FILE_DEFAULT, socket_path};
 const API_PORT_DEFAULT: u16 = 7117;
 const PEER_PORT_DEFAULT: u16 = 7118;
 
-/// MCP clients run this command in the directory of any project. Settings from there could send the memory to a
-/// stranger's socket, or make the node join a stranger's cluster.
+/// MCP clients run this command in the directory of any project. Settings from there could make the node that we start
+/// join a stranger's cluster.
 pub(super) fn check_working_dir() -> Result<(), Error> {
-    if local::variable("FOLKMOOT_CONFIG").is_none() && Path::new(CONFIG_FILE_DEFAULT).exists() {
+    // A link counts even without a target, because a stranger may create the target after this check.
+    if local::variable("FOLKMOOT_CONFIG").is_none() && std::fs::symlink_metadata(CONFIG_FILE_DEFAULT).is_ok() {
         return Err(Error::Usage(format!(
             "`folkmoot mcp` does not use the {CONFIG_FILE_DEFAULT} of the working directory. If you trust the file, \
              set FOLKMOOT_CONFIG={CONFIG_FILE_DEFAULT}. Otherwise set FOLKMOOT_CONFIG=/dev/null to use the defaults"

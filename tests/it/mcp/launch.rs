@@ -228,6 +228,11 @@ async fn the_settings_of_a_project_cannot_choose_the_node() {
         assert!(String::from_utf8_lossy(&export.unwrap().stderr).contains("If you trust the file"));
         assert!(stranger.accept().is_err());
     }
+    // The target of a link can appear at any moment.
+    fs::remove_file(cluster.dir().join("folkmoot.toml")).unwrap();
+    std::os::unix::fs::symlink("missing", cluster.dir().join("folkmoot.toml")).unwrap();
+    let stop = program().args(["mcp", "stop"]).env("FOLKMOOT_DATA_DIR", "data").current_dir(cluster.dir()).output();
+    assert!(String::from_utf8_lossy(&stop.unwrap().stderr).contains("If you trust the file"));
 }
 
 #[tokio::test]
