@@ -107,6 +107,9 @@ async fn with_only_an_address_it_examines_the_node_at_that_address() {
     let (url, connect) = (cluster[0].ready.api.replace("http:", "https:"), [("FOLKMOOT_CONNECT", string.ok().trim())]);
     let with_token = run_with_input(&["doctor", "--api", &url], &connect, "", TIME_MAX).await;
     assert!(with_token.stdout.contains("node-0 runs"), "{with_token:?}");
+    assert!(!with_token.stderr.contains("client string is not used"), "{with_token:?}");
+    let without_api = run_with_input(&["doctor", &data_dir], &connect, "", TIME_MAX).await;
+    assert!(without_api.stderr.contains("client string is not used"), "{without_api:?}");
     // Without the CA, the doctor must not fall back to plain HTTP.
     Findings::with(&[format!("--api={url}")]).await.assert(&[("node", "failure", "cannot ask")]);
 }

@@ -9,6 +9,7 @@ use serde_json::json;
 use super::archive::{Archive, pack};
 use super::{log, parts};
 use crate::cli::doctor::gather::Facts;
+use crate::cli::doctor::say_if_string_unused;
 use crate::cli::run::{SettingArgs, hide_most_settings};
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Output, Table, bytes};
@@ -60,6 +61,7 @@ pub async fn debug(DebugCommand::Bundle(args): DebugCommand, output: Output) -> 
         true => None,
         false => Some(Archive::create(&path)?),
     };
+    say_if_string_unused(&settings, output);
     let (facts, log) = tokio::join!(Facts::gather(settings), log::recent(log_file));
     let parts = parts::collect(&facts, log).await;
     let Some(archive) = archive else {

@@ -7,6 +7,7 @@ use super::gather::Facts;
 use super::judge::judge;
 use crate::cli::run::{SettingArgs, hide_most_settings};
 use crate::terminal::exit::Error;
+use crate::terminal::local::variable;
 use crate::terminal::output::{Block, Output, many};
 
 /// Check this host and its node, and say how to fix each problem.
@@ -39,10 +40,21 @@ pub struct DoctorArgs {
 }
 
 pub async fn doctor(args: DoctorArgs, output: Output) -> Result<(), Error> {
+    say_if_string_unused(&args.settings, output);
     let report = judge(&Facts::gather(args.settings).await);
     output.either(&report, || Block(report.to_string()))?;
     match report.count(Level::Failure) {
         0 => Ok(()),
         failures => Err(Error::Failed(format!("the doctor found {}", many(failures, "failure")))),
+    }
+}
+
+/// Other commands ask the nodes of a client string. So the user may take the facts of this host for those of a cluster.
+pub fn say_if_string_unused(settings: &SettingArgs, output: Output) {
+    if variable("FOLKMOOT_CONNECT").is_some() && settings.only_api().is_none() {
+        output.say(
+            "warning: the client string is not used, because this command checks the node on this host. To check \
+             another node, add --api URL, without --config and --data-dir",
+        );
     }
 }

@@ -8,5 +8,5 @@ mod finding;
 pub mod gather;
 mod judge;
 
-pub use command::{DoctorArgs, doctor};
+pub use command::{DoctorArgs, doctor, say_if_string_unused};
 pub use judge::judge;
