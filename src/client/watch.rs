@@ -14,8 +14,8 @@ use crate::contract::{Coverage, DocumentDeleted, DocumentPut, EVENT_BYTES_MAX, E
 /// A watch gives up after this many failures in a row, which takes about a minute.
 const RECONNECTS_MAX: u32 = 12;
 const BACKOFF_MAX: Duration = Duration::from_secs(8);
-/// The error about an event that is too large quotes this much of it.
-const QUOTED_BYTES: usize = 120;
+/// The name of a document is within this many bytes from the start of its event.
+const NAME_BYTES_MAX: usize = 16 << 10;
 
 /// The changes to watch.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -213,9 +213,8 @@ impl Parser {
                 self.line.push(byte);
                 self.bytes += 1;
                 if self.bytes > EVENT_BYTES_MAX {
-                    // The data of an event begins with the name of its document.
-                    let start = String::from_utf8_lossy(&self.line[..self.line.len().min(QUOTED_BYTES)]);
-                    return Err(event_too_large(&format!("that begins with `{start}`")));
+                    let name = document_name(&self.line[..self.line.len().min(NAME_BYTES_MAX)]);
+                    return Err(event_too_large(name.as_deref().unwrap_or("of the next change")));
                 }
                 continue;
             }
@@ -252,6 +251,15 @@ impl Parser {
         }
         None
     }
+}
+
+/// Reads `collection/id` from the start of a data line. The rest of the line may be missing.
+fn document_name(line: &[u8]) -> Option<String> {
+    let line = String::from_utf8_lossy(line);
+    let string_after = |key: &str| -> Option<String> {
+        serde_json::Deserializer::from_str(line.split_once(key)?.1).into_iter::<String>().next()?.ok()
+    };
+    Some(format!("{}/{}", string_after(r#""collection":"#)?, string_after(r#""id":"#)?))
 }
 
 #[cfg(test)]
@@ -343,10 +351,12 @@ mod tests {
 
     #[tokio::test]
     async fn an_event_over_the_bound_ends_the_watch_and_names_its_document() {
-        let endless = || async { format!(r#"data: {{"id":"huge","fields":"{}"#, "x".repeat(EVENT_BYTES_MAX)) };
+        const START: &str = r#"data: {"collection":"fat","id":"a\"b","fields":{"id":""#;
+        let endless = || async { format!("{START}{}", "x".repeat(EVENT_BYTES_MAX)) };
         let client = serve(Router::new().route("/v1/watch", get(endless))).await;
         let error = client.watch(WatchOptions::default()).next().await.unwrap_err().to_string();
-        assert!(error.contains("huge") && error.contains("16 MiB") && !error.contains("version"), "{error}");
+        assert!(error.contains("the document fat/a\"b is too large"), "{error}");
+        assert!(error.contains("16 MiB") && !error.contains("version"), "{error}");
     }
 
     #[test]
