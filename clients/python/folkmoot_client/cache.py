@@ -10,8 +10,10 @@ from typing import Any, TypeVar, cast
 from weakref import WeakValueDictionary
 
 from .errors import FolkmootError, Refused, is_crowded
+from .leases import RELEASE_MAX
 from .nodes import Nodes, Request, segment
 from .retry import Session, log
+from .shutdown import Watcher
 from .writes import Writes
 
 T = TypeVar("T")
@@ -102,15 +104,16 @@ class Cache:
         if answer["state"] != "fill":
             return await compute()
         lease = {"key": key, "lease": answer["lease"]}
-        renewing, is_stored = asyncio.create_task(self._renew(lease)), False
-        try:
-            value = await compute()
-            is_stored = await self._try("PUT", "entry", {**entry, **lease, "value": value})
-            return value
-        finally:
-            renewing.cancel()
-            if not is_stored:
-                await self._try("DELETE", "lease", lease)
+        async with self._nodes.holders.hold():
+            renewing, is_stored = self._renewer(lease), False
+            try:
+                value = await compute()
+                is_stored = await self._try("PUT", "entry", {**entry, **lease, "value": value})
+                return value
+            finally:
+                renewing.stop()
+                if not is_stored:
+                    await self._release(lease)
 
     def invalidate(self, key: str | None = None, *, tag: str | None = None) -> asyncio.Future[int]:
         """Invalidates one key, or the entries with a tag, on all nodes.
@@ -147,10 +150,28 @@ class Cache:
         # Only this node knows the running computation. Another node would start a second one.
         return (await self._nodes.ask(request, self._session, stays_if_crowded=wait > 0)).body
 
-    async def _renew(self, lease: dict[str, str]) -> None:
-        while not self._nodes.is_closed:
-            await asyncio.sleep(LEASE / 3)
-            await self._try("PUT", "lease", lease)
+    def _renewer(self, lease: dict[str, str]) -> Watcher:
+        # The time is outside of `renew`, so that a restart does not delay the next renewal.
+        due = monotonic() + LEASE / 3
+
+        async def renew() -> None:
+            nonlocal due
+            while not self._nodes.is_closed:
+                await asyncio.sleep(due - monotonic())
+                await self._try("PUT", "lease", lease)
+                due = monotonic() + LEASE / 3
+
+        return Watcher(renew)
+
+    async def _release(self, lease: dict[str, str]) -> None:
+        """Makes one short attempt, because the caller may be cancelled, and no other node knows the lease."""
+        node, request = self._nodes.current, Request.of("DELETE", f"{self._path}/lease", lease)
+        try:
+            await self._nodes.send(node, request, timeout=min(self._nodes.timeout, RELEASE_MAX), is_urgent=True)
+        except FolkmootError as error:
+            log.warning("DELETE %s failed: %s", request.path, error)
+            if not isinstance(error, Refused):
+                self._nodes.leave(node)
 
     async def _try(self, method: str, part: str, body: dict[str, Any]) -> bool:
         try:

@@ -196,7 +196,7 @@ class Client:
         await self._writes.flush()
 
     async def close(self) -> None:
-        """Closes the client now. Queued writes fail."""
+        """Closes the client now. Queued writes fail, and running handlers lose their leases."""
         await self._writes.close()
         await self._nodes.close()
 
@@ -204,11 +204,13 @@ class Client:
         return self
 
     async def __aexit__(self, error: type[BaseException] | None, *_: object) -> None:
+        """Cancels the running handlers, and waits for their cleanup for at most `timeout`."""
         try:
+            await self._nodes.holders.stop(self._nodes.timeout)
             if error is None:
                 await self.flush()
         finally:
-            await self.close()
+            await self._nodes.holders.close_after_last(self.close)
 
     def _change(
         self, method: str, name: str, body: Any, media: str, if_match: str | None, **params: Any

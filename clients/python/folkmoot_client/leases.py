@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 from .errors import FolkmootError, LeaseEnded
 from .nodes import Nodes, Request
+from .shutdown import Watcher
 
 # The client renews the lease when this share of it has passed.
 RENEW = 1 / 3
@@ -19,6 +20,8 @@ RENEW = 1 / 3
 STOP = 4 / 5
 # The time limit of one decision, in seconds. A node waits 5 s for the voters, and then answers with an error.
 DECISION_TIME = 6.0
+# The longest time that the client tries to release a lease, in seconds. Otherwise the lease runs out.
+RELEASE_MAX = 5.0
 # Timers stop while the host is suspended. So a lease reads the clock at least this often, in seconds.
 LOOK = 0.1
 
@@ -62,29 +65,8 @@ class Lease:
 
         Returns the ended handler, or None if somebody has cancelled the task. Raises if the lease is lost.
         """
-        if await self._begin():
-            return None
-        context, cancelled = contextvars.copy_context(), asyncio.Event()
-        context.run(_check.set, self._check_thread)
-        working = asyncio.create_task(self._handle(handler), context=context)
-        watchers = [asyncio.create_task(watch) for watch in (self._keep(cancelled), self._watch(), cancelled.wait())]
-        try:
-            done, _ = await asyncio.wait([working, *watchers], return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            self._stopped.set()
-            working.cancel()
-            try:
-                await asyncio.gather(working, return_exceptions=True)
-            finally:
-                for watcher in watchers:
-                    watcher.cancel()
-                ends = await asyncio.gather(*watchers, return_exceptions=True)
-        if working in done:
-            return working
-        for end in ends:
-            if isinstance(end, Exception):
-                raise end
-        return None
+        async with self._nodes.holders.hold() as closing:
+            return None if await self._begin() else await self._guard(handler, closing)
 
     async def renew(self) -> bool:
         """Returns True if somebody has cancelled the task."""
@@ -113,6 +95,36 @@ class Lease:
             self._start = self._asked
         self._check(STOP)
         return is_cancelled
+
+    async def _guard(
+        self, handler: Callable[[], Awaitable[T]], closing: asyncio.Future[None]
+    ) -> asyncio.Task[T] | None:
+        context, cancelled = contextvars.copy_context(), asyncio.Event()
+        context.run(_check.set, self._check_thread)
+        working = asyncio.create_task(self._handle(handler), context=context)
+        watchers = [Watcher(lambda: self._keep(cancelled)), Watcher(self._watch)]
+        failures, waiting = [watcher.failure for watcher in watchers], asyncio.create_task(cancelled.wait())
+        ends: list[asyncio.Future[Any]] = [working, waiting, closing, *failures]
+        try:
+            done, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            self._stopped.set()
+            # If the program has cancelled all tasks, a second cancel would interrupt the cleanup of the handler.
+            if not (waiting.cancelling() and working.cancelling()):
+                working.cancel()
+            waiting.cancel()
+            try:
+                await asyncio.gather(working, return_exceptions=True)
+            finally:
+                await asyncio.gather(waiting, *(watcher.stop() for watcher in watchers), return_exceptions=True)
+        if working in done:
+            return working
+        for failure in failures:
+            if failure.done():
+                raise failure.result()
+        if cancelled.is_set():
+            return None
+        raise self._lost("the client is closed" if closing.done() else "the handler was cancelled")
 
     async def _handle(self, handler: Callable[[], Awaitable[T]]) -> T:
         self._check(STOP)

@@ -14,8 +14,6 @@ from .retry import log
 
 # The longest time that a node waits for a lock, in seconds.
 WAIT_MAX = 30.0
-# The longest time that the client tries to release a lock, in seconds. The end of the lease also frees the lock.
-RELEASE_MAX = 5.0
 
 T = TypeVar("T")
 
@@ -42,15 +40,17 @@ class Lock:
         """
         token = await self._acquire(holder or f"{socket.gethostname()}-{os.getpid()}", lease, wait)
         held = leases.Lease(self._nodes, self._path, token, lease, self._lost)
-        try:
-            working = await held.guard(lambda: handler(token))
-            assert working, "only a task can be cancelled"
-            result = working.result()
-            if held.until(1) < 0:
-                raise self._lost("the lease ended before the handler. Did it block the event loop?")
-            return result
-        finally:
-            await self._release(held)
+        # The release also needs an open client.
+        async with self._nodes.holders.hold():
+            try:
+                working = await held.guard(lambda: handler(token))
+                assert working, "only a task can be cancelled"
+                result = working.result()
+                if held.until(1) < 0:
+                    raise self._lost("the lease ended before the handler. Did it block the event loop?")
+                return result
+            finally:
+                await self._release(held)
 
     async def _acquire(self, holder: str, lease: float, wait: float) -> int:
         # With the request id, a repeat at any node keeps the place in the queue, or gets the same grant.
@@ -77,7 +77,7 @@ class Lock:
 
     async def _release(self, held: leases.Lease) -> None:
         try:
-            await held.call("DELETE", min(held.until(1), RELEASE_MAX))
+            await held.call("DELETE", min(held.until(1), leases.RELEASE_MAX))
         except FolkmootError as error:
             # A repeat gets `not-holder` if the first attempt succeeded and the lock has a new holder.
             if not (isinstance(error, Refused) and error.code == "not-holder"):

@@ -18,6 +18,7 @@ from websockets.asyncio.client import ClientConnection
 from .connections import Connections
 from .errors import FolkmootError, OutcomeUnknown, Refused, Unavailable, Untrusted, is_crowded, is_temporary
 from .retry import Backoff, Retry, Session
+from .shutdown import Holders
 
 CLOCK = "folkmoot-clock"
 CONNECT_TIMEOUT = 3.0
@@ -80,6 +81,7 @@ class Nodes:
         uses_tls = any(url.startswith("https:") for url in self.urls)
         self.tls = ssl.create_default_context(cafile=ca_file) if uses_tls else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self.sockets: set[ClientConnection] = set()
+        self.holders = Holders()
         self._backoff, self._closed = backoff, asyncio.Event()
         self._connections = Connections(self.tls, self.headers)
 

@@ -104,11 +104,11 @@ class Queue:
         cancelled if the task is cancelled or the lease is lost. It must not block the event loop. Its threads must
         call `check_lease`.
         """
-        while not self._nodes.is_closed:
+        while not (self._nodes.is_closed or self._nodes.holders.is_closing):
             task = None
             try:
                 if task := await self.claim(worker=worker, lease=lease):
-                    await _run(handler, task)
+                    await (task.give_back() if self._nodes.holders.is_closing else _run(handler, task))
             except FolkmootError as error:
                 if task:
                     log.warning("lost the task %s: %s", task.id, error)

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from folkmoot_client import Backoff, Client, LockLost, OutcomeUnknown, Refused, Unavailable, leases, locks
+from folkmoot_client import Backoff, Client, LockLost, OutcomeUnknown, Refused, Unavailable, leases
 from folkmoot_client.nodes import Answer, Nodes, Request
 
 
@@ -129,7 +129,7 @@ def test_a_node_that_hangs_leaves_time_to_release_at_another_node(monkeypatch: p
     async def send(nodes: Nodes, node: int, request: Request, timeout: float, **options: Any) -> Answer:
         if request.method == "DELETE" and node == 0:
             # A longer attempt would use up all the time for the release.
-            assert timeout < locks.RELEASE_MAX / 2
+            assert timeout < leases.RELEASE_MAX / 2
             raise OutcomeUnknown("timed out")
         released.append(request.method == "DELETE")
         return Answer({"token": 1}, {})

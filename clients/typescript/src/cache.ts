@@ -1,6 +1,7 @@
 // The cache of a node: the results of slow tools.
 
 import { FolkmootError, Refused, isCrowded } from "./errors.js";
+import { RELEASE_MS_MAX } from "./leases.js";
 import { type Nodes, type RequestOptions, request, segment } from "./nodes.js";
 import { checkOptions } from "./options.js";
 import { type Session, scope, sleep } from "./retry.js";
@@ -110,7 +111,7 @@ export class Cache<V = unknown> {
       return value;
     } finally {
       clearInterval(renewing);
-      if (!isStored) await this.#try("DELETE", "lease", lease);
+      if (!isStored) await this.#release(lease);
     }
   }
 
@@ -153,6 +154,15 @@ export class Cache<V = unknown> {
     const lookup = request("POST", `${this.#path}/lookup`, { body: { key, lease_ms: LEASE_MS, wait_ms: waitMs } });
     // Only this node knows the running computation. Another node would start a second one.
     return (await this.nodes.ask(lookup, this.session, waitMs > 0)).body;
+  }
+
+  /** Makes one short attempt, because the caller waits for its error, and no other node knows the lease. */
+  async #release(lease: object): Promise<void> {
+    const [node, release] = [this.nodes.current, request("DELETE", `${this.#path}/lease`, { body: lease })];
+    await this.nodes.send(node, release, undefined, Math.min(this.nodes.timeoutMs, RELEASE_MS_MAX)).catch((error) => {
+      this.nodes.warn(`DELETE ${release.path} failed: ${error.message}`);
+      if (!(error instanceof Refused)) this.nodes.leave(node);
+    });
   }
 
   async #try(method: string, part: string, body: object): Promise<boolean> {

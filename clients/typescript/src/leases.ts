@@ -5,6 +5,8 @@ import { FolkmootError } from "./errors.js";
 import { type Nodes, request } from "./nodes.js";
 import { scope } from "./retry.js";
 
+/** The longest time that the client tries to release a lease. Otherwise the lease runs out. */
+export const RELEASE_MS_MAX = 5_000;
 /** The client renews the lease when this share of it has passed. */
 const RENEW = 1 / 3;
 /** The handler must stop when this share of the lease has passed. It can clean up in the remaining time. */

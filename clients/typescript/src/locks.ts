@@ -1,15 +1,13 @@
 // Runs a function under a lock.
 
 import { LockLost, Refused, temporary } from "./errors.js";
-import { DECISION_MS, Lease } from "./leases.js";
+import { DECISION_MS, Lease, RELEASE_MS_MAX } from "./leases.js";
 import { type Nodes, request, segment } from "./nodes.js";
 import { checkOptions } from "./options.js";
 import { scope } from "./retry.js";
 
 /** The longest time that a node waits for a lock. */
 const WAIT_MS_MAX = 30_000;
-/** The longest time that the client tries to release a lock. The end of the lease also frees the lock. */
-const RELEASE_MS_MAX = 5_000;
 
 export interface LockOptions {
   /** The name that other users see. The default is random. */

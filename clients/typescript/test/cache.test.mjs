@@ -98,3 +98,18 @@ test("all callers compute at once if the node has no lease left", { timeout: 20_
   assert.deepEqual([values.sort(), [...asked]], [[0, 1, 2], ["lookup"]]);
   await client.close();
 });
+
+test("a node that hangs does not delay the error of a computation", async (t) => {
+  t.mock.timers.enable({ apis: ["setTimeout"] });
+  let isAborted;
+  async function fetch(_url, { method, signal }) {
+    if (method !== "DELETE") return Response.json({ state: "fill", lease: "l" });
+    t.mock.timers.tick(5_000);
+    isAborted = signal.aborted;
+    throw new Error("no answer");
+  }
+  const client = new Client({ nodes: "http://127.0.0.1:1" }, { fetch, unsent: () => undefined });
+  await assert.rejects(client.cache("tool").getOrCompute("k", () => Promise.reject(new RangeError())), RangeError);
+  assert.ok(isAborted);
+  await client.close();
+});

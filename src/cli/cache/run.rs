@@ -30,6 +30,8 @@ use crate::terminal::output::{Block, Output};
 const PLACEHOLDER: &str = "{}";
 /// If too many callers wait at the node, the next lookup follows after a random pause from this range, in ms.
 const PAUSE_MS: std::ops::Range<u64> = 200..1_000;
+/// The longest wait for the release of a lease. If the node hangs, the lease runs out.
+const RELEASE_TIME_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 pub struct RunArgs {
@@ -205,7 +207,7 @@ impl FillArgs {
             never = renew => never,
         };
         let Ok(Some(value)) = executed else {
-            let _ = cache.release(&self.tool, &lease).await;
+            let _ = tokio::time::timeout(RELEASE_TIME_MAX, cache.release(&self.tool, &lease)).await;
             return executed.inspect(|_| output.say("not cached: the output is above 1 MiB")).map(|_| (None, false));
         };
         let entry = self.keep.entry(lease.key, value, Some(lease.lease));
