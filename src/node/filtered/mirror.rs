@@ -126,16 +126,17 @@ impl Mirror {
 
     fn record(&mut self, undo: Undo) -> u64 {
         self.newest += 1;
-        self.undo.push_back((self.newest, undo));
         let is_scarce = self.usage.events.fetch_add(1, Ordering::Relaxed) >= UNDO_SHARED;
         let sharers = if is_scarce { self.usage.mirrors.load(Ordering::Relaxed) } else { 1 };
         let limit = UNDO_MAX.min(UNDO_SHARED / sharers);
-        while self.undo.len() > limit
+        // Remove before adding. In the other order, the buffer would double for one event.
+        while self.undo.len() >= limit
             && let Some((number, _)) = self.undo.pop_front()
         {
             self.oldest = number;
             self.usage.events.fetch_sub(1, Ordering::Relaxed);
         }
+        self.undo.push_back((self.newest, undo));
         self.newest
     }
 }
@@ -161,6 +162,7 @@ mod tests {
         let third = mirror.set("c/b".into(), Some(3));
         assert_eq!((mirror.rewind(second), mirror.len()), (None, 2));
         (0..UNDO_MAX as u64).for_each(|hash| _ = mirror.set("c/a".into(), Some(hash)));
+        assert!(mirror.undo.capacity() < 2 * UNDO_MAX);
         assert!(mirror.rewind(first).is_none() && mirror.rewind(third).is_some());
         assert_eq!((mirror.hash_of("c/a"), usage.documents.load(Ordering::Relaxed)), (Some(1), 2));
         drop(mirror);
