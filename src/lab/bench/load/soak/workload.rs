@@ -17,7 +17,9 @@ use crate::lab::bench::load::ledger::{COLLECTION, COUNTER, Ledger};
 use crate::lab::bench::load::report::Criterion;
 use crate::ordered::OrderedSet;
 
-const WRITE_PAUSE: Duration = Duration::from_millis(100);
+/// A node and a filtered watch each keep their last 65,536 events. At about 40 writes per second, these buffers are
+/// full after half an hour. If they filled later, their growth would look like a leak.
+const WRITE_PAUSE: Duration = Duration::from_millis(20);
 /// The writes go to a window of this many documents, which moves over all documents during the run. So documents get
 /// their last write throughout the run. If a watch loses such a write, no later write hides that from the final check.
 const WINDOW: usize = 20;
