@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use crate::cli::checkpoint::read_chain;
 use crate::cli::daemon::{self, Orders};
 use crate::cli::encryption;
-use crate::cli::settings::{Given, Layer, keys};
+use crate::cli::settings::{Given, Layer, keys, socket};
 use crate::cli::{config, secrets, systemd};
 use crate::node::{Node, Ready, was_restored};
 use crate::telemetry::{LogError, LogFilter, log};
@@ -181,7 +181,7 @@ pub struct SettingArgs {
     #[arg(long)]
     chaos: bool,
     /// Let other hosts use the API without TLS and tokens, and let peers connect without a key or --allow. Anyone can
-    /// then read and write
+    /// then read and write. Browsers on other hosts still need HTTPS
     #[arg(long)]
     insecure: bool,
     /// The maximum time by which a write's timestamp may be ahead of this host's clock. A larger difference raises an
@@ -265,6 +265,12 @@ impl SettingArgs {
         api.filter(|_| self.config.is_none() && self.data_dir.is_none())
     }
 
+    /// Like [`Self::only_api`], but only for a URL, a socket or a DNS name. Only such an address gets the token and the
+    /// CA of a client string. Any other address is the setting of `run`.
+    pub fn api_url(&self) -> Option<String> {
+        self.only_api().filter(|api| api.contains("://") || socket(api).is_err())
+    }
+
     /// Replaces the address of the API with the port 0, so that the other settings can be read.
     pub fn without_api(self) -> Self {
         Self { api: Some("0".to_owned()), ..self }
@@ -291,8 +297,8 @@ impl SettingArgs {
         config::load(self.layer(), self.config.as_deref(), None)
     }
 
-    /// Like [`Self::load`], but ignores a variable, and the join string unless `with_join` is true. So the doctor can
-    /// continue if only these are bad.
+    /// Like [`Self::load`], but ignores `variable`. Also ignores the join string if `with_join` is false. The doctor
+    /// uses this to continue after a bad value.
     pub fn load_ignoring(&self, variable: Option<&str>, with_join: bool) -> Result<config::Config, Error> {
         let mut flags = self.layer();
         if !with_join {

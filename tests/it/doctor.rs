@@ -99,6 +99,10 @@ async fn with_only_an_address_it_examines_the_node_at_that_address() {
     let variable = [("FOLKMOOT_API", socket.trim_start_matches("--api="))];
     let with_dir = run_with_input(&["doctor", &data_dir], &variable, "", TIME_MAX).await;
     assert!(with_dir.stdout.contains("node-0 runs"), "{with_dir:?}");
+    assert!(with_dir.stdout.contains("FOLKMOOT_API is not a listen address"), "{with_dir:?}");
+    let address = format!("--api={}", cluster[0].ready.api.trim_start_matches("http://"));
+    let overridden = run_with_input(&["doctor", &data_dir, &address], &variable, "", TIME_MAX).await;
+    assert!(overridden.stdout.contains("node-0 runs") && !overridden.stdout.contains("FOLKMOOT_API"), "{overridden:?}");
     Findings::with(&[socket]).await.assert(&[("node", "ok", "node-0 runs")]);
     Findings::with(&["--api=no-such-host.invalid:7117".to_owned()]).await.assert(&[("node", "failure", "cannot ask")]);
     // No host has this address.
@@ -108,8 +112,10 @@ async fn with_only_an_address_it_examines_the_node_at_that_address() {
     let with_token = run_with_input(&["doctor", "--api", &url], &connect, "", TIME_MAX).await;
     assert!(with_token.stdout.contains("node-0 runs"), "{with_token:?}");
     assert!(!with_token.stderr.contains("client string is not used"), "{with_token:?}");
-    let without_api = run_with_input(&["doctor", &data_dir], &connect, "", TIME_MAX).await;
-    assert!(without_api.stderr.contains("client string is not used"), "{without_api:?}");
+    for flag in [data_dir.as_str(), address.as_str()] {
+        let without_url = run_with_input(&["doctor", flag], &connect, "", TIME_MAX).await;
+        assert!(without_url.stderr.contains("client string is not used"), "{without_url:?}");
+    }
     // Without the CA, the doctor must not fall back to plain HTTP.
     Findings::with(&[format!("--api={url}")]).await.assert(&[("node", "failure", "cannot ask")]);
 }

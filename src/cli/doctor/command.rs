@@ -49,12 +49,12 @@ pub async fn doctor(args: DoctorArgs, output: Output) -> Result<(), Error> {
     }
 }
 
-/// Other commands ask the nodes of a client string. So the user may take the facts of this host for those of a cluster.
+/// Warns that the doctor ignores the client string. Other commands use it, so the user may expect that here too.
 pub fn say_if_string_unused(settings: &SettingArgs, output: Output) {
-    if variable("FOLKMOOT_CONNECT").is_some() && settings.only_api().is_none() {
+    if variable("FOLKMOOT_CONNECT").is_some() && settings.api_url().is_none() {
         output.say(
-            "warning: the client string is not used, because this command checks the node on this host. To check \
-             another node, add --api URL, without --config and --data-dir",
+            "warning: the client string is not used. To check a node of that cluster, give its https:// URL with \
+             --api, without --config and --data-dir",
         );
     }
 }

@@ -18,7 +18,7 @@ use crate::cli::settings::socket;
 use crate::client::Client;
 use crate::node::NodeSettings;
 use crate::terminal::api::ApiArg;
-use crate::terminal::local::socket_path;
+use crate::terminal::local::{socket_path, variable};
 
 #[derive(Debug)]
 pub struct Facts {
@@ -31,6 +31,8 @@ pub struct Facts {
 #[derive(Debug)]
 pub struct NodeFacts {
     pub config: Config,
+    /// True if `run` would refuse the value of `FOLKMOOT_API`. `config` does not have that value.
+    pub has_bad_api_variable: bool,
     /// True if an encryption key was given. An error if the join string, a key or a certificate cannot be used.
     pub has_key: Probe<bool>,
     pub presence: Presence,
@@ -61,8 +63,7 @@ impl Facts {
 
 impl NodeFacts {
     async fn gather(arguments: SettingArgs) -> Probe<Self> {
-        let only_api = arguments.only_api();
-        let url = only_api.clone().filter(|api| api.contains("://") || socket(api).is_err());
+        let (only_api, url) = (arguments.only_api(), arguments.api_url());
         // A socket or a DNS name is a valid address for a client, but not for the setting `api`.
         let is_no_setting = url.as_deref().is_some_and(|url| socket(url).is_err());
         let (is_url, arguments) = (url.is_some(), if is_no_setting { arguments.without_api() } else { arguments });
@@ -105,8 +106,11 @@ impl NodeFacts {
         };
         let (client, live) = if is_other_node { (named.and_then(Result::ok), named_live) } else { (client, live) };
         let client = client.filter(|_| live.is_ok());
+        // A flag overrides the variable.
+        let has_bad_api_variable = bad_api_variable().is_some() && config.given["api"].origin != "--api";
         Ok(Self {
             config,
+            has_bad_api_variable,
             has_key,
             presence,
             failure,
@@ -133,13 +137,19 @@ fn named_client(url: Option<String>, settings: &NodeSettings) -> Probe<Client> {
 
 /// If only the join string is bad, returns its error with the other settings.
 fn load(arguments: &SettingArgs) -> Probe<(Config, Option<String>)> {
-    // The variable may be meant for the other commands, which also accept a socket or a DNS name.
-    let variable = Some("FOLKMOOT_API").filter(|name| std::env::var(name).is_ok_and(|api| socket(&api).is_err()));
-    let error = match arguments.load_ignoring(variable, true) {
+    let ignored = bad_api_variable();
+    let error = match arguments.load_ignoring(ignored, true) {
         Ok(config) => return Ok((config, None)),
         Err(error) => error.to_string(),
     };
-    arguments.load_ignoring(variable, false).map(|config| (config, Some(error.clone()))).map_err(|_| error)
+    arguments.load_ignoring(ignored, false).map(|config| (config, Some(error.clone()))).map_err(|_| error)
+}
+
+/// The name `FOLKMOOT_API`, if its value is not a listen address. The value may be meant for the other commands, which
+/// also accept a socket or a DNS name.
+fn bad_api_variable() -> Option<&'static str> {
+    let name = "FOLKMOOT_API";
+    variable(name).is_some_and(|api| socket(&api).is_err()).then_some(name)
 }
 
 async fn with<T: Send + 'static>(settings: &NodeSettings, step: fn(&NodeSettings) -> Probe<T>) -> Probe<T> {

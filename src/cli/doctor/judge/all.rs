@@ -24,6 +24,7 @@ fn of_node(facts: &NodeFacts, synchronized: Finding) -> Vec<Finding> {
     let (settings, view) = (&config.settings, live.as_ref().ok().map(|live| &live.view));
     let state = facts.failure.as_deref().map_or_else(|| node::state(presence, process, live), node::failed);
     let mut findings = vec![node::settings(config, has_key, presence), state, synchronized];
+    findings.extend(facts.has_bad_api_variable.then(node::bad_api_variable));
     findings.extend(live.iter().flat_map(|live| node::join_string(&settings.join, live.key.as_ref()?)));
     findings.extend(live.iter().flat_map(|live| clock::skew(&live.offsets, settings.max_clock_skew.0)));
     match files {

@@ -34,6 +34,13 @@ pub fn settings(config: &Config, has_key: &Probe<bool>, presence: &Presence) -> 
     }
 }
 
+pub fn bad_api_variable() -> Finding {
+    Check("settings").warning(
+        "FOLKMOOT_API is not a listen address, so the doctor ignores it. `folkmoot run` would refuse it",
+        "Do not set this value for the node. A listen address looks like 127.0.0.1:7117",
+    )
+}
+
 /// A running node does not need its join string. So nobody would notice a missing or old one until the disk is lost.
 pub fn join_string(joins: &[Join], key: &ClusterKey) -> Option<Finding> {
     let check = Check("settings.join");
