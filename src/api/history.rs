@@ -125,8 +125,11 @@ impl From<PastError> for Problem {
             PastError::Ambiguous(_) => Self::new(Kind::BadName, said),
             PastError::Archive(_) => Self::new(Kind::NoHistory, said),
             PastError::Unreliable(coverage) => Self::new(Kind::UnreliableTime, said).with("coverage", json!(coverage)),
+            PastError::Partial(error) => Self::from(*error),
             PastError::Interrupted { cause, undo_at } => {
-                Self::new(Self::from(*cause).kind(), said).with("undo_at", undo_at.to_string())
+                let is_partial = matches!(*cause, PastError::Partial(_));
+                let problem = Self::new(Self::from(*cause).kind(), said);
+                problem.with("undo_at", undo_at.to_string()).with("partial", is_partial)
             }
         }
     }

@@ -17,7 +17,7 @@ use crate::node::{DocumentWrite, Durability, ImportError, Missing, WriteBody};
 const AT_ONCE: usize = 128;
 /// These problems affect the whole node, so they make the whole import fail.
 const OF_THE_NODE: [Kind; 5] = [Kind::Internal, Kind::Storage, Kind::StorageFull, Kind::Fenced, Kind::ShuttingDown];
-/// The member of a problem which says that a part of the document was written.
+/// A problem has this JSON member if a part of the document was written.
 const PARTIAL: &str = "partial";
 
 pub(super) fn operations(api: &mut Operations) {
@@ -72,7 +72,7 @@ async fn import(ask: Ask) -> Outcome {
             // The node itself failed, and would fail for the next document, too.
             Err(problem) if OF_THE_NODE.contains(&problem.kind()) => return Err(problem),
             Err(problem) => {
-                let (cause, partial) = (problem.detail().to_owned(), problem.has(PARTIAL));
+                let (cause, partial) = (problem.detail().to_owned(), problem.has_member(PARTIAL));
                 refused.push(RefusedDocument { index, document, cause, partial });
             }
         }
@@ -114,13 +114,23 @@ impl From<ImportError> for Problem {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::WriteError;
+    use crate::engine::consensus::AskError;
+    use crate::node::{DecideError, WriteError};
 
     #[test]
     fn a_partial_import_has_the_kind_of_its_cause() {
         let cause = Some(Box::new(ImportError::Write(WriteError::ShuttingDown)));
         let problem = Problem::from(ImportError::Partial { address: "c/a".parse().unwrap(), cause });
-        assert!(problem.kind() == Kind::ShuttingDown && problem.has(PARTIAL), "{problem:?}");
+        assert!(problem.kind() == Kind::ShuttingDown && problem.has_member(PARTIAL), "{problem:?}");
         assert!(!problem.detail().contains("nothing was written"), "{problem:?}");
+    }
+
+    #[test]
+    fn a_partial_import_does_not_say_that_nothing_was_changed() {
+        for error in [AskError::NoQuorum { reached: 1, voters: 3 }, AskError::NoVoters, AskError::Busy] {
+            let cause = Some(Box::new(ImportError::Decide(DecideError::Ask(error))));
+            let said = ImportError::Partial { address: "c/a".parse().unwrap(), cause }.to_string();
+            assert!(said.contains("only partly written") && !said.contains("Nothing was changed"), "{said}");
+        }
     }
 }

@@ -177,7 +177,7 @@ impl Problem {
         self.kind
     }
 
-    pub fn has(&self, member: &str) -> bool {
+    pub fn has_member(&self, member: &str) -> bool {
         self.members.contains_key(member)
     }
 

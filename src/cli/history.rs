@@ -205,7 +205,15 @@ pub async fn restore(args: RestoreArgs, output: Output) -> Result<(), Error> {
             text += ": the documents have not changed since. For a deleted document, use a time before the deletion";
         }
     }
-    output.either(&report, || Block(text))
+    output.either(&report, || Block(text))?;
+    check_none_partial(&report.left_alone)
+}
+
+fn check_none_partial(listed: &[LeftAlone]) -> Result<(), Error> {
+    match listed.iter().filter(|entry| entry.partial).count() as u64 {
+        0 => Ok(()),
+        count => Err(Error::Failed(format!("{} could be restored only partly", many(count, "document")))),
+    }
 }
 
 async fn preview(mut request: RestoreRequest, api: &ApiArg, output: Output) -> Result<(), Error> {
@@ -282,5 +290,17 @@ impl Warnings {
             self.output.say(format!("warning: {warning}"));
             self.said.push(warning);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restore_fails_if_a_document_is_only_partly_written() {
+        let entry = |partial| LeftAlone { document: "c/a".into(), fields: Vec::new(), reason: "why".into(), partial };
+        assert!(check_none_partial(&[entry(false)]).is_ok());
+        assert!(matches!(check_none_partial(&[entry(false), entry(true)]), Err(Error::Failed(_))));
     }
 }

@@ -329,7 +329,7 @@ impl Summary {
             let document = document.map(name);
             let unwritten = document.as_ref().filter(|_| !is_partial);
             let what = unwritten.map(|name| format!("{name} was not written: ")).unwrap_or_default();
-            let json = json!({ "line": line, "document": document, "cause": cause });
+            let json = json!({ "line": line, "document": document, "cause": cause, "partial": is_partial });
             self.problems.push((format!("line {line}: {what}{cause}"), json));
         }
     }
@@ -383,6 +383,8 @@ mod tests {
         summary.take(&lines, Imported { documents: 0, refused, kept: Vec::new(), clock: String::new() });
         assert_eq!(summary.problems[0].0, "line 1: c/a was not written: why");
         assert_eq!(summary.problems[1].0, "line 1: why");
+        assert_eq!(summary.problems[0].1["partial"], false);
+        assert_eq!(summary.problems[1].1["partial"], true);
     }
 
     #[test]

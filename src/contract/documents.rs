@@ -167,6 +167,7 @@ pub struct Imported {
     pub clock: String,
 }
 
+/// A document that an import did not write, or wrote only partly.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct RefusedDocument {
     /// The index of the document in the request.

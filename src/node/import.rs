@@ -52,8 +52,9 @@ fn next_step(cause: Option<&ImportError>) -> String {
             "Another writer has changed it. Repeat the command to continue".to_owned()
         }
         Some(cause) => {
-            let cause = cause.to_string().replace("; nothing was written", "");
-            format!("Fix the cause, then repeat the command. The last part failed: {cause}")
+            // These phrases are true for the failed step, but not for the document.
+            let cause = cause.to_string().replace("; nothing was written", "").replace(". Nothing was changed", "");
+            format!("A later step failed: {cause}. Fix the cause, then repeat the command")
         }
     }
 }

@@ -4,7 +4,7 @@ use super::ParseMomentError;
 use crate::contract::{Coverage, Time};
 use crate::document::AddressError;
 use crate::history::archive::ArchiveError;
-use crate::node::WriteError;
+use crate::node::{ImportError, WriteError};
 
 /// Only `Interrupted` can follow a write. After all other errors, nothing was written.
 #[derive(Debug, thiserror::Error)]
@@ -43,6 +43,9 @@ pub enum PastError {
     Unreliable(Coverage),
     #[error(transparent)]
     Write(#[from] WriteError),
+    /// An [`ImportError::Partial`]. It occurs only as the cause of `Interrupted`.
+    #[error("{0}")]
+    Partial(Box<ImportError>),
     #[error("the restore stopped halfway. Repeat it to finish it, or undo it with --at {undo_at}. Last step: {cause}")]
     Interrupted { cause: Box<PastError>, undo_at: Time },
 }

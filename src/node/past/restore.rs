@@ -161,7 +161,7 @@ impl Restore<'_> {
         Ok(())
     }
 
-    async fn write_batch(&self, batch: &mut [Step]) -> Result<(), WriteError> {
+    async fn write_batch(&self, batch: &mut [Step]) -> Result<(), PastError> {
         let plain = batch.iter().filter(|step| step.diff.is_some() && !step.is_alone);
         let writes: Vec<_> = plain.map(Step::write).collect();
         let failed = self.node.apply(&writes, Durability::Memory).await.is_err();
@@ -220,8 +220,8 @@ impl Step {
         }
     }
 
-    /// Notes why the document was not restored. Returns an error of the node, because it stops the whole restore.
-    fn fail(&mut self, error: &ImportError) -> Result<(), WriteError> {
+    /// Notes why the document was not restored. Fails if the node cannot write at all, which stops the whole restore.
+    fn fail(&mut self, error: &ImportError) -> Result<(), PastError> {
         let cause = match error {
             ImportError::Partial { cause: Some(cause), .. } => &**cause,
             other => other,
@@ -229,12 +229,15 @@ impl Step {
         if let ImportError::Write(cause) = cause
             && matches!(cause, WriteError::Storage(_) | WriteError::Fenced(_) | WriteError::ShuttingDown)
         {
-            return Err(cause.clone());
+            return Err(match error {
+                ImportError::Partial { .. } => PastError::Partial(Box::new(error.clone())),
+                _ => PastError::Write(cause.clone()),
+            });
         }
         match error {
             // The document still counts as changed, so the user learns how to undo the restore.
             ImportError::Partial { .. } => {
-                self.left_alone = Some(LeftAlone { partial: true, ..self.left(error.to_string()) })
+                self.left_alone = Some(LeftAlone { partial: true, ..self.left_alone_entry(error.to_string()) })
             }
             ImportError::Contended(_) | ImportError::Write(WriteError::Precondition { .. }) => {
                 self.refuse("it changed during the restore: restore it again".to_owned());
@@ -244,19 +247,19 @@ impl Step {
         Ok(())
     }
 
-    fn left(&self, reason: String) -> LeftAlone {
+    fn left_alone_entry(&self, reason: String) -> LeftAlone {
         LeftAlone { document: self.address.to_string(), fields: Vec::new(), reason, partial: false }
     }
 
     /// Leaves the whole document alone.
     fn refuse(&mut self, reason: String) {
         self.diff = None;
-        self.left_alone = Some(self.left(reason));
+        self.left_alone = Some(self.left_alone_entry(reason));
     }
 
     /// Notes that a field does not get its past value.
     fn keep(&mut self, field: String, reason: &str) {
-        let new = self.left(reason.to_owned());
+        let new = self.left_alone_entry(reason.to_owned());
         let left = self.left_alone.get_or_insert(new);
         left.fields.push(field);
         if !left.reason.contains(reason) {
@@ -343,7 +346,9 @@ mod tests {
         step.fail(&ImportError::Contended(address.clone()).after_write(&address)).unwrap();
         step.count(&mut report);
         assert_eq!((report.changed, report.left_alone[0].partial), (1, true));
-        let stopping = ImportError::Write(WriteError::ShuttingDown).after_write(&address);
-        assert_eq!(step.fail(&stopping), Err(WriteError::ShuttingDown));
+        let stopping = ImportError::Write(WriteError::ShuttingDown);
+        assert!(matches!(step.fail(&stopping), Err(PastError::Write(WriteError::ShuttingDown))));
+        let said = step.fail(&stopping.after_write(&address)).unwrap_err().to_string();
+        assert!(said.starts_with("c/quiet is only partly written") && !said.contains("nothing was written"), "{said}");
     }
 }
