@@ -173,7 +173,7 @@ impl Ring {
                     watcher.on_entry(entries.0);
                 }
             });
-            // In the other order, the buffer would double for one entry.
+            // Remove first. A push to a full buffer would double its capacity.
             if entries.1.len() == RING_MAX {
                 entries.1.pop_front();
             }
@@ -422,6 +422,7 @@ mod tests {
         let ring = Ring::new(1);
         let names: Vec<Arc<str>> = (0..RING_MAX + 10).map(|n| format!("vms/{n}").into()).collect();
         ring.push(&names);
+        assert!(ring.entries.lock().1.capacity() < 2 * RING_MAX);
         let (mut lost, mut kept) = (9, 10);
         let next = |count: &mut u64, prefix: &str, all: bool| {
             let watcher = Watcher::new(prefix, if all { Wants::DocumentsAndConflicts } else { Wants::Documents });

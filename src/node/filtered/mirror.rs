@@ -129,7 +129,7 @@ impl Mirror {
         let is_scarce = self.usage.events.fetch_add(1, Ordering::Relaxed) >= UNDO_SHARED;
         let sharers = if is_scarce { self.usage.mirrors.load(Ordering::Relaxed) } else { 1 };
         let limit = UNDO_MAX.min(UNDO_SHARED / sharers);
-        // Remove before adding. In the other order, the buffer would double for one event.
+        // Remove first. A push to a full buffer would double its capacity.
         while self.undo.len() >= limit
             && let Some((number, _)) = self.undo.pop_front()
         {
