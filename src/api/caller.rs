@@ -9,7 +9,7 @@ use axum::http::{HeaderMap, header};
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use parking_lot::Mutex;
 
-use super::host::{has_local_host, hides_site};
+use super::host::{has_local_host, is_browser_without_site};
 use super::problem::{Kind, Problem};
 use super::serve::Api;
 use super::via::Via;
@@ -25,16 +25,17 @@ const HOW_TO_GET_ONE: &str = "On a host of the cluster, run `folkmoot token crea
                               It prints a value for FOLKMOOT_CONNECT. With --bearer, it prints a secret for the \
                               header `Authorization: Bearer SECRET`";
 const NEEDS_TOKEN: &str = "this request needs a token";
-const OTHER_NAME: &str = "this request needs a token, because web pages could send it under this host name, too. \
-                          Without a token, use `localhost` or a loopback address";
-const HIDDEN_SITE: &str = "this request needs a token, because it seems to come from a browser and has no header \
-                           `Sec-Fetch-Site`. So any web page could have sent it. Use a current browser with https:// \
-                           or `localhost`, or send the header `Authorization`";
+const OTHER_NAME: &str = "this request needs a token, because its `Host` is not `localhost` or a loopback address. \
+                          Use one of these, or send a token";
+const BROWSER_WITHOUT_SITE: &str = "this request seems to come from a browser, but has no header `Sec-Fetch-Site`. Use \
+                                    a current browser with https:// or `localhost`, or send a token in the header \
+                                    `Authorization`";
 
 /// The sender of a request.
 #[derive(Debug, Clone)]
 pub(super) enum Caller {
-    /// The request has no token. It may call only the public operations. The text says why the others need one.
+    /// The request has no token that counts. It may call only the public operations. The text is the error for the
+    /// other operations.
     Anonymous(&'static str),
     /// The request has no token, but comes through a trusted connection. It may do everything.
     Trusted,
@@ -46,8 +47,8 @@ impl Caller {
     pub fn of(api: &Api, request: &Request) -> Result<Self, Problem> {
         let headers = request.headers();
         // A foreign page cannot add `Authorization`. But its requests use the browser's cookie and connection.
-        if hides_site(headers) && !headers.contains_key(header::AUTHORIZATION) {
-            return Ok(Self::Anonymous(HIDDEN_SITE));
+        if is_browser_without_site(headers) && !headers.contains_key(header::AUTHORIZATION) {
+            return Ok(Self::Anonymous(BROWSER_WITHOUT_SITE));
         }
         if let Some(secret) = secret(headers)? {
             if ClientString::resembles(secret) {

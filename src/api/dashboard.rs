@@ -96,7 +96,7 @@ impl File {
             (header::CONTENT_TYPE, media),
             (header::CONTENT_SECURITY_POLICY, POLICY),
             (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-            // A page that opens the dashboard could otherwise keep changing its address, and so run many filters.
+            // Otherwise a foreign page could open the dashboard in a window, and load many filters in that window.
             (HeaderName::from_static("cross-origin-opener-policy"), "same-origin"),
             // After an upgrade, a browser must not mix old and new files.
             (header::CACHE_CONTROL, "no-cache"),

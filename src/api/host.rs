@@ -10,8 +10,8 @@
 //! - The request must not be a prefetch, which has the header `Sec-Purpose`.
 //!
 //! Browsers send `Sec-Fetch-Site` only over HTTPS, and to `localhost` and loopback addresses. Elsewhere, a request of a
-//! foreign page looks like any other. So it must gain nothing from its connection or from a cookie: see
-//! [`has_local_host`] and [`hides_site`].
+//! foreign page looks like any other. So the node trusts neither the connection nor the cookie of such a request: see
+//! [`has_local_host`] and [`is_browser_without_site`].
 
 use std::net::IpAddr;
 
@@ -62,7 +62,7 @@ impl Hosts {
         // A foreign page can start a prefetch with `Sec-Fetch-Site: none`. Refuse the dashboard's files, too: a browser
         // then loads the page again when the user opens it.
         if headers.contains_key("sec-purpose") {
-            let detail = "a browser may not load this address in advance, because any web page can ask for that";
+            let detail = "this node refuses prefetches, because any web page can start one. Reload the page";
             return Err(Problem::new(Kind::ForeignOrigin, detail));
         }
         single(headers, header::ORIGIN)?.map_or(Ok(()), |origin| self.check_origin(origin, host, is_tls))
@@ -116,8 +116,8 @@ pub(super) fn check_site(headers: &HeaderMap) -> Result<(), Problem> {
 
 /// True if `Host` is `localhost` or a loopback address. Call [`Hosts::check`] first.
 ///
-/// Other names can lead to this host, too, but an attacker on the LAN can serve a page under them. TLS changes nothing,
-/// because a proxy may have added it.
+/// Other names can lead to this host, too, but an attacker on the LAN can serve a page under them. This also holds with
+/// TLS, because the browser may use plain HTTP to a proxy.
 pub(super) fn has_local_host<B>(request: &Request<B>) -> bool {
     let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
     let host = host.or(request.uri().authority().map(|authority| authority.as_str()));
@@ -128,9 +128,10 @@ pub(super) fn has_local_host<B>(request: &Request<B>) -> bool {
 
 /// True if a browser has sent the request, and does not say which page caused it.
 ///
-/// The `Host` does not show this if a proxy has replaced it, or if the browser is old. The `User-Agent` of every
-/// browser starts with `Mozilla/`. A page can change that header only in requests that have an `Origin`.
-pub(super) fn hides_site(headers: &HeaderMap) -> bool {
+/// [`has_local_host`] is not enough: a proxy can replace `Host`, and an old browser never sends `Sec-Fetch-Site`. The
+/// `User-Agent` of every browser starts with `Mozilla/`. A page can change that header only in requests that have an
+/// `Origin`.
+pub(super) fn is_browser_without_site(headers: &HeaderMap) -> bool {
     let is_browser = headers.get(header::USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"));
     is_browser && !headers.contains_key(&FETCH_SITE) && !headers.contains_key(header::ORIGIN)
 }

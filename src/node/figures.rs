@@ -155,7 +155,7 @@ fn conflict_figures(replica: &Replica) -> Vec<Figure> {
         let labels = [("class", class.name()), ("severity", severity.name())];
         labelled(counter("folkmoot_conflicts_detected_total", "Conflicts found", count), labels)
     }));
-    // Users name policies and custom resolvers. The series of the other counters appear with their first event.
+    // The next counters do not list their label values in advance. So each series appears with its first event.
     figures.extend(counts.resolutions.iter().map(|((strategy, outcome), count)| {
         let figure = counter("folkmoot_conflicts_resolutions_total", "Results of conflicts, by strategy", *count);
         labelled(figure, [("strategy", strategy), ("outcome", outcome)])

@@ -96,7 +96,7 @@ pub fn node() -> Result<LocalNode, Error> {
     let own = node_in(CONFIG_FILE_DEFAULT, Ok(String::new()), data_dir_default())?;
     let moves_socket = of_file.socket != own.socket;
     let node = if means_service() { own.or_service(std::fs::read_to_string(SERVICE_CONFIG_FILE))? } else { own };
-    // If we only ignored the file, a command like `leave` could act on a node that the user does not mean.
+    // Refuse the command. If we ignored the file, `leave` could act on a node that the user does not mean.
     if moves_socket && of_file.socket != node.socket {
         return Err(Error::Usage(format!(
             "{CONFIG_FILE_DEFAULT} in the working directory sets `socket` or `data_dir`, so it would choose the node \

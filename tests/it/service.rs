@@ -192,7 +192,7 @@ fn the_settings_in_the_working_directory_choose_the_node_only_if_the_user_names_
         let output = program().args(["put", "a/b", "{}"]).envs(variable).current_dir(dir.path()).output();
         String::from_utf8_lossy(&output.unwrap().stderr).into_owned()
     };
-    // Without the check, the last two would lead to the loopback port.
+    // Without the check, `data_dir = 'missing'` and `socket = 'off'` would lead to the loopback port.
     for settings in ["socket = 'api.sock'", "data_dir = '.'", "data_dir = 'missing'", "socket = 'off'"] {
         for token in [None, Some(("FOLKMOOT_TOKEN", "fmt1_ci_s3cret"))] {
             let error = put(settings, token);

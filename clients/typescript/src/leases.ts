@@ -5,7 +5,7 @@ import { FolkmootError } from "./errors.js";
 import { type Nodes, request } from "./nodes.js";
 import { scope } from "./retry.js";
 
-/** The longest time that the client tries to release a lease. Otherwise the lease runs out. */
+/** The longest time that the client tries to release a lease. If the release fails, the lease expires by itself. */
 export const RELEASE_MS_MAX = 5_000;
 /** The client renews the lease when this share of it has passed. */
 const RENEW = 1 / 3;

@@ -30,7 +30,7 @@ use crate::terminal::output::{Block, Output};
 const PLACEHOLDER: &str = "{}";
 /// If too many callers wait at the node, the next lookup follows after a random pause from this range, in ms.
 const PAUSE_MS: std::ops::Range<u64> = 200..1_000;
-/// The longest wait for the release of a lease. If the node hangs, the lease runs out.
+/// The longest wait for the release of a lease. If the release fails, the lease expires by itself.
 const RELEASE_TIME_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]

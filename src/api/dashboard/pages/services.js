@@ -15,7 +15,9 @@ const COLUMNS = {
     check ? `${answer(check.answer)}, ${duration(check.age_ms)} ago on ${check.node}` : 'never',
 };
 
-/** The words of the commands. See `Answer` in core/src/domain/services/answer.rs. */
+/**
+ * The same texts as in the command line. Keep them equal to `Display for Answer` in core/src/domain/services/answer.rs.
+ */
 const OUTCOMES = {
   passed: 'passed',
   bad_status: 'bad HTTP status',
