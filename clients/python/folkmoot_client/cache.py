@@ -13,7 +13,7 @@ from .errors import FolkmootError, Refused, is_crowded
 from .leases import RELEASE_MAX
 from .nodes import Nodes, Request, segment
 from .retry import Session, log
-from .shutdown import Watcher
+from .shutdown import Restarting
 from .writes import Writes
 
 T = TypeVar("T")
@@ -150,8 +150,8 @@ class Cache:
         # Only this node knows the running computation. Another node would start a second one.
         return (await self._nodes.ask(request, self._session, stays_if_crowded=wait > 0)).body
 
-    def _renewer(self, lease: dict[str, str]) -> Watcher:
-        # The time is outside of `renew`, so that a restart does not delay the next renewal.
+    def _renewer(self, lease: dict[str, str]) -> Restarting:
+        # `due` is outside of `renew`, so it survives when `Restarting` calls `renew` again.
         due = monotonic() + LEASE / 3
 
         async def renew() -> None:
@@ -161,7 +161,7 @@ class Cache:
                 await self._try("PUT", "lease", lease)
                 due = monotonic() + LEASE / 3
 
-        return Watcher(renew)
+        return Restarting(renew)
 
     async def _release(self, lease: dict[str, str]) -> None:
         """Makes one short attempt, because the caller may be cancelled, and no other node knows the lease."""

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from .errors import FolkmootError, LeaseEnded
 from .nodes import Nodes, Request
-from .shutdown import Watcher
+from .shutdown import Restarting
 
 # The client renews the lease when this share of it has passed.
 RENEW = 1 / 3
@@ -20,7 +20,7 @@ RENEW = 1 / 3
 STOP = 4 / 5
 # The time limit of one decision, in seconds. A node waits 5 s for the voters, and then answers with an error.
 DECISION_TIME = 6.0
-# The longest time that the client tries to release a lease, in seconds. Otherwise the lease runs out.
+# The time limit for releasing a lease, in seconds. If the release fails, the lease expires by itself.
 RELEASE_MAX = 5.0
 # Timers stop while the host is suspended. So a lease reads the clock at least this often, in seconds.
 LOOK = 0.1
@@ -66,7 +66,11 @@ class Lease:
         Returns the ended handler, or None if somebody has cancelled the task. Raises if the lease is lost.
         """
         async with self._nodes.holders.hold() as closing:
-            return None if await self._begin() else await self._guard(handler, closing)
+            if await self._begin():
+                return None
+            if closing.done():
+                raise self._lost("the client is closed")
+            return await self._guard(handler, closing)
 
     async def renew(self) -> bool:
         """Returns True if somebody has cancelled the task."""
@@ -102,19 +106,20 @@ class Lease:
         context, cancelled = contextvars.copy_context(), asyncio.Event()
         context.run(_check.set, self._check_thread)
         working = asyncio.create_task(self._handle(handler), context=context)
-        watchers = [Watcher(lambda: self._keep(cancelled)), Watcher(self._watch)]
+        watchers = [Restarting(lambda: self._keep(cancelled)), Restarting(self._watch)]
         failures, waiting = [watcher.failure for watcher in watchers], asyncio.create_task(cancelled.wait())
         ends: list[asyncio.Future[Any]] = [working, waiting, closing, *failures]
         try:
             done, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         finally:
             self._stopped.set()
-            # If the program has cancelled all tasks, a second cancel would interrupt the cleanup of the handler.
+            # Only a cancel of all tasks reaches `waiting`. The handler is then already cancelled, and a second cancel
+            # would interrupt its cleanup.
             if not (waiting.cancelling() and working.cancelling()):
                 working.cancel()
             waiting.cancel()
             try:
-                await asyncio.gather(working, return_exceptions=True)
+                await _finish(working)
             finally:
                 await asyncio.gather(waiting, *(watcher.stop() for watcher in watchers), return_exceptions=True)
         if working in done:
@@ -165,6 +170,17 @@ class Lease:
         self._check(STOP)
         if self._stopped.is_set():
             raise LeaseEnded("the handler was cancelled or has ended")
+
+
+async def _finish(working: asyncio.Task[T]) -> None:
+    """Waits for the cleanup of a handler. Only the second cancel of the caller interrupts this cleanup."""
+    caller = asyncio.current_task()
+    try:
+        if caller and not caller.cancelling():
+            # Unlike `gather`, `wait` does not pass a cancel on.
+            await asyncio.wait([working])
+    finally:
+        await asyncio.gather(working, return_exceptions=True)
 
 
 def now() -> float:

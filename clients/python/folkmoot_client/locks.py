@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from . import leases
-from .errors import FolkmootError, LockLost, Refused, is_temporary
+from .errors import FolkmootError, LockLost, Refused, Unavailable, is_temporary
 from .nodes import Nodes, Request, segment
 from .retry import log
 
@@ -38,6 +38,8 @@ class Lock:
         decided by then, it raises the last error. If the client cannot renew the lease, it cancels the handler and
         raises `LockLost`. The handler must not block the event loop. Its threads must call `check_lease`.
         """
+        if self._nodes.holders.is_closing:
+            raise Unavailable("the client is closed")
         token = await self._acquire(holder or f"{socket.gethostname()}-{os.getpid()}", lease, wait)
         held = leases.Lease(self._nodes, self._path, token, lease, self._lost)
         # The release also needs an open client.

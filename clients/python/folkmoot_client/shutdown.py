@@ -1,4 +1,4 @@
-"""Keeps leases alive while a program stops. The program may cancel all tasks, or leave the block of its client."""
+"""Keeps leases alive while a program cancels all its tasks, or leaves the `async with` block of its client."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 
-class Watcher:
+class Restarting:
     """Runs `watch` until it fails, or until `stop`. If anybody else cancels it, it starts again.
 
     At its end, `asyncio.run` cancels all tasks, also shielded ones. A handler still needs its lease for its cleanup.
@@ -36,7 +36,7 @@ class Watcher:
 
 
 class Holders:
-    """The calls of one client that hold a lease. They need its connections until they end."""
+    """The running calls that hold a lease. The client must stay open until these calls end."""
 
     def __init__(self) -> None:
         self.is_closing = False
@@ -48,6 +48,8 @@ class Holders:
     async def hold(self) -> AsyncIterator[asyncio.Future[None]]:
         """Yields a future that is done when the holder must stop."""
         stop = asyncio.get_running_loop().create_future()
+        if self.is_closing:
+            stop.set_result(None)
         self._stops.append(stop)
         self._idle.clear()
         try:

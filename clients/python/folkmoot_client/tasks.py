@@ -98,7 +98,9 @@ class Queue:
         return Task(self._nodes, claim, lease, asked) if claim["task"] else None
 
     async def work(self, handler: Handler, *, worker: str | None = None, lease: float = 30) -> None:
-        """Runs `handler` for one task at a time, and renews the lease meanwhile. Ends when the client is closed.
+        """Runs `handler` for one task at a time, and renews the lease meanwhile.
+
+        Ends when the client is closed, or when its `async with` block ends.
 
         The value that the handler returns completes the task. An exception fails the attempt. The handler is
         cancelled if the task is cancelled or the lease is lost. It must not block the event loop. Its threads must
@@ -108,7 +110,9 @@ class Queue:
             task = None
             try:
                 if task := await self.claim(worker=worker, lease=lease):
-                    await (task.give_back() if self._nodes.holders.is_closing else _run(handler, task))
+                    # The report of the result also needs an open client.
+                    async with self._nodes.holders.hold() as closing:
+                        await (task.give_back() if closing.done() else _run(handler, task))
             except FolkmootError as error:
                 if task:
                     log.warning("lost the task %s: %s", task.id, error)

@@ -54,12 +54,11 @@ class Writes:
         write = _Write(keyed, parse, asyncio.get_running_loop().create_future())
         self._queue.append(write)
         self._bytes += len(request.body)
-        if self._sender is None or self._sender.done():
-            self._sender = asyncio.create_task(self._send_all())
+        self._start_sender()
         return write.result
 
     async def flush(self) -> None:
-        if self._sender:
+        while self._sender:
             await asyncio.wait([self._sender])
 
     async def close(self) -> None:
@@ -71,6 +70,16 @@ class Writes:
             self._finish(Unavailable("the client was closed before it sent this write"))
         await self.flush()
 
+    def _start_sender(self) -> None:
+        if self._queue and not self._sender:
+            self._sender = asyncio.create_task(self._send_all())
+            self._sender.add_done_callback(self._on_sender_end)
+
+    def _on_sender_end(self, _: asyncio.Task[None]) -> None:
+        # A program that stops cancels all tasks. The cleanup of a handler may still wait for a write.
+        self._sender = None
+        self._start_sender()
+
     async def _send_all(self) -> None:
         while self._queue:
             write = self._queue[0]
@@ -80,6 +89,11 @@ class Writes:
                 self._finish(None, write.parse(answer.body))
             except Exception as error:
                 self._finish(error)
+            except BaseException:
+                # The next sender must not send this write again, because it may choose another node.
+                if self._queue and self._queue[0] is write:
+                    self._finish(OutcomeUnknown("the program stopped while the client tried to send this write"))
+                raise
 
     def _finish(self, error: Exception | None, value: Any = None) -> None:
         write = self._queue.popleft()

@@ -20,7 +20,7 @@ kinds = pytest.mark.parametrize("kind", ["lock", "task", "cache"])
 class Node:
     def __init__(self) -> None:
         self.requests = list[str]()
-        self.started, self.renewed = asyncio.Event(), asyncio.Event()
+        self.started, self.cleaning, self.renewed = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self.is_clean, self.interruptions = False, 0
 
     async def send(self, nodes: Nodes, request: Request) -> Answer:
@@ -30,7 +30,8 @@ class Node:
         if request.method == "PUT":
             self.renewed.set()
         task = {"id": "t", "payload": None, "attempt": 1}
-        return Answer({"token": 1, "task": task, "state": "fill", "lease": "l"}, {})
+        receipt = {"dot": None, "clock": "", "durability": "local"}
+        return Answer({"token": 1, "task": task, "state": "fill", "lease": "l", **receipt}, {})
 
     async def handle(self, *_: object) -> None:
         """Runs until it is cancelled. Its cleanup needs a renewal, and resists a further cancel."""
@@ -38,6 +39,7 @@ class Node:
             self.started.set()
             await asyncio.Event().wait()
         finally:
+            self.cleaning.set()
             self.renewed.clear()
             deadline = leases.now() + 3 * LEASE
             while not self.renewed.is_set() and leases.now() < deadline:
@@ -137,3 +139,110 @@ def test_a_node_that_hangs_does_not_delay_the_error_of_a_computation(monkeypatch
 
     monkeypatch.setattr(Nodes, "send", send)
     asyncio.run(main())
+
+
+def test_no_handler_starts_after_the_end_of_the_block(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    send, asked = node.send, asyncio.Event()
+
+    async def grant_late(nodes: Nodes, request: Request) -> Answer:
+        if request.method == "POST" and node.started.is_set():
+            asked.set()
+            await node.renewed.wait()
+        return await send(nodes, request)
+
+    async def never(token: int) -> None:
+        raise AssertionError("the handler has started")
+
+    async def lead(client: Client) -> None:
+        with pytest.raises(LockLost, match="the client is closed"):
+            await client.lock("late").run(never)
+        with pytest.raises(Unavailable):
+            await client.lock("later").run(never)
+
+    async def main() -> None:
+        async with Client(URL) as client:
+            holder = asyncio.create_task(node.hold(client, "task"))
+            await node.started.wait()
+            leader = asyncio.create_task(lead(client))
+            await asked.wait()
+        await asyncio.gather(holder, leader)
+
+    monkeypatch.setattr(node, "send", grant_late)
+    asyncio.run(main())
+    assert node.requests.count("POST") == 2
+
+
+def test_the_end_of_the_block_waits_for_the_result_of_a_task(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    send, refused = node.send, asyncio.Event()
+
+    async def refuse_first_result(nodes: Nodes, request: Request) -> Answer:
+        if node.started.is_set() and not refused.is_set():
+            refused.set()
+            raise Unavailable("the node restarts")
+        return await send(nodes, request)
+
+    async def finish(_: object) -> None:
+        node.started.set()
+
+    async def main() -> None:
+        async with Client(URL) as client:
+            worker = asyncio.create_task(client.queue("q").work(finish))
+            await refused.wait()
+        await worker
+
+    monkeypatch.setattr(node, "send", refuse_first_result)
+    asyncio.run(main())
+    assert node.requests == ["POST", "POST"]
+
+
+def test_a_stop_does_not_interrupt_the_cleanup_of_a_cancelled_task(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    send = node.send
+
+    async def cancel_task(nodes: Nodes, request: Request) -> Answer:
+        return Answer({**(await send(nodes, request)).body, "cancel": True}, {})
+
+    async def main() -> None:
+        async with Client(URL) as client:
+            worker = asyncio.create_task(node.hold(client, "task"))
+            await node.cleaning.wait()
+            worker.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await worker
+
+    monkeypatch.setattr(node, "send", cancel_task)
+    asyncio.run(main())
+    assert node.is_clean and not node.interruptions
+
+
+def test_a_cleanup_can_write_although_the_program_has_cancelled_another_write(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send, written = node.send, list[str]()
+
+    async def exit_at_first_write(nodes: Nodes, request: Request) -> Answer:
+        if "/docs/" in request.path:
+            written.append(request.path)
+            if len(written) == 1:
+                asyncio.get_running_loop().call_soon(sys.exit)
+                await asyncio.Event().wait()
+        return await send(nodes, request)
+
+    async def main() -> None:
+        async with Client(URL) as client:
+
+            async def handle(_: object) -> None:
+                first, second = client.delete("c/first"), client.delete("c/second")
+                try:
+                    await asyncio.Event().wait()
+                finally:
+                    async with asyncio.timeout(3 * LEASE):
+                        await asyncio.gather(second, client.delete("c/cleanup"))
+                    node.is_clean = isinstance(first.exception(), OutcomeUnknown)
+
+            await client.queue("q").work(handle)
+
+    monkeypatch.setattr(node, "send", exit_at_first_write)
+    with pytest.raises(SystemExit):
+        asyncio.run(main())
+    assert node.is_clean
+    assert written == [f"/v1/docs/c/{name}" for name in ["first", "second", "cleanup"]]
