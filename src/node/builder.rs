@@ -392,7 +392,9 @@ impl Builder {
             disk_id: dir.map_or(0, |dir| disk_id(dir.path())),
             max_clock_skew_ms: self.max_clock_skew_ms,
             replace_voters_after_ms: u64::try_from(self.replace_voters_after.as_millis()).unwrap_or(u64::MAX),
-            limits: Limits::default(),
+            // A catch-up stalls if no chunk arrives for 3 s. The transport delivers data in blocks of up to 64 KiB, so
+            // on a slow link each block must complete a chunk.
+            limits: Limits { chunk_bytes: 16 << 10, chunks_unacked: 32, ..Limits::default() },
             hooks: Hooks::default(),
             custom_resolvers: self.custom_resolvers.clone(),
             region: self.region.clone(),
