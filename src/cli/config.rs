@@ -13,7 +13,7 @@ use crate::cli::secrets::read_join_file;
 use crate::cli::settings::{self, DEFAULTS, Given, Layer, keys};
 use crate::node::{Join, LISTEN_FOR_OTHER_HOSTS, NodeSettings, has_remote_peers};
 use crate::terminal::exit::Error;
-use crate::terminal::local::{CONFIG_FILE_DEFAULT, data_dir_default, read_default_config};
+use crate::terminal::local::{CONFIG_FILE_DEFAULT, data_dir_default, named_config, read_default_config};
 
 const VARIABLE_PREFIX: &str = "FOLKMOOT_";
 /// This program uses these environment variables, but they are not settings of a node.
@@ -35,10 +35,10 @@ pub fn load(flags: Layer, file: Option<&Path>, ignored_variable: Option<&str>) -
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .filter(|(name, _)| Some(name.as_str()) != ignored_variable)
         .collect();
-    let named = file.map(Path::to_owned).or_else(|| {
-        let path = variables.iter().find(|(name, _)| name == "FOLKMOOT_CONFIG").map(|(_, path)| path);
-        path.filter(|path| !path.is_empty()).map(PathBuf::from)
-    });
+    let named = match file {
+        Some(file) => Some(file.to_owned()),
+        None => named_config()?.map(PathBuf::from),
+    };
     let (path, text) = match named.as_deref() {
         Some(path) => (path, std::fs::read_to_string(path)),
         None => (Path::new(CONFIG_FILE_DEFAULT), read_default_config()?),

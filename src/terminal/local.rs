@@ -1,19 +1,23 @@
 //! Finds the files of the node on this host. `folkmoot run` and the other commands must agree on these paths.
 
 use std::fs::{File, Metadata};
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt;
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+
+use rustix::fs::OFlags;
 
 use crate::api::SocketFile;
 use crate::terminal::exit::Error;
 
 /// The settings file, unless `--config` or `FOLKMOOT_CONFIG` names another.
 pub const CONFIG_FILE_DEFAULT: &str = "folkmoot.toml";
+pub const TRUST_ADVICE: &str = "If you trust the file, set FOLKMOOT_CONFIG=\"$PWD/folkmoot.toml\"";
 /// The settings of the service. `folkmoot run` reads them only if it is told to, so that a demo never joins the cluster
 /// of its host.
 pub const SERVICE_CONFIG_FILE: &str = "/etc/folkmoot/folkmoot.toml";
 const SERVICE_DATA_DIR: &str = "/var/lib/folkmoot";
+const CONFIG_BYTES_MAX: u64 = 1 << 20;
 
 /// The value of an environment variable. An empty variable counts as not set.
 pub fn variable(name: &str) -> Option<String> {
@@ -49,6 +53,18 @@ pub fn on_off(text: &str) -> Result<bool, String> {
     }
 }
 
+/// The settings file that `FOLKMOOT_CONFIG` names.
+///
+/// Fails for a relative path. After `cd`, an exported variable could then name the file of a stranger.
+pub fn named_config() -> Result<Option<String>, Error> {
+    match variable("FOLKMOOT_CONFIG") {
+        Some(path) if Path::new(&path).is_relative() => {
+            Err(Error::Usage(format!("FOLKMOOT_CONFIG needs an absolute path, such as \"$PWD/{path}\"")))
+        }
+        path => Ok(path),
+    }
+}
+
 /// Reads the settings file of the working directory. The inner result has the text, or the error of the read.
 ///
 /// Fails if the file belongs to another user. In a directory like `/tmp`, that user could turn off the protection of a
@@ -57,16 +73,30 @@ pub fn read_default_config() -> Result<io::Result<String>, Error> {
     let check = |file: io::Result<Metadata>| match file {
         Ok(file) if !is_trusted(&file) => Err(Error::Usage(format!(
             "{CONFIG_FILE_DEFAULT} in the working directory belongs to the user with the id {}. Change to another \
-             directory. If you trust the file, set FOLKMOOT_CONFIG={CONFIG_FILE_DEFAULT}",
+             directory. {TRUST_ADVICE}",
             file.uid()
         ))),
         file => Ok(file),
     };
-    // Check the name first, because opening a planted pipe would block. Check the open file too, because the other user
-    // can create or replace the file at any moment.
-    match check(std::fs::symlink_metadata(CONFIG_FILE_DEFAULT))?.and_then(|_| File::open(CONFIG_FILE_DEFAULT)) {
-        Ok(file) => Ok(check(file.metadata())?.and_then(|_| io::read_to_string(file))),
+    // Without this flag, opening a pipe would block.
+    let open = |_| File::options().read(true).custom_flags(OFlags::NONBLOCK.bits() as i32).open(CONFIG_FILE_DEFAULT);
+    // Check the name first, because it may be a link. Check the open file too, because the other user can create or
+    // replace the file at any moment.
+    match check(std::fs::symlink_metadata(CONFIG_FILE_DEFAULT))?.and_then(open) {
+        Ok(file) => Ok(check(file.metadata())?.and_then(|metadata| read_small(file, &metadata))),
         Err(error) => Ok(Err(error)),
+    }
+}
+
+/// A cloned repository can have a link to a file without an end, such as `/dev/zero` or `/dev/stdin`.
+fn read_small(file: File, metadata: &Metadata) -> io::Result<String> {
+    if !metadata.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    let text = io::read_to_string(file.take(CONFIG_BYTES_MAX + 1))?;
+    match text.len() as u64 > CONFIG_BYTES_MAX {
+        true => Err(io::Error::other(format!("it has more than {CONFIG_BYTES_MAX} bytes"))),
+        false => Ok(text),
     }
 }
 
@@ -89,9 +119,35 @@ pub struct LocalNode {
 /// The settings file of the working directory never chooses the node, because it may come from a cloned repository. A
 /// check of the socket's owner would not be enough: the path can lead to another socket at each new connection.
 pub fn node() -> Result<LocalNode, Error> {
-    if let Some(path) = variable("FOLKMOOT_CONFIG") {
-        return node_in(&path, std::fs::read_to_string(&path), data_dir_default());
+    let named = named_config()?;
+    let node = match &named {
+        Some(path) => {
+            // With the default settings, the command could act on another node.
+            let text = std::fs::read_to_string(path)
+                .map_err(|error| Error::Usage(format!("cannot read {path}, which FOLKMOOT_CONFIG names: {error}")))?;
+            node_in(path, Ok(text), data_dir_default())?
+        }
+        None => unnamed_node()?,
+    };
+    // In another directory, a relative path could lead to the socket of a stranger.
+    let is_beside_file = named.is_some_and(|path| Path::new(&path).parent().is_some_and(is_working_dir));
+    match node.socket.as_ref().filter(|socket| socket.is_relative() && !is_beside_file) {
+        Some(socket) if is_named() => Err(Error::Usage(format!(
+            "the path of the node's socket, {}, depends on the working directory. Give the setting `data_dir` or \
+             `socket` an absolute path, or use --api",
+            socket.display()
+        ))),
+        Some(_) => Ok(LocalNode { socket: None, ..node }),
+        None => Ok(node),
     }
+}
+
+fn is_working_dir(dir: &Path) -> bool {
+    dir.canonicalize().is_ok_and(|dir| std::env::current_dir().is_ok_and(|working| working == dir))
+}
+
+/// The node that commands use without `FOLKMOOT_CONFIG`.
+fn unnamed_node() -> Result<LocalNode, Error> {
     let of_file = node_in(CONFIG_FILE_DEFAULT, read_default_config()?, data_dir_default())?;
     let own = node_in(CONFIG_FILE_DEFAULT, Ok(String::new()), data_dir_default())?;
     let moves_socket = of_file.socket != own.socket;
@@ -100,8 +156,7 @@ pub fn node() -> Result<LocalNode, Error> {
     if moves_socket && of_file.socket != node.socket {
         return Err(Error::Usage(format!(
             "{CONFIG_FILE_DEFAULT} in the working directory sets `socket` or `data_dir`, so it would choose the node \
-             that gets your data. If you trust the file, set FOLKMOOT_CONFIG={CONFIG_FILE_DEFAULT}. Otherwise change \
-             to another directory, or use --api"
+             that gets your data. {TRUST_ADVICE}. Otherwise change to another directory, or use --api"
         )));
     }
     Ok(LocalNode { trusts_loopback: node.trusts_loopback && of_file.trusts_loopback, ..node })

@@ -163,8 +163,9 @@ async fn the_settings_of_another_user_in_the_working_directory_are_refused() {
         return eprintln!("skipped: this test needs root, to give a file to another user");
     }
     let dir = tempfile::tempdir().unwrap();
-    std::fs::write(dir.path().join("folkmoot.toml"), "name = 'planted'").unwrap();
-    std::os::unix::fs::chown(dir.path().join("folkmoot.toml"), Some(4_242), None).unwrap();
+    let file = dir.path().join("folkmoot.toml");
+    std::fs::write(&file, "name = 'planted'").unwrap();
+    std::os::unix::fs::chown(&file, Some(4_242), None).unwrap();
     let output = |args: [&str; 2], (name, value)| {
         let output = program().args(args).current_dir(dir.path()).env_remove("SUDO_UID").env(name, value).output();
         output.map(|output| String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()).unwrap()
@@ -172,7 +173,7 @@ async fn the_settings_of_another_user_in_the_working_directory_are_refused() {
     for args in [["config", "show"], ["get", "vms/1"]] {
         assert!(output(args, ("SUDO_UID", "1000")).contains("belongs to the user with the id 4242"));
     }
-    for trust in [("SUDO_UID", "4242"), ("FOLKMOOT_CONFIG", "folkmoot.toml")] {
+    for trust in [("SUDO_UID", "4242"), ("FOLKMOOT_CONFIG", file.to_str().unwrap())] {
         assert!(output(["config", "show"], trust).contains("planted"));
     }
     // The name can lead to another file after its check. So the owner of the open file counts too.
@@ -200,8 +201,38 @@ fn the_settings_in_the_working_directory_choose_the_node_only_if_the_user_names_
             assert!(stranger.accept().is_err());
         }
     }
-    let error = put("socket = 'named.sock'\ntrust_loopback = 'off'", Some(("FOLKMOOT_CONFIG", "folkmoot.toml")));
-    assert!(error.contains("named.sock"), "{error}");
+    let file = dir.path().join("folkmoot.toml");
+    let error = put("socket = 'named.sock'\ntrust_loopback = 'off'", Some(("FOLKMOOT_CONFIG", file.to_str().unwrap())));
+    assert!(error.contains("unix:named.sock"), "{error}");
+
+    // The user has exported a variable in another directory.
+    let own = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&own, "data_dir = '.'").unwrap();
+    for (variable, expected) in [
+        (("FOLKMOOT_CONFIG", "folkmoot.toml"), "needs an absolute path"),
+        (("FOLKMOOT_CONFIG", "/missing/folkmoot.toml"), "cannot read /missing/folkmoot.toml"),
+        (("FOLKMOOT_CONFIG", own.path().to_str().unwrap()), "depends on the working directory"),
+        (("FOLKMOOT_DATA_DIR", "."), "depends on the working directory"),
+    ] {
+        let error = put("socket = './api.sock'", Some(variable));
+        assert!(error.contains(expected), "{variable:?}: {error}");
+        assert!(stranger.accept().is_err());
+    }
+}
+
+#[test]
+fn the_settings_in_the_working_directory_must_be_a_small_regular_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("folkmoot.toml");
+    let error = || {
+        let output = program().args(["config", "show"]).current_dir(dir.path()).output();
+        String::from_utf8_lossy(&output.unwrap().stderr).into_owned()
+    };
+    std::fs::write(&file, "\n".repeat(2 << 20)).unwrap();
+    assert!(error().contains("it has more than"));
+    std::fs::remove_file(&file).unwrap();
+    std::os::unix::fs::symlink("/dev/zero", &file).unwrap();
+    assert!(error().contains("not a regular file"));
 }
 
 /// Every user can listen on the default port while the node is down.
