@@ -37,7 +37,7 @@ pub(super) async fn gate(api: Arc<Api>, route: Route, request: Request) -> Respo
         (Err(problem), _) => Err(problem),
         // A browser with an expired cookie needs the login page, and other sites may link to the dashboard.
         (Ok(()), Some(file)) => Ok(file.answer(request.headers())),
-        (Ok(()), None) => match check_site(request.headers()).and_then(|()| Caller::of(&api, &request)) {
+        (Ok(()), None) => match check_site(request.headers(), uri.path()).and_then(|()| Caller::of(&api, &request)) {
             Ok(caller) => match (route.operation(request.method()), caller) {
                 (Some(operation), caller) => without_panic(operation.serve(api.clone(), caller, request)).await,
                 (None, Caller::Anonymous(reason)) => Err(needs_token(reason)),
@@ -109,12 +109,12 @@ mod tests {
     async fn a_page_of_another_origin_can_only_link_to_the_dashboard() {
         let server = Server::start().await;
         let get = async |path, site| server.ask("GET", path, &[("sec-fetch-site", site)], b"").await;
-        for site in ["cross-site", "same-site"] {
+        for site in ["cross-site", "same-site", "none"] {
             get("/v1/docs/vms", site).await.problem("foreign-origin");
             assert_eq!(get("/", site).await.status, 200);
         }
-        for site in ["same-origin", "none"] {
-            assert_eq!(get("/v1/docs/vms", site).await.status, 200);
+        for (path, site) in [("/v1/docs/vms", "same-origin"), ("/metrics", "none"), ("/openapi.json", "none")] {
+            assert_eq!(get(path, site).await.status, 200);
         }
         for path in ["/", "/v1/docs/vms"] {
             let prefetch = [("sec-fetch-site", "none"), ("sec-purpose", "prefetch")];
@@ -151,7 +151,8 @@ mod tests {
                 let detail = server.ask("GET", "/v1/docs/vms", &[browser, header], b"").await.problem("no-token");
                 assert!(detail.contains("`Sec-Fetch-Site`"), "{detail}");
             }
-            for header in [("sec-fetch-site", "none"), ("origin", origin.as_str()), ("authorization", bearer.as_str())]
+            for header in
+                [("sec-fetch-site", "same-origin"), ("origin", origin.as_str()), ("authorization", bearer.as_str())]
             {
                 assert_eq!(server.ask("GET", "/v1/docs/vms", &[browser, header], b"").await.status, 200, "{header:?}");
             }

@@ -15,13 +15,15 @@
 
 use std::net::IpAddr;
 
-use axum::http::{HeaderMap, HeaderName, Request, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Request, header};
 
 use super::problem::{Kind, Problem};
 use super::tls::OverTls;
 use super::via::Via;
 
 static FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+/// A user can open these routes in a browser. They have no filters, and read no documents that a request can choose.
+const ADDRESS_BAR_PATHS: [&str; 4] = ["/healthz", "/readyz", "/metrics", "/openapi.json"];
 
 /// The names of this API.
 #[derive(Debug, Default)]
@@ -102,15 +104,19 @@ impl Hosts {
     }
 }
 
-/// Refuses a request that a page of another origin has caused. `none` means that the user has typed the address.
-pub(super) fn check_site(headers: &HeaderMap) -> Result<(), Problem> {
-    let is_own = headers.get_all(&FETCH_SITE).iter().all(|site| site == "same-origin" || site == "none");
+/// Refuses a request that a page of another origin may have caused.
+///
+/// `none` means that the user has opened an address. But that may be the address of a foreign server, which redirects
+/// to this API. So `none` is enough only for [`ADDRESS_BAR_PATHS`].
+pub(super) fn check_site(headers: &HeaderMap, path: &str) -> Result<(), Problem> {
+    let is_safe = |site: &HeaderValue| site == "same-origin" || site == "none" && ADDRESS_BAR_PATHS.contains(&path);
+    let is_own = headers.get_all(&FETCH_SITE).iter().all(is_safe);
     // `Hosts::check` has compared an `Origin` exactly.
     if is_own || headers.contains_key(header::ORIGIN) {
         return Ok(());
     }
-    let detail =
-        "web pages of other origins may not use this API. If you followed a link, paste it into the address bar";
+    let detail = "a browser may use this API only from the dashboard, because any web page can link or redirect to it. Open the \
+         dashboard at /, or use a program such as curl";
     Err(Problem::new(Kind::ForeignOrigin, detail))
 }
 
