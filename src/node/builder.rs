@@ -319,8 +319,9 @@ impl Builder {
         let (effects, engines) = Effects::new(network, history);
         if !joins && loaded.has_left(&keys.node()) {
             return Err(RunError::Denied(
-                "this node left its cluster: start it with --join to come back, or with an \
-                 empty --data-dir as another node"
+                "this node has left its cluster, or has begun to. To come back, start it with --join. If `leave` did not \
+                 succeed, keep this data directory: it may have the only copy of some writes. To run another node, \
+                 use an empty --data-dir"
                     .to_owned(),
             ));
         }

@@ -103,7 +103,7 @@ pub(super) struct Inner {
     pub training: tokio::sync::Mutex<()>,
     pub stopping: watch::Sender<bool>,
     /// The number of calls of [`Node::leave`] that are in their last step. The node refuses writes unless this is 0.
-    pub leaving: AtomicUsize,
+    pub leave_calls: AtomicUsize,
     pub started: Instant,
     keys: Mutex<(usize, Arc<FxHashMap<u64, Slot>>)>,
 }
@@ -154,7 +154,7 @@ impl Inner {
             searches: Default::default(),
             training: tokio::sync::Mutex::default(),
             stopping: watch::channel(false).0,
-            leaving: AtomicUsize::new(0),
+            leave_calls: AtomicUsize::new(0),
             started: Instant::now(),
             keys: Mutex::default(),
         }

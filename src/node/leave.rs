@@ -26,7 +26,7 @@ pub enum LeaveError {
     /// The node keeps running, but the members may already know that it is leaving.
     #[error("this node has begun to leave, but could not save this on its disk: {0}. Try again when the disk works")]
     NotDurable(StorageTrouble),
-    #[error("{0}; this node is still a member")]
+    #[error("this node could not record its departure: {0}")]
     Fenced(String),
     #[error(
         "the other members would have no majority of the voters, because this node cannot reach {}. Bring these members \
@@ -50,16 +50,20 @@ pub enum LeaveError {
 
 impl Node {
     /// Leaves the cluster permanently. The node informs the members, and a voter hands its vote over. The node stops
-    /// only after a remaining member has saved all its writes on disk.
+    /// only after a remaining member has saved all its writes. If no member remains, it stops at once.
     pub async fn leave(&self) -> Result<(), LeaveError> {
         if self.inner.is_stopping() {
             return Err(LeaveError::ShuttingDown);
         }
         let storage = |detail: String| LeaveError::Storage { detail };
+        // After a call that failed halfway, the node is no longer a member. No error may then say that it is one.
+        let has_begun = self.inner.replica.read().members().get(&self.inner.id.node).is_some_and(|own| own.left);
         if let Some(trouble) = self.inner.storage_trouble() {
-            return Err(storage(trouble.to_string()));
+            return Err(if has_begun { LeaveError::NotDurable(trouble) } else { storage(trouble.to_string()) });
         }
-        check_handover(&self.inner.replica.read())?;
+        if !has_begun {
+            check_handover(&self.inner.replica.read())?;
+        }
         // Do not announce this node again: that would cancel the departure.
         let announced = self.inner.announced_api.lock().take();
         let farewell = self.inner.with_replica(|replica, now| replica.announce_leaving(now)).map_err(|error| {
@@ -87,11 +91,11 @@ impl Node {
     }
 }
 
-/// Refuses new writes, and stops the node when a remaining member has all earlier ones. After a timeout, the node
-/// accepts writes again.
+/// Refuses new writes, and stops the node when a remaining member has all earlier ones. If no member confirms them in
+/// time, the node accepts writes again.
 async fn stop_when_confirmed(inner: &Inner) -> Result<(), LeaveError> {
-    inner.leaving.fetch_add(1, Ordering::SeqCst);
-    // A write checks `leaving` under the replica's lock. So this clock covers each write that was not refused.
+    inner.leave_calls.fetch_add(1, Ordering::SeqCst);
+    // A write checks `leave_calls` under the replica's lock. So this clock covers each write that was not refused.
     let last = inner.replica.read().state().clock.clone();
     let is_confirmed = || {
         let replica = inner.replica.read();
@@ -99,7 +103,7 @@ async fn stop_when_confirmed(inner: &Inner) -> Result<(), LeaveError> {
         others(&replica).next().is_none() || others(&replica).any(has_all)
     };
     if !inner.wait_until(CONFIRM_MAX, is_confirmed).await {
-        inner.leaving.fetch_sub(1, Ordering::SeqCst);
+        inner.leave_calls.fetch_sub(1, Ordering::SeqCst);
         return Err(LeaveError::Unconfirmed);
     }
     inner.stopping.send_replace(true);

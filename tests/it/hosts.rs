@@ -234,8 +234,17 @@ async fn a_node_leaves_only_when_a_member_has_all_its_writes() {
     // A paused member still counts as alive for a moment. Both refusals are right.
     cluster[0].signal(Signal::STOP);
     cluster[1].http.put("orders/b", json!({})).await.ok();
-    leave(&cluster).await.refused(503, "no-quorum");
+    let has_begun = leave(&cluster).await.refused(503, "no-quorum").contains("has begun to leave");
     cluster[1].http.put("orders/c", json!({})).await.ok();
+    if has_begun {
+        // The repeat waits for the paused member, and the node refuses writes meanwhile.
+        let is_refused = async || {
+            let status = cluster[1].http.put("orders/c", json!({})).await.status;
+            (status == 503).then_some(()).ok_or(format!("the write got {status}"))
+        };
+        let (repeat, ()) = tokio::join!(leave(&cluster), until("a refused write", LIMIT, is_refused));
+        assert!(repeat.refused(503, "no-quorum").contains("has begun to leave"));
+    }
     cluster[0].signal(Signal::CONT);
     let has_left = async || (leave(&cluster).await.status == 200).then_some(()).ok_or("refused".to_owned());
     until("the departure", JOIN_TIMEOUT, has_left).await;

@@ -202,7 +202,7 @@ impl Node {
 
     /// Writes check this again under the replica's lock. Otherwise a write could come after the last flush.
     fn refuse_if_stopping(&self) -> Result<(), WriteError> {
-        let is_leaving = self.inner.leaving.load(Ordering::SeqCst) > 0;
+        let is_leaving = self.inner.leave_calls.load(Ordering::SeqCst) > 0;
         if is_leaving || self.inner.is_stopping() { Err(WriteError::ShuttingDown) } else { Ok(()) }
     }
 
