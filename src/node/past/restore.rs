@@ -275,6 +275,10 @@ impl Step {
             None => {}
         }
         report.left_alone_count += u64::from(self.left_alone.is_some());
+        // The caller must learn that a document is only partly written, even if the list is full.
+        if self.left_alone.as_ref().is_some_and(|left| left.partial) {
+            report.left_alone.truncate(LISTED_MAX - 1);
+        }
         if report.left_alone.len() < LISTED_MAX {
             report.left_alone.extend(self.left_alone.clone());
         }
@@ -344,8 +348,10 @@ mod tests {
         let (step, mut report) = (&mut batch[1], RestoreReport::default());
         let address = step.address.clone();
         step.fail(&ImportError::Contended(address.clone()).after_write(&address)).unwrap();
+        report.left_alone = vec![step.left_alone_entry("another reason".to_owned()); LISTED_MAX];
         step.count(&mut report);
-        assert_eq!((report.changed, report.left_alone[0].partial), (1, true));
+        assert_eq!((report.changed, report.left_alone.len()), (1, LISTED_MAX));
+        assert!(report.left_alone[LISTED_MAX - 1].partial);
         let stopping = ImportError::Write(WriteError::ShuttingDown);
         assert!(matches!(step.fail(&stopping), Err(PastError::Write(WriteError::ShuttingDown))));
         let said = step.fail(&stopping.after_write(&address)).unwrap_err().to_string();
