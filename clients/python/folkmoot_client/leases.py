@@ -69,7 +69,7 @@ class Lease:
             if await self._begin():
                 return None
             if closing.done():
-                raise self._lost("the client is closed")
+                raise self._lost("the client is closing")
             return await self._guard(handler, closing)
 
     async def renew(self) -> bool:
@@ -106,22 +106,22 @@ class Lease:
         context, cancelled = contextvars.copy_context(), asyncio.Event()
         context.run(_check.set, self._check_thread)
         working = asyncio.create_task(self._handle(handler), context=context)
-        watchers = [Restarting(lambda: self._keep(cancelled)), Restarting(self._watch)]
-        failures, waiting = [watcher.failure for watcher in watchers], asyncio.create_task(cancelled.wait())
+        keepers = [Restarting(lambda: self._keep(cancelled)), Restarting(self._watch)]
+        failures, waiting = [keeper.failure for keeper in keepers], asyncio.create_task(cancelled.wait())
         ends: list[asyncio.Future[Any]] = [working, waiting, closing, *failures]
         try:
             done, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         finally:
             self._stopped.set()
-            # Only a cancel of all tasks reaches `waiting`. The handler is then already cancelled, and a second cancel
-            # would interrupt its cleanup.
+            # `waiting` is cancelled only if the program cancels all tasks. That also cancels the handler, and a second
+            # cancel would interrupt its cleanup.
             if not (waiting.cancelling() and working.cancelling()):
                 working.cancel()
             waiting.cancel()
             try:
-                await _finish(working)
+                await _await_cleanup(working)
             finally:
-                await asyncio.gather(waiting, *(watcher.stop() for watcher in watchers), return_exceptions=True)
+                await asyncio.gather(waiting, *(keeper.stop() for keeper in keepers), return_exceptions=True)
         if working in done:
             return working
         for failure in failures:
@@ -129,7 +129,7 @@ class Lease:
                 raise failure.result()
         if cancelled.is_set():
             return None
-        raise self._lost("the client is closed" if closing.done() else "the handler was cancelled")
+        raise self._lost("the client is closing" if closing.done() else "the handler was cancelled")
 
     async def _handle(self, handler: Callable[[], Awaitable[T]]) -> T:
         self._check(STOP)
@@ -172,8 +172,8 @@ class Lease:
             raise LeaseEnded("the handler was cancelled or has ended")
 
 
-async def _finish(working: asyncio.Task[T]) -> None:
-    """Waits for the cleanup of a handler. Only the second cancel of the caller interrupts this cleanup."""
+async def _await_cleanup(working: asyncio.Task[T]) -> None:
+    """Waits for the cleanup of a handler. The cleanup is interrupted only if the calling task is cancelled twice."""
     caller = asyncio.current_task()
     try:
         if caller and not caller.cancelling():

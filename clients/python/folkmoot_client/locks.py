@@ -37,9 +37,11 @@ class Lock:
         Raises `Refused` with the code `held` if somebody else still has the lock after `wait` seconds. If no node has
         decided by then, it raises the last error. If the client cannot renew the lease, it cancels the handler and
         raises `LockLost`. The handler must not block the event loop. Its threads must call `check_lease`.
+
+        Raises `Unavailable` after the end of the client's `async with` block, also in the cleanup of a handler.
         """
         if self._nodes.holders.is_closing:
-            raise Unavailable("the client is closed")
+            raise Unavailable("the client is closing")
         token = await self._acquire(holder or f"{socket.gethostname()}-{os.getpid()}", lease, wait)
         held = leases.Lease(self._nodes, self._path, token, lease, self._lost)
         # The release also needs an open client.

@@ -7,14 +7,14 @@ from typing import Any
 
 
 class Restarting:
-    """Runs `watch` until it fails, or until `stop`. If anybody else cancels it, it starts again.
+    """Runs `work` until it fails, or until `stop`. If anybody else cancels it, it starts again.
 
     At its end, `asyncio.run` cancels all tasks, also shielded ones. A handler still needs its lease for its cleanup.
     """
 
-    def __init__(self, watch: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    def __init__(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self.failure: asyncio.Future[Exception] = asyncio.get_running_loop().create_future()
-        self._watch, self._is_stopped = watch, False
+        self._work, self._is_stopped = work, False
         self._start()
 
     def stop(self) -> asyncio.Task[None]:
@@ -23,11 +23,11 @@ class Restarting:
         return self._task
 
     def _start(self) -> None:
-        self._task = asyncio.create_task(self._watch())
+        self._task = asyncio.create_task(self._work())
         self._task.add_done_callback(self._on_end)
 
     def _on_end(self, task: asyncio.Task[None]) -> None:
-        # A signal handler can raise `SystemExit` inside any task. That is no failure of the watcher.
+        # A signal handler can raise `SystemExit` inside any task. That is no failure of the work.
         error = asyncio.CancelledError() if task.cancelled() else task.exception()
         if isinstance(error, Exception):
             self.failure.set_result(error)

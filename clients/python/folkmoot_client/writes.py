@@ -9,7 +9,7 @@ import time
 import uuid
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
 from .errors import FolkmootError, OutcomeUnknown, QueueFull, Refused, Unavailable, is_temporary
@@ -29,6 +29,10 @@ class _Write:
     request: Request
     parse: Callable[[Any], Any]
     result: asyncio.Future[Any]
+    # The caller can cancel `result`, so `flush` waits for this event.
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+    # The node that may have received this write. If the sender is cancelled, the next one continues there.
+    node: int | None = None
 
 
 class Writes:
@@ -36,14 +40,14 @@ class Writes:
         self._nodes, self._session = nodes, session
         self._queue_max, self._failover_wait = queue_max, failover_wait
         self._queue: deque[_Write] = deque()
-        self._bytes = 0
+        self._bytes, self._is_closed = 0, False
         self._sender: asyncio.Task[None] | None = None
 
     def __len__(self) -> int:
         return len(self._queue)
 
     def add(self, request: Request, parse: Callable[[Any], T]) -> asyncio.Future[T]:
-        if self._nodes.is_closed:
+        if self._is_closed:
             raise Unavailable("the client is closed")
         if len(self._queue) >= self._queue_max or self._bytes + len(request.body) > QUEUE_BYTES_MAX:
             raise QueueFull(
@@ -58,46 +62,41 @@ class Writes:
         return write.result
 
     async def flush(self) -> None:
-        while self._sender:
-            await asyncio.wait([self._sender])
+        # Do not wait for later writes. Otherwise a task that keeps writing would block this call forever.
+        if self._queue:
+            await self._queue[-1].ended.wait()
 
     async def close(self) -> None:
+        self._is_closed = True
         if self._sender:
             self._sender.cancel()
         if self._queue:
             self._finish(OutcomeUnknown("the client was closed while it tried to send this write"))
         while self._queue:
             self._finish(Unavailable("the client was closed before it sent this write"))
-        await self.flush()
+        if self._sender:
+            await asyncio.wait([self._sender])
 
     def _start_sender(self) -> None:
-        if self._queue and not self._sender:
+        if self._queue and (not self._sender or self._sender.done()):
             self._sender = asyncio.create_task(self._send_all())
-            self._sender.add_done_callback(self._on_sender_end)
-
-    def _on_sender_end(self, _: asyncio.Task[None]) -> None:
-        # A program that stops cancels all tasks. The cleanup of a handler may still wait for a write.
-        self._sender = None
-        self._start_sender()
+            # A program that stops cancels all tasks. But the cleanup of a handler may still wait for a write.
+            self._sender.add_done_callback(lambda _: self._start_sender())
 
     async def _send_all(self) -> None:
         while self._queue:
             write = self._queue[0]
             try:
-                answer = await self._deliver(write.request)
+                answer = await self._deliver(write)
                 self._session.succeeded(answer.headers.get(CLOCK))
                 self._finish(None, write.parse(answer.body))
             except Exception as error:
                 self._finish(error)
-            except BaseException:
-                # The next sender must not send this write again, because it may choose another node.
-                if self._queue and self._queue[0] is write:
-                    self._finish(OutcomeUnknown("the program stopped while the client tried to send this write"))
-                raise
 
     def _finish(self, error: Exception | None, value: Any = None) -> None:
         write = self._queue.popleft()
         self._bytes -= len(write.request.body)
+        write.ended.set()
         if write.result.cancelled():
             return
         if error:
@@ -105,18 +104,22 @@ class Writes:
         else:
             write.result.set_result(value)
 
-    async def _deliver(self, request: Request) -> Answer:
+    async def _deliver(self, write: _Write) -> Answer:
         """Tries the nodes in turn, until one may have received the write."""
+        request = write.request
+        if write.node is not None:
+            return await self._repeat(write.node, request)
         node, retry = self._nodes.current, self._nodes.retry(self._session)
         while True:
             try:
+                write.node = node
                 return await self._nodes.send(node, request, self._session.clock)
             except OutcomeUnknown:
                 return await self._repeat(node, request)
             except FolkmootError as error:
                 if not is_temporary(error):
                     raise
-                node = self._nodes.leave(node)
+                write.node, node = None, self._nodes.leave(node)
                 await retry.after(error)
 
     async def _repeat(self, node: int, request: Request) -> Answer:

@@ -154,7 +154,7 @@ def test_no_handler_starts_after_the_end_of_the_block(node: Node, monkeypatch: p
         raise AssertionError("the handler has started")
 
     async def lead(client: Client) -> None:
-        with pytest.raises(LockLost, match="the client is closed"):
+        with pytest.raises(LockLost, match="the client is closing"):
             await client.lock("late").run(never)
         with pytest.raises(Unavailable):
             await client.lock("later").run(never)
@@ -237,7 +237,7 @@ def test_a_cleanup_can_write_although_the_program_has_cancelled_another_write(
                 finally:
                     async with asyncio.timeout(3 * LEASE):
                         await asyncio.gather(second, client.delete("c/cleanup"))
-                    node.is_clean = isinstance(first.exception(), OutcomeUnknown)
+                    node.is_clean = first.exception() is None
 
             await client.queue("q").work(handle)
 
@@ -245,4 +245,30 @@ def test_a_cleanup_can_write_although_the_program_has_cancelled_another_write(
     with pytest.raises(SystemExit):
         asyncio.run(main())
     assert node.is_clean
-    assert written == [f"/v1/docs/c/{name}" for name in ["first", "second", "cleanup"]]
+    # Without the repeat, the first write could arrive after the others.
+    assert written == [f"/v1/docs/c/{name}" for name in ["first", "first", "second", "cleanup"]]
+
+
+def test_a_task_that_keeps_writing_does_not_block_the_end(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    send = node.send
+
+    async def send_slowly(nodes: Nodes, request: Request) -> Answer:
+        node.started.set()
+        await asyncio.sleep(0)
+        return await send(nodes, request)
+
+    async def keep_writing(client: Client) -> None:
+        with suppress(Unavailable):
+            while True:
+                with suppress(OutcomeUnknown):
+                    await client.delete("c/a")
+
+    async def main() -> None:
+        async with asyncio.timeout(3 * LEASE):
+            async with Client(URL) as client:
+                writer = asyncio.create_task(keep_writing(client))
+                await node.started.wait()
+            await writer
+
+    monkeypatch.setattr(node, "send", send_slowly)
+    asyncio.run(main())
