@@ -41,6 +41,18 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await page.unroute('**/v1/voters');
   await see('The fleet is whole');
 
+  // The filter of a link runs only after a click.
+  const linked = await page.context().newPage();
+  const filters = [];
+  linked.on('request', (request) => /v1\/docs.*where=/.test(request.url()) && filters.push(request));
+  await linked.goto(`${proxy.url}#/documents?collection=apps&where=replicas>2`);
+  await linked.getByText('Press Find to run this filter').waitFor();
+  assert.equal(filters.length, 0);
+  await linked.getByRole('button', { name: 'Find', exact: true }).click();
+  await linked.getByText(HOSTILE).first().waitFor();
+  assert.notEqual(filters.length, 0);
+  await linked.close();
+
   // The map shows a partition, and the matrix shows who lacks the writes of whom.
   const cutAt = Date.now();
   await Promise.all([first, second].map((node) => ask(node, 'POST', 'chaos/block', { peers: [third.node] })));

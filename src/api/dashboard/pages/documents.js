@@ -1,7 +1,7 @@
 // Lists the collections, and finds documents in one of them.
 
 import { useAnswer } from '../api.js';
-import { link, submitTo } from '../route.js';
+import { isFromLink, link, submitTo } from '../route.js';
 import { Listing } from '../parts/listing.js';
 import { number, pairs } from '../parts/text.js';
 import { badge, code, documentLink, empty, html } from '../parts/view.js';
@@ -16,6 +16,8 @@ export function Documents({ collection = '', prefix = '', where = '' }) {
       ${Object.keys(siblings).length > 0 && badge('conflict', 'warn')}`,
     Fields: ({ fields }) => code(pairs(fields)),
   };
+  // A foreign page could measure the time of its filter, and so guess the values of fields.
+  const hint = !collection ? 'Choose a collection.' : where && isFromLink.value && 'Press Find to run this filter.';
   return html`<div class="tabs">
       ${counts.slice(0, COLLECTIONS_MAX).map(([name, count]) => html`
         <a href=${link('documents', { collection: name })} aria-current=${name === collection}>
@@ -28,8 +30,8 @@ export function Documents({ collection = '', prefix = '', where = '' }) {
       <label class="wide">Filter<input name="where" defaultValue=${where} placeholder='host == "ash"' /></label>
       <button>Find</button>
     </form>
-    ${collection
-      ? html`<${Listing} label="Documents" path="v1/docs/${encodeURIComponent(collection)}" query=${{ prefix, where }}
-          watch="${collection}/${prefix}" columns=${columns} none="No document matches." />`
-      : empty('Choose a collection.')}`;
+    ${hint
+      ? empty(hint)
+      : html`<${Listing} label="Documents" path="v1/docs/${encodeURIComponent(collection)}" query=${{ prefix, where }}
+          watch="${collection}/${prefix}" columns=${columns} none="No document matches." />`}`;
 }
