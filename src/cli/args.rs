@@ -31,7 +31,7 @@ Exit codes:
   0 success           4 not found                     7 no quorum
   1 failure           5 conflict or unmet condition   8 damaged data
   2 wrong usage       6 denied, or held by another    9 a test found a fault
-  3 no node answers
+  3 no node answers                                   141 stdout was closed
 
 Start here:
   folkmoot demo  # start three nodes and split their network, in 10 s

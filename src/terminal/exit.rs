@@ -91,7 +91,8 @@ impl Error {
     /// The process's exit code. `folkmoot --help` lists all codes.
     pub fn code(&self) -> u8 {
         match self {
-            Self::PipeClosed => 0,
+            // As after SIGPIPE. A 0 could hide a failure that the command had not yet reported.
+            Self::PipeClosed => 141,
             Self::Exited(code) => *code,
             Self::Usage(_)
             | Self::Client(client::Error::Address(_) | client::Error::Name(_))
@@ -140,9 +141,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_closed_pipe_is_a_quiet_success() {
+    fn a_closed_pipe_is_no_success() {
         let error = Error::from(io::Error::from(io::ErrorKind::BrokenPipe));
-        assert_eq!(error.code(), 0);
+        assert_eq!(error.code(), 141);
         assert_eq!(Error::from(io::Error::other("disk")).code(), 1);
     }
 
