@@ -202,8 +202,9 @@ fn named<'a>(view: &'a ClusterView, member: &str) -> Result<&'a MemberView, Erro
 
 /// Remove this node from its cluster permanently.
 ///
-/// The node stops only after another member has saved all its writes. The other nodes stop waiting for it. Its data
-/// stays on its disk. To come back, it must join again. With a client string, name the node with --api.
+/// Unless it is the last member, the node stops only after another member has saved all its writes. The other nodes
+/// stop waiting for it. Its data stays on its disk. To come back, it must join again. With a client string, name the
+/// node with --api.
 #[derive(Debug, Clone, Args)]
 pub struct LeaveArgs {
     /// Really leave the cluster. Without this option, the command only shows what would happen
@@ -216,8 +217,11 @@ pub struct LeaveArgs {
 pub async fn leave(args: LeaveArgs, output: Output) -> Result<(), Error> {
     let client = args.api.client_of_one_node()?;
     let view = ClusterView::read(&client).await?;
-    if view.members.iter().all(|member| member.is_self || member.state == "left") {
-        output.say(format!("{} is the last member, so only its disk has all data of the cluster. Keep it", view.name));
+    if view.cluster_id.is_some()
+        && !view.lacks_data
+        && view.members.iter().all(|member| member.is_self || member.state == "left")
+    {
+        output.say(format!("warning: no other member remains to save the data of {}. Keep its disk", view.name));
     }
     if !args.yes {
         let (name, id) = (&view.name, short(&view.node));

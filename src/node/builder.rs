@@ -319,9 +319,9 @@ impl Builder {
         let (effects, engines) = Effects::new(network, history);
         if !joins && loaded.has_left(&keys.node()) {
             return Err(RunError::Denied(
-                "this node has left its cluster, or has begun to. To come back, start it with --join. If `leave` did not \
-                 succeed, keep this data directory: it may have the only copy of some writes. To run another node, \
-                 use an empty --data-dir"
+                "this node has left its cluster, or its `leave` did not finish. To rejoin, start it with --join. If \
+                 `leave` did not finish, keep this data directory: it may have the only copy of some writes. To run a \
+                 new node, use an empty --data-dir"
                     .to_owned(),
             ));
         }
@@ -393,8 +393,8 @@ impl Builder {
             disk_id: dir.map_or(0, |dir| disk_id(dir.path())),
             max_clock_skew_ms: self.max_clock_skew_ms,
             replace_voters_after_ms: u64::try_from(self.replace_voters_after.as_millis()).unwrap_or(u64::MAX),
-            // A catch-up stalls if no chunk arrives for 3 s. The transport delivers data in blocks of up to 64 KiB, so
-            // on a slow link each block must complete a chunk.
+            // A catch-up stalls if no complete chunk arrives for 3 s. Our transport delivers blocks of up to 64 KiB. A
+            // chunk of the default size can need two blocks, which takes too long on a slow link.
             limits: Limits { chunk_bytes: 16 << 10, chunks_unacked: 32, ..Limits::default() },
             hooks: Hooks::default(),
             custom_resolvers: self.custom_resolvers.clone(),

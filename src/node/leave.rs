@@ -34,16 +34,19 @@ pub enum LeaveError {
         .0.join(", ")
     )]
     MembersDown(Vec<String>),
-    #[error("this node has begun to leave, but the other members still need its vote. So it keeps running: try again")]
+    #[error(
+        "this node has begun to leave, but could not hand its vote over. So it keeps running: try again when it can \
+         reach the other voters, or evict those that are gone"
+    )]
     StillNeeded,
     #[error(
-        "this node cannot reach any other member, so its latest writes could be lost. Repair the network, or evict the \
-         members that are gone; this node is still a member"
+        "this node cannot reach any other member, or has not caught up yet. So its latest writes could be lost. Repair \
+         the network, or evict the members that are gone; this node is still a member"
     )]
     CutOff,
     #[error(
         "this node has begun to leave, but no other member has confirmed its latest writes. So it keeps running: try \
-         again when it can reach a member"
+         again when it can reach a member, or evict the members that are gone"
     )]
     Unconfirmed,
 }
@@ -56,8 +59,8 @@ impl Node {
             return Err(LeaveError::ShuttingDown);
         }
         let storage = |detail: String| LeaveError::Storage { detail };
-        // After a call that failed halfway, the node is no longer a member. No error may then say that it is one.
-        let has_begun = self.inner.replica.read().members().get(&self.inner.id.node).is_some_and(|own| own.left);
+        // After a call that failed halfway, the node is no longer a member. So skip the errors that deny this.
+        let has_begun = self.inner.replica.read().is_written_off();
         if let Some(trouble) = self.inner.storage_trouble() {
             return Err(if has_begun { LeaveError::NotDurable(trouble) } else { storage(trouble.to_string()) });
         }

@@ -231,20 +231,24 @@ async fn a_node_leaves_only_when_a_member_has_all_its_writes() {
     cluster.agree().await;
     cluster[1].http.shows("/v1/cluster", |view| view["partitioned"] == false).await;
 
-    // A paused member still counts as alive for a moment. Both refusals are right.
-    cluster[0].signal(Signal::STOP);
-    cluster[1].http.put("orders/b", json!({})).await.ok();
-    let has_begun = leave(&cluster).await.refused(503, "no-quorum").contains("has begun to leave");
+    // A paused member counts as alive only for a moment. If `leave` comes too late, try again.
+    let begin = async || {
+        cluster[0].signal(Signal::CONT);
+        cluster[1].http.shows("/v1/cluster", |view| view["partitioned"] == false).await;
+        cluster[0].signal(Signal::STOP);
+        cluster[1].http.put("orders/b", json!({})).await.ok();
+        let refusal = leave(&cluster).await.refused(503, "no-quorum");
+        if refusal.contains("has begun to leave") { Ok(()) } else { Err(refusal) }
+    };
+    until("the start of the departure", JOIN_TIMEOUT, begin).await;
     cluster[1].http.put("orders/c", json!({})).await.ok();
-    if has_begun {
-        // The repeat waits for the paused member, and the node refuses writes meanwhile.
-        let is_refused = async || {
-            let status = cluster[1].http.put("orders/c", json!({})).await.status;
-            (status == 503).then_some(()).ok_or(format!("the write got {status}"))
-        };
-        let (repeat, ()) = tokio::join!(leave(&cluster), until("a refused write", LIMIT, is_refused));
-        assert!(repeat.refused(503, "no-quorum").contains("has begun to leave"));
-    }
+    // The repeat waits for the paused member, and the node refuses writes meanwhile.
+    let is_refused = async || {
+        let status = cluster[1].http.put("orders/c", json!({})).await.status;
+        (status == 503).then_some(()).ok_or(format!("the write got {status}"))
+    };
+    let (repeat, ()) = tokio::join!(leave(&cluster), until("a refused write", LIMIT, is_refused));
+    assert!(repeat.refused(503, "no-quorum").contains("has begun to leave"));
     cluster[0].signal(Signal::CONT);
     let has_left = async || (leave(&cluster).await.status == 200).then_some(()).ok_or("refused".to_owned());
     until("the departure", JOIN_TIMEOUT, has_left).await;

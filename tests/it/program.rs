@@ -192,7 +192,7 @@ async fn status_and_peers_show_the_cluster_and_leave_takes_a_node_out_of_it() {
 
     let mut alone = cluster[2].launch.clone();
     alone.join.clear();
-    assert!(alone.refused().await.failed(6).contains("left its cluster"), "it does not come back by accident");
+    assert!(alone.refused().await.failed(6).contains("keep this data directory"), "it does not come back by accident");
     cluster.restart(2).await;
     cluster.all_joined().await;
 }
