@@ -13,7 +13,9 @@ use crate::cli::secrets::read_join_file;
 use crate::cli::settings::{self, DEFAULTS, Given, Layer, keys};
 use crate::node::{Join, LISTEN_FOR_OTHER_HOSTS, NodeSettings, has_remote_peers};
 use crate::terminal::exit::Error;
-use crate::terminal::local::{CONFIG_FILE_DEFAULT, data_dir_default, named_config, read_default_config};
+use crate::terminal::local::{
+    CONFIG_FILE_DEFAULT, check_relative, data_dir_default, named_config, read_default_config, socket_path,
+};
 
 const VARIABLE_PREFIX: &str = "FOLKMOOT_";
 /// This program uses these environment variables, but they are not settings of a node.
@@ -48,7 +50,16 @@ pub fn load(flags: Layer, file: Option<&Path>, ignored_variable: Option<&str>) -
         Err(error) if named.is_none() && error.kind() == std::io::ErrorKind::NotFound => Layer::new(),
         Err(error) => return Err(Error::Usage(format!("cannot read {}: {error}", path.display()))),
     };
-    resolve(defaults(&host_name(), &data_dir_default()), file, from_variables(&variables)?, flags)
+    let of_variables = from_variables(&variables)?;
+    for key in
+        ["data_dir", "socket"].into_iter().filter(|key| !flags.contains_key(key) && !of_variables.contains_key(key))
+    {
+        let text = file.get(key).and_then(|given| given.texts.first()).filter(|_| named.is_some());
+        if let Some(own) = text.and_then(|text| socket_path(Some(text), Path::new(""))) {
+            check_relative(&own, Some(path))?;
+        }
+    }
+    resolve(defaults(&host_name(), &data_dir_default()), file, of_variables, flags)
 }
 
 /// Merges the sources. A later source overrides an earlier one.

@@ -214,7 +214,8 @@ pub struct SettingArgs {
     /// The log filter, as in info,folkmoot=debug [default: info]
     #[arg(long, value_name = "FILTER")]
     log: Option<String>,
-    /// Read settings from this file [default: $FOLKMOOT_CONFIG, or folkmoot.toml in the working directory if it exists]
+    /// Read settings from this file [default: the absolute path in $FOLKMOOT_CONFIG, or folkmoot.toml in the working
+    /// directory if it exists]
     #[arg(long, value_name = "FILE")]
     #[serde(skip)]
     config: Option<PathBuf>,
@@ -265,8 +266,8 @@ impl SettingArgs {
         api.filter(|_| self.config.is_none() && self.data_dir.is_none())
     }
 
-    /// Like [`Self::only_api`], but only for a URL, a socket or a DNS name. Only such an address gets the token and the
-    /// CA of a client string. Any other address is the setting of `run`.
+    /// Like [`Self::only_api`], but `None` for a listen address such as `127.0.0.1:7117`. The doctor uses a client
+    /// string only if this returns an address.
     pub fn api_url(&self) -> Option<String> {
         self.only_api().filter(|api| api.contains("://") || socket(api).is_err())
     }

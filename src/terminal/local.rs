@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use rustix::fs::OFlags;
 
 use crate::api::SocketFile;
+use crate::client::API_DEFAULT;
 use crate::terminal::exit::Error;
 
 /// The settings file, unless `--config` or `FOLKMOOT_CONFIG` names another.
 pub const CONFIG_FILE_DEFAULT: &str = "folkmoot.toml";
-pub const TRUST_ADVICE: &str = "If you trust the file, set FOLKMOOT_CONFIG=\"$PWD/folkmoot.toml\"";
 /// The settings of the service. `folkmoot run` reads them only if it is told to, so that a demo never joins the cluster
 /// of its host.
 pub const SERVICE_CONFIG_FILE: &str = "/etc/folkmoot/folkmoot.toml";
@@ -30,7 +30,8 @@ pub fn data_dir_default() -> PathBuf {
     if rustix::process::geteuid().is_root() {
         return PathBuf::from(SERVICE_DATA_DIR);
     }
-    let path = |name: &str| variable(name).map(PathBuf::from);
+    // The XDG Base Directory Specification says to ignore a relative path.
+    let path = |name: &str| variable(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let data = path("XDG_DATA_HOME").or_else(|| Some(path("HOME")?.join(".local/share")));
     data.map_or_else(|| PathBuf::from("folkmoot-data"), |dir| dir.join("folkmoot"))
 }
@@ -53,16 +54,42 @@ pub fn on_off(text: &str) -> Result<bool, String> {
     }
 }
 
-/// The settings file that `FOLKMOOT_CONFIG` names.
-///
-/// Fails for a relative path. After `cd`, an exported variable could then name the file of a stranger.
-pub fn named_config() -> Result<Option<String>, Error> {
-    match variable("FOLKMOOT_CONFIG") {
-        Some(path) if Path::new(&path).is_relative() => {
-            Err(Error::Usage(format!("FOLKMOOT_CONFIG needs an absolute path, such as \"$PWD/{path}\"")))
-        }
-        path => Ok(path),
+/// Refuses a relative path in a variable. After `cd`, such a path could name the file of a stranger.
+pub fn check_absolute(variable: &str, path: &str) -> Result<(), Error> {
+    match Path::new(path).is_absolute() {
+        true => Ok(()),
+        false => Err(Error::Usage(format!("{variable} needs an absolute path, but has a relative one"))),
     }
+}
+
+/// The settings file that `FOLKMOOT_CONFIG` names.
+pub fn named_config() -> Result<Option<String>, Error> {
+    variable("FOLKMOOT_CONFIG").map(|path| check_absolute("FOLKMOOT_CONFIG", &path).map(|()| path)).transpose()
+}
+
+/// The real directory of a file, after all links.
+pub fn directory_of(file: &Path) -> Option<PathBuf> {
+    file.canonicalize().ok()?.parent().map(Path::to_owned)
+}
+
+/// Tells the user how to use the settings file of the working directory.
+pub fn trust_advice() -> String {
+    let path = std::env::current_dir().unwrap_or_default().join(CONFIG_FILE_DEFAULT);
+    format!("If you trust the file, set FOLKMOOT_CONFIG to {}", path.display())
+}
+
+/// Fails if `path` is relative, unless the settings `file` is in the working directory. In another directory, the path
+/// would lead to another node, or to the socket of a stranger.
+pub fn check_relative(path: &Path, file: Option<&Path>) -> Result<(), Error> {
+    let dir = file.and_then(directory_of);
+    if path.is_absolute() || dir.is_some_and(|dir| std::env::current_dir().is_ok_and(|working| working == dir)) {
+        return Ok(());
+    }
+    Err(Error::Usage(format!(
+        "the node's path {} depends on the working directory. Use an absolute path in the setting `data_dir` or \
+         `socket`, or in FOLKMOOT_DATA_DIR or FOLKMOOT_SOCKET",
+        path.display()
+    )))
 }
 
 /// Reads the settings file of the working directory. The inner result has the text, or the error of the read.
@@ -73,13 +100,18 @@ pub fn read_default_config() -> Result<io::Result<String>, Error> {
     let check = |file: io::Result<Metadata>| match file {
         Ok(file) if !is_trusted(&file) => Err(Error::Usage(format!(
             "{CONFIG_FILE_DEFAULT} in the working directory belongs to the user with the id {}. Change to another \
-             directory. {TRUST_ADVICE}",
-            file.uid()
+             directory. {}",
+            file.uid(),
+            trust_advice()
         ))),
         file => Ok(file),
     };
-    // Without this flag, opening a pipe would block.
-    let open = |_| File::options().read(true).custom_flags(OFlags::NONBLOCK.bits() as i32).open(CONFIG_FILE_DEFAULT);
+    let open = |_| {
+        // Some devices act as soon as somebody opens them.
+        check_regular(&std::fs::metadata(CONFIG_FILE_DEFAULT)?)?;
+        // Without this flag, opening a pipe would block.
+        File::options().read(true).custom_flags(OFlags::NONBLOCK.bits() as i32).open(CONFIG_FILE_DEFAULT)
+    };
     // Check the name first, because it may be a link. Check the open file too, because the other user can create or
     // replace the file at any moment.
     match check(std::fs::symlink_metadata(CONFIG_FILE_DEFAULT))?.and_then(open) {
@@ -88,16 +120,18 @@ pub fn read_default_config() -> Result<io::Result<String>, Error> {
     }
 }
 
-/// A cloned repository can have a link to a file without an end, such as `/dev/zero` or `/dev/stdin`.
+/// Reads a regular file of limited size. In a cloned repository, the file can be a link to `/dev/zero` or `/dev/stdin`.
 fn read_small(file: File, metadata: &Metadata) -> io::Result<String> {
-    if !metadata.is_file() {
-        return Err(io::Error::other("it is not a regular file"));
-    }
+    check_regular(metadata)?;
     let text = io::read_to_string(file.take(CONFIG_BYTES_MAX + 1))?;
     match text.len() as u64 > CONFIG_BYTES_MAX {
         true => Err(io::Error::other(format!("it has more than {CONFIG_BYTES_MAX} bytes"))),
         false => Ok(text),
     }
+}
+
+fn check_regular(file: &Metadata) -> io::Result<()> {
+    if file.is_file() { Ok(()) } else { Err(io::Error::other("it is not a regular file")) }
 }
 
 fn is_trusted(file: &Metadata) -> bool {
@@ -111,6 +145,8 @@ fn is_trusted(file: &Metadata) -> bool {
 pub struct LocalNode {
     pub socket: Option<PathBuf>,
     pub trusts_loopback: bool,
+    /// The setting `api`, if it has another port than the default.
+    pub other_api: Option<String>,
 }
 
 /// The node that `folkmoot run` would start with the same variables. If the user has named no node and has no node of
@@ -122,28 +158,24 @@ pub fn node() -> Result<LocalNode, Error> {
     let named = named_config()?;
     let node = match &named {
         Some(path) => {
-            // With the default settings, the command could act on another node.
+            // Fail if the file is unreadable. With the default settings, the command could act on another node.
             let text = std::fs::read_to_string(path)
                 .map_err(|error| Error::Usage(format!("cannot read {path}, which FOLKMOOT_CONFIG names: {error}")))?;
             node_in(path, Ok(text), data_dir_default())?
         }
         None => unnamed_node()?,
     };
-    // In another directory, a relative path could lead to the socket of a stranger.
-    let is_beside_file = named.is_some_and(|path| Path::new(&path).parent().is_some_and(is_working_dir));
-    match node.socket.as_ref().filter(|socket| socket.is_relative() && !is_beside_file) {
-        Some(socket) if is_named() => Err(Error::Usage(format!(
-            "the path of the node's socket, {}, depends on the working directory. Give the setting `data_dir` or \
-             `socket` an absolute path, or use --api",
-            socket.display()
-        ))),
-        Some(_) => Ok(LocalNode { socket: None, ..node }),
+    match &node.socket {
+        // Without `HOME`, the default path is relative. Such a user may have no node of their own.
+        Some(socket) if socket.is_relative() && !is_named() && !socket.exists() => {
+            Ok(LocalNode { socket: None, ..node })
+        }
+        Some(socket) => {
+            check_relative(socket, named.as_deref().map(Path::new))?;
+            Ok(node)
+        }
         None => Ok(node),
     }
-}
-
-fn is_working_dir(dir: &Path) -> bool {
-    dir.canonicalize().is_ok_and(|dir| std::env::current_dir().is_ok_and(|working| working == dir))
 }
 
 /// The node that commands use without `FOLKMOOT_CONFIG`.
@@ -156,10 +188,12 @@ fn unnamed_node() -> Result<LocalNode, Error> {
     if moves_socket && of_file.socket != node.socket {
         return Err(Error::Usage(format!(
             "{CONFIG_FILE_DEFAULT} in the working directory sets `socket` or `data_dir`, so it would choose the node \
-             that gets your data. {TRUST_ADVICE}. Otherwise change to another directory, or use --api"
+             that gets your data. {}. Otherwise change to another directory, or use --api",
+            trust_advice()
         )));
     }
-    Ok(LocalNode { trusts_loopback: node.trusts_loopback && of_file.trusts_loopback, ..node })
+    let trusts_loopback = node.trusts_loopback && of_file.trusts_loopback;
+    Ok(LocalNode { socket: node.socket, trusts_loopback, other_api: of_file.other_api.or(node.other_api) })
 }
 
 impl LocalNode {
@@ -174,7 +208,7 @@ impl LocalNode {
 }
 
 /// True if a variable names a node.
-fn is_named() -> bool {
+pub fn is_named() -> bool {
     ["FOLKMOOT_CONFIG", "FOLKMOOT_DATA_DIR", "FOLKMOOT_SOCKET"].into_iter().find_map(variable).is_some()
 }
 
@@ -211,7 +245,8 @@ fn node_in(path: &str, text: io::Result<String>, data_dir_default: PathBuf) -> R
     let setting = |key: &str| variable(&format!("FOLKMOOT_{}", key.to_ascii_uppercase())).or_else(|| in_file(key));
     let data_dir = setting("data_dir").map_or(data_dir_default, PathBuf::from);
     let trusts_loopback = setting("trust_loopback").is_none_or(|text| on_off(&text) != Ok(false));
-    Ok(LocalNode { socket: socket_path(setting("socket").as_deref(), &data_dir), trusts_loopback })
+    let other_api = in_file("api").filter(|api| api.rsplit(':').next() != API_DEFAULT.rsplit(':').next());
+    Ok(LocalNode { socket: socket_path(setting("socket").as_deref(), &data_dir), trusts_loopback, other_api })
 }
 
 #[cfg(test)]
@@ -222,7 +257,7 @@ mod tests {
     fn the_socket_of_a_crashed_service_does_not_hide_the_settings_of_the_service() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("api.sock");
-        let own = || LocalNode { socket: Some(socket.clone()), trusts_loopback: true };
+        let own = || LocalNode { socket: Some(socket.clone()), trusts_loopback: true, other_api: None };
         let trusts_loopback = || own().or_service(Ok("trust_loopback = 'off'".to_owned())).unwrap().trusts_loopback;
         // This leaves the file of a socket that nobody listens on.
         std::os::unix::net::UnixDatagram::bind(&socket).unwrap();

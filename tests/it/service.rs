@@ -205,11 +205,12 @@ fn the_settings_in_the_working_directory_choose_the_node_only_if_the_user_names_
     let error = put("socket = 'named.sock'\ntrust_loopback = 'off'", Some(("FOLKMOOT_CONFIG", file.to_str().unwrap())));
     assert!(error.contains("unix:named.sock"), "{error}");
 
-    // The user has exported a variable in another directory.
+    // These variables were meant for another directory. They must not lead to the stranger's socket.
     let own = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&own, "data_dir = '.'").unwrap();
     for (variable, expected) in [
         (("FOLKMOOT_CONFIG", "folkmoot.toml"), "needs an absolute path"),
+        (("FOLKMOOT_API", "unix:api.sock"), "needs an absolute path"),
         (("FOLKMOOT_CONFIG", "/missing/folkmoot.toml"), "cannot read /missing/folkmoot.toml"),
         (("FOLKMOOT_CONFIG", own.path().to_str().unwrap()), "depends on the working directory"),
         (("FOLKMOOT_DATA_DIR", "."), "depends on the working directory"),
@@ -217,6 +218,24 @@ fn the_settings_in_the_working_directory_choose_the_node_only_if_the_user_names_
         let error = put("socket = './api.sock'", Some(variable));
         assert!(error.contains(expected), "{variable:?}: {error}");
         assert!(stranger.accept().is_err());
+    }
+    // `run` reads its settings in the same way. It must not create a second data directory here.
+    let shown = program().args(["config", "show", "--config"]).arg(own.path()).current_dir(dir.path()).output();
+    assert!(String::from_utf8_lossy(&shown.unwrap().stderr).contains("depends on the working directory"));
+}
+
+#[tokio::test]
+async fn a_command_does_not_try_the_default_port_if_the_settings_name_another_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = dir.path().join("settings.toml");
+    for (settings, code, expected) in [
+        (format!("data_dir = {:?}", dir.path()), 3, "api.sock"),
+        ("socket = 'off'\napi = '127.0.0.1:1'".to_owned(), 2, "`api` is 127.0.0.1:1"),
+    ] {
+        std::fs::write(&config, settings).unwrap();
+        let variables = [("FOLKMOOT_CONFIG", config.to_str().unwrap())];
+        let ended = run_with_input(&["get", "vms/1"], &variables, "", LIMIT).await;
+        assert!(ended.failed(code).contains(expected), "{ended:?}");
     }
 }
 

@@ -12,7 +12,7 @@ use crate::client::Client;
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
 use crate::terminal::listeners::{Listener, listeners};
-use crate::terminal::local::{self, CONFIG_FILE_DEFAULT, TRUST_ADVICE, socket_path};
+use crate::terminal::local::{self, CONFIG_FILE_DEFAULT, socket_path};
 
 const API_PORT_DEFAULT: u16 = 7117;
 const PEER_PORT_DEFAULT: u16 = 7118;
@@ -23,8 +23,9 @@ pub(super) fn check_working_dir() -> Result<(), Error> {
     // A link counts even without a target, because a stranger may create the target after this check.
     if local::variable("FOLKMOOT_CONFIG").is_none() && std::fs::symlink_metadata(CONFIG_FILE_DEFAULT).is_ok() {
         return Err(Error::Usage(format!(
-            "`folkmoot mcp` does not use the {CONFIG_FILE_DEFAULT} of the working directory. {TRUST_ADVICE}. \
-             Otherwise set FOLKMOOT_CONFIG=/dev/null to use the defaults"
+            "`folkmoot mcp` does not use the {CONFIG_FILE_DEFAULT} of the working directory. {}. \
+             Otherwise set FOLKMOOT_CONFIG=/dev/null to use the defaults",
+            local::trust_advice()
         )));
     }
     Ok(())
@@ -51,10 +52,6 @@ pub(super) fn node_flags(Config { settings, given }: &Config) -> Vec<&'static st
     let listeners = on_this_host();
     let is_taken = |port: u16| listeners.iter().any(|it| it.port == port);
     let mut flags = Vec::new();
-    // The node keeps the working directory. At SIGHUP, it would read a settings file that has appeared there.
-    if local::variable("FOLKMOOT_CONFIG").is_none() {
-        flags.push("--config=/dev/null");
-    }
     // Without its socket, the node would also refuse its own user.
     if is_default("trust_loopback") && socket_path(settings.socket.as_deref(), &settings.data_dir).is_some() {
         flags.push("--trust-loopback=off");
