@@ -133,7 +133,7 @@ mod tests {
         }
         for host in names {
             let detail = server.ask("GET", "/v1/docs/vms", &[("host", host)], b"").await.problem("no-token");
-            assert!(detail.contains("use `localhost`"), "{detail}");
+            assert!(detail.contains("is not `localhost`"), "{detail}");
             assert_eq!(server.ask("GET", "/healthz", &[("host", host)], b"").await.status, 200, "{host}");
         }
     }

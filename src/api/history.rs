@@ -129,7 +129,8 @@ impl From<PastError> for Problem {
             PastError::Interrupted { cause, undo_at } => {
                 let is_partial = matches!(*cause, PastError::Partial(_));
                 let problem = Self::new(Self::from(*cause).kind(), said);
-                problem.with("undo_at", undo_at.to_string()).with("partial", is_partial)
+                let problem = problem.with("undo_at", undo_at.to_string());
+                if is_partial { problem.with(super::import::PARTIAL, true) } else { problem }
             }
         }
     }

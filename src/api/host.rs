@@ -5,8 +5,8 @@
 //! - The `Host` must be an address or a name of this API. This check stops DNS rebinding: if an attacker's domain
 //!   resolves to 127.0.0.1, the browser still sends that domain as `Host`.
 //! - An `Origin` header must name this API. Browsers add this header to cross-site writes.
-//! - `Sec-Fetch-Site` must not name another site (W3C, "Fetch Metadata Request Headers"). A page cannot read the answer
-//!   to its `GET`. But it can measure the time of a filter, and so guess the values of fields.
+//! - `Sec-Fetch-Site` must be `same-origin`, except for a few routes (W3C, "Fetch Metadata Request Headers"). A page
+//!   cannot read the answer to its `GET`. But it can measure the time of a filter, and so guess the values of fields.
 //! - The request must not be a prefetch, which has the header `Sec-Purpose`.
 //!
 //! Browsers send `Sec-Fetch-Site` only over HTTPS, and to `localhost` and loopback addresses. Elsewhere, a request of a
@@ -22,7 +22,7 @@ use super::tls::OverTls;
 use super::via::Via;
 
 static FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
-/// A user can open these routes in a browser. They have no filters, and read no documents that a request can choose.
+/// A user can open these routes in the address bar. They take no filter and no document name.
 const ADDRESS_BAR_PATHS: [&str; 4] = ["/healthz", "/readyz", "/metrics", "/openapi.json"];
 
 /// The names of this API.
@@ -106,8 +106,8 @@ impl Hosts {
 
 /// Refuses a request that a page of another origin may have caused.
 ///
-/// `none` means that the user has opened an address. But that may be the address of a foreign server, which redirects
-/// to this API. So `none` is enough only for [`ADDRESS_BAR_PATHS`].
+/// `none` means that the user has opened a URL. But a foreign server at that URL can redirect to this API.
+/// So `none` is enough only for [`ADDRESS_BAR_PATHS`].
 pub(super) fn check_site(headers: &HeaderMap, path: &str) -> Result<(), Problem> {
     let is_safe = |site: &HeaderValue| site == "same-origin" || site == "none" && ADDRESS_BAR_PATHS.contains(&path);
     let is_own = headers.get_all(&FETCH_SITE).iter().all(is_safe);
@@ -115,8 +115,8 @@ pub(super) fn check_site(headers: &HeaderMap, path: &str) -> Result<(), Problem>
     if is_own || headers.contains_key(header::ORIGIN) {
         return Ok(());
     }
-    let detail = "a browser may use this API only from the dashboard, because any web page can link or redirect to it. Open the \
-         dashboard at /, or use a program such as curl";
+    let detail = "a browser may call this API only from a page of the same origin, because any web page can link or \
+                  redirect to it. Open the dashboard at /, or use curl";
     Err(Problem::new(Kind::ForeignOrigin, detail))
 }
 

@@ -18,7 +18,7 @@ const AT_ONCE: usize = 128;
 /// These problems affect the whole node, so they make the whole import fail.
 const OF_THE_NODE: [Kind; 5] = [Kind::Internal, Kind::Storage, Kind::StorageFull, Kind::Fenced, Kind::ShuttingDown];
 /// A problem has this JSON member if a part of the document was written.
-const PARTIAL: &str = "partial";
+pub(super) const PARTIAL: &str = "partial";
 
 pub(super) fn operations(api: &mut Operations) {
     api.on("POST /v1/import", "importDocuments", import)

@@ -51,7 +51,7 @@ kinds! {
     BadToken 401 "invalid-token" "The token is unknown, expired or revoked",
     Forbidden 403 "forbidden" "The token does not allow this",
     ForeignHost 403 "foreign-host" "The Host header does not name this API",
-    ForeignOrigin 403 "foreign-origin" "The Origin header does not name this API",
+    ForeignOrigin 403 "foreign-origin" "The request may come from a foreign web page",
     TlsRequired 403 "tls-required" "Connections from other hosts must use TLS",
     NotFound 404 "not-found" "Nothing with this name exists",
     NoSuchPath 404 "no-such-path" "The API has no such path",

@@ -212,7 +212,10 @@ pub async fn restore(args: RestoreArgs, output: Output) -> Result<(), Error> {
 fn check_none_partial(listed: &[LeftAlone]) -> Result<(), Error> {
     match listed.iter().filter(|entry| entry.partial).count() as u64 {
         0 => Ok(()),
-        count => Err(Error::Failed(format!("{} could be restored only partly", many(count, "document")))),
+        count => Err(Error::Failed(format!(
+            "the restore wrote only a part of at least {}. Repeat the command",
+            many(count, "document")
+        ))),
     }
 }
 

@@ -155,7 +155,7 @@ fn conflict_figures(replica: &Replica) -> Vec<Figure> {
         let labels = [("class", class.name()), ("severity", severity.name())];
         labelled(counter("folkmoot_conflicts_detected_total", "Conflicts found", count), labels)
     }));
-    // The next counters do not list their label values in advance. So each series appears with its first event.
+    // The series of the next counters do not begin at 0. Each series appears with its first event.
     figures.extend(counts.resolutions.iter().map(|((strategy, outcome), count)| {
         let figure = counter("folkmoot_conflicts_resolutions_total", "Results of conflicts, by strategy", *count);
         labelled(figure, [("strategy", strategy), ("outcome", outcome)])

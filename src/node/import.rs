@@ -52,7 +52,7 @@ fn next_step(cause: Option<&ImportError>) -> String {
             "Another writer has changed it. Repeat the command to continue".to_owned()
         }
         Some(cause) => {
-            // These phrases are true for the failed step, but not for the document.
+            // Remove the claim that nothing was written. It is true only for the failed step.
             let cause = cause.to_string().replace("; nothing was written", "").replace(". Nothing was changed", "");
             format!("A later step failed: {cause}. Fix the cause, then repeat the command")
         }

@@ -43,7 +43,7 @@ pub enum PastError {
     Unreliable(Coverage),
     #[error(transparent)]
     Write(#[from] WriteError),
-    /// An [`ImportError::Partial`]. It occurs only as the cause of `Interrupted`.
+    /// Holds an [`ImportError::Partial`]. This variant occurs only as the cause of `Interrupted`.
     #[error("{0}")]
     Partial(Box<ImportError>),
     #[error("the restore stopped halfway. Repeat it to finish it, or undo it with --at {undo_at}. Last step: {cause}")]

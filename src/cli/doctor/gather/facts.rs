@@ -31,7 +31,7 @@ pub struct Facts {
 #[derive(Debug)]
 pub struct NodeFacts {
     pub config: Config,
-    /// True if `run` would refuse the value of `FOLKMOOT_API`. `config` does not have that value.
+    /// True if `run` would refuse the value of `FOLKMOOT_API`. `config` then ignores this variable.
     pub has_bad_api_variable: bool,
     /// True if an encryption key was given. An error if the join string, a key or a certificate cannot be used.
     pub has_key: Probe<bool>,
@@ -107,7 +107,7 @@ impl NodeFacts {
         let (client, live) = if is_other_node { (named.and_then(Result::ok), named_live) } else { (client, live) };
         let client = client.filter(|_| live.is_ok());
         // A flag overrides the variable.
-        let has_bad_api_variable = bad_api_variable().is_some() && config.given["api"].origin != "--api";
+        let has_bad_api_variable = ignored_variable().is_some() && config.given["api"].origin != "--api";
         Ok(Self {
             config,
             has_bad_api_variable,
@@ -137,7 +137,7 @@ fn named_client(url: Option<String>, settings: &NodeSettings) -> Probe<Client> {
 
 /// If only the join string is bad, returns its error with the other settings.
 fn load(arguments: &SettingArgs) -> Probe<(Config, Option<String>)> {
-    let ignored = bad_api_variable();
+    let ignored = ignored_variable();
     let error = match arguments.load_ignoring(ignored, true) {
         Ok(config) => return Ok((config, None)),
         Err(error) => error.to_string(),
@@ -145,9 +145,9 @@ fn load(arguments: &SettingArgs) -> Probe<(Config, Option<String>)> {
     arguments.load_ignoring(ignored, false).map(|config| (config, Some(error.clone()))).map_err(|_| error)
 }
 
-/// The name `FOLKMOOT_API`, if its value is not a listen address. The value may be meant for the other commands, which
-/// also accept a socket or a DNS name.
-fn bad_api_variable() -> Option<&'static str> {
+/// Returns "FOLKMOOT_API" if the doctor must ignore this variable. Other commands accept a socket or a DNS name there,
+/// but `run` does not.
+fn ignored_variable() -> Option<&'static str> {
     let name = "FOLKMOOT_API";
     variable(name).is_some_and(|api| socket(&api).is_err()).then_some(name)
 }
