@@ -69,6 +69,10 @@ async function open(page, address) {
     location.hash = hash;
     requestAnimationFrame(() => requestAnimationFrame(done));
   }), `#/${address}`);
+  if (address.includes('where=')) {
+    await page.getByRole('button', { name: 'Find', exact: true }).click();
+    await page.getByText('Press Find').waitFor({ state: 'detached' });
+  }
   await page.waitForFunction(() => !document.querySelector('[aria-busy]'));
 }
 

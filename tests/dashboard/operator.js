@@ -41,17 +41,18 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await page.unroute('**/v1/voters');
   await see('The fleet is whole');
 
-  // The filter of a link runs only after a click.
-  const linked = await page.context().newPage();
+  // The filter of a link runs only after a click. A foreign page can also cause a reload.
   const filters = [];
-  linked.on('request', (request) => /v1\/docs.*where=/.test(request.url()) && filters.push(request));
-  await linked.goto(`${proxy.url}#/documents?collection=apps&where=replicas>2`);
-  await linked.getByText('Press Find to run this filter').waitFor();
+  page.on('request', (request) => /v1\/docs.*where=/.test(request.url()) && filters.push(request));
+  await page.goto(`${proxy.url}#/documents?collection=apps&where=replicas>2`);
+  await see('Press Find to run this filter');
+  await page.reload();
+  await see('Press Find to run this filter');
   assert.equal(filters.length, 0);
-  await linked.getByRole('button', { name: 'Find', exact: true }).click();
-  await linked.getByText(HOSTILE).first().waitFor();
+  await click('Find');
+  await see(HOSTILE);
   assert.notEqual(filters.length, 0);
-  await linked.close();
+  await open('overview');
 
   // The map shows a partition, and the matrix shows who lacks the writes of whom.
   const cutAt = Date.now();

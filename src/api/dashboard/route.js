@@ -3,18 +3,19 @@
 import { signal } from './vendor/signals.js';
 
 export const route = signal(parse());
-/** True while the address is that of the link which opened the dashboard. A foreign page may have chosen it. */
-export const isFromLink = signal(performance.getEntriesByType('navigation')[0]?.type !== 'reload');
-addEventListener('hashchange', follow);
+addEventListener('hashchange', () => (route.value = parse()));
+
+/** The addresses that the user has made with a form. A foreign page may have chosen any other address. */
+export const submitted = signal(new Set());
 
 export const link = (page, parameters = {}) => withQuery(`#/${page}`, parameters);
 
 /** A submit handler that opens a page, with the fields of the form as its parameters. */
 export const submitTo = (page) => (event) => {
   event.preventDefault();
-  location.hash = link(page, Object.fromEntries(new FormData(event.target)));
-  // If the address stays the same, there is no `hashchange`.
-  follow();
+  const address = link(page, Object.fromEntries(new FormData(event.target)));
+  submitted.value = new Set(submitted.value).add(address);
+  location.hash = address;
 };
 
 /** Adds the parameters that have a value to a path. */
@@ -23,12 +24,7 @@ export function withQuery(path, parameters) {
   return query.size ? `${path}?${query}` : path;
 }
 
-function follow() {
-  route.value = parse();
-  isFromLink.value = false;
-}
-
 function parse() {
-  const [page, query] = location.hash.slice(2).split('?');
+  const [page, query] = location.hash.slice(2).split(/\?(.*)/s);
   return { page: page || 'overview', parameters: Object.fromEntries(new URLSearchParams(query)) };
 }

@@ -1,7 +1,7 @@
 // Lists the collections, and finds documents in one of them.
 
 import { useAnswer } from '../api.js';
-import { isFromLink, link, submitTo } from '../route.js';
+import { link, submitTo, submitted } from '../route.js';
 import { Listing } from '../parts/listing.js';
 import { number, pairs } from '../parts/text.js';
 import { badge, code, documentLink, empty, html } from '../parts/view.js';
@@ -16,8 +16,9 @@ export function Documents({ collection = '', prefix = '', where = '' }) {
       ${Object.keys(siblings).length > 0 && badge('conflict', 'warn')}`,
     Fields: ({ fields }) => code(pairs(fields)),
   };
-  // A foreign page could measure the time of its filter, and so guess the values of fields.
-  const hint = !collection ? 'Choose a collection.' : where && isFromLink.value && 'Press Find to run this filter.';
+  // Do not run the filter of a link. A foreign page could measure its time, and so guess the values of fields.
+  const isFromLink = where && !submitted.value.has(link('documents', { collection, prefix, where }));
+  const hint = !collection ? 'Choose a collection.' : isFromLink && 'Press Find to run this filter.';
   return html`<div class="tabs">
       ${counts.slice(0, COLLECTIONS_MAX).map(([name, count]) => html`
         <a href=${link('documents', { collection: name })} aria-current=${name === collection}>
