@@ -14,7 +14,7 @@ use crate::cli::settings::{self, DEFAULTS, Given, Layer, keys};
 use crate::node::{Join, LISTEN_FOR_OTHER_HOSTS, NodeSettings, has_remote_peers};
 use crate::terminal::exit::Error;
 use crate::terminal::local::{
-    CONFIG_FILE_DEFAULT, check_relative, data_dir_default, named_config, read_default_config, socket_path,
+    CONFIG_FILE_DEFAULT, check_node_path, data_dir_default, named_config, read_default_config, socket_path,
 };
 
 const VARIABLE_PREFIX: &str = "FOLKMOOT_";
@@ -51,12 +51,12 @@ pub fn load(flags: Layer, file: Option<&Path>, ignored_variable: Option<&str>) -
         Err(error) => return Err(Error::Usage(format!("cannot read {}: {error}", path.display()))),
     };
     let of_variables = from_variables(&variables)?;
-    for key in
-        ["data_dir", "socket"].into_iter().filter(|key| !flags.contains_key(key) && !of_variables.contains_key(key))
-    {
-        let text = file.get(key).and_then(|given| given.texts.first()).filter(|_| named.is_some());
-        if let Some(own) = text.and_then(|text| socket_path(Some(text), Path::new(""))) {
-            check_relative(&own, Some(path))?;
+    // A relative path in a named file must not create a second node in another directory.
+    for key in ["data_dir", "socket"] {
+        let is_used = named.is_some() && !flags.contains_key(key) && !of_variables.contains_key(key);
+        let text = file.get(key).and_then(|given| given.texts.first()).filter(|_| is_used);
+        if let Some(text) = text.filter(|text| key != "socket" || socket_path(Some(text), path).is_some()) {
+            check_node_path(Path::new(text), Some(path))?;
         }
     }
     resolve(defaults(&host_name(), &data_dir_default()), file, of_variables, flags)

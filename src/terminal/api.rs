@@ -49,7 +49,7 @@ impl ApiArg {
         let mut target = self.client_string()?.map(Target::from).unwrap_or_default();
         if let Some(api) = self.url.clone().or_else(|| variable("FOLKMOOT_API")) {
             if let Some(socket) = api.strip_prefix("unix:").filter(|_| self.url.is_none()) {
-                local::check_absolute("FOLKMOOT_API", socket)?;
+                local::check_path_variable("FOLKMOOT_API", socket)?;
             }
             target.addresses = vec![public("--api or FOLKMOOT_API", &api)?.to_owned()];
         }
@@ -66,7 +66,7 @@ impl ApiArg {
         if let (Trust::System, Some(path)) = (&target.trust, ca_file) {
             public("--ca-file or FOLKMOOT_CA_FILE", &path.to_string_lossy())?;
             if self.ca_file.is_none() {
-                local::check_absolute("FOLKMOOT_CA_FILE", &path.to_string_lossy())?;
+                local::check_path_variable("FOLKMOOT_CA_FILE", &path.to_string_lossy())?;
             }
             target.trust = Trust::File(path);
         }
@@ -125,27 +125,26 @@ fn credential(name: &str) -> Result<Option<String>, Error> {
 
 /// The address of the node on this host. Every user can listen on the default port while no node runs. So a token goes
 /// there only if the user names that port. With `trust_loopback = "off"`, this rule applies to every request.
+///
+/// The default port is also skipped if it may belong to another node.
 fn local_address(has_token: bool) -> Result<String, Error> {
-    let LocalNode { socket, trusts_loopback, other_api } = local::node()?;
-    let is_down = |error: &std::io::Error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused);
+    let LocalNode { socket, trusts_loopback, has_default_api, .. } = local::node()?;
     match socket.map(|path| (format!("unix:{}", path.display()), SocketFile::probe(&path))) {
         Some((address, Ok(()))) => Ok(address),
         _ if has_token => Err(Error::Usage(format!(
             "FOLKMOOT_TOKEN is set, but no node is named, so the token was not sent. Name the node with FOLKMOOT_API \
              or --api. Use {API_DEFAULT} only if you trust all users of this host"
         ))),
-        // The user has named a node. Another node may have the default port.
-        Some((address, Err(error))) if local::is_named() && is_down(&error) => Ok(address),
-        _ if trusts_loopback && other_api.is_none() => Ok(API_DEFAULT.to_owned()),
+        Some((address, Err(_))) if trusts_loopback && local::is_named() => Ok(address),
+        _ if trusts_loopback && has_default_api => Ok(API_DEFAULT.to_owned()),
         // The node is down. A request to its socket fails with the right message.
         Some((address, Err(error))) if error.kind() != ErrorKind::PermissionDenied => Ok(address),
-        _ => Err(match other_api.filter(|_| trusts_loopback) {
-            Some(api) => Error::Usage(format!(
-                "this command cannot use the node's socket, and the node's setting `api` is {api}. Name the node with \
-                 FOLKMOOT_API or --api"
-            )),
-            None => Error::Node(RunError::Denied(NEEDS_TOKEN.to_owned())),
-        }),
+        _ if trusts_loopback => Err(Error::Usage(
+            "this command cannot use the node's socket, and the settings give the node another `api` than the default. \
+             Run the command as the node's user, or name the node with FOLKMOOT_API or --api"
+                .to_owned(),
+        )),
+        _ => Err(Error::Node(RunError::Denied(NEEDS_TOKEN.to_owned()))),
     }
 }
 

@@ -91,7 +91,7 @@ impl Error {
     /// The process's exit code. `folkmoot --help` lists all codes.
     pub fn code(&self) -> u8 {
         match self {
-            // As after SIGPIPE. A 0 could hide a failure that the command had not yet reported.
+            // A shell reports 141 after SIGPIPE. The code 0 could hide a failure that the command had not yet reported.
             Self::PipeClosed => 141,
             Self::Exited(code) => *code,
             Self::Usage(_)

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use rustix::fs::OFlags;
 
 use crate::api::SocketFile;
-use crate::client::API_DEFAULT;
 use crate::terminal::exit::Error;
 
 /// The settings file, unless `--config` or `FOLKMOOT_CONFIG` names another.
@@ -17,6 +16,8 @@ pub const CONFIG_FILE_DEFAULT: &str = "folkmoot.toml";
 /// of its host.
 pub const SERVICE_CONFIG_FILE: &str = "/etc/folkmoot/folkmoot.toml";
 const SERVICE_DATA_DIR: &str = "/var/lib/folkmoot";
+/// With these values of the setting `api`, a node listens on 127.0.0.1:7117.
+const DEFAULT_APIS: [&str; 5] = ["7117", "127.0.0.1:7117", "localhost:7117", "0.0.0.0:7117", "[::]:7117"];
 const CONFIG_BYTES_MAX: u64 = 1 << 20;
 
 /// The value of an environment variable. An empty variable counts as not set.
@@ -55,21 +56,21 @@ pub fn on_off(text: &str) -> Result<bool, String> {
 }
 
 /// Refuses a relative path in a variable. After `cd`, such a path could name the file of a stranger.
-pub fn check_absolute(variable: &str, path: &str) -> Result<(), Error> {
+pub fn check_path_variable(variable: &str, path: &str) -> Result<(), Error> {
     match Path::new(path).is_absolute() {
         true => Ok(()),
-        false => Err(Error::Usage(format!("{variable} needs an absolute path, but has a relative one"))),
+        false => Err(Error::Usage(format!("{variable} needs an absolute path"))),
     }
 }
 
 /// The settings file that `FOLKMOOT_CONFIG` names.
 pub fn named_config() -> Result<Option<String>, Error> {
-    variable("FOLKMOOT_CONFIG").map(|path| check_absolute("FOLKMOOT_CONFIG", &path).map(|()| path)).transpose()
+    variable("FOLKMOOT_CONFIG").map(|path| check_path_variable("FOLKMOOT_CONFIG", &path).map(|()| path)).transpose()
 }
 
-/// The real directory of a file, after all links.
+/// The absolute path of the directory that contains this name. The name itself may be a symbolic link.
 pub fn directory_of(file: &Path) -> Option<PathBuf> {
-    file.canonicalize().ok()?.parent().map(Path::to_owned)
+    std::path::absolute(file).ok()?.parent()?.canonicalize().ok()
 }
 
 /// Tells the user how to use the settings file of the working directory.
@@ -78,9 +79,9 @@ pub fn trust_advice() -> String {
     format!("If you trust the file, set FOLKMOOT_CONFIG to {}", path.display())
 }
 
-/// Fails if `path` is relative, unless the settings `file` is in the working directory. In another directory, the path
-/// would lead to another node, or to the socket of a stranger.
-pub fn check_relative(path: &Path, file: Option<&Path>) -> Result<(), Error> {
+/// Accepts a relative `path` only if the settings `file` is in the working directory. Elsewhere, the path could lead to
+/// another node, or to the socket of a stranger.
+pub fn check_node_path(path: &Path, file: Option<&Path>) -> Result<(), Error> {
     let dir = file.and_then(directory_of);
     if path.is_absolute() || dir.is_some_and(|dir| std::env::current_dir().is_ok_and(|working| working == dir)) {
         return Ok(());
@@ -107,7 +108,7 @@ pub fn read_default_config() -> Result<io::Result<String>, Error> {
         file => Ok(file),
     };
     let open = |_| {
-        // Some devices act as soon as somebody opens them.
+        // Check the type first, because opening a device can have effects. For example, it starts `/dev/watchdog`.
         check_regular(&std::fs::metadata(CONFIG_FILE_DEFAULT)?)?;
         // Without this flag, opening a pipe would block.
         File::options().read(true).custom_flags(OFlags::NONBLOCK.bits() as i32).open(CONFIG_FILE_DEFAULT)
@@ -143,10 +144,11 @@ fn is_trusted(file: &Metadata) -> bool {
 /// The ways to reach a node on this host, according to its settings.
 #[derive(Debug)]
 pub struct LocalNode {
+    pub data_dir: PathBuf,
     pub socket: Option<PathBuf>,
     pub trusts_loopback: bool,
-    /// The setting `api`, if it has another port than the default.
-    pub other_api: Option<String>,
+    /// False if the setting `api` of the file excludes 127.0.0.1:7117.
+    pub has_default_api: bool,
 }
 
 /// The node that `folkmoot run` would start with the same variables. If the user has named no node and has no node of
@@ -156,26 +158,36 @@ pub struct LocalNode {
 /// check of the socket's owner would not be enough: the path can lead to another socket at each new connection.
 pub fn node() -> Result<LocalNode, Error> {
     let named = named_config()?;
-    let node = match &named {
-        Some(path) => {
-            // Fail if the file is unreadable. With the default settings, the command could act on another node.
-            let text = std::fs::read_to_string(path)
-                .map_err(|error| Error::Usage(format!("cannot read {path}, which FOLKMOOT_CONFIG names: {error}")))?;
-            node_in(path, Ok(text), data_dir_default())?
-        }
-        None => unnamed_node()?,
-    };
+    let node = named.as_deref().map_or_else(unnamed_node, named_node)?;
     match &node.socket {
-        // Without `HOME`, the default path is relative. Such a user may have no node of their own.
+        // Without `HOME`, the default socket is relative. If it does not exist, the user runs no node here.
         Some(socket) if socket.is_relative() && !is_named() && !socket.exists() => {
             Ok(LocalNode { socket: None, ..node })
         }
         Some(socket) => {
-            check_relative(socket, named.as_deref().map(Path::new))?;
+            check_node_path(socket, named.as_deref().map(Path::new))?;
             Ok(node)
         }
         None => Ok(node),
     }
+}
+
+/// The data directory of the user's own node. Reads no file that the settings name, and none of the working directory.
+pub fn own_data_dir() -> Result<PathBuf, Error> {
+    let named = named_config()?;
+    let node = match &named {
+        Some(path) => named_node(path)?,
+        None => node_in(CONFIG_FILE_DEFAULT, Ok(String::new()), data_dir_default())?,
+    };
+    check_node_path(&node.data_dir, named.as_deref().map(Path::new))?;
+    Ok(node.data_dir)
+}
+
+/// Fails if the file is unreadable. With the default settings, the command could act on another node.
+fn named_node(path: &str) -> Result<LocalNode, Error> {
+    let text = std::fs::read_to_string(path)
+        .map_err(|error| Error::Usage(format!("cannot read {path}, which FOLKMOOT_CONFIG names: {error}")))?;
+    node_in(path, Ok(text), data_dir_default())
 }
 
 /// The node that commands use without `FOLKMOOT_CONFIG`.
@@ -193,7 +205,7 @@ fn unnamed_node() -> Result<LocalNode, Error> {
         )));
     }
     let trusts_loopback = node.trusts_loopback && of_file.trusts_loopback;
-    Ok(LocalNode { socket: node.socket, trusts_loopback, other_api: of_file.other_api.or(node.other_api) })
+    Ok(LocalNode { trusts_loopback, has_default_api: node.has_default_api && of_file.has_default_api, ..node })
 }
 
 impl LocalNode {
@@ -245,8 +257,10 @@ fn node_in(path: &str, text: io::Result<String>, data_dir_default: PathBuf) -> R
     let setting = |key: &str| variable(&format!("FOLKMOOT_{}", key.to_ascii_uppercase())).or_else(|| in_file(key));
     let data_dir = setting("data_dir").map_or(data_dir_default, PathBuf::from);
     let trusts_loopback = setting("trust_loopback").is_none_or(|text| on_off(&text) != Ok(false));
-    let other_api = in_file("api").filter(|api| api.rsplit(':').next() != API_DEFAULT.rsplit(':').next());
-    Ok(LocalNode { socket: socket_path(setting("socket").as_deref(), &data_dir), trusts_loopback, other_api })
+    let has_default_api = in_file("api")
+        .is_none_or(|api| api.trim_end_matches('/').rsplit('/').next().is_some_and(|api| DEFAULT_APIS.contains(&api)));
+    let socket = socket_path(setting("socket").as_deref(), &data_dir);
+    Ok(LocalNode { data_dir, socket, trusts_loopback, has_default_api })
 }
 
 #[cfg(test)]
@@ -257,7 +271,12 @@ mod tests {
     fn the_socket_of_a_crashed_service_does_not_hide_the_settings_of_the_service() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("api.sock");
-        let own = || LocalNode { socket: Some(socket.clone()), trusts_loopback: true, other_api: None };
+        let own = || LocalNode {
+            data_dir: dir.path().into(),
+            socket: Some(socket.clone()),
+            trusts_loopback: true,
+            has_default_api: true,
+        };
         let trusts_loopback = || own().or_service(Ok("trust_loopback = 'off'".to_owned())).unwrap().trusts_loopback;
         // This leaves the file of a socket that nobody listens on.
         std::os::unix::net::UnixDatagram::bind(&socket).unwrap();

@@ -219,6 +219,8 @@ fn the_settings_in_the_working_directory_choose_the_node_only_if_the_user_names_
         assert!(error.contains(expected), "{variable:?}: {error}");
         assert!(stranger.accept().is_err());
     }
+    program().arg("doctor").env("FOLKMOOT_API", "unix:api.sock").current_dir(dir.path()).output().unwrap();
+    assert!(stranger.accept().is_err());
     // `run` reads its settings in the same way. It must not create a second data directory here.
     let shown = program().args(["config", "show", "--config"]).arg(own.path()).current_dir(dir.path()).output();
     assert!(String::from_utf8_lossy(&shown.unwrap().stderr).contains("depends on the working directory"));
@@ -230,7 +232,9 @@ async fn a_command_does_not_try_the_default_port_if_the_settings_name_another_no
     let config = dir.path().join("settings.toml");
     for (settings, code, expected) in [
         (format!("data_dir = {:?}", dir.path()), 3, "api.sock"),
-        ("socket = 'off'\napi = '127.0.0.1:1'".to_owned(), 2, "`api` is 127.0.0.1:1"),
+        (format!("data_dir = {config:?}"), 3, "api.sock"),
+        ("socket = 'off'\napi = '127.0.0.1:1'".to_owned(), 2, "another `api`"),
+        ("socket = 'off'\napi = '127.0.0.2:7117'".to_owned(), 2, "another `api`"),
     ] {
         std::fs::write(&config, settings).unwrap();
         let variables = [("FOLKMOOT_CONFIG", config.to_str().unwrap())];

@@ -113,8 +113,7 @@ pub(super) async fn stop(output: Output) -> Result<(), Error> {
 }
 
 fn data_dir() -> Result<PathBuf, Error> {
-    let dir = SettingArgs::default().load()?.settings.data_dir;
-    local::check_relative(&dir, local::named_config()?.as_deref().map(Path::new))?;
+    let dir = local::own_data_dir()?;
     check_owner(&dir)?;
     Ok(dir)
 }
@@ -127,9 +126,11 @@ fn start(dir: &Path) -> io::Result<Option<Child>> {
     let log = dir.join(LOG_FILE);
     let mut command = Command::new(program()?);
     command.args(["mcp", "detach", "--"]).arg(&log);
-    // In the directory of the project, a relative path in the settings could name the file of a stranger.
-    let settings = local::variable("FOLKMOOT_CONFIG").and_then(|file| local::directory_of(Path::new(&file)));
-    command.current_dir(settings.unwrap_or_else(|| "/".into()));
+    // Do not run the node in the project's directory. There, a relative path in the settings could name the file of a
+    // stranger.
+    let file = local::variable("FOLKMOOT_CONFIG").map_or_else(|| "/dev/null".into(), PathBuf::from);
+    let settings_dir = local::directory_of(&file).filter(|_| file.is_file());
+    command.env("FOLKMOOT_CONFIG", &file).current_dir(settings_dir.unwrap_or_else(|| "/".into()));
     // The MCP client reads this process's stdout until all copies are closed. So the node must not inherit it.
     command.stdin(pid_file.try_clone()?).stdout(Stdio::null()).stderr(open(&log)?);
     let child = huge_pages::restored_for(|| command.spawn())?;

@@ -233,7 +233,7 @@ async fn the_settings_of_a_project_cannot_choose_the_node() {
     std::os::unix::fs::symlink("missing", cluster.dir().join("folkmoot.toml")).unwrap();
     let stop = program().args(["mcp", "stop"]).env("FOLKMOOT_DATA_DIR", "data").current_dir(cluster.dir()).output();
     assert!(String::from_utf8_lossy(&stop.unwrap().stderr).contains("If you trust the file"));
-    // The project could also supply a data directory.
+    // A relative data directory would also let the project choose the node.
     fs::remove_file(cluster.dir().join("folkmoot.toml")).unwrap();
     let stop = program().args(["mcp", "stop"]).env("FOLKMOOT_DATA_DIR", "data").current_dir(cluster.dir()).output();
     assert!(String::from_utf8_lossy(&stop.unwrap().stderr).contains("depends on the working directory"));
@@ -244,6 +244,8 @@ async fn the_settings_of_a_project_cannot_choose_the_node() {
 async fn the_node_runs_in_the_directory_of_its_settings() {
     let cluster = Cluster::empty().await;
     let user = User::new(&cluster, "127.0.0.1:0");
+    fs::write(cluster.dir().join("alerts.toml"), "").unwrap();
+    fs::write(&user.config, fs::read_to_string(&user.config).unwrap() + "alerts_file = 'alerts.toml'").unwrap();
     user.run(&["mcp", "export"]).await.ok();
     let pid = fs::read_to_string(user.data_dir.join("mcp.pid")).unwrap();
     assert_eq!(fs::read_link(format!("/proc/{}/cwd", pid.trim())).unwrap(), cluster.dir().canonicalize().unwrap());

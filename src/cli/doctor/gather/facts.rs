@@ -130,7 +130,11 @@ impl NodeFacts {
 /// A URL gets the token and the CA, as in other commands. An address without a scheme is the setting of `run`.
 fn named_client(url: Option<String>, settings: &NodeSettings) -> Probe<Client> {
     match url {
-        Some(_) => ApiArg { url, ..ApiArg::default() }.client().map_err(|error| error.to_string()),
+        Some(_) => {
+            // `ApiArg` reads the variable itself, and checks it more strictly than a flag.
+            let url = url.filter(|url| crate::terminal::local::variable("FOLKMOOT_API").as_ref() != Some(url));
+            ApiArg { url, ..ApiArg::default() }.client().map_err(|error| error.to_string())
+        }
         None => Client::new(&tcp_address(settings)).map_err(|error| error.to_string()),
     }
 }
