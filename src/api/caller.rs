@@ -34,7 +34,8 @@ const BROWSER_WITHOUT_SITE: &str = "this request seems to come from a browser, b
 /// The sender of a request.
 #[derive(Debug, Clone)]
 pub(super) enum Caller {
-    /// The request has no token, or only a cookie that the node ignores. It may call only the public operations. The text is the error for the
+    /// The request has no token, or only a cookie that the node ignores. It may call only the public operations. The
+    /// text is the error for the
     /// other operations.
     Anonymous(&'static str),
     /// The request has no token, but comes through a trusted connection. It may do everything.

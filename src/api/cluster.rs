@@ -49,8 +49,8 @@ pub(super) fn operations(api: &mut Operations) {
     api.on("POST /v1/leave", "leave", leave)
         .says(
             "Removes this node from the cluster permanently. The others stop waiting for it. Its data stays on its \
-             disk. A voter first hands its vote over. Unless it is the last member, the node stops only after \
-             another member has saved all its writes.",
+             disk. A voter first hands its vote over. The node stops only after another member has saved all \
+             its writes. The last member stops at once.",
         )
         .problems(&[Kind::Storage, Kind::Fenced, Kind::NoQuorum, Kind::ShuttingDown]);
     api.on("POST /v1/chaos/block", "block", block)

@@ -213,7 +213,7 @@ fn check_none_partial(listed: &[LeftAlone]) -> Result<(), Error> {
     match listed.iter().filter(|entry| entry.partial).count() as u64 {
         0 => Ok(()),
         count => Err(Error::Failed(format!(
-            "the restore wrote only a part of at least {}. Repeat the command",
+            "at least {} could be written only partly. Repeat the command",
             many(count, "document")
         ))),
     }

@@ -202,9 +202,9 @@ fn named<'a>(view: &'a ClusterView, member: &str) -> Result<&'a MemberView, Erro
 
 /// Remove this node from its cluster permanently.
 ///
-/// Unless it is the last member, the node stops only after another member has saved all its writes. The other nodes
-/// stop waiting for it. Its data stays on its disk. To come back, it must join again. With a client string, name the
-/// node with --api.
+/// The node stops only after another member has saved all its writes. The last member stops at once. The other nodes
+/// stop waiting for the node. Its data stays on its disk. To come back, it must join again. With a client string, name
+/// the node with --api.
 #[derive(Debug, Clone, Args)]
 pub struct LeaveArgs {
     /// Really leave the cluster. Without this option, the command only shows what would happen
@@ -217,7 +217,7 @@ pub struct LeaveArgs {
 pub async fn leave(args: LeaveArgs, output: Output) -> Result<(), Error> {
     let client = args.api.client_of_one_node()?;
     let view = ClusterView::read(&client).await?;
-    if view.cluster_id.is_some()
+    if view.has_cluster()
         && !view.lacks_data
         && view.members.iter().all(|member| member.is_self || member.state == "left")
     {

@@ -393,8 +393,8 @@ impl Builder {
             disk_id: dir.map_or(0, |dir| disk_id(dir.path())),
             max_clock_skew_ms: self.max_clock_skew_ms,
             replace_voters_after_ms: u64::try_from(self.replace_voters_after.as_millis()).unwrap_or(u64::MAX),
-            // A catch-up stalls if no complete chunk arrives for 3 s. Our transport delivers blocks of up to 64 KiB. A
-            // chunk of the default size can need two blocks, which takes too long on a slow link.
+            // A catch-up stalls if no complete chunk arrives for 3 s. Our transport delivers blocks of up to 64 KiB.
+            // The core's default chunk of 64 KiB can need two blocks, which takes too long on a slow link.
             limits: Limits { chunk_bytes: 16 << 10, chunks_unacked: 32, ..Limits::default() },
             hooks: Hooks::default(),
             custom_resolvers: self.custom_resolvers.clone(),

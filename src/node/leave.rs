@@ -35,13 +35,13 @@ pub enum LeaveError {
     )]
     MembersDown(Vec<String>),
     #[error(
-        "this node has begun to leave, but could not hand its vote over. So it keeps running: try again when it can \
-         reach the other voters, or evict those that are gone"
+        "this node has begun to leave, but could not transfer its vote, so it keeps running. Reconnect the other \
+         voters, or evict a lost voter. Then try again. If most voters are lost, read `folkmoot cluster recover --help`"
     )]
     StillNeeded,
     #[error(
-        "this node cannot reach any other member, or has not caught up yet. So its latest writes could be lost. Repair \
-         the network, or evict the members that are gone; this node is still a member"
+        "this node cannot reach any other member, or has not caught up yet. So its latest writes could be lost. Wait, \
+         repair the network, or evict the lost members; this node is still a member"
     )]
     CutOff,
     #[error(
@@ -59,7 +59,7 @@ impl Node {
             return Err(LeaveError::ShuttingDown);
         }
         let storage = |detail: String| LeaveError::Storage { detail };
-        // After a call that failed halfway, the node is no longer a member. So skip the errors that deny this.
+        // After a call that failed halfway, the node is no longer a member. So skip the errors that say it is.
         let has_begun = self.inner.replica.read().is_written_off();
         if let Some(trouble) = self.inner.storage_trouble() {
             return Err(if has_begun { LeaveError::NotDurable(trouble) } else { storage(trouble.to_string()) });

@@ -192,7 +192,7 @@ class Client:
         return len(self._writes)
 
     async def flush(self) -> None:
-        """Waits until each queued write has its result."""
+        """Waits until each write that is queued now has its result."""
         await self._writes.flush()
 
     async def close(self) -> None:

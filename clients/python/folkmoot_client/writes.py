@@ -31,7 +31,7 @@ class _Write:
     result: asyncio.Future[Any]
     # The caller can cancel `result`, so `flush` waits for this event.
     ended: asyncio.Event = field(default_factory=asyncio.Event)
-    # The node that may have received this write. If the sender is cancelled, the next one continues there.
+    # The node that may have received this write. After a cancel, the next sender repeats it only at this node.
     node: int | None = None
 
 
@@ -80,7 +80,7 @@ class Writes:
     def _start_sender(self) -> None:
         if self._queue and (not self._sender or self._sender.done()):
             self._sender = asyncio.create_task(self._send_all())
-            # A program that stops cancels all tasks. But the cleanup of a handler may still wait for a write.
+            # Restart a cancelled sender. A program that stops cancels all tasks, but a cleanup may wait for a write.
             self._sender.add_done_callback(lambda _: self._start_sender())
 
     async def _send_all(self) -> None:

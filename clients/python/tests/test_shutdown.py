@@ -217,18 +217,19 @@ def test_a_stop_does_not_interrupt_the_cleanup_of_a_cancelled_task(node: Node, m
 def test_a_cleanup_can_write_although_the_program_has_cancelled_another_write(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    send, written = node.send, list[str]()
+    send, written = node.send, list[tuple[str, int]]()
 
-    async def exit_at_first_write(nodes: Nodes, request: Request) -> Answer:
+    async def exit_at_first_write(nodes: Nodes, index: int, request: Request, *_: Any, **__: Any) -> Answer:
         if "/docs/" in request.path:
-            written.append(request.path)
+            written.append((request.path, index))
             if len(written) == 1:
+                nodes.leave(index)
                 asyncio.get_running_loop().call_soon(sys.exit)
                 await asyncio.Event().wait()
         return await send(nodes, request)
 
     async def main() -> None:
-        async with Client(URL) as client:
+        async with Client([URL, "http://127.0.0.1:2"]) as client:
 
             async def handle(_: object) -> None:
                 first, second = client.delete("c/first"), client.delete("c/second")
@@ -241,12 +242,13 @@ def test_a_cleanup_can_write_although_the_program_has_cancelled_another_write(
 
             await client.queue("q").work(handle)
 
-    monkeypatch.setattr(node, "send", exit_at_first_write)
+    monkeypatch.setattr(Nodes, "send", exit_at_first_write)
     with pytest.raises(SystemExit):
         asyncio.run(main())
     assert node.is_clean
-    # Without the repeat, the first write could arrive after the others.
-    assert written == [f"/v1/docs/c/{name}" for name in ["first", "first", "second", "cleanup"]]
+    # The client repeats the interrupted write at its node. Otherwise the first request could arrive after later writes.
+    expected = [("first", 0), ("first", 0), ("second", 1), ("cleanup", 1)]
+    assert written == [(f"/v1/docs/c/{name}", index) for name, index in expected]
 
 
 def test_a_task_that_keeps_writing_does_not_block_the_end(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
