@@ -219,6 +219,8 @@ fn the_settings_in_the_working_directory_choose_the_node_only_if_the_user_names_
         assert!(error.contains(expected), "{variable:?}: {error}");
         assert!(stranger.accept().is_err());
     }
+    // The doctor obeys the file, as SECURITY.md says. Without the file, only the variable names the socket.
+    std::fs::remove_file(&file).unwrap();
     program().arg("doctor").env("FOLKMOOT_API", "unix:api.sock").current_dir(dir.path()).output().unwrap();
     assert!(stranger.accept().is_err());
     // `run` reads its settings in the same way. It must not create a second data directory here.
