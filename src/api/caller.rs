@@ -35,8 +35,7 @@ const BROWSER_WITHOUT_SITE: &str = "this request seems to come from a browser, b
 #[derive(Debug, Clone)]
 pub(super) enum Caller {
     /// The request has no token, or only a cookie that the node ignores. It may call only the public operations. The
-    /// text is the error for the
-    /// other operations.
+    /// text is the error for the other operations.
     Anonymous(&'static str),
     /// The request has no token, but comes through a trusted connection. It may do everything.
     Trusted,

@@ -33,6 +33,19 @@ pub struct Config {
 
 /// Reads the settings from all sources.
 pub fn load(flags: Layer, file: Option<&Path>, ignored_variable: Option<&str>) -> Result<Config, Error> {
+    let [file, variables] = read_sources(&flags, file, ignored_variable)?;
+    resolve(defaults(&host_name(), &data_dir_default()), file, variables, flags)
+}
+
+/// The data directory of a node without flags. Unlike [`load`], this opens none of the files that the settings name.
+pub fn data_dir() -> Result<PathBuf, Error> {
+    let [file, variables] = read_sources(&Layer::new(), None, None)?;
+    let given = variables.get("data_dir").or(file.get("data_dir"));
+    Ok(given.and_then(|given| given.texts.first()).map_or_else(data_dir_default, PathBuf::from))
+}
+
+/// The settings in the file, and those in the variables.
+fn read_sources(flags: &Layer, file: Option<&Path>, ignored_variable: Option<&str>) -> Result<[Layer; 2], Error> {
     let variables: Vec<(String, String)> = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .filter(|(name, _)| Some(name.as_str()) != ignored_variable)
@@ -59,7 +72,7 @@ pub fn load(flags: Layer, file: Option<&Path>, ignored_variable: Option<&str>) -
             check_node_path(Path::new(text), Some(path))?;
         }
     }
-    resolve(defaults(&host_name(), &data_dir_default()), file, of_variables, flags)
+    Ok([file, of_variables])
 }
 
 /// Merges the sources. A later source overrides an earlier one.

@@ -154,13 +154,16 @@ fn api_options(settings: &NodeSettings) -> Result<api::Options, RunError> {
     })
 }
 
-/// The node can run without its socket, because commands then use TCP. The data directory must be locked.
+/// The start of the warning of a node that runs without its socket.
+pub(super) const NO_SOCKET: &str = "cannot serve the API on the socket";
+
+/// The node can run without its socket, because it also serves TCP. The data directory must be locked.
 fn bind_socket(settings: &NodeSettings) -> Option<(api::SocketFile, UnixListener)> {
     let path = socket_path(settings.socket.as_deref(), &settings.data_dir)?;
     let warn = |error: &std::io::Error| {
         tracing::warn!(
-            "cannot serve the API on the socket {}: {error}. Commands on this host use TCP instead. Choose another \
-             path with --socket, or use --socket off",
+            "{NO_SOCKET} {}: {error}. Choose another path with the setting `socket`, or give commands the node's URL \
+             in FOLKMOOT_API",
             path.display()
         );
     };

@@ -213,7 +213,7 @@ fn check_none_partial(listed: &[LeftAlone]) -> Result<(), Error> {
     match listed.iter().filter(|entry| entry.partial).count() as u64 {
         0 => Ok(()),
         count => Err(Error::Failed(format!(
-            "at least {} could be written only partly. Repeat the command",
+            "the restore left at least {} incomplete. Repeat the command",
             many(count, "document")
         ))),
     }

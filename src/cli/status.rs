@@ -202,9 +202,9 @@ fn named<'a>(view: &'a ClusterView, member: &str) -> Result<&'a MemberView, Erro
 
 /// Remove this node from its cluster permanently.
 ///
-/// The node stops only after another member has saved all its writes. The last member stops at once. The other nodes
-/// stop waiting for the node. Its data stays on its disk. To come back, it must join again. With a client string, name
-/// the node with --api.
+/// The node stops only after another member has saved all its writes. The other nodes then stop waiting for it. If it
+/// is the last member, it stops at once. Its data stays on its disk. To come back, it must join again. With a client
+/// string, name the node with --api.
 #[derive(Debug, Clone, Args)]
 pub struct LeaveArgs {
     /// Really leave the cluster. Without this option, the command only shows what would happen

@@ -31,7 +31,7 @@ const RATE_WAIT_MAX: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Default, Args)]
 pub struct ApiArg {
     /// The node's API: a URL, or unix:PATH. To send a token, set $FOLKMOOT_TOKEN [default: $FOLKMOOT_API, the client
-    /// string, the socket in the data directory, or http://127.0.0.1:7117]
+    /// string, the socket in the data directory, or http://127.0.0.1:7117 if no variable names a node]
     #[arg(long = "api", value_name = "URL", help_heading = "Connection", global = true)]
     pub url: Option<String>,
     /// Read a client string (fmc1…) from this file. It has addresses, a token and the cluster's CA [default: the
@@ -126,7 +126,7 @@ fn credential(name: &str) -> Result<Option<String>, Error> {
 /// The address of the node on this host. Every user can listen on the default port while no node runs. So a token goes
 /// there only if the user names that port. With `trust_loopback = "off"`, this rule applies to every request.
 ///
-/// The default port is also skipped if it may belong to another node.
+/// A command does not use the default port either if that port may belong to another node.
 fn local_address(has_token: bool) -> Result<String, Error> {
     let LocalNode { socket, trusts_loopback, has_default_api, .. } = local::node()?;
     match socket.map(|path| (format!("unix:{}", path.display()), SocketFile::probe(&path))) {
@@ -135,13 +135,14 @@ fn local_address(has_token: bool) -> Result<String, Error> {
             "FOLKMOOT_TOKEN is set, but no node is named, so the token was not sent. Name the node with FOLKMOOT_API \
              or --api. Use {API_DEFAULT} only if you trust all users of this host"
         ))),
+        // A named node never falls back, because another node may use the default port.
         Some((address, Err(_))) if trusts_loopback && local::is_named() => Ok(address),
         _ if trusts_loopback && has_default_api => Ok(API_DEFAULT.to_owned()),
         // The node is down. A request to its socket fails with the right message.
         Some((address, Err(error))) if error.kind() != ErrorKind::PermissionDenied => Ok(address),
         _ if trusts_loopback => Err(Error::Usage(
-            "this command cannot use the node's socket, and the settings give the node another `api` than the default. \
-             Run the command as the node's user, or name the node with FOLKMOOT_API or --api"
+            "the node's socket is off or not accessible, and a settings file sets `api` to another address than \
+             127.0.0.1:7117. Name the node with FOLKMOOT_API or --api. If it has a socket, you can instead use `sudo`"
                 .to_owned(),
         )),
         _ => Err(Error::Node(RunError::Denied(NEEDS_TOKEN.to_owned()))),

@@ -57,6 +57,9 @@ fn hint(error: &client::Error) -> &'static str {
         client::Error::Refused(problem) if problem.kind.ends_with(":no-token") && local::needs_sudo() => {
             ". For the node on this host, you can instead run the command with `sudo`"
         }
+        client::Error::Unreachable { api, .. } if api.starts_with("unix:") => {
+            ". Start one with `folkmoot run`. If the node runs, run the command as its user, or give its URL with --api"
+        }
         client::Error::Unreachable { .. } => ". Start one with `folkmoot run`, or name another with --api URL",
         client::Error::NoAnswer { is_write: false, .. } => {
             ". Is this the port for peers? The port of the API is usually one lower"

@@ -9,6 +9,7 @@ use rustix::fs::OFlags;
 
 use crate::api::SocketFile;
 use crate::terminal::exit::Error;
+use crate::terminal::settings::keys;
 
 /// The settings file, unless `--config` or `FOLKMOOT_CONFIG` names another.
 pub const CONFIG_FILE_DEFAULT: &str = "folkmoot.toml";
@@ -17,7 +18,7 @@ pub const CONFIG_FILE_DEFAULT: &str = "folkmoot.toml";
 pub const SERVICE_CONFIG_FILE: &str = "/etc/folkmoot/folkmoot.toml";
 const SERVICE_DATA_DIR: &str = "/var/lib/folkmoot";
 /// With these values of the setting `api`, a node listens on 127.0.0.1:7117.
-const DEFAULT_APIS: [&str; 5] = ["7117", "127.0.0.1:7117", "localhost:7117", "0.0.0.0:7117", "[::]:7117"];
+const DEFAULT_APIS: [&str; 4] = ["7117", "127.0.0.1:7117", "localhost:7117", "0.0.0.0:7117"];
 const CONFIG_BYTES_MAX: u64 = 1 << 20;
 
 /// The value of an environment variable. An empty variable counts as not set.
@@ -68,7 +69,7 @@ pub fn named_config() -> Result<Option<String>, Error> {
     variable("FOLKMOOT_CONFIG").map(|path| check_path_variable("FOLKMOOT_CONFIG", &path).map(|()| path)).transpose()
 }
 
-/// The absolute path of the directory that contains this name. The name itself may be a symbolic link.
+/// The absolute path of the directory that contains `file`. For a symbolic link, this is the directory of the link.
 pub fn directory_of(file: &Path) -> Option<PathBuf> {
     std::path::absolute(file).ok()?.parent()?.canonicalize().ok()
 }
@@ -88,7 +89,7 @@ pub fn check_node_path(path: &Path, file: Option<&Path>) -> Result<(), Error> {
     }
     Err(Error::Usage(format!(
         "the node's path {} depends on the working directory. Use an absolute path in the setting `data_dir` or \
-         `socket`, or in FOLKMOOT_DATA_DIR or FOLKMOOT_SOCKET",
+         `socket`, or in FOLKMOOT_DATA_DIR or FOLKMOOT_SOCKET. The default path needs HOME",
         path.display()
     )))
 }
@@ -108,7 +109,7 @@ pub fn read_default_config() -> Result<io::Result<String>, Error> {
         file => Ok(file),
     };
     let open = |_| {
-        // Check the type first, because opening a device can have effects. For example, it starts `/dev/watchdog`.
+        // Check the type first, because opening a device can have effects. For example, a watchdog starts its timer.
         check_regular(&std::fs::metadata(CONFIG_FILE_DEFAULT)?)?;
         // Without this flag, opening a pipe would block.
         File::options().read(true).custom_flags(OFlags::NONBLOCK.bits() as i32).open(CONFIG_FILE_DEFAULT)
@@ -144,10 +145,9 @@ fn is_trusted(file: &Metadata) -> bool {
 /// The ways to reach a node on this host, according to its settings.
 #[derive(Debug)]
 pub struct LocalNode {
-    pub data_dir: PathBuf,
     pub socket: Option<PathBuf>,
     pub trusts_loopback: bool,
-    /// False if the setting `api` of the file excludes 127.0.0.1:7117.
+    /// True if the settings file sets no `api`, or one that includes 127.0.0.1:7117.
     pub has_default_api: bool,
 }
 
@@ -172,21 +172,15 @@ pub fn node() -> Result<LocalNode, Error> {
     }
 }
 
-/// The data directory of the user's own node. Reads no file that the settings name, and none of the working directory.
-pub fn own_data_dir() -> Result<PathBuf, Error> {
-    let named = named_config()?;
-    let node = match &named {
-        Some(path) => named_node(path)?,
-        None => node_in(CONFIG_FILE_DEFAULT, Ok(String::new()), data_dir_default())?,
-    };
-    check_node_path(&node.data_dir, named.as_deref().map(Path::new))?;
-    Ok(node.data_dir)
-}
-
-/// Fails if the file is unreadable. With the default settings, the command could act on another node.
+/// The node in the settings file `path`. Fails if the file is unreadable or has an unknown key, because the default
+/// settings could lead to another node.
 fn named_node(path: &str) -> Result<LocalNode, Error> {
     let text = std::fs::read_to_string(path)
         .map_err(|error| Error::Usage(format!("cannot read {path}, which FOLKMOOT_CONFIG names: {error}")))?;
+    let file = text.parse::<toml::Table>().unwrap_or_default();
+    if let Some(key) = file.keys().find(|key| !keys().any(|known| known == key.as_str())) {
+        return Err(Error::Usage(format!("{path}: there is no setting `{key}`; repair the file, or use --api")));
+    }
     node_in(path, Ok(text), data_dir_default())
 }
 
@@ -260,7 +254,7 @@ fn node_in(path: &str, text: io::Result<String>, data_dir_default: PathBuf) -> R
     let has_default_api = in_file("api")
         .is_none_or(|api| api.trim_end_matches('/').rsplit('/').next().is_some_and(|api| DEFAULT_APIS.contains(&api)));
     let socket = socket_path(setting("socket").as_deref(), &data_dir);
-    Ok(LocalNode { data_dir, socket, trusts_loopback, has_default_api })
+    Ok(LocalNode { socket, trusts_loopback, has_default_api })
 }
 
 #[cfg(test)]
@@ -271,12 +265,7 @@ mod tests {
     fn the_socket_of_a_crashed_service_does_not_hide_the_settings_of_the_service() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("api.sock");
-        let own = || LocalNode {
-            data_dir: dir.path().into(),
-            socket: Some(socket.clone()),
-            trusts_loopback: true,
-            has_default_api: true,
-        };
+        let own = || LocalNode { socket: Some(socket.clone()), trusts_loopback: true, has_default_api: true };
         let trusts_loopback = || own().or_service(Ok("trust_loopback = 'off'".to_owned())).unwrap().trusts_loopback;
         // This leaves the file of a socket that nobody listens on.
         std::os::unix::net::UnixDatagram::bind(&socket).unwrap();

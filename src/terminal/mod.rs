@@ -8,4 +8,5 @@ pub mod local;
 pub mod output;
 pub mod private;
 pub mod screen;
+pub mod settings;
 pub mod signals;

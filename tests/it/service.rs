@@ -219,9 +219,10 @@ fn the_settings_in_the_working_directory_choose_the_node_only_if_the_user_names_
         assert!(error.contains(expected), "{variable:?}: {error}");
         assert!(stranger.accept().is_err());
     }
-    // The doctor obeys the file, as SECURITY.md says. Without the file, only the variable names the socket.
+    // Remove the file, because the doctor obeys it. Then only the variable names the stranger's socket.
     std::fs::remove_file(&file).unwrap();
-    program().arg("doctor").env("FOLKMOOT_API", "unix:api.sock").current_dir(dir.path()).output().unwrap();
+    let doctor = program().arg("doctor").env("FOLKMOOT_API", "unix:api.sock").current_dir(dir.path()).output();
+    assert!(String::from_utf8_lossy(&doctor.unwrap().stdout).contains("needs an absolute path"));
     assert!(stranger.accept().is_err());
     // `run` reads its settings in the same way. It must not create a second data directory here.
     let shown = program().args(["config", "show", "--config"]).arg(own.path()).current_dir(dir.path()).output();
@@ -234,9 +235,10 @@ async fn a_command_does_not_try_the_default_port_if_the_settings_name_another_no
     let config = dir.path().join("settings.toml");
     for (settings, code, expected) in [
         (format!("data_dir = {:?}", dir.path()), 3, "api.sock"),
+        ("data-dir = '/srv/other'".to_owned(), 2, "no setting `data-dir`"),
         (format!("data_dir = {config:?}"), 3, "api.sock"),
-        ("socket = 'off'\napi = '127.0.0.1:1'".to_owned(), 2, "another `api`"),
-        ("socket = 'off'\napi = '127.0.0.2:7117'".to_owned(), 2, "another `api`"),
+        ("socket = 'off'\napi = '127.0.0.1:1'".to_owned(), 2, "another address"),
+        ("socket = 'off'\napi = '127.0.0.2:7117'".to_owned(), 2, "another address"),
     ] {
         std::fs::write(&config, settings).unwrap();
         let variables = [("FOLKMOOT_CONFIG", config.to_str().unwrap())];

@@ -38,7 +38,7 @@ class Lock:
         decided by then, it raises the last error. If the client cannot renew the lease, it cancels the handler and
         raises `LockLost`. The handler must not block the event loop. Its threads must call `check_lease`.
 
-        Raises `Unavailable` if the client's `async with` block has ended, even if a cleanup makes the call.
+        Raises `Unavailable` after the client's `async with` block has ended. This also holds during a cleanup.
         """
         if self._nodes.holders.is_closing:
             raise Unavailable("the client is closing")

@@ -5,7 +5,7 @@ import { signal } from './vendor/signals.js';
 export const route = signal(parse());
 addEventListener('hashchange', () => (route.value = parse()));
 
-/** The addresses that the user has made with a form. A foreign page may have chosen any other address. */
+/** The addresses that the user has submitted with a form. A foreign page may have chosen any other address. */
 export const submitted = signal(new Set());
 
 export const link = (page, parameters = {}) => withQuery(`#/${page}`, parameters);

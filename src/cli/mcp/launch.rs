@@ -17,7 +17,8 @@ use serde_json::json;
 use tokio::process::{Child, Command};
 
 use super::privacy::{check_working_dir, local_client, node_flags};
-use crate::cli::daemon::check_owner;
+use crate::cli::config;
+use crate::cli::daemon::{NO_SOCKET, check_owner};
 use crate::cli::run::SettingArgs;
 use crate::client::{self, Client};
 use crate::node::huge_pages;
@@ -57,11 +58,17 @@ pub(super) async fn connect(api: &ApiArg, output: Output) -> Result<Client, Erro
                 }
             }
             Some(child) => {
-                if child.try_wait().map_err(failed)?.is_some() {
-                    let bytes = std::fs::read(&log).unwrap_or_default();
-                    // The log is shorter than before if the node has rotated it.
-                    let text = String::from_utf8_lossy(bytes.get(log_start..).unwrap_or(&bytes));
-                    let cause = text.rsplit_once("folkmoot: ").map_or("", |(_, cause)| cause.trim());
+                let has_ended = child.try_wait().map_err(failed)?.is_some();
+                let bytes = std::fs::read(&log).unwrap_or_default();
+                // The log is shorter than before if the node has rotated it.
+                let text = String::from_utf8_lossy(bytes.get(log_start..).unwrap_or(&bytes));
+                let cause = match has_ended {
+                    true => Some(text.rsplit_once("folkmoot: ").map_or("", |(_, cause)| cause.trim())),
+                    // Without its socket, the node is of no use to this command.
+                    false => text.lines().find_map(|line| line.find(NO_SOCKET).map(|at| &line[at..])),
+                };
+                if let Some(cause) = cause {
+                    let _ = child.kill().await;
                     return Err(Error::Failed(format!("the node did not start (see {}): {cause}", log.display())));
                 }
             }
@@ -113,7 +120,8 @@ pub(super) async fn stop(output: Output) -> Result<(), Error> {
 }
 
 fn data_dir() -> Result<PathBuf, Error> {
-    let dir = local::own_data_dir()?;
+    let dir = config::data_dir()?;
+    local::check_node_path(&dir, local::named_config()?.as_deref().map(Path::new))?;
     check_owner(&dir)?;
     Ok(dir)
 }
@@ -127,7 +135,7 @@ fn start(dir: &Path) -> io::Result<Option<Child>> {
     let mut command = Command::new(program()?);
     command.args(["mcp", "detach", "--"]).arg(&log);
     // Do not run the node in the project's directory. There, a relative path in the settings could name the file of a
-    // stranger.
+    // stranger. Without `/dev/null`, the node would read `/folkmoot.toml`.
     let file = local::variable("FOLKMOOT_CONFIG").map_or_else(|| "/dev/null".into(), PathBuf::from);
     let settings_dir = local::directory_of(&file).filter(|_| file.is_file());
     command.env("FOLKMOOT_CONFIG", &file).current_dir(settings_dir.unwrap_or_else(|| "/".into()));

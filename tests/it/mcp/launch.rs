@@ -239,6 +239,19 @@ async fn the_settings_of_a_project_cannot_choose_the_node() {
     assert!(String::from_utf8_lossy(&stop.unwrap().stderr).contains("depends on the working directory"));
 }
 
+#[tokio::test]
+async fn a_mistake_in_the_settings_is_named_at_once() {
+    let cluster = Cluster::empty().await;
+    let user = User::new(&cluster, "127.0.0.1:0");
+    let settings = fs::read_to_string(&user.config).unwrap();
+    // With the default directory, the command would stop another node.
+    fs::write(&user.config, settings.replace("data_dir", "data-dir")).unwrap();
+    assert!(user.run(&["mcp", "stop"]).await.failed(2).contains("no setting `data-dir`"));
+    fs::write(&user.config, settings + &format!("socket = '/{}'", "x".repeat(200))).unwrap();
+    assert!(user.run(&["mcp", "export"]).await.failed(1).contains("cannot serve the API on the socket"));
+    assert!(user.run(&["mcp", "stop"]).await.ok().contains("runs no node"));
+}
+
 /// In the project, a relative `join_file` could name the file of a stranger.
 #[tokio::test]
 async fn the_node_runs_in_the_directory_of_its_settings() {

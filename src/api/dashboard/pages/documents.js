@@ -16,7 +16,7 @@ export function Documents({ collection = '', prefix = '', where = '' }) {
       ${Object.keys(siblings).length > 0 && badge('conflict', 'warn')}`,
     Fields: ({ fields }) => code(pairs(fields)),
   };
-  // Do not run the filter of a link. A foreign page could measure its time, and so guess the values of fields.
+  // Do not run the filter of a link. A foreign page could time the filter, and so guess the values of fields.
   const isFromLink = where && !submitted.value.has(link('documents', { collection, prefix, where }));
   const hint = !collection ? 'Choose a collection.' : isFromLink && 'Press Find to run this filter.';
   return html`<div class="tabs">

@@ -131,7 +131,7 @@ impl NodeFacts {
 fn named_client(url: Option<String>, settings: &NodeSettings) -> Probe<Client> {
     match url {
         Some(_) => {
-            // `ApiArg` reads the variable itself, and checks it more strictly than a flag.
+            // Do not pass `FOLKMOOT_API` as a flag. `ApiArg` refuses a relative path only in the variable.
             let url = url.filter(|url| crate::terminal::local::variable("FOLKMOOT_API").as_ref() != Some(url));
             ApiArg { url, ..ApiArg::default() }.client().map_err(|error| error.to_string())
         }
