@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use folkmoot::domain::agents::AgentChange;
 use folkmoot::domain::messages::{Delivery, Message, Position};
-use folkmoot::node::{InboxEvent, Node, Token};
+use folkmoot::node::{InboxEvent, Node, SessionToken};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use serde_json::{Value, json};
@@ -33,10 +33,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
     hall.wait_for(&written_there, PATIENCE).await?;
     field.wait_for(&written_here, PATIENCE).await?;
 
-    let read = |node: &Node| -> Vec<Message> {
-        node.messages().read_task(TASK, &Position::default(), 100).messages().cloned().collect()
+    let read = |node: &Node| {
+        let page = node.messages().read_task(TASK, &Position::default(), 100);
+        page.map(|page| page.messages().cloned().collect::<Vec<_>>())
     };
-    let (here, there) = (read(&hall), read(&field));
+    let (here, there) = (read(&hall)?, read(&field)?);
     for Message { letter, .. } in &here {
         println!("{} -> {}: {}", letter.from, letter.to, letter.body);
     }
@@ -53,7 +54,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// Ada gives the shards to Bob and waits until he has reported all of them.
-async fn lead(node: &Node) -> Result<Token, Box<dyn Error>> {
+async fn lead(node: &Node) -> Result<SessionToken, Box<dyn Error>> {
     let agents = node.agents(TASK);
     agents.join("ada", Some("lead")).await?;
     agents.send(&agents.letter("ada", Some("bob"), json!({ "test": SHARDS }))).await?;
@@ -69,7 +70,7 @@ async fn lead(node: &Node) -> Result<Token, Box<dyn Error>> {
 }
 
 /// Bob tests the shards of one message, and leaves.
-async fn work(node: &Node) -> Result<Token, Box<dyn Error>> {
+async fn work(node: &Node) -> Result<SessionToken, Box<dyn Error>> {
     let agents = node.agents(TASK);
     agents.join("bob", Some("tester")).await?;
     let mut inbox = node.messages().subscribe(agents.inbox("bob"), Position::default())?;

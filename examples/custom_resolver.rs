@@ -31,7 +31,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// at any read. So the result must depend only on `case`: the siblings, the value before them, and the other fields.
 fn sold_on_both_sides(case: &Case<'_>) -> Result<Value, String> {
     let number = |value: &Value| value.as_i64().ok_or_else(|| format!("{value} is not a whole number"));
-    let before = case.base().ok_or("the old stock is unknown")?;
+    let before = case.base().map_err(|reason| reason.to_string())?;
     let before = number(before)?;
     let counts: Vec<i64> = case.values().map(number).collect::<Result<_, _>>()?;
     let sold: i64 = counts.iter().map(|left| before - left).sum();
@@ -71,11 +71,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
     assert_eq!(here.get("apples")?, Some(Shelf { left: 3 }));
     assert_eq!(there.get("apples")?, Some(Shelf { left: 3 }));
 
-    let (conflicts, _) = front.conflicts(&ConflictFilter::default(), 10);
+    let (conflicts, _) = front.conflicts(&ConflictFilter::default(), 10)?;
     let [conflict] = &conflicts[..] else { return Err(format!("one conflict, not {conflicts:?}").into()) };
     let value = conflict.value.as_ref().ok_or("the conflict has no value")?;
     println!("{} has {value} left, after the sales of both sides", conflict.document);
-    assert_eq!(back.conflict(&conflict.id).as_ref(), Some(conflict), "both nodes show the same conflict");
+    assert_eq!(back.conflict(&conflict.id)?.as_ref(), Some(conflict), "both nodes show the same conflict");
 
     // Somebody counts the apples, and resolves the conflict.
     let counted = Resolution::Value(json!(2));
@@ -83,7 +83,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let receipt = resolved.receipt.ok_or("the decision was not written")?;
     back.wait_for(&receipt.token, PATIENCE).await?;
     assert_eq!(there.get("apples")?, Some(Shelf { left: 2 }));
-    assert!(back.conflict(&conflict.id).is_none());
+    assert!(back.conflict(&conflict.id)?.is_none());
     println!("ada counted 2, and both nodes say so");
 
     back.shutdown().await;

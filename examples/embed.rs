@@ -13,7 +13,7 @@ use std::net::TcpListener;
 use std::time::Duration;
 
 use folkmoot::document::Edit;
-use folkmoot::node::{Collection, Node, Token};
+use folkmoot::node::{Collection, Node, SessionToken};
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -46,7 +46,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     // Each write returns a token. With it, another node can wait until it has the write.
     let (board, remote_board) = (hall.collection::<Chore>("chores")?, field.collection::<Chore>("chores")?);
-    let mut written = Token::default();
+    let mut written = SessionToken::default();
     for n in 0..CHORES {
         let chore =
             Chore { title: format!("chore {n}"), state: "pending".into(), attempts: 0, marks: BTreeSet::default() };
@@ -87,8 +87,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// Each agent of `names` does every chore once. Returns a token, so that another node can wait for these writes.
-async fn work(board: &Collection<Chore>, names: &[&str]) -> Result<Token, Box<dyn Error>> {
-    let mut written = Token::default();
+async fn work(board: &Collection<Chore>, names: &[&str]) -> Result<SessionToken, Box<dyn Error>> {
+    let mut written = SessionToken::default();
     for name in names {
         for (id, _) in board.list()? {
             // Concurrent edits are merged, so no increment and no mark is lost.

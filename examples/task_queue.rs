@@ -46,7 +46,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let done = work(&queue, &tasks, &mut outbox).await?;
     println!("oak did {done}");
-    assert_eq!(queue.depth(), [(TaskState::Done, 3)].into());
+    assert_eq!(queue.depth()?, [(TaskState::Done, 3)].into());
 
     // Ash continues. Its message is refused, and so is its report on the task.
     println!("{}", outbox.send(&stuck, "ash").unwrap_err());
@@ -74,7 +74,7 @@ async fn work(queue: &Queue, tasks: &Tasks, outbox: &mut Outbox) -> Result<usize
         let task = tasks.end(&id, token, &ended).await?;
         println!("{} is {} after {} attempts", task.payload, task.state, task.attempt);
         done += usize::from(task.state == TaskState::Done);
-        if queue.depth().keys().all(|state| *state == TaskState::Done) {
+        if queue.depth()?.keys().all(|state| *state == TaskState::Done) {
             break;
         }
     }

@@ -5,12 +5,9 @@
 use super::conflicts::by;
 use super::docs::DURABILITY;
 use super::operation::{Ask, Operations, Outcome};
-use super::owned;
 use super::problem::{Kind, Problem};
-use crate::conflict::advisor::TrainedModel;
 use crate::contract::{Advisor, AdvisorExplanation, AdvisorQuestion, AdvisorTrained, By};
-use crate::engine::schemas::{ADVISOR, ADVISOR_MODEL};
-use crate::node::{AdvisorError, DocumentWrite};
+use crate::node::AdvisorError;
 
 pub(super) fn operations(api: &mut Operations) {
     api.on("GET /v1/advisor", "readAdvisor", read).says(
@@ -46,26 +43,11 @@ async fn train(ask: Ask, body: By) -> Outcome {
 async fn explain(ask: Ask, AdvisorQuestion { conflict }: AdvisorQuestion) -> Outcome<AdvisorExplanation> {
     match ask.node.explain_conflict(&conflict) {
         // Report a missing conflict first, even if the advisor is off.
-        Err(AdvisorError::Off) if ask.node.conflict(&conflict).is_none() => {
+        Err(AdvisorError::Off) if ask.node.conflict(&conflict)?.is_none() => {
             Err(AdvisorError::NoConflict(conflict).into())
         }
         explained => Ok(explained?),
     }
-}
-
-/// Validates a model that a client writes as an ordinary document. An invalid model would reach every node.
-pub(super) fn guard(write: &DocumentWrite) -> Result<(), Problem> {
-    if write.address.collection() != ADVISOR {
-        return Ok(());
-    }
-    let refuse = |what: String| Problem::new(Kind::BadModel, format!("{} {what}", write.address));
-    if write.address.id() != ADVISOR_MODEL {
-        return Err(refuse(format!("is not a model: the only document in `{ADVISOR}` is {ADVISOR}/{ADVISOR_MODEL}")));
-    }
-    let Some(definition) = owned::definition(write, Kind::BadModel, "`folkmoot advisor train`")? else { return Ok(()) };
-    TrainedModel::parse(&definition)
-        .map(drop)
-        .map_err(|error| refuse(format!("does not contain a valid model: {error}")))
 }
 
 impl From<AdvisorError> for Problem {

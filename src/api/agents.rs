@@ -104,7 +104,7 @@ async fn inbox(ask: Ask) -> Outcome<Messages> {
 
 async fn messages(ask: Ask) -> Outcome<Messages> {
     agents(&ask).move_old_messages().await;
-    Ok(shown(&for_caller(&ask.node, &ask.caller).read_task(ask.name(), &since(&ask)?, ask.params.limit())))
+    Ok(shown(&for_caller(&ask.node, &ask.caller).read_task(ask.name(), &since(&ask)?, ask.params.limit())?))
 }
 
 fn shown(page: &Page) -> Messages {

@@ -206,6 +206,7 @@ impl From<AuditError> for Problem {
             AuditError::Node(_) => {
                 return Problem::new(Kind::BadParameter, error.to_string()).with("parameter", "node");
             }
+            AuditError::Broken(_) => Kind::Internal,
             AuditError::NotHeld(_) => Kind::NotFound,
             AuditError::Import(ChainImportError::Import(error)) => refused_for(error),
             AuditError::Import(ChainImportError::Full { .. }) => Kind::BodyTooLarge,

@@ -3,7 +3,7 @@
 use super::docs::{DURABILITY, UPSERT};
 use super::operation::{Ask, Operations, Outcome};
 use super::problem::{Kind, Problem};
-use super::{owned, wire};
+use super::wire;
 use crate::contract::Batch;
 use crate::node::{Receipt, WriteError};
 
@@ -36,7 +36,6 @@ async fn write(ask: Ask) -> Outcome<Receipt> {
     }
     for (index, write) in writes.iter().enumerate() {
         ask.caller.check_document(write.address.as_str()).map_err(|problem| problem.at(index))?;
-        owned::guard(&ask.node, write).map_err(|problem| problem.at(index))?;
     }
     ask.node.write(writes, ask.durability()).await.map_err(|error| match index_of(&error) {
         Some(index) => Problem::from(error).at(index),
@@ -50,6 +49,8 @@ fn index_of(error: &WriteError) -> Option<usize> {
         WriteError::NotFound { index, .. }
         | WriteError::Precondition { index, .. }
         | WriteError::Frozen { index, .. }
+        | WriteError::Reserved { index, .. }
+        | WriteError::Definition { index, .. }
         | WriteError::Runs { index, .. }
         | WriteError::Plan { index, .. }
         | WriteError::Patch { index, .. } => Some(*index),
@@ -58,6 +59,7 @@ fn index_of(error: &WriteError) -> Option<usize> {
         | WriteError::NotDurable(_)
         | WriteError::Busy { .. }
         | WriteError::NotReplicated { .. }
+        | WriteError::Broken(_)
         | WriteError::Decide(_)
         | WriteError::Fenced(_)
         | WriteError::ShuttingDown => None,

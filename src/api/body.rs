@@ -13,7 +13,7 @@ use super::depth::{LINE_DEPTH_MAX, check_depth};
 use super::openapi::Shape;
 use super::problem::{Kind, Problem};
 use crate::crdt::value::LEVELS_MAX;
-use crate::document::number::check_numbers;
+use crate::document::json;
 
 /// The maximum size of a body, unless the body consists of JSON lines.
 pub(super) const BODY_BYTES_MAX: usize = 8 << 20;
@@ -52,13 +52,9 @@ impl Received {
 
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Problem> {
         check_depth(&self.bytes, LEVELS_MAX).map_err(|cause| Problem::new(Kind::BadJson, cause))?;
-        check_numbers(&self.bytes).map_err(|error| {
-            let problem = Problem::new(Kind::BadJson, format!("{error}; nothing was written"));
-            problem.with("line", error.line).with("column", error.column)
-        })?;
-        serde_json::from_slice(&self.bytes).map_err(|error| {
+        json::parse(&self.bytes).map_err(|error| {
             let problem = Problem::new(Kind::BadJson, format!("the body does not fit this operation: {error}"));
-            problem.with("line", error.line()).with("column", error.column())
+            problem.with("line", error.line).with("column", error.column)
         })
     }
 
@@ -79,8 +75,7 @@ impl Received {
             let refuse =
                 |cause: String| Problem::new(Kind::BadJson, format!("line {}: {cause}", at + 1)).with("line", at + 1);
             check_depth(line, LINE_DEPTH_MAX).map_err(refuse)?;
-            check_numbers(line).map_err(|error| refuse(error.to_string()))?;
-            lines.push(serde_json::from_slice(line).map_err(|error| refuse(error.to_string()))?);
+            lines.push(json::parse(line).map_err(|error| refuse(error.to_string()))?);
         }
         Ok(lines)
     }
@@ -123,7 +118,11 @@ pub(super) async fn receive(
         let detail = format!("the body did not arrive within {} s: send it without pauses", BODY_TIME_MAX.as_secs());
         return Err(Problem::new(Kind::BodyTimeout, detail));
     };
-    let (bytes, room) = read?;
+    let (mut bytes, room) = read?;
+    // Some operations look at the bytes, or pass them to a library.
+    if bytes.starts_with(json::BOM.as_bytes()) {
+        bytes.drain(..json::BOM.len());
+    }
     Ok(Received { media, bytes, _room: room })
 }
 

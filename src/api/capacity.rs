@@ -55,7 +55,7 @@ pub(super) fn operations(api: &mut Operations) {
 }
 
 async fn list(ask: Ask) -> Outcome<Capacities> {
-    Ok(ask.node.capacity().list(ask.params.after(), ask.params.limit()).into())
+    Ok(ask.node.capacity().list(ask.params.after(), ask.params.limit())?.into())
 }
 
 async fn read(ask: Ask) -> Outcome<Capacity> {

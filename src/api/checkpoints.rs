@@ -100,6 +100,7 @@ impl From<CheckpointsError> for Problem {
                 Kind::WrongState
             }
             CheckpointsError::Unusable(_) => Kind::CheckpointUnusable,
+            CheckpointsError::Broken(_) => Kind::Internal,
             CheckpointsError::Full(_) => Kind::StorageFull,
             CheckpointsError::Io { .. } | CheckpointsError::ReadOnly(_) | CheckpointsError::NoAnswer(_) => {
                 Kind::Storage

@@ -15,11 +15,13 @@ use super::operation::{Ask, CONSISTENCY, Operations, Outcome, Raw, answer};
 use super::problem::{Kind, OF_QUORUMS, Problem};
 use super::query::{AFTER, LIMIT, Parameter, Takes};
 use super::room::Share;
-use super::{find, openapi, owned, wire};
+use super::{find, openapi, wire};
 use crate::contract::{Coverage, Document, Findings, Indexed, Listing, Op, PATCH_OPS_MAX};
 use crate::document::Address;
 use crate::document::address::{ID_BYTES_MAX, check_collection};
-use crate::node::{Decision, DocumentWrite, Durability, IfMatch, Missing, Read, Receipt, Shown, Token, WriteBody};
+use crate::node::{
+    Decision, DocumentWrite, Durability, IfMatch, Missing, Read, Receipt, SessionToken, Shown, WriteBody,
+};
 
 pub(super) static DURABILITY: Parameter = Parameter {
     name: "durability",
@@ -127,7 +129,7 @@ async fn read(ask: Ask) -> Outcome {
     }
     let lacks_data = ask.node.lacks_data().is_some();
     // Encoding a large document as JSON takes milliseconds, and this request may run on the front thread.
-    ask.node.read_with(&address, |read| answer_read(&ask, &address, read, conditions, lacks_data))
+    ask.node.read_with(&address, |read| answer_read(&ask, &address, read, conditions, lacks_data))?
 }
 
 /// The headers `If-Match` and `If-None-Match`.
@@ -204,7 +206,6 @@ async fn write(ask: Ask, body: WriteBody) -> Outcome<Receipt> {
     let (if_match, create_only) = condition::of_write(&ask.headers)?;
     let missing = if ask.params.flag(&UPSERT) { Missing::Create } else { Missing::Refuse };
     let write = DocumentWrite { address: ask.address()?, body, if_match, create_only, missing };
-    owned::guard(&ask.node, &write)?;
     let token = ask.params.integer(&TOKEN);
     if ask.durability() == Durability::Quorum {
         return decide(&ask, &write, token).await;
@@ -217,7 +218,6 @@ async fn write(ask: Ask, body: WriteBody) -> Outcome<Receipt> {
 
 /// Asks a quorum to decide the changes of a patch.
 async fn decide(ask: &Ask, write: &DocumentWrite, token: Option<u64>) -> Outcome<Receipt> {
-    owned::guard_decision(&write.address)?;
     ask.wait_for_others().await?;
     let decision = Decision { token, ..write.decision()? };
     let decided = ask.node.decide(&write.address, &decision).await?;
@@ -239,7 +239,7 @@ async fn list(ask: Ask) -> Outcome {
     }
     let limit = ask.params.limit();
     let share = ask.api.rooms.answers.take_page(PAGE_BYTES_MAX);
-    let (items, next) = ask.node.list_within(ask.name(), prefix, after, limit, share.len);
+    let (items, next) = ask.node.list_within(ask.name(), prefix, after, limit, share.len)?;
     let after_items = items.iter().map(|(id, _)| id.clone()).collect();
     let findings = Findings { warning, ..Findings::default() };
     Ok(Raw(page(Page { items, after_items, next, coverage: None, findings }, &ask.clock_now(), share)))
@@ -257,7 +257,7 @@ pub(super) struct Page {
 }
 
 /// Fills the page with as many items as fit into `share`. The first item is included even if it does not fit.
-fn page(Page { items, after_items, next, coverage, findings }: Page, clock: &Token, share: Share) -> Response {
+fn page(Page { items, after_items, next, coverage, findings }: Page, clock: &SessionToken, share: Share) -> Response {
     let has_etags = coverage.is_none();
     let mut rest = Listing { items: Vec::new(), next, clock: clock.to_string(), coverage, findings };
     // Leave space for the other members of the answer, and for another id in `next`. Each character of the id may need

@@ -85,6 +85,7 @@ impl From<FindError> for Problem {
                 .with("parameter", part)
                 .with("column", error.column)
                 .with("fields", error.fields),
+            FindError::Broken(broken) => broken.into(),
             FindError::Combination(_) | FindError::OutOfRange { .. } => Self::new(Kind::BadParameter, said),
             FindError::Vector(_) | FindError::Dimensions { .. } => Self::new(Kind::BadVector, said),
             FindError::CursorExpired => Self::new(Kind::CursorExpired, said),

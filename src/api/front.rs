@@ -79,7 +79,11 @@ pub(super) fn run(listeners: Detached, api: Api) -> io::Result<()> {
     let outcome = front.block_on(front.spawn(accept(listeners, Arc::new(dispatch))));
     front.shutdown_background();
     workers.shutdown_background();
-    outcome?
+    match outcome {
+        // The supervisor of this thread must see the panic.
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        outcome => outcome?,
+    }
 }
 
 async fn accept((tcp, unix): Detached, dispatch: Arc<Dispatch>) -> io::Result<()> {

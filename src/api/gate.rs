@@ -23,6 +23,8 @@ use crate::contract::WARNING_HEADER;
 /// An id has at most 512 bytes. Percent-encoding can triple this size. The rest of the limit is for parameters.
 const URL_BYTES_MAX: usize = 8 << 10;
 const HEADERS_BYTES_MAX: usize = 32 << 10;
+const BUG: &str = "the request failed because of a bug in this node. A write may have been applied. Please report it \
+                   with this node's log";
 
 pub(super) async fn gate(api: Arc<Api>, route: Route, request: Request) -> Response {
     let started = Instant::now();
@@ -39,7 +41,11 @@ pub(super) async fn gate(api: Arc<Api>, route: Route, request: Request) -> Respo
         (Ok(()), Some(file)) => Ok(file.answer(request.headers())),
         (Ok(()), None) => match check_site(request.headers(), uri.path()).and_then(|()| Caller::of(&api, &request)) {
             Ok(caller) => match (route.operation(request.method()), caller) {
-                (Some(operation), caller) => without_panic(operation.serve(api.clone(), caller, request)).await,
+                (Some(operation), caller) => {
+                    let outcome = without_panic(operation.serve(api.clone(), caller, request)).await;
+                    // The handler may have read the state that a panic left behind.
+                    api.node.supervisor().check().map_err(|_| Problem::new(Kind::Internal, BUG)).and(outcome)
+                }
                 (None, Caller::Anonymous(reason)) => Err(needs_token(reason)),
                 (None, _) => Ok(route.refuse(request.method(), instance)),
             },
@@ -68,15 +74,16 @@ fn admit(api: &Api, request: &Request) -> Result<(), Problem> {
         let detail = format!("the headers are larger than {HEADERS_BYTES_MAX} bytes: send fewer");
         return Err(Problem::new(Kind::HeadersTooLarge, detail));
     }
-    api.hosts.check(request)
+    api.hosts.check(request)?;
+    // The caller is not known yet, and the cause can quote data.
+    let detail = "this node has stopped because of a bug, and its log says why: ask another node";
+    api.node.supervisor().check().map_err(|_| Problem::new(Kind::NotReady, detail))
 }
 
 fn without_panic(handler: impl Future<Output = Outcome<Response>>) -> impl Future<Output = Outcome<Response>> {
     AssertUnwindSafe(handler).catch_unwind().unwrap_or_else(|_| {
         tracing::error!("a handler panicked; this is a bug");
-        let detail = "the request failed because of a bug in this node. A write may have been applied. Please report \
-                      it with this node's log";
-        Err(Problem::new(Kind::Internal, detail))
+        Err(Problem::new(Kind::Internal, BUG))
     })
 }
 

@@ -6,12 +6,10 @@ use super::body::{JSON, JSON_LINES, Received};
 use super::docs::DURABILITY;
 use super::openapi::{self, TEXT};
 use super::operation::{Ask, Operations, Outcome, answer};
-use super::owned;
 use super::problem::{Kind, Problem};
 use crate::contract::{Exported, Import, Imported, KeptFields, RefusedDocument, WRITES_MAX};
 use crate::document::Address;
-use crate::domain::{cache, capacity};
-use crate::node::{DocumentWrite, Durability, ImportError, Missing, WriteBody};
+use crate::node::{Durability, ImportError};
 
 /// The maximum number of documents that wait for a quorum at the same time.
 const AT_ONCE: usize = 128;
@@ -85,14 +83,7 @@ async fn import(ask: Ask) -> Outcome {
 }
 
 async fn restore(ask: &Ask, Exported { collection, id, fields, .. }: Exported) -> Result<Vec<String>, Problem> {
-    let node = &ask.node;
-    let address = Address::new(&collection, &id)?;
-    let body = WriteBody::Put(fields.clone());
-    let write = DocumentWrite { address, body, if_match: None, create_only: false, missing: Missing::Create };
-    if collection != capacity::COLLECTION && !cache::is_copy(write.address.as_str()) {
-        owned::guard(node, &write)?;
-    }
-    Ok(node.import(&write.address, fields).await?)
+    Ok(ask.node.import(&Address::new(&collection, &id)?, fields).await?)
 }
 
 impl From<ImportError> for Problem {

@@ -3,14 +3,13 @@
 use std::time::{Duration, Instant};
 
 use super::operation::{Ask, Operations, Outcome};
-use super::owned;
 use super::permission::document_of_lock;
 use super::problem::{Kind, OF_QUORUMS, Problem};
 use super::query::{AFTER, LIMIT};
 use crate::contract::{self, LockGrant, LockReleased, LockRequest, Locks, Token, Voters, VotersVersion};
 use crate::engine::consensus::AskError;
 use crate::engine::consensus::lock::RequestId;
-use crate::node::{Grant, Lock, LockError};
+use crate::node::{Grant, LockError};
 
 pub(super) const HELD_ADVICE: &str = "to wait for it, use `--wait` (`wait_ms`). To tell holders apart, use `--holder`";
 
@@ -51,14 +50,9 @@ pub(super) fn operations(api: &mut Operations) {
         .problems(&[Kind::NotLost]);
 }
 
-fn lock(ask: &Ask) -> Result<Lock, Problem> {
-    owned::guard_lock(ask.name())?;
-    Ok(ask.node.lock(ask.name()))
-}
-
 async fn acquire(ask: Ask, LockRequest { holder, lease_ms, wait_ms, request }: LockRequest) -> Outcome<LockGrant> {
     let (lease, wait) = (Duration::from_millis(lease_ms), ask.wait(wait_ms).await?);
-    let lock = lock(&ask)?;
+    let lock = ask.node.lock(ask.name());
     let grant = match &request {
         None => lock.acquire(&holder, lease, wait).await?,
         Some(text) => lock.acquire_for_client(request_id(text)?, &holder, lease, wait, || ask.client_left()).await?,
@@ -87,11 +81,11 @@ pub(super) fn left_ms(expires: Instant) -> u64 {
 }
 
 async fn renew(ask: Ask, Token { token }: Token) -> Outcome<LockGrant> {
-    Ok(granted(lock(&ask)?.renew(token).await?))
+    Ok(granted(ask.node.lock(ask.name()).renew(token).await?))
 }
 
 async fn release(ask: Ask, Token { token }: Token) -> Outcome<LockReleased> {
-    lock(&ask)?.release(token).await?;
+    ask.node.lock(ask.name()).release(token).await?;
     Ok(LockReleased { released: true, name: ask.name().to_owned() })
 }
 
@@ -124,6 +118,7 @@ impl From<LockError> for Problem {
                 Self::new(Kind::Held, format!("{said}; {HELD_ADVICE}")).with("holder", holder).with("token", token)
             }
             LockError::NotHolder { now, .. } => Self::new(Kind::NotHolder, said).with("token", now),
+            LockError::Reserved(_) => Self::new(Kind::DoesNotFit, said),
             LockError::Full => Self::new(Kind::Busy, said),
             LockError::Invalid(_) => Self::new(Kind::BadParameter, said),
             LockError::Ask(error) => error.into(),
@@ -136,7 +131,8 @@ impl From<AskError> for Problem {
         let kind = match error {
             AskError::NoQuorum { .. } | AskError::LostVote | AskError::NoVoters => Kind::NoQuorum,
             AskError::Unknown => Kind::Undecided,
-            AskError::Busy => Kind::Busy,
+            AskError::Busy | AskError::Full => Kind::Busy,
+            AskError::Broken => Kind::Internal,
             AskError::Unreadable => Kind::TooNew,
             AskError::Behind => Kind::Behind,
         };

@@ -142,6 +142,9 @@ fn responses(operation: &Operation, generator: &mut SchemaGenerator) -> Value {
     let clock = json!({ "Folkmoot-Clock": {
         "description": "The session's clock after this answer. Send it with the next request.",
         "schema": { "type": "string" },
+    }, "Folkmoot-Clock-Dropped": {
+        "description": "Present if the clock was full, and has dropped the oldest reads, or also own writes.",
+        "schema": { "type": "string", "enum": crate::node::Dropped::ALL.map(|dropped| dropped.name()) },
     } });
     let (media, shape) = operation.gives;
     let mut good_headers = clock.clone();

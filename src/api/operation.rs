@@ -28,12 +28,15 @@ use super::room::{RequestLimits, RequestPermit, Share, is_small_write};
 use super::serve::Api;
 use super::wire;
 use crate::contract;
+use crate::contract::Role;
 use crate::document::Address;
-use crate::node::{Durability, Node, Receipt, Token};
+use crate::node::{Durability, Node, Receipt, SessionToken};
 use crate::ordered::OrderedSet;
 
 /// The header with the clock of a session, in requests and answers.
 pub(super) const CLOCK: HeaderName = HeaderName::from_static("folkmoot-clock");
+/// Says what the clock of an answer no longer covers.
+const CLOCK_DROPPED: HeaderName = HeaderName::from_static("folkmoot-clock-dropped");
 const CLOCK_BYTES_MAX: usize = 8 << 10;
 /// The receipt of a write fits into this size.
 const USUAL_ANSWER_BYTES: usize = 256;
@@ -296,7 +299,7 @@ pub(super) struct Asked {
     pub params: Params,
     pub headers: HeaderMap,
     /// The clock that the client sent with this request.
-    pub clock: Token,
+    pub clock: SessionToken,
     /// The body, if the operation takes one.
     body: Option<Received>,
     pub turn: RequestPermit,
@@ -381,12 +384,19 @@ impl Asked {
 
     /// Returns the session's clock, advanced to cover all writes that this node has. Covering only the returned
     /// documents is not enough, because an answer also shows which documents do not exist.
-    pub fn clock_now(&self) -> Token {
-        self.clock_with(&self.node.token())
+    pub fn clock_now(&self) -> SessionToken {
+        let mut seen = self.node.token();
+        // An action, such as the claim of a task, has no receipt that names its writes.
+        if self.operation.method != Method::GET
+            && !matches!(self.operation.permission, Permission::Needs(Role::Read, _))
+        {
+            seen.merge(&self.node.written_token());
+        }
+        self.clock_with(&seen)
     }
 
     /// Returns the session's clock, advanced to cover `seen`.
-    pub fn clock_with(&self, seen: &Token) -> Token {
+    pub fn clock_with(&self, seen: &SessionToken) -> SessionToken {
         let mut clock = self.clock.clone();
         clock.merge(seen);
         self.node.compact(&mut clock);
@@ -511,7 +521,7 @@ fn check_replicas(node: &Node, durability: Option<Durability>) -> Result<(), Pro
 }
 
 /// A JSON answer that moves the session's clock to `clock`.
-pub(super) fn answer(clock: &Token, body: &impl Serialize) -> Raw {
+pub(super) fn answer(clock: &SessionToken, body: &impl Serialize) -> Raw {
     let mut text = Vec::with_capacity(USUAL_ANSWER_BYTES);
     if serde_json::to_writer(&mut text, body).is_err() {
         text.clear();
@@ -522,20 +532,23 @@ pub(super) fn answer(clock: &Token, body: &impl Serialize) -> Raw {
 }
 
 /// Adds the session's clock to an answer, unless the answer has one.
-pub(super) fn with_clock(mut response: Response, clock: &Token) -> Response {
+pub(super) fn with_clock(mut response: Response, clock: &SessionToken) -> Response {
     if !response.headers().contains_key(&CLOCK) {
         // A token is printable ASCII by construction.
         if let Ok(value) = HeaderValue::from_str(&clock.to_string()) {
             response.headers_mut().insert(CLOCK, value);
+        }
+        if let Some(dropped) = clock.dropped() {
+            response.headers_mut().insert(CLOCK_DROPPED, HeaderValue::from_static(dropped.name()));
         }
     }
     response
 }
 
 /// Reads the clock of the session. Without the header, the session has seen nothing.
-pub(super) fn clock_of(headers: &HeaderMap) -> Result<Token, Problem> {
+pub(super) fn clock_of(headers: &HeaderMap) -> Result<SessionToken, Problem> {
     let mut values = headers.get_all(&CLOCK).iter();
-    let Some(value) = values.next() else { return Ok(Token::default()) };
+    let Some(value) = values.next() else { return Ok(SessionToken::default()) };
     let refuse = |what: &str| {
         Problem::new(Kind::BadClock, format!("{what}: send the Folkmoot-Clock of the last answer unchanged"))
     };
@@ -547,7 +560,7 @@ pub(super) fn clock_of(headers: &HeaderMap) -> Result<Token, Problem> {
     }
     let text = value.to_str().map_err(|_| refuse("the clock has bytes that are not ASCII"))?;
     // An empty header counts as no header.
-    if text.is_empty() { Ok(Token::default()) } else { Ok(text.parse()?) }
+    if text.is_empty() { Ok(SessionToken::default()) } else { Ok(text.parse()?) }
 }
 
 /// Extracts and decodes the path parameters. The router has already checked that `path` matches `template`.

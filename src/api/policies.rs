@@ -5,17 +5,16 @@
 use serde_json::json;
 
 use super::body::{JSON, Received};
+use super::definition;
 use super::docs::DURABILITY;
 use super::operation::{Ask, Operations, Outcome, answer};
-use super::owned;
 use super::problem::{Kind, Problem};
 use super::query::{AFTER, LIMIT};
 use crate::conflict::Policy;
-use crate::conflict::policies::ENFORCED_MAX;
 use crate::contract::{NamedPolicy, Policies, PolicyPreview, PolicyTest, PolicyTested};
 use crate::document::{Address, SchemaError};
 use crate::engine::schemas::POLICIES;
-use crate::node::{DocumentWrite, Node, Receipt};
+use crate::node::Receipt;
 
 /// The maximum number of policies in one list.
 const LIST_MAX: usize = 1_000;
@@ -63,8 +62,7 @@ async fn read(ask: Ask) -> Outcome<NamedPolicy> {
 async fn put(ask: Ask) -> Outcome<Receipt> {
     let address = Address::new(POLICIES, ask.name())?;
     let policy = parse(ask.received()?)?;
-    fits(&ask.node, ask.name(), &policy)?;
-    owned::define(&ask, address, json!(policy)).await
+    definition::define(&ask, address, json!(policy)).await
 }
 
 fn parse(received: &Received) -> Result<Policy, Problem> {
@@ -76,31 +74,7 @@ fn parse(received: &Received) -> Result<Policy, Problem> {
 }
 
 fn refused(error: &SchemaError) -> Problem {
-    owned::not_valid(Kind::BadPolicy, "policy", error)
-}
-
-/// Limits the number of rules, because a node may have to check all of them for each conflict.
-fn fits(node: &Node, name: &str, policy: &Policy) -> Result<(), Problem> {
-    let (rules, beside) = (policy.rules.len(), node.rules_beside(name));
-    if rules + beside <= ENFORCED_MAX {
-        return Ok(());
-    }
-    let detail = format!(
-        "{rules} rules are too many: the other policies have {beside}, and all policies together can have \
-         {ENFORCED_MAX}. Combine rules, or remove a policy"
-    );
-    Err(Problem::new(Kind::BadPolicy, detail))
-}
-
-/// Checks a policy that a client writes as an ordinary document. An invalid policy would affect every node.
-pub(super) fn guard(node: &Node, write: &DocumentWrite) -> Result<(), Problem> {
-    if write.address.collection() != POLICIES {
-        return Ok(());
-    }
-    let instead = format!("`folkmoot policy put {}`", write.address.id());
-    let Some(definition) = owned::definition(write, Kind::DoesNotFit, &instead)? else { return Ok(()) };
-    let policy = Policy::parse(&definition).map_err(|error| refused(&error))?;
-    fits(node, write.address.id(), &policy)
+    definition::not_valid(Kind::BadPolicy, "policy", error)
 }
 
 async fn test(ask: Ask, PolicyTest { policy, cases }: PolicyTest) -> Outcome {

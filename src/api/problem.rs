@@ -6,8 +6,10 @@ use serde_json::{Map, Value, json};
 
 use super::operation::with_clock;
 use crate::document::{AddressError, PlanError};
+use crate::domain::write::{Broken, DefinitionError};
+use crate::engine::schemas::{ADVISOR, POLICIES};
 use crate::node::{
-    Behind, DecideError, LeaveError, ParsePositionError, ParseTokenError, Token, WatchError, WriteError,
+    Behind, DecideError, LeaveError, ParsePositionError, ParseTokenError, SessionToken, WatchError, WriteError,
 };
 use crate::telemetry::redact;
 
@@ -165,7 +167,7 @@ pub struct Problem {
     kind: Kind,
     detail: String,
     members: Map<String, Value>,
-    seen: Option<Token>,
+    seen: Option<SessionToken>,
 }
 
 impl Problem {
@@ -202,7 +204,7 @@ impl Problem {
     /// Sets the session clock that the response carries. An error can reveal state too: for example, it can show that a
     /// document is missing.
     #[must_use]
-    pub fn seen(mut self, clock: Token) -> Self {
+    pub fn seen(mut self, clock: SessionToken) -> Self {
         self.seen = Some(clock);
         self
     }
@@ -290,6 +292,7 @@ impl From<WatchError> for Problem {
                 Self::new(Kind::PositionExpired, format!("{error}. {advice}"))
             }
             WatchError::NoCollection => Self::new(Kind::BadParameter, error.to_string()).with("parameter", "prefix"),
+            WatchError::Broken(_) => Self::new(Kind::NotReady, error.to_string()),
             WatchError::TooLarge => Self::new(Kind::Busy, error.to_string()),
         }
     }
@@ -334,6 +337,9 @@ impl From<WriteError> for Problem {
                 true => advised(Kind::StorageFull, &format!("free some space. {REPEAT}")),
                 false => advised(Kind::Storage, &format!("see this node's log. {REPEAT}")),
             },
+            WriteError::Reserved { .. } => Self::new(Kind::DoesNotFit, said),
+            WriteError::Definition { address, error, .. } => of_definition(address.collection(), &error, said),
+            WriteError::Broken(broken) => broken.into(),
             WriteError::Busy { .. } => advised(Kind::Busy, "try again"),
             WriteError::Decide(error) => error.into(),
             WriteError::NotReplicated { wanted, reached } => {
@@ -345,6 +351,25 @@ impl From<WriteError> for Problem {
             WriteError::Fenced(_) => advised(Kind::Fenced, "send writes to another node"),
             WriteError::ShuttingDown => advised(Kind::ShuttingDown, "ask another node"),
         }
+    }
+}
+
+fn of_definition(collection: &str, error: &DefinitionError, said: String) -> Problem {
+    let kind = match (collection, error) {
+        (ADVISOR, _) => Kind::BadModel,
+        (_, DefinitionError::Form(_)) => Kind::DoesNotFit,
+        (POLICIES, _) => Kind::BadPolicy,
+        _ => Kind::BadSchema,
+    };
+    match error {
+        DefinitionError::Invalid(at) => Problem::new(kind, said).with("line", at.line).with("column", at.column),
+        _ => Problem::new(kind, said),
+    }
+}
+
+impl From<Broken> for Problem {
+    fn from(broken: Broken) -> Self {
+        Self::new(Kind::Internal, broken.to_string())
     }
 }
 
@@ -365,6 +390,7 @@ impl From<DecideError> for Problem {
             DecideError::NotHolder { now, .. } => Self::new(Kind::NotHolder, said).with("token", now),
             DecideError::TooLarge(_) => Self::new(Kind::BodyTooLarge, said),
             DecideError::Invalid(_) => Self::new(Kind::BadParameter, said),
+            DecideError::Reserved(_) => Self::new(Kind::DoesNotFit, said),
             DecideError::Ask(error) => error.into(),
             DecideError::ShuttingDown => Self::new(Kind::ShuttingDown, format!("{said}; ask another node")),
         }
@@ -393,6 +419,7 @@ impl From<LeaveError> for Problem {
         let kind = match error {
             LeaveError::ShuttingDown => Kind::ShuttingDown,
             LeaveError::Storage { .. } | LeaveError::NotDurable(_) => Kind::Storage,
+            LeaveError::Broken(_) => Kind::Internal,
             LeaveError::Fenced(_) => Kind::Fenced,
             LeaveError::MembersDown(_) | LeaveError::StillNeeded | LeaveError::CutOff | LeaveError::Unconfirmed => {
                 Kind::NoQuorum

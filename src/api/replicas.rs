@@ -48,7 +48,7 @@ pub(super) fn operations(api: &mut Operations) {
 }
 
 async fn list(ask: Ask) -> Outcome<Replicas> {
-    Ok(ask.node.replicas().list(ask.params.text(&OF), ask.params.after(), ask.params.limit()).into())
+    Ok(ask.node.replicas().list(ask.params.text(&OF), ask.params.after(), ask.params.limit())?.into())
 }
 
 async fn read(ask: Ask) -> Outcome<Replica> {

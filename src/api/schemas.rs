@@ -5,17 +5,16 @@
 use crate::ordered::OrderedSet;
 
 use super::body::{JSON, Received};
+use super::definition;
 use super::docs::DURABILITY;
 use super::operation::{Ask, Operations, Outcome, answer};
-use super::owned;
 use super::problem::{Kind, Problem};
 use crate::contract::{CollectionSchema, CollectionSchemas, SchemaDefinition};
 use crate::document::address::check_collection;
 use crate::document::builtin::builtins;
 use crate::document::{Address, Schema, SchemaError};
-use crate::engine::conflicts::SYSTEM;
-use crate::engine::schemas::{COLLECTION, DEFINITION, Origin};
-use crate::node::{DocumentWrite, Receipt, schemas};
+use crate::engine::schemas::{COLLECTION, Origin};
+use crate::node::{Receipt, schemas};
 
 /// The maximum number of declared schemas in one list.
 const LIST_MAX: usize = 1_000;
@@ -43,7 +42,7 @@ pub(super) fn operations(api: &mut Operations) {
 }
 
 async fn list(ask: Ask) -> Outcome {
-    let (declared, _) = ask.node.list(COLLECTION, "", None, LIST_MAX);
+    let (declared, _) = ask.node.list(COLLECTION, "", None, LIST_MAX)?;
     let clock = ask.clock_now();
     let declared = declared.iter().map(|(id, _)| id.as_str());
     let collections: OrderedSet<&str> = declared.chain(builtins().keys().map(String::as_str)).collect();
@@ -53,7 +52,7 @@ async fn list(ask: Ask) -> Outcome {
 
 async fn read(ask: Ask) -> Outcome {
     check_collection(ask.name())?;
-    let seen = ask.node.read(&Address::new(COLLECTION, ask.name())?).token;
+    let seen = ask.node.read(&Address::new(COLLECTION, ask.name())?)?.token;
     let clock = ask.clock_with(&seen);
     let schema = CollectionSchema { clock: Some(clock.to_string()), ..described(&ask, ask.name()) };
     Ok(answer(&clock, &schema))
@@ -73,7 +72,7 @@ fn described(ask: &Ask, collection: &str) -> CollectionSchema {
 async fn put(ask: Ask) -> Outcome<Receipt> {
     check_collection(ask.name())?;
     let schema = parse(ask.name(), ask.received()?)?;
-    owned::define(&ask, Address::new(COLLECTION, ask.name())?, schema.to_json()).await
+    definition::define(&ask, Address::new(COLLECTION, ask.name())?, schema.to_json()).await
 }
 
 /// Returns status 400 if the body is not valid JSON or TOML. Returns status 422 if the body parses but is not a valid
@@ -92,39 +91,12 @@ fn parse(collection: &str, received: &Received) -> Result<Schema, Problem> {
         Schema::parse(text)
     };
     let schema = schema.map_err(|error| refused(&error))?;
-    check(collection, &schema, text)?;
+    schemas::check(collection, &schema, text).map_err(|error| refused(&error))?;
     Ok(schema)
 }
 
-fn check(collection: &str, schema: &Schema, text: &str) -> Result<(), Problem> {
-    schemas::check(collection, schema, text).map_err(|error| refused(&error))
-}
-
 fn refused(error: &SchemaError) -> Problem {
-    owned::not_valid(Kind::BadSchema, "schema", error)
-}
-
-/// Checks a schema that a client writes as an ordinary document. Also refuses writes to member documents.
-pub(super) fn guard(write: &DocumentWrite) -> Result<(), Problem> {
-    let address = &write.address;
-    let refuse = |what: String| Problem::new(Kind::DoesNotFit, what);
-    if address.collection() == crate::engine::members::member::COLLECTION {
-        return Err(refuse(format!(
-            "{address} can only be changed by its own node. `folkmoot leave` on that node removes it from the cluster"
-        )));
-    }
-    if address.collection() != COLLECTION {
-        return Ok(());
-    }
-    if check_collection(address.id()).is_err() || SYSTEM.contains(&address.id()) {
-        return Err(refuse(format!(
-            "{address} cannot be a schema: its id must be the name of a collection whose types are not fixed"
-        )));
-    }
-    let instead = format!("`folkmoot put {address} '{{\"{DEFINITION}\": …}}'`");
-    let Some(text) = owned::definition(write, Kind::DoesNotFit, &instead)? else { return Ok(()) };
-    let schema = Schema::from_json(&text).map_err(|error| refused(&error))?;
-    check(address.id(), &schema, &text)
+    definition::not_valid(Kind::BadSchema, "schema", error)
 }
 
 #[cfg(test)]

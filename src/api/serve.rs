@@ -15,6 +15,7 @@ use super::socket::Sockets;
 use super::tls::{CertificateFiles, Tls};
 use super::urls::ApiName;
 use crate::node::Node;
+use crate::node::supervisor::Ends;
 use crate::telemetry::Metrics;
 
 /// The settings of an API server.
@@ -113,7 +114,7 @@ pub(super) async fn serve_within(
     let api = Api::new(node, tcp.local_addr()?, options, rooms, stopping);
     let listeners = (tcp.into_std()?, unix.map(UnixListener::into_std).transpose()?);
     let (end, mut ended) = oneshot::channel();
-    std::thread::Builder::new().name("api".to_owned()).spawn(move || {
+    api.node.supervisor().clone().spawn_thread("api", Ends::WhenDone, move || {
         let _ = end.send(front::run(listeners, api));
     })?;
     let lost = |_| Err(io::Error::other("the API's thread panicked: this is a bug"));

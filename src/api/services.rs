@@ -33,7 +33,7 @@ pub(super) fn operations(api: &mut Operations) {
 }
 
 async fn list(ask: Ask) -> Outcome<Services> {
-    Ok(ask.node.services().list(ask.params.after(), ask.params.limit()).into())
+    Ok(ask.node.services().list(ask.params.after(), ask.params.limit())?.into())
 }
 
 async fn read(ask: Ask) -> Outcome<ServiceStatus> {

@@ -109,7 +109,7 @@ pub(super) fn operations(api: &mut Operations) {
 async fn list(ask: Ask) -> Outcome<Tasks> {
     let state = ask.params.text(&STATE).and_then(|name| name.parse().ok());
     let queue = ask.params.text(&QUEUE);
-    Ok(ask.node.tasks().list(queue, state, ask.params.after(), ask.params.limit()).into())
+    Ok(ask.node.tasks().list(queue, state, ask.params.after(), ask.params.limit())?.into())
 }
 
 async fn read(ask: Ask) -> Outcome<Task> {
@@ -191,12 +191,12 @@ fn counted(queue: &str, depth: &Depth) -> Queue {
 }
 
 async fn queues(ask: Ask) -> Outcome<Queues> {
-    let items = ask.node.queues().iter().map(|(queue, depth)| counted(queue, depth)).collect();
+    let items = ask.node.queues()?.iter().map(|(queue, depth)| counted(queue, depth)).collect();
     Ok(Queues { items, stale: !ask.node.voters().quorum })
 }
 
 async fn queue(ask: Ask) -> Outcome<Queue> {
-    Ok(counted(ask.name(), &ask.node.queue(ask.name()).depth()))
+    Ok(counted(ask.name(), &ask.node.queue(ask.name()).depth()?))
 }
 
 async fn push(ask: Ask, spec: TaskSpec) -> Outcome {

@@ -36,7 +36,7 @@ async fn create(ask: Ask, request: NewToken) -> Outcome<CreatedToken> {
 
 async fn list(ask: Ask) -> Outcome<Page<AccessToken>> {
     check_has_data(&ask)?;
-    Ok(ask.node.access_tokens().list(ask.params.after(), ask.params.limit()).into())
+    Ok(ask.node.access_tokens().list(ask.params.after(), ask.params.limit())?.into())
 }
 
 async fn revoke(ask: Ask) -> Outcome<RevokedTokens> {

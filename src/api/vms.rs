@@ -60,7 +60,7 @@ pub(super) fn operations(api: &mut Operations) {
 }
 
 async fn list(ask: Ask) -> Outcome<Vms> {
-    Ok(ask.node.vms().list(ask.params.after(), ask.params.limit()).into())
+    Ok(ask.node.vms().list(ask.params.after(), ask.params.limit())?.into())
 }
 
 async fn read(ask: Ask) -> Outcome<Vm> {

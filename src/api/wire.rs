@@ -7,7 +7,7 @@ use super::condition::of_batch;
 pub(super) use crate::contract::Indexed;
 use crate::contract::{self, Document, Splice, Verb};
 use crate::document::{Address, Edit};
-use crate::node::{DocumentWrite, IfMatch, Missing, Receipt, Shown, Token, WriteBody};
+use crate::node::{DocumentWrite, IfMatch, Missing, Receipt, SessionToken, Shown, WriteBody};
 
 /// Serializes an answer as JSON, without copying its values first. Serialization never fails for the API's types.
 pub(super) fn text(answer: &impl Serialize) -> String {
@@ -29,7 +29,7 @@ pub(super) fn document(id: &str, shown: Shown) -> Document {
     }
 }
 
-pub(super) fn receipt(receipt: Receipt, clock: &Token) -> contract::Receipt {
+pub(super) fn receipt(receipt: Receipt, clock: &SessionToken) -> contract::Receipt {
     let Receipt { dot, durability, version, replayed, .. } = receipt;
     contract::Receipt { dot, clock: clock.to_string(), durability, version, replayed }
 }

@@ -92,7 +92,7 @@ async fn list(ask: Ask) -> Outcome<Workers> {
         active: ask.params.flag(&ACTIVE),
         labels: ask.params.text(&LABELS).unwrap_or_default().parse().map_err(WorkersError::Worker)?,
     };
-    Ok(ask.node.workers().list(&filter, ask.params.after(), ask.params.limit()).into())
+    Ok(ask.node.workers().list(&filter, ask.params.after(), ask.params.limit())?.into())
 }
 
 async fn read(ask: Ask) -> Outcome<Worker> {
@@ -121,7 +121,7 @@ async fn publish(ask: Ask, PublishedMetrics { metrics }: PublishedMetrics) -> Ou
 
 async fn metrics(ask: Ask) -> Outcome<WorkerMetrics> {
     let labels = ask.params.text(&LABELS).unwrap_or_default().parse().map_err(WorkersError::Worker)?;
-    let mut metrics = ask.node.workers().metrics(&labels);
+    let mut metrics = ask.node.workers().metrics(&labels)?;
     metrics.retain(|name, _| ask.params.text(&NAME).is_none_or(|wanted| wanted == name.as_str()));
     Ok(WorkerMetrics { metrics })
 }

@@ -174,7 +174,10 @@ async fn list(client: &Client, mut filter: ConflictFilter, check: bool, output: 
         let resolver = item.resolver.as_deref().unwrap_or_default();
         let by = item.policy.as_ref().map_or_else(|| resolver.to_owned(), |policy| format!("{resolver} ({policy})"));
         let value = item.value.as_ref().filter(|value| !value.is_null()).map(Value::to_string);
-        let value = value.or_else(|| item.cause.clone()).unwrap_or_default();
+        let value = match (value, &item.cause) {
+            (Some(value), Some(cause)) => format!("{value} ({cause})"),
+            (value, cause) => value.or_else(|| cause.clone()).unwrap_or_default(),
+        };
         let Conflict { id, status, severity, class, document, .. } = &item;
         output.row(&mut table, &item, [id.as_str(), status, severity, class, document, place(&item), &value, &by])
     };

@@ -38,8 +38,8 @@ pub struct Orders {
     pub settings: Option<NodeSettings>,
 }
 
-/// Runs a node until it gets a stop command, leaves its cluster, or is refused as a member. Calls `ready` when the API
-/// accepts requests. `restore` has the files of a checkpoint, if the node starts from one.
+/// Runs a node until it gets a stop command, leaves its cluster, is refused as a member, or breaks. Calls `ready` when
+/// the API accepts requests. `restore` has the files of a checkpoint, if the node starts from one.
 pub async fn run(
     Config { settings, given }: Config,
     encryption_key: Option<[u8; 32]>,
@@ -86,9 +86,10 @@ pub async fn run(
     }
     let (socket_file, unix) = bind_socket(&settings).unzip();
     let (close_api, api_closed) = tokio::sync::oneshot::channel::<()>();
-    let serving = tokio::spawn(api::serve(node.clone(), api::Listeners { tcp: listener, unix }, options, async {
+    let serve = api::serve(node.clone(), api::Listeners { tcp: listener, unix }, options, async {
         let _ = api_closed.await;
-    }));
+    });
+    let mut serving = tokio::spawn(serve);
     ready(
         &Ready {
             node: node.id().to_string(),
@@ -113,14 +114,22 @@ pub async fn run(
             }
             () = node.stopping() => break Ok(()),
             error = node.refused() => break Err(error),
+            ended = &mut serving => {
+                let error = ended.unwrap_or_else(|panic| Err(panic.into())).err();
+                let cause = error.map(|error| format!(": {error}")).unwrap_or_default();
+                break Err(RunError::Failed(format!("the API has stopped{cause}. Restart the node")));
+            }
         }
     };
     reporter.stop();
     // Remove the file while this node still holds the lock of the data directory.
     drop(socket_file);
     let _ = close_api.send(());
-    let _ = tokio::time::timeout(Duration::from_secs(2), serving).await;
+    if !serving.is_finished() {
+        let _ = tokio::time::timeout(Duration::from_secs(2), serving).await;
+    }
     node.shutdown().await;
+    node.supervisor().check()?;
     outcome
 }
 

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use crate::document::address::{AddressError, check_collection};
-use crate::document::number::check_numbers;
+use crate::document::json;
 use crate::query::type_of;
 use crate::terminal::exit::Error;
 
@@ -19,9 +19,12 @@ const BODY_BYTES_MAX: u64 = 8 << 20;
 /// strings. There is one exception: text that starts with `{`, `[{`, `[[` or `["` must be valid JSON. This rule catches
 /// typing errors, and `[1/3] done` is still a string.
 pub fn value(text: &str) -> Result<Value, Error> {
+    let text = json::without_bom(text);
     let meant_json = ["{", "[{", "[[", "[\""].iter().any(|start| text.starts_with(start));
-    match serde_json::from_str(text) {
-        Ok(value) => exact(text).map(|()| value),
+    match json::parse(text) {
+        Ok(value) => Ok(value),
+        // The syntax is right, so a number was refused.
+        Err(error) if serde_json::from_str::<Value>(text).is_ok() => Err(Error::Usage(error.to_string())),
         Err(error) if meant_json => {
             let advice = "To pass it as a string, write it as a JSON string";
             Err(Error::Usage(format!("`{text}` is not valid JSON: {error}. {advice}")))
@@ -36,19 +39,13 @@ pub fn collection(name: &str) -> Result<String, AddressError> {
     check_collection(name).map(|()| name.to_owned())
 }
 
-/// Refuses numbers that JSON parsing would round.
-fn exact(text: &str) -> Result<(), Error> {
-    check_numbers(text.as_bytes()).map_err(|error| Error::Usage(error.to_string()))
-}
-
 /// Parses an argument as a JSON body. If the argument is `-`, the body is read from stdin.
 pub fn body(argument: &str) -> Result<Value, Error> {
     let (text, place) = match argument {
         "-" => (Cow::Owned(stdin()?), "stdin"),
         text => (Cow::Borrowed(text), "the body"),
     };
-    exact(&text)?;
-    serde_json::from_str(&text).map_err(|error| Error::Usage(format!("{place} is not valid JSON: {error}")))
+    json::parse(&*text).map_err(|error| Error::Usage(format!("{place} is not valid JSON: {error}")))
 }
 
 /// Parses a body that must be an object of fields.
@@ -67,7 +64,8 @@ fn in_form<T: DeserializeOwned>(body: Value, form: &str) -> Result<T, Error> {
 }
 
 pub fn file(path: &Path) -> Result<String, Error> {
-    std::fs::read_to_string(path).map_err(|error| Error::Usage(format!("cannot read {}: {error}", path.display())))
+    let text = std::fs::read_to_string(path).map(|text| json::without_bom(&text).to_owned());
+    text.map_err(|error| Error::Usage(format!("cannot read {}: {error}", path.display())))
 }
 
 pub fn stdin() -> Result<String, Error> {
@@ -77,7 +75,7 @@ pub fn stdin() -> Result<String, Error> {
     if bytes as u64 > BODY_BYTES_MAX {
         return Err(Error::Usage(format!("the body on stdin is over {BODY_BYTES_MAX} bytes")));
     }
-    Ok(text)
+    Ok(json::without_bom(&text).to_owned())
 }
 
 #[cfg(test)]

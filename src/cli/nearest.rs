@@ -5,6 +5,7 @@ use clap::Args;
 use crate::cli::input;
 use crate::cli::read::line;
 use crate::contract::{Embedding, LACKS_DATA, NearestQuery};
+use crate::document::json;
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
 use crate::terminal::output::Output;
@@ -66,5 +67,5 @@ fn embedding(text: &str) -> Result<Embedding, Error> {
     if !text.starts_with(['[', '"']) {
         return Ok(Embedding::Packed(text.to_owned()));
     }
-    serde_json::from_str(text).map_err(|error| Error::Usage(format!("cannot read the vector: {error}")))
+    json::parse(text).map_err(|error| Error::Usage(format!("cannot read the vector: {error}")))
 }

@@ -125,6 +125,7 @@ mod tests {
             replica: "a".to_owned(),
             at: 0,
             base: None,
+            no_base: None,
         };
         let told = |values: &[Value]| disagreeing(&values.iter().map(sibling).collect::<Vec<_>>());
         assert_eq!(told(&[json!("a"), json!("a")]), None);

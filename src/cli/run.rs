@@ -14,6 +14,7 @@ use crate::cli::daemon::{self, Orders};
 use crate::cli::encryption;
 use crate::cli::settings::{Given, Layer, keys, socket};
 use crate::cli::{config, secrets, systemd};
+use crate::node::supervisor::Ends;
 use crate::node::{Node, Ready, was_restored};
 use crate::telemetry::{LogError, LogFilter, log};
 use crate::terminal::exit::Error;
@@ -342,9 +343,13 @@ async fn run_node(args: RunArgs, output: Output) -> Result<(), Error> {
             orders.send_modify(|orders| orders.stop = true);
         });
     }
-    tokio::spawn(handle_signals(Signals::listen()?, args.settings, filter, orders));
-    let ended =
-        daemon::run(config, key, restore, move |ready: &Ready, node: &Node| announce(ready, node, output), told).await;
+    let signals = tokio::spawn(handle_signals(Signals::listen()?, args.settings, filter, orders));
+    let on_ready = move |ready: &Ready, node: &Node| {
+        // This task is older than the node, because a signal can arrive during the start.
+        node.supervisor().spawn("signals", Ends::WithNode, async { _ = signals.await });
+        announce(ready, node, output);
+    };
+    let ended = daemon::run(config, key, restore, on_ready, told).await;
     log::flush();
     Ok(ended?)
 }

@@ -10,6 +10,7 @@ use tokio::task::JoinHandle;
 
 use crate::contract::ClusterView;
 use crate::node::Node;
+use crate::node::supervisor::Ends;
 use crate::telemetry::{escape, redact};
 use crate::terminal::exit::Error;
 use crate::terminal::output::many;
@@ -37,7 +38,7 @@ impl Reporter {
     pub fn start(node: &Node) -> Self {
         Self(std::env::var_os("NOTIFY_SOCKET").map(|_| {
             send(&status(node), Some(NotifyState::Ready));
-            tokio::spawn(report(node.clone()))
+            node.supervisor().spawn("systemd", Ends::WithNode, report(node.clone()))
         }))
     }
 

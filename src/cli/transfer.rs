@@ -13,7 +13,8 @@ use serde_json::{Value, json};
 use crate::cli::input;
 use crate::client::{self, Body, Client, Terms};
 use crate::contract::{CATCHING_UP, Document, Exported, Imported, KeptFields, NO_CLUSTER, RefusedDocument};
-use crate::document::number::check_numbers;
+use crate::document::collections::Property;
+use crate::document::json;
 use crate::domain::cache::is_copy;
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
@@ -118,12 +119,10 @@ async fn lacks_data(client: &Client) -> bool {
     [NO_CLUSTER, CATCHING_UP].iter().any(|reason| problem.detail.contains(reason))
 }
 
-/// These collections describe one cluster: its nodes, conflicts, partitions and tokens. No other cluster can use them.
-const OF_THE_CLUSTER: [&str; 5] = ["conflicts", "members", "partitions", "replicas", "tokens"];
 const SCHEMAS: &str = "schemas";
 
 fn portable(collections: impl Iterator<Item = String>) -> Vec<String> {
-    schemas_first(collections.filter(|name| !OF_THE_CLUSTER.contains(&name.as_str())).collect())
+    schemas_first(collections.filter(|name| !Property::OfCluster.holds_for(name)).collect())
 }
 
 fn schemas_first(mut collections: Vec<String>) -> Vec<String> {
@@ -152,7 +151,8 @@ pub async fn import(args: ImportArgs, output: Output) -> Result<(), Error> {
         let (mut chunk, mut bytes) = (Vec::new(), 0);
         lines.rewind()?;
         while let Some((number, text)) = lines.next()? {
-            if text.trim_ascii().is_empty() || of_schemas && !mentions_schemas(&text) {
+            let is_empty = text.strip_prefix(json::BOM.as_bytes()).unwrap_or(&text).trim_ascii().is_empty();
+            if is_empty || of_schemas && !mentions_schemas(&text) {
                 continue;
             }
             let line = match parse(&text) {
@@ -184,9 +184,11 @@ fn parse(text: &[u8]) -> Result<Exported, String> {
     if text.len() > LINE_BYTES_MAX {
         return Err(format!("it is over {LINE_BYTES_MAX} bytes"));
     }
-    check_numbers(text).map_err(|error| error.to_string())?;
     // Leave the check of the names to the node. Some names are valid in a body but not in a URL.
-    serde_json::from_slice(text).map_err(|error| format!("it is not a document: {error}"))
+    json::parse(text).map_err(|error| match error.is_inexact {
+        true => error.cause,
+        false => format!("it is not a document: {error}"),
+    })
 }
 
 /// Reads a file line by line, and counts the lines. The file can be read several times.

@@ -82,6 +82,9 @@ pub enum ServerFrame {
         sub: String,
         /// A clock like the header `Folkmoot-Clock`. It covers this event and all earlier ones.
         clock: String,
+        /// Like the header `Folkmoot-Clock-Dropped`: `reads` or `writes`, if `clock` was full.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        clock_dropped: Option<String>,
         #[serde(flatten)]
         event: Box<SubscriptionEvent>,
     },

@@ -4,10 +4,12 @@
 //! reports `LinkUp` and `LinkDown`. It reports `LinkDown` only after the reader has stopped, so the events keep their
 //! order.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, ReadHalf, WriteHalf};
 use libp2p::Stream;
 use tokio::sync::{mpsc, watch};
@@ -83,7 +85,16 @@ type Queue = mpsc::UnboundedReceiver<Queued>;
 
 async fn watch_over(start: Start, run: Run, sender: Arc<LinkSender>, queue: Queue) {
     let (peer, link) = (start.peer, sender.link);
-    let end = live(start, &run, &sender, queue).await;
+    let end = match AssertUnwindSafe(live(start, &run, &sender, queue)).catch_unwind().await {
+        Ok(end) => end,
+        // Without these reports, the link would count as up, and nobody would dial the peer again.
+        Err(_) => {
+            let reason = "a bug ended the link";
+            run.shared.close(peer, link);
+            let _ = run.inbox.push(Event::LinkDown { peer, link, reason: reason.to_owned() }).await;
+            End::plain(reason)
+        }
+    };
     tracing::debug!(peer = %peer.short(), ?link, reason = %end.reason, "link ended");
     let _ = run.ended.send((peer, link, end)).await;
 }

@@ -16,11 +16,12 @@ use super::{DocumentWrite, Durability, Node, Shown, WriteBody, WriteError};
 use crate::contract::{AccessToken, MemberView, NewToken, RevokedTokens, Role, Scope, TokenState};
 use crate::document::address::collection_of;
 use crate::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
+use crate::document::collections::Property;
 use crate::document::{Address, Edit};
-use crate::domain::cache::{INVALIDATIONS, is_copy};
-use crate::engine::conflicts::{self, SYSTEM, TOKENS};
-use crate::engine::members::fence;
-use crate::engine::partition;
+use crate::domain::Host;
+use crate::domain::cache::is_copy;
+use crate::engine::conflicts::TOKENS;
+use crate::node::Broken;
 
 const SECRET_PREFIX: &str = "fmt1_";
 /// The field of a token's document that is false until the token is revoked.
@@ -41,15 +42,13 @@ const MEMBERS_WAIT: Duration = Duration::from_secs(2);
 
 /// True if only admins may read and write a collection. The nodes themselves act on these documents.
 pub fn is_system(collection: &str) -> bool {
-    SYSTEM.contains(&collection)
-        || collection == INVALIDATIONS
-        || [fence::COLLECTION, conflicts::escalation::COLLECTION, partition::COLLECTION].contains(&collection)
+    Property::AdminsOnly.holds_for(collection)
 }
 
 /// True for the documents that have their own interface: idempotency keys, messages and the cache. Diffs, restores,
 /// counts and watches of all documents leave them out.
 pub(crate) fn is_internal(name: &str) -> bool {
-    [conflicts::IDEMPOTENCY, conflicts::MAILBOXES, INVALIDATIONS].contains(&collection_of(name)) || is_copy(name)
+    Property::Internal.holds_for(collection_of(name)) || is_copy(name)
 }
 
 /// True if this field of a document holds the revocation of a token. An import or a restore must not undo it.
@@ -155,8 +154,8 @@ impl AccessTokens<'_> {
     }
 
     /// Lists up to `limit` tokens after the id `after`. Also returns the cursor of the next page.
-    pub fn list(self, after: Option<&str>, limit: usize) -> (Vec<AccessToken>, Option<String>) {
-        super::read::page(self.all(after), limit, |token| &token.id)
+    pub fn list(self, after: Option<&str>, limit: usize) -> Result<(Vec<AccessToken>, Option<String>), Broken> {
+        self.0.if_intact(|| super::read::page(self.all(after), limit, |token| &token.id))
     }
 
     /// Returns the token of a secret, if the token is active.
@@ -181,7 +180,7 @@ impl AccessTokens<'_> {
     }
 
     fn read(self, id: &str) -> Option<(AccessToken, blake3::Hash)> {
-        parse(id, self.0.read(&address(id)?).document?, self.0.wall_ms())
+        parse(id, self.0.read(&address(id)?).ok()?.document?, self.0.wall_ms())
     }
 
     fn all(self, after: Option<&str>) -> impl Iterator<Item = AccessToken> {
@@ -304,7 +303,7 @@ mod tests {
         }
         // An attacker can find a secret that leads to the same id. Move the document to the id of another secret.
         let forged = "fmt1_ci_forged";
-        let fields = node.read(&address(&token.id).unwrap()).document.unwrap().view.fields;
+        let fields = node.read(&address(&token.id).unwrap()).unwrap().document.unwrap().view.fields;
         node.create(address(&id_of("ci", &blake3::hash(forged.as_bytes()))).unwrap(), fields).await.unwrap();
         assert_eq!(tokens.check(forged), Err(TokenRefusal::Unknown));
     }
@@ -346,13 +345,13 @@ mod tests {
         let node = Node::builder().start().await.unwrap();
         let tokens = node.access_tokens();
         let kept = tokens.create(request("kept")).await.unwrap().token;
-        let mut fields = node.read(&address(&kept.id).unwrap()).document.unwrap().view.fields;
+        let mut fields = node.read(&address(&kept.id).unwrap()).unwrap().document.unwrap().view.fields;
         tokens.revoke("kept").await.unwrap();
         let kept = AccessToken { state: TokenState::Revoked, ..kept };
         fields["grant"]["expires_ms"] = 1.into();
         let expired = |n| DocumentWrite::new(address(&format!("old.{n}")).unwrap(), WriteBody::Put(fields.clone()));
         node.write((0..PRUNED_FROM).map(expired).collect(), Durability::Memory).await.unwrap();
         let new = tokens.create(request("new")).await.unwrap().token;
-        assert_eq!(tokens.list(None, 10), (vec![kept, new], None));
+        assert_eq!(tokens.list(None, 10).unwrap(), (vec![kept, new], None));
     }
 }

@@ -2,8 +2,6 @@
 //! merge.
 //! Their messages are [`messages`](super::messages) in the mailboxes of the task.
 
-use std::ops::Bound;
-
 use serde_json::Value as Json;
 
 use super::handle::Node;
@@ -125,14 +123,14 @@ impl Agents {
 
     /// The agent as this node knows it.
     pub fn get(&self, agent: &str) -> Result<Agent, AgentsError> {
-        let shown = self.node.read(&address(&self.task, agent)?).document;
+        let shown = self.node.read(&address(&self.task, agent)?)?.document;
         shown.map(|shown| self.read(agent, &shown)).ok_or_else(|| self.not_found(agent))
     }
 
     /// The agents that this node knows, sorted by name. The list includes agents that have left.
     pub fn list(&self) -> Result<Vec<Agent>, AgentsError> {
         let now = self.node.now();
-        let replica = self.node.inner.replica.read();
+        let replica = self.node.inner.replica.read_intact()?;
         let read = |(agent, name, document): (&str, &str, &Document)| {
             show(&replica, name, document, now).map(|shown| self.read(agent, &shown))
         };
@@ -142,8 +140,7 @@ impl Agents {
     /// The task's agents in order, with the names of their documents.
     fn documents<'s>(&self, state: &'s State) -> Vec<(&'s str, &'s str, &'s Document)> {
         let from = format!("{COLLECTION}/{}", prefix(&self.task));
-        let below = state.names_from(Bound::Included(from.as_str()));
-        let below = below.take_while(|(name, _)| name.starts_with(&from)).take(READ_MAX);
+        let below = state.visible(&from, None).take(READ_MAX);
         let agent = |name: &'s str| agent_of(&self.task, name.strip_prefix(COLLECTION)?.strip_prefix('/')?);
         below.filter_map(|(name, document)| Some((agent(name)?, &**name, document))).collect()
     }

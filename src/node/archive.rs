@@ -1,6 +1,7 @@
 //! Runs the [`archive`](crate::history::archive) of a node. A separate thread does the upkeep and talks to peers.
 
 use std::collections::VecDeque;
+use std::panic::resume_unwind;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
@@ -12,8 +13,10 @@ use super::handle::{Inner, Node};
 use super::membership::names_of;
 use super::settings::RunError;
 use super::shared::beside_others;
+use super::watchdog::{Operation, Watchdog};
 use crate::clock::{HybridTime, NodeId};
 use crate::domain::alerts::Condition;
+use crate::engine::Replica;
 use crate::engine::disk::log::Contents;
 use crate::engine::members::detector::Liveness;
 use crate::engine::past::archive_record;
@@ -31,6 +34,8 @@ const READ_WAIT: Duration = Duration::from_secs(2);
 const REQUESTS_MAX: usize = 256;
 /// The maximum size of the history of a node without a disk.
 const MEMORY_BYTES_MAX: u64 = 64 << 20;
+/// The size of new ops is unknown before they are saved. This estimate gives their write another minute.
+const NEW_BYTES: usize = 16 << 20;
 
 pub(super) enum Request {
     Message {
@@ -88,17 +93,22 @@ impl History {
 
     /// Saves the ops that are only in memory. After a failure, the history thread tries again.
     pub fn save(&self, node: &Inner) {
-        let omitted = node.replica.read().omitted_fields();
+        let Ok(omitted) = node.replica.read_intact().map(|replica| replica.omitted_fields()) else { return };
         let error = self.archive.save(&omitted).err();
         error.iter().for_each(|error| tracing::warn!(%error, "cannot save the history; trying again later"));
         self.health.lock().unsaved = error.map(|error| (Instant::now() + Duration::from_millis(PATIENCE_MS), error));
+    }
+
+    /// A high estimate of the size of one write. A merge can rewrite all files, and a save can wait for a merge.
+    pub fn write_bytes(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed) + NEW_BYTES
     }
 
     /// Repeats a failed save, and notes the problems.
     fn check_health(&self, node: &Inner, upkeep: &Upkeep) {
         // An idle node does not flush, and the log no longer has these ops.
         if self.health.lock().unsaved.as_ref().is_some_and(|(due, _)| *due <= Instant::now()) {
-            self.save(node);
+            node.watchdog.watch(Operation::History, self.write_bytes(), || self.save(node));
         }
         let (space, damage) = (self.archive.check_space(), self.archive.damage());
         let mut health = self.health.lock();
@@ -112,9 +122,10 @@ impl History {
         (health.failure, health.damage) = (error, damage);
     }
 
-    pub fn conditions(&self) -> Vec<Condition> {
+    pub fn conditions(&self, watchdog: &Watchdog) -> Vec<Condition> {
         let health = self.health.lock();
-        let failure = health.failure.iter().map(|error| {
+        let failure = health.failure.as_ref().map(ToString::to_string);
+        let failure = failure.or_else(|| watchdog.overdue(&[Operation::History])).into_iter().map(|error| {
             Condition::new("history_failed", format!("a restart can lose recent history, because {error}"))
         });
         let damage = health.damage.iter().map(|Damage { files, last_cause }| {
@@ -138,14 +149,14 @@ impl History {
 }
 
 impl HistoryThread {
-    /// Runs until [`Request::Stop`].
+    /// Runs until [`Request::Stop`], or until the node breaks.
     pub fn run(mut self, node: &Inner) {
         let History { archive, bytes, .. } = &node.effects.history;
         let mut exchange = Exchange::new(PATIENCE_MS, rand::random());
         let (mut queries, mut readers, mut due) = (VecDeque::new(), Vec::new(), Instant::now() + TICK);
         loop {
             let request = self.requests.recv_timeout(due.saturating_duration_since(Instant::now()));
-            let now = node.replica.read().surroundings(node.now());
+            let Ok(now) = node.replica.read_intact().map(|replica| replica.surroundings(node.now())) else { return };
             match request {
                 Ok(Request::Message { peer, message }) => exchange.handle(archive, peer, &message, &now),
                 Ok(Request::Fetch(reader)) => readers.push(reader),
@@ -159,7 +170,7 @@ impl HistoryThread {
             for output in exchange.take_outputs() {
                 match output {
                     Output::Send { peer, message } => {
-                        node.with_replica(|replica, _| replica.send_for_archive(peer, &message))
+                        _ = node.with_replica(|replica, _| replica.send_for_archive(peer, &message))
                     }
                     Output::Answer(view) => _ = queries.pop_front().map(|answer| answer.send(view)),
                 }
@@ -169,7 +180,10 @@ impl HistoryThread {
                 continue;
             }
             if let Some(upkeep) = &mut self.upkeep {
-                if let Err(error) = upkeep.tick(archive, &now, || node.replica.read().base_snapshot()) {
+                // The state of a broken node must not become a base. Unwinding ends this thread.
+                let state = || node.replica.read_intact().unwrap_or_else(|broken| resume_unwind(Box::new(broken)));
+                let tick = || upkeep.tick(archive, &now, || state().base_snapshot());
+                if let Err(error) = node.watchdog.watch(Operation::History, node.effects.history.write_bytes(), tick) {
                     tracing::warn!(%error, "the upkeep of the history failed; trying again later");
                 }
                 bytes.store(upkeep.bytes, Ordering::Relaxed);
@@ -184,7 +198,7 @@ impl Node {
     /// Starts the history with the present state. After a restore, no peer has the ops that led to this state.
     pub(super) async fn begin_history(&self) {
         let (inner, archive) = (&self.inner, &self.inner.effects.history.archive);
-        let snapshot = inner.replica.read().base_snapshot();
+        let Ok(snapshot) = inner.replica.read_intact().map(|replica| replica.base_snapshot()) else { return };
         let at = snapshot.latest.min(HybridTime::end_of_ms(inner.now().wall_ms));
         let is_committed = || inner.replica.read().durable().covers_all(&snapshot.live.clock);
         let _ = inner.wait_durable(is_committed, READ_WAIT).await;
@@ -199,6 +213,7 @@ impl Node {
     pub async fn history_view(&self, selection: &Selection, from: HybridTime) -> Result<View, ArchiveError> {
         let (inner, History { archive, requests, .. }) = (&self.inner, &self.inner.effects.history);
         let clock = inner.replica.read().state().clock.clone();
+        let _ = inner.with_replica(Replica::commit_now);
         let _ = inner.wait_durable(|| inner.replica.read().durable().covers_all(&clock), READ_WAIT).await;
         if !archive.keeps_history() {
             let (answer, answered) = oneshot::channel();
@@ -229,7 +244,7 @@ impl Node {
             !replica.unheard(at).any(can_answer)
         };
         if !wait.is_zero() && !is_done() {
-            inner.with_replica(|replica, now| replica.ask_for_words(at, now));
+            let _ = inner.with_replica(|replica, now| replica.ask_for_words(at, now));
             inner.wait_until(wait, is_done).await;
         }
         let replica = inner.replica.read();

@@ -10,6 +10,7 @@ use crate::history::audit::export::ExportError;
 use crate::history::audit::mark::ROLLBACK_KINDS;
 use crate::history::audit::survey::Patterns;
 use crate::history::audit::{Anchor, Imported, Page, Query, Window, rollback_points};
+use crate::node::Broken;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AuditError {
@@ -21,6 +22,8 @@ pub enum AuditError {
     Import(#[from] ChainImportError),
     #[error(transparent)]
     Export(#[from] ExportError),
+    #[error(transparent)]
+    Broken(#[from] Broken),
 }
 
 impl Node {
@@ -31,7 +34,7 @@ impl Node {
         read: impl FnOnce(&Replica, &NodeId) -> Option<R>,
     ) -> Result<R, AuditError> {
         let id = node.map(str::parse).transpose()?.unwrap_or(self.inner.id.node);
-        read(&self.inner.replica.read(), &id).ok_or_else(|| AuditError::NotHeld(id.to_string()))
+        read(&*self.inner.replica.read_intact()?, &id).ok_or_else(|| AuditError::NotHeld(id.to_string()))
     }
 
     /// Records of this node's audit, or of an imported one.
@@ -70,7 +73,7 @@ impl Node {
 
     /// Imports the exported audit of another node, if it is intact.
     pub fn import_audit(&self, text: &str) -> Result<Imported, AuditError> {
-        Ok(self.inner.with_replica(|replica, now| replica.import_audit(text, now))?)
+        Ok(self.inner.with_replica(|replica, now| replica.import_audit(text, now))??)
     }
 
     /// Returns the known anchors of `node`. If `node` is `None`, returns the anchors of all nodes.

@@ -59,11 +59,15 @@ impl Inner {
         let (told, outcome) = oneshot::channel();
         // Delivering the answer also needs the replica's lock. So the waiter is always registered before the answer
         // arrives.
-        self.with_replica(|replica, now| {
+        let asked = self.with_replica(|replica, now| {
             let id = ask(replica, now);
             self.asks.waiting.lock().insert(id, told);
         });
-        outcome.await.unwrap_or(Err(AskError::Unknown))
+        asked.map_err(|_| AskError::Broken)?;
+        tokio::select! {
+            outcome = outcome => outcome.unwrap_or(Err(AskError::Unknown)),
+            _ = self.supervisor.broken() => Err(AskError::Broken),
+        }
     }
 }
 
@@ -137,7 +141,6 @@ impl Node {
 /// Takes tasks and VMs back from lost workers, so that other workers can get them. Runs until the node stops.
 pub(super) async fn tidy(node: Node) {
     let mut every = tokio::time::interval(EVERY);
-    every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut quorum_since = Instant::now();
     while node.tick(&mut every).await {
         if !node.inner.replica.read().has_quorum() {

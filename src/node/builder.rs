@@ -1,7 +1,6 @@
 //! Starts a node inside a program.
 
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -10,13 +9,14 @@ use rand::random;
 use super::archive::History;
 use super::checkpoints::{Schedule, Writer};
 use super::disaster;
-use super::driver::{Effects, FREE_BYTES_MIN, run_network};
+use super::driver::{Effects, run_network};
 use super::handle::{Inner, Node, wall_ms};
 use super::idempotency::KeyRetention;
 use super::keys::{JoinString, Keeper, Sources, Start};
 use super::open::{self, Opened};
 use super::services::CheckSettings;
 use super::settings::{Join, RunError};
+use super::supervisor::Ends;
 use crate::clock::{ClusterId, Incarnation, NodeId};
 use crate::conflict::{Case, CustomResolvers};
 use crate::domain::cache::{CacheLimits, CacheMemory};
@@ -27,7 +27,7 @@ use crate::engine::{Config, Limits, Loaded, Now, Replica};
 use crate::history::archive::Retention;
 use crate::net;
 use crate::ordered::OrderedSet;
-use crate::store::{CheckpointKeys, Cipher, DataDir, StoreKind, disk_id, durable};
+use crate::store::{CheckpointKeys, Cipher, DataDir, StoreKind, disk_id};
 
 /// The settings of a node. The defaults are safe on a laptop: a store in memory, and no network.
 #[derive(Debug, Clone)]
@@ -280,6 +280,7 @@ impl Builder {
                        settings. Then let the others join it";
             return Err(RunError::Settings(why.to_owned()));
         }
+        self.data_dir.as_deref().map_or(Ok(()), super::open::check_format)?;
         let dir = self.data_dir.as_deref().map(|dir| DataDir::lock(dir, self.encryption_key.as_ref())).transpose()?;
         let dir = dir.map(Arc::new);
         dir.iter().try_for_each(|dir| super::second_cluster::check_marker(dir.path()))?;
@@ -338,23 +339,25 @@ impl Builder {
         let inner = Arc::new(inner);
         let data_dir = dir.as_ref().map(|dir| dir.path().to_owned());
         let ages_dir = dir.as_ref().map(Arc::downgrade).unwrap_or_default();
-        engines.start(&inner, store, dir, keys);
+        let started = engines.start(&inner, store, dir, keys);
+        started.map_err(|error| {
+            let cause = format!("cannot start a thread: {error}. Raise the limit of processes");
+            // This ends the threads that have started.
+            RunError::Failed(inner.supervisor.fail(cause).cause)
+        })?;
         // Carries out the first outputs of the replica: rows to store, and the first timer.
-        inner.with_replica(|_, _| ());
+        inner.with_replica(|_, _| ())?;
         // Dial the members that were loaded from the store.
         inner.write_book(&inner.replica.read());
         if let Some(events) = events {
-            tokio::spawn(run_network(inner.clone(), events));
+            inner.supervisor.spawn("network", Ends::WithNode, run_network(inner.clone(), events));
         }
         let node = Node { inner, keyed: None };
         if restores {
             node.wait_restored().await?;
         }
-        if let Some(dir) = data_dir {
-            if needs_marker {
-                disaster::mark_restored(&dir);
-            }
-            tokio::spawn(watch_space(node.clone(), dir));
+        if let Some(dir) = data_dir.filter(|_| needs_marker) {
+            disaster::mark_restored(&dir);
         }
         node.services().configure(self.checks.clone());
         node.alerts().configure(self.alerts.clone());
@@ -363,13 +366,13 @@ impl Builder {
             writer.start(node.clone(), checkpoint_keys);
         }
         if !known && joins {
-            tokio::spawn(super::membership::found_with_others(node.clone()));
+            node.supervisor().spawn("founding", Ends::WhenDone, super::membership::found_with_others(node.clone()));
         }
         if !known && !joins && searches {
             node.found_unless_met().await?;
         }
         if self.host_report {
-            tokio::spawn(super::host::report(node.clone()));
+            node.supervisor().spawn("host report", Ends::WhenDone, super::host::report(node.clone()));
         }
         if founds {
             // The node is ready when the id of the new cluster is on the disk.
@@ -380,6 +383,7 @@ impl Builder {
         let store_dir = self.data_dir.filter(|_| self.store != StoreKind::Memory);
         node.watch_for_second_cluster(!known && !joins, &self.network.listen, store_dir);
         node.announce("");
+        node.supervisor().check()?;
         Ok(node)
     }
 
@@ -434,26 +438,29 @@ impl Builder {
 }
 
 impl Node {
-    /// Starts the background tasks that every node has. Each ends when the node stops.
+    /// Starts the background tasks that every node has.
     fn spawn_tasks(&self, dir: Weak<DataDir>) {
-        tokio::spawn(super::keys::keep(self.clone()));
-        tokio::spawn(super::knowledge::follow(self.clone()));
-        tokio::spawn(super::messages::send_reports(self.clone()));
-        tokio::spawn(super::membership::come_back(self.clone()));
-        tokio::spawn(super::membership::correct_announcement(self.clone()));
+        let supervisor = self.supervisor();
+        supervisor.spawn("watchdog", Ends::WithNode, super::watchdog::count_ticks(self.clone()));
+        supervisor.spawn("cursors", Ends::WithNode, super::find::forget_idle_cursors(self.clone()));
+        supervisor.spawn("keys", Ends::WhenDone, super::keys::keep(self.clone()));
+        supervisor.spawn("knowledge", Ends::WithNode, super::knowledge::follow(self.clone()));
+        supervisor.spawn("reports", Ends::WithNode, super::messages::send_reports(self.clone()));
+        supervisor.spawn("rejoin", Ends::WithNode, super::membership::come_back(self.clone()));
+        supervisor.spawn("announcement", Ends::WithNode, super::membership::correct_announcement(self.clone()));
         let path = dir.upgrade().map(|dir| dir.path().to_owned());
-        tokio::spawn(super::namesakes::replace_namesakes(self.clone(), path));
-        tokio::spawn(super::ballots::tidy(self.clone()));
-        tokio::spawn(super::capacity::tend(self.clone()));
-        tokio::spawn(super::services::check(self.clone()));
-        tokio::spawn(super::alerts::evaluate_regularly(self.clone()));
-        tokio::spawn(super::alerts::notify(self.clone()));
-        tokio::spawn(super::cache::tend(self.clone()));
-        tokio::spawn(super::idempotency::delete_expired(self.clone()));
-        tokio::spawn(super::expiry::mark_expired(self.clone(), dir));
-        tokio::spawn(super::expiry::clean_up(self.clone()));
-        tokio::spawn(super::filtered::forget_idle(self.clone()));
-        tokio::spawn(super::lag::sample(self.clone()));
+        supervisor.spawn("namesakes", Ends::WithNode, super::namesakes::replace_namesakes(self.clone(), path));
+        supervisor.spawn("leases", Ends::WithNode, super::ballots::tidy(self.clone()));
+        supervisor.spawn("capacity", Ends::WithNode, super::capacity::tend(self.clone()));
+        supervisor.spawn("services", Ends::WithNode, super::services::check(self.clone()));
+        supervisor.spawn("alerts", Ends::WithNode, super::alerts::evaluate_regularly(self.clone()));
+        supervisor.spawn("webhook", Ends::WithNode, super::alerts::notify(self.clone()));
+        supervisor.spawn("cache", Ends::WithNode, super::cache::tend(self.clone()));
+        supervisor.spawn("idempotency", Ends::WithNode, super::idempotency::delete_expired(self.clone()));
+        supervisor.spawn("expiry", Ends::WithNode, super::expiry::mark_expired(self.clone(), dir));
+        supervisor.spawn("cleanup", Ends::WithNode, super::expiry::clean_up(self.clone()));
+        supervisor.spawn("watches", Ends::WithNode, super::filtered::forget_idle(self.clone()));
+        supervisor.spawn("lag", Ends::WithNode, super::lag::sample(self.clone()));
     }
 
     /// Waits for the addresses of the listeners, because other nodes need them. The addresses are known shortly after
@@ -486,7 +493,7 @@ impl Node {
         }
         let listen = self.listen_addresses();
         let written = self.inner.with_replica(|replica, now| replica.announce_self(&listen, api, now));
-        if let Err(error) = written {
+        if let Ok(Err(error)) = written {
             tracing::error!(%error, "this node's member document could not be written");
         }
     }
@@ -505,23 +512,7 @@ impl Node {
                     .to_owned(),
             ));
         }
-        self.inner.with_replica(|replica, now| replica.found(ClusterId(random()), now));
+        self.inner.with_replica(|replica, now| replica.found(ClusterId(random()), now))?;
         Ok(())
-    }
-}
-
-/// Refuses writes before the disk is full, so that no write stops halfway.
-async fn watch_space(node: Node, dir: PathBuf) {
-    let mut due = tokio::time::interval(Duration::from_millis(500));
-    while node.tick(&mut due).await {
-        if let Ok(free) = durable::free_bytes(&dir) {
-            let full = free < FREE_BYTES_MIN;
-            if node.inner.disk_is_full.swap(full, Ordering::Relaxed) != full {
-                tracing::warn!(
-                    full,
-                    "the free disk space crossed the limit; this node refuses writes while `full` is true"
-                );
-            }
-        }
     }
 }

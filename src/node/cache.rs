@@ -79,7 +79,6 @@ impl Cache {
 /// Removes expired entries and copies until the node stops.
 pub(super) async fn tend(node: Node) {
     let mut due = tokio::time::interval(EVERY);
-    due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while node.tick(&mut due).await {
         let delay = 2 * EVERY * turn(&node.inner.replica.read()) as u32;
         if let Err(error) = node.cache().tend(delay) {

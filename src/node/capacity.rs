@@ -12,6 +12,7 @@ use super::workflows::workflows_on_node;
 use crate::document::Address;
 use crate::domain::capacity::{self, Amounts, COLLECTION, Capacity, Escrow};
 pub use crate::domain::capacity::{EscrowError, Reclaimed, Released};
+use crate::node::Broken;
 use crate::ordered::OrderedMap;
 
 /// The maximum number of workers that the metric `folkmoot_capacity_void` covers. More workers would slow down a
@@ -37,11 +38,11 @@ impl Node {
 impl Capacities {
     /// The capacities that this node knows, sorted by worker. `after` is the last worker of the previous page.
     /// Capacities that this version cannot read are left out.
-    pub fn list(&self, after: Option<&str>, limit: usize) -> (Vec<Capacity>, Option<String>) {
-        let (items, next) = self.host.list(COLLECTION, "", after, limit);
+    pub fn list(&self, after: Option<&str>, limit: usize) -> Result<(Vec<Capacity>, Option<String>), Broken> {
+        let (items, next) = self.host.list(COLLECTION, "", after, limit)?;
         let items = items.iter();
         let read = items.map(|(worker, shown)| Capacity::of(worker, &shown.view.fields, !shown.stale.is_empty()));
-        (read.filter_map(Result::ok).collect(), next)
+        Ok((read.filter_map(Result::ok).collect(), next))
     }
 
     /// Asks a quorum to set the limits of a worker. The limits must not be lower than the amounts that are already
@@ -62,7 +63,8 @@ impl Capacities {
             let help = "The unused part of this node's share of worker capacity";
             labelled(gauge("folkmoot_capacity_escrow", help, amount as f64), [("resource", resource)])
         });
-        let void: usize = self.list(None, COUNTED_MAX).0.iter().map(|capacity| capacity.placements().1.len()).sum();
+        let (all, _) = self.list(None, COUNTED_MAX).unwrap_or_default();
+        let void: usize = all.iter().map(|capacity| capacity.placements().1.len()).sum();
         let help = "Reservations that are void, because the right of their replica was taken back";
         rights.chain([gauge("folkmoot_capacity_void", help, void as f64)]).collect()
     }
@@ -71,13 +73,12 @@ impl Capacities {
 /// Does the periodic work on all capacities until the node stops.
 pub(super) async fn tend(node: Node) {
     let mut due = tokio::time::interval(EVERY);
-    due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut after = None;
     // The last error for each worker. An error is logged once, not twice a second.
     let mut told: OrderedMap<String, EscrowError> = OrderedMap::new();
     while node.tick(&mut due).await {
         let capacities = node.capacity();
-        let (read, next) = capacities.list(after.as_deref(), WORKERS_AT_ONCE);
+        let Ok((read, next)) = capacities.list(after.as_deref(), WORKERS_AT_ONCE) else { return };
         after = next;
         for capacity in read {
             let tended = match capacities.tend(&capacity).await {

@@ -24,6 +24,7 @@ use super::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody, Write
 use crate::contract::Group;
 use crate::document::address::check_collection;
 use crate::document::{Address, AddressError, Edit};
+use crate::domain::Host;
 
 /// A collection with documents of the type `T`. `put` removes the
 /// fields that `T` does not have. `update` and `edit` keep them.
@@ -82,13 +83,13 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
     /// Returns the document as this node knows it, or `None` if it does not exist. Expired fields (`ttl_ms`) keep their
     /// last values. [`Collection::expired`] lists these fields.
     pub fn get(&self, id: &str) -> Result<Option<T>, CollectionError> {
-        let shown = self.node.read(&self.address(id)?).document;
+        let shown = self.node.read(&self.address(id)?)?.document;
         shown.map(|shown| decode(id, shown)).transpose()
     }
 
     /// Lists the expired fields of a document. A field expires if nobody writes it within its time to live.
     pub fn expired(&self, id: &str) -> Result<Vec<String>, CollectionError> {
-        Ok(self.node.read(&self.address(id)?).document.map(|shown| shown.expired).unwrap_or_default())
+        Ok(self.node.read(&self.address(id)?)?.document.map(|shown| shown.expired).unwrap_or_default())
     }
 
     /// Creates or replaces the document.
@@ -135,8 +136,10 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
 
     /// All documents with their ids, in order of ids.
     pub fn list(&self) -> Result<Vec<(String, T)>, CollectionError> {
-        let documents = self.node.documents(&self.name, None);
-        documents.map(|(id, shown)| decode(&id, shown).map(|value| (id, value))).collect()
+        self.node.if_intact(|| {
+            let documents = self.node.documents(&self.name, None);
+            documents.map(|(id, shown)| decode(&id, shown).map(|value| (id, value))).collect()
+        })?
     }
 
     /// Finds documents by their values, and returns them with their ids. Without a limit, it returns all that match.
@@ -189,7 +192,7 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
     }
 
     /// Streams all future changes. Each item has the id of a document and its new value. The value is `None` if the
-    /// document was deleted. The stream ends only if the reader was too slow and missed changes.
+    /// document was deleted. The stream ends only if the reader has missed changes, or if the node is broken.
     pub fn watch(
         &self,
     ) -> Result<impl Stream<Item = (String, Result<Option<T>, CollectionError>)> + Unpin + use<T>, WatchError> {
@@ -305,7 +308,7 @@ mod tests {
         jobs.update("1", |job| job.title = "scan twice".into()).await.unwrap();
         assert_eq!(jobs.get("1").unwrap(), Some(Job { title: "scan twice".into(), ..job() }));
         let address = Address::new("jobs", "1").unwrap();
-        assert_eq!(node.read(&address).document.unwrap().view.fields["note"], "of another program");
+        assert_eq!(node.read(&address).unwrap().document.unwrap().view.fields["note"], "of another program");
         assert_eq!(jobs.list().unwrap().len(), 1);
         jobs.delete("1").await.unwrap();
         assert_eq!(jobs.get("1").unwrap(), None);

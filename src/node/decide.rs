@@ -7,6 +7,7 @@ use json_patch::PatchOperation;
 use serde_json::Value as Json;
 
 use super::handle::Node;
+use super::reserved;
 use super::write::{DocumentWrite, WriteBody};
 use crate::document::{Address, Edit};
 use crate::domain::Host;
@@ -21,6 +22,7 @@ impl Node {
     /// Asks a quorum to decide. The document must exist on this node, and the fields must have the type `quorum`. After
     /// this returns, reads at this node show the decision. Other nodes receive it like any write.
     pub async fn decide(&self, address: &Address, decision: &Decision) -> Result<Decided, DecideError> {
+        reserved::check_decision(address)?;
         deciding::decide(self, self.draw(), address, decision).await
     }
 

@@ -109,7 +109,7 @@ impl Node {
 
 fn unusable(error: &CheckpointError) -> RunError {
     match error {
-        CheckpointError::NewerFormat(_) => RunError::Denied(error.to_string()),
+        CheckpointError::NewerFormat(_) | CheckpointError::OlderFormat(_) => RunError::Denied(error.to_string()),
         _ => RunError::Integrity(error.to_string()),
     }
 }

@@ -1,6 +1,7 @@
 //! The two threads that write to the disk. The log thread makes commits durable. The store thread runs flushes, so that
 //! commits do not wait for them.
 
+use std::io;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -9,9 +10,10 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::archive::{HistoryThread, Request};
-use super::driver::spawn_thread;
 use super::front_thread;
 use super::handle::{Inner, StorageTrouble};
+use super::supervisor::Ends;
+use super::watchdog::{self, Operation};
 use crate::engine::disk::log::Append;
 use crate::engine::disk::persist::{DiskWrite, Flush};
 use crate::engine::past::archive_record;
@@ -102,26 +104,38 @@ impl DiskThreads {
         files: Option<(Store, Log)>,
         dir: Option<Arc<DataDir>>,
         history: HistoryThread,
-    ) {
-        let node = inner.clone();
-        let history_thread = spawn_thread("history", move || history.run(&node));
+    ) -> io::Result<()> {
+        let supervisor = &inner.supervisor;
+        if let Some(path) = dir.as_ref().map(|dir| dir.path().to_owned()) {
+            let node = inner.clone();
+            supervisor.spawn_thread("disk-probe", Ends::WithNode, move || watchdog::probe(&node, &path))?;
+        }
+        // Each thread keeps the directory locked while it can write, even if another thread has panicked.
+        let (node, locked) = (inner.clone(), dir.clone());
+        let history_thread = supervisor.spawn_thread("history", Ends::WithNode, move || {
+            history.run(&node);
+            drop(locked);
+        })?;
         let (mut store, mut log) = files.map(|(store, log)| ((store, log.dir().clone()), log)).unzip();
-        let node = inner.clone();
-        let log_thread = spawn_thread("log", move || {
+        let (node, locked) = (inner.clone(), dir.clone());
+        let log_thread = supervisor.spawn_thread("log", Ends::WithNode, move || {
             for job in self.appends {
                 job.run(&node, |append| {
-                    log.iter_mut().try_for_each(|log| log.append(append))?;
+                    if let Some(log) = &mut log {
+                        node.watchdog.watch(Operation::Commit, append.bytes(), || log.append(append))?;
+                    }
                     archive_record(&node.effects.history.archive, &append.record);
                     Ok(())
                 });
             }
-        });
+            drop((log, locked));
+        })?;
         let node = inner.clone();
-        spawn_thread("store", move || {
+        supervisor.spawn_thread("store", Ends::WithNode, move || {
             for job in self.flushes {
                 job.run(&node, |flush| {
                     node.save_history(flush);
-                    store.iter_mut().try_for_each(|(store, log)| run_flush(store, log, flush))
+                    store.iter_mut().try_for_each(|(store, log)| run_flush(&node, store, log, flush))
                 });
             }
             let _ = node.effects.history.requests.send(Request::Stop);
@@ -129,13 +143,16 @@ impl DiskThreads {
             // The directory stays locked until the log and the store are closed.
             drop((store, dir));
             self.closed.send_replace(true);
-        });
+        })?;
+        Ok(())
     }
 }
 
-fn run_flush(store: &mut Store, log: &LogDir, flush: &Flush) -> Result<(), StoreError> {
-    store.apply(&flush.rows(), Durability::Durable)?;
-    if let Err(error) = log.delete_below(flush.keep_from) {
+fn run_flush(node: &Inner, store: &mut Store, log: &LogDir, flush: &Flush) -> Result<(), StoreError> {
+    let rows = flush.rows();
+    let bytes = rows.writes.iter().map(|row| row.key.len() + row.value.as_ref().map_or(0, Vec::len)).sum();
+    node.watchdog.watch(Operation::Flush, bytes, || store.apply(&rows, Durability::Durable))?;
+    if let Err(error) = node.watchdog.watch(Operation::Flush, bytes, || log.delete_below(flush.keep_from)) {
         tracing::warn!(%error, "cannot delete old files of the write-ahead log; the next flush tries again");
     }
     Ok(())
@@ -145,11 +162,12 @@ impl Inner {
     /// Saves the ops that the flush takes out of the log. A failure does not stop the flush.
     fn save_history(&self, flush: &Flush) {
         archive_record(&self.effects.history.archive, &flush.record);
-        self.effects.history.save(self);
+        let history = &self.effects.history;
+        self.watchdog.watch(Operation::Flush, history.write_bytes() + flush.record.len(), || history.save(self));
     }
 
     fn on_written(&self, ticket: Ticket, result: &Result<(), StoreError>) {
-        self.with_replica(|replica, now| match result {
+        let _ = self.with_replica(|replica, now| match result {
             Ok(()) => {
                 replica.handle(Input::Persisted { ticket }, now);
                 *self.stable.write() = replica.stable();
@@ -166,8 +184,8 @@ impl Inner {
 
     /// Waits until the store has everything written so far. The next start then has no log to replay.
     pub async fn flush_to_disk(&self, wait: Duration) {
-        let (commit, clock) =
-            self.with_replica(|replica, now| (replica.flush_store(now), replica.state().clock.clone()));
+        let started = self.with_replica(|replica, now| (replica.flush_store(now), replica.state().clock.clone()));
+        let Ok((commit, clock)) = started else { return };
         let is_done = || {
             let replica = self.replica.read();
             // If the store fails, it is enough that the log has the writes.

@@ -1,9 +1,9 @@
 //! Carries out the outputs of the replica on real sockets, disks and clocks.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
-use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -14,6 +14,7 @@ use super::handle::{Inner, Node};
 use super::membership::name_of;
 use super::shared::Holder;
 use super::signatures;
+use super::supervisor::{Ends, close_when_broken};
 use crate::conflict::Conflict;
 use crate::conflict::policy::To;
 use crate::domain::vms::ONE_HOST;
@@ -73,18 +74,15 @@ impl Engines {
         store: Option<(Store, Log)>,
         dir: Option<Arc<DataDir>>,
         keys: Arc<dyn Keys>,
-    ) {
+    ) -> io::Result<()> {
         let Self { history, disk, signed, wake_us } = self;
-        disk.start(inner, store, dir, history);
-        let checker = Arc::downgrade(inner);
-        spawn_thread("signatures", move || signatures::check(&checker, &signed, &*keys));
-        tokio::spawn(run_timer(Arc::downgrade(inner), wake_us));
+        close_when_broken(inner);
+        disk.start(inner, store, dir, history)?;
+        let (supervisor, checker) = (&inner.supervisor, Arc::downgrade(inner));
+        supervisor.spawn_thread("signatures", Ends::WithNode, move || signatures::check(&checker, &signed, &*keys))?;
+        supervisor.spawn("timer", Ends::WithNode, run_timer(Arc::downgrade(inner), wake_us));
+        Ok(())
     }
-}
-
-/// Like [`thread::spawn`], but `top -H` and profilers show the name.
-pub(super) fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
-    thread::Builder::new().name(name.to_owned()).spawn(work).expect("the system starts a thread")
 }
 
 async fn run_timer(inner: std::sync::Weak<Inner>, mut wake_us: watch::Receiver<u64>) {
@@ -130,7 +128,7 @@ pub(super) async fn run_network(inner: Arc<Inner>, mut events: net::Events) {
 
 impl Inner {
     pub fn input(&self, input: Input) {
-        self.with_replica_for(Holder::of_input(&input), |replica, now| replica.handle(input, now));
+        let _ = self.with_replica_for(Holder::of_input(&input), |replica, now| replica.handle(input, now));
     }
 
     /// Carries out one output. The replica is locked during the call, so this function must not block.

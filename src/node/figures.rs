@@ -28,7 +28,7 @@ impl Node {
         let help = "The longest time that the replica's lock was held since the start";
         figures.push(gauge("folkmoot_replica_lock_longest_seconds", help, longest));
         figures.extend(self.queue_figures());
-        figures.extend(self.workers().counts().into_iter().map(|(state, count)| {
+        figures.extend(self.workers().counts().unwrap_or_default().into_iter().map(|(state, count)| {
             let help = "Workers by their state, as this node knows them";
             labelled(gauge("folkmoot_workers", help, count as f64), [("state", state)])
         }));
@@ -44,7 +44,7 @@ impl Node {
     }
 
     fn queue_figures(&self) -> impl Iterator<Item = Figure> {
-        let queues = self.queues();
+        let queues = self.queues().unwrap_or_default();
         TaskState::ALL.into_iter().map(move |state| {
             let count: u64 = queues.iter().filter_map(|(_, depth)| depth.get(&state)).sum();
             let help = "Tasks in all queues, by state";

@@ -7,10 +7,11 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering}
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use parking_lot::{Mutex, RwLock};
-use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, watch};
 use tokio::time::Interval;
 
+use super::Broken;
+use super::SessionToken;
 use super::ballots::Asks;
 use super::drafting::Drafting;
 use super::driver::{Effects, FREE_BYTES_MIN};
@@ -18,9 +19,10 @@ use super::idempotency::{KeyRetention, KeyedRequest};
 use super::keys::Keeper;
 use super::second_cluster::SecondCluster;
 use super::shared::{Holder, Shared};
-use super::token::{Token, replica_key};
+use super::supervisor::Supervisor;
 use super::watch::Ring;
-use crate::clock::{Clock, NodeId, ReplicaId, ReplicaTable, Slot};
+use super::watchdog::{Operation, Watchdog};
+use crate::clock::{Clock, NodeId, ReplicaId};
 use crate::contract::{CATCHING_UP, LACKS_DATA, NO_CLUSTER};
 use crate::domain::cache::CacheMemory;
 use crate::domain::capacity::Accounts;
@@ -52,6 +54,8 @@ pub(super) struct Inner {
     /// Tests add this to the wall clock.
     clock_offset_ms: AtomicI64,
     pub replica: Shared,
+    pub supervisor: Supervisor,
+    pub watchdog: Watchdog,
     pub drafting: Drafting,
     pub key_retention: KeyRetention,
     pub key_shares: super::idempotency::Shares,
@@ -105,13 +109,13 @@ pub(super) struct Inner {
     /// The number of calls of [`Node::leave`] that are in their last step. The node refuses writes unless this is 0.
     pub leave_calls: AtomicUsize,
     pub started: Instant,
-    keys: Mutex<(usize, Arc<FxHashMap<u64, Slot>>)>,
 }
 
 impl Inner {
     pub fn new(replica: Replica, effects: Effects, keeper: Keeper, chaos: bool, key_retention: KeyRetention) -> Self {
         let id = replica.id();
         let (low, _) = id.incarnation.0.split_first_chunk().unwrap_or((&[0; 4], &[]));
+        let supervisor = Supervisor::default();
         Self {
             id,
             id_text: id.to_string(),
@@ -119,7 +123,8 @@ impl Inner {
             chaos,
             clock_offset_ms: AtomicI64::new(0),
             has_data: AtomicBool::new(replica.has_data()),
-            replica: Shared::new(replica),
+            replica: Shared::new(replica, supervisor.clone()),
+            watchdog: Watchdog::default(),
             drafting: Drafting::default(),
             key_retention,
             key_shares: Default::default(),
@@ -153,10 +158,10 @@ impl Inner {
             split_brains: AtomicU64::new(0),
             searches: Default::default(),
             training: tokio::sync::Mutex::default(),
-            stopping: watch::channel(false).0,
+            stopping: supervisor.stopping.clone(),
+            supervisor,
             leave_calls: AtomicUsize::new(0),
             started: Instant::now(),
-            keys: Mutex::default(),
         }
     }
 
@@ -166,27 +171,34 @@ impl Inner {
     }
 
     /// Changes the replica in one step and carries out its outputs in order, all under one lock. This is the only way
-    /// to change the replica.
+    /// to change the replica. Fails if the node is broken. A background task can ignore this, because it is cancelled.
     #[track_caller]
-    pub fn with_replica<R>(&self, step: impl FnOnce(&mut Replica, Now) -> R) -> R {
+    pub fn with_replica<R>(&self, step: impl FnOnce(&mut Replica, Now) -> R) -> Result<R, Broken> {
         self.with_replica_for(Holder::Code(Location::caller()), step)
     }
 
     /// Like [`Inner::with_replica`], and records `holder` as the holder of the lock.
-    pub fn with_replica_for<R>(&self, holder: Holder, step: impl FnOnce(&mut Replica, Now) -> R) -> R {
-        let mut replica = self.replica.write(holder);
-        let result = step(&mut replica, self.now());
+    pub fn with_replica_for<R>(&self, holder: Holder, step: impl FnOnce(&mut Replica, Now) -> R) -> Result<R, Broken> {
+        self.replica.change(holder, |replica| {
+            let result = step(replica, self.now());
+            self.finish_step(replica);
+            result
+        })
+    }
+
+    fn finish_step(&self, replica: &mut Replica) {
+        #[cfg(debug_assertions)]
+        super::supervisor::planted::in_step(replica);
         self.has_data.store(replica.has_data(), Ordering::Relaxed);
         if let Some(write) = replica.take_disk_write() {
-            self.carry_out(write, &replica);
+            self.carry_out(write, replica);
         }
         let outputs: Vec<_> = replica.drain().collect();
         for output in outputs {
-            self.carry_out(output, &replica);
+            self.carry_out(output, replica);
         }
         let is_behind = replica.conflicts().is_behind();
         self.judging.send_if_modified(|judging| std::mem::replace(judging, is_behind) != is_behind);
-        result
     }
 
     pub fn is_stopping(&self) -> bool {
@@ -201,7 +213,15 @@ impl Inner {
     /// Waits until `holds()` returns true or the timeout `wait` expires. Returns the last result of `holds()`. The
     /// condition is checked again only when [`Inner::progress`] changes, and at the timeout.
     pub async fn wait_until(&self, wait: Duration, holds: impl Fn() -> bool) -> bool {
-        wait_until(&self.progress, wait, holds).await
+        self.wait_on(&self.progress, wait, holds).await
+    }
+
+    /// Returns false at once if the node is broken.
+    async fn wait_on(&self, signal: &watch::Sender<()>, wait: Duration, holds: impl Fn() -> bool) -> bool {
+        let (mut signal, is_intact) = (signal.subscribe(), || self.supervisor.check().is_ok());
+        let held = async { while is_intact() && !holds() && signal.changed().await.is_ok() {} };
+        let _ = tokio::time::timeout(wait, held).await;
+        is_intact() && holds()
     }
 
     /// The current problem with the store. While there is one, writes are refused before they change anything.
@@ -209,7 +229,9 @@ impl Inner {
         let cause = || format!("less than {} MiB are free on the data directory's disk", FREE_BYTES_MIN >> 20);
         let low =
             || self.disk_is_full.load(Ordering::Relaxed).then(|| StorageTrouble { is_full: true, cause: cause() });
-        self.trouble.lock().clone().or_else(low)
+        let hung = || self.watchdog.overdue(&[Operation::Commit, Operation::Flush, Operation::Probe]);
+        let failed = self.trouble.lock().clone();
+        failed.or_else(low).or_else(|| hung().map(|cause| StorageTrouble { is_full: false, cause }))
     }
 
     /// True if this replica's ops up to `seq` are on this disk.
@@ -219,30 +241,13 @@ impl Inner {
 
     /// Waits until `is_durable()` returns true, or until the store fails.
     pub async fn wait_durable(&self, is_durable: impl Fn() -> bool, wait: Duration) -> Result<(), StorageTrouble> {
-        wait_until(&self.written, wait, || is_durable() || self.trouble.lock().is_some()).await;
+        self.wait_on(&self.written, wait, || is_durable() || self.trouble.lock().is_some()).await;
         if is_durable() {
             return Ok(());
         }
         let cause = format!("the disk did not answer within {} s", wait.as_secs());
         Err(self.trouble.lock().clone().unwrap_or(StorageTrouble { is_full: false, cause }))
     }
-
-    /// Tokens identify each replica by a short key. Returns a map from these keys to the slots of the replica table.
-    pub fn replica_keys(&self, replica_table: &ReplicaTable) -> Arc<FxHashMap<u64, Slot>> {
-        let mut keys = self.keys.lock();
-        if keys.0 != replica_table.len() {
-            let fresh = replica_table.iter().map(|(slot, id)| (replica_key(id), slot)).collect();
-            *keys = (replica_table.len(), Arc::new(fresh));
-        }
-        keys.1.clone()
-    }
-}
-
-async fn wait_until(signal: &watch::Sender<()>, wait: Duration, holds: impl Fn() -> bool) -> bool {
-    let mut signal = signal.subscribe();
-    let held = async { while !holds() && signal.changed().await.is_ok() {} };
-    let _ = tokio::time::timeout(wait, held).await;
-    holds()
 }
 
 /// The time of this host's clock, in milliseconds since 1970.
@@ -300,12 +305,10 @@ impl Node {
         self.inner.clock_offset_ms.store(offset_ms, Ordering::Relaxed);
     }
 
-    /// Shortens a token. An entry is removed if every member already has the writes that it covers.
-    pub fn compact(&self, token: &mut Token) {
-        let replica = self.inner.replica.read();
-        let keys = self.inner.replica_keys(&replica.state().replica_table);
-        let stable = self.inner.stable.read();
-        token.retain(|key, seq| keys.get(&key).is_none_or(|slot| stable.get(*slot) < seq));
+    /// Shortens a token. An entry is removed if every member already has the writes that it covers. If the token is
+    /// still too long, it drops the oldest writes: see [`SessionToken::dropped`].
+    pub fn compact(&self, token: &mut SessionToken) {
+        self.inner.replica.read().shorten_token(token, &self.inner.stable.read());
     }
 
     /// The number of members, including this node. `None` until this node has caught up with its cluster.
@@ -322,7 +325,10 @@ impl Node {
 
     /// The reasons why this node should not get requests yet. Empty if it is ready.
     pub fn readiness(&self) -> Vec<String> {
-        let replica = self.inner.replica.read();
+        let replica = match self.inner.replica.read_intact() {
+            Ok(replica) => replica,
+            Err(broken) => return vec![broken.to_string()],
+        };
         let mut reasons = Vec::new();
         if self.is_locked_out(&replica) {
             reasons.push(super::KeysError::LockedOut.to_string());
@@ -343,13 +349,15 @@ impl Node {
         reasons
     }
 
-    /// Returns when the node was told to stop or has left.
+    /// Returns when the node was told to stop, has left, or is [broken](Node::broken).
     pub async fn stopping(&self) {
         let _ = self.inner.stopping.subscribe().wait_for(|stopping| *stopping).await;
     }
 
     /// Waits for the next tick. Returns false once the node stops.
     pub(super) async fn tick(&self, due: &mut Interval) -> bool {
+        // After a freeze, a burst of missed ticks would make a timer that counts them fire at once.
+        due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         tokio::select! {
             _ = due.tick() => true,
             () = self.stopping() => false,

@@ -6,6 +6,7 @@ use serde_json::{Value as Json, json};
 use sysinfo::{Disks, System};
 
 use super::handle::Node;
+use super::supervisor::run_blocking;
 use super::write::{DocumentWrite, Durability, Missing};
 use crate::document::{Address, Edit};
 use crate::domain::workers::{COLLECTION, arrive};
@@ -24,13 +25,12 @@ pub(super) async fn report(node: Node) {
     };
     let (workers, mut starting) = (node.workers(), true);
     let mut due = tokio::time::interval(EVERY);
-    due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while node.tick(&mut due).await {
-        let read = tokio::task::spawn_blocking(move || {
+        let read = run_blocking(move || {
             let figures = read_host(&mut system);
             (system, figures)
         });
-        let Ok((back, figures)) = read.await else { return };
+        let (back, figures) = read.await;
         system = back;
         let heartbeat = ("heartbeat", json!(node.now().wall_ms));
         let node_id = ("node", json!(node.id().to_string()));

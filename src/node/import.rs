@@ -4,6 +4,7 @@
 //! A backup is older than the running cluster. So VMs, tasks and locks that are in use stay unchanged. Decided fields
 //! change only by a new decision. The result names every field that differs from the backup.
 
+use super::reserved::Plain;
 use crate::ordered::OrderedSet;
 
 use serde_json::{Map, Value as Json};
@@ -14,11 +15,11 @@ use super::decide::{DecideError, Decision};
 use super::handle::Node;
 use super::write::{DocumentWrite, Durability, IfMatch, Missing, TRIES_MAX, WriteBody, WriteError};
 use crate::crdt::FieldKind;
+use crate::document::collections::Property;
 use crate::document::{Address, PlanError};
 use crate::domain::capacity::{self, Escrow};
 use crate::domain::deciding::decide_ahead;
 use crate::domain::{Host, cache, runs, tasks, vms, workers};
-use crate::engine::conflicts::TOKENS;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ImportError {
@@ -63,6 +64,7 @@ impl Node {
     /// Imports one exported document, and returns the names of the fields that differ from the backup. The document is
     /// in memory when this returns. To wait for the disk, call [`Node::write`] with an empty list.
     pub async fn import(&self, address: &Address, exported: Map<String, Json>) -> Result<Vec<String>, ImportError> {
+        self.check_intact()?;
         if address.collection() == capacity::COLLECTION {
             return self.restore_limits(address, &exported).await.map(|()| Vec::new());
         }
@@ -70,6 +72,7 @@ impl Node {
         if cache::is_copy(address.as_str()) {
             return Ok(Vec::new());
         }
+        self.check_plain(0, address, Plain::Whole(&exported))?;
         // An older invalidation would make invalid cache entries valid again.
         if address.collection() == cache::INVALIDATIONS {
             return Ok(differing(&exported, &self.fields_here(address)));
@@ -98,7 +101,7 @@ impl Node {
         // Repeat the decision now that the document exists. This writes the decided fields into the document, even if
         // the voters have already deleted the first decision.
         decide().await.map_err(|error| ImportError::from(error).after_write(address))?;
-        let mut kept = differing(&wanted, &self.fields_here(address));
+        let mut kept = differing(&wanted, &self.if_intact(|| self.fields_here(address))?);
         kept.retain(|field| address.collection() != workers::COLLECTION || !workers::is_own(field));
         Ok(kept)
     }
@@ -114,7 +117,7 @@ impl Node {
     }
 
     pub(super) fn fields_here(&self, address: &Address) -> Map<String, Json> {
-        self.read(address).document.map(|shown| shown.view.fields).unwrap_or_default()
+        self.read(address).ok().and_then(|read| read.document).map(|shown| shown.view.fields).unwrap_or_default()
     }
 
     /// Restores the fields that are not in `stays`. If a field does not accept an older value, it is added to `stays`.
@@ -128,7 +131,7 @@ impl Node {
     ) -> Result<(), ImportError> {
         let mut tries = 0;
         while tries < TRIES_MAX {
-            let here = self.read(address).document;
+            let here = self.read(address)?.document;
             let (etag, here) = here.map_or_else(Default::default, |shown| (Some(shown.etag), shown.view.fields));
             if expected.is_some_and(|expected| has_changed(address, stays, expected, &here)) {
                 break;
@@ -199,15 +202,10 @@ impl Node {
     }
 }
 
-/// True if [`is_protected`] can be true for a document of the collection.
-pub(super) fn has_protected_fields(collection: &str) -> bool {
-    [vms::COLLECTION, workers::COLLECTION, TOKENS].contains(&collection)
-}
-
 /// True if a field keeps its value in `here`, because a host or a worker owns it, or because it is a revocation.
 fn is_protected(address: &Address, field: &str, here: &Map<String, Json>) -> bool {
     match address.collection() {
-        collection if !has_protected_fields(collection) => false,
+        collection if !Property::OwnFields.holds_for(collection) => false,
         vms::COLLECTION => vms::OF_ITS_HOST.contains(&field) && vms::is_run(here),
         // A heartbeat or a metric from a backup would look fresh.
         workers::COLLECTION if ["heartbeat", workers::metrics::FIELD].contains(&field) => true,

@@ -19,9 +19,11 @@ use serde_json::{Map, Value as Json};
 
 use super::handle::Node;
 use super::messages::{MessagesError, Sent, of_knowledge};
+use super::supervisor::run_blocking;
 use super::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError};
 use crate::contract::{KnowledgeFilter, KnowledgeFound, KnowledgeIndex, KnowledgeListing};
 use crate::document::{Address, AddressError};
+use crate::domain::Host;
 use crate::domain::knowledge::{Class, Finding, Index, Invalid, Item, Options};
 use crate::domain::messages::{Letter, Recipient};
 use crate::engine::Replica;
@@ -155,14 +157,14 @@ impl Node {
     pub async fn similar_knowledge(&self, item: Item, options: Options) -> Result<Vec<Finding>, KnowledgeError> {
         item.check()?;
         let node = self.clone();
-        blocking(move || node.inner.known.state.read().index.similar(&item, &options)).await
+        Ok(blocking(move || node.if_intact(|| node.inner.known.state.read().index.similar(&item, &options))).await??)
     }
 
     /// Reads a stored item in the form that [`Node::similar_knowledge`] accepts.
     pub fn knowledge_item(&self, id: &str) -> Result<Item, KnowledgeError> {
         let name = format!("{COLLECTION}/{id}");
         let (view, at_ms) = {
-            let replica = self.inner.replica.read();
+            let replica = self.inner.replica.read_intact()?;
             (replica.view(&name), written_ms(&replica, &name))
         };
         let fields = view.ok_or_else(|| KnowledgeError::NotFound(id.to_owned()))?.fields;
@@ -173,7 +175,7 @@ impl Node {
     /// `limit` items even if it is not the last page.
     pub async fn knowledge(&self, filter: KnowledgeFilter, limit: usize) -> Result<KnowledgeListing, KnowledgeError> {
         let node = self.clone();
-        blocking(move || node.page_of_knowledge(&filter, limit)).await
+        Ok(blocking(move || node.if_intact(|| node.page_of_knowledge(&filter, limit))).await??)
     }
 
     /// The findings since the start of the node, the newest first. Returns only findings with a number below `before`.
@@ -271,14 +273,14 @@ async fn keep_up(node: &Node) {
         // Start the watch first, so that changes during the read are processed afterwards.
         if let Ok(watch) = node.watch(&format!("{COLLECTION}/"), None) {
             let all = node.clone();
-            let _ = tokio::task::spawn_blocking(move || all.take_in_all()).await;
+            run_blocking(move || all.take_in_all()).await;
             let mut changes = watch.ready_chunks(CHANGES);
             while let Some(changed) = changes.next().await {
                 let node = node.clone();
                 let ids: OrderedSet<String> =
                     changed.into_iter().map(|change| change.address.id().to_owned()).collect();
                 let taken = move || ids.iter().for_each(|id| drop(node.take_in(id)));
-                let _ = tokio::task::spawn_blocking(taken).await;
+                run_blocking(taken).await;
             }
             tracing::warn!("the knowledge items changed faster than they could be compared; reading all of them again");
         }

@@ -5,7 +5,6 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::MissedTickBehavior;
 
 use super::handle::Node;
 use super::status::{is_unlinked, state_of};
@@ -41,7 +40,6 @@ impl Samples {
 /// Takes the samples until the node stops.
 pub(super) async fn sample(node: Node) {
     let mut due = tokio::time::interval(SAMPLE_EVERY);
-    due.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while node.tick(&mut due).await {
         let newest = newest(&node.inner.replica.read(), node.id());
         node.inner.lag_samples.push(newest);

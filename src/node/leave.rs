@@ -10,6 +10,7 @@ use crate::domain::Host;
 use crate::engine::consensus::Voter;
 use crate::engine::members::detector::Liveness;
 use crate::engine::{Replica, write};
+use crate::node::Broken;
 
 /// A voter that leaves waits up to this long until it is no longer a voter.
 const HANDOVER_MAX: Duration = Duration::from_secs(10);
@@ -49,6 +50,8 @@ pub enum LeaveError {
          again when it can reach a member, or evict the members that are gone"
     )]
     Unconfirmed,
+    #[error(transparent)]
+    Broken(#[from] Broken),
 }
 
 impl Node {
@@ -69,7 +72,7 @@ impl Node {
         }
         // Do not announce this node again: that would cancel the departure.
         let announced = self.inner.announced_api.lock().take();
-        let farewell = self.inner.with_replica(|replica, now| replica.announce_leaving(now)).map_err(|error| {
+        let farewell = self.inner.with_replica(|replica, now| replica.announce_leaving(now))?.map_err(|error| {
             *self.inner.announced_api.lock() = announced;
             match error {
                 write::WriteError::Fenced { .. } => LeaveError::Fenced(error.to_string()),

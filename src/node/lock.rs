@@ -9,6 +9,7 @@ use tokio::time::timeout_at;
 
 use super::boot_clock::{self, boot_time};
 use super::handle::Node;
+use super::reserved;
 pub use crate::contract::Lock as LockStatus;
 use crate::domain::Host;
 use crate::domain::leases::{self, LeaseKeeper, NotRenewed, Renewer, held};
@@ -92,6 +93,7 @@ impl Lock {
         has_left: impl Fn() -> F,
     ) -> Result<Grant, LockError> {
         check_lock(&self.name)?;
+        reserved::check_lock(&self.name)?;
         let lease_ms = check_lease(lease)?;
         check_holder(holder)?;
         let begun = Instant::now();
@@ -136,6 +138,7 @@ impl Lock {
 
     /// Renews the lease. The new lease starts now.
     pub async fn renew(&self, token: u64) -> Result<Grant, LockError> {
+        reserved::check_lock(&self.name)?;
         leases::renew(&self.node, &self.name, token).await
     }
 
@@ -147,6 +150,7 @@ impl Lock {
     /// Releases the lock. A second release changes nothing.
     pub async fn release(&self, token: u64) -> Result<(), LockError> {
         check_lock(&self.name)?;
+        reserved::check_lock(&self.name)?;
         match self.ask(LockChange::Release { token }).await? {
             LockVerdict::NotHolder(lock) => Err(LockError::NotHolder { token, now: lock.token }),
             _ => Ok(()),

@@ -14,6 +14,7 @@ use crate::engine::consensus::{Voter, Voters};
 use crate::engine::members::detector::Liveness;
 use crate::engine::members::eviction::{NotAgreed, NotLost, departure};
 use crate::engine::message::Refusal;
+use crate::node::Broken;
 use crate::ordered::OrderedMap;
 
 /// The number of retries after a peer says that the name of this node is taken. The owner of the name may have died a
@@ -31,7 +32,7 @@ pub enum EvictError {
     Write(#[from] WriteError),
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecoverError {
     #[error("the majority is not lost: this node reaches {reached} of the {voters} voters")]
     NotLost { reached: usize, voters: usize },
@@ -49,6 +50,8 @@ pub enum RecoverError {
          the data. If no member has it, read `folkmoot checkpoint rescue --help`, or restore a checkpoint"
     )]
     NoData,
+    #[error(transparent)]
+    Broken(#[from] Broken),
 }
 
 /// A copy of this node's data directory announces its own name and addresses under this node's id. This task announces
@@ -110,7 +113,7 @@ pub(super) async fn found_with_others(node: Node) {
         node.yield_name();
         // A new cluster has no members yet, so it would admit two hosts with the same name at once.
         let listed = net.seed_peers().filter(|listed| have_different_names(&node.inner.replica.read(), listed));
-        node.inner.with_replica(|replica, now| {
+        let _ = node.inner.with_replica(|replica, now| {
             looks = if replica.founds_for(listed.as_deref()) { looks + 1 } else { 0 };
             if looks == LOOKS {
                 tracing::info!("no host that this node joins has a cluster, so this node creates one");
@@ -193,7 +196,7 @@ impl Node {
     async fn stays_refused(&self, owner: NodeId) -> bool {
         for _ in 0..NAME_RETRIES {
             let refusals = self.inner.refused.subscribe();
-            self.inner.with_replica(|replica, _| replica.greet_all());
+            let _ = self.inner.with_replica(|replica, _| replica.greet_all());
             tokio::time::sleep(NAME_RETRY_PAUSE).await;
             // A peer that is cut off from the owner may have admitted this node.
             let is_connected = self.inner.replica.read().peer(&owner).is_some_and(|peer| peer.link.is_some());
@@ -267,7 +270,7 @@ impl Node {
                 NotAgreed::Ask(error) => DecideError::Ask(error),
                 NotAgreed::Held { holder, token } => DecideError::Held { address: address.clone(), holder, token },
             })?;
-            node.write(vec![DocumentWrite::edit(address, vec![departure()])], Durability::Local).await?;
+            node.write_as_owner(vec![DocumentWrite::edit(address, vec![departure()])], Durability::Local).await?;
             Ok(())
         })
         .await
@@ -298,6 +301,6 @@ impl Node {
                 return Err(RecoverError::NotVoter);
             }
             Ok(replica.recover_voters(now))
-        })
+        })?
     }
 }

@@ -8,13 +8,15 @@
 //! |---|---|
 //! | starting | [`builder`], [`settings`], [`open`] |
 //! | running | `driver` (outputs of the replica), `disk`, `shared` (the lock), `signatures`, `front_thread` |
-//! | reading | [`read`], [`find`], [`collection`] (Rust values), [`token`] (sessions) |
+//! | failures | `supervisor` (panics), `watchdog` (a disk that hangs or is full) |
+//! | reading | [`read`], [`find`], [`collection`] (Rust values), [`SessionToken`] |
 //! | watching | [`watch`], [`filtered`], `watchers` (which watch a change wakes) |
 //! | writing | [`write`](mod@write), `plan` and `patch`, [`drafting`] (large writes), [`idempotency`], [`schemas`] |
 //! | deleting old documents | `expiry`, `sweep` |
 //! | conflicts | [`conflicts`], [`advisor`], [`audit`] |
 //! | the quorum | [`ballots`], [`lock`], [`decide`], `workflows` |
 //! | built-in collections | [`vms`], [`tasks`], [`workers`], [`host`], [`capacity`], [`agents`], [`knowledge`] |
+//! | protecting them | `reserved` |
 //! | messages | [`messages`] |
 //! | health checks | [`services`] |
 //! | memory | `huge_pages` |
@@ -71,6 +73,7 @@ mod patch;
 mod plan;
 pub mod read;
 pub mod replicas;
+mod reserved;
 pub mod schemas;
 mod second_cluster;
 pub mod services;
@@ -78,17 +81,18 @@ pub mod settings;
 mod shared;
 mod signatures;
 pub mod status;
+pub(crate) mod supervisor;
 mod sweep;
 pub mod tasks;
-pub mod token;
-mod upgrade;
 pub mod vms;
 pub mod watch;
+mod watchdog;
 mod watchers;
 pub mod workers;
 mod workflows;
 pub mod write;
 
+pub use crate::engine::session::{Dropped, ParseTokenError, SessionToken};
 pub use access::{AccessTokens, TokenRefusal, TokensError};
 pub use advisor::AdvisorError;
 pub use agents::{Agents, AgentsError};
@@ -123,10 +127,10 @@ pub use services::{CheckSettings, CheckTarget, NamedCommand, Services, ServicesE
 pub use settings::{Join, NodeSettings, Ready, RunError};
 pub use status::Partitions;
 pub use tasks::{Claim, Depth, Queue, Renewed, Tasks, TasksError};
-pub use token::{ParseTokenError, Token};
 pub use vms::{VmRun, VmStop, Vms, VmsError};
 pub use watch::{Change, ConflictNote, ParsePositionError, Position, WatchError, WatchEvent};
 pub use workers::{WorkerFilter, Workers, WorkersError};
 pub use write::{DocumentWrite, Durability, IfMatch, Missing, ParseDurabilityError, Receipt, WriteBody, WriteError};
 
+pub use crate::domain::write::{Broken, DefinitionError, Reserved};
 pub use crate::engine::schemas::Origin as SchemaOrigin;

@@ -70,6 +70,9 @@ impl Node {
 
     fn unreachable_namesakes(&self) -> Vec<NodeId> {
         let replica = self.inner.replica.read();
+        if !replica.is_up_to_date(self.now()) {
+            return Vec::new();
+        }
         let is_namesake =
             |id: &&NodeId| replica.members().get(id).is_some_and(|member| *member.name == *self.inner.name);
         replica.unreachable().iter().filter(is_namesake).copied().collect()

@@ -4,7 +4,6 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use super::settings::RunError;
-use super::upgrade;
 use crate::clock::{ClusterId, NodeId, ReplicaId};
 use crate::engine::audit::{Loss, ReadBack};
 use crate::engine::disk::persist::{Tree, WriteBatch};
@@ -47,6 +46,16 @@ impl std::fmt::Debug for Opened {
 enum LoadFailure {
     Damaged(String),
     Fatal(RunError),
+}
+
+/// Refuses a data directory of another version. Call this before anything writes into the directory.
+pub(super) fn check_format(data_dir: &Path) -> Result<(), RunError> {
+    match store::format_of(data_dir) {
+        Err(error @ (OpenError::NewerFormat { .. } | OpenError::OlderFormat { .. })) => {
+            Err(RunError::Denied(error.to_string()))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// `can_rebuild` is true if peers can provide the state. Without peers, a damaged store stays in place and the node
@@ -170,10 +179,7 @@ fn open_and_load(dir: &DataDir, kind: StoreKind, salvaged: &WriteBatch) -> Resul
         store.apply(salvaged, Durability::Durable).map_err(OpenError::from)?;
     }
     let log = Log::open(dir.path(), dir.cipher()).map_err(OpenError::from)?;
-    let mut loaded = load(&store, &log).map_err(OpenError::from)?;
-    if upgrade::mark_if_without_data(&mut store, &loaded).map_err(OpenError::from)? {
-        loaded = load(&store, &log).map_err(OpenError::from)?;
-    }
+    let loaded = load(&store, &log).map_err(OpenError::from)?;
     loaded.log.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     if loaded.log.replayed > 0 {
         tracing::info!(records = loaded.log.replayed, "replayed the write-ahead log");
@@ -185,9 +191,10 @@ impl From<OpenError> for LoadFailure {
     fn from(error: OpenError) -> Self {
         match error {
             OpenError::Damaged { reason } => Self::Damaged(reason),
-            OpenError::NewerFormat { .. } | OpenError::WrongKind { .. } | OpenError::WrongKey { .. } => {
-                Self::Fatal(RunError::Denied(error.to_string()))
-            }
+            OpenError::NewerFormat { .. }
+            | OpenError::OlderFormat { .. }
+            | OpenError::WrongKind { .. }
+            | OpenError::WrongKey { .. } => Self::Fatal(RunError::Denied(error.to_string())),
             error => Self::Fatal(RunError::Failed(error.to_string())),
         }
     }

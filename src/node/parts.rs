@@ -7,11 +7,12 @@
 use serde_json::{Map, Value as Json};
 
 use super::handle::Node;
-use super::import::{ImportError, has_changed, has_protected_fields};
+use super::import::{ImportError, has_changed};
 use super::patch::text_bytes;
 use super::shared::beside_others;
 use super::write::{TRIES_MAX, WriteError};
 use crate::crdt::FieldKind;
+use crate::document::collections::Property;
 use crate::document::infer::fits;
 use crate::document::{Address, CellKey, CellRef, Document, Edit, Schema};
 use crate::ordered::OrderedSet;
@@ -92,7 +93,7 @@ impl Writer<'_> {
         let schema = node.schema(address.collection()).0;
         let slow = beside_others(|| slow_fields(&schema, &self.known, wanted));
         // Only `write_back` protects the fields of a running VM, of a worker and of a revoked token.
-        let is_protected = has_protected_fields(address.collection());
+        let is_protected = Property::OwnFields.holds_for(address.collection());
         let (mut edits, mut whole_writes) = (differences(&schema, here, wanted), 0);
         while let Some(mut part) = beside_others(|| take_part(address, &mut edits, part_bytes)) {
             part.retain(|edit| !self.stays.contains(edit.field()));

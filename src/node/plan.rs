@@ -10,6 +10,7 @@ use super::handle::Inner;
 use super::patch::apply_patch;
 use super::read::{Copied, Shown, show};
 use super::write::{DocumentWrite, IfMatch, Missing, WriteBody, WriteError};
+use crate::conflict::judge::place;
 use crate::document::{DocumentView, Edit, Write};
 use crate::domain::vms;
 use crate::engine::{Now, Replica};
@@ -126,9 +127,10 @@ pub(super) fn resolve(
         body => {
             let (patch, shown) = (&write.body, shown());
             let mut fields = patched(body, &shown).map_err(refused)?;
-            let repeated = repeated(patch, &fields, &shown);
+            let mut repeated = repeated(patch, &fields, &shown);
             if !shown.siblings.is_empty() {
                 let merged = (before.merged)().map(|merged| merged.fields).unwrap_or_default();
+                repeated.extend(hidden_changes(&fields, &shown, &merged));
                 keep_merged(&mut fields, &shown.fields, &merged);
             }
             Ok(match patch {
@@ -179,6 +181,22 @@ fn repeated(patch: &WriteBody, patched: &Map<String, Json>, shown: &DocumentView
         edits.extend(edit);
     }
     edits
+}
+
+/// Returns edits for the registers that a patch changes from the result of a resolver to the value in `merged`. The
+/// planner knows only `merged`, so it would see no change.
+fn hidden_changes(patched: &Map<String, Json>, shown: &DocumentView, merged: &Map<String, Json>) -> Vec<Edit> {
+    let edit = |register: &String| {
+        let (field, key) = place(&shown.fields, register);
+        let [new, old, stored] = [patched, &shown.fields, merged]
+            .map(|fields| fields.get(&field).and_then(|value| key.as_ref().map_or(Some(value), |key| value.get(key))));
+        let value = new.filter(|_| new != old && new == stored)?.clone();
+        Some(match key {
+            Some(key) => Edit::SetKey { field, key, value },
+            None => Edit::Set { field, value },
+        })
+    };
+    shown.siblings.keys().filter_map(edit).collect()
 }
 
 /// The fields that a patch sets. If the patch sets a key inside a field, the result also names that key.

@@ -1,22 +1,23 @@
 //! Reads documents at this node. Readers share the replica's lock. A reader can wait until the node has everything that
 //! a session has seen.
 
-use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::{Map, Value as Json};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::SessionToken;
 use super::handle::{Inner, Node};
 use super::shared::beside_others;
-use super::token::Token;
-use crate::clock::{Dot, ReplicaTable};
+use crate::clock::ReplicaTable;
 use crate::document::address::collection_of;
 use crate::document::cold::{is_cold, load};
 use crate::document::{self, Address, Document, DocumentView, Schema};
+use crate::domain::Host;
 use crate::engine::schemas::Origin;
 use crate::engine::{Now, Replica};
+use crate::node::Broken;
 
 /// The maximum stored size of all documents in one list. The whole list is read into memory.
 const LISTING_BYTES_MAX: usize = 16 << 20;
@@ -38,7 +39,7 @@ pub struct Read {
     /// `None` if the document was deleted or is unknown to this node.
     pub document: Option<Shown>,
     /// Covers all writes to the document that this node has.
-    pub token: Token,
+    pub token: SessionToken,
 }
 
 impl Shown {
@@ -47,6 +48,9 @@ impl Shown {
         self.view.ttl_ms.contains_key(field) && !self.expired.iter().any(|expired| expired == field)
     }
 }
+
+/// Documents with their ids, and the id after which the next page starts.
+pub type Listed = (Vec<(String, Shown)>, Option<String>);
 
 /// This node lacks writes that the session has seen.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -97,7 +101,7 @@ impl Page {
 
     fn push(&mut self, name: &str, document: &Document, shown: Option<Shown>) {
         let Some(shown) = shown else { return };
-        self.bytes += document.bytes();
+        self.bytes += document.live_bytes();
         self.shown.push((name.to_owned(), shown));
     }
 }
@@ -146,48 +150,43 @@ impl Copied {
 
 /// Copies a document if it is slow to read. Returns `None` for all other documents.
 pub(super) fn copy_if_large(replica: &Replica, name: &str, document: &Document) -> Option<Copied> {
-    let takes_long = document.bytes() > BYTES_AT_ONCE || is_cold(document, &replica.state().replica_table);
+    let takes_long = document.live_bytes() > BYTES_AT_ONCE || is_cold(document, &replica.state().replica_table);
     takes_long.then(|| Copied::new(replica, name, document))
 }
 
 impl Node {
-    pub fn read(&self, address: &Address) -> Read {
+    pub fn read(&self, address: &Address) -> Result<Read, Broken> {
         self.read_with(address, |read| read)
     }
 
     /// Passes the result of [`Node::read`] to `then`, without the replica's lock. If the document is large, another
     /// thread takes over the tasks of this thread until `then` returns.
-    pub(crate) fn read_with<R>(&self, address: &Address, then: impl FnOnce(Read) -> R) -> R {
+    pub(crate) fn read_with<R>(&self, address: &Address, then: impl FnOnce(Read) -> R) -> Result<R, Broken> {
         let (name, now) = (address.as_str(), self.now());
-        let mut token = Token::default();
-        let replica = self.inner.replica.read();
+        let replica = self.inner.replica.read_intact()?;
         let stored = replica.state().document(name);
         if let Some(copied) = stored.and_then(|document| copy_if_large(&replica, name, document)) {
+            let (has_removed_pages, stable) = (copied.document.has_removed_pages(), self.inner.stable.read().clone());
+            let mut token = replica.token_of(stored.filter(|_| has_removed_pages), &stable);
             drop(replica);
             return beside_others(|| {
-                let stable = self.inner.stable.read().clone();
-                token.see_document(&copied.document, &copied.replica_table, &stable);
-                then(Read { document: self.inner.show_copied(&copied, now), token })
+                if !has_removed_pages {
+                    token.see_document(&copied.document, &copied.replica_table, &stable);
+                }
+                let document = self.if_intact(|| self.inner.show_copied(&copied, now))?;
+                Ok(then(Read { document, token }))
             });
         }
-        let document = stored.and_then(|document| {
-            token.see_document(document, &replica.state().replica_table, &self.inner.stable.read());
-            show(&replica, name, document, now)
-        });
+        let token = replica.token_of(stored, &self.inner.stable.read());
+        let document = stored.and_then(|document| show(&replica, name, document, now));
         drop(replica);
-        then(Read { document, token })
+        Ok(then(Read { document, token }))
     }
 
     /// Lists the documents of a collection whose ids start with `prefix`. The list is sorted by id and starts after the
     /// id `after`. It has at most `limit` documents, and fewer if they are large. If there may be more documents, the
     /// second result is the value of `after` for the next page.
-    pub fn list(
-        &self,
-        collection: &str,
-        prefix: &str,
-        after: Option<&str>,
-        limit: usize,
-    ) -> (Vec<(String, Shown)>, Option<String>) {
+    pub fn list(&self, collection: &str, prefix: &str, after: Option<&str>, limit: usize) -> Result<Listed, Broken> {
         self.list_within(collection, prefix, after, limit, LISTING_BYTES_MAX)
     }
 
@@ -199,12 +198,12 @@ impl Node {
         after: Option<&str>,
         limit: usize,
         bytes_max: usize,
-    ) -> (Vec<(String, Shown)>, Option<String>) {
+    ) -> Result<Listed, Broken> {
         let wanted = format!("{collection}/{prefix}");
         let mut after = after.map(|after| format!("{collection}/{after}")).filter(|after| *after >= wanted);
         let mut page = Page { shown: Vec::new(), limit, bytes: 0, bytes_max };
         let has_more = loop {
-            match self.list_some(&wanted, after.as_deref(), &mut page) {
+            match self.if_intact(|| self.list_some(&wanted, after.as_deref(), &mut page))? {
                 Stop::End => break false,
                 Stop::Full => break true,
                 Stop::Pause(last) => after = Some(last),
@@ -218,16 +217,16 @@ impl Node {
         let id = |name: String| name[collection.len() + 1..].to_owned();
         let items: Vec<_> = page.shown.into_iter().map(|(name, shown)| (id(name), shown)).collect();
         let next = items.last().filter(|_| has_more).map(|(id, _)| id.clone());
-        (items, next)
+        Ok((items, next))
     }
 
     /// Iterates over the documents of a collection, sorted by id. Starts after the id `after`. The documents are read
-    /// page by page, so that writers do not wait long.
+    /// page by page, so that writers do not wait long. It ends early if the node breaks: see [`Host::if_intact`].
     pub(super) fn documents(&self, collection: &str, after: Option<&str>) -> impl Iterator<Item = (String, Shown)> {
         const PAGE: usize = 256;
         let (mut after, mut is_over) = (after.map(str::to_owned), false);
         let pages = std::iter::from_fn(move || {
-            let (items, next) = (!is_over).then(|| self.list(collection, "", after.as_deref(), PAGE))?;
+            let (items, next) = (!is_over).then(|| self.list(collection, "", after.as_deref(), PAGE))?.ok()?;
             (is_over, after) = (next.is_none(), next);
             Some(items)
         });
@@ -237,11 +236,10 @@ impl Node {
     fn list_some(&self, wanted: &str, after: Option<&str>, page: &mut Page) -> Stop {
         let now = self.now();
         let replica = self.inner.replica.read();
-        let from = after.map_or(Bound::Included(wanted), Bound::Excluded);
-        let documents = replica.state().names_from(from).take_while(|(name, _)| name.starts_with(wanted));
+        let documents = replica.state().visible(wanted, after);
         let before = page.bytes;
         for (n, (name, document)) in documents.enumerate() {
-            if page.is_full() && replica.state().is_visible(name) {
+            if page.is_full() {
                 return Stop::Full;
             }
             if let Some(copied) = copy_if_large(&replica, name, document) {
@@ -257,22 +255,22 @@ impl Node {
 
     /// A token for all writes at this node that another member may still lack. A session that reads a list depends on
     /// all of these writes, because it also learns which documents are not in the list.
-    pub fn token(&self) -> Token {
-        let (replica, stable) = (self.inner.replica.read(), self.inner.stable.read());
-        let mut token = Token::default();
-        let unstable = replica.state().clock.iter().filter(|(slot, seq)| stable.get(*slot) < *seq);
-        unstable.for_each(|(slot, seq)| token.see(replica.state().replica_table.id(slot), seq));
-        token
+    pub fn token(&self) -> SessionToken {
+        self.inner.replica.read().token_of_all(&self.inner.stable.read())
+    }
+
+    /// A token for all writes of this node since its start. They count as the session's own writes.
+    pub(crate) fn written_token(&self) -> SessionToken {
+        SessionToken::of_write(&self.inner.id, self.inner.replica.read().own_seq())
     }
 
     /// Waits up to `wait` until this node has everything that the session has seen.
-    pub async fn wait_for(&self, token: &Token, wait: Duration) -> Result<(), Behind> {
-        let met = || self.inner.replica.read().has_caught_up();
-        self.inner.wait_until(wait, || met() && self.missing(token) == 0).await;
-        let reason = match self.missing(token) {
-            // A token leaves out what every member has. So a node that returns with an old disk cannot tell by the
-            // token that it is behind.
-            0 if !met() => {
+    pub async fn wait_for(&self, token: &SessionToken, wait: Duration) -> Result<(), Behind> {
+        self.inner.wait_until(wait, || self.inner.replica.read().satisfies(token)).await;
+        self.check_intact().map_err(|broken| Behind { reason: broken.to_string() })?;
+        let replica = self.inner.replica.read();
+        let reason = match replica.missing_of(token) {
+            0 if !replica.has_caught_up() => {
                 "this node has not caught up with any other member since its start, so it may lack some writes".into()
             }
             0 => return Ok(()),
@@ -282,19 +280,6 @@ impl Node {
             ),
         };
         Err(Behind { reason })
-    }
-
-    fn missing(&self, token: &Token) -> usize {
-        if token.is_empty() {
-            return 0;
-        }
-        let replica = self.inner.replica.read();
-        let state = replica.state();
-        let keys = self.inner.replica_keys(&state.replica_table);
-        let has = |key: u64, seq: u64| {
-            seq <= Dot::SEQ_MAX && keys.get(&key).is_some_and(|slot| state.clock.covers(Dot::new(*slot, seq)))
-        };
-        token.iter().filter(|(key, seq)| !has(*key, *seq)).count()
     }
 
     /// The active schema of a collection, and its origin.
@@ -373,6 +358,6 @@ mod tests {
             tokio::spawn(async move { sender.send(()) });
             read.document.is_some() && receiver.recv_timeout(Duration::from_secs(20)).is_ok()
         };
-        assert!(tokio::spawn(async move { node.read_with(&address, wait_for_a_task) }).await.unwrap());
+        assert!(tokio::spawn(async move { node.read_with(&address, wait_for_a_task).unwrap() }).await.unwrap());
     }
 }

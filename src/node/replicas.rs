@@ -14,6 +14,7 @@ use crate::domain::deciding::ask_fields;
 use crate::engine;
 use crate::engine::consensus::FieldsOutcome;
 use crate::engine::members::fence::{Fence, FenceState, ReplicaStatus};
+use crate::node::Broken;
 
 /// Replicas of this node's cluster.
 #[derive(Clone, Debug)]
@@ -61,19 +62,26 @@ impl Node {
 impl Replicas {
     /// Lists at most `limit` replicas, sorted by id. Starts after the id `after`, and also returns the value of `after`
     /// for the next page. If `of` is the id or name of a node, only the replicas of that node are listed.
-    pub fn list(&self, of: Option<&str>, after: Option<&str>, limit: usize) -> (Vec<Replica>, Option<String>) {
-        let replica = self.node.inner.replica.read();
+    pub fn list(
+        &self,
+        of: Option<&str>,
+        after: Option<&str>,
+        limit: usize,
+    ) -> Result<(Vec<Replica>, Option<String>), Broken> {
+        let replica = self.node.inner.replica.read_intact()?;
         let mut all: Vec<Replica> = replica.replicas().map(|status| shown(&replica, status)).collect();
         all.retain(|replica| of.is_none_or(|of| replica.node == of || replica.name == of));
         all.retain(|replica| after.is_none_or(|after| replica.id.as_str() > after));
         all.sort_by(|a, b| a.id.cmp(&b.id));
-        page(all, limit, |replica| &replica.id)
+        Ok(page(all, limit, |replica| &replica.id))
     }
 
     /// Finds a replica by the first digits of its id.
     pub fn get(&self, id: &str) -> Result<Replica, FenceError> {
-        let status = self.status(id)?;
-        Ok(shown(&self.node.inner.replica.read(), status))
+        self.node.if_intact(|| {
+            let status = self.status(id)?;
+            Ok(shown(&self.node.inner.replica.read(), status))
+        })?
     }
 
     /// Finds a replica by its whole name, `NODE/ID`, or by the first digits of its id.
@@ -142,7 +150,7 @@ impl Replicas {
         if !self.node.inner.replica.read().state().is_visible(address.as_str()) {
             let node = Edit::Set { field: "node".into(), value: json!(replica.node.to_string()) };
             let write = DocumentWrite { missing: Missing::Create, ..DocumentWrite::edit(address.clone(), vec![node]) };
-            self.node.write(vec![write], Durability::Local).await?;
+            self.node.write_as_owner(vec![write], Durability::Local).await?;
         }
         let request = self.node.draw();
         let change = Fence::change(request, known.fence.as_ref(), &next);

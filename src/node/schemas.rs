@@ -8,16 +8,16 @@ use crate::conflict::Judge;
 use crate::conflict::detect::within;
 use crate::conflict::variables::Spent;
 use crate::crdt::FieldKind;
+use crate::document::collections::{self, Property};
 use crate::document::infer::{expected, fits};
 use crate::document::schema::line_of;
 use crate::document::{DocumentView, Field, Schema, SchemaError, builtin};
-use crate::engine::conflicts::SYSTEM;
 use crate::query::Path;
 
 /// Checks that a schema works for its collection. `text` is the source of the schema: errors name a line in it.
 pub fn check(collection: &str, schema: &Schema, text: &str) -> Result<(), SchemaError> {
     let error = |line: Option<usize>, cause: String| SchemaError { line: line.unwrap_or(1), column: 1, cause };
-    if SYSTEM.contains(&collection) {
+    if Property::System.holds_for(collection) {
         let cause = format!(
             "the types of `{collection}` are fixed, because all nodes depend on them: declare a schema for another \
              collection"
@@ -47,7 +47,7 @@ pub fn check(collection: &str, schema: &Schema, text: &str) -> Result<(), Schema
 
 /// Checks that a timer may delete the documents of this collection.
 pub(super) fn check_ttl_delete(collection: &str, schema: &Schema) -> Result<(), String> {
-    if builtin(collection).is_some() || SYSTEM.contains(&collection) {
+    if collections::find(collection).is_some() {
         return Err(format!(
             "`{collection}` cannot have `ttl_delete`, because the built-in commands need its documents: use another \
              collection"

@@ -16,6 +16,7 @@ use tokio::sync::watch;
 
 use super::handle::{Inner, Node};
 use super::settings::RunError;
+use super::supervisor::Ends;
 use crate::domain::alerts::Condition;
 use crate::engine::consensus::AskError;
 use crate::engine::{Now, Replica};
@@ -104,8 +105,9 @@ impl Node {
             self.inner.second_cluster.decides_from.get_or_init(|| Instant::now() + UNDECIDED);
         }
         let young_until = Instant::now() + if fixed().next().is_some() { YOUNG } else { Duration::ZERO };
-        tokio::spawn(receive_claims(self.clone(), net.claims(), young_until, store_dir));
-        tokio::spawn(send_claims(self.clone()));
+        let receive = receive_claims(self.clone(), net.claims(), young_until, store_dir);
+        self.supervisor().spawn("incoming claims", Ends::WhenDone, receive);
+        self.supervisor().spawn("outgoing claims", Ends::WithNode, send_claims(self.clone()));
     }
 }
 
@@ -126,7 +128,6 @@ impl Inner {
 
 async fn send_claims(node: Node) {
     let mut due = tokio::time::interval(CLAIM_EVERY);
-    due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while node.tick(&mut due).await {
         let mut claims = claims(&node.inner.replica.read());
         claims.shuffle(&mut rand::rng());
@@ -139,7 +140,10 @@ async fn send_claims(node: Node) {
 fn claims(replica: &Replica) -> Vec<(Claim, SocketAddr)> {
     let Some(cluster) = replica.cluster() else { return Vec::new() };
     let mut claims = Vec::new();
-    for member in replica.unreachable().iter().filter_map(|id| replica.members().get(id)) {
+    // In a large cluster, the claims of a member's neighbours are enough.
+    for member in
+        replica.unreachable().iter().filter(|id| replica.wants_link(id)).filter_map(|id| replica.members().get(id))
+    {
         let claim = Claim::new(cluster, &member.name);
         claims.extend(Claim::sockets(&member.addresses).into_iter().map(|to| (claim, to)));
     }

@@ -151,6 +151,12 @@ pub enum RunError {
     Failed(String),
 }
 
+impl From<super::Broken> for RunError {
+    fn from(broken: super::Broken) -> Self {
+        Self::Failed(broken.to_string())
+    }
+}
+
 impl From<crate::net::Error> for RunError {
     fn from(error: crate::net::Error) -> Self {
         match error {

@@ -1,16 +1,17 @@
 //! The replica and its lock. While somebody holds the lock, the whole node may wait. So this module measures how long
-//! the lock is held, and logs a warning if that is too long.
+//! the lock is held, and logs a warning if that is too long. A panic under the lock breaks the node.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
-use std::panic::Location;
+use std::panic::{AssertUnwindSafe, Location, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-use super::front_thread;
+use super::supervisor::{Supervisor, message_of};
+use super::{Broken, front_thread};
 use crate::engine::timing::Timing;
 use crate::engine::{Input, Replica};
 
@@ -21,11 +22,13 @@ const LINE_EVERY: Duration = Duration::from_secs(1);
 /// A search indexes at most this many portions before it scans instead. That takes up to 64 ms, and covers a whole
 /// group of the largest fields.
 const INDEX_PORTIONS_MAX: usize = 32;
+const PANIC: &str = "a panic under the replica's lock, held by";
 
 #[derive(Debug)]
 pub struct Shared {
     replica: RwLock<Replica>,
     held: HoldTimes,
+    supervisor: Supervisor,
 }
 
 #[derive(Debug, Default)]
@@ -63,15 +66,22 @@ impl Holder {
 }
 
 impl Shared {
-    pub fn new(replica: Replica) -> Self {
-        Self { replica: RwLock::new(replica), held: HoldTimes::default() }
+    pub fn new(replica: Replica, supervisor: Supervisor) -> Self {
+        Self { replica: RwLock::new(replica), held: HoldTimes::default(), supervisor }
     }
 
     #[track_caller]
     pub fn read(&self) -> Reading<'_> {
         let by = Holder::Code(Location::caller());
         let replica = self.replica.try_read_for(LONG).unwrap_or_else(|| front_thread::block(|| self.replica.read()));
-        Access { replica, _watch: Stopwatch { held: &self.held, by, writes: false, since: Instant::now() } }
+        self.access(replica, by, false)
+    }
+
+    /// Like [`Shared::read`], but fails if the node is broken. Use it for data that leaves the node.
+    #[track_caller]
+    pub fn read_intact(&self) -> Result<Reading<'_>, Broken> {
+        let reading = self.read();
+        self.supervisor.check().map(|()| reading)
     }
 
     /// Like [`Shared::read`], but first indexes the recent writes to a collection. It releases the lock after each
@@ -84,16 +94,32 @@ impl Shared {
                 break;
             }
             drop(reading);
-            let Access { mut replica, _watch: watch } = self.write(Holder::Code(Location::caller()));
-            replica.index_recent(collection);
-            reading = Access { replica: RwLockWriteGuard::downgrade(replica), _watch: watch };
+            let Ok(mut writing) = self.write(Holder::Code(Location::caller())) else { return self.read() };
+            writing.index_recent(collection);
+            let Access { _guard, replica, _watch } = writing;
+            reading = Access { _guard, replica: RwLockWriteGuard::downgrade(replica), _watch };
         }
         reading
     }
 
-    pub fn write(&self, by: Holder) -> Writing<'_> {
+    /// Runs `change` under the write lock. Fails if the node is broken, or if `change` panics.
+    pub fn change<R>(&self, by: Holder, change: impl FnOnce(&mut Replica) -> R) -> Result<R, Broken> {
+        let mut replica = self.write(by)?;
+        catch_unwind(AssertUnwindSafe(|| change(&mut replica)))
+            .map_err(|panic| self.supervisor.fail(format!("{PANIC} {by} ({})", message_of(&*panic))))
+    }
+
+    fn write(&self, by: Holder) -> Result<Writing<'_>, Broken> {
         let replica = self.replica.try_write_for(LONG).unwrap_or_else(|| front_thread::block(|| self.replica.write()));
-        Access { replica, _watch: Stopwatch { held: &self.held, by, writes: true, since: Instant::now() } }
+        self.supervisor.check().map(|()| self.access(replica, by, true))
+    }
+
+    fn access<G>(&self, replica: G, by: Holder, writes: bool) -> Access<'_, G> {
+        Access {
+            _guard: PanicGuard { supervisor: &self.supervisor, by, was_panicking: std::thread::panicking() },
+            replica,
+            _watch: Stopwatch { held: &self.held, by, writes, since: Instant::now() },
+        }
     }
 
     /// The time that readers and writers held the lock.
@@ -115,9 +141,11 @@ pub fn beside_others<R>(work: impl FnOnce() -> R) -> R {
     }
 }
 
-/// Access to the replica. Fields are dropped in order, so the lock is released before the time is recorded.
+/// Access to the replica. Fields are dropped in order, so a panic breaks the node before the lock is released, and
+/// the time is recorded last.
 #[derive(Debug)]
 pub struct Access<'a, G> {
+    _guard: PanicGuard<'a>,
     replica: G,
     _watch: Stopwatch<'a>,
 }
@@ -136,6 +164,22 @@ impl<G: Deref<Target = Replica>> Deref for Access<'_, G> {
 impl<G: DerefMut<Target = Replica>> DerefMut for Access<'_, G> {
     fn deref_mut(&mut self) -> &mut Replica {
         &mut self.replica
+    }
+}
+
+#[derive(Debug)]
+struct PanicGuard<'a> {
+    supervisor: &'a Supervisor,
+    by: Holder,
+    /// A destructor can take the lock during a panic that began elsewhere.
+    was_panicking: bool,
+}
+
+impl Drop for PanicGuard<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() && !self.was_panicking {
+            self.supervisor.fail(format!("{PANIC} {}", self.by));
+        }
     }
 }
 

@@ -75,7 +75,7 @@ impl Node {
             lacks_data: self.lacks_data().is_some(),
             pulling: replica.puller().current().is_some(),
             serving: replica.server().len() as u64,
-            storage_failed: replica.storage_failed(),
+            storage_failed: replica.storage_failed() || self.inner.storage_trouble().is_some(),
             checkpoints: self.checkpoints().status(),
             alerts,
             uptime_ms: now.mono_ms(),
@@ -105,7 +105,7 @@ impl Node {
                     net::PeerState::Idle => "idle",
                 }
                 .to_owned(),
-                liveness: liveness_name(replica.liveness(&info.peer)).to_owned(),
+                liveness: liveness_name(replica.link_liveness(&info.peer)).to_owned(),
                 version: info.version,
                 blocked: info.blocked,
                 addresses: info.addresses,
@@ -146,11 +146,9 @@ pub(super) fn state_of(replica: &Replica, id: &NodeId) -> &'static str {
     if is_unlinked(replica, id) { "unlinked" } else { liveness_name(replica.liveness(id)) }
 }
 
-/// In a large cluster, a node connects only to some members. It expects no heartbeats from the others.
+/// In a large cluster, a node connects only to some members. The others are unlinked, unless they are down.
 pub(super) fn is_unlinked(replica: &Replica, id: &NodeId) -> bool {
-    let mesh_members = replica.config().limits.mesh_members;
-    let is_large = || replica.members().present().nth(mesh_members).is_some();
-    replica.liveness(id) == Liveness::Down && !replica.unreachable().contains(id) && is_large()
+    replica.link_liveness(id) == Liveness::Down && !replica.wants_link(id) && !replica.unreachable().contains(id)
 }
 
 fn liveness_name(liveness: Liveness) -> &'static str {

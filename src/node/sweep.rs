@@ -1,6 +1,5 @@
 //! Finds and removes old documents in small steps, so that readers and writers never wait long.
 
-use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,7 +35,7 @@ impl Step {
             if is_selected(name, document) {
                 selected.extend(Address::parse(name));
             }
-            bytes += document.bytes();
+            bytes += document.live_bytes();
             if count == DOCUMENTS_AT_ONCE || bytes >= BYTES_AT_ONCE {
                 return Self { selected, next: Some(name.to_string()) };
             }
@@ -44,38 +43,39 @@ impl Step {
         Self { selected, next: None }
     }
 
-    /// Reads the next documents of a collection, after the name `after`. This includes hidden documents.
+    /// Reads the next visible documents of a collection, after the name `after`.
     pub fn in_collection(
         replica: &Replica,
         collection: &str,
         after: Option<&str>,
         is_selected: impl Fn(&str, &Document) -> bool,
     ) -> Self {
-        let prefix = format!("{collection}/");
-        let documents = replica.state().names_from(after.map_or(Bound::Included(prefix.as_str()), Bound::Excluded));
-        Self::over(documents.take_while(|(name, _)| name.starts_with(&prefix)), is_selected)
+        Self::over(replica.state().visible(&format!("{collection}/"), after), is_selected)
     }
 }
 
 impl Node {
-    /// Runs one step of a sweep. Returns [`Step::next`].
+    /// Runs one step of a sweep. Returns [`Step::next`]. `select` gets the time up to which this node has the writes of
+    /// its peers. So a node that is behind removes nothing that was renewed meanwhile.
     pub(super) fn sweep(
         &self,
         select: impl Fn(&Replica, Now) -> Step,
         remove: impl FnOnce(&mut Replica, &[Address], Now) -> Result<(), WriteError>,
     ) -> Option<String> {
+        let select = |replica: &Replica, now| replica.synced(now).map(|then| select(replica, then)).unwrap_or_default();
         let step = select(&self.inner.replica.read(), self.now());
         if step.selected.is_empty() || self.check_writable().is_err() {
             return step.next;
         }
-        self.inner.with_replica(|replica, now| {
+        let next = self.inner.with_replica(|replica, now| {
             // Select again under the write lock, because somebody may have written a document since the read.
             let step = select(replica, now);
             if let Err(error) = remove(replica, &step.selected, now) {
                 tracing::debug!(%error, "expired documents stay for now");
             }
             step.next
-        })
+        });
+        next.ok()?
     }
 }
 

@@ -10,6 +10,7 @@ use super::lock::{LockGuard, keep};
 use super::read::page;
 use super::workflows::workflows_on_node;
 use super::write::{DocumentWrite, Durability, Receipt};
+use crate::domain::Host;
 use crate::domain::host::locked;
 pub use crate::domain::tasks::TasksError;
 pub use crate::domain::tasks::queue_index::Depth;
@@ -17,6 +18,7 @@ use crate::domain::tasks::queue_index::QueueIndex;
 use crate::domain::tasks::working::address;
 use crate::domain::tasks::{self, COLLECTION, Task, TaskError, TaskSpec, TaskState, is_task};
 use crate::engine::Replica;
+use crate::node::Broken;
 
 /// The maximum number of tasks that a voter requeues or cancels in one round.
 const TIDIED_MAX: usize = 64;
@@ -42,10 +44,12 @@ impl Node {
     }
 
     /// The queues with tasks, and the number of tasks in each state, as this node knows them.
-    pub fn queues(&self) -> Vec<(String, Depth)> {
-        let mut queue_index = locked(&self.inner.queue_index);
-        queue_index.look(self);
-        queue_index.depths().map(|(queue, depth)| (queue.to_owned(), depth.clone())).collect()
+    pub fn queues(&self) -> Result<Vec<(String, Depth)>, Broken> {
+        self.if_intact(|| {
+            let mut queue_index = locked(&self.inner.queue_index);
+            queue_index.look(self);
+            queue_index.depths().map(|(queue, depth)| (queue.to_owned(), depth.clone())).collect()
+        })
     }
 }
 
@@ -60,9 +64,9 @@ impl Queue {
     }
 
     /// The number of tasks of this queue in each state, as this node knows them.
-    pub fn depth(&self) -> Depth {
-        let depth = self.host.queues().into_iter().find(|(queue, _)| *queue == self.name);
-        depth.map(|(_, depth)| depth).unwrap_or_default()
+    pub fn depth(&self) -> Result<Depth, Broken> {
+        let depth = self.host.queues()?.into_iter().find(|(queue, _)| *queue == self.name);
+        Ok(depth.map(|(_, depth)| depth).unwrap_or_default())
     }
 }
 
@@ -84,13 +88,15 @@ impl Tasks {
         state: Option<TaskState>,
         after: Option<&str>,
         limit: usize,
-    ) -> (Vec<Task>, Option<String>) {
-        let documents = self.host.documents(COLLECTION, after).filter(|(id, _)| is_task(id));
-        let tasks = documents.map(|(id, shown)| self.task(&id, &shown.view.fields, shown.stale));
-        let is_wanted = |task: &Task| {
-            queue.is_none_or(|queue| task.queue == queue) && state.is_none_or(|state| task.state == state)
-        };
-        page(tasks.filter(is_wanted), limit, |task| &task.id)
+    ) -> Result<(Vec<Task>, Option<String>), Broken> {
+        self.host.if_intact(|| {
+            let documents = self.host.documents(COLLECTION, after).filter(|(id, _)| is_task(id));
+            let tasks = documents.map(|(id, shown)| self.task(&id, &shown.view.fields, shown.stale));
+            let is_wanted = |task: &Task| {
+                queue.is_none_or(|queue| task.queue == queue) && state.is_none_or(|state| task.state == state)
+            };
+            page(tasks.filter(is_wanted), limit, |task| &task.id)
+        })
     }
 
     /// Renews the lease until the returned guard is dropped. The guard reports when the work must stop.

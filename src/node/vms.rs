@@ -10,6 +10,7 @@ use crate::document::Edit;
 use crate::domain::vms::running::address;
 use crate::domain::vms::{self, COLLECTION, Vm, VmSpec};
 pub use crate::domain::vms::{VmStop, VmsError};
+use crate::node::Broken;
 
 /// The maximum number of VMs that a voter takes away from their hosts in one round.
 const TIDIED_MAX: usize = 64;
@@ -33,9 +34,9 @@ impl Vms {
     }
 
     /// Lists the VMs that this node knows, sorted by id. Starts after the id `after`.
-    pub fn list(&self, after: Option<&str>, limit: usize) -> (Vec<Vm>, Option<String>) {
-        let (items, next) = self.host.list(COLLECTION, "", after, limit);
-        (items.into_iter().map(|(id, shown)| self.vm(&id, &shown.view.fields, shown.stale)).collect(), next)
+    pub fn list(&self, after: Option<&str>, limit: usize) -> Result<(Vec<Vm>, Option<String>), Broken> {
+        let (items, next) = self.host.list(COLLECTION, "", after, limit)?;
+        Ok((items.into_iter().map(|(id, shown)| self.vm(&id, &shown.view.fields, shown.stale)).collect(), next))
     }
 
     /// Renews the lease until the returned guard is dropped. The guard reports when the VM must stop.

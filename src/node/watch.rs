@@ -20,12 +20,13 @@ use super::conflicts::DataSources;
 use super::filtered::WATCHED_MAX;
 use super::handle::Node;
 use super::idempotency::is_record;
-use super::read::Shown;
+use super::read::{Read, Shown};
 use super::watchers::{Wants, Watcher, Watchers};
 use crate::conflict::Conflict;
 pub use crate::contract::ConflictNote;
 use crate::document::Address;
 use crate::domain::host::FellBehind;
+use crate::node::Broken;
 
 /// The number of changes to keep, so that a watch can resume.
 pub const RING_MAX: usize = 65_536;
@@ -90,6 +91,8 @@ pub enum WatchError {
         "the filtered watches of this node are at or near their limit of {WATCHED_MAX} documents: use a narrower filter"
     )]
     TooLarge,
+    #[error(transparent)]
+    Broken(#[from] Broken),
 }
 
 /// A change, or the start or end of a conflict.
@@ -151,6 +154,10 @@ impl Ring {
             let open = self.open.lock();
             open.all().filter(|it| it.wants == Wants::DocumentsAndRules).for_each(|it| it.wake.notify_one());
         }
+    }
+
+    pub fn wake_all(&self) {
+        self.open.lock().all().for_each(|it| it.wake.notify_one());
     }
 
     pub fn push(&self, changed: &[Arc<str>]) {
@@ -255,6 +262,7 @@ pub(super) struct Open(Node, Arc<Watcher>);
 
 impl Open {
     pub fn new(node: &Node, prefix: &str, wants: Wants) -> Result<Self, WatchError> {
+        node.supervisor().check()?;
         let watcher = Arc::new(Watcher::new(prefix, wants));
         match &mut *node.inner.ring.open.lock() {
             watchers if watchers.count >= WATCHES_MAX => return Err(WatchError::TooMany),
@@ -282,7 +290,8 @@ impl Drop for Open {
 
 impl Node {
     /// Watches documents whose `collection/id` starts with `prefix`. The watch starts after the position `since`, or
-    /// now if `since` is `None`. The stream ends only if the reader was too slow and missed changes.
+    /// now if `since` is `None`. The stream ends only if the reader was too slow and missed changes, or if the node is
+    /// broken. A new watch from the last position then returns the error.
     pub fn watch(&self, prefix: &str, since: Option<Position>) -> Result<BoxStream<'static, Change>, WatchError> {
         let change = |told| match told {
             WatchEvent::Change(change) => Some(change),
@@ -325,7 +334,7 @@ impl Node {
     }
 
     /// Yields after a document under `prefix` has changed, if `is_wanted` accepts its name. One item stands for all
-    /// changes so far. The stream reads no document, and does not end.
+    /// changes so far. The stream reads no document, and ends only if the node is broken.
     pub(crate) fn watch_any(
         &self,
         prefix: &str,
@@ -333,7 +342,7 @@ impl Node {
     ) -> Result<BoxStream<'static, ()>, WatchError> {
         let (open, mut count) = (Open::new(self, prefix, Wants::Documents)?, self.inner.ring.count());
         let changes = async_stream::stream! {
-            loop {
+            while open.0.supervisor().check().is_ok() {
                 match open.next_document(&mut count) {
                     Ok(None) => open.changed().await,
                     Ok(Some(name)) if !is_wanted(&name) => tokio::task::coop::consume_budget().await,
@@ -371,13 +380,13 @@ impl Node {
         let open = Open::new(self, prefix, wants)?;
         let told = async_stream::stream! {
             let ring = &open.0.inner.ring;
-            while let Ok(entry) = ring.next(&mut count, &open.1) {
+            while let (Ok(entry), Ok(())) = (ring.next(&mut count, &open.1), open.0.supervisor().check()) {
                 let position = Position { run: ring.run, count };
                 match entry {
                     Some(Entry::Document(name)) if !is_wanted(&name) => {}
                     Some(Entry::Document(name)) => {
                         let Ok(address) = Address::parse(&name) else { continue };
-                        let document = open.0.read(&address).document;
+                        let Ok(Read { document, .. }) = open.0.read(&address) else { break };
                         yield WatchEvent::Change(Change { position, address, document });
                     }
                     Some(Entry::Conflict { note, ended }) => {

@@ -3,6 +3,7 @@
 //! Each host is a worker, and its node reports for it. A program can also be a worker. Such a program registers, and
 //! then sends a heartbeat every few seconds.
 
+use crate::node::Broken;
 use crate::ordered::{OrderedMap, OrderedSet};
 
 use super::handle::Node;
@@ -100,9 +101,9 @@ impl Workers {
     }
 
     /// Each metric of the workers that have these labels: the values with their ages, and their sum, mean and extremes.
-    pub fn metrics(&self, labels: &Selector) -> OrderedMap<String, Summary> {
+    pub fn metrics(&self, labels: &Selector) -> Result<OrderedMap<String, Summary>, Broken> {
         let filter = WorkerFilter { labels: labels.clone(), ..WorkerFilter::default() };
-        metrics::summarize(&self.list(&filter, None, SCANNED_MAX).0)
+        Ok(metrics::summarize(&self.list(&filter, None, SCANNED_MAX)?.0))
     }
 
     pub async fn drain(&self, id: &str) -> Result<Receipt, WorkersError> {
@@ -121,7 +122,7 @@ impl Workers {
 
     /// The worker as this node knows it.
     pub fn get(&self, id: &str) -> Result<Worker, WorkersError> {
-        let shown = self.node.read(&address(id)?).document;
+        let shown = self.node.read(&address(id)?)?.document;
         shown
             .map(|shown| self.with_metrics(self.worker(id, &shown), &shown))
             .ok_or_else(|| WorkersError::NotFound(id.to_owned()))
@@ -140,52 +141,61 @@ impl Workers {
 
     /// Lists the workers that `filter` selects, sorted by id. Starts after the id `after`, and also returns the value
     /// of `after` for the next page.
-    pub fn list(&self, filter: &WorkerFilter, after: Option<&str>, limit: usize) -> (Vec<Worker>, Option<String>) {
-        let (mut found, mut last) = (Vec::new(), after.map(str::to_owned));
-        for (scanned, (id, shown)) in self.node.documents(COLLECTION, after).enumerate() {
-            let worker = self.worker(&id, &shown);
-            let is_wanted = filter.wants(&worker);
-            if scanned == SCANNED_MAX || is_wanted && found.len() == limit {
-                return (found, last);
+    pub fn list(
+        &self,
+        filter: &WorkerFilter,
+        after: Option<&str>,
+        limit: usize,
+    ) -> Result<(Vec<Worker>, Option<String>), Broken> {
+        self.node.if_intact(|| {
+            let (mut found, mut last) = (Vec::new(), after.map(str::to_owned));
+            for (scanned, (id, shown)) in self.node.documents(COLLECTION, after).enumerate() {
+                let worker = self.worker(&id, &shown);
+                let is_wanted = filter.wants(&worker);
+                if scanned == SCANNED_MAX || is_wanted && found.len() == limit {
+                    return (found, last);
+                }
+                found.extend(is_wanted.then(|| self.with_metrics(worker, &shown)));
+                last = Some(id);
             }
-            found.extend(is_wanted.then(|| self.with_metrics(worker, &shown)));
-            last = Some(id);
-        }
-        (found, None)
+            (found, None)
+        })
     }
 
     /// Lists the active workers that have these labels. A worker is active if it is alive and accepts work. This node
     /// uses its own clock to decide whether a worker is alive.
-    pub fn active(&self, labels: &Selector) -> Vec<Worker> {
+    pub fn active(&self, labels: &Selector) -> Result<Vec<Worker>, Broken> {
         let filter = WorkerFilter { active: true, labels: labels.clone(), ..WorkerFilter::default() };
-        self.list(&filter, None, SCANNED_MAX).0
+        Ok(self.list(&filter, None, SCANNED_MAX)?.0)
     }
 
     /// Returns the active workers that meet `needs`. The worker with the most free capacity comes first. The result
     /// also says why the other workers were rejected. The VMs on a host reduce its free capacity. Nothing is reserved:
     /// two requests at the same time may get the same worker.
     pub fn assign(&self, needs: &Needs, limit: usize) -> Result<Assignment, WorkersError> {
-        let (workers, _) = self.list(&WorkerFilter::default(), None, SCANNED_MAX);
-        Ok(assign(&workers, &self.taken_by_vms(), needs, limit)?)
+        let (workers, _) = self.list(&WorkerFilter::default(), None, SCANNED_MAX)?;
+        Ok(assign(&workers, &self.node.if_intact(|| self.taken_by_vms())?, needs, limit)?)
     }
 
     /// Like [`Workers::assign`], but ranks the workers by a metric. A worker without a fresh value gets no work. Give
     /// the work to the first candidate: it is chosen at random, with a preference for good values.
     pub fn assign_by(&self, needs: &Needs, ranking: &Ranking, limit: usize) -> Result<Assignment, WorkersError> {
-        let (workers, _) = self.list(&WorkerFilter::default(), None, SCANNED_MAX);
-        let mut assignment = assign(&workers, &self.taken_by_vms(), needs, SCANNED_MAX)?;
+        let (workers, _) = self.list(&WorkerFilter::default(), None, SCANNED_MAX)?;
+        let mut assignment = assign(&workers, &self.node.if_intact(|| self.taken_by_vms())?, needs, SCANNED_MAX)?;
         ranking.rank(&mut assignment, &workers, rand::random())?;
         assignment.candidates.truncate(limit);
         Ok(assignment)
     }
 
     /// The number of workers in each of [`STATES`].
-    pub fn counts(&self) -> OrderedMap<&'static str, u64> {
-        let mut counts: OrderedMap<_, _> = STATES.into_iter().map(|state| (state, 0)).collect();
-        for (id, shown) in self.node.documents(COLLECTION, None).take(SCANNED_MAX) {
-            *counts.entry(self.worker(&id, &shown).state()).or_default() += 1;
-        }
-        counts
+    pub fn counts(&self) -> Result<OrderedMap<&'static str, u64>, Broken> {
+        self.node.if_intact(|| {
+            let mut counts: OrderedMap<_, _> = STATES.into_iter().map(|state| (state, 0)).collect();
+            for (id, shown) in self.node.documents(COLLECTION, None).take(SCANNED_MAX) {
+                *counts.entry(self.worker(&id, &shown).state()).or_default() += 1;
+            }
+            counts
+        })
     }
 
     fn taken_by_vms(&self) -> OrderedMap<String, Resources> {

@@ -4,8 +4,9 @@ use std::future::Future;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use super::Broken;
 use super::handle::Node;
-use super::write::{DISK_WAIT, WriteError};
+use super::write::WriteError;
 use crate::document::{Address, Edit, Write};
 use crate::domain::Host;
 use crate::domain::capacity::Accounts;
@@ -72,7 +73,7 @@ impl Host for Node {
 
     async fn durable(&self) -> Result<(), WriteError> {
         let seq = self.inner.replica.read().own_seq();
-        self.inner.wait_durable(|| self.inner.is_durable(seq), DISK_WAIT).await.map_err(WriteError::NotDurable)
+        self.reach_disk(|| self.inner.is_durable(seq)).await
     }
 
     fn changes(&self) -> u64 {
@@ -109,6 +110,10 @@ impl Host for Node {
 
     fn is_stopping(&self) -> bool {
         self.inner.is_stopping()
+    }
+
+    fn check_intact(&self) -> Result<(), Broken> {
+        self.inner.supervisor.check()
     }
 
     fn planted(&self, _: Mutant) -> bool {

@@ -79,7 +79,7 @@ fn fill(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) {
 fn read(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> bool {
     let mut store = match open(data_dir, kind, cipher) {
         Ok(store) => store,
-        Err(OpenError::Damaged { .. } | OpenError::NewerFormat { .. }) => {
+        Err(OpenError::Damaged { .. } | OpenError::NewerFormat { .. } | OpenError::OlderFormat { .. }) => {
             check_salvage(data_dir, kind, cipher);
             return true;
         }

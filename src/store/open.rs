@@ -27,10 +27,9 @@ use super::redb::{self, Redb};
 use super::sled::{self, Sled};
 use super::watermark::{self, Watermark};
 
-/// The version of the store format. The format covers the file layout, the tree tags and the record checksums. The
-/// content of the values has its own version. Version 2 added the write-ahead log, version 3 encryption, and version 4
-/// the row `has-data`. Raise the version for each new kind of row, because an older program takes such a row for damage.
-const VERSION: u32 = 4;
+/// The version of the store format. Raise it for each new kind of row, and for each change of the bytes of a value. A
+/// node opens only stores of this version.
+const VERSION: u32 = 5;
 const MAGIC: &str = "folkmoot-store";
 const FORMAT: &str = "FORMAT";
 /// A longer `FORMAT` file counts as damaged.
@@ -63,17 +62,9 @@ pub fn open(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result
     })?;
     store.keep(watermark)?;
     store.watch_records_file(dir.join(if kind == StoreKind::Redb { redb::FILE } else { sled::FILE })).map_err(io)?;
-    if let Some(older) = found.filter(|found| found.version < VERSION) {
-        if older.version == 1 {
-            LogDir::of(&dir, cipher).create().map_err(io)?;
-        }
-        write_format(&dir, kind, cipher).map_err(io)?;
-        tracing::info!(from = older.version, to = VERSION, "upgraded the format of the store");
-    }
     Ok(store)
 }
 
-/// After this call, older programs refuse the store.
 fn write_format(dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> io::Result<()> {
     let line = match cipher {
         Some(cipher) => format!("{MAGIC} {VERSION} {kind} key-{}\n", cipher.fingerprint()),
@@ -159,6 +150,10 @@ pub enum OpenError {
     #[error("{dir} has the format {found}, but this version of folkmoot supports only formats up to {VERSION}; use \
              the newer version that wrote it", dir = dir.display())]
     NewerFormat { dir: PathBuf, found: u32 },
+    #[error("{dir} has the format {found}, but this version of folkmoot needs the format {VERSION}; nothing was \
+             changed. Start the older version, and save the data with `folkmoot export`. Then start this version with \
+             an empty --data-dir, and run `folkmoot import`", dir = dir.display())]
+    OlderFormat { dir: PathBuf, found: u32 },
     #[error("{dir} is a {found} store, not a {asked} store; use `--store {found}`, or choose another data directory", dir = dir.display())]
     WrongKind { dir: PathBuf, found: StoreKind, asked: StoreKind },
     #[error("{dir} does not belong to the file data.key beside it; nothing was changed. Restore the whole data \
@@ -219,19 +214,17 @@ pub fn read_format(dir: &Path) -> Result<Option<StoreFormat>, OpenError> {
         Err(cause) => return Err(OpenError::Io { cause }),
     };
     let text = String::from_utf8(text).map_err(|_| damaged("is not text"))?;
-    let mut words = text.strip_suffix('\n').unwrap_or(&text).split(' ');
+    let mut words = text.strip_suffix('\n').unwrap_or(&text).split(' ').peekable();
     let (Some(MAGIC), Some(version), Some(kind)) = (words.next(), words.next(), words.next()) else {
         return Err(damaged("does not name a store"));
     };
     let version: u32 = version.parse().map_err(|_| damaged("has an invalid version"))?;
-    let key = match words.clone().next().and_then(|word| word.strip_prefix("key-")) {
-        Some(key) if version >= 3 => words.next().map(|_| key.to_owned()),
-        _ => None,
-    };
+    let key = words.next_if(|word| word.starts_with("key-")).map(|word| word["key-".len()..].to_owned());
     match version {
         // Check the version first, because a newer format may have a kind that is unknown here.
         found if found > VERSION => Err(OpenError::NewerFormat { dir: dir.to_owned(), found }),
-        1.. if words.next().is_none() => kind
+        found @ 1..VERSION => Err(OpenError::OlderFormat { dir: dir.to_owned(), found }),
+        VERSION if words.next().is_none() => kind
             .parse()
             .map(|kind| Some(StoreFormat { version, kind, key }))
             .map_err(|_| damaged("names an unknown backend")),
@@ -275,9 +268,9 @@ mod tests {
 
     #[test]
     fn a_newer_format_is_refused_by_its_number() {
-        let error = parsed("folkmoot-store 5 granite key-1 extra\n").unwrap_err();
-        assert!(matches!(error, OpenError::NewerFormat { found: 5, .. }), "{error}");
-        assert!(error.to_string().contains("has the format 5"));
+        let error = parsed("folkmoot-store 6 granite key-1 extra\n").unwrap_err();
+        assert!(matches!(error, OpenError::NewerFormat { found: 6, .. }), "{error}");
+        assert!(error.to_string().contains("has the format 6"));
     }
 
     #[test]
@@ -310,13 +303,13 @@ mod tests {
     fn an_invalid_format_file_counts_as_damage() {
         let long = "x".repeat(300);
         for text in
-            ["", "folkmoot-store", "folkmoot-store one sled", "folkmoot-store 0 sled", "folkmoot-store 1 tape", &long]
+            ["", "folkmoot-store", "folkmoot-store one sled", "folkmoot-store 0 sled", "folkmoot-store 5 tape", &long]
         {
             assert!(matches!(parsed(text), Err(OpenError::Damaged { .. })), "{text:?}");
         }
         assert!(matches!(
-            parsed("folkmoot-store 1 sled\n"),
-            Ok(Some(StoreFormat { version: 1, kind: StoreKind::Sled, key: None }))
+            parsed("folkmoot-store 5 sled\n"),
+            Ok(Some(StoreFormat { version: 5, kind: StoreKind::Sled, key: None }))
         ));
     }
 

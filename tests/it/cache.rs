@@ -78,7 +78,7 @@ async fn the_copies_stay_near_their_limit_and_the_newest_ones_stay() {
     cache.tend(Duration::ZERO).unwrap();
     assert_eq!(cache.statistics().copies, 1_000);
     let copy = folkmoot::document::Address::parse(&Key::new("search", "1129").unwrap().document()).unwrap();
-    assert!(node.read(&copy).document.is_some());
+    assert!(node.read(&copy).unwrap().document.is_some());
     node.shutdown().await;
 }
 

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use crate::harness::Cluster;
 use crate::harness::dispute::{DisputeCluster, EAST, MANUAL, WEST, dot, id, listed, merge, next_millisecond, values};
 
 #[tokio::test]
@@ -185,4 +186,44 @@ async fn resolving_and_reopening_a_map_key_does_not_affect_other_keys() {
     let undo = format!("/v1/conflicts/{}/undo", id(field));
     world.post(0, &undo, json!({ "dot": dot(field, 1) })).await;
     assert_eq!(world.reads("things/1", "a.b").await, "west");
+}
+
+#[tokio::test]
+async fn a_merge_starts_from_what_both_writers_saw_while_a_member_is_off() {
+    let mut cluster = Cluster::start(3).await;
+    let field = |resolver| json!({ "type": "contested", "resolver": resolver });
+    let mut fields = json!({ "spec": field("three_way"), "owner": field("discard"), "stock": field("three_way") });
+    fields["stock"]["merge"] = json!({ "default": "sum_of_changes" });
+    cluster[0].http.ask("PUT", "/v1/schemas/apps", &[], json!({ "fields": fields })).await.ok();
+    let shop = |image, replicas, owner, stock| {
+        let spec = json!({ "image": image, "replicas": replicas });
+        json!({ "spec": spec, "owner": owner, "stock": stock })
+    };
+    cluster[0].http.put("apps/shop", shop("v1", 1, "former", 0)).await.ok();
+    cluster.agree().await;
+    cluster[2].stop().await;
+    // The second round overwrites the siblings of the first.
+    for stock in [100, 50] {
+        cluster[0].http.put("apps/shop", shop("v2", 1, "present", stock)).await.ok();
+        cluster.agree().await;
+        cluster.partition(&[&[0], &[1]]).await;
+        cluster[0].http.put("apps/shop", shop("v1", 1, "x", stock - 1)).await.ok();
+        cluster[1].http.put("apps/shop", shop("v2", 5, "y", stock - 2)).await.ok();
+        cluster.heal().await;
+        cluster.agree().await;
+        for node in cluster.running() {
+            assert_eq!(node.http.fields("apps/shop").await, shop("v1", 5, "present", stock - 3));
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_patch_can_change_a_merged_value_to_that_of_the_newest_sibling() {
+    let world = DisputeCluster::start().await;
+    world.schema("apps", "[fields.f]\ntype = \"contested\"\nresolver = \"discard\"").await;
+    world.http(WEST).put("apps/1", json!({ "f": 100 })).await.ok();
+    world.both(&[("apps/1", json!({ "f": 99 }), json!({ "f": 98 }))]).await;
+    assert_eq!(world.reads("apps/1", "f").await, 100);
+    merge(world.http(WEST), "apps/1", json!({ "f": 98 })).await;
+    assert_eq!(world.http(WEST).fields("apps/1").await["f"], 98);
 }

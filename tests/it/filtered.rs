@@ -69,7 +69,7 @@ impl Run<'_> {
 
     /// The fields and the siblings of each matching document.
     fn scan(&self) -> BTreeMap<String, Value> {
-        let documents = self.node.list(&self.collection, "", None, 100).0.into_iter();
+        let documents = self.node.list(&self.collection, "", None, 100).unwrap().0.into_iter();
         let documents = documents.map(|(id, shown)| (id, json!([shown.view.fields, shown.view.siblings])));
         documents.filter(|(_, state)| state[0]["n"].as_u64().is_some_and(|n| n > 4)).collect()
     }
@@ -93,7 +93,9 @@ impl Run<'_> {
             }
             _ => put(json!({ "n": n, "step": self.trace.len() })),
         };
-        if matches!(body, WriteBody::Put(_)) || self.node.read(&self.name(&id).parse().unwrap()).document.is_some() {
+        if matches!(body, WriteBody::Put(_))
+            || self.node.read(&self.name(&id).parse().unwrap()).unwrap().document.is_some()
+        {
             self.write(&id, body).await;
         }
     }

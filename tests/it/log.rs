@@ -317,24 +317,13 @@ async fn an_unreadable_file_stops_the_start_only_if_the_store_needs_it() {
 }
 
 #[tokio::test]
-async fn a_store_of_format_1_gets_a_log() {
+async fn a_store_without_its_log_is_damaged() {
     for store in STORES {
         let mut cluster = Cluster::start_on(&[store]).await;
         write(&cluster[0], &NOTES[..2]).await;
         cluster[0].stop().await;
-        let log = files::log_dir(&cluster[0].launch.data_dir);
-        let format = log.with_file_name("FORMAT");
-        fs::remove_dir_all(log).unwrap();
-        fs::write(&format, format!("folkmoot-store 2 {store}\n")).unwrap();
-        assert!(cluster[0].launch.refused().await.failed(INTEGRITY).contains("is missing"), "format 2 needs its log");
-        fs::write(&format, format!("folkmoot-store 1 {store}\n")).unwrap();
-
-        cluster.restart(0).await;
-        assert_eq!(fs::read_to_string(format).unwrap(), format!("folkmoot-store 4 {store}\n"));
-        write(&cluster[0], &NOTES[2..]).await;
-        cluster[0].kill();
-        cluster.restart(0).await;
-        has_all_notes(&cluster[0]).await;
+        fs::remove_dir_all(files::log_dir(&cluster[0].launch.data_dir)).unwrap();
+        assert!(cluster[0].launch.refused().await.failed(INTEGRITY).contains("is missing"));
     }
 }
 

@@ -5,7 +5,8 @@
 //! its exit code. `hostile` also uses the transport to act as a hostile peer, and `clients` tests the Rust client.
 //!
 //! Every test has its own cluster. At most two clusters run at the same time. Tests that measure time run alone.
-//! Longer variants: `FOLKMOOT_KILL_ROUNDS=200`, `FOLKMOOT_LONG=1`, `FOLKMOOT_TRACES=<folder>`.
+//! Longer variants: `FOLKMOOT_KILL_ROUNDS=200`, `FOLKMOOT_LONG=1`, `FOLKMOOT_TRACES=<folder>`,
+//! `FOLKMOOT_REPLAY_NODES=40`. `FOLKMOOT_PROGRAM=<absolute path>` runs another build, such as a release build.
 
 mod harness;
 
@@ -15,6 +16,7 @@ mod alerts;
 mod audit;
 mod backup;
 mod bench;
+mod broken;
 mod bundle;
 mod cache;
 mod capacity;
@@ -42,6 +44,7 @@ mod huge_pages;
 mod idempotency;
 mod jobs;
 mod join;
+mod json;
 mod keys;
 mod lab;
 mod layers;

@@ -24,7 +24,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::harness::{Cluster, free_port};
 
 /// The number of blocks that are not tested. Adding one needs a good reason.
-const BY_HAND: usize = 27;
+const BY_HAND: usize = 26;
 /// The commands of a page mostly wait, so several pages run at once.
 const PAGES_AT_ONCE: usize = 3;
 /// A command with a wrong argument ends within this time.

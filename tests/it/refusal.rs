@@ -44,20 +44,26 @@ async fn a_key_that_others_can_read_is_refused() {
 }
 
 #[tokio::test]
-async fn a_store_of_a_newer_format_or_another_kind_is_refused_and_left_alone() {
+async fn a_store_of_another_format_or_kind_is_refused_and_left_alone() {
     let mut cluster = Cluster::start(1).await;
     cluster[0].http.put("vms/vm-1", json!({ "n": 1 })).await.ok();
     cluster[0].stop().await;
     let format = cluster[0].launch.data_dir.join("store").join("FORMAT");
     let written = std::fs::read_to_string(&format).unwrap();
-    assert_eq!(written, "folkmoot-store 4 sled\n");
-    std::fs::write(&format, "folkmoot-store 5 sled\n").unwrap();
-    // The node refuses the store even if it could rebuild it from peers, because a newer store is not damaged.
+    assert_eq!(written, "folkmoot-store 5 sled\n");
+    // A start writes this file before all others.
+    let lock = cluster[0].launch.data_dir.join("lock");
+    std::fs::remove_file(&lock).unwrap();
+    // The node refuses the store even if it could rebuild it from peers, because the store is not damaged.
     let joining = cluster[0].launch.clone().joining("/ip4/127.0.0.1/tcp/9");
-    for launch in [&cluster[0].launch, &joining] {
-        let words = launch.refused().await.failed(DENIED).to_owned();
-        says(&words, &["has the format 5", "formats up to 4"]);
+    for (version, words) in [(6, ["has the format 6", "formats up to 5"]), (4, ["folkmoot export", "folkmoot import"])]
+    {
+        std::fs::write(&format, format!("folkmoot-store {version} sled\n")).unwrap();
+        for launch in [&cluster[0].launch, &joining] {
+            says(launch.refused().await.failed(DENIED), &words);
+        }
     }
+    assert!(!lock.exists());
     std::fs::write(&format, written).unwrap();
     let mut other = cluster[0].launch.clone();
     other.store = "redb".to_owned();

@@ -1,4 +1,4 @@
-//! Replays a cluster trace on three nodes, through the command line. At the end, their digests are equal, and the
+//! Replays a cluster trace on real nodes, through the command line. At the end, their digests are equal, and the
 //! counts match the trace.
 
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Ended, run};
+use crate::harness::{Cluster, Ended, run, until};
 
 /// The numbers in the generated trace, counted while it is written.
 #[derive(Debug, Default, PartialEq)]
@@ -21,10 +21,10 @@ struct Trace {
 }
 
 /// 24 workers and 300 tasks in the columns of the openb traces. The workers have room for all tasks except the giant
-/// ones.
+/// ones. One file starts with a byte order mark.
 fn generate(dir: &Path) -> (PathBuf, PathBuf, Trace) {
     let mut trace = Trace::default();
-    let mut workers = String::from("sn,cpu_milli,memory_mib,gpu,model\n");
+    let mut workers = String::from("\u{feff}sn,cpu_milli,memory_mib,gpu,model\n");
     for n in 0..24 {
         let (gpus, model) = if n % 3 == 0 { (4, "V100") } else { (0, "") };
         workers.push_str(&format!("w-{n:02},64000,262144,{gpus},{model}\n"));
@@ -58,10 +58,22 @@ fn generate(dir: &Path) -> (PathBuf, PathBuf, Trace) {
     (paths.0, paths.1, trace)
 }
 
+/// The workers and the tasks of the openb trace, or else of a generated one.
+fn files(scratch: &Path) -> (PathBuf, PathBuf) {
+    match std::env::var_os("FOLKMOOT_TRACES").map(PathBuf::from) {
+        Some(dir) => (dir.join("openb_nodes.csv"), dir.join("openb_pods.csv")),
+        None => {
+            eprintln!("a generated trace, since FOLKMOOT_TRACES does not name the folder of the openb traces");
+            let (workers, tasks, _) = generate(scratch);
+            (workers, tasks)
+        }
+    }
+}
+
 async fn replay(cluster: &Cluster, workers: &Path, tasks: &Path, limit: Duration) -> Ended {
     let (workers, tasks) = (workers.display().to_string(), tasks.display().to_string());
     let mut args = vec!["replay", "--json", "--workers", &workers, "--tasks", &tasks];
-    for node in &cluster.nodes {
+    for node in cluster.running() {
         args.extend(["--api", &node.ready.api]);
     }
     run(&args, limit).await
@@ -136,19 +148,41 @@ async fn the_openb_trace_gives_equal_digests_and_correct_counts_on_three_nodes()
 }
 
 #[tokio::test]
+async fn a_trace_gives_correct_counts_on_every_running_node_while_a_member_is_off() {
+    let size: usize = std::env::var("FOLKMOOT_REPLAY_NODES").map_or(3, |size| size.parse().unwrap());
+    let (mut cluster, limit) = (Cluster::empty().await, Duration::from_secs(200 + 20 * size as u64));
+    for _ in 0..size {
+        cluster.add("sled").await;
+    }
+    // In a large cluster, a node has no link to most members. So it does not see them alive.
+    let all_are_members = async |cluster: &Cluster| {
+        let members = |view: &Value| view["members"].as_array().unwrap().len();
+        let known: Vec<usize> = cluster.views().await.iter().map(members).collect();
+        if known.iter().all(|known| *known == size) { Ok(()) } else { Err(format!("{known:?}")) }
+    };
+    until("all nodes know all members", limit, async || all_are_members(&cluster).await).await;
+    cluster[1].kill();
+    let (workers, tasks) = files(cluster.dir());
+    let summary = replay(&cluster, &workers, &tasks, limit).await.json();
+    eprintln!("{summary}");
+    let (trace, nodes) = (&summary["trace"], summary["nodes"].as_array().unwrap());
+    let rows = |path: &Path| std::fs::read_to_string(path).unwrap().lines().count() as u64 - 1;
+    let (started, finished) = (number(&trace["scheduled"]) - number(&trace["unplaceable"]), number(&trace["finished"]));
+    assert_eq!((&summary["agrees"], nodes.len()), (&json!(true), size - 1));
+    for node in nodes {
+        let counts = ["workers", "tasks", "tasks_started", "tasks_finished", "running"].map(|key| number(&node[key]));
+        assert_eq!(counts, [rows(&workers), rows(&tasks), started, finished, started - finished], "{node}");
+    }
+    all_are_members(&cluster).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_trace_replays_in_the_simulator_while_everything_goes_wrong() {
     let scenario = concat!(env!("CARGO_MANIFEST_DIR"), "/simulations/trace/cluster-trace.toml");
     let words = ["sim", "run", scenario, "--seeds", "1..4", "--json"];
     assert!(run(&words, Duration::from_secs(20)).await.failed(2).contains("--workers"));
     let dir = tempfile::tempdir().unwrap();
-    let (workers, tasks) = match std::env::var_os("FOLKMOOT_TRACES").map(PathBuf::from) {
-        Some(dir) => (dir.join("openb_nodes.csv"), dir.join("openb_pods.csv")),
-        None => {
-            eprintln!("a generated trace, since FOLKMOOT_TRACES does not name the folder of the openb traces");
-            let (workers, tasks, _) = generate(dir.path());
-            (workers, tasks)
-        }
-    };
+    let (workers, tasks) = files(dir.path());
     let (workers, tasks) = (workers.display().to_string(), tasks.display().to_string());
     let words = [&words[..], &["--workers", &workers, "--tasks", &tasks]].concat();
     let ended = run(&words, Duration::from_secs(120)).await;

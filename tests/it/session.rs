@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use folkmoot::clock::ReplicaId;
+use folkmoot::node::SessionToken;
 use serde_json::{Value, json};
 
 use crate::harness::{Cluster, Events, Http};
@@ -129,4 +131,42 @@ async fn sigterm_is_not_held_up_by_an_open_watch() {
     events.next().await;
     let took = cluster[0].stop().await;
     assert!(took < Duration::from_secs(5), "{took:?}");
+}
+
+#[tokio::test]
+async fn a_full_clock_keeps_the_latest_write_and_says_what_it_dropped() {
+    let cluster = Cluster::start(2).await;
+    let mut full = SessionToken::default();
+    for n in 0..350_u16 {
+        let id = std::array::from_fn(|at| n.to_le_bytes()[at % 2]);
+        full.merge(&SessionToken::of_write(&ReplicaId::from_bytes(&id), 1));
+    }
+    let full = full.to_string();
+    cluster.partition(&[&[0], &[1]]).await;
+    // One request has a receipt, and the other has none.
+    for (method, path, body) in [
+        ("PUT", "docs/notes/a", json!({ "n": 1 })),
+        ("POST", "import", json!({ "documents": [{ "collection": "notes", "id": "b", "fields": { "n": 1 } }] })),
+    ] {
+        let path = format!("/v1/{path}?consistency=local");
+        let wrote = cluster[0].http.ask(method, &path, &[("folkmoot-clock", &full)], body).await;
+        wrote.ok();
+        assert_eq!(wrote.header("folkmoot-clock-dropped"), "writes", "{path}");
+        let clock = [("folkmoot-clock", wrote.header("folkmoot-clock"))];
+        for (node, missing) in [(0, "of 349 replicas"), (1, "of 350 replicas")] {
+            let read = cluster[node].http.ask("GET", "/v1/docs/notes/a?wait_ms=0", &clock, Value::Null).await;
+            assert!(read.refused(503, "behind").contains(missing), "{path}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_clock_of_a_write_that_changed_nothing_covers_the_value() {
+    let cluster = Cluster::start(2).await;
+    cluster.partition(&[&[0], &[1]]).await;
+    cluster[0].http.put("notes/a", json!({ "n": 1 })).await.ok();
+    let again = cluster[0].http.put("notes/a", json!({ "n": 1 })).await;
+    let clock = [("folkmoot-clock", again.header("folkmoot-clock"))];
+    let read = cluster[1].http.ask("GET", "/v1/docs/notes/a?wait_ms=0", &clock, Value::Null).await;
+    assert!(read.refused(503, "behind").contains("of 1 replicas"));
 }

@@ -120,36 +120,31 @@ async fn top_says_why_its_node_is_not_ready() {
     assert!(finding["advice"].as_str().unwrap().contains("cluster"), "{finding}");
 }
 
-/// Starts 33 nodes, so it runs only with `FOLKMOOT_LONG=1`. Each node only joins, and is killed then.
+/// Starts 33 nodes, so it runs only with `FOLKMOOT_LONG=1`.
 #[tokio::test]
-async fn a_node_of_a_large_cluster_does_not_call_unlinked_members_down() {
+async fn a_node_of_a_large_cluster_calls_an_unlinked_member_down_only_if_it_is() {
     if std::env::var_os("FOLKMOOT_LONG").is_none() {
         return;
     }
     let mut cluster = Cluster::empty().await;
-    cluster.launch(cluster.next("memory").with("--region=near")).await;
-    let http = cluster[0].http.clone();
-    let count = |lag: &Value, state: &str| {
-        lag["members"].as_array().unwrap().iter().filter(|member| member["state"] == state).count()
-    };
-    for others in 1..=32 {
-        if others == 32 {
-            http.shows("/v1/lag", |lag| count(lag, "down") == 31).await;
-        }
-        let index = cluster.launch(cluster.next("memory").with("--region=far")).await;
-        http.shows("/v1/lag", |lag| !row(lag, &format!("node-{index}")).is_null()).await;
-        cluster.nodes[index].kill();
+    for index in 0..33 {
+        cluster.launch(cluster.next("memory").with(format!("--region=r{}", index % 4))).await;
     }
-    // The node needs links to at most four voters, and to one gateway in each of two groups.
-    http.shows("/v1/lag", |lag| count(lag, "unlinked") >= 26 && count(lag, "down") >= 1).await;
+    // The last node is no voter. Its group has 9 members.
+    let http = cluster[32].http.clone();
+    let with = |lag: &Value, state: &str| -> Vec<Value> {
+        lag["members"].as_array().unwrap().iter().filter(|member| member["state"] == state).cloned().collect()
+    };
+    http.shows("/v1/lag", |lag| with(lag, "unlinked").len() >= 13 && with(lag, "down").is_empty()).await;
     let lag = http.get("/v1/lag").await.ok();
-    for member in lag["members"].as_array().unwrap().iter().filter(|member| member["state"] == "unlinked") {
+    for member in with(&lag, "unlinked") {
         assert!(member["lacks"].is_null() && member["missing"].is_null() && member["behind"] == false, "{member}");
     }
-    assert!(count(&http.cluster().await, "unlinked") >= 26);
-    let metrics = String::from_utf8(http.get("/metrics").await.body).unwrap();
-    let down = metrics.lines().find_map(|line| line.strip_prefix(r#"folkmoot_members{state="down"} "#)).unwrap();
-    assert!(down.parse::<f64>().unwrap() <= 6.0, "{down} members are down");
-    let status = cluster[0].cli(&["status"]).await;
-    assert!(status.stdout.matches("unlinked").count() >= 26, "{}", status.stdout);
+    let status = cluster[32].cli(&["status"]).await;
+    assert!(status.stdout.matches("unlinked").count() >= 13, "{}", status.stdout);
+
+    let far = (0..32).find(|index| row(&lag, &format!("node-{index}"))["state"] == "unlinked").unwrap();
+    cluster.nodes[far].kill();
+    http.shows("/v1/lag", |lag| row(lag, &format!("node-{far}"))["state"] == "down" && with(lag, "down").len() == 1)
+        .await;
 }

@@ -78,6 +78,12 @@ impl ReplicaId {
     /// The length of an encoded replica id, in bytes. The node id comes first, followed by the incarnation.
     pub const LEN: usize = 48;
 
+    /// A hash of 40 bits, for session tokens. In a cluster with a thousand replicas, the chance of a collision is one
+    /// in two million. If two replicas have the same key, a node cannot distinguish them in a token.
+    pub fn key(&self) -> u64 {
+        xxhash_rust::xxh3::xxh3_64(&self.to_bytes()) & ((1 << 40) - 1)
+    }
+
     pub fn to_bytes(&self) -> [u8; Self::LEN] {
         let mut bytes = [0; Self::LEN];
         bytes[..32].copy_from_slice(&self.node.0);

@@ -11,6 +11,7 @@ pub struct ReplicaTable {
     /// The ids as text. Every read returns the replica ids of all siblings, and formatting one id takes a microsecond.
     names: Vec<Box<str>>,
     slots: FxHashMap<ReplicaId, Slot>,
+    by_key: FxHashMap<u64, Slot>,
 }
 
 impl ReplicaTable {
@@ -23,11 +24,17 @@ impl ReplicaTable {
         self.ids.push(id);
         self.names.push(id.to_string().into());
         self.slots.insert(id, slot);
+        self.by_key.insert(id.key(), slot);
         Some(slot)
     }
 
     pub fn slot(&self, id: &ReplicaId) -> Option<Slot> {
         self.slots.get(id).copied()
+    }
+
+    /// The slot of the replica with this [key](ReplicaId::key).
+    pub fn slot_of_key(&self, key: u64) -> Option<Slot> {
+        self.by_key.get(&key).copied()
     }
 
     /// The replica at `slot`. Panics if the slot does not come from this table.

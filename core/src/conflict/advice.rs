@@ -209,6 +209,7 @@ mod tests {
             replica: format!("node-{n}/0a"),
             at: 9_000 - n as u64 * 1_000,
             base: None,
+            no_base: None,
         };
         values.iter().enumerate().map(sibling).collect()
     }

@@ -8,7 +8,9 @@ use serde_json::{Map, Value as Json};
 
 use super::advice::Contested;
 use super::advisor::TrainedModel;
+use super::expression::Expression;
 use super::variables::Spent;
+use crate::crdt::NoBase;
 use crate::document::Sibling;
 use crate::ordered::OrderedMap;
 
@@ -49,11 +51,17 @@ impl fmt::Debug for Case<'_> {
 }
 
 impl<'a> Case<'a> {
-    /// The value before the concurrent writes. `None` if a sibling did not record this value, or if the siblings
-    /// disagree.
-    pub fn base(&self) -> Option<&'a Json> {
-        let first = self.siblings.first()?.base.as_ref()?;
-        self.siblings.iter().all(|sibling| sibling.base.as_ref() == Some(first)).then_some(first)
+    /// The value before the concurrent writes: the last one that all siblings descend from.
+    pub fn base(&self) -> Result<&'a Json, NoBase> {
+        self.siblings.first().map_or(Err(NoBase::NotRecorded), Sibling::base)
+    }
+
+    /// Fails if the expression uses `base`, and the base is unknown. `null` would claim that there is no base.
+    pub(super) fn check_base_for(&self, expression: &Expression) -> Result<(), String> {
+        match self.base() {
+            Err(reason) if reason.is_unknown() && expression.uses("base") => Err(reason.to_string()),
+            _ => Ok(()),
+        }
     }
 
     pub fn values(&self) -> impl Iterator<Item = &'a Json> {

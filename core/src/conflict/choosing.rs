@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use serde_json::Value as Json;
 
 use super::case::{Case, Verdict};
-use crate::crdt::Value;
+use crate::crdt::{NoBase, Value};
 use crate::document::Sibling;
 use crate::document::settings::{Criterion, Settings};
 
@@ -56,7 +56,7 @@ fn sources(sibling: &Sibling, case: &Case<'_>) -> usize {
 
 /// Restores the value from before the concurrent writes.
 pub fn discard(case: &Case<'_>) -> Verdict {
-    case.base().map_or_else(|| unknown_base("discard"), |base| Verdict::Settled(base.clone()))
+    case.base().map_or_else(without_base, |base| Verdict::Settled(base.clone()))
 }
 
 /// Chooses the newest sibling that satisfies every invariant. If no sibling does, the value from before the concurrent
@@ -69,15 +69,14 @@ pub fn rollback(case: &Case<'_>) -> Verdict {
             Err(cause) => broken = cause,
         }
     }
-    Verdict::Unable(format!("no known value satisfies the invariants: {broken}"))
+    let no_base = case.base().err().map(|reason| format!("; {reason}")).unwrap_or_default();
+    Verdict::Unable(format!("no known value satisfies the invariants: {broken}{no_base}"))
 }
 
 pub(super) fn settled(value: Option<&Json>) -> Verdict {
     value.map_or_else(|| Verdict::Unable("there is no value".into()), |value| Verdict::Settled(value.clone()))
 }
 
-pub(super) fn unknown_base(resolver: &str) -> Verdict {
-    Verdict::Unable(format!(
-        "{resolver} needs the value from before the concurrent writes, but these siblings have no common one"
-    ))
+pub(super) fn without_base(reason: NoBase) -> Verdict {
+    Verdict::Unable(reason.to_string())
 }

@@ -138,6 +138,7 @@ fn siblings(json: &Json) -> Option<Vec<Sibling>> {
             replica: text(json, "replica")?,
             at: json.get("at")?.as_u64()?,
             base,
+            no_base: None,
         })
     };
     let mut siblings: Vec<Sibling> = json.as_array()?.iter().take(SIBLINGS_MAX).map(sibling).collect::<Option<_>>()?;

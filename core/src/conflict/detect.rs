@@ -187,9 +187,8 @@ pub fn within(
 ) -> Vec<Conflict> {
     let mut found = Vec::new();
     for settlement in settlements {
-        // Writers that wrote the same value are not in conflict.
         if let Some(siblings) = view.siblings.get(&settlement.field)
-            && siblings.iter().any(|sibling| sibling.value != siblings[0].value)
+            && is_conflict(settlement, siblings)
         {
             found.push(of_register(document, view, settlement, siblings));
         }
@@ -203,6 +202,13 @@ pub fn within(
     found
 }
 
+/// Writers that wrote the same value are not in conflict, unless their changes add up, or might.
+fn is_conflict(settlement: &Settlement, siblings: &[Sibling]) -> bool {
+    let differs = |value: &Json| siblings.iter().any(|sibling| sibling.value != *value);
+    siblings.first().is_some_and(|first| differs(&first.value))
+        || (settlement.adds_up && (settlement.lacks_base || settlement.verdict.value().is_some_and(differs)))
+}
+
 fn of_register(document: &str, view: &DocumentView, settlement: &Settlement, siblings: &[Sibling]) -> Conflict {
     let status = match &settlement.verdict {
         Verdict::Settled(_) | Verdict::Merged(..) if settlement.score > AUTOMATIC_SCORE_MAX => Status::Open,
@@ -213,11 +219,12 @@ fn of_register(document: &str, view: &DocumentView, settlement: &Settlement, sib
     };
     let cause = match &settlement.verdict {
         Verdict::Unable(cause) => Some(cause.clone()),
+        _ if settlement.lacks_base => Some(settlement.failed.join("; ")),
         _ => settlement.failed.first().cloned(),
     };
     Conflict {
         field: Some(settlement.field.clone()),
-        severity: if status.waits() { Severity::Warning } else { Severity::Info },
+        severity: if status.waits() || settlement.lacks_base { Severity::Warning } else { Severity::Info },
         status,
         score: settlement.score,
         resolver: Some(settlement.resolver.name()),

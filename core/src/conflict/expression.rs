@@ -128,6 +128,10 @@ impl Expression {
         &self.text
     }
 
+    pub(super) fn uses(&self, variable: &str) -> bool {
+        self.sees.contains(variable)
+    }
+
     /// Returns true if the result may depend on `member` of the variable `object`. `member` can also be a key within a
     /// field, as in `field.key`. An expression that uses the object as a whole may depend on every member.
     pub fn looks_at(&self, object: &str, member: &str) -> bool {

@@ -8,7 +8,7 @@ use super::advisor::TrainedModel;
 use super::case::{Asked, Case, CustomResolvers, Verdict};
 use super::detect::{read, score};
 use super::expression::Expression;
-use super::merge::Rules;
+use super::merge::{Rules, Strategy};
 use super::policies::{Choice, Policies};
 use super::policy::Escalate;
 use super::resolver::{Prepared, Resolved, VALUE_SEES, resolve, resolve_with};
@@ -57,6 +57,10 @@ pub struct Settlement {
     pub policy: Option<String>,
     /// The errors from evaluating policy conditions and from trying other resolvers.
     pub failed: Vec<String>,
+    /// True if a policy condition or a resolver failed, and gave the unknown base as its reason.
+    pub lacks_base: bool,
+    /// True if the chosen resolver adds up changes. Two equal siblings are then two changes.
+    pub adds_up: bool,
     pub score: u32,
     /// The action that the policy rule takes if the conflict waits for too long.
     pub escalate: Option<Escalate>,
@@ -161,6 +165,8 @@ impl Judge {
                 resolver: Resolver::default(),
                 verdict: Verdict::Settled(shown),
                 policy: None,
+                lacks_base: false,
+                adds_up: false,
                 failed: vec![format!("the schema declares the type {kind}: values of other types are not shown")],
                 score: view.siblings.get(field).map_or(0, Vec::len) as u32,
                 escalate: None,
@@ -171,14 +177,21 @@ impl Judge {
                 Some(choice) => (choice.resolver, choice.prepared),
                 None => (self.declared(field).0, told),
             };
+            let adds_up = resolver == Resolver::ThreeWay && told.merge.mentions(Strategy::SumOfChanges);
             let Resolved { resolver, verdict, unable } = resolve(case, resolver, told);
             failed.extend(unable);
+            let mut causes =
+                failed.iter().chain(if let Verdict::Unable(cause) = &verdict { Some(cause) } else { None });
+            let lacks_base =
+                case.base().is_err_and(|why| why.is_unknown() && causes.any(|it| it.contains(&why.to_string())));
             Settlement {
                 field: field.to_owned(),
                 resolver,
                 verdict,
                 policy: choice.map(|choice| format!("{}@{}/{}", choice.policy, choice.version, choice.rule)),
                 failed,
+                lacks_base,
+                adds_up,
                 score: case.asks.score,
                 escalate: choice.and_then(|choice| choice.escalate),
             }

@@ -3,7 +3,7 @@
 use serde_json::Value as Json;
 
 use super::case::{Case, Lost, Verdict};
-use super::choosing::unknown_base;
+use super::choosing::without_base;
 use super::merge::{Change, Rules, Side, merge};
 use super::text;
 use crate::crdt::Value;
@@ -30,8 +30,8 @@ pub fn deep_merge(case: &Case<'_>, rules: &Rules) -> Verdict {
 /// Compares each sibling with the base, and merges the changes. The base is the value that the siblings replaced.
 pub fn three_way(case: &Case<'_>, rules: &Rules) -> Verdict {
     match case.base() {
-        Some(base) => merge_over(case, Some(base), rules),
-        None => unknown_base("three_way"),
+        Ok(base) => merge_over(case, Some(base), rules),
+        Err(reason) => without_base(reason),
     }
 }
 
@@ -62,7 +62,10 @@ fn merge_over(case: &Case<'_>, base: Option<&Json>, rules: &Rules) -> Verdict {
 
 /// Compares each sibling with the base, and merges the edits. The base is the text that the siblings replaced.
 pub fn texts(case: &Case<'_>) -> Verdict {
-    let Some(base) = case.base() else { return unknown_base("text") };
+    let base = match case.base() {
+        Ok(base) => base,
+        Err(reason) => return without_base(reason),
+    };
     let texts: Option<Vec<&str>> = case.values().map(Json::as_str).collect();
     let (Some(base), Some(mut texts)) = (base.as_str(), texts) else {
         return Verdict::Unable("`text` merges only strings, and one of these values is not a string".into());

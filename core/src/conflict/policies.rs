@@ -112,7 +112,7 @@ impl Policies {
                 }
                 let fits = match (&rule.when, when) {
                     (None, _) => Ok(true),
-                    (Some(_), Some(when)) => when.holds(&variables),
+                    (Some(_), Some(when)) => case.check_base_for(when).and_then(|()| when.holds(&variables)),
                     (Some(_), None) => Err("does not parse in this version of the program".to_owned()),
                 };
                 match fits {

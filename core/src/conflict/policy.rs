@@ -29,7 +29,8 @@ use super::resolver::{VALUE_SEES, may_wait};
 use crate::crdt::Resolver;
 use crate::crdt::named::named;
 use crate::document::address::check_collection;
-use crate::document::schema::{Named, SchemaError, from_toml, json_error};
+use crate::document::json::is_object;
+use crate::document::schema::{Named, SchemaError, from_json, from_toml};
 use crate::document::settings::{Criterion, EXPRESSION_BYTES_MAX, Settings};
 
 /// The maximum number of rules in a policy. All of them may be evaluated for each conflict.
@@ -96,9 +97,8 @@ impl To {
 impl Policy {
     /// Parses JSON if the text starts with `{`, otherwise TOML. An error names the line.
     pub fn parse(text: &str) -> Result<Self, SchemaError> {
-        let json = text.trim_start().starts_with('{');
-        let parsed: Result<Policy, SchemaError> =
-            if json { serde_json::from_str(text).map_err(|error| json_error(&error)) } else { from_toml(text) };
+        let json = is_object(text);
+        let parsed: Result<Policy, SchemaError> = if json { from_json(text) } else { from_toml(text) };
         let policy = parsed.map_err(|error| with_rule_name(text, error))?;
         policy.check(text)?;
         Ok(policy)
@@ -143,8 +143,8 @@ impl Policy {
 
 /// Adds the name of the faulty rule to an error. Also adds the line of the rule if the parser did not report one.
 fn with_rule_name(text: &str, error: SchemaError) -> SchemaError {
-    let json = text.trim_start().starts_with('{');
-    let read: Option<Json> = if json { serde_json::from_str(text).ok() } else { toml::from_str(text).ok() };
+    let json = is_object(text);
+    let read: Option<Json> = if json { from_json(text).ok() } else { toml::from_str(text).ok() };
     let written = read.as_ref().and_then(|read| read["rules"].as_array());
     let faulty = |rule: &Json| serde_json::from_value::<Rule>(rule.clone()).is_err();
     let Some((n, rule)) = written.and_then(|rules| rules.iter().enumerate().find(|(_, rule)| faulty(rule))) else {

@@ -146,7 +146,7 @@ fn by_expression(case: &Case<'_>, expression: &Expression) -> Verdict {
         .with("doc", case.fields)
         .with("id", case.document)
         .with("field", case.field);
-    match expression.evaluate(&variables) {
+    match case.check_base_for(expression).and_then(|()| expression.evaluate(&variables)) {
         Ok(value) => Verdict::Settled(value),
         Err(cause) => Verdict::Unable(cause),
     }
@@ -185,7 +185,7 @@ mod tests {
         let [newest, oldest] = values;
         let sibling = |value: Json, n: u64| {
             let replica = format!("worker-{n}/0a");
-            Sibling { value, dot: format!("{replica}:1"), replica, at: 100_000 - n * 30_000, base: None }
+            Sibling { value, dot: format!("{replica}:1"), replica, at: 100_000 - n * 30_000, base: None, no_base: None }
         };
         let (none, custom_resolvers) = (Map::new(), CustomResolvers::default());
         let case = Case {

@@ -79,6 +79,7 @@ pub(super) fn siblings(values: &[Json], base: Option<&Json>) -> Vec<Sibling> {
         replica: format!("sample-{n}"),
         at: 1_000_000 - n as u64,
         base: base.cloned(),
+        no_base: None,
     };
     values.iter().enumerate().map(sibling).collect()
 }

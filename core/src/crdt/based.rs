@@ -1,97 +1,270 @@
-//! Stores a value together with its *base*. Recent writes to a register may not have reached all members yet. The base
-//! is the value that the register had before these writes. A merge compares each sibling with the base to find the
-//! sibling's changes.
+//! Finds the *base* of a merge: the last version that all siblings descend from. The answer depends on the siblings
+//! alone, and never on what other members have. It can be "unknown", but it is never a guess.
 //!
-//! The encoding is `kind u8 | length of the base u32, little-endian | base | value`. Base and value have no base of
-//! their own. [`Value::decode`](super::Value::decode) ignores the base and returns the value.
+//! - A *version* is one written value. It descends from the values that it replaces. A removal has no value, so the
+//!   next write descends from nothing, whether or not the removal record still exists.
+//! - The *depth* of a version is 1 + the highest depth that it replaces.
+//! - A *chain* is a series of versions of one replica, in which each descends from the one before. A replica usually
+//!   has one chain in a register. It starts another if a removal took away its last version.
+//!
+//! An entry stores the last version of each chain among its ancestors. If two siblings name the same chain, both
+//! descend from the lower of the two versions. The deepest such version is the base.
+//!
+//! ```text
+//! entry     kind u8 | own version | origin u64 | merged u64 | dropped u64 | ancestor version…
+//! version   chain u64 | depth u64 | length of the value u32 (0 = gone) | value
+//! ```
+//!
+//! Numbers are little-endian. [`Value::decode`](super::Value::decode) returns the value of the own version.
 
-use super::live::{Change, Live, State};
+use std::cmp::Reverse;
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::live::Live;
 use super::value::VALUE_BYTES_MAX;
-use crate::clock::Dot;
+use crate::clock::ReplicaId;
+use crate::ordered::OrderedMap;
 
-/// The kind byte of a value with a base. [`value`](super::value) defines the other kind bytes.
+/// The kind byte of a value with its ancestry. [`value`](super::value) defines the other kind bytes.
 pub(super) const BASED: u8 = 8;
-const HEADER: usize = 5;
+/// An entry names this many ancestors, in 640 bytes. So a base survives this many restarts or writers on one side.
+pub const ANCESTORS_MAX: usize = 32;
+/// An entry keeps the values of this many ancestors. So it is at most five times as large as its value.
+pub const VALUES_MAX: usize = 4;
+/// A replica remembers at least this many of its chains, and at most twice as many. They take half a megabyte.
+const TIPS_KEPT: usize = 16 << 10;
+const ENTRY_HEADER: usize = 25;
+const VERSION_HEADER: usize = 20;
 
-/// Splits the bytes of an entry into its value and its base, if it has one.
-pub fn split(bytes: &[u8]) -> (&[u8], Option<&[u8]>) {
-    let parts = || {
-        let (header, rest) = bytes.split_at_checked(HEADER)?;
-        let len = u32::from_le_bytes(header[1..].try_into().ok()?) as usize;
-        let (base, value) = rest.split_at_checked(len)?;
-        let plain = [base, value].iter().all(|part| part.first().is_some_and(|kind| *kind != BASED));
-        (header[0] == BASED && plain).then_some((value, Some(base)))
-    };
-    parts().unwrap_or((bytes, None))
+/// The reason why siblings have no base.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum NoBase {
+    /// The values were created independently of each other. With all other reasons, the base is unknown.
+    #[error("there is no base, because the values were created independently")]
+    Independent,
+    /// A value was written without its ancestry.
+    #[error("the base is unknown, because a write did not record it: see `keeps_base` in docs/conflicts.md")]
+    NotRecorded,
+    /// The siblings no longer store the base.
+    #[error("the base is unknown, because it is too large, or too many writers have changed the value since")]
+    Forgotten,
+    /// The siblings may have several bases.
+    #[error("the base is unknown, because the writers started from different or merged values")]
+    Ambiguous,
 }
 
-/// Combines value and base. If together they are too long for one entry, the base is left out.
-fn join(value: Vec<u8>, base: &[u8]) -> Vec<u8> {
-    if HEADER + value.len() + base.len() > VALUE_BYTES_MAX {
-        return value;
+impl NoBase {
+    /// False if it is certain that no base exists.
+    pub fn is_unknown(self) -> bool {
+        self != Self::Independent
     }
-    let mut bytes = Vec::with_capacity(HEADER + base.len() + value.len());
-    bytes.push(BASED);
-    bytes.extend_from_slice(&(base.len() as u32).to_le_bytes());
-    bytes.extend_from_slice(base);
-    bytes.extend_from_slice(&value);
-    bytes
 }
 
-/// Sets a value, with its base. If every member has the old entry, or if the old entry has no base, the old value
-/// becomes the base. Otherwise the new entry keeps the base of the old entry. This is needed because a member that
-/// lacks the old entry may still overwrite that base.
-pub fn set(state: &State<'_>, value: Vec<u8>, stable: impl Fn(Dot) -> bool) -> Option<Change> {
-    let base = |entry: &Live<'_>| match split(entry.value) {
-        (_, Some(base)) if !stable(entry.dot) => base.to_vec(),
-        (value, _) => value.to_vec(),
-    };
-    let newest = state.live.iter().max_by_key(|entry| entry.rank());
-    if let [only] = &state.live[..]
-        && split(only.value).0 == value
-    {
-        return None;
+/// The value of an entry, without its ancestry.
+pub fn value(bytes: &[u8]) -> &[u8] {
+    own_version(bytes).map_or(bytes, |(own, _)| own.value)
+}
+
+/// True if the bytes of an entry have an ancestry.
+pub fn has_ancestry(bytes: &[u8]) -> bool {
+    own_version(bytes).is_some()
+}
+
+/// The encoded base of two or more siblings. Every pair of them must have this base.
+pub fn base<'a>(siblings: &[Live<'a>]) -> Result<&'a [u8], NoBase> {
+    let siblings: Vec<Ancestry<'a>> = siblings.iter().map(Ancestry::of).collect();
+    let origin = common_origin(&siblings).ok_or(NoBase::NotRecorded)?;
+    let versions = by_chain(&siblings);
+    // The second version of a chain is the deepest one that two siblings share.
+    let shared = versions.chunk_by(|a, b| a.chain == b.chain).filter_map(|chain| Some((chain.get(1)?.depth, chain)));
+    let (depth, chain) = shared.max_by_key(|(depth, _)| *depth).unwrap_or_default();
+    if siblings.iter().any(|sibling| sibling.dropped > depth) {
+        return Err(NoBase::Forgotten);
     }
-    Some(state.replace(match newest {
-        Some(newest) => join(value, &base(newest)),
-        None => value,
-    }))
+    if chain.is_empty() {
+        return Err(if origin == 0 { NoBase::Independent } else { NoBase::NotRecorded });
+    }
+    let descendants = chain.iter().filter(|version| version.depth >= depth).count();
+    // Two siblings that have both merged since can share further versions, which the deepest one does not include.
+    if descendants < siblings.len() || siblings.iter().filter(|sibling| sibling.merged > depth).count() > 1 {
+        return Err(NoBase::Ambiguous);
+    }
+    let kept = chain.iter().find(|version| version.depth == depth && !version.value.is_empty());
+    kept.map(|version| version.value).ok_or(NoBase::Forgotten)
+}
+
+/// The depth of the last version in each chain that this replica has written lately. If a chain is forgotten here, the
+/// replica starts another one, as after a restart.
+#[derive(Clone, Debug, Default)]
+pub struct Tips {
+    recent: OrderedMap<u64, u64>,
+    older: OrderedMap<u64, u64>,
+}
+
+impl Tips {
+    /// Call this with the bytes of each entry that this replica writes.
+    pub fn note(&mut self, bytes: &[u8]) {
+        let Some((own, _)) = own_version(bytes) else { return };
+        if self.recent.len() >= TIPS_KEPT {
+            self.older = std::mem::take(&mut self.recent);
+        }
+        self.recent.insert(own.chain, own.depth);
+    }
+
+    fn has(&self, version: &Version<'_>) -> bool {
+        self.recent.get(&version.chain).or_else(|| self.older.get(&version.chain)) == Some(&version.depth)
+    }
+}
+
+/// The facts about a transaction that a new version needs.
+#[derive(Clone, Copy, Debug)]
+pub struct Versioning<'a> {
+    pub tips: &'a Tips,
+    /// The first seq of the transaction.
+    pub next_seq: u64,
+    /// The name of the document that is written.
+    pub document: &'a str,
+}
+
+impl Versioning<'_> {
+    /// The entry with which `me` replaces the entries `replaced` by `value`, in the cell with the key `cell`.
+    pub fn entry(&self, me: ReplicaId, cell: &[u8], replaced: &[Live<'_>], value: &[u8]) -> Vec<u8> {
+        let new_chain = chain_id(me, self.next_seq, &[self.document.as_bytes(), cell]);
+        let parents: Vec<Ancestry<'_>> = replaced.iter().map(Ancestry::of).collect();
+        // An earlier entry of this transaction has no final dot yet. Without an ancestry, nothing else names it.
+        let is_nameless = |it: &Live<'_>| it.replica == me && it.dot.seq() >= self.next_seq && !has_ancestry(it.value);
+        let Some(origin) = common_origin(&parents).filter(|_| !replaced.iter().any(is_nameless)) else {
+            return Ancestry::unrecorded(new_chain, value).encode();
+        };
+        let mut ancestors = by_chain(&parents);
+        ancestors.dedup_by_key(|version| version.chain);
+        ancestors.sort_by_key(|version| Reverse(version.depth));
+        // An own entry that is still live is always the last version of its chain.
+        let live = replaced.iter().zip(&parents).find(|(entry, _)| entry.replica == me).map(|(_, parent)| &parent.own);
+        let tip = live.or_else(|| ancestors.iter().find(|version| self.tips.has(version)));
+        let chain = tip.map_or(new_chain, |tip| tip.chain);
+        ancestors.retain(|version| version.chain != chain);
+
+        let highest = |of: fn(&Ancestry<'_>) -> u64| parents.iter().map(of).max().unwrap_or(0);
+        let depth = highest(|parent| parent.own.depth).saturating_add(1);
+        let merged = if parents.len() > 1 { depth } else { highest(|parent| parent.merged) };
+        let dropped = highest(|parent| parent.dropped).max(ancestors.get(ANCESTORS_MAX).map_or(0, |it| it.depth));
+        ancestors.truncate(ANCESTORS_MAX);
+        Ancestry { own: Version { chain, depth, value }, origin, merged, dropped, ancestors }.encode()
+    }
+}
+
+/// For the planted bug `StableBase`: rewrites an entry so that its base is the last value that every member has.
+pub fn with_stable_base(bytes: &[u8], replaced: &Live<'_>, is_stable: bool) -> Option<Vec<u8>> {
+    let (own, old) = (own_version(bytes)?.0, Ancestry::of(replaced));
+    let value = old.ancestors.first().filter(|_| !is_stable).unwrap_or(&old.own).value;
+    let ancestors = vec![Version { chain: xxh3_64_with_seed(value, 0), depth: 1, value }];
+    Some(Ancestry { own, origin: 0, merged: 0, dropped: 0, ancestors }.encode())
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Version<'a> {
+    chain: u64,
+    depth: u64,
+    /// Empty if the value is gone.
+    value: &'a [u8],
+}
+
+impl<'a> Version<'a> {
+    fn read(rest: &mut &'a [u8]) -> Option<Self> {
+        let (chain, depth) = (read_u64(rest)?, read_u64(rest)?);
+        let len = u32::from_le_bytes(rest.split_off(..4)?.try_into().ok()?);
+        let value = rest.split_off(..len as usize)?;
+        (value.first() != Some(&BASED)).then_some(Self { chain, depth, value })
+    }
+
+    fn write(self, bytes: &mut Vec<u8>) {
+        bytes.extend([self.chain, self.depth].into_iter().flat_map(u64::to_le_bytes));
+        bytes.extend((self.value.len() as u32).to_le_bytes());
+        bytes.extend_from_slice(self.value);
+    }
+}
+
+#[derive(Debug)]
+struct Ancestry<'a> {
+    own: Version<'a>,
+    /// The chain of the ancestor whose own ancestors were not recorded, or 0. Entries with different origins can share
+    /// versions that neither of them names.
+    origin: u64,
+    /// The depth of the last version that replaced several siblings, or 0.
+    merged: u64,
+    /// The highest depth that did not fit into `ancestors`, or 0.
+    dropped: u64,
+    /// The last version of each other chain, the deepest first.
+    ancestors: Vec<Version<'a>>,
+}
+
+impl<'a> Ancestry<'a> {
+    fn of(entry: &Live<'a>) -> Self {
+        let unrecorded = || Self::unrecorded(chain_id(entry.replica, entry.dot.seq(), &[]), value(entry.value));
+        Self::decode(entry.value).unwrap_or_else(unrecorded)
+    }
+
+    fn unrecorded(chain: u64, value: &'a [u8]) -> Self {
+        Self { own: Version { chain, depth: 1, value }, origin: chain, merged: 0, dropped: 0, ancestors: Vec::new() }
+    }
+
+    fn decode(bytes: &'a [u8]) -> Option<Self> {
+        let (own, mut rest) = own_version(bytes)?;
+        let (origin, merged, dropped) = (read_u64(&mut rest)?, read_u64(&mut rest)?, read_u64(&mut rest)?);
+        let mut ancestors = Vec::new();
+        while !rest.is_empty() && ancestors.len() < ANCESTORS_MAX {
+            ancestors.push(Version::read(&mut rest)?);
+        }
+        rest.is_empty().then_some(Self { own, origin, merged, dropped, ancestors })
+    }
+
+    /// Leaves out what does not fit into an entry: first the values of ancestors, then the whole ancestry.
+    fn encode(&self) -> Vec<u8> {
+        let needed = ENTRY_HEADER + VERSION_HEADER * (1 + self.ancestors.len()) + self.own.value.len();
+        let Some(mut room) = VALUE_BYTES_MAX.checked_sub(needed) else { return self.own.value.to_vec() };
+        let mut bytes = Vec::with_capacity(needed);
+        bytes.push(BASED);
+        self.own.write(&mut bytes);
+        bytes.extend([self.origin, self.merged, self.dropped].into_iter().flat_map(u64::to_le_bytes));
+        for (n, ancestor) in self.ancestors.iter().enumerate() {
+            let value = if n < VALUES_MAX && ancestor.value.len() <= room { ancestor.value } else { &[] };
+            room -= value.len();
+            Version { value, ..*ancestor }.write(&mut bytes);
+        }
+        bytes
+    }
+}
+
+fn own_version(bytes: &[u8]) -> Option<(Version<'_>, &[u8])> {
+    let mut rest = bytes.strip_prefix(&[BASED])?;
+    Some((Version::read(&mut rest).filter(|own| !own.value.is_empty())?, rest))
+}
+
+fn read_u64(rest: &mut &[u8]) -> Option<u64> {
+    Some(u64::from_le_bytes(rest.split_off(..8)?.try_into().ok()?))
+}
+
+/// The same on every node, because it contains no slot.
+fn chain_id(author: ReplicaId, seq: u64, place: &[&[u8]]) -> u64 {
+    place.iter().fold(xxh3_64_with_seed(&author.to_bytes(), seq), |hash, part| xxh3_64_with_seed(part, hash))
+}
+
+fn common_origin(entries: &[Ancestry<'_>]) -> Option<u64> {
+    let origin = entries.first().map_or(0, |first| first.origin);
+    entries.iter().all(|entry| entry.origin == origin).then_some(origin)
+}
+
+/// All versions that the entries name. Within a chain, the deepest is first, and a kept value precedes a gone one.
+fn by_chain<'a>(entries: &[Ancestry<'a>]) -> Vec<Version<'a>> {
+    let mut versions: Vec<_> = entries.iter().flat_map(|it| it.ancestors.iter().chain([&it.own])).copied().collect();
+    versions.sort_by_key(|version| (version.chain, Reverse((version.depth, version.value))));
+    versions
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::crdt::Value;
-    use crate::crdt::live::entry;
-
-    fn state(value: &[u8]) -> State<'_> {
-        State { live: [entry(1, 1, 1, value)].into_iter().collect(), ..State::default() }
-    }
-
-    fn written(change: Option<Change>) -> Vec<u8> {
-        change.unwrap().value.unwrap()
-    }
-
-    #[test]
-    fn the_base_stays_until_every_member_has_the_newer_value() {
-        let [one, two, three] = [1, 2, 3].map(|n| Value::Int(n).encode());
-        let second = written(set(&state(&one), two.clone(), |_| false));
-        assert_eq!(split(&second), (&two[..], Some(&one[..])));
-        assert_eq!(Value::decode(&second), Ok(Value::Int(2)), "other readers ignore the base");
-        let third = written(set(&state(&second), three.clone(), |_| false));
-        assert_eq!(split(&third), (&three[..], Some(&one[..])));
-        let third = written(set(&state(&second), three.clone(), |_| true));
-        assert_eq!(split(&third), (&three[..], Some(&two[..])));
-        assert_eq!(set(&state(&second), two, |_| false), None, "an equal value is not written");
-    }
-
-    #[test]
-    fn malformed_bytes_have_no_base_and_do_not_decode() {
-        for bytes in
-            [&[][..], &[BASED], &[BASED, 9, 0, 0, 0, 1], &[BASED, 1, 0, 0, 0, BASED, 1], &[BASED, 0, 0, 0, 0, 1]]
-        {
-            assert_eq!(split(bytes), (bytes, None));
-            assert!(Value::decode(bytes).is_err());
-        }
-    }
-}
+mod tests;

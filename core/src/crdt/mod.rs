@@ -28,6 +28,7 @@ pub mod set;
 pub mod text;
 pub mod value;
 
+pub use based::NoBase;
 pub use counter::Overflow;
 pub use kind::FieldKind;
 pub use live::{Change, Live, State};

@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::based::split;
+use super::based;
 use super::live::{Change, Live, State};
 use super::named::named;
 use super::value::Value;
@@ -56,7 +56,7 @@ named! {
 
 impl Resolver {
     /// Returns true if the resolver needs the value that the siblings replaced. With such a resolver, each entry also
-    /// stores the replaced value.
+    /// stores its ancestry: see [`based`].
     pub fn needs_base(self) -> bool {
         matches!(self, Resolver::Discard | Resolver::ThreeWay | Resolver::Text | Resolver::Rollback)
     }
@@ -123,7 +123,7 @@ pub fn settle(live: &[Live<'_>], resolver: Resolver) -> Option<Reading> {
 /// Plans a write. Returns `None` if the register already has this value and no siblings. If there are siblings, the
 /// write resolves them.
 pub fn set(state: &State<'_>, value: Vec<u8>) -> Option<Change> {
-    let same = matches!(&state.live[..], [only] if split(only.value).0 == value);
+    let same = matches!(&state.live[..], [only] if based::value(only.value) == value);
     (!same).then(|| state.replace(value))
 }
 

@@ -124,10 +124,8 @@ impl Value {
             BYTES => Some(Value::Bytes(payload.to_vec())),
             JSON => text().map(Value::Json),
             COUNT => read_count(payload),
-            based::BASED => match based::split(bytes) {
-                (value, Some(_)) => return Value::decode(value),
-                _ => None,
-            },
+            based::BASED if based::has_ancestry(bytes) => return Value::decode(based::value(bytes)),
+            based::BASED => None,
             unknown => return Err(ValueError::Kind(unknown)),
         };
         value.ok_or(ValueError::Payload(*kind))

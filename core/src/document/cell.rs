@@ -92,6 +92,12 @@ impl<'a> CellRef<'a> {
         Entries { rest: self.packed }
     }
 
+    /// False if the cell has only removal records.
+    #[inline]
+    pub fn has_value(&self) -> bool {
+        self.entries().any(|entry| entry.value.is_some())
+    }
+
     /// Entries with a value. Reads ignore all other entries.
     pub fn valued(&self) -> impl Iterator<Item = EntryRef<'a>> + use<'a> {
         self.entries().filter(|entry| entry.value.is_some())

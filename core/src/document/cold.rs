@@ -12,7 +12,7 @@ use crate::crdt::{FieldKind, json, text};
 
 /// Returns true if the document has a text or JSON value that must be loaded before it can be read.
 pub fn is_cold(document: &Document, replica_table: &ReplicaTable) -> bool {
-    let is_small = document.bytes() <= WHOLE_BYTES_MAX;
+    let is_small = document.live_bytes() <= WHOLE_BYTES_MAX;
     !is_small && !fields(document, replica_table).iter().all(|(_, cells)| cells.is_ready())
 }
 

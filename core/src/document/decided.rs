@@ -32,7 +32,7 @@ pub fn all_published<'d>(
 
 /// Returns each cell that holds decisions, with the name of its field.
 pub fn decided_cells(document: &Document) -> impl Iterator<Item = (&str, CellRef<'_>)> {
-    document.cells().filter_map(|cell| {
+    document.live_cells().filter_map(|cell| {
         let key = CellKey::decode(cell.key)?;
         (key.tag == FieldKind::Quorum.tag()).then_some((key.field, cell))
     })

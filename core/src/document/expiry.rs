@@ -48,8 +48,7 @@ pub fn plan_mark(document: &Document, schema: &Schema) -> PlannedOp {
 /// Plans the removal of all entries of a hidden document. A renewed document loses only its marks.
 pub fn plan_cleanup(document: &Document) -> impl Iterator<Item = PlannedOp> {
     let is_renewed = exists(document);
-    let cells = document.cells().filter(move |cell| !is_renewed || cell.key == MARK_KEY);
-    cells.filter(|cell| cell.valued().next().is_some()).map(PlannedOp::removal_of)
+    document.live_cells().filter(move |cell| !is_renewed || cell.key == MARK_KEY).map(PlannedOp::removal_of)
 }
 
 /// Makes the marks ignore the fields for which `is_omitted` is true. The history does not keep all fields. A field that

@@ -18,7 +18,7 @@ use crate::crdt::counter::{self, CountError, Counter, Step};
 use crate::crdt::extreme::{self, End};
 use crate::crdt::text::TextEdit;
 use crate::crdt::value::{VALUE_BYTES_MAX, within_depth};
-use crate::crdt::{Change, FieldKind, Overflow, State, Value, based, flag, register, set};
+use crate::crdt::{Change, FieldKind, Live, Overflow, State, Value, based, flag, register, set};
 
 mod elements;
 mod keys;
@@ -96,7 +96,12 @@ impl FieldPlan<'_> {
             _ if used.kind.is_counter() => Some(counter::renew(&cell.state, self.planner.id())),
             latest => latest.map(|latest| {
                 let supersedes = std::iter::once(latest.dot).chain(cell.state.records.iter().copied()).collect();
-                Change { value: Some(latest.value.to_vec()), supersedes }
+                let value = match used.kind {
+                    FieldKind::Contested if used.keeps_base => self.version(&[*latest], based::value(latest.value)),
+                    FieldKind::Contested => based::value(latest.value).to_vec(),
+                    _ => latest.value.to_vec(),
+                };
+                Change { value: Some(value), supersedes }
             }),
         };
         self.push_at(cell.key.to_vec(), change);
@@ -338,11 +343,18 @@ impl FieldPlan<'_> {
             // nothing.
             FieldKind::Mv if reading::read(seen, field).as_ref() == Some(value) => None,
             FieldKind::Contested if field.keeps_base => {
-                based::set(&state, Value::encode_json(value), |dot| self.planner.stable.covers(dot))
+                let versioned = |value: Vec<u8>| self.version(&state.live, &value);
+                register::set(&state, Value::encode_json(value))
+                    .map(|change| Change { value: change.value.map(versioned), ..change })
             }
             _ => register::set(&state, Value::encode_json(value)),
         };
         self.push_checked(field.kind, change)
+    }
+
+    /// Adds the ancestry to a value that replaces entries of the contested register.
+    fn version(&self, replaced: &[Live<'_>], value: &[u8]) -> Vec<u8> {
+        self.planner.versioning.entry(self.planner.id(), &self.cell_key(FieldKind::Contested), replaced, value)
     }
 
     /// Writes a marker to show that the set or the map exists. Without the marker, the field would disappear with its
@@ -414,11 +426,14 @@ impl FieldPlan<'_> {
     }
 
     fn push(&mut self, kind: FieldKind, change: Option<Change>) {
-        let cell_key = match self.key {
+        self.push_at(self.cell_key(kind), change);
+    }
+
+    fn cell_key(&self, kind: FieldKind) -> Vec<u8> {
+        match self.key {
             None => CellKey { field: self.name, tag: kind.tag(), sub: b"" }.encode(),
             Some(key) => key_cell(self.name, kind, key),
-        };
-        self.push_at(cell_key, change);
+        }
     }
 
     fn push_at(&mut self, key: Vec<u8>, change: Option<Change>) {

@@ -7,7 +7,7 @@
 
 use smallvec::SmallVec;
 
-use super::cell::{CellKey, CellRef};
+use super::cell::CellKey;
 use super::packed::Document;
 use super::reading::{self, continued};
 use crate::clock::ReplicaTable;
@@ -52,7 +52,7 @@ pub fn possible_rivals(document: &Document) -> Vec<Vec<u8>> {
     // Describes the previous cell: its field, its tag, and the type of the first key in its map. The type is 0 if the
     // cell is not a map key.
     let mut last: Option<(&[u8], u8, u8)> = None;
-    for cell in document.cells().filter(|cell| cell.valued().next().is_some()) {
+    for cell in document.live_cells() {
         let Some((field, [tag, sub @ ..])) =
             cell.key.split_first().and_then(|(len, rest)| rest.split_at_checked(*len as usize))
         else {
@@ -129,11 +129,8 @@ fn tags<'d>(document: &'d Document, bound: &[u8], live: bool) -> impl Iterator<I
         if is_last {
             return None;
         }
-        let tag = {
-            let within = |cell: &CellRef<'_>| cell.key.starts_with(&bound[..prefix_len]);
-            let mut cells = document.cells_from(&bound).take_while(within);
-            cells.find(|cell| !live || cell.valued().next().is_some())?.key[prefix_len]
-        };
+        let next = if live { document.live_cells_from(&bound).next() } else { document.cells_from(&bound).next() };
+        let tag = next.filter(|cell| cell.key.starts_with(&bound[..prefix_len]))?.key[prefix_len];
         bound[prefix_len] = tag.saturating_add(1);
         is_last = tag == u8::MAX;
         Some(tag)

@@ -6,7 +6,8 @@
 //! A [`schema`] declares the types of the fields, and [`infer`] infers the types of undeclared fields.
 //! [`plan`](plan::plan) turns a write into ops, with the help of `field`. [`decided`] turns the decisions of a quorum
 //! into ops. A [`view`] reads a document by the rules in `reading`. The tests in `stories` show all this by example.
-//! [`expiry`] deletes a document after its time to live.
+//! [`expiry`] deletes a document after its time to live. [`collections`] lists the built-in collections, and
+//! [`json`] reads JSON from outside.
 //!
 //! This layer does not know the node's clock, or which peers are connected.
 
@@ -16,18 +17,20 @@ pub mod builtin;
 pub mod cell;
 pub mod codec;
 pub mod cold;
+pub mod collections;
 pub mod decided;
 pub mod draft;
 pub mod edit;
 pub mod expiry;
 mod field;
 pub mod infer;
+pub mod json;
 pub mod kinds;
-pub mod number;
+mod number;
 pub mod packed;
 pub mod page;
 pub mod plan;
-mod reading;
+pub(crate) mod reading;
 pub mod rule;
 pub mod schema;
 pub mod settings;

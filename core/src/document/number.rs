@@ -16,7 +16,8 @@ const EXPONENT_SAFE: std::ops::Range<i64> = -290..290;
 /// A number that cannot be stored as it was written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{place} (line {line} column {column}): the number {number} would be rounded: send a 64-bit integer, a number that fits a double, or a string"
+    "{place} would be rounded to a float: send an integer of up to 64 bits, a float that fits a double, or a string \
+     instead of the number {number}"
 )]
 pub struct InexactNumber {
     /// The path of the number, as in `` `limits.memory` ``. If the JSON names the field separately, the field name
@@ -71,10 +72,9 @@ fn end_of_string(text: &[u8], at: usize) -> usize {
 
 fn is_exact(number: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(number) else { return true };
-    // An integer that exceeds 64 bits may still fit a double: JavaScript writes doubles up to 1e21 without an exponent.
-    let is_integer = !text.contains(['.', 'e', 'E']);
-    if is_integer && (number.len() <= DIGITS_SAFE || text.parse::<i64>().is_ok() || text.parse::<u64>().is_ok()) {
-        return true;
+    // A double can hold 2^64 exactly. But the reader would get a float, with other digits.
+    if number.strip_prefix(b"-").unwrap_or(number).iter().all(u8::is_ascii_digit) {
+        return number.len() <= DIGITS_SAFE || text.parse::<i64>().is_ok() || text.parse::<u64>().is_ok();
     }
     let Some((digits, exponent)) = significant(text) else { return true };
     if digits.len() <= DIGITS_SAFE && EXPONENT_SAFE.contains(&exponent) || digits.is_empty() {
@@ -97,7 +97,10 @@ fn significant(text: &str) -> Option<(String, i64)> {
     let digits = all.trim_start_matches('0');
     let zeros = (all.len() - digits.len()) as i64;
     let digits = digits.trim_end_matches('0');
-    Some((digits.to_owned(), if digits.is_empty() { 0 } else { exponent + whole.len() as i64 - 1 - zeros }))
+    Some((
+        digits.to_owned(),
+        if digits.is_empty() { 0 } else { exponent.saturating_add(whole.len() as i64 - 1 - zeros) },
+    ))
 }
 
 /// Returns the path of the number at `start..end`. To find the path, it replaces the number with a marker and parses
@@ -151,6 +154,8 @@ mod tests {
             (r#"{"a":1,"n":12345678901234567890123}"#, "`n`"),
             (r#"{"n":{"deep":[1,{"er":18446744073709551617}]}}"#, "`n.deep[1].er`"),
             (r#"{"n\"x":-9223372036854775809}"#, "`n\"x`"),
+            (r#"{"n":18446744073709551616}"#, "`n`"),
+            (r#"{"n":-100000000000000000000}"#, "`n`"),
             (r#"{"n":1e400}"#, "`n`"),
             (r#"{"n":1e-400}"#, "`n`"),
             (r#"{"n":0.12345678901234567891}"#, "`n`"),
@@ -168,10 +173,8 @@ mod tests {
         for text in [
             "18446744073709551615",
             "-9223372036854775808",
-            // JavaScript writes 1e20 and 2^64 like this.
-            "100000000000000000000",
-            "18446744073709552000",
-            "18446744073709551616",
+            "1e20",
+            "18446744073709551616.0",
             "0.10000000000000001",
             "0.1000000000000000055511151231257827",
             "1e23",

@@ -57,6 +57,16 @@ impl Document {
         self.pages.iter().map(|page| page.bytes().len()).sum()
     }
 
+    /// The size of the pages that a read or a write visits.
+    pub fn live_bytes(&self) -> usize {
+        self.pages.iter().filter(|page| page.has_values()).map(|page| page.bytes().len()).sum()
+    }
+
+    /// True if the document has several pages, and one of them has only removal records.
+    pub fn has_removed_pages(&self) -> bool {
+        self.pages.len() > 1 && !self.pages.iter().all(Page::has_values)
+    }
+
     pub fn pages(&self) -> &[Page] {
         &self.pages
     }
@@ -65,13 +75,26 @@ impl Document {
         self.pages.iter().find(|page| page.id == id)
     }
 
+    /// All cells, including those that have only removal records.
     pub fn cells(&self) -> impl Iterator<Item = CellRef<'_>> {
         Cursor { cells: Cells::default(), later: self.pages.iter() }
     }
 
-    /// Returns all cells of one field, whatever their tag.
+    /// The cells that have a value. While a member is away, a busy set can have many more removal records than values.
+    /// This iterator skips their pages.
+    pub fn live_cells(&self) -> impl Iterator<Item = CellRef<'_>> {
+        LiveCursor(Cursor { cells: Cells::default(), later: self.pages.iter() })
+    }
+
+    /// Like [`Document::live_cells`], for the cells whose key is at least `bound`.
+    pub fn live_cells_from<'a>(&'a self, bound: &[u8]) -> impl Iterator<Item = CellRef<'a>> + use<'a> {
+        LiveCursor(self.cursor(bound))
+    }
+
+    /// Returns the cells of one field that have a value, whatever their tag.
     pub fn cells_of(&self, field: &str) -> impl Iterator<Item = CellRef<'_>> {
-        self.cells_with_prefix(field_prefix(field))
+        let prefix = field_prefix(field);
+        self.live_cells_from(&prefix).take_while(move |cell| cell.key.starts_with(&prefix))
     }
 
     /// Returns the cell of a field, if the field has exactly one cell. Each write calls this for each index, so a
@@ -90,11 +113,6 @@ impl Document {
         };
         let mut cells = page.cells();
         cells.find(is_of_field).filter(|_| !cells.next().is_some_and(|next| is_of_field(&next)))
-    }
-
-    /// The cells whose key starts with `prefix`.
-    pub fn cells_with_prefix(&self, prefix: SmallVec<[u8; 32]>) -> impl Iterator<Item = CellRef<'_>> {
-        self.cursor(&prefix).take_while(move |cell| cell.key.starts_with(&prefix))
     }
 
     /// Returns the cells whose key is at least `bound`, sorted by key.
@@ -199,6 +217,24 @@ impl<'a> Iterator for Cursor<'a> {
                 return Some(cell);
             }
             self.cells = self.later.next()?.cells();
+        }
+    }
+}
+
+/// Like [`Cursor`], but skips cells and pages without values.
+struct LiveCursor<'a>(Cursor<'a>);
+
+impl<'a> Iterator for LiveCursor<'a> {
+    type Item = CellRef<'a>;
+
+    #[inline]
+    fn next(&mut self) -> Option<CellRef<'a>> {
+        loop {
+            match self.0.cells.next() {
+                Some(cell) if cell.has_value() => return Some(cell),
+                Some(_) => {}
+                None => self.0.cells = self.0.later.find(|page| page.has_values())?.cells(),
+            }
         }
     }
 }

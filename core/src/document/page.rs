@@ -20,6 +20,8 @@ pub struct Page {
     pub id: u32,
     /// The cells take this many bytes of the buffer. The rest is spare.
     len: u32,
+    /// False if the page has only removal records. Readers skip such a page.
+    has_values: bool,
     /// An `Arc<Vec<u8>>` would cost each read one more cache miss.
     buffer: Arc<[u8]>,
 }
@@ -38,11 +40,12 @@ pub struct MalformedPage;
 
 impl Page {
     pub(super) fn new(id: u32) -> Self {
-        Self { id, len: 0, buffer: Arc::default() }
+        Self { id, len: 0, has_values: false, buffer: Arc::default() }
     }
 
     fn copied_from(id: u32, bytes: &[u8]) -> Self {
-        Self { id, len: bytes.len() as u32, buffer: bytes.into() }
+        let has_values = Cells { rest: bytes }.any(|cell| cell.has_value());
+        Self { id, len: bytes.len() as u32, has_values, buffer: bytes.into() }
     }
 
     /// Validates bytes that were read from disk, and builds a page from them.
@@ -67,6 +70,11 @@ impl Page {
 
     pub fn is_empty(&self) -> bool {
         self.len == 0
+    }
+
+    /// False if the page has only removal records.
+    pub fn has_values(&self) -> bool {
+        self.has_values
     }
 
     /// The memory that this page has allocated: its cells, spare capacity, and two reference counts.
@@ -136,13 +144,15 @@ impl Page {
         };
         if entries.is_empty() {
             self.make_room(start, end, 0);
-            return;
+        } else {
+            let cell = self.make_room(start, end, CELL_HEADER + key.len() + entries.len());
+            cell[..2].copy_from_slice(&(key.len() as u16).to_le_bytes());
+            cell[2..6].copy_from_slice(&(entries.len() as u32).to_le_bytes());
+            cell[6..6 + key.len()].copy_from_slice(key);
+            cell[6 + key.len()..].copy_from_slice(entries);
         }
-        let cell = self.make_room(start, end, CELL_HEADER + key.len() + entries.len());
-        cell[..2].copy_from_slice(&(key.len() as u16).to_le_bytes());
-        cell[2..6].copy_from_slice(&(entries.len() as u32).to_le_bytes());
-        cell[6..6 + key.len()].copy_from_slice(key);
-        cell[6 + key.len()..].copy_from_slice(entries);
+        let is_value = CellRef { key, packed: entries }.has_value();
+        self.has_values = is_value || self.has_values && self.cells().any(|cell| cell.has_value());
     }
 
     /// Changes the length of `start..end` to `len` bytes, and returns these bytes. Reserves little spare capacity,

@@ -9,7 +9,6 @@ use std::borrow::Cow;
 
 use serde_json::{Map, Value as Json};
 
-use super::cell::CellRef;
 use super::decided::decided_cells;
 use super::draft::Drafts;
 pub use super::edit::{Edit, PlanError, PlannedOp, Write};
@@ -21,9 +20,10 @@ use super::packed::Document;
 use super::reading::{Seen, cells, continues_from, in_use, read, state};
 use super::schema::{FIELDS_MAX, Schema, check_field_name};
 use super::view::{EXISTENCE_KEY, exists, for_each_field};
-use crate::clock::{Clock, Dot, ReplicaId, ReplicaTable, Slot};
+use crate::clock::{Dot, ReplicaId, ReplicaTable, Slot};
+use crate::crdt::based::Versioning;
 use crate::crdt::text::TextEdit;
-use crate::crdt::{FieldKind, Value, quorum};
+use crate::crdt::{FieldKind, Value};
 use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The context that a replica needs to plan a write.
@@ -33,8 +33,7 @@ pub struct Planner<'a> {
     pub replica_table: &'a ReplicaTable,
     /// The slot of this replica, which the replica table must contain.
     pub me: Slot,
-    /// The clock that every member has reached.
-    pub stable: &'a Clock,
+    pub versioning: Versioning<'a>,
     /// Precomputed edits of texts and JSON values.
     pub drafts: &'a Drafts,
 }
@@ -53,7 +52,19 @@ pub fn plan(
     if planned.is_err() {
         out.truncate(start);
     }
+    if let Some(document) = document {
+        out[start..].iter_mut().for_each(|op| replace_removal_records(document, op));
+    }
     planned
+}
+
+/// The planner reads only cells with values. An op that brings a removed cell back must still follow the removal.
+fn replace_removal_records(document: &Document, op: &mut PlannedOp) {
+    if op.supersedes.is_empty()
+        && let Some(cell) = document.cell(&op.key).filter(|cell| !cell.has_value())
+    {
+        op.supersedes.extend(cell.entries().map(|entry| entry.dot));
+    }
 }
 
 impl<'a> Planner<'a> {
@@ -63,16 +74,15 @@ impl<'a> Planner<'a> {
             Write::Put(fields) if exists => {
                 let before = out.len();
                 self.make(document, fields, Intent::Make, out)?;
-                if out.len() > before {
+                if out.len() > before && !self.has_decided_fields(document) {
                     self.write_existence(document, out);
-                    self.keep_decided(document, out);
                 }
                 Ok(())
             }
             Write::Put(_) | Write::Upsert(_) | Write::Restore(_) if !exists => self.create(document, write, out),
             Write::Delete if exists => {
                 // Keep an old expiry mark. The history treats the removal of a mark as a cleanup, and hides it.
-                self.clear(document.cells().filter(|cell| cell.key != MARK_KEY), out);
+                out.extend(document.live_cells().filter(|cell| cell.key != MARK_KEY).map(PlannedOp::removal_of));
                 Ok(())
             }
             Write::Edits(edits) | Write::Upsert(edits) if exists => self.edit_all(document, edits, out),
@@ -95,7 +105,7 @@ impl<'a> Planner<'a> {
     /// Removes the values that a deleted document left behind, then writes the new ones.
     fn create(self, document: &Document, write: &Write, out: &mut Vec<PlannedOp>) -> Result<(), PlanError> {
         let start = out.len();
-        self.clear(document.cells(), out);
+        out.extend(document.live_cells().map(PlannedOp::removal_of));
         let cleared = out.len() > start;
         self.write_existence(document, out);
         let mut draft = Draft::new(self.me, document);
@@ -122,20 +132,11 @@ impl<'a> Planner<'a> {
         out.push(PlannedOp { key, value: change.value, supersedes: change.supersedes });
     }
 
-    /// Writes the decided fields again, with the same values. Otherwise a concurrent deletion on another node could
-    /// remove them permanently. The deletion removes the old entries, and the voters may no longer store the fields.
-    fn keep_decided(self, document: &Document, out: &mut Vec<PlannedOp>) {
-        for (_, cell) in decided_cells(document) {
-            let state = state(cell, self.replica_table);
-            let Some(decided) = quorum::latest(&state.live) else { continue };
-            let change = state.replace(decided.encode());
-            out.push(PlannedOp { key: cell.key.to_vec(), value: change.value, supersedes: change.supersedes });
-        }
-    }
-
-    /// Removes every cell that has a value, whatever its kind.
-    fn clear<'d>(self, cells: impl Iterator<Item = CellRef<'d>>, out: &mut Vec<PlannedOp>) {
-        out.extend(cells.filter(|cell| cell.valued().next().is_some()).map(PlannedOp::removal_of));
+    /// A put usually wins over a concurrent deletion, but not in these documents. The voters forget the decisions about a
+    /// deleted document. So a late put would bring it back with old decisions, and a finished task would run again.
+    fn has_decided_fields(self, document: &Document) -> bool {
+        let is_declared = self.schema.fields.values().any(|field| field.kind == FieldKind::Quorum);
+        is_declared || decided_cells(document).next().is_some()
     }
 
     /// Writes `fields`, and removes all other fields of the document.

@@ -49,7 +49,7 @@ pub fn see<'a>(cell: CellRef<'a>, replica_table: &ReplicaTable) -> Option<(&'a s
     Some((key.field, Seen { kind, sub: key.sub, key: cell.key, state: state(cell, replica_table) }))
 }
 
-/// Returns all cells of one field, whatever their kind.
+/// Returns the cells of one field that have a value, whatever their kind.
 pub fn cells<'a>(document: &'a Document, field: &str, replica_table: &ReplicaTable) -> Vec<Seen<'a>> {
     document.cells_of(field).filter_map(|cell| see(cell, replica_table).map(|(_, seen)| seen)).collect()
 }

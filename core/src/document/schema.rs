@@ -30,6 +30,7 @@ use serde_json::{Map, Value as Json, json};
 
 use super::address::check_collection;
 use super::cell::FIELD_BYTES_MAX;
+use super::json::{JsonError, is_object, parse};
 use super::rule::{Rule, bounded_rules};
 use super::settings::{Criterion, Settings};
 use crate::crdt::{FieldKind, Overflow, Resolver};
@@ -144,7 +145,7 @@ impl Schema {
 
     /// Parses JSON if the text starts with `{`, otherwise TOML.
     pub fn parse(text: &str) -> Result<Self, SchemaError> {
-        match text.trim_start().starts_with('{') {
+        match is_object(text) {
             true => Self::from_json(text),
             false => from_toml(text).map_err(|error| with_field_name(text, with_right_place(error))),
         }
@@ -152,7 +153,7 @@ impl Schema {
 
     /// Parses the output of [`Schema::to_json`].
     pub fn from_json(text: &str) -> Result<Self, SchemaError> {
-        serde_json::from_str(text).map_err(|error| json_error(&error))
+        from_json(text)
     }
 
     pub fn to_json(&self) -> Json {
@@ -325,12 +326,8 @@ impl Field {
     }
 }
 
-/// Converts a JSON error, with its position.
-pub(crate) fn json_error(error: &serde_json::Error) -> SchemaError {
-    let (line, column) = (error.line(), error.column());
-    let cause = error.to_string();
-    let place = format!(" at line {line} column {column}");
-    SchemaError { line, column, cause: cause.strip_suffix(&place).unwrap_or(&cause).to_owned() }
+pub(crate) fn from_json<T: de::DeserializeOwned>(text: &str) -> Result<T, SchemaError> {
+    parse(text).map_err(|JsonError { line, column, cause, .. }| SchemaError { line, column, cause })
 }
 
 pub(crate) fn from_toml<T: de::DeserializeOwned>(text: &str) -> Result<T, SchemaError> {

@@ -8,7 +8,8 @@ use serde_json::{Map, Value as Json, json};
 use super::cell::EntryRef;
 use super::draft::Drafts;
 use super::*;
-use crate::clock::{Clock, Dot, HybridTime, Slot};
+use crate::clock::{Dot, HybridTime, Slot};
+use crate::crdt::based::{Tips, Versioning};
 
 mod replicated_document;
 mod types;
@@ -415,7 +416,7 @@ fn one_element_of_a_large_set_is_edited_without_reading_the_set() {
         schema: &world.schema,
         replica_table: &replica.replica_table,
         me: Slot(0),
-        stable: &Clock::new(),
+        versioning: Versioning { tips: &Tips::default(), next_seq: 1, document: "a/1" },
         drafts: &Drafts::patient(),
     };
     plan(Some(&replica.document), planner, &Write::Edits(vec![add("s", json!(1))]), &mut ops).unwrap();

@@ -12,7 +12,7 @@ use super::packed::Document;
 use super::reading::{self, Seen, in_use, keys, see};
 use super::schema::{Field, Schema};
 use crate::clock::{Dot, ReplicaTable};
-use crate::crdt::{FieldKind, Live, Value, based, register};
+use crate::crdt::{FieldKind, Live, NoBase, Value, based, register};
 
 /// A read reserves room for this many fields at its start.
 const FIELDS_EXPECTED: usize = 16;
@@ -45,9 +45,19 @@ pub struct Sibling {
     pub replica: String,
     /// Milliseconds since the Unix epoch, by the writer's clock.
     pub at: u64,
-    /// The value that this one replaced, if the field keeps replaced values.
+    /// The last value that all siblings descend from. It is the same in each sibling.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub base: Option<Json>,
+    /// The reason why `base` is missing. Both are missing if the field keeps no base.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub no_base: Option<NoBase>,
+}
+
+impl Sibling {
+    /// The base of this value and its siblings.
+    pub fn base(&self) -> Result<&Json, NoBase> {
+        self.base.as_ref().ok_or(self.no_base.unwrap_or(NoBase::NotRecorded))
+    }
 }
 
 /// Reads `null` as `Some(Json::Null)`. Only a missing member is `None`.
@@ -62,7 +72,7 @@ impl DocumentView {
             return None;
         }
         let (mut view, mut fields, mut seen) = (Self::default(), Vec::with_capacity(FIELDS_EXPECTED), Vec::new());
-        let mut cells = document.cells().peekable();
+        let mut cells = document.live_cells().peekable();
         while let Some(cell) = cells.next() {
             let Some(name) = CellKey::decode(cell.key).map(|key| key.field) else { continue };
             let is_of_field = |next: &CellRef<'_>| next.key.starts_with(&cell.key[..=name.len()]);
@@ -135,7 +145,15 @@ impl DocumentView {
         if used.kind == FieldKind::Contested && state.live.len() > 1 {
             let value = |entry: &Live<'_>| Value::decode(entry.value).map_or(Json::Null, Value::into_json);
             let siblings = register::siblings(&state.live);
-            let siblings = siblings.iter().map(|entry| sibling(entry, value(entry), replica_table)).collect();
+            let mut siblings: Vec<_> =
+                siblings.iter().map(|entry| sibling(entry, value(entry), replica_table)).collect();
+            if state.live.iter().any(|entry| based::has_ancestry(entry.value)) {
+                let decode = |base| Value::decode(base).map(Value::into_json).map_err(|_| NoBase::NotRecorded);
+                let base = based::base(&state.live).and_then(decode);
+                for sibling in &mut siblings {
+                    (sibling.base, sibling.no_base) = (base.clone().ok(), base.as_ref().err().copied());
+                }
+            }
             self.siblings.insert(name.to_owned(), siblings);
         }
     }
@@ -180,7 +198,7 @@ fn single_value<'a>(cell: CellRef<'a>, name: &str) -> Option<&'a [u8]> {
 
 /// The names of the fields that have a value. A name can repeat several times in a row.
 pub fn field_names(document: &Document) -> impl Iterator<Item = &str> {
-    let keys = document.cells().filter(|cell| cell.valued().next().is_some());
+    let keys = document.live_cells();
     keys.filter_map(|cell| Some(CellKey::decode(cell.key)?.field)).filter(|name| !name.is_empty())
 }
 
@@ -190,7 +208,8 @@ fn sibling(entry: &Live<'_>, value: Json, replica_table: &ReplicaTable) -> Sibli
         dot: print_dot(entry.dot, replica_table),
         replica: replica_table.name(entry.dot.slot()).to_owned(),
         at: entry.at.ms(),
-        base: based::split(entry.value).1.and_then(|base| Value::decode(base).ok()).map(Value::into_json),
+        base: None,
+        no_base: None,
     }
 }
 
@@ -216,18 +235,18 @@ pub fn etag(document: &Document, replica_table: &ReplicaTable) -> u64 {
         bytes[48..].copy_from_slice(&dot.seq().to_le_bytes());
         xxh3_64(&bytes)
     };
-    let dots = document.cells().flat_map(|cell| cell.valued()).map(|entry| entry.dot);
+    let dots = document.live_cells().flat_map(|cell| cell.valued()).map(|entry| entry.dot);
     dots.fold(0, |sum: u64, dot| sum.wrapping_add(hash(dot)))
 }
 
-/// Calls `each` with the name and the cells of every field. Skips the existence cell.
+/// Calls `each` with the name and the live cells of every field. Skips the existence cell.
 pub(super) fn for_each_field<'a>(
     document: &'a Document,
     replica_table: &ReplicaTable,
     mut each: impl FnMut(&'a str, &[Seen<'a>]),
 ) {
     let mut current: Option<(&str, Vec<Seen<'_>>)> = None;
-    for (name, cell) in document.cells().filter_map(|cell: CellRef<'a>| see(cell, replica_table)) {
+    for (name, cell) in document.live_cells().filter_map(|cell: CellRef<'a>| see(cell, replica_table)) {
         match &mut current {
             _ if cell.kind == FieldKind::Existence => {}
             Some((open, cells)) if *open == name => cells.push(cell),

@@ -4,6 +4,7 @@ use serde_json::{Map, Value as Json};
 
 use super::host::Host;
 use super::leases::{Grant, not_held};
+use super::write::Reserved;
 use crate::crdt::Value;
 use crate::document::Address;
 use crate::engine::consensus::lock::RequestId;
@@ -43,6 +44,8 @@ pub enum DecideError {
     Invalid(String),
     #[error(transparent)]
     Ask(#[from] AskError),
+    #[error(transparent)]
+    Reserved(#[from] Reserved),
     #[error("this node is shutting down")]
     ShuttingDown,
 }

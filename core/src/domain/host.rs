@@ -16,7 +16,7 @@ use serde_json::{Map, Value as Json};
 
 use super::capacity::Accounts;
 use super::tasks::queue_index::QueueIndex;
-use super::write::WriteError;
+use super::write::{Broken, WriteError};
 use crate::document::{Address, Edit, Write};
 use crate::engine::consensus::lock::RequestId;
 use crate::engine::consensus::{Ask, Outcome};
@@ -100,6 +100,18 @@ pub trait Host: Clone + Debug + Send + Sync + 'static {
     ) -> impl Future<Output = T> + Send;
 
     fn is_stopping(&self) -> bool;
+
+    /// Fails if a bug has stopped the node. A simulated node never fails, because a panic ends the run.
+    fn check_intact(&self) -> Result<(), Broken> {
+        Ok(())
+    }
+
+    /// Runs `read` for a caller outside the node. Fails if `read` may have seen the state that a panic left behind.
+    fn if_intact<T>(&self, read: impl FnOnce() -> T) -> Result<T, Broken> {
+        self.check_intact()?;
+        let value = read();
+        self.check_intact().map(|()| value)
+    }
 
     /// True if the simulator planted this bug.
     fn planted(&self, mutant: Mutant) -> bool;

@@ -6,6 +6,7 @@ use std::ops::{Add, Sub};
 use std::time::Duration;
 
 use super::host::{Host, either};
+use super::write::Reserved;
 use crate::engine::consensus::decision::check_lock;
 use crate::engine::consensus::lock::{LockChange, LockVerdict};
 use crate::engine::consensus::{Ask, AskError, AskReply, Duty, Lease, LeaseState, Lock, Unfit};
@@ -35,6 +36,8 @@ pub enum LockError {
     Invalid(String),
     #[error(transparent)]
     Ask(#[from] AskError),
+    #[error(transparent)]
+    Reserved(#[from] Reserved),
 }
 
 /// Explains why a token is refused. `now` is the newest token.

@@ -2,7 +2,7 @@
 
 use super::deciding::DecideError;
 use super::host::Host;
-use crate::document::{Address, PlanError, Write};
+use crate::document::{Address, PlanError, SchemaError, Write};
 use crate::engine::write as engine;
 
 /// The reason why the store refuses writes, or why it could not save a write.
@@ -14,8 +14,27 @@ pub struct StorageTrouble {
     pub cause: String,
 }
 
+/// A bug has stopped the node. Its state in memory may be wrong, so it answers nothing until it is started again.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("this node has stopped because of a bug: {cause}. Restart the node, and report the bug with its log")]
+pub struct Broken {
+    pub cause: String,
+}
+
+/// A plain request for a document that belongs to a built-in command.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{address} can only be changed by {owner}; nothing was changed")]
+pub struct Reserved {
+    pub address: Address,
+    pub owner: &'static str,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
+    #[error("{error}")]
+    Reserved { index: usize, error: Reserved },
+    #[error("{address} {error}; nothing was written")]
+    Definition { index: usize, address: Address, error: DefinitionError },
     #[error("{address} does not exist; nothing was written")]
     NotFound { index: usize, address: Address },
     #[error("{address} does not meet the condition of the request; nothing was written")]
@@ -47,6 +66,21 @@ pub enum WriteError {
     Fenced(String),
     #[error("this node is shutting down; nothing was written")]
     ShuttingDown,
+    /// A write that was under way may have been stored.
+    #[error(transparent)]
+    Broken(#[from] Broken),
+}
+
+/// The reason why a document cannot be a schema, a policy or the model of the advisor.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum DefinitionError {
+    /// The name of the document or the form of the write is wrong.
+    #[error("{0}")]
+    Form(String),
+    #[error("is not valid, at {0}")]
+    Invalid(SchemaError),
+    #[error("{0}")]
+    Unusable(String),
 }
 
 impl WriteError {

@@ -55,6 +55,11 @@ impl Arrivals {
         arrivals.get(arrivals.partition_point(|arrival| arrival.seq < dot.seq())).copied()
     }
 
+    /// The time at which an op arrived. `None` if this node does not have the op.
+    pub(super) fn at_us(&self, dot: Dot) -> Option<u64> {
+        self.of(dot).map(|arrival| arrival.at_us)
+    }
+
     /// Returns the age of an op in ms. `at` is the timestamp that the writer gave the op.
     pub fn age_ms(&self, dot: Dot, at: HybridTime, now: Now) -> u64 {
         let by_stamp = now.wall_ms.saturating_sub(at.ms());

@@ -21,24 +21,24 @@ fn with_a_large_document() -> TestCluster {
     let mut world = TestCluster::new(2);
     (0..2).for_each(|node| world.nodes[node].replica.config.limits.batch_ops = 8);
     for n in 0..MANY {
-        world.edit(0, "vms/1", Edit::Add { field: "seen".into(), value: json!(n) });
+        world.edit(0, "disks/1", Edit::Add { field: "seen".into(), value: json!(n) });
     }
-    world.set(0, "vms/1", "state", 1);
+    world.set(0, "disks/1", "state", 1);
     world.settle();
     world
 }
 
 /// Runs until the nodes agree. At each step, node 1 must see either the complete old or the complete new document.
 fn follows_at_once(world: &mut TestCluster, before: &serde_json::Value) {
-    let after = world.get(0, "vms/1");
+    let after = world.get(0, "disks/1");
     for _ in 0..100 {
         while world.deliver(0, 1) || world.deliver(1, 0) {
-            let seen = world.get(1, "vms/1");
+            let seen = world.get(1, "disks/1");
             assert!(seen == *before || seen == after, "a part of a transaction is visible: {seen}");
         }
         world.pass(100);
     }
-    assert_eq!(world.get(1, "vms/1"), after);
+    assert_eq!(world.get(1, "disks/1"), after);
     assert!(world.agree());
 }
 
@@ -54,14 +54,14 @@ fn a_document_larger_than_a_batch_is_deleted_emptied_and_replaced_atomically() {
     ];
     for (write, after) in writes {
         let mut world = with_a_large_document();
-        let before = world.get(1, "vms/1");
-        world.write(0, "vms/1", write);
-        assert_eq!(world.get(0, "vms/1"), after);
+        let before = world.get(1, "disks/1");
+        world.write(0, "disks/1", write);
+        assert_eq!(world.get(0, "disks/1"), after);
         follows_at_once(&mut world, &before);
         // Later writes are sent as usual. A new document with the same name inherits no old fields.
-        let before = world.get(1, "vms/1");
-        world.put(0, "vms/1", json!({"fresh": true}));
-        assert_eq!(world.get(0, "vms/1"), json!({"fresh": true}));
+        let before = world.get(1, "disks/1");
+        world.put(0, "disks/1", json!({"fresh": true}));
+        assert_eq!(world.get(0, "disks/1"), json!({"fresh": true}));
         follows_at_once(&mut world, &before);
         world.restart(0, None);
         world.settle();
@@ -76,24 +76,24 @@ fn one_write_can_delete_more_values_than_it_can_set() {
     let half = OPS_MAX / 2 + 1;
     for from in [0, half] {
         let add = |n: usize| Edit::Add { field: "seen".into(), value: json!(n) };
-        world.write(0, "vms/1", Write::Upsert((from..from + half).map(add).collect()));
+        world.write(0, "disks/1", Write::Upsert((from..from + half).map(add).collect()));
     }
-    world.write(0, "vms/1", Write::Delete);
-    assert_eq!(world.get(0, "vms/1"), json!(null));
+    world.write(0, "disks/1", Write::Delete);
+    assert_eq!(world.get(0, "disks/1"), json!(null));
 }
 
 #[test]
 fn a_concurrent_write_survives_the_deletion_of_a_large_document() {
     let mut world = with_a_large_document();
     world.partition(&[0], &[1]);
-    world.write(0, "vms/1", Write::Delete);
-    let mut fields = world.get(1, "vms/1").as_object().unwrap().clone();
+    world.write(0, "disks/1", Write::Delete);
+    let mut fields = world.get(1, "disks/1").as_object().unwrap().clone();
     fields.insert("note".into(), json!("kept"));
-    world.write(1, "vms/1", Write::Put(fields));
+    world.write(1, "disks/1", Write::Put(fields));
     world.heal();
     world.settle();
     assert!(world.agree());
-    assert_eq!(world.get(0, "vms/1"), json!({"note": "kept"}));
+    assert_eq!(world.get(0, "disks/1"), json!({"note": "kept"}));
 }
 
 #[test]
@@ -155,9 +155,9 @@ fn a_host_with_a_damaged_store_creates_no_cluster_and_the_others_wait() {
 #[test]
 fn both_sides_of_a_partition_accept_writes_and_converge_afterwards() {
     let mut world = TestCluster::new(5);
-    world.put(0, "vms/1", json!({"state": 0, "labels": ["a", "b"]}));
+    world.put(0, "disks/1", json!({"state": 0, "labels": ["a", "b"]}));
     world.settle();
-    assert!((0..5).all(|node| world.get(node, "vms/1") == json!({"labels": ["a", "b"], "state": 0})));
+    assert!((0..5).all(|node| world.get(node, "disks/1") == json!({"labels": ["a", "b"], "state": 0})));
     world.partition(&[0, 1], &[2, 3, 4]);
     for n in 0..20 {
         world.incr(0, "vms/c", 1);
@@ -165,8 +165,8 @@ fn both_sides_of_a_partition_accept_writes_and_converge_afterwards() {
         world.put(1, &format!("vms/left-{n}"), json!({"n": n}));
         world.put(4, &format!("vms/right-{n}"), json!({"n": n}));
     }
-    world.set(0, "vms/1", "state", 1);
-    world.set(2, "vms/1", "state", 2);
+    world.set(0, "disks/1", "state", 1);
+    world.set(2, "disks/1", "state", 2);
     world.settle();
     assert_eq!(world.replica(0).unreachable().len(), 3);
     assert_eq!(world.replica(4).unreachable().len(), 2);
@@ -176,7 +176,7 @@ fn both_sides_of_a_partition_accept_writes_and_converge_afterwards() {
     assert!(world.agree());
     assert_eq!(world.get(4, "vms/c"), json!({"n": 220}));
     assert_eq!(world.get(0, "vms/right-19"), json!({"n": 19}));
-    assert_eq!(world.replica(3).view("vms/1").unwrap().siblings["state"].len(), 2);
+    assert_eq!(world.replica(3).view("disks/1").unwrap().siblings["state"].len(), 2);
     assert!(world.replica(0).unreachable().is_empty());
 }
 
@@ -199,10 +199,10 @@ fn a_document_that_was_overwritten_many_times_is_sent_once() {
 #[test]
 fn removal_records_are_deleted_once_every_member_has_them() {
     let mut world = TestCluster::new(3);
-    world.put(0, "vms/1", json!({"state": 0}));
+    world.put(0, "disks/1", json!({"state": 0}));
     world.settle();
     world.partition(&[2], &[0, 1]);
-    world.write(0, "vms/1", Write::Delete);
+    world.write(0, "disks/1", Write::Delete);
     world.settle();
     assert!(world.replica(0).state().counts().removal_records > 0, "node 2 has not seen the removal");
     world.heal();
@@ -235,11 +235,11 @@ fn a_restored_disk_reuses_no_dot_and_is_noticed() {
 fn a_crash_loses_only_what_was_not_durable() {
     let mut world = TestCluster::new(1);
     world.slow_disks = true;
-    world.put(0, "vms/1", json!({"a": 1}));
+    world.put(0, "disks/1", json!({"a": 1}));
     world.sync(0);
     world.put(0, "vms/2", json!({"a": 1}));
     world.restart(0, None);
-    assert_eq!(world.get(0, "vms/1"), json!({"a": 1}));
+    assert_eq!(world.get(0, "disks/1"), json!({"a": 1}));
     assert_eq!(world.get(0, "vms/2"), json!(null));
 }
 
@@ -274,7 +274,8 @@ fn nodes_with_equal_states_send_only_heartbeats() {
     assert_eq!(world.replica(0).tally().pulls + world.replica(1).tally().pulls, pulls, "nothing differs");
     // Each node sends one hello message. The message includes the id of the acceptor's store and the other node's last
     // report. These two fields take 57 bytes together.
-    let bound = 600 + 2 * 57 + 2 * 25 * 48;
+    // A heartbeat has two timestamps of 3 bytes each.
+    let bound = 600 + 2 * 57 + 2 * 25 * (48 + 6);
     assert!(world.sent_bytes - before < bound, "{}", world.sent_bytes - before);
 }
 
@@ -342,9 +343,9 @@ fn an_edit_of_a_large_text_is_prepared_in_advance_and_merges_with_concurrent_edi
     let mut world = TestCluster::new(2);
     let splice = |at, insert: &str| Edit::Splice { field: "notes".into(), at, delete: 0, insert: insert.into() };
     let text = (0..5_000).map(|n| format!("{n} ")).collect::<String>();
-    world.edit(0, "vms/1", splice(0, &text));
+    world.edit(0, "disks/1", splice(0, &text));
     world.settle();
-    let writes = [(Address::parse("vms/1").unwrap(), Write::Edits(vec![splice(0, "first "), splice(6, "second ")]))];
+    let writes = [(Address::parse("disks/1").unwrap(), Write::Edits(vec![splice(0, "first "), splice(6, "second ")]))];
     let now = world.now;
     let replica = &mut world.nodes[0].replica;
     let before = replica.own_seq();
@@ -354,7 +355,7 @@ fn an_edit_of_a_large_text_is_prepared_in_advance_and_merges_with_concurrent_edi
 
     let planned = plan_apart(replica, &writes);
     assert!(planned.is_current(replica));
-    world.edit(1, "vms/1", splice(text.len(), "last"));
+    world.edit(1, "disks/1", splice(text.len(), "last"));
     world.settle();
     assert!(!planned.is_current(&world.nodes[0].replica));
     let drafts = planned.into_drafts();
@@ -362,7 +363,7 @@ fn an_edit_of_a_large_text_is_prepared_in_advance_and_merges_with_concurrent_edi
     world.carry_out(0);
     world.settle();
     for node in 0..2 {
-        assert_eq!(world.get(node, "vms/1"), json!({ "notes": format!("first second {text}last") }));
+        assert_eq!(world.get(node, "disks/1"), json!({ "notes": format!("first second {text}last") }));
     }
 }
 

@@ -112,6 +112,8 @@ mutants! {
     UnknownFieldLost, "unknown-field-lost", "an op on a field that the schema in force does not declare is dropped";
     JudgedOnce, "judged-once", "a document is checked when its conflict begins, but not again later";
     SettledOnce, "settled-once", "reads return the resolved values from before the document changed";
+    StableBase, "stable-base", "the base of a merge is the last value that every member had";
+    SessionCutByHash, "session-cut-by-hash", "a full session token silently drops the replicas with the highest hashes";
     AuditSkips, "audit-skips", "every fifth record of the audit is not written to the disk";
     PromiseNotSynced, "promise-not-synced", "a voter answers before its promise is on the disk";
     VoteCountedTwice, "vote-counted-twice", "the answer of one voter counts twice";
@@ -133,6 +135,10 @@ mutants! {
     WritersClock, "writers-clock", "a node computes the age of a value from the clock of the writer";
     FreedEarly, "freed-early", "the voters free registers that are in use";
     OldDocumentTrusted, "old-document-trusted", "a member that has not caught up takes decided fields from its old documents";
+    UnlinkedIsDown, "unlinked-is-down", "a member counts as down unless this node has a link to it";
+    StaleTimers, "stale-timers", "timers run although the node lacks the writes of its peers";
+    AwayAwaited, "away-awaited", "the voters free no register while a member is away";
+    PutRevivesTask, "put-revives-task", "a put wins over the concurrent deletion of a document with decided fields";
     TokenGoesBack, "token-goes-back", "after the voters free the register of a lock, its tokens start at 1 again";
     ReplacedAlone, "replaced-alone", "a node replaces an unreachable voter alone, without a majority";
     SetBackUnheeded, "set-back-unheeded", "a voter continues although its disk lacks ops that it reported as durable";

@@ -179,7 +179,7 @@ impl Replica {
     pub(super) fn index_if_due(&mut self) {
         let Some(touched) = &self.state.touched else { return };
         let last = touched.last().and_then(|(_, number)| self.state.numbered(*number));
-        self.indexes.group_bytes += last.map_or(0, |(_, document)| document.bytes());
+        self.indexes.group_bytes += last.map_or(0, |(_, document)| document.live_bytes());
         if touched.len() >= self.config.limits.indexed_together || self.indexes.group_bytes >= GROUP_BYTES_MAX {
             self.index_touched();
         }

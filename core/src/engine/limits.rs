@@ -19,6 +19,10 @@ pub const LINK_DOWN_MS: u64 = 800;
 /// The delay in ms before the engine retries a failed write to the store.
 pub const PERSIST_RETRY_MS: u64 = 1_000;
 
+/// A replica takes about 8 bytes in a session token, and base64 turns 3 bytes into 4 characters. So the text of a full
+/// token has about 4 KiB.
+pub const TOKEN_REPLICAS_MAX: usize = 350;
+
 /// The bounds of a replica's memory, and its timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
@@ -76,12 +80,17 @@ pub struct Limits {
     /// The interval between two self-checks, in ms. A self-check compares each shard with a peer, and transfers up to
     /// 17 KB.
     pub self_check_ms: u64,
-    /// The interval between two clean-ups, in ms. A clean-up drops the removal records that every member has.
+    /// The interval between two clean-ups, in ms. A clean-up drops the removal records that the members have.
     pub collect_ms: u64,
+    /// Clean-ups stop waiting for a member that has lacked ops for this long, in ms. The member loses nothing, but its
+    /// next catch-up compares the whole state. The default is longer than a reboot.
+    pub away_ms: u64,
     /// The maximum number of entries in the replica table. Each takes 150 bytes, so the default needs 10 MB.
     pub replicas: usize,
     /// The maximum number of peers that the engine remembers.
     pub peers: usize,
+    /// The maximum number of replicas in a session token, up to [`TOKEN_REPLICAS_MAX`].
+    pub token_replicas: usize,
     /// The maximum number of documents to check for conflicts in one step. Each takes 20 to 40 µs, so a step takes up
     /// to 10 ms by default. A catch-up or a change of policy can affect more documents. These are checked in later
     /// steps, between other inputs.
@@ -139,8 +148,10 @@ impl Default for Limits {
             group_members: 28,
             self_check_ms: 30_000,
             collect_ms: 5_000,
+            away_ms: 3_600_000,
             replicas: 1 << 16,
             peers: 4096,
+            token_replicas: TOKEN_REPLICAS_MAX,
             judged_at_once: 256,
             indexed_at_once: 2_048,
             indexed_together: 64,

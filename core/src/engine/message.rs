@@ -5,11 +5,13 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::consensus::{BallotMessage, DurabilityEvidence, StoreId};
+use super::consensus::{BallotMessage, DurabilityEvidence, Freed, StoreId};
 use super::fingerprint::{SHARDS, Shards};
+use super::members::freshness::Timestamps;
+use super::members::overview::Overview;
 use super::past::Word;
 use super::sync::iblt;
-use crate::clock::{ClusterId, Dot, HybridTime, ReplicaId, Slot};
+use crate::clock::{Clock, ClusterId, Dot, HybridTime, NodeId, ReplicaId, Slot};
 use crate::document::batch::{BATCH_BYTES_MAX, Batch, Naming, OPS_MAX, OwnSlots, PeerSlots};
 use crate::document::codec::{DecodeError, FORMAT_VERSION, Reader, Writer, decode_serde, encode_serde};
 
@@ -55,7 +57,7 @@ pub struct Digests {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
     OtherCluster { ours: ClusterId },
-    NameTaken { name: String, by: crate::clock::NodeId },
+    NameTaken { name: String, by: NodeId },
 }
 
 /// A replica in a clock, with the hash at the end of its chain.
@@ -90,7 +92,7 @@ pub enum Message<'a> {
     Report(Vec<(Slot, u64)>),
     /// Sent regularly. `report`: as in [`Message::Report`]. `voters`: the version of the voters that the sender knows.
     /// `has_data`: see [`Replica::has_data`](super::Replica::has_data).
-    Heartbeat { digests: Digests, report: Vec<(Slot, u64)>, voters: u64, has_data: bool },
+    Heartbeat { digests: Digests, report: Vec<(Slot, u64)>, voters: u64, has_data: bool, times: Timestamps },
     /// Asks for a catch-up. `resume`: the chunk to continue with, after the session's link broke. `repair`: the shards
     /// to repair; only these are sent.
     SyncRequest { session: u64, resume: Option<u32>, repair: Option<Shards>, clock: Vec<AskEntry> },
@@ -112,6 +114,14 @@ pub enum Message<'a> {
     SyncFound { session: u64, whole: bool, wanted: Vec<u64> },
     /// The clock of the sender at one time.
     Word(Word),
+    /// A voter's view of all members.
+    Overview(Overview),
+    /// Asks a voter how many nodes have these ops on their disks.
+    CountCopies(Clock),
+    /// The answer to [`Message::CountCopies`].
+    Copies { copies: usize, clock: Clock },
+    /// The sender's freed clock. After a change, it comes before the next [`Message::Ballot`].
+    Freed(Freed),
     /// A request for history, or a part of the reply.
     Archive(&'a [u8]),
     /// A consensus message to or from a voter.
@@ -163,6 +173,10 @@ const SHARD_DIGESTS: u8 = 17;
 const BALLOT: u8 = 18;
 const WORD: u8 = 19;
 const ARCHIVE: u8 = 20;
+const OVERVIEW: u8 = 21;
+const COUNT_COPIES: u8 = 22;
+const COPIES: u8 = 23;
+const FREED: u8 = 24;
 
 impl Message<'_> {
     pub fn is_ballot(bytes: &[u8]) -> bool {
@@ -191,6 +205,10 @@ impl Message<'_> {
             Some(&BALLOT) => "ballot",
             Some(&WORD) => "word",
             Some(&ARCHIVE) => "archive",
+            Some(&OVERVIEW) => "overview",
+            Some(&COUNT_COPIES) => "count copies",
+            Some(&COPIES) => "copies",
+            Some(&FREED) => "freed",
             _ => "noise",
         }
     }
@@ -218,13 +236,15 @@ impl Message<'_> {
                 w.u8(REPORT);
                 write_pairs(&mut w, report);
             }
-            Message::Heartbeat { digests, report, voters, has_data } => {
+            Message::Heartbeat { digests, report, voters, has_data, times } => {
                 w.u8(HEARTBEAT);
                 w.raw(&digests.clock.to_le_bytes());
                 w.raw(&digests.state.to_le_bytes());
                 write_pairs(&mut w, report);
                 w.varint(*voters);
                 w.u8(u8::from(*has_data));
+                w.varint(times.sent_ms);
+                w.varint(times.echo_ms);
             }
             Message::SyncRequest { session, resume, repair, clock } => {
                 begin(&mut w, SYNC_REQUEST, *session);
@@ -252,7 +272,35 @@ impl Message<'_> {
                 w.u8(u8::from(word.asks));
                 w.u64(word.at.0);
                 w.u64(word.final_until.0);
-                write_pairs(&mut w, &Vec::from_iter(word.clock.iter()));
+                write_clock(&mut w, &word.clock);
+                w.varint(word.down.len() as u64);
+                for (node, heard) in &word.down {
+                    w.raw(&node.0);
+                    w.u64(heard.0);
+                }
+            }
+            Message::Overview(Overview { stable, cleanup, down, away }) => {
+                w.u8(OVERVIEW);
+                write_clock(&mut w, stable);
+                write_pairs(&mut w, &Vec::from_iter(cleanup.iter().filter(|(slot, seq)| *seq > stable.get(*slot))));
+                for nodes in [down, away] {
+                    w.varint(nodes.len() as u64);
+                    nodes.iter().for_each(|node| w.raw(&node.0));
+                }
+            }
+            Message::CountCopies(clock) => {
+                w.u8(COUNT_COPIES);
+                write_clock(&mut w, clock);
+            }
+            Message::Copies { copies, clock } => {
+                w.u8(COPIES);
+                w.varint(*copies as u64);
+                write_clock(&mut w, clock);
+            }
+            Message::Freed(Freed { since, clock }) => {
+                w.u8(FREED);
+                w.varint(*since);
+                write_clock(&mut w, clock);
             }
             Message::Archive(message) => {
                 w.u8(ARCHIVE);
@@ -326,7 +374,9 @@ impl Message<'_> {
                 let digests =
                     Digests { clock: u128::from_le_bytes(r.array()?), state: u128::from_le_bytes(r.array()?) };
                 let report = read_pairs(&mut r, names)?;
-                Message::Heartbeat { digests, report, voters: r.varint()?, has_data: r.u8()? != 0 }
+                let (voters, has_data) = (r.varint()?, r.u8()? != 0);
+                let times = Timestamps { sent_ms: r.varint()?, echo_ms: r.varint()? };
+                Message::Heartbeat { digests, report, voters, has_data, times }
             }
             SYNC_REQUEST => {
                 let session = r.u64()?;
@@ -382,8 +432,20 @@ impl Message<'_> {
                 asks: r.u8()? != 0,
                 at: HybridTime(r.u64()?),
                 final_until: HybridTime(r.u64()?),
-                clock: read_pairs(&mut r, names)?.into_iter().collect(),
+                clock: read_clock(&mut r, names)?,
+                down: read_all(&mut r, 40, |r| Ok((NodeId(r.array()?), HybridTime(r.u64()?))))?.into_iter().collect(),
             }),
+            OVERVIEW => {
+                let (stable, mut cleanup) = (read_clock(&mut r, names)?, read_clock(&mut r, names)?);
+                cleanup.join(&stable);
+                let mut nodes = || read_all(&mut r, 32, |r| r.array().map(NodeId)).map(FromIterator::from_iter);
+                Message::Overview(Overview { stable, cleanup, down: nodes()?, away: nodes()? })
+            }
+            COUNT_COPIES => Message::CountCopies(read_clock(&mut r, names)?),
+            COPIES => {
+                Message::Copies { copies: read_size(&mut r, u32::MAX as usize)?, clock: read_clock(&mut r, names)? }
+            }
+            FREED => Message::Freed(Freed { since: r.varint()?, clock: read_clock(&mut r, names)? }),
             ARCHIVE => return Ok(Message::Archive(r.rest())),
             BALLOT => return Ok(Message::Ballot(decode_serde(r.rest())?)),
             CHECK => Message::Check { session: r.u64()?, clock: read_asked(&mut r, names)? },
@@ -473,6 +535,14 @@ fn read_shard_digests(r: &mut Reader<'_>, count: usize) -> Result<Vec<u32>, Deco
         }
     }
     Ok(shard_digests)
+}
+
+fn write_clock(w: &mut Writer, clock: &Clock) {
+    write_pairs(w, &Vec::from_iter(clock.iter()));
+}
+
+fn read_clock(r: &mut Reader<'_>, names: PeerSlots<'_>) -> Result<Clock, DecodeError> {
+    read_pairs(r, names).map(Clock::from_iter)
 }
 
 fn write_pairs(w: &mut Writer, pairs: &[(Slot, u64)]) {

@@ -5,6 +5,7 @@
 //! | [`replica`], [`io`] | the struct, its inputs and its outputs |
 //! | [`state`], [`index`], [`fingerprint`] | the documents, an index of their dots, and their digest |
 //! | [`write`](mod@write), [`own`] | local writes, and the documents that a node writes about itself |
+//! | [`session`] | the tokens with which clients read their own writes on any node |
 //! | [`expiry`] | deletes documents after their time to live |
 //! | [`message`] | the messages between nodes |
 //! | [`gossip`] | new batches on their way to every node |
@@ -46,6 +47,7 @@ pub mod partition;
 pub mod past;
 pub mod replica;
 pub mod schemas;
+pub mod session;
 pub mod state;
 pub mod sync;
 pub mod timing;

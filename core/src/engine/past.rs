@@ -19,16 +19,19 @@ pub struct Word {
     /// True if the receiver must answer with its own word.
     pub asks: bool,
     pub at: HybridTime,
-    /// The sender's final time. Through it, a node also hears from members to which it has no link.
+    /// The sender has heard from all members up to this time, except those in `down`. Through it, a node also hears
+    /// from members to which it has no link.
     pub final_until: HybridTime,
     pub clock: Clock,
+    /// The members that a voter cannot reach, each with the time up to which the voter has heard from it.
+    pub down: OrderedMap<NodeId, HybridTime>,
 }
 
 #[derive(Debug, Default)]
 pub struct Words {
     /// The last word of each member, until the durable clock covers it.
     waiting: OrderedMap<NodeId, Word>,
-    /// The time of each member's last covered word.
+    /// The time of each member's last covered word, whether it went to this node or to a voter.
     heard: OrderedMap<NodeId, HybridTime>,
     /// The latest final time that a member has reported in a covered word.
     final_until: HybridTime,
@@ -114,6 +117,7 @@ impl Replica {
     /// Asks the neighbours for a word that is later than `at`.
     pub fn ask_for_words(&mut self, at: HybridTime, now: Now) {
         let _ = self.hybrid.observe(at, now.wall_ms);
+        self.persistence.hurry();
         self.send_word(&Vec::from_iter(self.neighbours()), true, now);
         self.settle(now);
     }
@@ -129,9 +133,12 @@ impl Replica {
         self.flush_group(now);
         let at = self.hybrid.stamp(now.wall_ms);
         // A node that has not caught up may not know all members.
-        let final_until = self.heard().map(|(_, heard)| heard.min(at)).min();
-        let final_until = final_until.filter(|_| self.met && self.has_data()).unwrap_or_default();
-        let message = Message::Word(Word { asks, at, final_until, clock: self.state.clock.clone() }).encode().into();
+        let heard = self.heard().filter(|_| self.met && self.has_data());
+        let (down, others): (OrderedMap<_, _>, OrderedMap<_, _>) =
+            heard.partition(|(node, _)| self.overviews.own.down.contains(node));
+        let final_until = others.into_values().min().unwrap_or_default().min(at);
+        let word = Word { asks, at, final_until, clock: self.state.clock.clone(), down };
+        let message = Message::Word(word).encode().into();
         to.iter().for_each(|peer| self.send_bytes(*peer, std::sync::Arc::clone(&message)));
     }
 
@@ -158,7 +165,12 @@ impl Replica {
             let is_covered = self.persistence.durable.covers_all(&word.clock);
             if is_covered {
                 heard.insert(*node, word.at);
-                *final_until = word.final_until.min(word.at).max(*final_until);
+                let until = word.final_until.min(word.at);
+                *final_until = word.down.values().copied().fold(until, Ord::min).max(*final_until);
+                for member in self.members.present().take_while(|_| !word.down.is_empty()) {
+                    let known = heard.entry(member).or_default();
+                    *known = word.down.get(&member).map_or(until, |at| until.min(*at)).max(*known);
+                }
             }
             !is_covered
         });

@@ -20,8 +20,10 @@ use super::hooks::Hooks;
 use super::indexes::Indexes;
 use super::keys::Keys;
 use super::members::fence::Fences;
+use super::members::freshness::Freshness;
 use super::members::has_data::DataFlag;
 use super::members::member::Members;
+use super::members::overview::Overviews;
 use super::members::peer::{Link, Peer};
 use super::message::{Digests, Founding, Message};
 use super::partition::Cuts;
@@ -34,6 +36,7 @@ use super::sync::serve::Server;
 use super::{Event, Incident, Input, Limits, LinkId, Loaded, Mutant, Now, Output};
 use crate::clock::{Clock, ClusterId, HybridClock, Incarnation, NodeId, ReplicaId, Slot};
 use crate::conflict::CustomResolvers;
+use crate::crdt::based::Tips;
 use crate::document::codec::DecodeError;
 use crate::ordered::OrderedMap;
 
@@ -141,9 +144,13 @@ pub struct Replica {
     pub(super) salvaged: Salvaged,
     /// Replicas whose further batches are refused, because this node detected a fork or a forged signature.
     pub(super) frozen: OrderedMap<Slot, ()>,
+    /// Write snapshots share it.
+    pub(super) tips: Arc<Tips>,
     pub(super) fences: Fences,
-    /// The clock that every member had on its disk at the last check.
-    pub(super) stable: Clock,
+    pub(super) overviews: Overviews,
+    pub(super) freshness: Freshness,
+    /// For a number of disks, the ops that a voter has counted on so many disks.
+    pub(super) counted_copies: OrderedMap<usize, Clock>,
     /// True if this node has caught up with another member since this start.
     pub(super) met: bool,
     pub(super) data: DataFlag,
@@ -199,9 +206,12 @@ impl Replica {
             checker: Checker::new(now),
             persistence,
             salvaged: Salvaged::new(salvaged),
+            tips: Arc::default(),
             frozen: OrderedMap::new(),
             fences: Fences::load(quarantine, wrote, config.incarnation),
-            stable: Clock::new(),
+            overviews: Overviews::default(),
+            freshness: Freshness::new(now),
+            counted_copies: OrderedMap::new(),
             founding: Founding::Never,
             met: false,
             data,
@@ -306,6 +316,7 @@ impl Replica {
     }
 
     fn on_tick(&mut self, now: Now) {
+        self.freshness.on_tick(now);
         self.take_in_released(now);
         // Make these writes early, so that they do not depend on the results of the steps below.
         self.own_writes(now).iter().for_each(|own| self.write_own(own, now));
@@ -334,7 +345,7 @@ impl Replica {
         let waits = self.conflicts.is_behind() || self.has_index_backlog() || self.has_released();
         let judging = if waits { now.mono_us } else { u64::MAX };
         let due_us = self.heartbeat_due_us.min(self.collect_due_us).min(self.consensus.due_us());
-        let at_us = due_us.min(group).min(judging).max(now.mono_us + 1);
+        let at_us = due_us.min(group).min(judging).min(self.persistence.lazy_due_us).max(now.mono_us + 1);
         if at_us != self.scheduled_us {
             self.scheduled_us = at_us;
             self.output(Output::Schedule { at_us });
@@ -411,7 +422,10 @@ impl Replica {
     }
 
     fn on_decoded(&mut self, peer: NodeId, message: Message<'_>, table: &[Slot], now: Now) -> Result<(), DecodeError> {
-        let established = self.peers.get(&peer).is_some_and(|peer| peer.established().is_some());
+        let established = self.peers.get_mut(&peer).is_some_and(|peer| {
+            peer.heard_ms = now.mono_ms();
+            peer.established().is_some()
+        });
         match message {
             Message::Hello(hello) => self.on_hello(peer, hello, now),
             Message::Refuse(refusal) => self.emit(Event::Refused { peer, refusal }),
@@ -420,9 +434,10 @@ impl Replica {
             _ if !established => self.tally.refused += 1,
             Message::Batch { batch, prompt } => return self.on_batch(peer, &batch, prompt, table, now),
             Message::Report(report) => self.on_report(peer, &report, now),
-            Message::Heartbeat { digests, report, voters, has_data } => {
+            Message::Heartbeat { digests, report, voters, has_data, times } => {
                 self.peers.get_mut(&peer).into_iter().for_each(|record| record.voters = voters);
                 self.on_heartbeat(peer, digests, &report, has_data, now);
+                self.on_timestamps(peer, times, now);
                 self.drive(now, |consensus, _| consensus.handle_version(peer, voters));
             }
             Message::SyncRequest { session, resume, repair, clock } => {
@@ -433,6 +448,10 @@ impl Replica {
                 self.on_sync_start(peer, session, mode, &clock, &floor, now);
             }
             Message::Word(word) => self.on_word(peer, word, now),
+            Message::Overview(overview) => self.on_overview(peer, overview),
+            Message::CountCopies(clock) => self.on_count_copies(peer, clock),
+            Message::Copies { copies, clock } => self.on_copies(peer, copies, &clock),
+            Message::Freed(freed) => self.drive(now, |consensus, cx| consensus.raise_freed(&freed, cx)),
             Message::Archive(message) => self.output(Output::Archive { peer, message: message.to_vec() }),
             Message::SyncChunk { session, index, last, body } => {
                 return self.on_sync_chunk(peer, session, (index, last), body, table, now);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::conflicts::{SYSTEM, collection_of};
+use super::conflicts::collection_of;
 use super::members::fence;
 use super::{Event, Now, Replica};
 use crate::conflict::advisor::TrainedModel;
@@ -13,6 +13,7 @@ use crate::conflict::detect::across;
 use crate::conflict::{Judge, Policies, Policy};
 use crate::document::address::split_name;
 use crate::document::builtin::{builtins, in_force};
+use crate::document::collections::Property;
 use crate::document::{CellKey, DocumentView, Schema};
 use crate::ordered::{OrderedMap, OrderedSet};
 
@@ -211,7 +212,7 @@ impl Replica {
         // are inferred.
         let declared = |text: String| Some((Schema::from_json(&text).ok()?, xxh3_64(text.as_bytes())));
         // The types of the system's own collections are fixed, even if somebody wrote a schema for them.
-        let definition = self.definition(name).filter(|_| !SYSTEM.contains(&collection));
+        let definition = self.definition(name).filter(|_| !Property::System.holds_for(collection));
         let schema = definition.and_then(declared);
         self.schemas.declare(collection, schema);
         self.declare_indexes(collection);

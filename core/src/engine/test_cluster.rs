@@ -257,6 +257,9 @@ impl TestCluster {
                         self.wires.entry((node, to)).or_default().push_back((link, message.to_vec()));
                     }
                 }
+                Output::Disconnect { peer, .. } if !self.replica(node).wants_link(&peer) => {
+                    self.unlink(node, (0..self.nodes.len()).find(|n| self.id(*n) == peer).unwrap());
+                }
                 Output::Disconnect { peer, reason, .. } => panic!("{node} hung up on {peer:?}: {reason}"),
                 Output::Persist { ticket, write } => {
                     self.nodes[node].pending.push_back((ticket, write));
@@ -325,8 +328,20 @@ impl TestCluster {
     pub fn run(&mut self, ms: u64) {
         for _ in 0..ms / 100 {
             (0..self.nodes.len()).for_each(|node| self.sync(node));
+            self.dial();
             self.drain_wires();
             self.pass(100);
+        }
+    }
+
+    /// Opens the links that the relay trees need.
+    fn dial(&mut self) {
+        for a in 0..self.nodes.len() {
+            for b in 0..self.nodes.len() {
+                if self.replica(a).in_tree() && self.replica(a).wants_link(&self.id(b)) {
+                    self.link(a, b);
+                }
+            }
         }
     }
 

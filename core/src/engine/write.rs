@@ -6,11 +6,13 @@ use std::sync::Arc;
 use super::members::fence::FenceState;
 use super::{Incident, Mutant, Now, Replica};
 use crate::clock::{Clock, Dot, HybridTime, ReplicaTable, Slot};
+use crate::crdt::based::{self, Tips, Versioning};
+use crate::crdt::register;
 use crate::document::batch::{BATCH_BYTES_MAX, Dots, OPS_MAX, OpRef};
 use crate::document::draft::Drafts;
 use crate::document::plan::plan;
 use crate::document::view::EXISTENCE_KEY;
-use crate::document::{Address, AddressError, Document, PlanError, PlannedOp, Planner, Schema, Write};
+use crate::document::{Address, AddressError, Document, PlanError, PlannedOp, Planner, Schema, Write, reading};
 use crate::ordered::OrderedMap;
 
 /// The reason why nothing was written.
@@ -54,6 +56,7 @@ pub struct WriteSnapshot {
     replica_table: ReplicaTable,
     me: Slot,
     stable: Clock,
+    tips: Arc<Tips>,
     next_seq: u64,
     awaits_creation: bool,
     /// See [`Replica::rule_changes`].
@@ -80,6 +83,7 @@ impl WriteSnapshot {
             replica_table: &self.replica_table,
             me: self.me,
             stable: &self.stable,
+            tips: &self.tips,
             next_seq: self.next_seq,
             awaits_creation: self.awaits_creation,
         };
@@ -123,6 +127,7 @@ struct Basis<'a> {
     replica_table: &'a ReplicaTable,
     me: Slot,
     stable: &'a Clock,
+    tips: &'a Tips,
     next_seq: u64,
     /// False only if a test has planted the bug `CreationNotAwaited`.
     awaits_creation: bool,
@@ -140,8 +145,8 @@ impl Basis<'_> {
             writes.iter().enumerate().skip(1).map(|(n, (address, _))| (address, n)).collect();
         for (n, (address, write)) in writes.iter().enumerate() {
             let schema = (self.schema)(address);
-            let planner =
-                Planner { schema, replica_table: self.replica_table, me: self.me, stable: self.stable, drafts };
+            let versioning = Versioning { tips: self.tips, next_seq: self.next_seq, document: address.as_str() };
+            let planner = Planner { schema, replica_table: self.replica_table, me: self.me, versioning, drafts };
             let document = ahead.get(address.as_str()).or_else(|| (self.document)(address));
             plan(document, planner, write, &mut ops)
                 .map_err(|cause| WriteError::Plan { address: address.clone(), cause })?;
@@ -214,10 +219,21 @@ impl Replica {
         if planned.is_empty() {
             return Ok(Written { seq: None });
         }
-        let planned: Vec<(&Address, PlannedOp)> = planned.into_iter().map(|(n, op)| (&writes[n].0, op)).collect();
+        let mut planned: Vec<(&Address, PlannedOp)> = planned.into_iter().map(|(n, op)| (&writes[n].0, op)).collect();
+        if self.config.hooks.planted(Mutant::StableBase) {
+            for (address, op) in &mut planned {
+                op.value = self.with_stable_base(address, op).or(op.value.take());
+            }
+        }
         let seq = self.commit(&planned, awaited, now)?;
         self.settle(now);
         Ok(Written { seq: Some(seq) })
+    }
+
+    fn with_stable_base(&self, address: &Address, op: &PlannedOp) -> Option<Vec<u8>> {
+        let state = reading::state(self.state.document(address.as_str())?.cell(&op.key)?, &self.state.replica_table);
+        let replaced = register::latest(&state.live)?;
+        based::with_stable_base(op.value.as_ref()?, replaced, self.overviews.own.stable.covers(replaced.dot))
     }
 
     /// Copies the documents at these addresses, so that writes can be planned on the copies.
@@ -229,7 +245,8 @@ impl Replica {
             schemas: addresses.map(schema).collect(),
             replica_table: self.state.replica_table.clone(),
             me: self.slot,
-            stable: self.stable.clone(),
+            stable: self.overviews.own.stable.clone(),
+            tips: self.tips.clone(),
             next_seq: self.own_seq() + 1,
             awaits_creation: self.awaits_creation(),
             rule_changes: self.rule_changes(),
@@ -316,6 +333,9 @@ impl Replica {
                 at,
                 supersedes: Dots::from_slice(&op.supersedes),
             };
+            if let Some(value) = op.value.filter(|value| based::has_ancestry(value)) {
+                Arc::make_mut(&mut self.tips).note(value);
+            }
             self.state.apply(dot, &op);
             self.group.push(dot, &op);
             if is_large && n + 1 == planned.len() {
@@ -339,11 +359,20 @@ impl Replica {
             schema: &|address| self.schemas.of(address.collection()).0,
             replica_table: &self.state.replica_table,
             me: self.slot,
-            stable: &self.stable,
+            stable: &self.overviews.own.stable,
+            tips: &self.tips,
             next_seq: self.own_seq() + 1,
             awaits_creation: self.awaits_creation(),
         };
-        basis.plan_all(writes, drafts)
+        let mut ops = basis.plan_all(writes, drafts)?;
+        if self.config.hooks.planted(Mutant::PutRevivesTask)
+            && matches!(writes, [(_, Write::Put(_))])
+            && ops.iter().all(|(_, op)| op.key != EXISTENCE_KEY)
+        {
+            let value = Some(crate::crdt::Value::Null.encode());
+            ops.push((0, PlannedOp { key: EXISTENCE_KEY.to_vec(), value, supersedes: Vec::new() }));
+        }
+        Ok(ops)
     }
 
     fn awaits_creation(&self) -> bool {
@@ -352,7 +381,7 @@ impl Replica {
 
     pub(super) fn build_on_existence(&self, document: &Document, supersedes: &mut Vec<Dot>) {
         if self.awaits_creation() {
-            build_on_existence(document, self.slot, &self.stable, supersedes);
+            build_on_existence(document, self.slot, &self.overviews.own.stable, supersedes);
         }
     }
 }

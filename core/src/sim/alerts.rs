@@ -155,6 +155,28 @@ fn a_dead_voter_fires_but_a_quick_restart_does_not() {
 }
 
 #[test]
+fn among_forty_members_all_nodes_report_the_one_that_is_off_and_no_other() {
+    let mut cluster = Watched::of("cluster.nodes = 40\nworkload.rate = 1");
+    assert!(cluster.run_until(30).fired.is_empty(), "{:?}", cluster.fired);
+    // A gateway has the most links. Its loss changes the relay trees.
+    let replica = |host: &usize| cluster.world.hosts[*host].replica().unwrap();
+    let others = (0..40).filter(|host| !replica(host).ballots().is_voter(&replica(host).id().node));
+    let off = others.max_by_key(|host| replica(host).wanted_links().len()).unwrap();
+    cluster.world.stop(off, true);
+    let wanted = (0..40).filter(|host| *host != off).map(|host| ("partition".to_owned(), host));
+    assert_eq!(cluster.run_until(50).fired, wanted.collect());
+    for second in 51..75 {
+        let world = &cluster.run_until(second).world;
+        assert!(
+            world.other_replicas(off).all(|replica| replica.unreachable() == [world.hosts[off].node]),
+            "{second} s"
+        );
+    }
+    cluster.world.start(off);
+    cluster.expect_over(85, &["partition"]);
+}
+
+#[test]
 fn a_node_that_cannot_join_says_so() {
     let cut = "fault = [{ at = '0s', kind = 'isolate', node = 1, heal = '65s' }]
                cluster.nodes = 2\nworkload.rate = 0";

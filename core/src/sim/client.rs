@@ -14,6 +14,7 @@ use super::trace::What;
 use super::workload::{COUNTER, Durability, Kind, Transaction, WorkloadGenerator};
 use super::world::{Next, World};
 use crate::conflict::Conflict;
+use crate::engine::session::Dropped;
 use crate::engine::write::WriteError;
 use crate::engine::{Awaited, Now, Replica};
 
@@ -57,6 +58,7 @@ impl World {
         let (reads, moves) = (clients.rng.happens(read), clients.rng.happens(0.1));
         let target = clients.rng.index(self.hosts.len());
         self.after(gap_us, Next::Client);
+        self.check_session(target, client);
         if moves {
             self.clients.sessions[client].home = target;
         }
@@ -120,7 +122,9 @@ impl World {
         self.tally.writes += 1;
         let Some(process) = &mut self.hosts[home].process else { return true };
         let dot = (self.ledger.number(&process.replica.id()), seq);
-        self.clients.sessions[client].wrote(dot);
+        let verdict = self.clients.sessions[client].wrote(dot, &process.replica, &process.shadow);
+        self.judge(home, verdict);
+        let Some(process) = &mut self.hosts[home].process else { return true };
         for (document, by) in &transaction.increments {
             self.clients.increments.incremented(document, dot, *by);
         }
@@ -234,15 +238,26 @@ impl World {
         (host, self.hosts[host].disk.epoch)
     }
 
+    /// Checks what would happen if the client sent its token to this host.
+    fn check_session(&mut self, host: usize, client: usize) {
+        let session = &self.clients.sessions[client];
+        self.probes.reached_if(Probe::SessionDroppedReads, session.token.dropped() == Some(Dropped::Reads));
+        self.probes.reached_if(Probe::SessionDroppedWrites, session.token.dropped() == Some(Dropped::Writes));
+        if let Some(process) = self.hosts[host].process.as_ref().filter(|_| session.is_served_by(&self.hosts[host])) {
+            let verdict = session.check(&process.replica, &process.shadow, &self.ledger);
+            self.judge(host, verdict);
+        }
+    }
+
     fn read_back(&mut self, home: usize, client: usize, moved: bool, documents: &[String]) {
         let Some(process) = &self.hosts[home].process else { return };
         let session = &mut self.clients.sessions[client];
-        if !session.is_covered_by(&process.shadow) {
+        if !session.is_served_by(&self.hosts[home]) {
             self.probes.reached(Probe::SessionWaits);
             return;
         }
         self.probes.reached_if(Probe::SessionMoved, moved);
-        let mut verdict = Ok(());
+        let mut verdict = session.check(&process.replica, &process.shadow, &self.ledger);
         for document in documents {
             verdict = verdict.and_then(|()| session.read(document, &process.replica, &process.shadow, &self.ledger));
             let increments = &self.clients.increments;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::fences::RESTART_US;
-use super::oracle::conflicts;
+use super::oracle::{conflicts, merges};
 use super::probe::Probe;
 use super::trace::What;
 use super::world::{Due, World};
@@ -92,6 +92,10 @@ impl World {
         let ledger = process.replica.conflicts().ledger();
         self.probes.reached_if(Probe::Overruled, !ledger.is_empty());
         let mut verdict = conflicts::check_ledger(&process.replica, names);
+        for name in names {
+            verdict = verdict
+                .and_then(|()| merges::check(name, &process.replica, &process.shadow, &self.ledger, &mut self.probes));
+        }
         // Checking all open conflicts is slower than the step itself, so check only now and then.
         self.tally.conflict_checks += 1;
         if self.tally.conflict_checks.is_multiple_of(32) {

@@ -9,6 +9,7 @@ use super::flows::SimHost;
 use super::keys::SimKeys;
 use super::oracle::removal::RemovedEntries;
 use super::oracle::state::Shadow;
+use super::oracle::timers::Thaw;
 use crate::clock::NodeId;
 use crate::engine::{Input, Now, Replica};
 
@@ -113,6 +114,8 @@ pub struct Process {
     pub wakes_us: u64,
     pub history: Option<super::history::History>,
     pub shadow: Shadow,
+    /// Set at the end of a long pause.
+    pub thaw: Option<Thaw>,
     pub removed_entries: RemovedEntries,
     pub index_scan: super::oracle::indexes::Scan,
     /// The time of the tick that was requested last, µs. Earlier requests are ignored.

@@ -101,7 +101,11 @@ impl World {
         let slots: Vec<Slot> = state.replica_table.iter().map(|(slot, _)| slot).collect();
         let report = slots.iter().map(|slot| (*slot, state.clock.get(*slot) + 50)).collect();
         let digests = Digests { clock: u128::from(self.rng.bits()), state: u128::from(self.rng.bits()) };
-        vec![Message::Heartbeat { digests, report, voters: 0, has_data: true }.encode().into()]
+        vec![
+            Message::Heartbeat { digests, report, voters: 0, has_data: true, times: Default::default() }
+                .encode()
+                .into(),
+        ]
     }
 
     /// Returns a batch with the same dots as `message`, but with different content. Its signature is valid.

@@ -7,6 +7,7 @@ use super::disk::{DiskFault, Image};
 use super::fault::{Attack, Fault, FaultKind, REPLACE_MS_MAX};
 use super::host::{Fork, Host};
 use super::keys::SimKeys;
+use super::oracle::timers::{FREEZE_US, Thaw};
 use super::probe::Probe;
 use super::trace::What;
 use super::world::{Next, World};
@@ -248,11 +249,21 @@ impl World {
 
     fn resume(&mut self, host: usize) {
         if std::mem::take(&mut self.hosts[host].paused) {
+            self.note_thaw(host);
             self.resume_guests(host);
             let waiting = std::mem::take(&mut self.hosts[host].waiting);
             waiting.into_iter().for_each(|input| self.input(host, input));
             self.input(host, Input::Tick);
             self.continue_host(host);
+        }
+    }
+
+    fn note_thaw(&mut self, host: usize) {
+        // On a real link, no heartbeat is lost or overtaken. Here, its report would be missing.
+        let is_ordered = self.plan.scenario.network.drop == 0.0 && self.plan.scenario.network.reorder == 0.0;
+        let thaw = Thaw::new(self.other_replicas(host), self.now(host));
+        if let Some(process) = &mut self.hosts[host].process {
+            process.thaw = (is_ordered && self.now_us > process.tick_us + FREEZE_US).then_some(thaw);
         }
     }
 

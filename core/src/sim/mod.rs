@@ -68,6 +68,7 @@ mod inject;
 pub mod keys;
 mod links;
 mod locks;
+mod merges;
 mod messages;
 mod metrics;
 pub mod network;

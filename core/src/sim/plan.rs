@@ -27,7 +27,11 @@ impl Plan {
         builder.draw_small(&LATER, &mut Rng::of(seed, "bounds"));
         builder.draw_swarm();
         builder.draw_storm();
-        builder.draw_hosts(&mut Rng::of(seed, "hosts"));
+        // A scenario that comes from a saved plan already has these choices.
+        if builder.scenario.extra_faults.replace(false) != Some(false) {
+            builder.draw_hosts(&mut Rng::of(seed, "hosts"));
+            builder.draw_fleet(&mut Rng::of(seed, "fleet"));
+        }
         builder.draw_fault_parameters();
         Self { scenario: builder.scenario, seed, drawn: builder.drawn }
     }
@@ -61,7 +65,7 @@ pub fn set_limit(limits: &mut Limits, name: &str, value: u64) -> Option<()> {
         group_us group_bytes batch_ops live_window_bytes report_bytes parked_batches parked_bytes missing_ms
         chunk_bytes chunks_unacked staged_bytes serves session_stall_ms session_resume_ms removal_records
         mesh_members group_members self_check_ms collect_ms judged_at_once incidents registers registers_max
-        flush_bytes flush_ms record_bytes kept_log_bytes
+        flush_bytes flush_ms record_bytes kept_log_bytes token_replicas away_ms voters
     );
     // Keep reports frequent enough for the window. A scenario can still set `report_bytes`.
     if name == "live_window_bytes" {
@@ -181,10 +185,6 @@ impl PlanBuilder {
     /// limit of registers, so that the voters must free some.
     fn draw_hosts(&mut self, rng: &mut Rng) {
         let scenario = &mut self.scenario;
-        // A scenario that comes from a saved plan already has these faults.
-        if scenario.extra_faults.replace(false) == Some(false) {
-            return;
-        }
         let at = Millis(rng.between(1_000, scenario.workload.until.0.max(1_001)));
         let kind = match rng.below(8) {
             0 => Some(FaultKind::Jump),
@@ -198,6 +198,44 @@ impl PlanBuilder {
         scenario.faults.sort_by_key(|fault| fault.at);
         if rng.happens(0.5) && !scenario.limits.contains_key("registers") {
             scenario.limits.insert("registers".into(), rng.between(0, 12));
+        }
+    }
+
+    /// Makes some runs look like a real fleet: a member is off, the cluster is too large for a full mesh, or it is old.
+    fn draw_fleet(&mut self, rng: &mut Rng) {
+        // These scenarios measure a large cluster with the default limits.
+        if self.scenario.cluster.acquainted {
+            return;
+        }
+        if rng.happens(1.0 / 3.0) {
+            self.scenario.cluster.bystander = true;
+            self.drawn.push("a bystander".into());
+        }
+        if rng.happens(0.5) {
+            self.lower("away_ms", rng.between(500, 4_000));
+            self.lower("collect_ms", rng.between(200, 2_000));
+        }
+        if rng.happens(0.25) {
+            self.lower("mesh_members", 1);
+            self.lower("group_members", rng.between(1, 3));
+            // Voters have links to all members. With five of them, most scenarios would still be a full mesh.
+            if self.scenario.expects.iter().all(|expect| expect.oracle == Expectation::Converged) {
+                self.lower("voters", 3);
+            }
+        }
+        if rng.happens(0.1) {
+            self.scenario.cluster.earlier_starts = rng.between(20, 60) as u16;
+            self.drawn.push(format!("{} earlier starts", self.scenario.cluster.earlier_starts));
+            self.lower("token_replicas", rng.between(2, 8));
+            self.lower("removal_records", rng.between(0, 12));
+        }
+    }
+
+    /// Sets a limit, unless the scenario or the swarm has set it.
+    fn lower(&mut self, name: &str, value: u64) {
+        if !self.scenario.limits.contains_key(name) {
+            self.scenario.limits.insert(name.into(), value);
+            self.drawn.push(format!("{name} = {value}"));
         }
     }
 

@@ -1,30 +1,49 @@
-//! A cluster whose members know each other from the start, for scenarios that do not test joining.
+//! The past of a cluster before the run: its known members, and the earlier starts of its first node.
 
-use serde_json::{Map, json};
+use serde_json::{Value as Json, json};
 
 use super::oracle::ledger::copies;
 use super::world::World;
 use crate::document::Address;
 use crate::document::plan::Write;
-use crate::engine::{Awaited, Input, Loaded, Output, Replica};
+use crate::engine::{Awaited, Input, Output, Replica};
 
 impl World {
     /// Lets the first host record all members, and copies its disk to every host. The hosts then start as if they had
     /// run before.
     pub(super) fn preset_members(&mut self) {
-        let (loaded, now) = (Loaded::default(), self.now(0));
+        let member = |host: usize| {
+            let fields =
+                json!({ "name": self.hosts[host].name, "status": "joined", "region": self.network.region(host) });
+            (format!("members/{}", self.hosts[host].node), fields)
+        };
+        let members = (0..self.hosts.len()).map(member).collect();
+        self.run_earlier(members);
+        let image = self.hosts[0].disk.image().shared();
+        for host in &mut self.hosts {
+            host.disk.restore(image.clone());
+        }
+    }
+
+    /// Each start leaves a replica with a live write.
+    pub(super) fn preset_starts(&mut self, starts: u16) {
+        (0..starts).for_each(|start| self.run_earlier(vec![(format!("starts/{start}"), json!({ "n": start }))]));
+    }
+
+    pub(super) fn preset_bystander(&mut self) {
+        let fields = json!({ "name": "bystander", "status": "joined" });
+        self.run_earlier(vec![(format!("members/{}", self.node_id("bystander")), fields)]);
+    }
+
+    /// Starts the first node, lets it write these documents, and stops it.
+    fn run_earlier(&mut self, documents: Vec<(String, Json)>) {
+        let (loaded, now) = (self.load(0).unwrap_or_default(), self.now(0));
         let config = self.config(0, &loaded);
         let mut replica = Replica::new(config, self.hosts[0].keys.clone(), loaded, now);
         self.persist(&mut replica);
-        for host in 0..self.hosts.len() {
-            let fields = [
-                ("name", json!(self.hosts[host].name)),
-                ("status", json!("joined")),
-                ("region", json!(self.network.region(host))),
-            ];
-            let fields = Map::from_iter(fields.map(|(field, value)| (field.to_owned(), value)));
-            let Ok(address) = Address::new("members", &self.hosts[host].node.to_string()) else { continue };
-            let (before, from) = (copies(&replica, &[address.as_str().to_owned()]), replica.own_seq());
+        for (name, fields) in documents {
+            let (Ok(address), Json::Object(fields)) = (Address::parse(&name), fields) else { continue };
+            let (before, from) = (copies(&replica, &[name]), replica.own_seq());
             let _ = replica.write(&[(address, Write::Put(fields))], Awaited::Here, now);
             let verdict = self.ledger.record(&replica, from, &before, 0);
             self.judge(0, verdict);
@@ -32,10 +51,6 @@ impl World {
         }
         replica.flush_store(now);
         self.persist(&mut replica);
-        let image = self.hosts[0].disk.image().shared();
-        for host in &mut self.hosts {
-            host.disk.restore(image.clone());
-        }
     }
 
     fn persist(&mut self, replica: &mut Replica) {

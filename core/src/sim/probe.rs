@@ -60,6 +60,8 @@ probes! {
     AckUnknown, "a client never learns if its write was stored";
     SessionWaits, "a node does not answer because it is behind the client's session";
     SessionMoved, "a client continues its session at another node";
+    SessionDroppedReads, "a full session token drops writes that its client has read";
+    SessionDroppedWrites, "a full session token drops old writes of its client";
     MalformedPeer, "a node refuses a peer and closes the link";
     LinkHalfOpen, "a node sends on a link that the other end has closed";
     Left, "a member leaves the cluster permanently";
@@ -73,6 +75,11 @@ probes! {
     ByPolicy, "a policy chooses the resolver of a conflict";
     SettledByPerson, "a person settles a conflict";
     Reopened, "a person reopens a settled conflict";
+    BaseUnknown, "the base of a merge is unknown";
+    NoBase, "siblings have no base, because they were created independently";
+    BaseOfThree, "three or more siblings have one base";
+    ChangesSummed, "a merge adds up the changes of a number";
+    ChangesMerged, "a merge combines changes of different keys";
     PartitionTold, "the report about a planned partition is checked";
     Anchored, "a node publishes a signed anchor of its audit";
     AuditProven, "the audit on a disk matches its anchors";

@@ -88,6 +88,7 @@ impl World {
             sim_host,
             wakes_us: 0,
             shadow,
+            thaw: None,
             removed_entries,
             index_scan: Default::default(),
             tick_us: 0,
@@ -108,11 +109,8 @@ impl World {
     fn begin_work(&mut self, host: usize) {
         self.flush(host);
         self.announce(host);
-        if host == 0
-            && self.hosts[0].generation == 1
-            && let Some((address, write)) = super::workload::schema()
-        {
-            self.write(0, &[(address, write)]);
+        if host == 0 && self.hosts[0].generation == 1 {
+            self.write(0, &super::workload::schemas(&self.plan.scenario.workload));
         }
     }
 

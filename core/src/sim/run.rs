@@ -10,7 +10,7 @@ use super::figures::Figures;
 use super::host::{EPOCH_MS, Host, Process};
 use super::oracle::durability::DiskEpoch;
 use super::oracle::partitions::{self, Cut};
-use super::oracle::{Finding, Verdict, ages, agreement, audit, conflicts, locks, wrong};
+use super::oracle::{Finding, Verdict, ages, agreement, audit, conflicts, locks, members, wrong};
 use super::plan::Plan;
 use super::probe::{Probe, Probes};
 use super::scenario::{Expectation, Scenario};
@@ -21,6 +21,8 @@ use crate::engine::{Loaded, Replica};
 
 /// The nodes must agree within this time, unless the scenario sets `within`.
 const CONVERGED_WITHIN_MS: u64 = 30_000;
+/// After the nodes agree, they must know the state of all members within this time.
+const MEMBERS_KNOWN_WITHIN_MS: u64 = 8_000;
 /// The maximum number of nodes that the report of a disagreement lists.
 const SHOWN_MAX: usize = 16;
 /// After the faults are healed, the simulator checks at this interval whether the nodes agree.
@@ -108,6 +110,7 @@ impl World {
             return None;
         }
         let converged_us = self.now_us - healed_us;
+        self.check_members();
         self.decide_at_end();
         self.read_decisions_at_end();
         self.end_all_tasks();
@@ -130,8 +133,20 @@ impl World {
         Some(converged_us)
     }
 
+    /// Without voters, nobody hears from all members of a large cluster.
+    fn check_members(&mut self) {
+        let verdict = |world: &Self| {
+            let running = world.hosts.iter().filter(|host| host.is_up()).map(|host| host.node).collect();
+            if world.has_quorum() { members::check(world.staying_replicas(), &running) } else { Ok(()) }
+        };
+        self.pursue(self.now_us + MEMBERS_KNOWN_WITHIN_MS * 1_000, 100_000, |world| verdict(world).is_ok(), |_| ());
+        self.judge(0, verdict(self));
+    }
+
     fn disks_write(&self) -> bool {
+        let will_commit = |replica: &Replica| !replica.durable().covers_all(&replica.state().clock);
         self.hosts.iter().any(|host| host.stays && !host.disk.in_flight.is_empty())
+            || self.staying_replicas().any(will_commit)
     }
 
     fn agreed(&self) -> bool {

@@ -24,7 +24,7 @@ pub struct Scenario {
     /// The range of seeds, like `1..500`. Both ends are included.
     #[serde(default = "default_seeds")]
     pub seeds: String,
-    /// If false, the seed adds no faults to those of the scenario.
+    /// If false, the seed adds no faults to those of the scenario, and no bystander, relay trees or earlier starts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub extra_faults: Option<bool>,
     #[serde(default)]
@@ -62,6 +62,10 @@ pub struct Cluster {
     pub skew_ms: u64,
     /// If true, all members know each other from the start. Use this in scenarios that do not test joining.
     pub acquainted: bool,
+    /// If true, the cluster has one more member, which is off during the whole run. It is no voter.
+    pub bystander: bool,
+    /// The number of times that the first node has started and written before the run.
+    pub earlier_starts: u16,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -201,7 +205,14 @@ pub struct Swarm {
 
 impl Default for Cluster {
     fn default() -> Self {
-        Self { nodes: 3, start_within: Millis(100), skew_ms: 50, acquainted: false }
+        Self {
+            nodes: 3,
+            start_within: Millis(100),
+            skew_ms: 50,
+            acquainted: false,
+            bystander: false,
+            earlier_starts: 0,
+        }
     }
 }
 

@@ -168,7 +168,7 @@ async fn look_after(host: SimHost, task: usize) {
 }
 
 impl World {
-    /// Lets a client take one random action: create a task, work on a task, ask to cancel a task, or run `look_after`.
+    /// Lets a client take one random action: create a task, work on a task, change a task, or run `look_after`.
     pub(super) fn task_client_acts(&mut self, home: usize, client: usize, transaction: &mut Transaction) {
         let now_ms = self.now(home).wall_ms;
         let tasks = &mut self.tasks;
@@ -177,7 +177,8 @@ impl World {
             return;
         }
         let task = tasks.rng.index(tasks.made);
-        match tasks.rng.below(10) {
+        match tasks.rng.below(12) {
+            10.. => transaction.writes.extend(self.change_task(home, task)),
             0 => {
                 let edit = Write::Edits(vec![Task::ask_to_cancel()]);
                 let open = self.task_at(home, task).is_some_and(|task| task.state.may_become(TaskState::Cancelled));
@@ -191,6 +192,15 @@ impl World {
                 self.begin_shift(home, shift);
             }
         }
+    }
+
+    /// Deletes some of the finished tasks, and puts the others again with a new priority. A node that is cut off may
+    /// put a task that the others have finished and deleted.
+    fn change_task(&mut self, home: usize, task: usize) -> Option<(Address, Write)> {
+        let mut fields = self.hosts[home].replica()?.view(&name(task))?.fields;
+        let is_deleted = task % 2 == 1 && self.task_at(home, task)?.state == TaskState::Done;
+        fields.insert("priority".into(), json!(self.tasks.rng.below(100)));
+        Some((Address::parse(&name(task)).ok()?, if is_deleted { Write::Delete } else { Write::Put(fields) }))
     }
 
     fn begin_shift(&mut self, home: usize, shift: Shift) {

@@ -162,6 +162,31 @@ fn check_found(name: &str, mutant: Mutant, oracle: &str) {
 }
 
 #[test]
+fn merges_are_right_and_a_stable_value_as_the_base_is_found() {
+    let (scenario, mut probes) = (scenario("merges-find-their-base"), Probes::default());
+    for seed in 1..=4 {
+        let outcome = run(&scenario, seed, RunOptions::default());
+        assert_eq!(outcome.finding, None, "seed {seed}");
+        probes.add(&outcome.probes);
+    }
+    for probe in [Probe::BaseUnknown, Probe::NoBase, Probe::BaseOfThree, Probe::ChangesSummed, Probe::ChangesMerged] {
+        assert!(probes.count(probe) > 0, "never happened: {}", probe.name());
+    }
+    let mut findings = (1..=16).filter_map(|seed| run(&scenario, seed, with(Mutant::StableBase)).finding);
+    assert!(findings.any(|it| it.oracle == "merges" && it.text.contains("wrong base Ok")));
+}
+
+#[test]
+fn a_full_session_token_that_drops_an_own_write_is_found() {
+    let scenario = scenario("session-tokens-fill-up");
+    let outcome = run(&scenario, 1, RunOptions::default());
+    assert_eq!(outcome.finding, None);
+    assert!(outcome.probes.count(Probe::SessionDroppedReads) > 0);
+    let mut findings = (1..=16).filter_map(|seed| run(&scenario, seed, with(Mutant::SessionCutByHash)).finding);
+    assert!(findings.any(|it| it.oracle == "session" && it.text.contains("its own write")));
+}
+
+#[test]
 fn planted_bugs_of_the_log_are_found() {
     for mutant in
         [Mutant::AckBeforeDisk, Mutant::TornRecordReplayed, Mutant::RecordReplayedTwice, Mutant::StoreAheadOfLog]
@@ -248,6 +273,15 @@ fn planted_bugs_of_the_messages_are_found() {
 fn planted_bugs_of_the_services_are_found() {
     for mutant in [Mutant::FailuresAddedUp, Mutant::StandbyTrusted, Mutant::NeverTakenOver, Mutant::ChecksSkipped] {
         check_found("services-are-watched", mutant, "services");
+    }
+}
+
+#[test]
+fn planted_bugs_about_absent_members_are_found() {
+    check_found("relay-trees", Mutant::UnlinkedIsDown, "members");
+    check_found("relay-trees", Mutant::StaleTimers, "timers");
+    for mutant in [Mutant::AwayAwaited, Mutant::PutRevivesTask, Mutant::OldDocumentTrusted] {
+        check_found("members-stay-away", mutant, "tasks");
     }
 }
 

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 
-use super::disputes;
 use super::fault::name_of;
 use super::rng::Rng;
 use super::scenario::Workload;
+use super::{disputes, merges};
 use crate::document::Address;
 use crate::document::plan::{Edit, Write};
 use crate::engine::schemas;
@@ -54,6 +54,9 @@ pub enum Kind {
     MapSet,
     MapUnset,
     Max,
+    /// Writes or removes a field whose resolver needs a base. It is never part of a batch, because the ledger cannot
+    /// tell a removal and a write in one transaction from an overwrite.
+    Merge,
     /// Sends a message, receives and acknowledges messages, or removes expired ones.
     Message,
     /// Publishes a metric of a worker, or assigns work by a metric.
@@ -191,7 +194,8 @@ impl WorkloadGenerator {
         let durability = self.rng.weighted(&self.durability).unwrap_or_default();
         let mut transaction = Transaction { durability, ..Transaction::default() };
         if kind == Kind::Batch {
-            let inner: Vec<_> = self.mix.iter().copied().filter(|(kind, _)| *kind != Kind::Batch).collect();
+            let inner: Vec<_> =
+                self.mix.iter().copied().filter(|(kind, _)| !matches!(kind, Kind::Batch | Kind::Merge)).collect();
             for _ in 0..self.rng.between(2, 5) {
                 let kind = self.rng.weighted(&inner).unwrap_or(Kind::Set);
                 self.add(kind, client, &mut transaction);
@@ -244,6 +248,7 @@ impl WorkloadGenerator {
                 let (field, value) = disputes::write(&mut self.rng, n);
                 (disputes::COLLECTION, id, Write::Upsert(vec![set(&field, value)]))
             }
+            Kind::Merge => (merges::COLLECTION, id, merges::write(&mut self.rng)),
             Kind::Schema => {
                 let schema = disputes::schema(&mut self.rng);
                 (schemas::COLLECTION, disputes::COLLECTION.to_owned(), definition(schema))
@@ -334,10 +339,14 @@ fn push(transaction: &mut Transaction, collection: &str, id: &str, write: Write)
     }
 }
 
-/// The document that declares the schema, written once by the first node.
-pub fn schema() -> Option<(Address, Write)> {
-    let schema = serde_json::from_str(SCHEMA).ok()?;
-    Some((Address::new(schemas::COLLECTION, COLLECTION).ok()?, definition(schema)))
+/// The documents that declare the schemas, written once by the first node.
+pub fn schemas(workload: &Workload) -> Vec<(Address, Write)> {
+    let of_merges = workload.mix.contains_key(&Kind::Merge).then(merges::schema);
+    let all = [(COLLECTION, serde_json::from_str(SCHEMA).ok()), (merges::COLLECTION, of_merges)];
+    let write = |(name, schema): (&str, Option<Json>)| {
+        Some((Address::new(schemas::COLLECTION, name).ok()?, definition(schema?)))
+    };
+    all.into_iter().filter_map(write).collect()
 }
 
 /// The content of a document that defines a schema, a policy or a model.

@@ -201,6 +201,10 @@ impl World {
             self.at(start_us, Next::Start { host });
             self.at(start_us + 1_000, Next::Dial { host });
         }
+        self.preset_starts(cluster.earlier_starts);
+        if cluster.bystander {
+            self.preset_bystander();
+        }
         if cluster.acquainted {
             self.preset_members();
         }
@@ -471,6 +475,19 @@ impl World {
         let written = arrived.iter().filter_map(|dot| self.ledger.op(*dot)).filter(|op| op.ends && op.at_us > 0);
         written.filter(|_| undisturbed).for_each(|op| self.spread.delivered(self.now_us - op.at_us));
         self.judge(host, verdict);
+        self.check_timers(host);
+    }
+
+    fn check_timers(&mut self, host: usize) {
+        let Some(process) = &self.hosts[host].process else { return };
+        let Some(thaw) = &process.thaw else { return };
+        let verdict = thaw.check(&process.replica, self.other_replicas(host), self.now(host));
+        self.judge(host, verdict);
+    }
+
+    /// The replicas of all processes except that of `host`.
+    pub(super) fn other_replicas(&self, host: usize) -> impl Iterator<Item = &Replica> + Clone {
+        self.hosts.iter().enumerate().filter(move |(other, _)| *other != host).filter_map(|(_, other)| other.replica())
     }
 
     pub(super) fn judge(&mut self, host: usize, verdict: Verdict) {

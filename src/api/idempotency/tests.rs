@@ -133,7 +133,7 @@ async fn a_key_changes_neither_the_limit_of_a_batch_nor_the_index_of_its_error()
 async fn clients_cannot_change_records() {
     let server = Server::start().await;
     send(&server, "k", "PUT /v1/docs/jobs/1", json!({})).await;
-    let id = server.node.list("idempotency", "", None, 1).0.remove(0).0;
+    let id = server.node.list("idempotency", "", None, 1).unwrap().0.remove(0).0;
     server.ask("DELETE", &format!("/v1/docs/idempotency/{id}"), &[], b"").await.problem("does-not-fit");
     server.json("PUT", "/v1/docs/idempotency/x", json!({})).await.problem("does-not-fit");
 }

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::contract::url::{encode, query};
 use crate::document::Address;
 use crate::document::address::AddressError;
-use crate::node::Token;
+use crate::node::SessionToken;
 
 /// Sends requests to the HTTP API, with the permissions of the MCP client.
 pub trait Gateway: Debug + Send + Sync {
@@ -34,7 +34,7 @@ pub struct Request {
     pub path: String,
     pub body: Option<Value>,
     /// The node must have these writes before it answers.
-    pub clock: Token,
+    pub clock: SessionToken,
 }
 
 /// A successful answer.
@@ -42,7 +42,7 @@ pub struct Request {
 pub struct Reply {
     pub body: Vec<u8>,
     pub etag: Option<String>,
-    pub clock: Token,
+    pub clock: SessionToken,
     pub warning: Option<String>,
 }
 
@@ -79,19 +79,19 @@ pub struct Call {
     /// The collection of the knowledge graph.
     pub(super) memory: String,
     /// The clock that the MCP client sent.
-    clock: Token,
+    clock: SessionToken,
     seen: Arc<Mutex<Seen>>,
 }
 
 /// The clock of all answers so far, and the first warning.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Seen {
-    pub clock: Token,
+    pub clock: SessionToken,
     pub warning: Option<String>,
 }
 
 impl Call {
-    pub fn new(gateway: Arc<dyn Gateway>, memory: &str, clock: Token) -> Self {
+    pub fn new(gateway: Arc<dyn Gateway>, memory: &str, clock: SessionToken) -> Self {
         let seen = Arc::new(Mutex::new(Seen { clock: clock.clone(), warning: None }));
         Self { gateway, memory: memory.to_owned(), clock, seen }
     }

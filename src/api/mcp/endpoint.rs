@@ -25,7 +25,7 @@ use crate::api::query::Parameter;
 use crate::api::routes::Route;
 use crate::contract::Role;
 use crate::document::address::{COLLECTION_BYTES_MAX, check_collection};
-use crate::node::Token;
+use crate::node::SessionToken;
 
 /// The maximum size of the answer to one request of a tool. A page of documents has at most 16 MiB, unless its first
 /// document is larger.
@@ -76,7 +76,7 @@ async fn serve(ask: Ask) -> Outcome {
 /// Calls the operations of this API as the sender of an MCP request. They check the role and the scopes.
 struct InProcess {
     ask: Ask,
-    seen: Mutex<Token>,
+    seen: Mutex<SessionToken>,
     has_written: AtomicBool,
 }
 
@@ -118,7 +118,8 @@ impl Gateway for InProcess {
 
     fn open(&self, path: String) -> BoxFuture<'_, Result<Events, Failure>> {
         Box::pin(async move {
-            let response = self.respond(Request { method: Method::GET, path, body: None, clock: Token::default() });
+            let response =
+                self.respond(Request { method: Method::GET, path, body: None, clock: SessionToken::default() });
             Ok(response.await?.into_body().into_data_stream().map_err(unreadable).boxed())
         })
     }

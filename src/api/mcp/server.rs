@@ -16,7 +16,7 @@ use super::call::{Call, Failure, Gateway, Seen};
 use super::tool::{Answer, TOOLS, Tool, shown};
 use crate::api::body::JSON;
 use crate::api::query::decoded;
-use crate::node::Token;
+use crate::node::SessionToken;
 
 /// The collection of the knowledge graph, unless the user names another one.
 pub const MEMORY_DEFAULT: &str = "memory";
@@ -138,14 +138,16 @@ impl ServerHandler for Server {
     }
 }
 
-fn clock_of(context: &RequestContext<RoleServer>) -> Result<Token, ErrorData> {
-    let Some(clock) = context.meta.get(CLOCK_KEY) else { return Ok(Token::default()) };
+fn clock_of(context: &RequestContext<RoleServer>) -> Result<SessionToken, ErrorData> {
+    let Some(clock) = context.meta.get(CLOCK_KEY) else { return Ok(SessionToken::default()) };
     let clock = clock.as_str().and_then(|text| text.parse().ok());
     clock.ok_or_else(|| invalid(format!("`{CLOCK_KEY}` is not a clock: send the value of an earlier result unchanged")))
 }
 
-fn meta(clock: &Token) -> MetaObject {
-    MetaObject(Map::from_iter([(CLOCK_KEY.to_owned(), Value::String(clock.to_string()))]))
+fn meta(clock: &SessionToken) -> MetaObject {
+    let mut meta = Map::from_iter([(CLOCK_KEY.to_owned(), Value::String(clock.to_string()))]);
+    meta.extend(clock.dropped().map(|dropped| (format!("{CLOCK_KEY}-dropped"), dropped.name().into())));
+    MetaObject(meta)
 }
 
 fn invalid(message: String) -> ErrorData {

@@ -10,7 +10,8 @@ use super::super::operation::Operation;
 use super::super::routes::operations;
 use super::super::server::{Answer, Events, Server};
 use crate::contract::{NewToken, Role};
-use crate::document::{Address, Edit};
+use crate::document::{Address, Edit, Write};
+use crate::domain::Host;
 use crate::domain::messages::Inbox;
 use crate::node::{DocumentWrite, Durability, InboxEvent, WriteBody};
 
@@ -65,22 +66,22 @@ impl Server {
         Holder { server: self, id: issued.token.id, authorization: format!("Bearer {}", issued.secret) }
     }
 
-    async fn plant(&self, name: &str) {
-        let body = WriteBody::Put(json!({ "note": format!("planted in {name}") }).as_object().unwrap().clone());
-        let write = DocumentWrite::new(name.parse().unwrap(), body);
-        self.node.write(vec![write], Durability::Memory).await.unwrap();
+    /// Writes as a workflow, because some built-in collections take no plain write.
+    fn plant(&self, name: &str) {
+        let write = Write::Put(json!({ "note": format!("planted in {name}") }).as_object().unwrap().clone());
+        self.node.write_by(|_| vec![(name.parse().unwrap(), write)]).unwrap();
     }
 
     /// Gives the field `note` two concurrent values, and returns the id of the conflict.
     async fn plant_conflict(&self, name: &str) -> String {
-        self.plant(name).await;
+        self.plant(name);
         let values = vec![json!(format!("planted in {name}")), json!("other")];
         let write = DocumentWrite::edit(
             name.parse().unwrap(),
             vec![Edit::Siblings { field: "note".into(), key: None, values }],
         );
         self.node.write(vec![write], Durability::Memory).await.unwrap();
-        let (conflicts, _) = self.node.conflicts(&Default::default(), 100);
+        let (conflicts, _) = self.node.conflicts(&Default::default(), 100).unwrap();
         conflicts.into_iter().find(|conflict| conflict.document == name).unwrap().id
     }
 }
@@ -168,7 +169,7 @@ async fn every_operation_refuses_missing_and_invalid_tokens_and_foreign_pages() 
 async fn assert_out_of_reach(holder: &Holder<'_>, name: &str) {
     let address: Address = name.parse().unwrap();
     let (collection, id) = (address.collection(), address.id());
-    let before = holder.server.node.read(&address).document;
+    let before = holder.server.node.read(&address).unwrap().document;
     let of_path = |operation: &&Operation| {
         operation.path.contains("{collection}") || operation.path.starts_with(&format!("/v1/{collection}"))
     };
@@ -197,7 +198,7 @@ async fn assert_out_of_reach(holder: &Holder<'_>, name: &str) {
     for (method, path, body) in requests {
         assert_eq!(holder.ask(method, &path, body).await.status, 403, "{method} {path}");
     }
-    assert_eq!(holder.server.node.read(&address).document, before);
+    assert_eq!(holder.server.node.read(&address).unwrap().document, before);
 }
 
 #[tokio::test]
@@ -205,7 +206,7 @@ async fn a_token_reaches_no_document_outside_its_collections() {
     let server = Server::with_tokens().await;
     let holder = server.holder(json!({ "name": "t", "role": "write", "collections": ["open", "vms/eu-*"] })).await;
     for name in ["open2/a", "vms/us-1", "vms/eu", "tasks/a", "workers/a", "capacity/a", "knowledge/a"] {
-        server.plant(name).await;
+        server.plant(name);
         assert_out_of_reach(&holder, name).await;
     }
     for (method, path) in
@@ -252,7 +253,7 @@ async fn lists_of_conflicts_and_locks_show_only_the_documents_of_the_token() {
     resolve(&closed).await.problem("no-such-conflict");
     holder.get(&format!("/v1/conflicts/{closed}")).await.problem("no-such-conflict");
     assert_eq!(resolve(&open).await.status, 200);
-    let note = server.node.read(&Address::new("conflicts", &open).unwrap()).document.unwrap();
+    let note = server.node.read(&Address::new("conflicts", &open).unwrap()).unwrap().document.unwrap();
     assert_eq!(note.view.fields["by"], "root (token t)");
 }
 
@@ -313,10 +314,10 @@ async fn a_watch_shows_only_the_documents_of_its_token_and_ends_with_the_token()
             assert!(name == "replay" || data["collection"] == "open", "{data}");
         }
         server.holder(json!({ "name": "other", "role": "read" })).await;
-        server.plant(&format!("open/{}", holder.id)).await;
+        server.plant(&format!("open/{}", holder.id));
         assert_eq!(events.next().await.unwrap().2["collection"], "open");
         server.node.access_tokens().revoke(&holder.id).await.unwrap();
-        server.plant(&format!("open/after-{}", holder.id)).await;
+        server.plant(&format!("open/after-{}", holder.id));
         assert_eq!(events.next().await, None);
     }
 }
@@ -325,8 +326,8 @@ async fn a_watch_shows_only_the_documents_of_its_token_and_ends_with_the_token()
 async fn a_filtered_watch_shows_only_the_documents_of_its_token_and_no_other_token_resumes_it() {
     let server = Server::with_tokens().await;
     let holder = server.holder(json!({ "name": "t", "role": "read", "collections": ["open/eu-*"] })).await;
-    server.plant("open/ap-1").await;
-    server.plant("open/eu-1").await;
+    server.plant("open/ap-1");
+    server.plant("open/eu-1");
     let path = "/v1/watch?prefix=open&where=true";
     let mut events = server.events(path, &holder.header_line()).await;
     let (_, start, _) = events.next().await.unwrap();
@@ -362,7 +363,10 @@ async fn a_request_does_nothing_if_its_token_is_revoked_while_it_waits() {
         client.read_to_string(&mut answer).await.unwrap();
         assert!(answer.contains("HTTP/1.1 401"), "{answer}");
     }
-    assert_eq!((server.node.access_tokens().list(None, 9).0.len(), lock.read().await.unwrap().holder), (1, None));
+    assert_eq!(
+        (server.node.access_tokens().list(None, 9).unwrap().0.len(), lock.read().await.unwrap().holder),
+        (1, None)
+    );
 }
 
 #[tokio::test]
@@ -430,7 +434,7 @@ async fn a_search_tells_nothing_about_documents_outside_the_prefix_of_the_token(
         server.node.write(vec![write], Durability::Memory).await.unwrap();
     }
     for name in ["things/mine/1", "things/mine/2"] {
-        server.plant(name).await;
+        server.plant(name);
     }
     let limited = server.holder(json!({"name": "a", "role": "read", "collections": ["things/mine/*"]})).await;
     let get = async |query: &str| limited.get(&format!("/v1/docs/things?prefix=mine/&{query}")).await;

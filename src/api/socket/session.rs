@@ -18,6 +18,7 @@ use crate::api::problem::{Kind, Problem};
 use crate::api::room::Place;
 use crate::api::serve::Api;
 use crate::contract::{ClientFrame, ServerFrame, Subscribe};
+use crate::document::json;
 
 /// The node sends no further event while this many bytes are unacknowledged. With a round trip of 10 ms, a client can
 /// get 6 MB per second.
@@ -228,7 +229,7 @@ impl Session {
 }
 
 fn parse(text: &str) -> Result<ClientFrame, End> {
-    serde_json::from_str(text).map_err(|error| End::BadFrame(format!("the frame is not valid: {error}")))
+    json::parse(text).map_err(|error| End::BadFrame(format!("the frame is not valid: {error}")))
 }
 
 /// The events that were sent and are not acknowledged.

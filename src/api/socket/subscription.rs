@@ -19,7 +19,7 @@ use crate::api::room::Place;
 use crate::api::serve::Api;
 use crate::api::wire;
 use crate::contract::{EVENT_BYTES_MAX, ServerFrame, Subscribe, SubscriptionEvent, event_too_large};
-use crate::node::Token;
+use crate::node::SessionToken;
 
 /// How long a new subscription waits for its `clock`. The wait delays the other subscriptions of the connection.
 const CLOCK_WAIT: Duration = Duration::from_millis(250);
@@ -74,6 +74,8 @@ pub(super) struct Subscription {
     events: Events,
     /// The position of the last event that was handed to the connection.
     position: String,
+    /// The clock that the client subscribed with. It tells which writes are the client's own.
+    clock: SessionToken,
     state_events: StateEvents,
     _watches: Vec<Place>,
 }
@@ -82,8 +84,10 @@ impl Subscription {
     pub async fn open(subscriber: Arc<Subscriber>, key: u64, request: Subscribe) -> Result<Self, Problem> {
         let Subscriber { api, caller, .. } = &*subscriber;
         caller.token().map_or(Ok(()), |token| api.rates.admit(token))?;
-        if let Some(clock) = request.clock.as_deref().filter(|clock| !clock.is_empty()) {
-            api.node.wait_for(&clock.parse::<Token>()?, CLOCK_WAIT).await?;
+        let sent = request.clock.as_deref().unwrap_or_default();
+        let clock: SessionToken = sent.parse()?;
+        if !sent.is_empty() {
+            api.node.wait_for(&clock, CLOCK_WAIT).await?;
         }
         let feed = Feed::of(api, caller, &request).await?;
         let token = caller.token().map(|token| token.id.as_str());
@@ -92,7 +96,7 @@ impl Subscription {
         let since = request.since.as_deref().filter(|since| !since.is_empty());
         let (position, events) = resume(&subscriber, &feed, since)?;
         let state_events = StateEvents::new(since.is_none());
-        Ok(Self { subscriber, key, sub: request.sub, feed, events, position, state_events, _watches })
+        Ok(Self { subscriber, key, sub: request.sub, feed, events, position, clock, state_events, _watches })
     }
 
     /// Runs until the subscription fails, and then tells the connection.
@@ -148,8 +152,11 @@ impl Subscription {
         };
         self.state_events.count(&event);
         // The clock is read after the event, so it covers the event.
-        let (position, clock) = (event.position().to_owned(), self.subscriber.api.node.token().to_string());
-        let frame = ServerFrame::Event { seq: 0, sub: self.sub.clone(), clock, event: Box::new(event) };
+        let (position, node, mut clock) = (event.position().to_owned(), &self.subscriber.api.node, self.clock.clone());
+        clock.merge(&node.token());
+        node.compact(&mut clock);
+        let (clock, clock_dropped) = (clock.to_string(), clock.dropped().map(|dropped| dropped.to_string()));
+        let frame = ServerFrame::Event { seq: 0, sub: self.sub.clone(), clock, clock_dropped, event: Box::new(event) };
         let mut text = wire::text(&frame);
         // Leave room for the digits of `seq`, and no more.
         let len = text.len() + 20;

@@ -11,6 +11,7 @@ use tokio::net::unix::pipe::Receiver;
 
 use crate::api::depth_of;
 use crate::crdt::value::LEVELS_MAX;
+use crate::document::json::parse;
 
 /// The longest output that becomes a result. A result has at most 64 KiB, and the stored form can be longer.
 const OUTPUT_BYTES_MAX: usize = 32 << 10;
@@ -42,13 +43,13 @@ impl Captured {
         }
     }
 
-    /// The output as JSON if it is valid JSON, or else as text without its last line break.
+    /// The output as JSON if it is JSON that can be stored exactly, or else as text without its last line break.
     pub fn result(&self) -> Value {
         match std::str::from_utf8(&self.kept) {
             Ok("") => Value::Null,
             Ok(text) if self.total_bytes <= OUTPUT_BYTES_MAX as u64 => {
                 // The request adds one level to the result.
-                let value = serde_json::from_str::<Value>(text).ok().filter(|_| depth_of(&self.kept) < LEVELS_MAX);
+                let value = parse::<Value>(text).ok().filter(|_| depth_of(&self.kept) < LEVELS_MAX);
                 value.unwrap_or_else(|| json!(text.strip_suffix('\n').unwrap_or(text)))
             }
             _ => self.summary(),

@@ -14,7 +14,7 @@ use super::stdio::Stdio;
 use super::{launch, transfer};
 use crate::api::mcp::{Call, MEMORY_DEFAULT, Server};
 use crate::cli::input;
-use crate::node::Token;
+use crate::node::SessionToken;
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
 use crate::terminal::output::Output;
@@ -67,10 +67,10 @@ pub async fn mcp(McpArgs { memory, api, command }: McpArgs, output: Output) -> R
         None => serve(Server::new(connect().await?, &memory), on_close, output).await,
         Some(McpCommand::Import { file }) => {
             let graph = transfer::read(&file)?;
-            transfer::import(&Call::new(connect().await?, &memory, Token::default()), graph, output).await
+            transfer::import(&Call::new(connect().await?, &memory, SessionToken::default()), graph, output).await
         }
         Some(McpCommand::Export) => {
-            transfer::export(&Call::new(connect().await?, &memory, Token::default()), output).await
+            transfer::export(&Call::new(connect().await?, &memory, SessionToken::default()), output).await
         }
         Some(McpCommand::Stop) => launch::stop(output).await,
         Some(McpCommand::Detach { log }) => Err(launch::detach(&log)),

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use super::launch;
 use crate::api::mcp::{Events, Failure, Gateway, Reply, Request};
 use crate::client::{self, Answer, Body, Client, Terms};
-use crate::node::Token;
+use crate::node::SessionToken;
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
 use crate::terminal::output::Output;
@@ -24,7 +24,7 @@ pub(super) struct OverHttp {
     client: Mutex<Client>,
     /// The clock of the last answer. MCP clients do not send it back, but the next request may go to another node. It
     /// stays empty for the local node, which has all writes of this process.
-    clock: Mutex<Token>,
+    clock: Mutex<SessionToken>,
     /// Becomes true when the MCP client closes stdin.
     closed: watch::Receiver<bool>,
 }
@@ -52,7 +52,7 @@ impl OverHttp {
         request(client).await.map_err(failure)
     }
 
-    async fn exchange(&self, request: &Request, seen: &Token) -> Result<Answer, Failure> {
+    async fn exchange(&self, request: &Request, seen: &SessionToken) -> Result<Answer, Failure> {
         let mut clock = request.clock.clone();
         clock.merge(seen);
         let terms = &Terms { clock: (!clock.is_empty()).then(|| clock.to_string()), ..Terms::default() };
@@ -73,7 +73,7 @@ impl OverHttp {
     }
 
     /// Replaces the clock `sent` by the clock of its answer. Another request may have moved the clock meanwhile.
-    fn remember(&self, sent: &Token, answered: &Token) {
+    fn remember(&self, sent: &SessionToken, answered: &SessionToken) {
         let mut clock = self.clock.lock();
         if *clock == *sent { clock.clone_from(answered) } else { clock.merge(answered) }
     }
@@ -87,10 +87,10 @@ impl Gateway for OverHttp {
             // The node with the missing writes may never return. The agent must still be able to work.
             if !seen.is_empty() && outcome.as_ref().is_err_and(|failure| failure.is("behind")) {
                 warning = Some(BEHIND.to_owned());
-                outcome = self.exchange(&request, &Token::default()).await;
+                outcome = self.exchange(&request, &SessionToken::default()).await;
             }
             let Answer { clock, etag, body, warning: of_node, .. } = outcome?;
-            let clock: Token = clock.and_then(|clock| clock.parse().ok()).unwrap_or_default();
+            let clock: SessionToken = clock.and_then(|clock| clock.parse().ok()).unwrap_or_default();
             if !self.is_local {
                 self.remember(&seen, &clock);
             }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, watch};
 
-use crate::document::number::check_numbers;
+use crate::document::json::{BOM, parse};
 use crate::terminal::output::Output;
 
 /// Twice the largest body that a node accepts. The error for a longer line has no request id.
@@ -66,7 +66,7 @@ fn read(messages: &mpsc::Sender<ClientJsonRpcMessage>, output: Output) -> io::Re
             stdin.skip_until(b'\n')?;
             Err(format!("it is larger than {} MiB", LINE_BYTES_MAX >> 20))
         } else {
-            parse(&line)
+            parse(&line).map_err(|error| error.to_string())
         };
         match parsed {
             Ok(message) => messages.blocking_send(message).map_err(|_| io::ErrorKind::BrokenPipe)?,
@@ -76,17 +76,13 @@ fn read(messages: &mpsc::Sender<ClientJsonRpcMessage>, output: Output) -> io::Re
     }
 }
 
-fn parse(line: &[u8]) -> Result<ClientJsonRpcMessage, String> {
-    check_numbers(line).map_err(|error| error.to_string())?;
-    serde_json::from_slice(line).map_err(|error| error.to_string())
-}
-
 fn refuse(line: &[u8], cause: &str, output: Output) -> io::Result<()> {
     /// The parser skips the other members, so their errors do not hide the id.
     #[derive(Deserialize)]
     struct Head {
         id: Option<Value>,
     }
+    let line = line.strip_prefix(BOM.as_bytes()).unwrap_or(line);
     let id = match serde_json::from_slice(line) {
         // A notification gets no answer.
         Ok(Head { id: None }) => return Ok(()),

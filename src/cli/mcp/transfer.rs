@@ -7,6 +7,7 @@ use serde_json::json;
 
 use crate::api::mcp::{Call, Entity, Failure, Graph, ITEMS_MAX, Relation};
 use crate::cli::input;
+use crate::document::json;
 use crate::terminal::exit::Error;
 use crate::terminal::output::{Output, many};
 
@@ -27,12 +28,12 @@ enum Line {
 /// Checks the whole file, so that a bad line changes nothing.
 pub(super) fn read(path: &Path) -> Result<Graph, Error> {
     let text = input::file(path)?;
-    if let Ok(graph) = serde_json::from_str(&text) {
+    if let Ok(graph) = json::parse(&text) {
         return Ok(graph);
     }
     let mut graph = Graph::default();
     for (index, line) in text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty()) {
-        match serde_json::from_str(line) {
+        match json::parse(line) {
             Ok(Line::Entity(entity)) => graph.entities.push(entity),
             Ok(Line::Relation(relation)) => graph.relations.push(relation),
             Err(error) => {

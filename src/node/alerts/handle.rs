@@ -167,7 +167,7 @@ impl Alerts {
         let mut sample = sampler.sample(&replica, &facts, now);
         let of_host = [locked_out, inner.second_cluster.condition(now), node.checkpoints().condition()];
         sample.conditions.extend(of_host.into_iter().flatten().chain(name_conditions(&replica)));
-        sample.conditions.extend(inner.effects.history.conditions());
+        sample.conditions.extend(inner.effects.history.conditions(&inner.watchdog));
         (sample, replica.cluster())
     }
 

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::CheckpointsError;
 use crate::engine::Replica;
-use crate::engine::checkpoint::{CheckpointError, Mark, Snapshot};
+use crate::engine::checkpoint::{Mark, Snapshot};
 use crate::engine::consensus::{AskError, AskReply, Registers};
 use crate::node::Node;
 use crate::node::shared::beside_others;
@@ -13,13 +14,13 @@ impl Node {
     /// Reads the registers from a majority of the voters, waits up to `wait` for the writes of the members, and then
     /// takes a snapshot of the changes since a mark. Without a valid mark, the snapshot is a full one. Without a
     /// majority, it has no registers.
-    pub async fn capture(&self, since: Option<&Mark>, wait: Duration) -> Result<Snapshot, CheckpointError> {
+    pub async fn capture(&self, since: Option<&Mark>, wait: Duration) -> Result<Snapshot, CheckpointsError> {
         // The order matters: if a register says that a task is done, the snapshot needs the writes of its worker.
         let registers = self.read_registers().await;
-        let at = self.inner.with_replica(Replica::checkpoint_stamp);
+        let at = self.inner.with_replica(Replica::checkpoint_stamp)?;
         let missing = self.hear_members(at, wait).await;
         let take = || self.inner.with_replica(|replica, now| replica.checkpoint(since, registers, now));
-        let mut snapshot = beside_others(take)?;
+        let mut snapshot = beside_others(take)??;
         snapshot.header.missing = missing;
         Ok(snapshot)
     }

@@ -1,6 +1,7 @@
 //! The errors of operations on checkpoints.
 
 use crate::engine::checkpoint::CheckpointError;
+use crate::node::Broken;
 use crate::node::RunError;
 use crate::store::{EnvelopeError, READ_ONLY_ADVICE};
 
@@ -31,6 +32,8 @@ pub enum CheckpointsError {
     NoAnswer(String),
     #[error("cannot {action} {place}: {cause}; check that it exists and that this user has access to it")]
     Io { action: &'static str, place: String, cause: String },
+    #[error(transparent)]
+    Broken(#[from] Broken),
 }
 
 pub(super) type Result<T> = std::result::Result<T, CheckpointsError>;

@@ -15,6 +15,7 @@ use crate::contract::{CheckpointView, KeepCheckpoints};
 use crate::engine::checkpoint::Mark;
 use crate::node::Node;
 use crate::node::shared::beside_others;
+use crate::node::supervisor::Ends;
 use crate::store::CheckpointKeys;
 
 /// A chain ends when its incremental files are larger than its full file, and larger than this.
@@ -112,7 +113,7 @@ impl Writer {
     pub fn start(mut self, node: Node, keys: CheckpointKeys) {
         self.destination.keys = keys;
         let writer = node.inner.checkpoints.get_or_init(|| Arc::new(self)).clone();
-        tokio::spawn(async move {
+        node.supervisor().clone().spawn("checkpoints", Ends::WhenDone, async move {
             tokio::select! {
                 () = writer.follow_schedule(&node) => {}
                 () = node.stopping() => {}

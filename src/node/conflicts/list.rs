@@ -6,14 +6,17 @@ use std::time::Duration;
 use super::super::handle::Node;
 use super::super::read::{page, register_of};
 use super::note::ended;
-use super::{COLLECTION, DataSources, ResolveError, SYSTEM};
+use super::{COLLECTION, DataSources, ResolveError};
 use crate::conflict::policies::PREVIEWED;
 use crate::conflict::{Conflict, Policy, Status};
 use crate::contract::{LedgerItem, NamedPolicy, PolicyChange, PolicyPreview};
 use crate::document::Address;
 use crate::document::address::collection_of;
+use crate::document::collections::Property;
 use crate::document::rule::Severity;
+use crate::domain::Host;
 use crate::history::ledger::{Entry, Outcome};
+use crate::node::Broken;
 
 /// Selects conflicts. The default filter selects all conflicts.
 #[derive(Debug, Clone, Default)]
@@ -46,8 +49,8 @@ impl Node {
     }
 
     /// Returns at most `limit` conflicts, sorted by id. Also returns the cursor of the next page.
-    pub fn conflicts(&self, filter: &ConflictFilter, limit: usize) -> (Vec<Conflict>, Option<String>) {
-        self.conflicts_of(|_| true, filter, limit)
+    pub fn conflicts(&self, filter: &ConflictFilter, limit: usize) -> Result<(Vec<Conflict>, Option<String>), Broken> {
+        self.if_intact(|| self.conflicts_of(|_| true, filter, limit))
     }
 
     /// Like [`Node::conflicts`], only for the conflicts whose sources `wanted` accepts.
@@ -69,8 +72,8 @@ impl Node {
         page(listed.cloned(), limit, |conflict| &conflict.id)
     }
 
-    pub fn conflict(&self, id: &str) -> Option<Conflict> {
-        self.conflict_with_sources(id).map(|(conflict, _)| conflict)
+    pub fn conflict(&self, id: &str) -> Result<Option<Conflict>, Broken> {
+        self.if_intact(|| self.conflict_with_sources(id).map(|(conflict, _)| conflict))
     }
 
     pub(crate) fn conflict_with_sources(&self, id: &str) -> Option<(Conflict, DataSources)> {
@@ -130,7 +133,7 @@ impl Node {
     /// Explains why a conflict is not listed. If the document `conflicts/<id>` exists, the error says how the conflict
     /// ended. Without that document, the error says that the conflict is unknown.
     pub fn missing_conflict(&self, id: &str) -> ResolveError {
-        let note = Address::new(COLLECTION, id).ok().and_then(|address| self.read(&address).document);
+        let note = Address::new(COLLECTION, id).ok().and_then(|address| self.read(&address).ok()?.document);
         match note.and_then(|shown| ended(&shown.view.fields)) {
             Some(told) => ResolveError::Over { id: id.to_owned(), told },
             None => ResolveError::NotFound(id.to_owned()),
@@ -158,7 +161,7 @@ impl Node {
     pub fn preview(&self, policy: Policy, after: Option<&str>, limit: usize) -> PolicyPreview {
         let replica = self.inner.replica.read();
         let may_settle = |conflict: &&Conflict| {
-            !conflict.siblings.is_empty() && !SYSTEM.contains(&collection_of(&conflict.document))
+            !conflict.siblings.is_empty() && !Property::System.holds_for(collection_of(&conflict.document))
         };
         let of = replica.conflicts().within().filter(may_settle).count();
         let versions: Vec<String> =

@@ -23,5 +23,4 @@ pub use sources::DataSources;
 pub(super) use resolve::contested;
 pub(super) use sources::OverConflicts;
 
-use crate::engine::conflicts::SYSTEM;
 pub use crate::engine::conflicts::escalation::COLLECTION;

@@ -6,20 +6,17 @@ use super::super::handle::Node;
 use super::super::read::{Copied, register_of};
 use super::super::shared::beside_others;
 use super::super::write::{DocumentWrite, Durability, IfMatch, Missing, WriteBody, WriteError};
-use super::{COLLECTION, Resolution, ResolveError, SYSTEM};
+use super::{Resolution, ResolveError};
 use crate::clock::{Dot, HybridTime};
 use crate::contract::{ClashOutcome, Page, PartitionResolution, ResolvedClash};
 use crate::crdt::FieldKind;
+use crate::document::collections::Property;
 use crate::document::view::print_dot;
 use crate::document::{Address, Document, Edit};
-use crate::domain::capacity;
 use crate::domain::partitions::clash::{Clash, Register, Split};
 use crate::domain::partitions::{Dispute, Partition};
-use crate::engine::members::{fence, member};
 use crate::history::archive::{ArchiveError, Past, Selection, View};
 
-/// The nodes maintain these collections themselves.
-const INTERNAL: [&str; 4] = [COLLECTION, member::COLLECTION, fence::COLLECTION, capacity::COLLECTION];
 /// A page ends with the document that reaches this number of clashes, or this stored size.
 const PAGE_LEN: usize = 256;
 const PAGE_BYTES: usize = 4 << 20;
@@ -99,7 +96,8 @@ impl Node {
         let (mut items, mut bytes) = (Vec::new(), 0);
         for read in past.documents(selection) {
             let (name, document) = read?;
-            let is_wanted = |address: &Address| !INTERNAL.contains(&address.collection()) && split.touches(&document);
+            let is_wanted =
+                |address: &Address| !Property::NoClashes.holds_for(address.collection()) && split.touches(&document);
             let Some(address) = Address::parse(&name).ok().filter(is_wanted) else { continue };
             let schema = self.inner.replica.read().schema(address.collection()).0.clone();
             let clashes = split.clashes(&document, &schema, |time| {
@@ -193,7 +191,7 @@ impl Node {
 
     /// Returns the cause if this write was refused. Fails if the node refuses all writes.
     async fn carry_out(&self, action: Action, by: &str) -> Result<Option<String>, WriteError> {
-        use WriteError::{Fenced, Precondition, ShuttingDown, Storage};
+        use WriteError::{Broken, Fenced, Precondition, ShuttingDown, Storage};
         let error = match action {
             Action::Resolve(id, resolution) => {
                 self.resolve(&id, &resolution, by, false, Durability::Memory).await.err()
@@ -201,7 +199,7 @@ impl Node {
             Action::Write(write) => self.write(vec![write], Durability::Memory).await.err().map(ResolveError::Write),
         };
         match error {
-            Some(ResolveError::Write(error @ (Storage(_) | Fenced(_) | ShuttingDown))) => Err(error),
+            Some(ResolveError::Write(error @ (Storage(_) | Fenced(_) | ShuttingDown | Broken(_)))) => Err(error),
             Some(ResolveError::Write(Precondition { .. })) => {
                 Ok(Some("the document has just changed: try again".into()))
             }
@@ -237,7 +235,7 @@ impl Found {
         let mut kinds = self.document.cells().filter_map(|cell| Some(Register::of(&cell)?.1));
         if is_shown(kept) && (is_whole || values.all(|value| Some(value) == kept)) {
             (ClashOutcome::Unchanged, None)
-        } else if SYSTEM.contains(&self.address.collection()) {
+        } else if Property::System.holds_for(self.address.collection()) {
             refused("all nodes depend on this document: write it with its own command")
         } else if is_whole && kinds.any(|kind| kind == FieldKind::Quorum) {
             refused("a quorum decides some of its fields: create or delete it with its own command")

@@ -9,12 +9,13 @@ use super::super::handle::Node;
 use super::super::read::{register_of, show};
 use super::super::write::{DocumentWrite, Durability, IfMatch, Receipt};
 use super::note::{Decision, decided, object, shortened};
-use super::{COLLECTION, ResolveError, SYSTEM};
+use super::{COLLECTION, ResolveError};
 use crate::conflict::judge::{InForce, place};
 use crate::conflict::merge::SIDES_MAX;
 use crate::conflict::{Conflict, Judge, Verdict};
 use crate::crdt::Resolver;
 use crate::document::address::collection_of;
+use crate::document::collections::Property;
 use crate::document::{Address, Edit, Sibling};
 use crate::engine::{Now, Replica};
 
@@ -64,7 +65,7 @@ impl Node {
     ) -> Result<Resolved, ResolveError> {
         // Read everything under one lock. The etag and the siblings must come from the same version of the document.
         let found = {
-            let replica = self.inner.replica.read();
+            let replica = self.inner.replica.read_intact()?;
             replica.conflicts().get(id).cloned().map(|conflict| {
                 let (document, value) = (&conflict.document, chosen(&replica, &conflict, resolution)?);
                 let (etag, contested) = (etag_of(&replica, document), contested(&replica, document));
@@ -150,7 +151,7 @@ impl Node {
 
     /// Finds the value to restore: in a current conflict, in a decision, or in the ledger.
     fn overruled(&self, id: &str, dot: Option<&str>) -> Result<Overruled, ResolveError> {
-        if let Some(conflict) = self.conflict(id) {
+        if let Some(conflict) = self.conflict(id)? {
             of_values(&conflict)?;
             let Sibling { dot, value, .. } = lost(&conflict.siblings, conflict.value.as_ref(), dot)?.clone();
             let note = json!({ "class": conflict.class, "siblings": conflict.siblings, "shown": conflict.value });
@@ -176,7 +177,7 @@ impl Node {
     fn decision(&self, id: &str) -> Result<Decision, ResolveError> {
         let none = || ResolveError::NotDecided(id.to_owned());
         let address = Address::new(COLLECTION, id).map_err(|_| none())?;
-        let fields = self.read(&address).document.map(|shown| shown.view.fields).ok_or_else(none)?;
+        let fields = self.read(&address)?.document.map(|shown| shown.view.fields).ok_or_else(none)?;
         // Parsing fails if the document records no decision. For example, the undo of a ledger value leaves a document
         // without siblings.
         let decision: Decision = serde_json::from_value(Json::Object(fields.clone())).map_err(|_| none())?;
@@ -192,10 +193,10 @@ impl Node {
         etag: Option<String>,
     ) -> Result<DocumentWrite, ResolveError> {
         let address = Address::parse(document)?;
-        if SYSTEM.contains(&address.collection()) {
+        if Property::System.holds_for(address.collection()) {
             return Err(ResolveError::System(document.to_owned()));
         }
-        let fields = self.read(&address).document.map(|shown| shown.view.fields).unwrap_or_default();
+        let fields = self.read(&address)?.document.map(|shown| shown.view.fields).unwrap_or_default();
         let (field, key) = place(&fields, register);
         let edits = match change {
             Change::Set(value) => Edit::overrule(&self.schema(address.collection()).0, field, key, value),

@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::document::{Document, EntryRef};
 use crate::engine::{Now, Replica};
 use crate::node::Node;
+use crate::node::supervisor::run_blocking;
 use crate::ordered::OrderedMap;
 use crate::store::DataDir;
 
@@ -61,7 +62,7 @@ impl Ages {
         let saved = serde_json::json!({ "earlier_ms": self.total_ms(now), "notes": self.notes });
         let mut bytes = saved.to_string().into_bytes();
         bytes.extend(xxh3_64(&bytes).to_le_bytes());
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || dir.save_ages(&bytes)).await {
+        if let Err(error) = run_blocking(move || dir.save_ages(&bytes)).await {
             tracing::warn!(%error, "after a restart, documents with `ttl_delete` may stay longer");
         }
     }

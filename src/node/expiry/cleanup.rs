@@ -2,19 +2,22 @@
 //!
 //! The node counts *rounds*. A round ends when every member has sent its clock, and this node has all ops of these
 //! clocks. A mark must be older than two rounds. The first round shows that no member is cut off. The second round
-//! gives each member time to get the mark, and delivers the renewals that the member made before that. While a member
-//! is away, no round ends.
+//! gives each member time to get the mark, and delivers the renewals that the member made before that.
+//!
+//! If a member stays silent for [`Limits::away_ms`](crate::engine::Limits::away_ms), the rounds go on without it. The
+//! member may still renew the documents that it knows. So these stay until it returns, and only newer ones are freed.
 
 use std::collections::VecDeque;
 use std::ops::Bound;
 use std::time::Duration;
 
-use crate::clock::{Clock, HybridTime};
+use crate::clock::{Clock, HybridTime, NodeId};
 use crate::document::Document;
 use crate::document::expiry::marks;
-use crate::engine::Replica;
+use crate::engine::{Now, Replica};
 use crate::node::Node;
 use crate::node::sweep::{STEP_EVERY, Step, turn};
+use crate::ordered::OrderedMap;
 
 /// A round takes at least this long. With other members, it takes about 5 s, because they send their clocks at this
 /// interval.
@@ -33,7 +36,7 @@ pub(in crate::node) async fn clean_up(node: Node) {
             () = tokio::time::sleep(if cleanup.after.is_some() { STEP_EVERY } else { ROUND_MIN }) => {}
             () = node.stopping() => return,
         }
-        cleanup.step(&node);
+        cleanup.step(&node, node.now());
     }
 }
 
@@ -45,36 +48,73 @@ pub(super) struct Cleanup {
     finished: VecDeque<Clock>,
     /// Set while a sweep is under way.
     after: Option<String>,
+    silent: OrderedMap<NodeId, Silent>,
+}
+
+/// A member that has not sent its clock in this round.
+#[derive(Debug)]
+enum Silent {
+    /// The round has waited for the member since this time, in ms.
+    Since(u64),
+    /// The member knows no op outside this clock.
+    Away(Clock),
 }
 
 impl Cleanup {
-    pub fn step(&mut self, node: &Node) {
-        if self.after.is_none() && !self.finish_round(node) {
+    pub fn step(&mut self, node: &Node, now: Now) {
+        if self.after.is_none() && !self.finish_round(node, now) {
             return;
         }
         let select = |replica: &Replica, _| {
             let rounds = (ROUNDS_MIN + ROUNDS_PER_TURN * turn(replica) as usize).min(ROUNDS_MAX);
             let Some(old) = self.finished.get(rounds - 1) else { return Step::default() };
             let marked = replica.state().marked_from(self.after.as_deref().map_or(Bound::Unbounded, Bound::Excluded));
-            Step::over(marked, |_, document: &Document| marks(document).all(|mark| old.covers(mark.dot)))
+            Step::over(marked, |_, document: &Document| {
+                marks(document).all(|mark| old.covers(mark.dot)) && !self.may_be_renewed(document)
+            })
         };
         self.after = node.sweep(select, Replica::clean_up_expired);
     }
 
+    /// True if a member that is away may know the document.
+    fn may_be_renewed(&self, document: &Document) -> bool {
+        let dots = || document.live_cells().flat_map(|cell| cell.valued()).map(|entry| entry.dot);
+        self.silent.values().any(|silent| matches!(silent, Silent::Away(known) if dots().any(|dot| known.covers(dot))))
+    }
+
+    /// Notes which members are silent. Returns true if the round must wait for one of them.
+    fn waits(&mut self, replica: &Replica, now: Now) -> bool {
+        let unheard = self.round.iter().flat_map(|(start, _)| replica.unheard(*start));
+        let mut before = std::mem::take(&mut self.silent);
+        for member in unheard.chain(replica.unreachable().iter().copied()) {
+            self.silent.entry(member).or_insert_with(|| match before.remove(&member) {
+                Some(Silent::Since(ms)) if now.mono_ms().saturating_sub(ms) >= replica.config().limits.away_ms => {
+                    Silent::Away(replica.state().clock.clone())
+                }
+                silent => silent.unwrap_or(Silent::Since(now.mono_ms())),
+            });
+        }
+        // A member is back. It has missed the earlier rounds.
+        if before.values().any(|silent| matches!(silent, Silent::Away(_))) {
+            self.finished.clear();
+        }
+        self.silent.values().any(|silent| matches!(silent, Silent::Since(_)))
+    }
+
     /// Starts the next round if possible. Returns true if a round has ended.
-    fn finish_round(&mut self, node: &Node) -> bool {
+    fn finish_round(&mut self, node: &Node, now: Now) -> bool {
         let replica = node.inner.replica.read();
+        let waits = self.waits(&replica, now);
         if replica.state().marked_from(Bound::Unbounded).next().is_none() {
-            *self = Self::default();
+            (self.round, self.finished) = Default::default();
             return false;
         }
-        let is_waiting = self.round.as_ref().is_some_and(|(start, _)| replica.unheard(*start).next().is_some());
-        if is_waiting || !replica.has_caught_up() || !replica.unreachable().is_empty() {
+        if waits || !replica.has_caught_up() {
             return false;
         }
         drop(replica);
         let next = node.inner.with_replica(|replica, now| (replica.next_stamp(now), replica.state().clock.clone()));
-        let Some((_, clock)) = self.round.replace(next) else { return false };
+        let Some((_, clock)) = next.ok().and_then(|next| self.round.replace(next)) else { return false };
         self.finished.push_front(clock);
         self.finished.truncate(ROUNDS_MAX);
         true

@@ -1,7 +1,7 @@
 //! Finds the documents whose time to live has ended, and marks them as expired.
 //!
 //! The node counts only the time for which it has held a write, on its monotonic clock. So a wrong wall clock, a
-//! restart or a catch-up can delay a deletion, but cannot cause one. A node that lacks a renewal may mark a live
+//! restart or a catch-up can delay a deletion, but cannot cause one. A node that is cut off may mark a live
 //! document. Such a mark has no effect on any node that has the renewal.
 
 use std::sync::Weak;
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::ages::{Ages, note_pause};
 use super::messages;
 use crate::document::decided::decided_cells;
-use crate::document::{Document, Schema, exists};
+use crate::document::{Document, Schema};
 use crate::engine::conflicts::MAILBOXES;
 use crate::engine::schemas::COLLECTION;
 use crate::engine::{Now, Replica};
@@ -31,8 +31,8 @@ const IDLE: Duration = Duration::from_secs(1);
 const MARGIN_MS: u64 = 100;
 /// Each member waits longer than the previous member: by this time, plus two pauses.
 const TURN_MS: u64 = 5_000;
-/// If the process was suspended for this long, renewals may wait in its sockets. The sweep then waits, so that the node
-/// reads them first.
+/// If the process was suspended for this long, the renewals of its own clients may wait in its sockets. The sweep then
+/// waits, so that the node reads them first.
 const STALL: Duration = Duration::from_secs(2);
 
 /// The progress of the sweep through one collection.
@@ -57,7 +57,7 @@ pub(in crate::node) async fn mark_expired(node: Node, dir: Weak<DataDir>) {
             continue;
         }
         follow_schemas(&node.inner.replica.read(), &mut rule_changes, &mut sweeps);
-        if !sweeps.contains_key(MAILBOXES) && node.inner.replica.read().state().collection(MAILBOXES).next().is_some() {
+        if !sweeps.contains_key(MAILBOXES) && node.inner.replica.read().state().visible_in(MAILBOXES).next().is_some() {
             sweeps.insert(MAILBOXES.to_owned(), Sweep { pause: messages::PAUSE, after: None, due: Instant::now() });
         }
         if !sweeps.is_empty() && noted.elapsed() >= note_pause(started.elapsed()) {
@@ -129,7 +129,7 @@ pub(super) fn next_expired(replica: &Replica, ages: &Ages, collection: &str, aft
             Some(age_ms.saturating_sub(delay_ms) > *ttl_ms)
         };
         let all_are_over = || limits.iter().filter_map(is_over).reduce(|a, b| a && b) == Some(true);
-        exists(document) && all_are_over() && !is_protected(replica, name, document)
+        all_are_over() && !is_protected(replica, name, document)
     })
 }
 

@@ -1,11 +1,10 @@
 //! Removes expired messages. Reads already skip them. Nobody renews a message, so it needs no expiry mark.
 
-use std::ops::Bound;
 use std::time::Duration;
 
 use super::ages::Ages;
 use crate::document::{Address, Write};
-use crate::domain::messages::is_over;
+use crate::domain::messages::{COLLECTION, is_over};
 use crate::engine::write::WriteError;
 use crate::engine::{Awaited, Now, Replica};
 use crate::node::sweep::{Step, held_ms};
@@ -15,9 +14,7 @@ pub(super) const PAUSE: Duration = Duration::from_secs(2);
 
 /// Selects the next messages after the name `after` that expired at least `delay_ms` ago.
 pub(super) fn next_expired(replica: &Replica, ages: &Ages, after: Option<&str>, delay_ms: u64, now: Now) -> Step {
-    let state = replica.state();
-    let names = state.mailbox_names_from(after.map_or(Bound::Unbounded, Bound::Excluded));
-    Step::over(names.filter_map(|name| Some((name, state.document(name)?))), |_, document| {
+    Step::in_collection(replica, COLLECTION, after, |_, document| {
         is_over(document, |field| {
             let age_ms = held_ms(replica, document, field, now)?.max(ages.of(replica, document, field, now));
             Some(age_ms.saturating_sub(delay_ms))

@@ -37,7 +37,7 @@ async fn declare(node: &Node) {
 }
 
 fn fields(node: &Node, name: &str) -> Option<Json> {
-    node.read(&address(name)).document.map(|shown| Json::Object(shown.view.fields))
+    node.read(&address(name)).unwrap().document.map(|shown| Json::Object(shown.view.fields))
 }
 
 /// The ids that the node would delete at this time.
@@ -60,7 +60,7 @@ fn expired_by(node: &Node, ages: &Ages, now: Now) -> Vec<String> {
 
 fn expire(node: &Node, names: &[&str]) {
     let addresses: Vec<_> = names.iter().map(|name| address(name)).collect();
-    node.inner.with_replica(|replica, now| replica.expire(&addresses, now)).unwrap();
+    node.inner.with_replica(|replica, now| replica.expire(&addresses, now)).unwrap().unwrap();
 }
 
 fn has_marks(node: &Node) -> bool {
@@ -73,14 +73,19 @@ async fn wait(node: &Node, holds: impl Fn(&Replica) -> bool) {
 
 /// Runs rounds of the cleanup, without waiting for the timers.
 async fn clean_up(node: &Node) {
-    let mut cleanup = Cleanup::default();
+    run_rounds(node, &mut Cleanup::default(), 0).await;
+}
+
+async fn run_rounds(node: &Node, cleanup: &mut Cleanup, later_ms: u64) {
+    wait(node, |replica| replica.synced(node.now()).is_some()).await;
     for _ in 0..8 {
-        cleanup.step(node);
+        cleanup.step(node, later(node, 0, later_ms));
         let now = node.inner.with_replica(|replica, now| {
             let stamp = replica.next_stamp(now);
             replica.ask_for_words(stamp, now);
             stamp
         });
+        let now = now.unwrap();
         wait(node, |replica| replica.unheard(now).next().is_none() || !replica.unreachable().is_empty()).await;
     }
 }
@@ -194,7 +199,15 @@ async fn a_renewal_beats_an_expiry_but_not_a_deletion_and_the_cleanup_waits_for_
     }
     write(&oak, "c/deleted", WriteBody::Delete).await;
     expire(&oak, &["c/renewed", "c/edited", "c/permanent"]);
-    clean_up(&oak).await;
+    let mut cleanup = Cleanup::default();
+    run_rounds(&oak, &mut cleanup, 0).await;
+    // After an hour, the rounds go on. They free only the documents that the other member cannot know.
+    run_rounds(&oak, &mut cleanup, 2 * HOUR_MS).await;
+    put(&oak, "c/newer", whole.clone()).await;
+    expire(&oak, &["c/newer"]);
+    run_rounds(&oak, &mut cleanup, 2 * HOUR_MS).await;
+    let values = |name| oak.inner.replica.read().state().document(name).map_or(0, |it| it.live_cells().count());
+    assert!(values("c/newer") == 0 && values("c/edited") > 0);
     for name in ["c/renewed", "c/deleted"] {
         write(&elm, name, WriteBody::MergePatch(json!({ "beat": 1 }))).await;
     }

@@ -154,7 +154,7 @@ impl Session {
     fn check(&mut self, node: &Node, name: Arc<str>) -> Result<Option<(u64, FilterEvent)>, WatchError> {
         let Interest { filter, may_read, .. } = &self.interest;
         let Some(address) = Address::parse(&name).ok().filter(|_| may_read(&name)) else { return Ok(None) };
-        let (id, document) = (address.id().to_owned(), node.read(&address).document);
+        let (id, document) = (address.id().to_owned(), node.read(&address)?.document);
         let (deleted, spent) = (document.is_none(), Spent::default());
         let test = |shown: &Shown| {
             filter.test_within(&WithDefaults(&(address.collection(), &*id, &shown.view.fields)), &spent)

@@ -83,6 +83,7 @@ impl Node {
             // A resumed stream has its own copy of the filter.
             let _weight = weight;
             while let Some(progress) = advance(&reader, &open, resumes, &interest.filter).await {
+                reader.node.supervisor().check()?;
                 match progress? {
                     Progress::Event(count, event) => yield (Position { run: reader.id, count }, event),
                     Progress::Search(after) => {
@@ -95,6 +96,7 @@ impl Node {
                     Progress::Idle => open.changed().await,
                 }
             }
+            reader.node.supervisor().check()?;
         };
         Ok((start, events.boxed()))
     }

@@ -2,10 +2,12 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+
+use crate::node::Node;
 
 /// A cursor expires when nobody has used it for this long.
 const IDLE_MAX: Duration = Duration::from_secs(600);
@@ -52,7 +54,6 @@ impl fmt::Display for Position {
 pub(super) struct Cursors {
     /// The cursor that was used last is at the back.
     open: Mutex<VecDeque<Cursor>>,
-    sweeper: OnceLock<()>,
 }
 
 #[derive(Debug)]
@@ -67,8 +68,7 @@ struct Cursor {
 
 impl Cursors {
     /// Returns the id of the new cursor.
-    pub fn open(self: &Arc<Self>, owner: String, order: Order) -> u64 {
-        self.sweeper.get_or_init(|| drop(tokio::spawn(sweep(Arc::downgrade(self)))));
+    pub fn open(&self, owner: String, order: Order) -> u64 {
         let (id, bytes) = (rand::random(), owner.len() + bytes_of(&order));
         let mut open = self.open.lock();
         open.push_back(Cursor { id, owner, order: Arc::new(order), bytes, used: Instant::now() });
@@ -119,11 +119,10 @@ fn make_room(open: &mut VecDeque<Cursor>) {
 }
 
 /// Drops expired cursors for as long as the node exists.
-async fn sweep(cursors: Weak<Cursors>) {
-    loop {
-        tokio::time::sleep(IDLE_MAX / 10).await;
-        let Some(cursors) = cursors.upgrade() else { return };
-        cursors.open.lock().retain(|cursor| cursor.used.elapsed() < IDLE_MAX);
+pub(in crate::node) async fn forget_idle_cursors(node: Node) {
+    let mut due = tokio::time::interval(IDLE_MAX / 10);
+    while node.tick(&mut due).await {
+        node.inner.searches.cursors.open.lock().retain(|cursor| cursor.used.elapsed() < IDLE_MAX);
     }
 }
 
@@ -133,7 +132,7 @@ mod tests {
 
     #[tokio::test]
     async fn first_pages_push_out_each_other_but_not_a_list_in_use() {
-        let cursors = Arc::new(Cursors::default());
+        let cursors = Cursors::default();
         let open = || cursors.open("query".to_owned(), Order { names: Vec::new(), is_complete: false });
         let (in_use, unread) = (open(), open());
         cursors.complete(in_use, Order { names: vec!["a".into()], is_complete: true });

@@ -24,6 +24,7 @@ mod turns;
 mod vector;
 mod walk;
 
+pub(super) use cursors::forget_idle_cursors;
 pub(super) use defaults::WithDefaults;
 pub use nearest::Nearest;
 pub use request::{FindError, Found, Paging, Query};

@@ -12,6 +12,7 @@ use super::vector::VectorError;
 use super::walk::Walk;
 use crate::contract::{Coverage, Explanation, Group};
 use crate::history::archive::Selection;
+use crate::node::Broken;
 use crate::node::filtered::Interest;
 use crate::node::past::{Moment, PastError};
 use crate::node::{Node, Shown};
@@ -125,6 +126,8 @@ pub enum FindError {
     Stopped,
     #[error(transparent)]
     Past(#[from] PastError),
+    #[error(transparent)]
+    Broken(#[from] Broken),
 }
 
 impl Node {

@@ -15,6 +15,7 @@ use tokio::task::JoinHandle;
 use super::FindError;
 use super::cursors::Cursors;
 use super::matrix::Matrices;
+use crate::domain::Host;
 use crate::node::Node;
 
 /// The number of turns of each kind. Each turn may use a processor.
@@ -38,7 +39,7 @@ pub(in crate::node) struct Searches {
     pub watches: Arc<Semaphore>,
     /// For the other watches, and for the scans of all watches.
     pub slow_watches: Arc<Semaphore>,
-    pub(super) cursors: Arc<Cursors>,
+    pub(super) cursors: Cursors,
     pub(super) matrices: Matrices,
 }
 
@@ -52,7 +53,7 @@ impl Default for Searches {
             large_sorts: places(LARGE_SORTS_MAX),
             watches: places(TURNS_MAX),
             slow_watches: places(TURNS_MAX),
-            cursors: Arc::default(),
+            cursors: Cursors::default(),
             matrices: Matrices::default(),
         }
     }
@@ -126,7 +127,7 @@ impl<R: Send + 'static> Run<R> {
         let (slow, is_over, is_stopped) = (node.inner.searches.slow.clone(), false.into(), false.into());
         let turn = Arc::new(Turn { permit, slow, is_over, is_stopped, stop: Notify::new() });
         let (node, shared) = (node.clone(), turn.clone());
-        Ok(Self { turn, thread: tokio::task::spawn_blocking(move || work(&node, &shared)) })
+        Ok(Self { turn, thread: tokio::task::spawn_blocking(move || node.if_intact(|| work(&node, &shared))?) })
     }
 
     async fn result(&mut self) -> Result<R, FindError> {

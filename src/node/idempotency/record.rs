@@ -14,7 +14,7 @@ use crate::clock::Dot;
 use crate::document::{Address, AddressError};
 use crate::engine::Replica;
 use crate::engine::conflicts::IDEMPOTENCY;
-use crate::node::token::Token;
+use crate::node::SessionToken;
 use crate::node::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError};
 
 pub(super) const REQUEST: &str = "request";
@@ -113,8 +113,8 @@ impl KeyedRequest {
         // Both sides of a partition may have written the record. The fields show the later write.
         let entries = replica.state().document(name)?.cells().flat_map(|cell| cell.valued());
         let dot = entries.max_by_key(|entry| (entry.at, entry.dot))?.dot;
-        let (writer, mut token) = (replica.state().replica_table.id(dot.slot()), Token::default());
-        token.see(writer, dot.seq());
+        let writer = replica.state().replica_table.id(dot.slot());
+        let token = SessionToken::of_write(writer, dot.seq());
         let receipt = Receipt {
             dot: Some(format!("{writer}:{}", dot.seq())),
             token,

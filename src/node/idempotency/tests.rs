@@ -26,7 +26,7 @@ async fn incr(node: &Node, key: &str, by: i64) -> Result<Receipt, IdempotencyErr
 }
 
 fn counter(node: &Node) -> Json {
-    node.read(&address()).document.unwrap().view.fields["n"].clone()
+    node.read(&address()).unwrap().document.unwrap().view.fields["n"].clone()
 }
 
 /// The number of records that the node would delete at this time.

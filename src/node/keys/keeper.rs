@@ -16,6 +16,7 @@ use crate::engine::Replica;
 use crate::engine::message::Message as EngineMessage;
 use crate::net::LinkId;
 use crate::node::handle::{Inner, Node, wall_ms};
+use crate::node::supervisor::run_blocking;
 use crate::store::DataDir;
 
 /// The interval for finding new links, and for retrying a failed write.
@@ -82,9 +83,10 @@ impl Node {
 
     /// Changes the keys. After an error, nothing has changed.
     pub(super) async fn change_keys(&self, edit: impl FnOnce(&mut Keyring) + Send + 'static) -> Result<(), KeysError> {
+        // A broken node does not wait for the members, so its rotation must not continue.
+        self.supervisor().check().map_err(|_| KeysError::ShuttingDown)?;
         let inner = self.inner.clone();
-        let changed = tokio::task::spawn_blocking(move || inner.change_keys(edit)).await;
-        changed.unwrap_or(Err(KeysError::ShuttingDown))
+        run_blocking(move || inner.change_keys(edit)).await
     }
 
     async fn store_received_keys(&self) -> Result<(), KeysError> {

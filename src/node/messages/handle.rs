@@ -12,6 +12,7 @@ use crate::domain::messages::{
     Delivery, Inbox, KEPT_MAX, Letter, MessageError, Page, Position, Recipient, plan_send, read_task,
 };
 use crate::domain::name::shortened;
+use crate::node::Broken;
 use crate::node::idempotency::Replay;
 use crate::node::watch::Open;
 use crate::node::watchers::Wants;
@@ -99,7 +100,7 @@ impl Messages {
     pub async fn read(&self, inbox: &Inbox, since: &Position, limit: usize) -> Result<Page, MessagesError> {
         check_names(inbox)?;
         let now = self.node.now();
-        let page = inbox.read(&self.node.inner.replica.read(), since, limit, &*self.may_read, now)?;
+        let page = inbox.read(&*self.node.inner.replica.read_intact()?, since, limit, &*self.may_read, now)?;
         // If a crash lost a message after the receiver got it, the sender's repeat would be a second message. A node
         // with a failed disk still delivers.
         if page.messages().next().is_some() {
@@ -109,9 +110,9 @@ impl Messages {
     }
 
     /// Reads the messages of all agents of a task.
-    pub fn read_task(&self, task: &str, since: &Position, limit: usize) -> Page {
+    pub fn read_task(&self, task: &str, since: &Position, limit: usize) -> Result<Page, Broken> {
         let now = self.node.now();
-        read_task(&self.node.inner.replica.read(), task, since, limit, &*self.may_read, now)
+        Ok(read_task(&*self.node.inner.replica.read_intact()?, task, since, limit, &*self.may_read, now))
     }
 
     /// Stores in the cluster that the receiver has handled all messages up to `position`.
@@ -129,7 +130,7 @@ impl Messages {
         Ok(written.await?.1)
     }
 
-    /// Yields the messages after `since`, and then waits for new ones. The stream never ends.
+    /// Yields the messages after `since`, and then waits for new ones. The stream ends only if the node is broken.
     ///
     /// It reads a message only when you ask for it. So a slow reader needs no queue, and an urgent message overtakes
     /// all waiting ones.
@@ -148,7 +149,7 @@ impl Messages {
                         *count = messages.node.inner.ring.count();
                     }
                 }
-                // `prefixes` has accepted the inbox, so the read cannot fail.
+                // `prefixes` has accepted the inbox, so the read fails only on a broken node.
                 let Ok(page) = messages.read(&inbox, &position, 1).await else { return };
                 position = page.next();
                 let event = page.deliveries().next().map(|(it, after)| InboxEvent::Delivery(it.clone(), after));

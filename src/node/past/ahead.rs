@@ -13,13 +13,13 @@ use crate::node::shared::beside_others;
 impl Node {
     /// Returns the latest stamp that can be trusted. A write with a later stamp may really have been made before `at`.
     /// Call this function after the writes were read, so that new writes do not count.
-    pub(super) fn last_trusted_stamp(&self, at: HybridTime) -> HybridTime {
-        let (present, wall_ms) = (self.present(), self.wall_ms());
+    pub(super) fn last_trusted_stamp(&self, at: HybridTime) -> Result<HybridTime, PastError> {
+        let (present, wall_ms) = (self.present()?, self.wall_ms());
         let skew_ms = self.inner.replica.read().config().max_clock_skew_ms;
         let [wall, plausible] = [wall_ms, wall_ms.saturating_add(skew_ms)].map(HybridTime::end_of_ms);
         // After the host's clock was set back, this node's stamps stay ahead. They are still in the right order. So if
         // `at` is such a stamp, each write with a later stamp was really made after `at`.
-        if at > plausible { present.max(wall) } else { present.clamp(wall, plausible) }
+        Ok(if at > plausible { present.max(wall) } else { present.clamp(wall, plausible) })
     }
 
     /// True if the state at `at` lacks a write of the selected documents, and this write may be older than `at`.
@@ -29,7 +29,7 @@ impl Node {
         selection: &Selection,
         at: HybridTime,
     ) -> Result<bool, PastError> {
-        let first = HybridTime(self.last_trusted_stamp(at).0.saturating_add(1));
+        let first = HybridTime(self.last_trusted_stamp(at)?.0.saturating_add(1));
         // Usually no segment has such a stamp, so this call reads no file.
         Ok(!view.changes(selection, first..=HybridTime::MAX, 1, false)?.is_empty()
             || view.base_is_ahead(selection, at)?)

@@ -6,8 +6,9 @@ use super::PastError;
 use crate::clock::{Clock, HybridTime, Millis};
 use crate::contract::{NOW, Time};
 use crate::history::archive::Selection;
+use crate::node::Broken;
 use crate::node::shared::beside_others;
-use crate::node::{Node, Token};
+use crate::node::{Node, SessionToken};
 
 /// A point in the history of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,7 +22,7 @@ pub enum Moment {
     /// The time of the checkpoint with this id.
     Checkpoint(String),
     /// The time of the latest write that the token names.
-    Writes(Token),
+    Writes(SessionToken),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -59,24 +60,23 @@ impl FromStr for Moment {
     }
 }
 
-fn token_of_dot(text: &str) -> Option<Token> {
+fn token_of_dot(text: &str) -> Option<SessionToken> {
     let (replica, seq) = text.rsplit_once(':')?;
-    let mut token = Token::default();
-    token.see(&replica.parse().ok()?, seq.parse().ok()?);
-    Some(token)
+    Some(SessionToken::of_write(&replica.parse().ok()?, seq.parse().ok()?))
 }
 
 impl Node {
     /// The stamp of a moment. For [`Moment::Now`], all later writes of this node have a later stamp.
     pub async fn time_of(&self, moment: &Moment) -> Result<HybridTime, PastError> {
+        self.inner.supervisor.check()?;
         match moment {
-            Moment::Now => Ok(self.present()),
+            Moment::Now => Ok(self.present()?),
             Moment::At(at) => Ok(*at),
             Moment::Ago(ms) => Ok(HybridTime::end_of_ms(self.wall_ms().saturating_sub(*ms))),
             Moment::Checkpoint(id) => self.checkpoint_time(id).await,
             Moment::Writes(token) => {
                 let dots = self.dots_of(token).ok_or(PastError::NoWrite)?;
-                let view = self.history_view(&Selection::prefix(""), self.present()).await?;
+                let view = self.history_view(&Selection::prefix(""), self.present()?).await?;
                 beside_others(|| view.stamp_of(&dots))?.ok_or(PastError::NoWrite)
             }
         }
@@ -94,22 +94,19 @@ impl Node {
         Ok(HybridTime::end_of_ms(checkpoint.at))
     }
 
-    pub(super) fn present(&self) -> HybridTime {
+    pub(super) fn present(&self) -> Result<HybridTime, Broken> {
         self.inner.with_replica(|replica, now| replica.next_stamp(now))
     }
 
-    pub(super) fn is_future(&self, at: HybridTime) -> bool {
-        at.ms() > self.wall_ms() && at > self.present()
+    pub(super) fn is_future(&self, at: HybridTime) -> Result<bool, Broken> {
+        Ok(at.ms() > self.wall_ms() && at > self.present()?)
     }
 
     /// Returns `None` if this node lacks a write that the token names.
-    fn dots_of(&self, token: &Token) -> Option<Clock> {
+    fn dots_of(&self, token: &SessionToken) -> Option<Clock> {
         let replica = self.inner.replica.read();
-        let slots = self.inner.replica_keys(&replica.state().replica_table);
-        let mut dots = Clock::new();
-        for (key, seq) in token.iter() {
-            dots.raise(*slots.get(&key)?, seq);
-        }
+        let dots = token.dots(&replica.state().replica_table).map(|dot| dot.map(|dot| (dot.slot(), dot.seq())));
+        let dots: Clock = dots.collect::<Option<_>>()?;
         replica.state().clock.covers_all(&dots).then_some(dots)
     }
 }
@@ -122,7 +119,7 @@ mod tests {
     fn ages_are_parsed_and_ambiguous_times_are_refused() {
         assert_eq!("-2h".parse(), Ok(Moment::Ago(7_200_000)));
         assert_eq!("-1.5d".parse(), Ok(Moment::Ago(129_600_000)));
-        assert_eq!(Token::default().to_string().parse::<Moment>(), Err(ParseMomentError::EmptyToken));
+        assert_eq!(SessionToken::default().to_string().parse::<Moment>(), Err(ParseMomentError::EmptyToken));
         for text in ["", "2h", "-d", "14:03", "2026-03-01T14:03:00"] {
             assert_eq!(text.parse::<Moment>(), Err(ParseMomentError::Unknown(text.to_owned())));
         }

@@ -13,10 +13,12 @@ use super::target::{Comparison, Target};
 use super::{PAGE_BYTES_MAX, PastError};
 use crate::contract::{DiffKind, DocumentDiff, LeftAlone, RestoreReport, Time};
 use crate::crdt::FieldKind;
+use crate::document::collections::Writes;
 use crate::document::{Address, CellKey, CellRef, Document, Edit};
 use crate::domain::partitions::clash::Register;
 use crate::history::archive::Selection;
 use crate::node::read::register_of;
+use crate::node::reserved::{Plain, rule_of};
 use crate::node::{DocumentWrite, Durability, IfMatch, ImportError, Missing, Node, WriteBody, WriteError, import};
 use crate::ordered::OrderedSet;
 
@@ -74,7 +76,7 @@ impl Restore<'_> {
     pub fn run(&self) -> Result<RestoreReport, PastError> {
         // Copy the live state first. Otherwise the restore could delete a document that is newer than `undo_at`.
         let live: Vec<_> = self.node.live_documents(&self.selection).collect();
-        let (at, undo_at) = (self.state.coverage.at, Time(self.node.present()));
+        let (at, undo_at) = (self.state.coverage.at, Time(self.node.present()?));
         tracing::info!(documents = ?self.selection.prefix, %at, %undo_at, "restore started");
         let mut report = RestoreReport { undo_at: Some(undo_at), ..self.empty_report() };
         if let Err(cause) = self.write_all(self.steps(live.into_iter()), &mut report) {
@@ -117,7 +119,8 @@ impl Restore<'_> {
         let is_ahead = diff.is_some() && self.is_ahead(name, &both[1], &omitted)?;
         let may_double = self.unreached.are_many && diff.as_ref().is_some_and(|diff| adds_up(diff, both));
         let doubt = is_ahead.then_some(AHEAD).or(may_double.then_some(TWICE));
-        let refusal = refusal.or(doubt.filter(|_| !self.force));
+        let refusal = self.reservation(&address, target.as_ref()).or(refusal.map(str::to_owned));
+        let refusal = refusal.or(doubt.filter(|_| !self.force).map(str::to_owned));
         let etag = shown[1].as_ref().map(|live| live.etag.clone());
         // A batch has one stamp. So a document with a future stamp would give the others such a stamp too.
         let is_alone = is_ahead || live.is_some_and(|live| !live.siblings.is_empty());
@@ -125,10 +128,21 @@ impl Restore<'_> {
         let live = live.unwrap_or_default();
         let mut step = Step { address, etag, live, target, diff, left_alone: None, omitted, is_alone, bytes };
         match refusal {
-            Some(reason) => step.refuse(reason.to_owned()),
+            Some(reason) => step.refuse(reason),
             None => kept.into_iter().for_each(|(field, reason)| step.keep(field, reason)),
         }
         Ok(Some(step))
+    }
+
+    /// The reason why the table of the built-in collections forbids a step.
+    fn reservation(&self, address: &Address, target: Option<&Map<String, Json>>) -> Option<String> {
+        match rule_of(address)? {
+            // A restore must be undoable. So it deletes no document that it cannot create again.
+            (Writes::Never | Writes::OnlyDeletions, owner) => Some(format!("it can only be changed by {owner}")),
+            _ => {
+                Some(self.node.check_plain(0, address, target.map_or(Plain::Deletion, Plain::Whole)).err()?.to_string())
+            }
+        }
     }
 
     /// True if the document has writes with stamps in the future. This checks both the history and the live state. An
@@ -136,7 +150,7 @@ impl Restore<'_> {
     fn is_ahead(&self, name: &str, live: &Document, omitted: &OrderedSet<String>) -> Result<bool, PastError> {
         let has_history = |cell: &CellRef<'_>| CellKey::decode(cell.key).is_none_or(|key| !omitted.contains(key.field));
         let stamps = live.cells().filter(has_history).flat_map(|cell| cell.entries()).map(|entry| entry.at);
-        let trusted = self.node.last_trusted_stamp(self.state.coverage.at.0);
+        let trusted = self.node.last_trusted_stamp(self.state.coverage.at.0)?;
         Ok(stamps.max().is_some_and(|latest| latest > trusted) || self.state.has_writes_ahead(name)?)
     }
 
@@ -191,12 +205,12 @@ impl Restore<'_> {
     /// A write of a whole document skips a value that equals the newest sibling, even if the resolver shows another
     /// sibling. Such a value needs an explicit edit.
     async fn overwrite_siblings(&self, address: &Address, target: &Map<String, Json>) -> Result<(), WriteError> {
-        let read = || self.node.read(address).document.unwrap_or_default();
-        let live = read().view;
+        let read = || self.node.read(address).map(|read| read.document.unwrap_or_default());
+        let live = read()?.view;
         let differs = |name: &&String| register_of(target, name) != register_of(&live.fields, name);
         for name in live.siblings.keys().filter(differs) {
             // If the siblings are gone, somebody has just written the field.
-            let now = read();
+            let now = read()?;
             let Some(edit) = edit_of(target, name).filter(|_| now.view.siblings.contains_key(name)) else { continue };
             let edit = DocumentWrite::edit(address.clone(), vec![edit]);
             let write = DocumentWrite { if_match: Some(IfMatch::Tags(vec![now.etag])), ..edit };
@@ -227,7 +241,10 @@ impl Step {
             other => other,
         };
         if let ImportError::Write(cause) = cause
-            && matches!(cause, WriteError::Storage(_) | WriteError::Fenced(_) | WriteError::ShuttingDown)
+            && matches!(
+                cause,
+                WriteError::Storage(_) | WriteError::Fenced(_) | WriteError::ShuttingDown | WriteError::Broken(_)
+            )
         {
             return Err(match error {
                 ImportError::Partial { .. } => PastError::Partial(Box::new(error.clone())),

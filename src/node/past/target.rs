@@ -4,7 +4,7 @@ use serde_json::{Map, Value as Json};
 
 use crate::crdt::{FieldKind, Value};
 use crate::document::{Address, DocumentView, Field, Schema};
-use crate::domain::{capacity, tasks, vms, workers};
+use crate::domain::{tasks, vms, workers};
 use crate::node::access::{is_revocation, is_system};
 use crate::ordered::OrderedSet;
 
@@ -34,7 +34,6 @@ impl Comparison<'_> {
     pub fn refusal(&self) -> Option<&'static str> {
         let collection = self.address.collection();
         match (self.past, self.live) {
-            _ if collection == capacity::COLLECTION => Some("only `folkmoot capacity …` changes capacity"),
             _ if !self.is_named && is_system(collection) => Some("a system collection is restored only if you name it"),
             (None, Some(_)) if self.runs() => Some("not deleted, because the VM is running"),
             // Otherwise a second restore could create the token again, as it was before its revocation.

@@ -23,11 +23,11 @@ pub async fn put(node: &Node, name: &str, fields: Value) {
 
 /// Null for a missing document.
 pub fn fields(node: &Node, name: &str) -> Value {
-    node.read(&name.parse().unwrap()).document.map(|shown| shown.view.fields).into()
+    node.read(&name.parse().unwrap()).unwrap().document.map(|shown| shown.view.fields).into()
 }
 
 pub fn now(node: &Node) -> String {
-    Time(node.present()).to_string()
+    Time(node.present().unwrap()).to_string()
 }
 
 async fn read_at(node: &Node, name: &str, at: &str) -> (Value, Coverage) {
@@ -46,7 +46,9 @@ fn left_alone(report: &RestoreReport) -> Vec<&str> {
 
 /// The host's clock is a day ahead for a moment. The node's stamps stay ahead until it restarts.
 pub fn jump(node: &Node) {
-    node.inner.with_replica(|replica, now| replica.next_stamp(Now { wall_ms: now.wall_ms + 86_400_000, ..now }));
+    node.inner
+        .with_replica(|replica, now| replica.next_stamp(Now { wall_ms: now.wall_ms + 86_400_000, ..now }))
+        .unwrap();
 }
 
 async fn start(dir: &Path) -> Node {
@@ -112,7 +114,7 @@ async fn a_gap_after_a_clock_that_was_ahead_blocks_only_the_documents_with_futur
     // The upkeep closes the gap in this way, after 10 s.
     node.write(Vec::new(), Durability::Local).await.unwrap();
     let snapshot = node.inner.replica.read().base_snapshot();
-    node.inner.effects.history.archive.add_base(snapshot, node.present()).unwrap();
+    node.inner.effects.history.archive.add_base(snapshot, node.present().unwrap()).unwrap();
     let at = now(&node);
     put(&node, "c/other", json!({ "v": "mistake" })).await;
     assert!(read_at(&node, "c/other", &at).await.1.complete);

@@ -41,7 +41,7 @@ impl Node {
     /// Lists up to `limit` versions of a document that are older than `before`, the newest first.
     pub async fn history(&self, address: &Address, before: Option<Time>, limit: usize) -> Result<History, PastError> {
         let selection = Selection::document(address.as_str());
-        let (view, mut coverage) = self.view_at(&selection, HybridTime(0), self.present()).await?;
+        let (view, mut coverage) = self.view_at(&selection, HybridTime(0), self.present()?).await?;
         note_base_ahead(&mut coverage, &view, &selection)?;
         let mut page = History { items: Vec::new(), next: None, coverage };
         let until = before.map_or(LAST, |before| previous(before.0));

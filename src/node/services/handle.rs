@@ -9,6 +9,7 @@ use crate::domain::services::{
     BreakerState, COLLECTION, Health, SERVICES_MAX, Service, ServiceError, ServiceEvent, ServiceSpec, address, define,
     events, is_service, names,
 };
+use crate::node::Broken;
 use crate::node::figures::{Figure, gauge, labelled};
 use crate::node::{DocumentWrite, Durability, Missing, Node, Receipt, WriteBody, WriteError};
 
@@ -72,25 +73,30 @@ impl Services {
     /// The service and its status, as this node knows them.
     pub fn get(&self, name: &str) -> Result<Service, ServicesError> {
         let (address, now) = (address(name)?, self.node.now());
-        Ok(self.node.look(|replica| Service::read(replica, &address, now))?)
+        Ok(Service::read(&*self.node.inner.replica.read_intact()?, &address, now)?)
     }
 
     /// The latest changes of a service, oldest first.
     pub fn events(&self, name: &str) -> Result<Vec<ServiceEvent>, ServicesError> {
-        let address = address(name)?;
-        let found = self.node.look(|replica| is_service(replica, address.as_str()).then(|| events(replica, &address)));
-        Ok(found.ok_or_else(|| ServiceError::NotFound(name.to_owned()))?)
+        self.node.if_intact(|| {
+            let address = address(name)?;
+            let found =
+                self.node.look(|replica| is_service(replica, address.as_str()).then(|| events(replica, &address)));
+            Ok(found.ok_or_else(|| ServiceError::NotFound(name.to_owned()))?)
+        })?
     }
 
     /// Lists the services by name, starting after the name `after`. Also returns the value of `after` for the next
     /// page. A service with an invalid definition is left out.
-    pub fn list(&self, after: Option<&str>, limit: usize) -> (Vec<Service>, Option<String>) {
-        let documents = self.node.look(names);
-        let names = documents.iter().filter_map(|document| document.get(COLLECTION.len() + 1..));
-        let mut rest = names.filter(|name| Some(*name) > after).filter_map(|name| self.get(name).ok());
-        let page: Vec<Service> = rest.by_ref().take(limit).collect();
-        let next = rest.next().and(page.last()).map(|last| last.name.clone());
-        (page, next)
+    pub fn list(&self, after: Option<&str>, limit: usize) -> Result<(Vec<Service>, Option<String>), Broken> {
+        self.node.if_intact(|| {
+            let documents = self.node.look(names);
+            let names = documents.iter().filter_map(|document| document.get(COLLECTION.len() + 1..));
+            let mut rest = names.filter(|name| Some(*name) > after).filter_map(|name| self.get(name).ok());
+            let page: Vec<Service> = rest.by_ref().take(limit).collect();
+            let next = rest.next().and(page.last()).map(|last| last.name.clone());
+            (page, next)
+        })
     }
 
     /// Replaces the settings of this node. They apply from the next check. Returns the old settings.
@@ -99,7 +105,7 @@ impl Services {
     }
 
     pub(in crate::node) fn figures(&self) -> Vec<Figure> {
-        let (services, mut figures) = (self.list(None, SERVICES_MAX).0, Vec::new());
+        let (services, mut figures) = (self.list(None, SERVICES_MAX).unwrap_or_default().0, Vec::new());
         for health in Health::ALL {
             let count = services.iter().filter(|service| service.health == health).count();
             let figure = gauge("folkmoot_services", "Services by the result of their last check", count as f64);

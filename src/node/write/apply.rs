@@ -108,7 +108,7 @@ impl Node {
                 Ok(Applied::of(replica, written.map_err(|error| WriteError::of(&plain, error))?))
             };
             Some(write())
-        });
+        })?;
         match (applied, planned) {
             (Some(applied), _) => applied,
             (None, planned) => {
@@ -143,7 +143,7 @@ impl Node {
                 refuse_all_frozen(replica, &writes)?;
                 let written = replica.write_planned(&plain, planned, Awaited::No, now);
                 written.map(|_| Some(current(replica))).map_err(|error| WriteError::of(&plain, error))
-            })
+            })?
         })
     }
 
@@ -163,7 +163,7 @@ impl Node {
             let write = resolve(&Before::here(replica, address.as_str(), now), 0, write, body, false)?;
             let plain = [(address.clone(), write)];
             replica.write(&plain, Awaited::Here, now).map(drop).map_err(|error| WriteError::of(&plain, error))
-        })
+        })?
     }
 
     /// Computes writes from the current state, and applies them in the same step. It checks no preconditions.
@@ -176,7 +176,7 @@ impl Node {
             self.refuse_if_stopping()?;
             let writes = writes(replica);
             replica.write(&writes, Awaited::Here, now).map(drop).map_err(|error| WriteError::of(&writes, error))
-        })
+        })?
     }
 
     /// Checks and applies writes while the caller holds the replica's lock.
@@ -202,6 +202,7 @@ impl Node {
 
     /// Writes check this again under the replica's lock. Otherwise a write could come after the last flush.
     fn refuse_if_stopping(&self) -> Result<(), WriteError> {
+        self.inner.supervisor.check()?;
         let is_leaving = self.inner.leave_calls.load(Ordering::SeqCst) > 0;
         if is_leaving || self.inner.is_stopping() { Err(WriteError::ShuttingDown) } else { Ok(()) }
     }
@@ -260,7 +261,7 @@ impl Node {
             let plain = resolve_all(writes, bodies, before)?;
             let written = replica.write_drafted(&plain, drafts, durability.awaited(), now);
             Ok(Applied::of(replica, written.map_err(|error| WriteError::of(&plain, error))?))
-        })
+        })?
     }
 }
 

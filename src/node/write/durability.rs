@@ -11,8 +11,10 @@ use crate::node::Node;
 
 /// The maximum time to wait for the disks of other nodes.
 const REPLICAS_WAIT: Duration = Duration::from_secs(10);
+/// If the peers of this node are not enough, it asks the voters about the other members at this interval.
+const ASK_EVERY: Duration = Duration::from_millis(250);
 /// The maximum time to wait for the local disk. After that, the write reports that its outcome is unknown.
-pub(in crate::node) const DISK_WAIT: Duration = Duration::from_secs(30);
+const DISK_WAIT: Duration = Duration::from_secs(30);
 
 /// The condition that a write waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -71,27 +73,40 @@ impl Node {
     /// Waits until all ops that `clock` covers have reached `durability`.
     pub(in crate::node) async fn reach_clock(&self, clock: &Clock, durability: Durability) -> Result<(), WriteError> {
         let here = || self.inner.replica.read().durable().covers_all(clock);
-        self.reach(durability, here, |engine| engine.replicated_clock(clock)).await
+        if durability != Durability::Memory && !here() {
+            self.inner.with_replica(Replica::commit_now)?;
+        }
+        self.reach(durability, here, |_| clock.clone()).await
     }
 
-    /// Waits for `durability`. `here` checks the local disk. `nodes` counts the nodes that have the write on disk.
+    /// Waits until `here` says that the local disk has the write.
+    pub(in crate::node) async fn reach_disk(&self, here: impl Fn() -> bool) -> Result<(), WriteError> {
+        let stored = self.inner.wait_durable(here, DISK_WAIT).await;
+        self.inner.supervisor.check()?;
+        stored.map_err(WriteError::NotDurable)
+    }
+
+    /// Waits for `durability`. `here` checks the local disk. `ops` returns a clock that covers the write.
     pub(super) async fn reach(
         &self,
         durability: Durability,
         here: impl Fn() -> bool,
-        nodes: impl Fn(&Replica) -> usize,
+        ops: impl FnOnce(&Replica) -> Clock,
     ) -> Result<(), WriteError> {
         let wanted = match durability {
             Durability::Memory | Durability::Quorum => return Ok(()),
-            Durability::Local => {
-                return self.inner.wait_durable(here, DISK_WAIT).await.map_err(WriteError::NotDurable);
-            }
+            Durability::Local => return self.reach_disk(here).await,
             Durability::Replicas(wanted) => wanted,
         };
-        let reached = || nodes(&self.inner.replica.read());
-        if self.inner.wait_until(REPLICAS_WAIT, || reached() >= usize::from(wanted)).await {
-            return Ok(());
+        let clock = ops(&self.inner.replica.read());
+        let reached = || self.inner.replica.read().replicated_clock(&clock);
+        for _ in 0..REPLICAS_WAIT.as_millis() / ASK_EVERY.as_millis() {
+            if self.inner.wait_until(ASK_EVERY, || reached() >= usize::from(wanted)).await {
+                return Ok(());
+            }
+            self.inner.with_replica(|replica, _| replica.ask_for_copies(&clock))?;
         }
+        self.inner.supervisor.check()?;
         Err(WriteError::NotReplicated { wanted, reached: reached().try_into().unwrap_or(u16::MAX) })
     }
 }

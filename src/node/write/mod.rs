@@ -12,7 +12,6 @@ mod durability;
 mod request;
 mod transaction;
 
-pub(super) use durability::DISK_WAIT;
 pub use durability::{Durability, ParseDurabilityError};
 pub use request::{DocumentWrite, IfMatch, Missing, WriteBody};
 pub use transaction::Receipt;

@@ -45,9 +45,9 @@ impl DocumentWrite {
 
     /// The size of everything in the document that the write reads or replaces.
     pub(super) fn concerns(&self, document: &Document) -> usize {
-        let WriteBody::Edits(edits) = &self.body else { return document.bytes() };
+        let WriteBody::Edits(edits) = &self.body else { return document.live_bytes() };
         if self.reads_the_document() {
-            return document.bytes();
+            return document.live_bytes();
         }
         let whole = edits.iter().filter(|edit| matches!(edit, Edit::Set { .. } | Edit::Unset { .. }));
         let fields: OrderedSet<&str> = whole.map(Edit::field).collect();

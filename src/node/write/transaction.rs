@@ -6,7 +6,7 @@ use super::apply::Applied;
 use super::{DocumentWrite, Durability, IfMatch, Missing, WriteBody, WriteError};
 use crate::document::Address;
 use crate::engine::{Now, Replica};
-use crate::node::{DecideError, Decided, Node, Shown, Token};
+use crate::node::{DecideError, Decided, Node, SessionToken, Shown};
 
 /// The maximum number of attempts to change a document that other writers on this node keep changing.
 pub(in crate::node) const TRIES_MAX: usize = 16;
@@ -16,7 +16,7 @@ pub(in crate::node) const TRIES_MAX: usize = 16;
 pub struct Receipt {
     /// `<replica>:<seq>` of the last op. `None` if nothing had to change.
     pub dot: Option<String>,
-    pub token: Token,
+    pub token: SessionToken,
     /// The durability that was reached.
     pub durability: String,
     /// The number of decisions about the document so far. `None` if the write was not a decision.
@@ -26,8 +26,12 @@ pub struct Receipt {
 }
 
 impl Node {
-    /// Writes all documents or none. Returns when `durability` is reached.
-    pub async fn write(&self, mut writes: Vec<DocumentWrite>, durability: Durability) -> Result<Receipt, WriteError> {
+    /// Writes all documents or none. Returns when `durability` is reached. Refuses writes that the
+    /// [table of the built-in collections](crate::document::collections) does not allow.
+    pub async fn write(&self, writes: Vec<DocumentWrite>, durability: Durability) -> Result<Receipt, WriteError> {
+        for (index, write) in writes.iter().enumerate() {
+            self.check_plain(index, &write.address, (&write.body).into())?;
+        }
         if durability == Durability::Quorum {
             let [write] = &writes[..] else {
                 return Err(DecideError::Invalid("a quorum decides about one document at a time".to_owned()).into());
@@ -35,13 +39,22 @@ impl Node {
             let decided = self.decide(&write.address, &write.decision()?).await?;
             return Ok(self.decided_receipt(&decided));
         }
-        writes.extend(self.keyed.as_ref().map(|keyed| keyed.record(self.wall_ms())));
-        let outcome = self.apply(&writes, durability).await;
-        self.finish_write(outcome, durability).await
+        self.write_as_owner(writes, durability).await
     }
 
-    /// Like [`Node::write`], for small writes that depend on the state. `plan` runs under the replica's lock, so
-    /// nothing changes until its writes are applied.
+    /// Like [`Node::write`], for the code that owns a built-in collection. It asks no quorum.
+    pub(in crate::node) async fn write_as_owner(
+        &self,
+        mut writes: Vec<DocumentWrite>,
+        durability: Durability,
+    ) -> Result<Receipt, WriteError> {
+        writes.extend(self.keyed.as_ref().map(|keyed| keyed.record(self.wall_ms())));
+        let outcome = self.apply(&writes, durability).await;
+        self.finish_write(&writes, outcome, durability).await
+    }
+
+    /// Like [`Node::write_as_owner`], for small writes that depend on the state. `plan` runs under the replica's lock,
+    /// so nothing changes until its writes are applied.
     pub(in crate::node) async fn write_planned<T, E: From<WriteError>>(
         &self,
         durability: Durability,
@@ -52,32 +65,41 @@ impl Node {
             return Err(WriteError::from(DecideError::Invalid(detail)).into());
         }
         self.check_writable()?;
-        let (planned, outcome) = self.inner.with_replica(|replica, now| {
+        let step = self.inner.with_replica(|replica, now| {
             let (mut writes, planned) = plan(replica, now)?;
             writes.extend(self.keyed.as_ref().map(|keyed| keyed.record(now.wall_ms)));
-            Ok::<_, E>((planned, self.apply_locked(replica, &writes, durability, now)))
-        })?;
-        Ok((planned, self.finish_write(outcome, durability).await?))
+            Ok::<_, E>((planned, self.apply_locked(replica, &writes, durability, now), writes))
+        });
+        let (planned, outcome, writes) = step.map_err(WriteError::from)??;
+        Ok((planned, self.finish_write(&writes, outcome, durability).await?))
     }
 
     /// Waits until an applied transaction has reached `durability`.
     async fn finish_write(
         &self,
+        writes: &[DocumentWrite],
         outcome: Result<Applied, WriteError>,
         durability: Durability,
     ) -> Result<Receipt, WriteError> {
-        let (replica, mut token) = (self.inner.id, Token::default());
+        let mut token = SessionToken::default();
         let applied = match &self.keyed {
             Some(keyed) => keyed.on_outcome(outcome)?,
             None => outcome?,
         };
         let written = match applied {
             Applied::UpTo(seq) => {
-                token.see(&replica, seq);
-                self.reach(durability, || self.inner.is_durable(seq), |engine| engine.replicated(seq)).await?;
+                token = SessionToken::of_write(&self.inner.id, seq);
+                self.reach(durability, || self.inner.is_durable(seq), |engine| engine.own_ops(seq)).await?;
                 Some(seq)
             }
             Applied::Unchanged(clock) => {
+                // Other writers have set these values. The session must still find them on the next node.
+                for write in writes {
+                    let replica = self.inner.replica.read();
+                    token.merge(
+                        &replica.token_of(replica.state().document(write.address.as_str()), &self.inner.stable.read()),
+                    );
+                }
                 self.reach_clock(&clock, durability).await?;
                 None
             }
@@ -94,21 +116,19 @@ impl Node {
     /// The receipt of a decision. This node has already written the decision into the document. So a session that uses
     /// the receipt's token sees the decision.
     pub fn decided_receipt(&self, decided: &Decided) -> Receipt {
-        let mut token = Token::default();
-        let seq = self.inner.replica.read().own_seq();
-        token.see(&self.inner.id, seq);
+        let token = self.written_token();
         let durability = Durability::Quorum.to_string();
         Receipt { dot: None, token, durability, version: Some(decided.version), replayed: false }
     }
 
-    /// Creates a document. Returns `None` if it exists already.
+    /// Creates a document as its owner. Returns `None` if it exists already.
     pub(in crate::node) async fn create(
         &self,
         address: Address,
         fields: Map<String, Json>,
     ) -> Result<Option<Receipt>, WriteError> {
         let write = DocumentWrite { create_only: true, ..DocumentWrite::new(address, WriteBody::Put(fields)) };
-        match self.write(vec![write], Durability::Local).await {
+        match self.write_as_owner(vec![write], Durability::Local).await {
             Err(WriteError::Precondition { .. }) => Ok(None),
             written => Ok(Some(written?)),
         }
@@ -124,7 +144,7 @@ impl Node {
         mut change: impl FnMut(Option<Shown>) -> Result<WriteBody, E>,
     ) -> Result<Receipt, E> {
         for _ in 0..TRIES_MAX {
-            let shown = self.read(address).document;
+            let shown = self.read(address).map_err(WriteError::from)?.document;
             let if_match = shown.as_ref().map(|shown| IfMatch::Tags(vec![shown.etag.clone()]));
             let (create_only, body) = (shown.is_none(), change(shown)?);
             let write = DocumentWrite { address: address.clone(), body, if_match, create_only, missing };

@@ -43,7 +43,8 @@ impl Ended {
 
 /// The program, without the settings of this shell.
 pub fn program() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_folkmoot"));
+    let path = std::env::var_os("FOLKMOOT_PROGRAM").unwrap_or_else(|| env!("CARGO_BIN_EXE_folkmoot").into());
+    let mut command = Command::new(path);
     for (variable, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("FOLKMOOT_")) {
         command.env_remove(variable);
     }

@@ -1,5 +1,8 @@
 use super::*;
+use crate::conflict::detect::{Conflict, within};
 use crate::conflict::sample::siblings;
+use crate::crdt::NoBase;
+use crate::document::rule::Severity;
 use serde_json::json;
 
 /// A document in which `field` has these siblings, the newest first.
@@ -206,4 +209,35 @@ fn a_parse_error_names_the_rule_or_field() {
     assert!(Judge::check(&schema).unwrap_err().to_string().starts_with("rule `r`: line 1"));
     let schema = Schema::parse("[fields.f]\ntype = \"contested\"\nresolver = \"expr\"\nexpr = \"(\"").unwrap();
     assert!(Judge::check(&schema).unwrap_err().to_string().starts_with("field `f`: "));
+}
+
+/// The conflicts of a field with these siblings and this base.
+fn listed(resolver: &str, base: Result<Json, NoBase>, values: &[Json]) -> Vec<Conflict> {
+    let judge = judge(&format!("[fields.f]\ntype = \"contested\"\nresolver = {resolver}"));
+    let mut view = contested("f", base.clone().ok(), values);
+    view.siblings.values_mut().flatten().for_each(|sibling| sibling.no_base = base.clone().err());
+    let settlements = judge.settle("things/1", &mut view, in_force());
+    within("things/1", &view, &settlements, &judge, &Spent::default())
+}
+
+#[test]
+fn a_fallback_for_an_unknown_base_is_a_warning_with_a_cause() {
+    for resolver in ["'three_way'", "'discard'", "'text'", "'expr'\nexpr = 'base == null ? 2 : 7'"] {
+        let resolver = format!("{resolver}\nfallback = ['max']");
+        let conflict = |reason| listed(&resolver, Err(reason), &[json!(1), json!(2)]).remove(0);
+        let unknown = conflict(NoBase::Forgotten);
+        assert_eq!((unknown.resolver, unknown.severity), (Some("max"), Severity::Warning), "{resolver}");
+        assert!(unknown.cause.unwrap().contains("the base is unknown"));
+        let created = conflict(NoBase::Independent);
+        assert_eq!((created.severity, created.resolver == Some("expr")), (Severity::Info, resolver.contains("expr")));
+    }
+}
+
+#[test]
+fn equal_siblings_are_a_conflict_if_their_changes_add_up() {
+    let (sum, values) = ("'three_way'\nmerge = { default = 'sum_of_changes' }", [json!(99), json!(99)]);
+    assert_eq!(listed(sum, Ok(json!(100)), &values)[0].value, Some(json!(98)));
+    assert!(listed(sum, Err(NoBase::Ambiguous), &values)[0].status.waits());
+    assert_eq!(listed(sum, Err(NoBase::Independent), &values), []);
+    assert_eq!(listed("'three_way'", Ok(json!(100)), &values), []);
 }

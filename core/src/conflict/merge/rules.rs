@@ -31,6 +31,7 @@ use serde_json::{Map, Value as Json, json};
 use super::path::Trail;
 use super::pattern::Pattern;
 use crate::crdt::named::named;
+use crate::document::json::{is_object, parse};
 use crate::ordered::OrderedMap;
 
 /// The maximum number of patterns in a table of rules. Every conflict is compared with each of them.
@@ -110,7 +111,7 @@ pub struct RulesError {
 impl Rules {
     /// Parses JSON if the text starts with `{`, otherwise TOML.
     pub fn parse(text: &str) -> Result<Self, RulesError> {
-        if text.trim_start().starts_with('{') { from_json(text) } else { from_toml(text) }
+        if is_object(text) { from_json(text) } else { from_toml(text) }
     }
 
     /// Returns JSON that [`Rules::parse`] can read.
@@ -144,7 +145,7 @@ impl Rules {
 
     /// Returns true if the strategy is used for any path. For an unused strategy, the caller can skip the lookup by
     /// path.
-    pub(super) fn mentions(&self, strategy: Strategy) -> bool {
+    pub(in crate::conflict) fn mentions(&self, strategy: Strategy) -> bool {
         self.default == strategy || self.strategies.iter().any(|(_, own)| *own == strategy)
     }
 
@@ -295,12 +296,7 @@ impl<'de> Deserialize<'de> for Table {
 }
 
 fn from_json(text: &str) -> Result<Rules, RulesError> {
-    serde_json::from_str(text).map_err(|error| {
-        let (line, column) = (error.line().max(1), error.column().max(1));
-        let cause = error.to_string();
-        let place = format!(" at line {} column {}", error.line(), error.column());
-        RulesError { line, column, cause: cause.strip_suffix(&place).unwrap_or(&cause).to_owned() }
-    })
+    parse(text).map_err(|error| RulesError { line: error.line.max(1), column: error.column.max(1), cause: error.cause })
 }
 
 fn from_toml(text: &str) -> Result<Rules, RulesError> {

@@ -2,7 +2,8 @@
 
 use serde_json::{Map, Value as Json};
 
-use crate::clock::{Clock, Dot, HybridTime, Incarnation, NodeId, ReplicaId, ReplicaTable};
+use crate::clock::{Dot, HybridTime, Incarnation, NodeId, ReplicaId, ReplicaTable};
+use crate::crdt::based::{Tips, Versioning};
 use crate::document::EntryRef;
 use crate::document::cell::apply_op;
 use crate::document::draft::Drafts;
@@ -117,7 +118,7 @@ impl ReplicatedDocument {
             schema: &self.schema,
             replica_table: &replica.replica_table,
             me,
-            stable: &Clock::new(),
+            versioning: Versioning { tips: &Tips::default(), next_seq: replica.seq + 1, document: "a/1" },
             drafts: &Drafts::patient(),
         };
         let mut ops = Vec::new();

@@ -39,7 +39,7 @@ pub static BUILT_INS: [BuiltIn; 27] = [
     event("forged", Critical, Replication, "A write does not have the signature of its node"),
     state("fenced", Warning, Replication, "The later writes of a replica are in quarantine"),
     state("discarded", Warning, Replication, "A replica still runs although its writes were discarded"),
-    state("storage_failed", Critical, Storage, "The disk of this node refuses writes, or is almost full"),
+    state("storage_failed", Critical, Storage, "The disk of this node refuses writes, hangs, or is almost full"),
     event("rolled_back", Warning, Storage, "The disk of this node lacks some of its own writes"),
     state("writes_waiting", Warning, Storage, "A damaged store has the only copy of some writes"),
     state("history_failed", Warning, Storage, "This node cannot write its history"),

@@ -95,7 +95,9 @@ pub(super) fn write(key: &Key, entry: &Entry, id: u128) -> Write {
 /// Selects the copies that expired more than `delay_ms` ago, and the copies beyond the limits. Returns each with its
 /// version. The result always fits into one transaction.
 pub(super) fn cleanup(replica: &Replica, delay_ms: u64, now: Now) -> Vec<(Address, u64)> {
-    let is_over = |copy: &Listed<'_>| copy.age_ms >= copy.ttl_ms.saturating_add(delay_ms);
+    // A newer value may be on its way to this node.
+    let behind_ms = replica.synced(now).map_or(u64::MAX, |synced| now.mono_ms() - synced.mono_ms());
+    let is_over = |copy: &Listed<'_>| copy.age_ms >= copy.ttl_ms.saturating_add(delay_ms).saturating_add(behind_ms);
     let (over, others): (Vec<_>, Vec<_>) = listed(replica, now).partition(is_over);
     let names = over.iter().map(|copy| copy.name).chain(beyond(others, COPIES_MAX, COPIES_BYTES_MAX));
     names.filter_map(|name| Some((Address::parse(name).ok()?, version(replica, name)))).take(COPIES_MAX).collect()
@@ -137,9 +139,8 @@ fn listed(replica: &Replica, now: Now) -> impl Iterator<Item = Listed<'_>> {
 
 /// The copies on this node. This does not visit deleted copies, which pile up while a member is away.
 fn documents(replica: &Replica) -> impl Iterator<Item = (&str, &Document)> {
-    let state = replica.state();
-    let names = state.cached_names().map(|name| &**name).filter(|name| is_copy(name));
-    names.filter_map(move |name| Some((name, state.document(name)?)))
+    let documents = replica.state().visible_in(COLLECTION).map(|(name, document)| (&**name, document));
+    documents.filter(|(name, _)| is_copy(name))
 }
 
 fn age_ms(replica: &Replica, document: &Document, now: Now) -> Option<u64> {

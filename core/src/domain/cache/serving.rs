@@ -67,7 +67,7 @@ impl<H: Host> Cache<H> {
     /// Returns the cached value. Does not wait for a running computation.
     pub fn get(&self, key: &Key) -> Option<Hit> {
         self.step(|memory, replica, now| {
-            let hit = memory.find(replica, key, now);
+            let hit = self.find(memory, replica, key, now);
             memory.counted.hits += u64::from(hit.is_some());
             memory.counted.misses += u64::from(hit.is_none());
             hit
@@ -194,7 +194,7 @@ impl<H: Host> Cache<H> {
     ) -> Result<Lookup, (FillLease, Duration)> {
         let length_ms = lease.min(LEASE_MAX).as_millis() as u64;
         self.step(|memory, replica, now| {
-            if let Some(hit) = memory.find(replica, key, now).filter(|hit| unusable != Some(&hit.json)) {
+            if let Some(hit) = self.find(memory, replica, key, now).filter(|hit| unusable != Some(&hit.json)) {
                 memory.counted.hits += 1;
                 return Ok(Lookup::Hit(hit));
             }
@@ -285,6 +285,11 @@ impl<H: Host> Cache<H> {
             None => Poll::Ready(()),
         })
         .await;
+    }
+
+    /// A broken node gets no invalidations, so it has no hits.
+    fn find(&self, memory: &mut Memory, replica: &Replica, key: &Key, now: Now) -> Option<Hit> {
+        self.host.check_intact().ok().and_then(|()| memory.find(replica, key, now))
     }
 
     /// Locks the replica, and then the memory. No code takes these locks in the other order.

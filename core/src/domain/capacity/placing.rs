@@ -84,7 +84,7 @@ impl<H: Host> Capacities<H> {
 
     /// The capacity as this node knows it.
     pub fn read(&self, worker: &str) -> Result<Capacity, EscrowError> {
-        self.local(worker).map(|(capacity, _)| capacity)
+        self.host.if_intact(|| self.local(worker)).map_err(WriteError::from)?.map(|(capacity, _)| capacity)
     }
 
     /// Like [`Capacities::read`], and also returns the version of the decision.
@@ -265,7 +265,8 @@ impl<H: Host> Capacities<H> {
         self.drop_released(read)?;
         // This node must first catch up with the other members. Otherwise `reclaim` would invalidate all placements
         // that this node does not know yet.
-        if !self.host.look(|replica| replica.has_quorum() && replica.has_caught_up()) {
+        let now = self.host.now();
+        if !self.host.look(|replica| replica.has_quorum() && replica.has_caught_up() && replica.is_up_to_date(now)) {
             return Ok(());
         }
         let replicas = || read.escrow.rights.keys().filter_map(|replica| replica.parse::<ReplicaId>().ok());

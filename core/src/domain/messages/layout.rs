@@ -11,8 +11,6 @@
 //! is the hash of a replica id. `ID` is the hash of the sender, its token and a chosen id. So the names alone tell
 //! which messages are new to a receiver, and which are repeats.
 
-use std::ops::Bound;
-
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
@@ -132,7 +130,7 @@ fn escape(name: &str) -> String {
 
 /// The names of the visible documents that start with `prefix` and sort after `after`.
 pub(super) fn names<'s>(state: &'s State, prefix: &'s str, after: &str) -> impl Iterator<Item = &'s str> + use<'s> {
-    state.mailbox_names_from(Bound::Excluded(after)).map(|name| &**name).take_while(move |it| it.starts_with(prefix))
+    state.visible(prefix, Some(after)).map(|(name, _)| &**name)
 }
 
 /// Like [`names`], for messages and notices.

@@ -202,7 +202,7 @@ pub fn is_service(replica: &Replica, name: &str) -> bool {
 /// The names of the documents of all services, in order. Plain writes and partitions can exceed [`SERVICES_MAX`]. The
 /// newest definitions are then left out, and no node checks them. So a new service cannot displace an old one.
 pub fn names(replica: &Replica) -> Vec<Arc<str>> {
-    let mut services: Vec<_> = replica.state().collection(COLLECTION).filter(|(_, it)| has_check(it)).collect();
+    let mut services: Vec<_> = replica.state().visible_in(COLLECTION).filter(|(_, it)| has_check(it)).collect();
     if services.len() > SERVICES_MAX {
         let defined = |it: &Document| it.cells_of(SPEC).flat_map(|cell| cell.valued()).map(|entry| entry.at).max();
         services.sort_by_cached_key(|(_, document)| defined(document));

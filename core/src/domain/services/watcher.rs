@@ -180,7 +180,8 @@ impl Watcher {
             let places = members.filter_map(|member| spec.precedence(service, &member.name));
             self.heard_ms + spec.takeover_ms(places.filter(|place| (1..own).contains(place)).count())
         });
-        now.mono_ms() >= takeover_ms
+        // The reports of the owner may be on their way to this node.
+        now.mono_ms() >= takeover_ms && replica.is_up_to_date(now)
     }
 }
 

@@ -6,6 +6,7 @@ use super::{Claim, TaskError, Tasks, TasksError, check_queue, check_worker};
 use crate::domain::deciding::DecideError;
 use crate::domain::host::{Host, by, locked};
 use crate::domain::leases::LockError;
+use crate::domain::write::WriteError;
 use crate::engine::Replica;
 use crate::engine::consensus::decision::check_lease;
 use crate::ordered::OrderedSet;
@@ -54,6 +55,7 @@ impl<H: Host> Queue<H> {
             }
             let now = self.host.clock();
             if now >= deadline || self.host.is_stopping() {
+                self.host.check_intact().map_err(WriteError::from)?;
                 return Ok(None);
             }
             let look = (now + self.next_due_in().min(LOOK)).min(deadline);

@@ -1,7 +1,6 @@
 //! An in-memory index of the waiting tasks of each queue. It follows the changes of documents.
 
 use std::cmp::Reverse;
-use std::ops::Bound;
 
 use super::working::read;
 use super::{COLLECTION, Task, TaskState, is_task};
@@ -86,11 +85,8 @@ impl QueueIndex {
         (self.tasks, self.queues) = Default::default();
         self.unwanted.clear();
         self.held.clear();
-        let names: Vec<String> = host.look(|replica| {
-            let prefix = format!("{COLLECTION}/");
-            let names = replica.state().names_from(Bound::Included(&prefix)).map(|(name, _)| name.to_string());
-            names.take_while(|name| name.starts_with(&prefix)).collect()
-        });
+        let names: Vec<String> =
+            host.look(|replica| replica.state().visible_in(COLLECTION).map(|(name, _)| name.to_string()).collect());
         names.iter().for_each(|name| self.take(host, name));
     }
 

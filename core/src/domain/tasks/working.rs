@@ -65,7 +65,9 @@ impl<H: Host> Tasks<H> {
 
     /// The task as this node knows it.
     pub fn get(&self, id: &str) -> Result<Task, TasksError> {
-        let shown = fields(&self.host, &address(id)?).filter(|_| is_task(id));
+        let address = address(id)?;
+        let shown =
+            self.host.if_intact(|| fields(&self.host, &address).filter(|_| is_task(id))).map_err(WriteError::from)?;
         let (fields, stale) = shown.ok_or_else(|| TasksError::NotFound(id.to_owned()))?;
         Ok(self.task(id, &fields, stale))
     }

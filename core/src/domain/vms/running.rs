@@ -287,7 +287,9 @@ impl<H: Host> Vms<H> {
 
     /// The VM as this node knows it.
     pub fn get(&self, id: &str) -> Result<Vm, VmsError> {
-        let (fields, stale) = fields(&self.host, &address(id)?).ok_or_else(|| VmsError::NotFound(id.to_owned()))?;
+        let address = address(id)?;
+        let shown = self.host.if_intact(|| fields(&self.host, &address)).map_err(WriteError::from)?;
+        let (fields, stale) = shown.ok_or_else(|| VmsError::NotFound(id.to_owned()))?;
         Ok(self.vm(id, &fields, stale))
     }
 

@@ -14,7 +14,7 @@ use crate::document::codec::{DecodeError, Reader, Writer, decode_serde, encode_s
 pub const HEADER_BYTES_MAX: usize = 16 << 10;
 
 const MAGIC: [u8; 4] = *b"fkcp";
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 /// A block ends after the record that brings it to this size. LZ4 uses a smaller, faster table for blocks below 64 KiB.
 pub(super) const BLOCK_BYTES: usize = 56 << 10;
 /// LZ4 cannot compress better than this. The limit prevents a huge allocation if a length is wrong.
@@ -196,6 +196,7 @@ impl<'a> FileReader<'a> {
         let mut file = Self { reader: Reader::new(bytes), checksum: 0 };
         let header = match (file.reader.array(), file.reader.u8()) {
             (Ok(MAGIC), Ok(VERSION)) => file.checked().ok().and_then(|header| decode_serde(header).ok()),
+            (Ok(MAGIC), Ok(version @ 1..VERSION)) => return Err(CheckpointError::OlderFormat(version)),
             (Ok(MAGIC), Ok(version)) if version > VERSION => return Err(CheckpointError::NewerFormat(version)),
             _ => None,
         };

@@ -35,6 +35,11 @@ pub enum CheckpointError {
     NotACheckpoint,
     #[error("the checkpoint has the format {0}: use the newer version of folkmoot that wrote it")]
     NewerFormat(u8),
+    #[error(
+        "the checkpoint has the older format {0}: restore it with the version of folkmoot that wrote it, and save the \
+         data with `folkmoot export`. Then run `folkmoot import` with this version"
+    )]
+    OlderFormat(u8),
     #[error("checkpoint {id} is damaged ({reason}): use an earlier checkpoint, or another copy of this one")]
     Damaged { id: String, reason: String },
     #[error("{0}: provide a full checkpoint and all incremental ones after it, in order")]

@@ -116,3 +116,9 @@ fn a_register_supplies_a_decision_that_the_document_lacks() {
     assert_eq!(documents(&[&full, &same], "vms/")["vms/1"]["host"], "oak");
     assert_eq!(documents(&[&full, &same, &without], "vms/")["vms/1"]["host"], Json::Null);
 }
+
+#[test]
+fn a_checkpoint_of_another_format_is_refused_by_its_number() {
+    assert_eq!(Header::read(b"fkcp\x01"), Err(CheckpointError::OlderFormat(1)));
+    assert_eq!(Header::read(b"fkcp\x03"), Err(CheckpointError::NewerFormat(3)));
+}

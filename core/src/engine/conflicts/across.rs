@@ -45,7 +45,7 @@ impl Replica {
     }
 
     fn collection(&self, collection: &str) -> Collection {
-        let documents = self.state.collection(collection);
+        let documents = self.state.visible_in(collection);
         let shown =
             documents.filter_map(|(name, document)| Some((name.to_string(), self.show(name, document)?.fields)));
         // Take one document more than the limit, so that the rules can detect that the collection is too large.

@@ -53,6 +53,8 @@ impl Replica {
         if now.mono_ms() < self.conflicts.escalated_ms + LOOK_MS || self.schemas.policies.is_empty() {
             return Vec::new();
         }
+        // A resolution may be on its way to this node.
+        let Some(now) = self.synced(now) else { return Vec::new() };
         let late = |conflict: &&Conflict| {
             let escalate = conflict.escalate.filter(|_| conflict.escalated.is_none());
             escalate.is_some_and(|escalate| self.waited_ms(conflict, now).is_some_and(|ms| ms >= escalate.after_ms))
@@ -73,7 +75,7 @@ impl Replica {
 
     /// True if this node has the lowest id of all reachable members. Each side of a partition has such a node.
     pub(in crate::engine) fn leads(&self) -> bool {
-        self.members.leads(&self.id.node, &self.peers)
+        self.members.leads(&self.id.node, |node| self.liveness(node))
     }
 
     /// Reads the escalation action from the note about this conflict. `None` if the conflict was not escalated.

@@ -15,13 +15,14 @@ use crate::conflict::detect::within;
 use crate::conflict::variables::{STEPS_MAX, Spent};
 use crate::conflict::{Conflict, Policy};
 use crate::document::Document;
+use crate::document::collections::Property;
 use crate::engine::schemas::Schemas;
 use crate::engine::state::State;
 use crate::engine::{Event, Mutant, Now, Replica};
 use crate::ordered::OrderedSet;
 
+use super::collection_of;
 use super::list::{Difference, Judged};
-use super::{SYSTEM, collection_of};
 
 /// The cost of merging one byte of siblings, in steps. A step takes about 200 ns, so 1 MB takes about half a second.
 const STEPS_PER_BYTE: u64 = 2;
@@ -176,7 +177,7 @@ impl Replica {
     pub fn preview(&self, policy: Policy) -> Vec<(Conflict, Conflict)> {
         let policies = self.schemas.policies.with_first(policy);
         let mut changed = Vec::new();
-        for name in self.conflicts.documents(None).filter(|name| !SYSTEM.contains(&collection_of(name))) {
+        for name in self.conflicts.documents(None).filter(|name| !Property::System.holds_for(collection_of(name))) {
             let judge = self.schemas.judge(collection_of(name));
             let Some(mut view) = self.state.document(name).and_then(|document| self.merged(name, document)) else {
                 continue;

@@ -22,13 +22,8 @@ mod tests;
 pub use list::Conflicts;
 pub(super) use list::Difference;
 
-use super::members::member;
-use super::schemas;
 pub(super) use crate::document::address::collection_of;
 
-/// System collections. The nodes themselves use them, so policies do not apply to them.
-pub const SYSTEM: [&str; 7] =
-    [schemas::COLLECTION, schemas::POLICIES, schemas::ADVISOR, member::COLLECTION, TOKENS, IDEMPOTENCY, MAILBOXES];
 /// The collection of the API's access tokens.
 pub const TOKENS: &str = "tokens";
 /// The collection of the requests that had an idempotency key.

@@ -7,10 +7,11 @@
 use crate::conflict::Policies;
 use crate::conflict::judge::{InForce, Settlement, put_settled};
 use crate::conflict::variables::Spent;
+use crate::document::collections::Property;
 use crate::document::{Document, DocumentView, Sibling};
 use crate::engine::{Mutant, Replica};
 
-use super::{Conflicts, SYSTEM, collection_of};
+use super::{Conflicts, collection_of};
 
 impl Replica {
     pub fn conflicts(&self) -> &Conflicts {
@@ -71,7 +72,7 @@ impl Replica {
         }
         // Policies do not apply to system collections, such as the policies themselves.
         let none = Policies::default();
-        let policies = if SYSTEM.contains(&collection) { &none } else { &self.schemas.policies };
+        let policies = if Property::System.holds_for(collection) { &none } else { &self.schemas.policies };
         self.schemas.judge(collection).settle(name, view, self.in_force(policies, spent))
     }
 

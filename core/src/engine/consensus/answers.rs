@@ -31,6 +31,7 @@ impl Consensus {
         if version > voters.version || version == voters.version && !self.is_voter(&self.id.node) {
             return;
         }
+        let floor = voters.floor();
         // The limit is higher during a change of voters. The change can end only if the new voters store all registers
         // of the old voters.
         let limits = &cx.config.limits;
@@ -46,13 +47,16 @@ impl Consensus {
         }
         self.sweep.round = self.sweep.round.max(question.ballot().round);
         let before = self.acceptor.get(&register).cloned();
-        if before.is_none() && self.acceptor.len() >= most {
-            return;
+        // A change of the voters or an eviction may be the only way to make room.
+        let is_limited = register.strip_prefix(GUARD).is_some_and(|name| !name.starts_with("members/"));
+        if before.is_none() && is_limited && self.acceptor.len() >= most {
+            return self.say(peer, BallotMessage::Full { register }, cx);
         }
         let answer = self.acceptor.answer(version, &register, question);
         let is_kept = matches!(answer, Answer::Promised { .. } | Answer::Accepted);
         if is_kept && self.acceptor.get(&register) != before.as_ref() {
             self.keep_register(&register, before.as_ref());
+            self.sweep.used += usize::from(before.is_none_or(|before| before.promised.round <= floor));
             if let Question::Accept { value, .. } = question {
                 self.watch_accepted(&register, value, cx.now);
             }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::lock::{LockChange, LockVerdict};
 use super::{Applied, Change, Fields, FieldsChange, FieldsVerdict, Guard, Registers, Voter, Voters};
+use crate::clock::NodeId;
 use crate::document::codec::{decode_serde, encode_serde};
 
 pub const VOTERS: &str = "voters";
@@ -71,6 +72,7 @@ impl Change for VotersChange {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Asked {
     pub ask: Ask,
+    pub proposer: NodeId,
     /// All new tokens and versions must be above this number.
     pub floor: u64,
     /// The decided fields in the document. `None` if this node may lack the document.
@@ -84,7 +86,11 @@ impl Change for Asked {
         match &self.ask {
             Ask::Lock(change) => self.of_guard(current, |guard| AskReply::Lock(change.apply(&mut guard.lock))),
             Ask::Fields(change) => self.of_guard(current, |guard| {
+                let before = guard.fields.version;
                 let outcome = guard.ask(change);
+                if guard.fields.version != before {
+                    guard.writer = Some(self.proposer);
+                }
                 AskReply::Fields(FieldsVerdict { outcome, guard: guard.clone() })
             }),
             Ask::Voters(change) => change.apply(current).map(AskReply::Voters),

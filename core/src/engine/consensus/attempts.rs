@@ -6,16 +6,16 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::ask::{Asked, GUARD};
+use super::freed::has_document;
 use super::lock::{LockChange, LockVerdict};
 use super::state::Action;
 use super::{
-    Answer, Ask, AskError, AskId, AskReply, Ballot, BallotMessage, Consensus, Context, Fields, FieldsOutcome, Lock,
-    Outcome, Promise, Proposal, Question, Step, Voter, Voters,
+    Answer, Ask, AskError, AskId, AskReply, Ballot, BallotMessage, Consensus, Context, FieldsOutcome, Lock, Outcome,
+    Promise, Proposal, Question, Step, Voter, Voters,
 };
-use crate::clock::{Clock, NodeId};
+use crate::clock::NodeId;
 use crate::engine::hooks::Mutant;
 use crate::engine::io::Event;
-use crate::engine::members::peer::{Peer, Peers};
 
 /// The maximum number of registers with a running request.
 const RUNNING_MAX: usize = 1_024;
@@ -41,6 +41,11 @@ pub(super) struct Queued {
     pub id: AskId,
     pub ask: Ask,
     pub begun_us: u64,
+    /// True if the request is about the fields of a document that this node saw. If a catch-up then deletes the
+    /// document, an empty register does not mean that nothing was decided.
+    pub needs_document: bool,
+    /// True if a voter had no room for the register.
+    pub met_full_voter: bool,
 }
 
 /// A register with a running request.
@@ -98,7 +103,8 @@ impl Consensus {
     pub(super) fn ask(&mut self, register: &str, ask: Ask, cx: &Context<'_>) -> AskId {
         let id = self.next_ask();
         self.asked = id.0;
-        let queued = Queued { id, ask, begun_us: cx.now.mono_us };
+        let needs_document = matches!(ask, Ask::Fields(_)) && has_document(register, cx);
+        let queued = Queued { id, ask, begun_us: cx.now.mono_us, needs_document, met_full_voter: false };
         let register: Arc<str> = register.into();
         if let Some(running) = self.running.get_mut(&register) {
             if matches!(queued.ask, Ask::Again) {
@@ -136,7 +142,8 @@ impl Consensus {
         }
         let Some(voters) = &self.voters else { return };
         let (counted, floor) = (self.counted(voters, cx), voters.floor());
-        let published = self.published(register, voters, cx);
+        let needs_document = self.running.get(register).is_some_and(|running| running.at.needs_document);
+        let published = self.published(register, needs_document, cx);
         // The ballot must be above all ballots of earlier epochs, because voters may have freed the register.
         self.round = self.round.max(floor);
         // Do not use the promise if another proposer has a later ballot. The attempt would fail, and this node could
@@ -151,7 +158,7 @@ impl Consensus {
         // nodes.
         let ahead = 1 << (running.attempts - 1).min(AHEAD_MAX);
         let floor = if cx.planted(Mutant::TokenGoesBack) { 0 } else { floor };
-        let ask = Asked { ask: running.at.ask.clone(), floor, published };
+        let ask = Asked { ask: running.at.ask.clone(), proposer: self.id.node, floor, published };
         let begun = match promise {
             Some(promise) => Proposal::resume(&counted, promise, ask),
             None => Err(ask),
@@ -163,31 +170,6 @@ impl Consensus {
         running.proposal = Some(proposal);
         running.note_asked(&question);
         self.put(register, &question, cx);
-    }
-
-    /// The decided fields in the document of this register. Returns `None` if this node has not caught up with a quorum
-    /// of the voters yet, because its document may be outdated.
-    ///
-    /// Voters free a register only when every member has its decided fields. But a member that was evicted, or whose
-    /// disk was rolled back, may come back with old documents.
-    fn published(&self, register: &str, voters: &Voters, cx: &Context<'_>) -> Option<Fields> {
-        if !self.has_caught_up(voters, &cx.state.clock, cx.peers) && !cx.planted(Mutant::OldDocumentTrusted) {
-            return None;
-        }
-        let document = register.strip_prefix(GUARD).and_then(|name| cx.state.document(name));
-        Some(document.map(|document| Fields::published(document, &cx.state.replica_table)).unwrap_or_default())
-    }
-
-    /// True if this node has caught up with a quorum of the voters. It has caught up with a voter if `clock` covers the
-    /// ops in the voter's first report on the current link. Always true in the first epoch, because the voters have not
-    /// freed any register yet.
-    pub(super) fn has_caught_up(&self, voters: &Voters, clock: &Clock, peers: &Peers) -> bool {
-        let has_its_ops = |voter: &Voter| {
-            let link = peers.get(&voter.node).and_then(Peer::established);
-            let first = link.and_then(|link| link.first_report.as_ref());
-            *voter == self.own() || first.is_some_and(|first| clock.covers_all(first))
-        };
-        voters.floor() == 0 || voters.is_quorum(has_its_ops)
     }
 
     /// The voters that must agree. The planted bug `MinorityDecides` counts only this node.
@@ -250,6 +232,11 @@ impl Consensus {
                 running.note_asked(&question);
                 self.put(register, &question, cx);
             }
+            Step::Decided { verdict: AskReply::Behind, .. }
+                if running.at.needs_document && !has_document(register, cx) =>
+            {
+                self.end_without(register, AskError::Behind, cx);
+            }
             // This node must catch up first.
             Step::Decided { verdict: AskReply::Behind, .. } => self.try_later(register, cx),
             Step::Decided { verdict, promise } => {
@@ -261,6 +248,13 @@ impl Consensus {
             }
             // After `Outdated`, this node has the new voters or will receive them soon.
             Step::Lost { .. } | Step::Outdated { .. } => self.try_later(register, cx),
+        }
+    }
+
+    /// The request goes on, because the other voters may have room, and this one may free registers soon.
+    pub(super) fn on_full(&mut self, register: &str) {
+        if let Some(running) = self.running.get_mut(register) {
+            running.at.met_full_voter = true;
         }
     }
 
@@ -325,8 +319,8 @@ impl Consensus {
         match &outcome {
             Ok(_) => {}
             Err(AskError::NoQuorum { .. } | AskError::LostVote | AskError::NoVoters) => self.tally.no_quorum += 1,
-            Err(AskError::Unknown) => self.tally.unknown += 1,
-            Err(AskError::Busy | AskError::Unreadable | AskError::Behind) => self.tally.refused += 1,
+            Err(AskError::Unknown | AskError::Broken) => self.tally.unknown += 1,
+            Err(AskError::Busy | AskError::Full | AskError::Unreadable | AskError::Behind) => self.tally.refused += 1,
         }
         if !self.on_own(id, &outcome, cx) {
             self.actions.push(Action::Answered { register: register.clone(), id, outcome });
@@ -348,9 +342,9 @@ impl Consensus {
         for register in self.running_where(|running| running.due_us <= cx.now.mono_us) {
             let Some(running) = self.running.get_mut(&register) else { continue };
             if cx.now.mono_us >= running.at.begun_us + ASK_US {
-                let is_behind = || self.voters.as_ref().is_some_and(|voters| self.published("", voters, cx).is_none());
-                let behind = || is_behind().then_some(AskError::Behind);
-                let error = self.check_quorum(cx.peers).err().or_else(behind).unwrap_or(AskError::Unknown);
+                let full = running.at.met_full_voter.then_some(AskError::Full);
+                let behind = self.is_behind(cx).then_some(AskError::Behind);
+                let error = self.check_quorum(cx.peers).err().or(full).or(behind).unwrap_or(AskError::Unknown);
                 self.end_without(&register, error, cx);
             } else if running.proposal.take().is_some() {
                 self.try_later(&register, cx);

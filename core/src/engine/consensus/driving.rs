@@ -3,7 +3,8 @@
 use super::ask::GUARD;
 use super::lock::LockChange;
 use super::state::Action;
-use super::{Ask, AskError, AskId, AskReply, Consensus, Context, FieldsChange, LeaseState, Voters};
+use super::{Ask, AskError, AskId, AskReply, BallotMessage, Consensus, Context, FieldsChange, LeaseState, Voters};
+use crate::clock::NodeId;
 use crate::engine::io::{Event, Now};
 use crate::engine::message::Message;
 use crate::engine::replica::Replica;
@@ -80,7 +81,7 @@ impl Replica {
             peers: &self.peers,
             members: &self.members,
             state: &self.state,
-            stable: &self.stable,
+            overview: &self.overviews.own,
         };
         let done = handle(&mut self.consensus, &cx);
         for action in std::mem::take(&mut self.consensus.actions) {
@@ -91,7 +92,7 @@ impl Replica {
 
     fn carry_out(&mut self, action: Action, now: Now) {
         match action {
-            Action::Send { to, message } => self.send(to, &Message::Ballot(message)),
+            Action::Send { to, message } => self.send_ballot(to, message),
             Action::Vote { peer, message } => self.on_vote(peer, message, now),
             Action::Emit(event) => self.emit(event),
             Action::Persist => self.persistence.touch(),
@@ -111,6 +112,16 @@ impl Replica {
                 self.linked().into_iter().for_each(|peer| self.greet(peer));
             }
         }
+    }
+
+    /// The peer must know the [freed clock](super::freed) before it gets the message.
+    fn send_ballot(&mut self, to: NodeId, message: BallotMessage) {
+        let revision = self.consensus.freed_revision;
+        let link = self.peers.get_mut(&to).and_then(|peer| peer.link.as_mut());
+        if link.is_some_and(|link| std::mem::replace(&mut link.freed_revision, revision) != revision) {
+            self.send(to, &Message::Freed(self.consensus.freed.clone()));
+        }
+        self.send(to, &Message::Ballot(message));
     }
 
     /// Runs on every tick.

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::acceptor::Value;
 use super::message::VALUE_MAX;
 use super::{Applied, Fields, FieldsChange, FieldsOutcome, Lock};
+use crate::clock::NodeId;
 use crate::document::codec::{decode_serde, encode_serde};
 
 /// The first byte names the format.
@@ -15,6 +16,8 @@ const FORMAT: u8 = 1;
 pub struct Guard {
     pub lock: Lock,
     pub fields: Fields,
+    /// The node that proposed the last change of the fields. It may be the only node that has the document.
+    pub writer: Option<NodeId>,
 }
 
 /// A newer version of this program wrote the value. A node that cannot read it must not change it.
@@ -38,7 +41,7 @@ impl Guard {
     /// than all earlier tokens.
     pub fn freed(floor: u64, mut published: Fields) -> Self {
         published.version = published.version.max(floor);
-        Self { lock: Lock { token: floor, ..Lock::default() }, fields: published }
+        Self { lock: Lock { token: floor, ..Lock::default() }, fields: published, writer: None }
     }
 
     /// Applies a change. All new tokens and versions are above `floor`.

@@ -93,6 +93,10 @@ pub enum BallotMessage {
         /// The `after` of the next question. `None` if no registers are left.
         next: Option<String>,
     },
+    /// The voter has no room for this register.
+    Full {
+        register: String,
+    },
 }
 
 impl BallotMessage {
@@ -142,6 +146,7 @@ impl BallotMessage {
             Self::Nominated { conflict, value, .. } => {
                 name(conflict) && value.as_ref().is_none_or(|value| value.len() <= NOMINATION_MAX)
             }
+            Self::Full { register } => name(register),
             Self::Passed { .. } => true,
             Self::Idle { registers, .. } | Self::Free { registers, .. } => {
                 registers.iter().all(|idle| name(&idle.register)) && registers.len() <= LISTED_MAX

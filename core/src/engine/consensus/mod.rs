@@ -17,7 +17,7 @@
 //! | `attempts`, `answers` | how this node sends and retries requests; how it answers as a voter |
 //! | `transfer` | the change from one set of voters to another |
 //! | `survey` | reads all registers from a majority, for a checkpoint |
-//! | [`sweep`] | frees unused registers |
+//! | [`sweep`], `freed` | frees unused registers; tells whether a document is new enough to rebuild its register |
 //! | `storage`, `rollback` | the rows on the disk; detects that a voter's disk was rolled back |
 //! | `driving` | how the replica passes in events and carries out actions |
 //! | `publish`, [`vote`] | writes decided fields into their document; votes on conflicts |
@@ -32,6 +32,7 @@ mod attempts;
 pub mod decision;
 mod driving;
 pub mod fields;
+mod freed;
 pub mod guard;
 pub mod lease;
 pub mod lock;
@@ -55,6 +56,7 @@ pub use acceptor::{Accepted, Acceptor, Answer, Question};
 pub use ask::{Ask, AskReply};
 pub use decision::{Decision, Take, Unfit};
 pub use fields::{FieldValue, Fields, FieldsChange, FieldsOutcome, FieldsVerdict};
+pub use freed::Freed;
 pub use guard::Guard;
 pub use lease::{Duty, Lease};
 pub use lock::{LeaseState, Lock};
@@ -64,6 +66,5 @@ pub use proposal::{Applied, Change, Promise, Proposal, Step};
 pub use rollback::DurabilityEvidence;
 pub(in crate::engine) use state::Context;
 pub use state::{AskError, AskId, BallotTally, Consensus, Due, Outcome};
-pub(in crate::engine) use storage::VOTERS;
 pub use survey::Registers;
 pub use voters::{StoreId, Voter, Voters};

@@ -12,13 +12,14 @@ use super::survey::Survey;
 use super::sweep::Sweep;
 use super::transfer::Transfer;
 use super::vote::Votes;
-use super::{Acceptor, AskReply, BallotMessage, DurabilityEvidence, Promise, StoreId, Voter, Voters};
+use super::{Acceptor, AskReply, BallotMessage, DurabilityEvidence, Freed, Promise, StoreId, Voter, Voters};
 use crate::clock::{Clock, Incarnation, NodeId, ReplicaId};
 use crate::engine::hooks::Mutant;
 use crate::engine::incident::Incident;
 use crate::engine::io::{Event, Now};
 use crate::engine::members::detector::Liveness;
 use crate::engine::members::member::Members;
+use crate::engine::members::overview::Overview;
 use crate::engine::members::peer::{Peer, Peers};
 use crate::engine::replica::Config;
 use crate::engine::state::State;
@@ -53,6 +54,13 @@ pub enum AskError {
     Behind,
     #[error("too many requests to the voters are pending. Nothing was changed; try again soon")]
     Busy,
+    #[error(
+        "the voters have reached their limit of locks and decided documents. They free old ones only while all voters \
+         answer: bring a lost voter back, add a member, or evict the lost one. Nothing was changed"
+    )]
+    Full,
+    #[error("this node has stopped because of a bug: restart it. The change may have been made")]
+    Broken,
 }
 
 /// The result of one request.
@@ -68,8 +76,7 @@ pub(in crate::engine) struct Context<'a> {
     pub peers: &'a Peers,
     pub members: &'a Members,
     pub state: &'a State,
-    /// The ops that every member has on its disk.
-    pub stable: &'a Clock,
+    pub overview: &'a Overview,
 }
 
 impl Context<'_> {
@@ -130,7 +137,12 @@ pub struct Consensus {
     pub(super) transfer: Transfer,
     /// The voters that are down. Each has the time when this node noticed the failure, in ms of the monotonic clock.
     pub(super) gone: OrderedMap<NodeId, u64>,
+    /// The last time at which this node checked `gone` and was up to date, in ms.
+    pub(super) gone_checked_ms: u64,
     pub(super) sweep: Sweep,
+    pub(super) freed: Freed,
+    /// Rises with each change of `freed`. It is 0 until the clock has a row on the disk.
+    pub(super) freed_revision: u64,
     pub(super) surveys: OrderedMap<AskId, Survey>,
     /// The latest version of the voters that is on the disk. A former voter updates it only after it has removed its
     /// old registers.
@@ -163,9 +175,9 @@ impl Consensus {
 
     /// The version of the voters to report in a heartbeat. Usually this is the latest version on the disk. A node that
     /// reports this version can become a voter, and other nodes rely on the documents of a voter. So a non-voter
-    /// reports the version only after it has caught up with the voters. `durable` covers the ops on this node's disk.
-    pub(in crate::engine) fn version_to_report(&mut self, durable: &Clock, peers: &Peers) -> u64 {
-        let may_report = |voters: &Voters| voters.has(&self.own()) || self.has_caught_up(voters, durable, peers);
+    /// reports the version only after it has the ops of the freed clock. `durable` covers the ops on its disk.
+    pub(in crate::engine) fn version_to_report(&mut self, durable: &Clock) -> u64 {
+        let may_report = |voters: &Voters| voters.has(&self.own()) || durable.covers_all(&self.freed.clock);
         if self.version_reported < self.version_on_disk && self.voters.as_ref().is_some_and(may_report) {
             self.version_reported = self.version_on_disk;
         }
@@ -211,6 +223,11 @@ impl Consensus {
     /// True if the voters include `node` with the local store id.
     pub fn is_voter(&self, node: &NodeId) -> bool {
         self.place(node).is_some()
+    }
+
+    /// True if this node is a voter.
+    pub(in crate::engine) fn votes_here(&self) -> bool {
+        self.voters.as_ref().is_some_and(|voters| voters.has(&self.own()))
     }
 
     /// The position of `node` among the voters. `None` if the voters do not include `node` with the local store id.
@@ -268,6 +285,7 @@ impl Consensus {
             BallotMessage::Answer { register, ballot, store, answer } => {
                 self.on_answer(Voter { node: peer, store }, &register.into(), ballot, answer, cx);
             }
+            BallotMessage::Full { register } => self.on_full(&register),
             BallotMessage::List { version, after } => self.on_list(peer, version, after),
             BallotMessage::Listed { version, store, after, registers } => {
                 self.on_listed(Voter { node: peer, store }, version, after, registers, cx);

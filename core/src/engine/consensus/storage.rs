@@ -15,7 +15,7 @@ use super::state::Action;
 use super::sweep::Sweep;
 use super::transfer::Transfer;
 use super::vote::Votes;
-use super::{Acceptor, BallotMessage, BallotTally, Consensus, Due, DurabilityEvidence, StoreId, Voter, Voters};
+use super::{Acceptor, BallotMessage, BallotTally, Consensus, Due, DurabilityEvidence, Freed, StoreId, Voter, Voters};
 use crate::clock::{NodeId, ReplicaId};
 use crate::document::codec::{DecodeError, decode_serde, encode_serde};
 use crate::engine::disk::persist::{Tree, WriteBatch};
@@ -29,6 +29,7 @@ const WAITING_MAX: usize = 65_536;
 
 const STORE: &[u8] = b"store";
 pub(in crate::engine) const VOTERS: &[u8] = b"voters";
+const FREED: &[u8] = b"freed";
 const EVIDENCE: &[u8] = b"heard/";
 const REGISTER: u8 = b'/';
 
@@ -78,7 +79,9 @@ impl Consensus {
         id: ReplicaId,
         durable: impl Iterator<Item = (ReplicaId, u64)>,
     ) -> Self {
-        let own = durable.filter(|(replica, _)| replica.node == id.node);
+        let durable = Vec::from_iter(durable);
+        let slots = durable.len();
+        let own = durable.into_iter().filter(|(replica, _)| replica.node == id.node);
         let mut consensus = Self {
             id,
             storage: Storage { id: StoreId(id.incarnation.0), disk, sum: 0, dirty: OrderedMap::new() },
@@ -91,7 +94,10 @@ impl Consensus {
             watch: Watch::default(),
             transfer: Transfer::default(),
             gone: OrderedMap::new(),
+            gone_checked_ms: 0,
             sweep: Sweep::default(),
+            freed: Freed::default(),
+            freed_revision: 0,
             surveys: OrderedMap::new(),
             version_on_disk: 0,
             version_reported: 0,
@@ -105,7 +111,7 @@ impl Consensus {
             waiting: Vec::new(),
             actions: Vec::new(),
         };
-        if !consensus.read_back(&rows).unwrap_or(false) {
+        if !consensus.read_back(&rows, slots).unwrap_or(false) {
             consensus.storage.dirty = rows.into_keys().map(|key| (key, None)).collect();
             consensus.start_new_store();
         }
@@ -113,7 +119,7 @@ impl Consensus {
     }
 
     /// True if the rows are complete and still on the disk that they were written to.
-    fn read_back(&mut self, rows: &OrderedMap<Vec<u8>, Vec<u8>>) -> Result<bool, DecodeError> {
+    fn read_back(&mut self, rows: &OrderedMap<Vec<u8>, Vec<u8>>, slots: usize) -> Result<bool, DecodeError> {
         let Some(row) = rows.get(STORE) else { return Ok(false) };
         let (store, disk, sum): (StoreId, u64, u64) = decode_serde(row)?;
         for (key, row) in rows.iter().filter(|(key, _)| *key != STORE) {
@@ -124,6 +130,10 @@ impl Consensus {
                     let held: RegisterRecord = decode_serde(row)?;
                     self.round = self.round.max(held.promised.round);
                     self.acceptor.restore(name, held);
+                }
+                _ if key == FREED => {
+                    self.freed = Freed::from_row(decode_serde(row)?, slots).ok_or(DecodeError::Bounds("a slot"))?;
+                    self.freed_revision = 1;
                 }
                 _ if key == VOTERS => {
                     let voters: Voters = decode_serde(row)?;
@@ -142,7 +152,7 @@ impl Consensus {
         Ok(disk == self.storage.disk && sum == self.storage.sum)
     }
 
-    /// Starts a new store without promises. The voters and their last reports are kept if they can be read.
+    /// Starts a new store without promises. It keeps the voters, their last reports and the freed clock.
     pub(super) fn start_new_store(&mut self) {
         let registers = self.acceptor.registers().map(|(name, _)| (register_key(name), None));
         self.storage.dirty.extend(registers);
@@ -153,6 +163,9 @@ impl Consensus {
         self.held.clear();
         self.waiting.clear();
         self.promises.clear();
+        if self.freed_revision > 0 {
+            self.storage.put(FREED.to_vec(), None, &self.freed.to_row());
+        }
         let evidence = std::mem::take(&mut self.evidence);
         if let Some(voters) = self.voters.take() {
             self.keep_voters(voters);
@@ -175,6 +188,13 @@ impl Consensus {
             self.held.remove(name);
             self.watch.forget(name);
         }
+    }
+
+    /// Stores the freed clock. It goes to the disk with the next write.
+    pub(super) fn keep_freed(&mut self, freed: Freed) {
+        let before = (self.freed_revision > 0).then(|| self.freed.to_row());
+        self.storage.put(FREED.to_vec(), before.as_ref(), &freed.to_row());
+        (self.freed, self.freed_revision) = (freed, self.freed_revision + 1);
     }
 
     /// Stores these voters as the current ones.

@@ -4,7 +4,8 @@
 //! register is *idle* if all of these are true:
 //!
 //! - The lock is free, or its lease has ended. No client waits for the lock.
-//! - On the disk of every member, the document either contains the decided fields or is deleted.
+//! - The document contains the decided fields, or is deleted. All voters have this on their disks, and so do all
+//!   members that are not [away](crate::engine::members::overview).
 //! - No ballot of the current epoch used the register.
 //!
 //! A voter with many registers frees the idle ones in three steps:
@@ -20,7 +21,7 @@
 //! ballot could choose that value. The garbage collection in Rystsov, "CASPaxos" (2018) also asks all acceptors.
 //!
 //! If a client uses a register after its removal, the tokens start above the floor. The decided fields are restored
-//! from the document.
+//! from the document. The [freed clock](super::freed) tells a proposer whether its document is new enough.
 
 use std::sync::Arc;
 
@@ -29,10 +30,11 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::ask::{GUARD, VotersChange};
 use super::fields::Decided;
+use super::freed::has_document;
 use super::lock::Holding;
 use super::message::LISTED_MAX;
 use super::state::Action;
-use super::{Ask, BallotMessage, Consensus, Context, Fields, Guard, Voter, Voters};
+use super::{Ask, BallotMessage, Consensus, Context, Freed, Guard, Voter, Voters};
 use crate::clock::{Clock, NodeId};
 use crate::crdt::quorum;
 use crate::document::decided::{decided_cells, plan_decided};
@@ -51,6 +53,8 @@ const ANSWER_US: u64 = 1_000_000;
 /// The longest pause between two passes, in µs. This is also the maximum age of an epoch if a voter has more than
 /// `registers_max / 2` registers.
 const PAUSE_US_MAX: u64 = 120_000_000;
+/// The longest pause between two passes if a voter has more than `registers_max / 2` registers, in µs.
+const CROWDED_PAUSE_US_MAX: u64 = 2 * PASS_US;
 
 /// The maximum size of a document to check, in bytes. Checking a larger document would take too long, so its register
 /// is not freed.
@@ -74,6 +78,8 @@ pub struct Sweep {
     epoch_us: u64,
     /// The highest round of all ballots that this voter has received.
     pub round: u64,
+    /// The number of registers that ballots have used in this epoch.
+    pub used: usize,
     /// The lowest number of registers that remained after any pass in this epoch. `None` before the end of the first
     /// pass.
     kept: Option<usize>,
@@ -82,9 +88,16 @@ pub struct Sweep {
     /// The time of the next pass, in µs.
     pass_us: u64,
     pass: Option<Pass>,
-    /// A clock that covers all ops that any member made before this epoch. `None` if this node does not have all of
-    /// them yet.
-    earlier: Option<Clock>,
+    /// `None` until all members that are not away have reported this epoch.
+    earlier: Option<Earlier>,
+}
+
+/// The ops from before this epoch. If they do not contain the document of a register, the document was deleted.
+#[derive(Debug)]
+struct Earlier {
+    clock: Clock,
+    /// The members that were away. `clock` may lack their ops.
+    away: OrderedSet<NodeId>,
 }
 
 /// A pass over the registers of this voter.
@@ -139,7 +152,8 @@ impl Consensus {
         }
         // Registers that were used in this epoch cannot be freed. If there are many of them, begin a new epoch.
         let is_old = self.is_crowded(cx) && cx.now.mono_us >= self.sweep.epoch_us + PAUSE_US_MAX;
-        if self.sweep.kept.is_some_and(|kept| is_old || len > most + 2 * kept) {
+        let is_filling = self.is_crowded(cx) && self.sweep.used > len / 4;
+        if self.sweep.kept.is_some_and(|kept| is_old || is_filling || len > most + 2 * kept) {
             let change = VotersChange::Epoch { from: voters.clone(), round: self.round.max(self.sweep.round) };
             self.change_voters(change, cx);
         } else if self.sweep.pass.is_some() || cx.now.mono_us >= self.sweep.pass_us {
@@ -153,11 +167,11 @@ impl Consensus {
         self.sweep.due_us = cx.now.mono_us + ANSWER_US;
         let mut pass = Pass { after: self.sweep.pass.take().and_then(|pass| pass.after), ..Pass::default() };
         let mut last = None;
-        let all_have_earlier = self.all_have_earlier(cx);
+        let settled = self.settled_clock(cx);
         let mut stay = Vec::new();
         for register in self.acceptor.registers_after(pass.after.as_ref()).take(LOOKED_AT) {
             last = Some(register.clone());
-            match self.idle(register, false, all_have_earlier, cx) {
+            match self.idle(register, false, &settled, cx) {
                 Some(idle) => pass.asked.push(idle),
                 None => stay.push(register.clone()),
             }
@@ -168,10 +182,11 @@ impl Consensus {
         // The documents of these registers may lack their decided fields. Check that later.
         stay.iter().for_each(|register| self.schedule_fields_check(register, cx.now));
         if last.is_none() {
+            let pause_us_max = if self.is_crowded(cx) { CROWDED_PAUSE_US_MAX } else { PAUSE_US_MAX };
             let (sweep, len) = (&mut self.sweep, self.acceptor.len());
             sweep.kept = Some(sweep.kept.map_or(len, |kept| kept.min(len)));
             // Some leases have not ended yet. Wait longer before each further pass.
-            sweep.pass_us = cx.now.mono_us + (cx.now.mono_us - sweep.epoch_us).clamp(PASS_US, PAUSE_US_MAX);
+            sweep.pass_us = cx.now.mono_us + (cx.now.mono_us - sweep.epoch_us).clamp(PASS_US, pause_us_max);
             return;
         }
         pass.after = last;
@@ -190,7 +205,7 @@ impl Consensus {
 
     /// The register, if it is idle at this voter. `is_decided` is true if the register has decided fields at another
     /// voter.
-    fn idle(&self, register: &str, is_decided: bool, all_have_earlier: bool, cx: &Context<'_>) -> Option<Idle> {
+    fn idle(&self, register: &str, is_decided: bool, settled: &Clock, cx: &Context<'_>) -> Option<Idle> {
         let floor = self.voters.as_ref().filter(|_| register.starts_with(GUARD))?.floor();
         let early = cx.planted(Mutant::FreedEarly);
         let held = self.acceptor.get(register);
@@ -198,37 +213,70 @@ impl Consensus {
             return None;
         }
         let accepted = held.and_then(|held| held.accepted.as_ref());
-        let Guard { lock, fields } = Guard::decode(accepted.map(|accepted| accepted.value.as_slice())).ok()?;
+        let guard = Guard::decode(accepted.map(|accepted| accepted.value.as_slice())).ok()?;
+        let Guard { lock, fields, .. } = &guard;
         // This voter accepted the last renewal before this epoch began. So count the lease from the start of the epoch.
-        // If the register has decided fields, the lock stays even after its lease has ended. The reason is that voters
+        // If a document has decided fields, its lock stays even after its lease has ended. The reason is that voters
         // find the tasks and VMs of lost workers by their expired locks.
         let is_decided = is_decided || !fields.is_empty();
-        let is_over = |held: &Holding| !is_decided && cx.now.mono_us >= self.sweep.epoch_us + held.patience_us();
+        let is_watched = is_decided && has_document(register, cx);
+        let is_over = |held: &Holding| !is_watched && cx.now.mono_us >= self.sweep.epoch_us + held.patience_us();
         let is_free = lock.waiters.is_empty() && lock.held.as_ref().is_none_or(is_over);
         let is_below = lock.token <= floor && fields.version <= floor;
-        let is_settled = || !is_decided || is_settled(register, &fields, all_have_earlier, cx);
+        let is_settled = || !is_decided || self.is_settled(register, &guard, settled, cx);
         let is_idle = early || is_free && is_below && is_settled();
         let value = accepted.map(|accepted| xxh3_128(&accepted.value));
         is_idle.then(|| Idle { register: register.to_owned(), is_decided, value })
     }
 
-    /// True if all ops from before this epoch are on the disk of every member.
-    fn all_have_earlier(&mut self, cx: &Context<'_>) -> bool {
-        let Some(version) = self.voters.as_ref().map(|voters| voters.version) else { return false };
-        if self.sweep.earlier.is_none() {
-            let (clock, replica_table) = (&cx.state.clock, &cx.state.replica_table);
-            // Before a member reports a version of the voters, it writes this version and all its own earlier ops to
-            // its disk.
-            let has_its_ops = |node: NodeId| {
-                cx.peers.get(&node).filter(|peer| peer.voters >= version).is_some_and(|peer| {
-                    let mut own = peer.durable.iter().filter(|(slot, _)| replica_table.id(*slot).node == node);
-                    own.all(|(slot, seq)| clock.get(slot) >= seq)
-                })
-            };
-            let has_all = cx.members.present().all(|node| node == self.id.node || has_its_ops(node));
-            self.sweep.earlier = has_all.then(|| clock.clone());
+    /// The ops that all voters have on their disks, and all members that are not away.
+    fn settled_clock(&mut self, cx: &Context<'_>) -> Clock {
+        let Some(voters) = &self.voters else { return Clock::new() };
+        // Start again when a member has come back or has gone away.
+        let earlier = self.sweep.earlier.take().filter(|earlier| earlier.away == cx.overview.away);
+        self.sweep.earlier = earlier.or_else(|| self.earlier(voters.version, cx));
+        let mut clock =
+            if cx.planted(Mutant::AwayAwaited) { &cx.overview.stable } else { &cx.overview.cleanup }.clone();
+        for voter in voters.set.iter().filter(|voter| voter.node != self.id.node) {
+            clock.meet(cx.peers.get(&voter.node).map_or(&Clock::new(), |peer| &peer.durable));
         }
-        self.sweep.earlier.as_ref().is_some_and(|earlier| cx.stable.covers_all(earlier))
+        clock
+    }
+
+    /// Before a member reports a version of the voters, it writes this version and all its earlier ops to its disk.
+    fn earlier(&self, version: u64, cx: &Context<'_>) -> Option<Earlier> {
+        let mut clock = cx.state.clock.clone();
+        for node in cx.members.present().filter(|node| *node != self.id.node && !cx.overview.away.contains(node)) {
+            clock.join(&cx.peers.get(&node).filter(|peer| peer.voters >= version)?.durable);
+        }
+        Some(Earlier { clock, away: cx.overview.away.clone() })
+    }
+
+    /// True if the ops in `settled` have written the decided fields into the document, or have deleted the document.
+    fn is_settled(&self, register: &str, guard: &Guard, settled: &Clock, cx: &Context<'_>) -> bool {
+        let Some(name) = register.strip_prefix(GUARD) else { return false };
+        let is_covered = |cell: CellRef<'_>| cell.entries().all(|entry| settled.covers(entry.dot));
+        match cx.state.document(name) {
+            Some(document) if document.live_bytes() > CHECKED_BYTES => false,
+            Some(document) if exists(document) => {
+                let is_published = |(field, decided): (&str, &Decided)| {
+                    let decided = quorum::Decided { version: decided.version, value: decided.value.as_deref() };
+                    plan_decided(document, &cx.state.replica_table, field, &decided).is_none()
+                };
+                decided_cells(document).all(|(_, cell)| is_covered(cell)) && guard.fields.iter().all(is_published)
+            }
+            document => {
+                // A document that has not arrived yet looks like a deleted one.
+                let is_deleted = |earlier: &Earlier| {
+                    settled.covers_all(&earlier.clock) && guard.writer.is_none_or(|node| !earlier.away.contains(&node))
+                };
+                // The removal records may be gone already. The collection floor covers all dropped records.
+                self.sweep.earlier.as_ref().is_some_and(is_deleted)
+                    && settled.covers_all(&cx.state.floor)
+                    && document.into_iter().flat_map(Document::cells).all(is_covered)
+                    && !KEPT.iter().any(|collection| name.starts_with(collection))
+            }
+        }
     }
 
     /// Answers which of these registers are idle at this voter, too.
@@ -237,17 +285,21 @@ impl Consensus {
         if !self.may_sweep(&peer, version) {
             return;
         }
-        let all_have_earlier = self.all_have_earlier(cx);
+        let settled = self.settled_clock(cx);
         let mut agreed = Vec::new();
         let mut outdated = Vec::new();
         for theirs in registers {
-            match self.idle(&theirs.register, theirs.is_decided, all_have_earlier, cx) {
-                Some(ours) if ours.value.is_none() || ours.value == theirs.value => agreed.push(theirs.register),
+            match self.idle(&theirs.register, theirs.is_decided, &settled, cx) {
+                Some(ours) if ours.value.is_none() || ours.value == theirs.value => agreed.push(ours),
                 Some(_) => outdated.push(theirs.register),
                 None => {}
             }
         }
-        // The epoch must be on the disk before this answer is sent.
+        if agreed.iter().any(|idle| idle.is_decided) {
+            self.raise_freed(&Freed { since: self.freed.since, clock: settled }, cx);
+        }
+        let agreed = agreed.into_iter().map(|idle| idle.register).collect();
+        // The epoch and the freed clock must be on the disk before this answer is sent.
         self.actions.push(Action::Persist);
         self.answer_later(peer, BallotMessage::Agreed { version, store: self.store(), first, registers: agreed });
         // This voter or the peer missed the last value. Ask all voters to accept that value again.
@@ -299,9 +351,9 @@ impl Consensus {
         if !self.may_sweep(&peer, version) {
             return;
         }
-        let all_have_earlier = self.all_have_earlier(cx);
+        let settled = self.settled_clock(cx);
         for theirs in registers {
-            let ours = self.idle(&theirs.register, theirs.is_decided, all_have_earlier, cx);
+            let ours = self.idle(&theirs.register, theirs.is_decided, &settled, cx);
             if ours.is_some_and(|ours| ours.value.is_none() || ours.value == theirs.value) {
                 self.remove_register(&theirs.register);
             }
@@ -313,27 +365,3 @@ impl Consensus {
 /// In these collections, decided fields are kept even after their document is deleted. The collections have few
 /// documents.
 const KEPT: [&str; 3] = ["capacity/", "members/", "replicas/"];
-
-/// True if, on the disk of every member, the document either contains these decided fields or is deleted.
-fn is_settled(register: &str, fields: &Fields, all_have_earlier: bool, cx: &Context<'_>) -> bool {
-    let Some(name) = register.strip_prefix(GUARD) else { return false };
-    let is_stable = |cell: CellRef<'_>| cell.entries().all(|entry| cx.stable.covers(entry.dot));
-    match cx.state.document(name) {
-        Some(document) if document.bytes() > CHECKED_BYTES => false,
-        Some(document) if exists(document) => {
-            let is_published = |(field, decided): (&str, &Decided)| {
-                let decided = quorum::Decided { version: decided.version, value: decided.value.as_deref() };
-                plan_decided(document, &cx.state.replica_table, field, &decided).is_none()
-            };
-            decided_cells(document).all(|(_, cell)| is_stable(cell)) && fields.iter().all(is_published)
-        }
-        // The document is deleted. This node may have dropped removal records that some member does not have yet. The
-        // collection floor covers all dropped records. So also check that every member has all ops up to `floor`.
-        document => {
-            all_have_earlier
-                && cx.stable.covers_all(&cx.state.floor)
-                && document.into_iter().flat_map(Document::cells).all(is_stable)
-                && !KEPT.iter().any(|collection| name.starts_with(collection))
-        }
-    }
-}

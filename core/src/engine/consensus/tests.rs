@@ -1,5 +1,6 @@
 //! Tests of the consensus between a few replicas.
 
+mod away;
 mod fields;
 mod sweep;
 mod votes;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use super::ask::{VOTERS, VotersChange};
 use super::message::LISTED_MAX;
 use super::state::Action;
-use super::{Ask, AskId, AskReply, BallotMessage, Consensus, Context, Outcome, Voter, Voters};
-use crate::clock::NodeId;
+use super::{Ask, AskId, AskReply, BallotMessage, Consensus, Context, Freed, Outcome, Voter, Voters};
+use crate::clock::{Clock, NodeId};
 use crate::engine::hooks::Mutant;
 use crate::engine::io::Event;
 use crate::engine::members::detector::Liveness;
@@ -14,6 +14,8 @@ use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The maximum number of registers to transfer at once.
 const AT_ONCE: usize = 16;
+/// The absence of a voter never shrinks the set below this size. A smaller set survives no failure.
+const VOTERS_MIN: usize = 3;
 
 /// The progress of a change of voters. Only the leader of the change tracks it. Each step can be repeated, so another
 /// node can take over.
@@ -62,6 +64,7 @@ impl Consensus {
             self.remove_old_registers();
         }
         let voters = Voters::recovered_by(self.own(), self.voters.as_ref(), cx.now.wall_ms);
+        self.raise_freed(&Freed { since: voters.version, clock: Clock::new() }, cx);
         self.take_voters(voters.clone(), cx);
         voters
     }
@@ -104,10 +107,11 @@ impl Consensus {
     /// registers can also begin a change.
     pub(in crate::engine) fn adjust_voters(&mut self, cx: &Context<'_>) {
         let Some(voters) = self.voters.clone() else { return };
-        self.note_gone(&voters, cx);
         // If the leader is not a voter, it does not know that the voters have too many registers.
         let may_begin = voters.next.is_none() && self.is_crowded(cx);
-        if self.transfer.change.is_some() || !(may_begin || cx.members.leads(&self.id.node, cx.peers)) {
+        // In a large cluster, each group may have a leader. The voters decide between their proposals.
+        let liveness = |node: &NodeId| cx.peers.get(node).map_or(Liveness::Down, |peer| peer.liveness);
+        if self.transfer.change.is_some() || !(may_begin || cx.members.leads(&self.id.node, liveness)) {
             return;
         }
         let change = match &voters.next {
@@ -260,7 +264,12 @@ impl Consensus {
 
     /// Records when each voter went down. If a voter was already down when this node started, the time of the first
     /// check is used.
-    fn note_gone(&mut self, voters: &Voters, cx: &Context<'_>) {
+    pub(in crate::engine) fn note_gone(&mut self, is_up_to_date: bool, cx: &Context<'_>) {
+        let Some(voters) = &self.voters else { return };
+        // A node that was frozen may not have noticed yet that a voter is back.
+        if is_up_to_date {
+            self.gone_checked_ms = cx.now.mono_ms();
+        }
         let is_down = |node: &NodeId| {
             *node != self.id.node && cx.peers.get(node).is_none_or(|peer| peer.liveness == Liveness::Down)
         };
@@ -278,8 +287,9 @@ impl Consensus {
         let name = |node: &NodeId| cx.members.get(node).map(|member| member.name.as_str());
         let is_over = |node: &NodeId| {
             let since_ms = self.gone.get(node);
-            since_ms
-                .is_some_and(|since_ms| cx.now.mono_ms() >= since_ms.saturating_add(cx.config.replace_voters_after_ms))
+            since_ms.is_some_and(|since_ms| {
+                self.gone_checked_ms >= since_ms.saturating_add(cx.config.replace_voters_after_ms)
+            })
         };
         let replacement = |gone: &Voter| {
             let namesake = candidates.iter().find(|candidate| name(&candidate.node) == name(&gone.node));
@@ -292,7 +302,10 @@ impl Consensus {
         };
         let replaced = voters.set.iter().find_map(|gone| Some(without(gone, Some(replacement(gone)?))));
         // Voters free registers only while all voters are reachable. So remove a lost voter even without a replacement.
-        let is_lost = |gone: &&Voter| self.is_crowded(cx) && is_over(&gone.node);
+        let is_lost = |gone: &&Voter| {
+            let blocks = cx.overview.away.contains(&gone.node) && self.acceptor.len() > cx.config.limits.registers;
+            voters.set.len() > VOTERS_MIN && is_over(&gone.node) && (blocks || self.is_crowded(cx))
+        };
         replaced.or_else(|| voters.set.iter().find(is_lost).map(|gone| without(gone, None)))
     }
 

@@ -39,7 +39,7 @@ impl Flush {
 }
 
 /// The trees of a store. Each is an ordered map from bytes to bytes. Its number is its *tag* on disk, so never change
-/// these numbers. Stores of format 1 can contain rows with the tag 2.
+/// these numbers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Tree {
     /// The live state: pages of packed cells.

@@ -25,12 +25,22 @@ use crate::engine::{Event, Limits, Mutant, Now, Output, Replica, Ticket};
 const FLUSH_PAGES: usize = 16_384;
 /// The maximum number of flushed log files to keep. With one flush per minute, they cover almost three days.
 const KEPT_FILES_MAX: usize = 4_096;
+/// Up to this number of members, each batch of a peer starts a commit at once.
+const EAGER_MEMBERS: usize = 5;
+/// Each further member adds this much to the pause before a commit that nobody waits for, in µs.
+const LAZY_US_EACH: u64 = 15_000;
+/// With this many members, the pause reaches its maximum of about half a second. Two syncs write about 16 KB.
+const LAZY_MEMBERS_MAX: usize = 40;
 
 #[derive(Debug)]
 pub struct Persistence {
     /// The clock of the state on this disk.
     pub durable: Clock,
     touched: bool,
+    /// The time of the commit for the batches of peers that nobody waits for, in µs.
+    pub(in crate::engine) lazy_due_us: u64,
+    /// The start of the last commit, in µs.
+    committed_us: u64,
     /// No commit starts while a restore prepares the state.
     pub(in crate::engine) is_paused: bool,
     next_ticket: u64,
@@ -94,6 +104,8 @@ impl Persistence {
         Self {
             durable: state.clock.clone(),
             touched: false,
+            lazy_due_us: u64::MAX,
+            committed_us: 0,
             is_paused: log.is_restoring,
             next_ticket: 1,
             running: Vec::new(),
@@ -112,6 +124,11 @@ impl Persistence {
         self.touched = true;
     }
 
+    /// Call this if somebody has begun to wait for the batches of peers.
+    pub fn hurry(&mut self) {
+        self.touched |= std::mem::replace(&mut self.lazy_due_us, u64::MAX) != u64::MAX;
+    }
+
     fn current_file_bytes(&self) -> usize {
         let is_current = |file: &&LogFile| self.header.is_some_and(|header| header.first == file.first);
         self.files.back().filter(is_current).map_or(0, |file| file.bytes)
@@ -126,8 +143,24 @@ impl Persistence {
 }
 
 impl Replica {
+    /// Call this after a change that nobody waits for. Each member writes a little all the time. In a large cluster, a
+    /// sync for each of these batches would wear the disk out. Their authors have stored them already.
+    pub(in crate::engine) fn touch_lazily(&mut self) {
+        let members = self.members.present().take(LAZY_MEMBERS_MAX).skip(EAGER_MEMBERS).count() as u64;
+        self.persistence.lazy_due_us = self.persistence.committed_us + members * LAZY_US_EACH;
+    }
+
+    /// Commits the batches of peers without the usual pause. Call this before you wait until they are durable.
+    pub fn commit_now(&mut self, now: Now) {
+        self.persistence.hurry();
+        self.settle(now);
+    }
+
     /// Starts a commit if there are changes and the disk is ready for them.
     pub(in crate::engine) fn persist_if_due(&mut self, now: Now) {
+        if self.persistence.lazy_due_us <= now.mono_us {
+            self.persistence.hurry();
+        }
         let (disk, limits) = (&self.persistence, &self.config.limits);
         if disk.is_paused || disk.running.iter().any(|running| running.commit.is_some()) {
             return;
@@ -165,6 +198,7 @@ impl Replica {
         Change::End { at_ms: now.wall_ms, checksum: self.state.checksum() }.write(&mut record);
         let disk = &mut self.persistence;
         (disk.touched, disk.next) = (false, number + 1);
+        (disk.lazy_due_us, disk.committed_us) = (u64::MAX, now.mono_us);
         disk.rows.append(&mut rows.writes);
         disk.flush_due_ms.get_or_insert(now.mono_ms() + self.config.limits.flush_ms);
         let (write, flush) = match file {

@@ -1,14 +1,13 @@
-//! Deletes removal records once every member has them.
+//! Deletes removal records once the members have them.
 
 use crate::engine::{Mutant, Now, Replica};
 
 impl Replica {
-    /// Drops removal records that are stable. If there are too many, the collection floor rises without waiting for
-    /// members that are away. Rule R3 makes this safe: when these members return, they compare their whole state.
+    /// Drops the removal records that the clean-up clock covers. If there are too many, the collection floor rises
+    /// without waiting for any member. Rule R3 makes both safe: a member below the floor compares its whole state.
     pub(in crate::engine) fn collect_removals(&mut self, now: Now) {
         self.collect_due_us = now.mono_us + self.config.limits.collect_ms * 1_000;
-        let stable = self.stable();
-        self.stable.clone_from(&stable);
+        self.update_clocks(now);
         let records = self.state.counts().removal_records;
         if records == 0 {
             return;
@@ -20,7 +19,7 @@ impl Replica {
             return;
         }
         let forced = records > self.config.limits.removal_records;
-        let floor = if forced { self.persistence.durable.clone() } else { stable };
+        let floor = if forced { self.persistence.durable.clone() } else { self.overviews.own.cleanup.clone() };
         if !self.state.floor.covers_all(&floor) {
             self.tally.floors_raised += 1;
             self.tally.floors_forced += u64::from(forced);

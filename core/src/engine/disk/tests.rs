@@ -155,17 +155,6 @@ fn a_node_keeps_its_data_if_it_stores_newer_voters_and_restarts_alone() {
 }
 
 #[test]
-fn a_store_of_an_older_version_has_the_data_only_if_it_knows_the_voters() {
-    let mut world = TestCluster::new(2);
-    world.partition(&[0], &[1]);
-    world.damaged = Some(Loaded { cluster: world.replica(0).cluster(), ..Loaded::default() });
-    world.restart(1, Some(Default::default()));
-    world.put(1, "vms/1", json!({"a": 1}));
-    let without_row = |node| Loaded { data_flag: None, ..load(&world.disk(node)).unwrap() };
-    assert_eq!([0, 1].map(|node| without_row(node).has_data()), [true, false]);
-}
-
-#[test]
 fn the_creator_of_a_cluster_has_the_data_after_a_crash_before_its_first_op() {
     let mut world = TestCluster::without_cluster(1);
     assert!(!world.replica(0).has_data());

@@ -93,6 +93,7 @@ impl Replica {
         link.untold_bytes += batch.ops.len();
         if prompt {
             link.awaited = Some(Dot::new(batch.replica, batch.last()));
+            self.persistence.hurry();
         }
         if batch.last() <= self.state.clock.get(batch.replica) && !self.config.hooks.planted(Mutant::AppliedTwice) {
             self.tally.batches_duplicate += 1;
@@ -155,7 +156,11 @@ impl Replica {
         }
         self.state.clock.raise(batch.replica, batch.last());
         self.arrivals.note(batch.replica, batch.last(), true, now);
-        self.persistence.touch();
+        let report_bytes = self.config.limits.report_bytes;
+        match self.peers.get(&from).and_then(|peer| peer.established()) {
+            Some(link) if !link.waits_for_report(report_bytes) => self.touch_lazily(),
+            _ => self.persistence.touch(),
+        }
         self.tally.batches_applied += 1;
         self.tally.ops_applied += ops.len() as u64;
         if let Some(latest) = ops.iter().map(|op| op.at).filter(|at| !at.is_raised()).max() {

@@ -23,6 +23,12 @@ impl Replica {
         }
     }
 
+    /// True if this member is one of the [`Replica::wanted_links`].
+    pub fn wants_link(&self, member: &NodeId) -> bool {
+        let is_voter = || self.consensus.voters().is_some_and(|voters| voters.at(member).next().is_some());
+        self.tree.as_ref().is_none_or(|tree| tree.is_neighbour(member) || is_voter())
+    }
+
     /// The neighbours in the tree, and the voters. The voters are needed because this node asks each voter directly for
     /// decisions.
     fn needed(&self, tree: &Tree) -> OrderedSet<NodeId> {
@@ -48,7 +54,11 @@ impl Replica {
         let is_member = self.members.get(&own).is_some_and(|member| !member.left);
         self.tree = (large && is_member).then(|| {
             let members = self.members.iter().filter(|(_, member)| !member.left);
-            let is_down = |id: &NodeId| self.peers.get(id).is_some_and(|peer| peer.gave_up());
+            // All nodes have the same view through the voters. So they choose the same gateways.
+            let is_down = |id: &NodeId| match self.voters_reach(id) {
+                Some(is_reached) => !is_reached,
+                None => self.peers.get(id).is_some_and(|peer| peer.gave_up()),
+            };
             Tree::new(
                 own,
                 members.map(|(id, member)| (*id, member.region.as_str())),

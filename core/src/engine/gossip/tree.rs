@@ -37,7 +37,7 @@ pub struct Tree {
 
 impl Tree {
     /// Builds the tree around `me` from all `members` and their regions, in groups of about `size`. `is_down`: true for
-    /// members that this node found to be down. Other members replace them as gateways.
+    /// members that are known to be down. Other members replace them as gateways.
     pub fn new<'a>(
         me: NodeId,
         members: impl IntoIterator<Item = (NodeId, &'a str)>,
@@ -62,13 +62,10 @@ impl Tree {
         tree.mates = groups[&own].iter().copied().filter(|mate| *mate != me).collect();
         for (other, nodes) in groups.iter().filter(|(name, _)| **name != own) {
             let pair = pair_hash(&own, other);
-            let ours = ranked(pair, groups[&own].iter().filter(|mate| **mate == me || !is_down(mate)));
-            if let Some(place) = ours.iter().take(GATEWAYS).position(|gateway| *gateway == me) {
-                // The next candidate replaces a gateway that is down. Each of the pairs has candidates of its own.
-                let theirs = ranked(pair, nodes.iter());
-                let candidates = theirs.iter().skip(place).step_by(GATEWAYS);
-                let up = candidates.clone().find(|node| !is_down(node)).or(theirs.first());
-                tree.beyond.extend(up);
+            let ours = gateways(pair, &groups[&own], |mate| *mate != me && is_down(mate));
+            if ours.contains(&Some(me)) {
+                let pairs = ours.into_iter().zip(gateways(pair, nodes, &is_down));
+                tree.beyond.extend(pairs.filter(|(ours, _)| *ours == Some(me)).filter_map(|(_, theirs)| theirs));
             }
         }
         tree.beyond.sort_unstable();
@@ -80,6 +77,10 @@ impl Tree {
     /// The members that this node must be linked to.
     pub fn neighbours(&self) -> OrderedSet<NodeId> {
         self.mates.iter().chain(&self.beyond).copied().collect()
+    }
+
+    pub fn is_neighbour(&self, node: &NodeId) -> bool {
+        self.groups.get(node) == Some(&self.own) || self.beyond.contains(node)
     }
 
     /// The nodes that this node forwards a batch to. `from` is the sender of the batch, or `None` if this node wrote
@@ -115,10 +116,16 @@ fn pair_hash(a: &GroupName, b: &GroupName) -> u64 {
     xxh3_64(&[low.to_le_bytes(), high.to_le_bytes()].concat())
 }
 
-fn ranked<'a>(pair: u64, nodes: impl Iterator<Item = &'a NodeId>) -> Vec<NodeId> {
-    let mut ranked: Vec<NodeId> = nodes.copied().collect();
-    ranked.sort_by_key(|node| (xxh3_64_with_seed(&node.0, pair), *node));
-    ranked
+/// The gateways of a group for one pair of groups. Both groups must compute the same ones. Otherwise one end of a link
+/// closes it again and again.
+fn gateways(pair: u64, group: &[NodeId], is_down: impl Fn(&NodeId) -> bool) -> [Option<NodeId>; GATEWAYS] {
+    let mut ranked = group.to_vec();
+    ranked.sort_by_cached_key(|node| (xxh3_64_with_seed(&node.0, pair), *node));
+    std::array::from_fn(|place| {
+        // Each gateway has its own substitutes. So the failure of one gateway does not move the other.
+        let mut candidates = ranked.iter().skip(place).step_by(GATEWAYS).chain(&ranked);
+        candidates.find(|node| !is_down(node)).or(ranked.first()).copied()
+    })
 }
 
 #[cfg(test)]
@@ -214,6 +221,11 @@ mod tests {
             let (copies, _) = spread(&trees, node(0), &down);
             let reached = copies.keys().filter(|id| **id != node(0)).count();
             prop_assert_eq!(reached, nodes - 1 - down.len());
+            for (me, tree) in trees.iter().filter(|(me, _)| !down.contains(*me)) {
+                for other in tree.neighbours().difference(&down) {
+                    prop_assert!(trees[other].is_neighbour(me), "both ends want a link");
+                }
+            }
         }
     }
 }

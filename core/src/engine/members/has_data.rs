@@ -5,7 +5,6 @@
 //! either, because a node stores the id before it catches up.
 
 use crate::engine::Replica;
-use crate::engine::consensus::VOTERS;
 use crate::engine::disk::persist::{Tree, WriteBatch};
 use crate::engine::disk::rows::Loaded;
 
@@ -36,8 +35,8 @@ impl DataFlag {
 impl Loaded {
     /// Like [`Replica::has_data`], for a store.
     pub fn has_data(&self) -> bool {
-        // The row is missing in a new store, and in the store of an older version. A new store knows no voters.
-        self.data_flag.unwrap_or_else(|| self.ballots.contains_key(VOTERS))
+        // The row is missing in a new store.
+        self.data_flag.unwrap_or(false)
     }
 }
 

@@ -1,9 +1,10 @@
 //! Links to peers: the hello, heartbeats, reports of durable ops, and the reachable members.
 
 use super::detector::Liveness;
+use super::freshness::Timestamps;
 use super::peer::{Link, Peer};
 use crate::clock::{Clock, NodeId, Slot};
-use crate::engine::consensus::{Consensus, Voter};
+use crate::engine::consensus::Consensus;
 use crate::engine::hooks::Mutant;
 use crate::engine::io::{Event, LinkId, Now, Output};
 use crate::engine::limits::HEARTBEAT_MS;
@@ -136,7 +137,7 @@ impl Replica {
         record.detector = super::detector::Detector::new(HEARTBEAT_MS, now.mono_ms());
         // The digests in this heartbeat cover all earlier ops. Later ops are sent as live batches.
         self.flush_group(now);
-        self.send_heartbeat(peer);
+        self.send_heartbeat(peer, now);
         self.judge_peers(now);
         self.drive(now, |consensus, cx| consensus.handle_peer_up(peer, cx));
     }
@@ -155,24 +156,33 @@ impl Replica {
     pub(in crate::engine) fn on_heartbeat_due(&mut self, now: Now) {
         self.flush_group(now);
         self.heartbeat_due_us = now.mono_us + HEARTBEAT_MS * 1_000;
+        self.select_overviews();
         self.grow_tree();
         self.close_spare_links(now);
         let neighbours: Vec<NodeId> = self.neighbours().collect();
         for peer in neighbours {
-            self.send_heartbeat(peer);
+            self.send_heartbeat(peer, now);
         }
         self.judge_peers(now);
+        self.send_overview();
+        self.finish_waking(now);
         self.ask_for_missing(now);
         self.salvaged.is_due = true;
         if self.cluster().is_some() {
-            self.drive(now, Consensus::adjust_voters);
+            let is_up_to_date = self.is_up_to_date(now);
+            self.drive(now, |consensus, cx| {
+                consensus.note_gone(is_up_to_date, cx);
+                consensus.adjust_voters(cx);
+            });
         }
     }
 
-    fn send_heartbeat(&mut self, peer: NodeId) {
+    fn send_heartbeat(&mut self, peer: NodeId, now: Now) {
         let (digests, report) = (self.digests(), self.report_for(peer));
-        let voters = self.consensus.version_to_report(&self.persistence.durable, &self.peers);
-        self.send(peer, &Message::Heartbeat { digests, report, voters, has_data: self.has_data() });
+        let voters = self.consensus.version_to_report(&self.persistence.durable);
+        let echo_ms = self.peers.get(&peer).and_then(Peer::established).map_or(0, |link| link.echo_ms);
+        let times = Timestamps { sent_ms: now.mono_ms(), echo_ms };
+        self.send(peer, &Message::Heartbeat { digests, report, voters, has_data: self.has_data(), times });
     }
 
     /// The ops that became durable here since the last report to this peer.
@@ -189,9 +199,7 @@ impl Replica {
     /// Sends reports to the peers that wait for one, and to those that sent a lot of data.
     pub(in crate::engine) fn report_durable(&mut self) {
         let report_bytes = self.config.limits.report_bytes;
-        let waiting = |peer: &Peer| {
-            peer.established().is_some_and(|link| link.awaited.is_some() || link.untold_bytes >= report_bytes)
-        };
+        let waiting = |peer: &Peer| peer.established().is_some_and(|link| link.waits_for_report(report_bytes));
         let peers: Vec<NodeId> = self.peers.iter().filter(|(_, peer)| waiting(peer)).map(|(id, _)| *id).collect();
         for peer in peers {
             let report = self.report_for(peer);
@@ -211,16 +219,6 @@ impl Replica {
         report.iter().for_each(|(slot, seq)| record.durable.raise(*slot, *seq));
         if let Some(link) = &mut record.link {
             link.acknowledged(&record.durable);
-            report.iter().for_each(|(slot, seq)| link.reported.raise(*slot, *seq));
-            let voter = record.store.map(|store| Voter { node: peer, store });
-            match self.consensus.voters().filter(|voters| voter.is_some_and(|voter| voters.has(&voter))) {
-                None => link.first_report = None,
-                // The peer knows that it is a voter, so it had caught up before this report.
-                Some(voters) if record.voters >= voters.version => {
-                    link.first_report.get_or_insert_with(|| link.reported.clone());
-                }
-                Some(_) => {}
-            }
         }
         if record.missing.as_ref().is_some_and(|(_, mark)| clock.covers_all(mark)) {
             record.missing = None;
@@ -300,9 +298,10 @@ impl Replica {
             }
             self.emit(Event::Liveness { peer, liveness });
         }
-        let reachable = |id: &NodeId| self.peers.get(id).is_some_and(|peer| peer.liveness != Liveness::Down);
-        // In a cluster too large for a full mesh, a node checks only the members that it should have links to.
-        let unreachable: Vec<NodeId> = wanted.into_iter().filter(|id| !reachable(id)).collect();
+        let is_lost = |id: &NodeId| {
+            self.link_liveness(id) == Liveness::Down && (wanted.contains(id) || self.voters_reach(id) == Some(false))
+        };
+        let unreachable: Vec<NodeId> = self.members.present().filter(is_lost).collect();
         if unreachable != self.unreachable {
             self.unreachable.clone_from(&unreachable);
             self.emit(Event::Partitioned(unreachable));
@@ -337,7 +336,7 @@ impl Replica {
         founding == Founding::Ready && is_first
     }
 
-    /// The current members that this node cannot reach.
+    /// The current members that this node cannot reach. If it needs no link to a member, the view of the voters counts.
     pub fn unreachable(&self) -> &[NodeId] {
         &self.unreachable
     }
@@ -351,27 +350,14 @@ impl Replica {
         self.peers.get(id)
     }
 
-    /// The highest seq of this replica that the peer reported as durable.
+    /// The highest seq of this replica that is known to be on the disk of a member.
     pub fn reported_of_us(&self, id: &NodeId) -> u64 {
-        self.peers.get(id).map_or(0, |peer| peer.durable.get(self.slot))
+        let stable = if self.wants_link(id) { 0 } else { self.overviews.own.stable.get(self.slot) };
+        self.peers.get(id).map_or(0, |peer| peer.durable.get(self.slot)).max(stable)
     }
 
     /// Number of established links.
     pub fn neighbour_count(&self) -> usize {
         self.neighbours().count()
-    }
-
-    /// Counts the nodes that have stored all ops in `clock` on disk. This node counts too.
-    pub fn replicated_clock(&self, clock: &Clock) -> usize {
-        let here = usize::from(self.persistence.durable.covers_all(clock));
-        here + self.peers.values().filter(|peer| peer.durable.covers_all(clock)).count()
-    }
-
-    /// Counts the nodes that have stored this replica's ops up to `seq` on disk. This node counts too.
-    pub fn replicated(&self, seq: u64) -> usize {
-        let here = usize::from(self.persistence.durable.get(self.slot) >= seq);
-        let hearsay = self.config.hooks.planted(Mutant::HearsayAcknowledged);
-        let has = |peer: &&Peer| peer.durable.get(self.slot) >= seq || (hearsay && peer.established().is_some());
-        here + self.peers.values().filter(has).count()
     }
 }

@@ -6,8 +6,7 @@ use serde_json::{Map, Value as Json, json};
 
 use super::detector::Liveness;
 use super::eviction::departure;
-use super::peer::Peers;
-use crate::clock::{Clock, NodeId, ReplicaId};
+use crate::clock::{NodeId, ReplicaId};
 use crate::document::plan::Write;
 use crate::document::view::DocumentView;
 use crate::document::{Address, AddressError, builtin};
@@ -56,9 +55,8 @@ impl Members {
 
     /// True if this node is the leader, which means that it sees no live member with a lower id. Each side of a
     /// partition has its own leader.
-    pub(in crate::engine) fn leads(&self, own: &NodeId, peers: &Peers) -> bool {
-        let is_alive = |node: &NodeId| peers.get(node).is_some_and(|peer| peer.liveness == Liveness::Alive);
-        !self.present().any(|node| node < *own && is_alive(&node))
+    pub(in crate::engine) fn leads(&self, own: &NodeId, liveness: impl Fn(&NodeId) -> Liveness) -> bool {
+        !self.present().any(|node| node < *own && liveness(&node) == Liveness::Alive)
     }
 
     pub(in crate::engine) fn set(&mut self, node: NodeId, member: Option<Member>) {
@@ -146,34 +144,11 @@ impl Replica {
         self.hold_anchor(&node);
     }
 
-    /// The ops that are known to be on the disks of all current members and all linked nodes. A linked node can be a
-    /// new member, or an evicted one that comes back. A peer counts as having no ops until it sends its first report to
-    /// this process. Without a full mesh, most members never report to this node, so removal records are dropped only
-    /// when their number reaches the limit.
-    pub fn stable(&self) -> Clock {
-        let mut stable = self.persistence.durable.clone();
-        for node in self.members.present().chain(self.neighbours()).filter(|node| *node != self.id.node) {
-            match self.peers.get(&node) {
-                Some(peer) => stable.meet(&peer.durable),
-                None => return Clock::new(),
-            }
-        }
-        stable
-    }
-
     /// True if the replica ran on this host before. Such a replica belongs to an earlier start of this node, or to a
     /// lost node that this node replaced under the same name.
     pub fn is_predecessor(&self, replica: &ReplicaId) -> bool {
         let is_replaced = |member: &Member| member.left && member.name == self.config.name;
         let is_of_host = replica.node == self.id.node || self.members.get(&replica.node).is_some_and(is_replaced);
         is_of_host && *replica != self.id
-    }
-
-    /// The status of a member, as this node sees it.
-    pub fn liveness(&self, node: &NodeId) -> Liveness {
-        if *node == self.id.node {
-            return Liveness::Alive;
-        }
-        self.peers.get(node).map_or(Liveness::Down, |peer| peer.liveness)
     }
 }

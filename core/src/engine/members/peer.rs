@@ -1,8 +1,10 @@
 //! A peer, and its link if there is one.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use super::detector::{Detector, Liveness};
+use super::overview::Overview;
 use crate::clock::{Clock, Dot, NodeId, ReplicaId, Slot};
 use crate::engine::consensus::{DurabilityEvidence, StoreId};
 use crate::engine::io::LinkId;
@@ -25,6 +27,10 @@ pub struct Peer {
     pub missing: Option<(u64, Clock)>,
     /// The time at which the link went down, in ms.
     pub link_down_ms: u64,
+    /// The arrival time of the peer's last message, in ms.
+    pub heard_ms: u64,
+    /// This node has all ops that the peer had stored at this time, in ms. See [`freshness`](super::freshness).
+    pub synced_ms: u64,
     pub name: String,
     pub replica: Option<ReplicaId>,
     /// The store id of the peer's acceptor.
@@ -46,6 +52,8 @@ impl Peer {
             durable: Clock::new(),
             missing: None,
             link_down_ms: now_ms.saturating_sub(LINK_DOWN_MS),
+            heard_ms: now_ms,
+            synced_ms: 0,
             name: String::new(),
             replica: None,
             store: None,
@@ -91,11 +99,16 @@ pub struct Link {
     pub table: Vec<Slot>,
     /// The ops that this node reported to the peer as durable.
     pub told: Clock,
-    /// All ops that the peer reported as durable on this link.
-    pub reported: Clock,
-    /// All ops that the peer had on its disk when the link came up, or when it became a voter. `None` if the peer is
-    /// not a voter.
-    pub first_report: Option<Clock>,
+    /// The time in the peer's last heartbeat, in ms of the peer's clock.
+    pub echo_ms: u64,
+    /// The next value of [`Peer::synced_ms`], and the ops that this node needs for it.
+    pub syncing: Option<(u64, Clock)>,
+    /// The last overview that the peer sent.
+    pub overview: Option<Arc<Overview>>,
+    /// This node has sent its last overview to the peer.
+    pub has_overview: bool,
+    /// The revision of the freed clock that this node has sent to the peer.
+    pub freed_revision: u64,
     /// The size of the live batches that the peer has sent since this node last reported to it.
     pub untold_bytes: usize,
     /// The peer waits for reports up to this dot, because its write asked for `replicas:N`.
@@ -121,8 +134,11 @@ impl Link {
             announced: 0,
             table: Vec::new(),
             told: Clock::new(),
-            reported: Clock::new(),
-            first_report: None,
+            echo_ms: 0,
+            syncing: None,
+            overview: None,
+            has_overview: false,
+            freed_revision: 0,
             untold_bytes: 0,
             awaited: None,
             window: VecDeque::new(),
@@ -145,6 +161,11 @@ impl Link {
             self.window.pop_front();
         }
         self.lagging &= self.window_bytes > self.window_bytes_max / 2;
+    }
+
+    /// True if a writer at the peer waits for this node's disk, or if the peer has sent `report_bytes` or more.
+    pub fn waits_for_report(&self, report_bytes: usize) -> bool {
+        self.awaited.is_some() || self.untold_bytes >= report_bytes
     }
 
     pub fn window_bytes(&self) -> usize {

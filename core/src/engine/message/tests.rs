@@ -1,5 +1,5 @@
 use super::*;
-use crate::clock::{Incarnation, NodeId};
+use crate::clock::Incarnation;
 
 fn samples() -> Vec<Message<'static>> {
     let replica = ReplicaId { node: NodeId([3; 32]), incarnation: Incarnation([4; 16]) };
@@ -21,7 +21,13 @@ fn samples() -> Vec<Message<'static>> {
             prompt: true,
         },
         Message::Report(vec![(Slot(0), 5)]),
-        Message::Heartbeat { digests, report: vec![(Slot(1), 300)], voters: 7, has_data: true },
+        Message::Heartbeat {
+            digests,
+            report: vec![(Slot(1), 300)],
+            voters: 7,
+            has_data: true,
+            times: Timestamps { sent_ms: 900, echo_ms: 4 },
+        },
         Message::SyncRequest {
             session: 8,
             resume: Some(0),
@@ -40,7 +46,17 @@ fn samples() -> Vec<Message<'static>> {
             at: HybridTime(9),
             final_until: HybridTime(7),
             clock: [(Slot(1), 1)].into_iter().collect(),
+            down: [(replica.node, HybridTime(2))].into(),
         }),
+        Message::Overview(Overview {
+            stable: Clock::from_iter([(Slot(0), 2), (Slot(1), 1)]),
+            cleanup: Clock::from_iter([(Slot(0), 2), (Slot(1), 5)]),
+            down: [replica.node, NodeId([5; 32])].into_iter().collect(),
+            away: [replica.node].into_iter().collect(),
+        }),
+        Message::CountCopies(Clock::from_iter([(Slot(1), 5)])),
+        Message::Copies { copies: 39, clock: Clock::from_iter([(Slot(1), 5)]) },
+        Message::Freed(Freed { since: 3, clock: Clock::from_iter([(Slot(1), 5)]) }),
         Message::SyncChunk { session: 8, index: 3, last: true, body: b"cells" },
         Message::SyncAck { session: 8, next: 4 },
         Message::SyncGone { session: 8 },

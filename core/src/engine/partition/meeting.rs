@@ -7,18 +7,15 @@
 
 use std::sync::Arc;
 
+use super::Cuts;
 use super::cuts::{Away, Back, Changed};
-use super::{COLLECTION, Cuts};
 use crate::clock::{Clock, Dot, NodeId};
-use crate::engine::conflicts::{IDEMPOTENCY, MAILBOXES};
+use crate::document::collections::Property;
 use crate::engine::limits::HEARTBEAT_MS;
 use crate::engine::members::detector::Liveness;
-use crate::engine::members::member;
 use crate::engine::{Mutant, Now, Replica};
 use crate::ordered::OrderedMap;
 
-/// Every node keeps its own records in these collections, even during a partition.
-const OWN: [&str; 4] = [member::COLLECTION, COLLECTION, IDEMPOTENCY, MAILBOXES];
 /// The maximum number of locks to remember when a partition begins. It is enough for a large fleet. Each lock takes 100
 /// bytes.
 const TOKENS_MAX: usize = 4_096;
@@ -111,7 +108,8 @@ impl Replica {
     }
 
     fn changed_between(&self, low: &Clock, high: &Clock) -> Vec<Arc<str>> {
-        let of_own = |name: &str| name.split_once('/').is_some_and(|(collection, _)| OWN.contains(&collection));
+        let of_own =
+            |name: &str| name.split_once('/').is_some_and(|(collection, _)| Property::PerNode.holds_for(collection));
         let names = self.state.documents_between(low, high).into_iter().map(|at| self.state.stored(at).name.clone());
         names.filter(|name| !of_own(name)).collect()
     }

@@ -27,9 +27,13 @@ impl Replica {
         if self.cuts.is_empty() {
             return;
         }
-        // A member that left or was evicted does not come back.
-        let members = &self.members;
-        self.cuts.away.retain(|node, _| members.get(node).is_some_and(|member| !member.left));
+        // A member that left or was evicted does not come back. Neither does a former neighbour that runs again.
+        let mut away = std::mem::take(&mut self.cuts.away);
+        away.retain(|node, _| {
+            let is_elsewhere = !self.tree_due && self.liveness(node) != self.link_liveness(node);
+            self.members.get(node).is_some_and(|member| !member.left) && !is_elsewhere
+        });
+        self.cuts.away = away;
         self.find_remote_changes();
         // If a member restarted and has no changes, it was only down. Do not report this as a partition.
         self.cuts.back.retain(|_, back| !(back.restarted && back.met && back.changed.there.is_empty()));
@@ -77,7 +81,7 @@ impl Replica {
 
     /// The old reports that this node must delete so that its next report does not exceed the limit.
     fn outdated(&self) -> Vec<String> {
-        let names = self.state.collection(COLLECTION).map(|(name, _)| name);
+        let names = self.state.visible_in(COLLECTION).map(|(name, _)| name);
         let own = names.filter(|name| observation::is_of(name, &self.id.node) && self.is_own(name));
         let own: Vec<&Arc<str>> = own.collect();
         let beyond = (own.len() + 1).saturating_sub(OBSERVATIONS_MAX);
@@ -178,7 +182,7 @@ impl Replica {
             let view = self.show(name, document).filter(|view| view.fields.contains_key(FIELD))?;
             Some((name[COLLECTION.len() + 1..].to_owned(), Observation::of(&view.fields)?))
         };
-        self.state.collection(COLLECTION).filter_map(told).collect()
+        self.state.visible_in(COLLECTION).filter_map(told).collect()
     }
 }
 

@@ -43,6 +43,8 @@ pub(super) struct Stored {
     hash: u64,
     pub document: Document,
     visible: bool,
+    /// True if the name is in [`State::deleted`].
+    is_deleted: bool,
     /// True if the document has an expiry mark, or was cleaned up after its expiry.
     is_expiring: bool,
     dispute: Dispute,
@@ -75,7 +77,11 @@ pub struct State {
     stored: Vec<Stored>,
     free: Vec<u32>,
     by_name: HashTable<u32>,
+    /// The names of all documents except those in `deleted`.
     ordered: OrderedMap<Arc<str>, u32>,
+    /// The names of the deleted and the expired documents. While a member is away, they can far outnumber the others.
+    /// So they have their own map, which readers never visit.
+    deleted: OrderedMap<Arc<str>, u32>,
     index: DotIndex,
     fingerprint: Fingerprint,
     /// A sum like `fingerprint`, but over the removal records. Nodes with the same data may have different sums. On one
@@ -85,10 +91,6 @@ pub struct State {
     visible: OrderedMap<Box<str>, usize>,
     /// The documents with an expiry mark.
     marked: OrderedSet<Arc<str>>,
-    /// The visible documents of the mailboxes. While a member is away, deleted messages can far outnumber them.
-    mailboxes: OrderedSet<Arc<str>>,
-    /// The visible documents of the cache, for the same reason.
-    cached: OrderedSet<Arc<str>>,
     pub(super) dirty: DirtyRows,
     pub(super) change_log: ChangeLog,
     pub(super) journal: Journal,
@@ -141,17 +143,20 @@ impl State {
     }
 
     /// The documents with names at or after `from`, in order. Includes hidden documents.
-    pub fn names_from<'a>(&'a self, from: Bound<&str>) -> impl Iterator<Item = (&'a Arc<str>, &'a Document)> {
-        let range = self.ordered.range::<str, _>((from, Bound::Unbounded));
-        range.map(|(name, at)| (name, &self.stored[*at as usize].document))
+    pub fn names_from<'a>(&'a self, from: Bound<&str>) -> impl Iterator<Item = (&'a Arc<str>, &'a Document)> + use<'a> {
+        let [mut others, mut deleted] =
+            [&self.ordered, &self.deleted].map(|names| names.range::<str, _>((from, Bound::Unbounded)).peekable());
+        std::iter::from_fn(move || {
+            let is_first = |(name, _): &(&Arc<str>, &u32)| others.peek().is_none_or(|(other, _)| name < other);
+            let (name, at) = deleted.next_if(is_first).or_else(|| others.next())?;
+            Some((name, &self.stored[*at as usize].document))
+        })
     }
 
     /// The documents of one collection, in order of names. Includes hidden documents.
     pub fn collection<'a>(&'a self, collection: &str) -> impl Iterator<Item = (&'a Arc<str>, &'a Document)> + use<'a> {
         let prefix = format!("{collection}/");
-        let range = self.ordered.range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded));
-        let range = range.take_while(move |(name, _)| name.starts_with(&prefix));
-        range.map(|(name, at)| (name, &self.stored[*at as usize].document))
+        self.names_from(Bound::Included(&prefix)).take_while(move |(name, _)| name.starts_with(&prefix))
     }
 
     /// The number of visible documents of each collection, in order.
@@ -279,7 +284,7 @@ impl State {
 
     /// Every document, in order of names.
     pub fn snapshot(&self) -> Vec<(Arc<str>, Document)> {
-        self.ordered.iter().map(|(name, at)| (name.clone(), self.stored[*at as usize].document.clone())).collect()
+        self.names_from(Bound::Unbounded).map(|(name, document)| (name.clone(), document.clone())).collect()
     }
 
     /// The document with the number `at`, and its name.
@@ -439,8 +444,16 @@ impl State {
         }
         let (name, hash): (Arc<str>, _) = (name.into(), fingerprint::document_hash(name));
         let (document, dispute) = (Document::default(), Dispute::default());
-        let stored =
-            Stored { name: name.clone(), hash, document, visible: false, is_expiring: false, dispute, listed: 0 };
+        let stored = Stored {
+            name: name.clone(),
+            hash,
+            document,
+            visible: false,
+            is_deleted: false,
+            is_expiring: false,
+            dispute,
+            listed: 0,
+        };
         let at = self.free.pop().unwrap_or(self.stored.len() as u32);
         match self.stored.get_mut(at as usize) {
             Some(free) => *free = stored,
@@ -460,7 +473,7 @@ impl State {
         }
         if let Ok(found) = self.by_name.find_entry(stored.hash, |other| *other == at) {
             found.remove();
-            self.ordered.remove(&stored.name);
+            self.deleted.remove(&stored.name).or_else(|| self.ordered.remove(&stored.name));
             self.free.push(at);
         }
     }

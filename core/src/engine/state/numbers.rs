@@ -25,8 +25,8 @@ impl State {
         }
     }
 
-    /// The names that start with `prefix` and come after `after`, in order, with their numbers. Includes hidden
-    /// documents. The iterator reads neither names nor documents, so it is fast.
+    /// The names that start with `prefix` and come after `after`, in order, with their numbers. Leaves out deleted
+    /// documents, but not those whose creation is missing. The iterator reads no document, so it is fast.
     pub fn numbers<'a>(
         &'a self,
         prefix: &str,

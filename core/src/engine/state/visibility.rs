@@ -8,7 +8,6 @@ use crate::document::address::collection_of;
 use crate::document::expiry::{MARK_KEY, marks};
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{Document, exists};
-use crate::engine::conflicts::{CACHE, MAILBOXES};
 
 impl State {
     /// The documents with an expiry mark, in the order of their names.
@@ -17,14 +16,19 @@ impl State {
         names.filter_map(|name| Some((name, self.document(name)?)))
     }
 
-    /// The names of the visible documents of the collection [`MAILBOXES`], in order.
-    pub fn mailbox_names_from<'a>(&'a self, from: Bound<&str>) -> impl Iterator<Item = &'a Arc<str>> + use<'a> {
-        self.mailboxes.range::<str, _>((from, Bound::Unbounded))
+    /// The visible documents whose names start with `prefix` and come after `after`, in order. Deleted documents cost
+    /// nothing.
+    pub fn visible<'a>(
+        &'a self,
+        prefix: &str,
+        after: Option<&str>,
+    ) -> impl Iterator<Item = (&'a Arc<str>, &'a Document)> + use<'a> {
+        self.numbers(prefix, after).filter_map(|(_, number)| self.numbered(number))
     }
 
-    /// The names of the visible documents of the collection [`CACHE`], in order.
-    pub fn cached_names(&self) -> impl Iterator<Item = &Arc<str>> {
-        self.cached.iter()
+    /// Like [`State::visible`], for a whole collection.
+    pub fn visible_in<'a>(&'a self, collection: &str) -> impl Iterator<Item = (&'a Arc<str>, &'a Document)> + use<'a> {
+        self.visible(&format!("{collection}/"), None)
     }
 
     /// Call this after the cell `key` has changed. Returns false if the document has expired and stays hidden, because
@@ -48,21 +52,17 @@ impl State {
 
     fn set_visible(&mut self, at: u32, visible: bool) {
         let stored = &mut self.stored[at as usize];
+        if std::mem::replace(&mut stored.is_deleted, !visible) == visible {
+            let (from, to) =
+                if visible { (&mut self.deleted, &mut self.ordered) } else { (&mut self.ordered, &mut self.deleted) };
+            from.remove(&stored.name);
+            to.insert(stored.name.clone(), at);
+        }
         if stored.visible == visible {
             return;
         }
         stored.visible = visible;
         let collection = collection_of(&stored.name);
-        let listed = match collection {
-            MAILBOXES => Some(&mut self.mailboxes),
-            CACHE => Some(&mut self.cached),
-            _ => None,
-        };
-        match listed {
-            Some(names) if visible => _ = names.insert(stored.name.clone()),
-            Some(names) => _ = names.remove(&stored.name),
-            None => {}
-        }
         let count = self.visible.entry(collection.into()).or_default();
         *count = if visible { *count + 1 } else { count.saturating_sub(1) };
     }

@@ -8,6 +8,7 @@ use super::line::{End, FORMAT, Header, LINE_BYTES_MAX, Line, RecordLine};
 use super::row::{BASE_KEY, Row, imported_key, key_of};
 use super::walk::Walk;
 use crate::clock::NodeId;
+use crate::document::json;
 
 /// Returns the newest stored record of a node's chain. The import must contain the same record. If this function
 /// returns an error, the import is refused.
@@ -74,7 +75,7 @@ impl<L: AsRef<str>, I: Iterator<Item = L>> Reader<I> {
         if text.len() > LINE_BYTES_MAX {
             return Err(ImportError::Long { line });
         }
-        serde_json::from_str(text).map_err(|error| ImportError::Malformed { line, error: error.to_string() })
+        json::parse(text).map_err(|error| ImportError::Malformed { line, error: error.to_string() })
     }
 
     fn malformed(&self, error: &str) -> ImportError {

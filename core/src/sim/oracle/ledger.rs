@@ -8,7 +8,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{Verdict, wrong};
 use crate::clock::{Dot, HybridTime, ReplicaId, Slot};
-use crate::document::{CellKey, CellRef, Document};
+use crate::crdt::{FieldKind, Value, based};
+use crate::document::{CellKey, CellRef, Document, exists};
 use crate::engine::{Replica, fingerprint};
 
 /// A dot that identifies its replica by a number from the ledger. Unlike a slot, this number is the same for all nodes.
@@ -31,6 +32,24 @@ pub struct Op {
     /// The time when the op was written, or 0 if the op is excluded from measurements.
     pub at_us: u64,
     pub cell: String,
+    /// Set if the op writes a value into a contested field.
+    pub version: Option<Box<Version>>,
+}
+
+/// A value of a contested field.
+#[derive(Clone, Debug)]
+pub struct Version {
+    value: Value,
+    /// False if the writer stored the value alone.
+    pub has_ancestry: bool,
+    /// True if the write created the document. Its writer did not see the values that a deletion left behind.
+    pub creates: bool,
+}
+
+impl Version {
+    pub fn json(&self) -> serde_json::Value {
+        self.value.clone().into_json()
+    }
 }
 
 /// Copies of documents by name. A copy shares its pages with the original until either document changes.
@@ -130,6 +149,11 @@ impl Ledger {
             };
             (op.entry, op.lives, op.stamp) = (value.map(hash), true, *at);
             op.cell = format!("{document} {}", cell_name(key));
+            let is_contested = CellKey::decode(key).is_some_and(|key| key.tag == FieldKind::Contested.tag());
+            op.version = value.filter(|_| is_contested).and_then(|bytes| {
+                let (has_ancestry, creates) = (based::has_ancestry(bytes), !copies.get(*document).is_some_and(exists));
+                Some(Box::new(Version { value: Value::decode(bytes).ok()?, has_ancestry, creates }))
+            });
             op.content = xxh3_64_with_seed(value.unwrap_or(b"-"), at.0 ^ cell ^ u64::from(value.is_some()));
         }
         for ((document, key, dot), (at, value)) in before.iter().filter(|(key, _)| !after.contains_key(*key)) {

@@ -11,6 +11,7 @@
 //! | a reader with a session does not go back in time | [`session`] |
 //! | a counter is the sum of the increments that the clock covers | [`counter`] |
 //! | conflicts follow from the state, and every overruled value is in the node's `history::ledger` | [`conflicts`] |
+//! | each merge has the base and the result that the full history gives | [`merges`] |
 //! | at every step, each index equals a full scan | [`indexes`] |
 //! | a past state is the join of the ops that are stamped up to its time | [`past`] |
 //! | the audit on a disk matches its anchors | [`audit`] |
@@ -28,6 +29,8 @@
 //! | a stale metric attracts no work, and a burst of work is spread | [`metrics`] |
 //! | no message is lost or shown twice, and the messages of a sender keep their order | [`messages`] |
 //! | a breaker never opens for a healthy service, and connected nodes show each change in time | [`services`] |
+//! | each node knows which members run, also without a link to them | [`members`] |
+//! | after a freeze, no timer runs before the node has caught up | [`timers`] |
 //! | buffers are bounded | [`bounds`] |
 //! | all nodes reach equal clocks, states and bytes within a bounded time | [`agreement`] |
 
@@ -47,6 +50,8 @@ pub mod fence;
 pub mod indexes;
 pub mod ledger;
 pub mod locks;
+pub mod members;
+pub mod merges;
 pub mod messages;
 pub mod metrics;
 pub mod partitions;
@@ -57,6 +62,7 @@ pub mod services;
 pub mod session;
 pub mod state;
 pub mod tasks;
+pub mod timers;
 pub mod vms;
 
 use std::fmt;

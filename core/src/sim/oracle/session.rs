@@ -1,22 +1,38 @@
-//! A client with a session never reads an older state than before. A node answers only if its clock covers the clock of
-//! the session. If the client saw that an entry was removed, the node must not show this entry. The node must have
-//! every other entry that the client saw, unless a later write superseded it.
-
-use crate::ordered::OrderedMap;
+//! A client with a session token reads its own writes, and never reads an older state than before. The real token
+//! decides whether a node answers. This oracle keeps the full history of the client beside it.
+//!
+//! A node that answers must have the client's writes at the latest `token_replicas` replicas. It must have all else
+//! that the client wrote or saw, unless the token says that it has dropped this. If the client saw that an entry was
+//! removed, the node must not show this entry.
 
 use super::ledger::{GlobalDot, Ledger, Op};
 use super::removal::RemovedEntries;
 use super::state::Shadow;
 use super::{Verdict, wrong};
+use crate::clock::{Clock, NodeId};
 use crate::engine::Replica;
+use crate::engine::session::{Dropped, SessionToken};
+use crate::ordered::{OrderedMap, OrderedSet};
+use crate::sim::host::Host;
 
-/// The history that one client has seen.
+/// One in this many reads is a list.
+const LIST_EVERY: u64 = 8;
+
+/// The token of one client, and the history that the client has seen.
 #[derive(Debug, Default)]
 pub struct Session {
-    /// The merged clock of all reads and writes of the client.
-    clock: OrderedMap<u32, u64>,
-    seen: RemovedEntries,
+    pub token: SessionToken,
     pub home: usize,
+    /// The last write of the client at each replica, the newest first.
+    written: Vec<GlobalDot>,
+    /// The merged clock of all lists that the client has read.
+    listed: OrderedMap<u32, u64>,
+    seen: RemovedEntries,
+    reads: u64,
+    /// The writes that the token has left out as stable.
+    stable: OrderedMap<u32, u64>,
+    /// The nodes that were members at each answer.
+    members: Option<OrderedSet<NodeId>>,
 }
 
 impl Session {
@@ -24,13 +40,73 @@ impl Session {
         Self { home, ..Self::default() }
     }
 
-    /// True if a node may answer this client.
-    pub fn is_covered_by(&self, shadow: &Shadow) -> bool {
-        self.clock.iter().all(|(replica, seq)| shadow.covers((*replica, *seq)))
+    /// True if the host answers this client, and the token promises something about the answer. A new member, or a host
+    /// whose disk was tampered with, can lack stable writes even after a catch-up.
+    pub fn is_served_by(&self, host: &Host) -> bool {
+        let Some(process) = &host.process else { return false };
+        let was_member = self.members.as_ref().is_none_or(|members| members.contains(&host.node));
+        let has_stable = || self.stable.iter().all(|(replica, seq)| process.shadow.covers((*replica, *seq)));
+        let is_bound = was_member && host.stays && host.disk.epoch == 0 && host.copy_of.is_none();
+        process.replica.satisfies(&self.token) && (is_bound || has_stable())
     }
 
-    /// Reads a document at a node whose clock covers the clock of the session.
+    /// Checks the clock of a node that serves this client.
+    pub fn check(&self, replica: &Replica, shadow: &Shadow, ledger: &Ledger) -> Verdict {
+        let dropped = self.token.dropped();
+        let kept = if dropped == Some(Dropped::Writes) { replica.config().limits.token_replicas } else { usize::MAX };
+        if let Some(dot) = self.written.iter().take(kept).find(|dot| !shadow.covers(**dot)) {
+            return wrong("session", format!("a node answers a client without its own write {}", ledger.name(*dot)));
+        }
+        let mut listed = self.listed.iter().map(|(replica, seq)| (*replica, *seq));
+        match listed.find(|dot| dropped.is_none() && !shadow.covers(*dot)) {
+            Some(dot) => wrong("session", format!("a node answers without {}, which the client saw", ledger.name(dot))),
+            None => Ok(()),
+        }
+    }
+
+    /// Reads a document at a node that serves this client.
     pub fn read(&mut self, name: &str, replica: &Replica, shadow: &Shadow, ledger: &Ledger) -> Verdict {
+        if self.token.dropped().is_none() {
+            self.check_entries(name, replica, shadow, ledger)?;
+        }
+        self.reads += 1;
+        if !self.reads.is_multiple_of(LIST_EVERY) {
+            return self.answered(replica, shadow, |stable| replica.token_of(replica.state().document(name), stable));
+        }
+        join(&mut self.listed, &replica.state().clock, shadow);
+        self.answered(replica, shadow, |stable| replica.token_of_all(stable))
+    }
+
+    /// The client must see its own write from now on.
+    pub fn wrote(&mut self, dot: GlobalDot, replica: &Replica, shadow: &Shadow) -> Verdict {
+        self.written.retain(|earlier| earlier.0 != dot.0);
+        self.written.insert(0, dot);
+        self.answered(replica, shadow, |_| SessionToken::of_write(&replica.id(), dot.1))
+    }
+
+    /// Advances the token as the API does, and passes it through its text form.
+    fn answered(&mut self, replica: &Replica, shadow: &Shadow, seen: impl Fn(&Clock) -> SessionToken) -> Verdict {
+        let (stable, before) = (replica.stable(), self.token.dropped());
+        self.token.merge(&seen(&stable));
+        replica.shorten_token(&mut self.token, &stable);
+        self.token = self.token.to_string().parse().unwrap_or_default();
+        if !stable.is_empty() {
+            join(&mut self.stable, &stable, shadow);
+            let stayed = |node: &NodeId| self.members.as_ref().is_none_or(|members| members.contains(node));
+            self.members = Some(replica.members().present().filter(stayed).collect());
+        }
+        let (len, limit) =
+            (self.token.dots(&replica.state().replica_table).count(), replica.config().limits.token_replicas);
+        let dropped = self.token.dropped();
+        let is_needless =
+            (dropped != before && len < limit) || (dropped == Some(Dropped::Writes) && self.written.len() <= limit);
+        if len > limit || is_needless {
+            return wrong("session", format!("a token has {len} of {limit} replicas, and has dropped {dropped:?}"));
+        }
+        Ok(())
+    }
+
+    fn check_entries(&mut self, name: &str, replica: &Replica, shadow: &Shadow, ledger: &Ledger) -> Verdict {
         let gone = match self.seen.look(name, replica, shadow.slots()) {
             Ok(gone) => gone,
             Err(back) => {
@@ -46,16 +122,13 @@ impl Session {
             let name = ledger.name(*dot);
             return wrong("session", format!("a client no longer sees {name}, which nothing superseded"));
         }
-        for (slot, seq) in replica.state().clock.iter() {
-            let known = self.clock.entry(shadow.slots().number(slot)).or_default();
-            *known = seq.max(*known);
-        }
         Ok(())
     }
+}
 
-    /// The client must see its own write from now on.
-    pub fn wrote(&mut self, dot: GlobalDot) {
-        let known = self.clock.entry(dot.0).or_default();
-        *known = dot.1.max(*known);
+fn join(into: &mut OrderedMap<u32, u64>, clock: &Clock, shadow: &Shadow) {
+    for (slot, seq) in clock.iter() {
+        let known = into.entry(shadow.slots().number(slot)).or_default();
+        *known = seq.max(*known);
     }
 }

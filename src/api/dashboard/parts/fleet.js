@@ -25,7 +25,7 @@ export function PartitionMap({ members }) {
     ${away.length > 0 && html`<div class="cut"></div>${side('Unreachable', away, 'far')}`}
   </div>
   ${unlinked > 0 && html`<p class="muted">
-    In a cluster of this size, this node does not connect to ${many(unlinked, 'other member')}. Their state is unknown.
+    In a cluster of this size, this node does not connect to ${many(unlinked, 'other member')}. The voters watch them.
   </p>`}`;
 }
 

@@ -67,6 +67,9 @@ pub fn store(
         Ok(Some(format)) => format,
         Ok(None) => return check.ok("there is no store yet"),
         Err(OpenError::Io { cause }) => return check.unknown(format!("cannot read the store: {cause}"), AS_NODE_USER),
+        Err(error @ OpenError::OlderFormat { .. }) => {
+            return check.failure(error.to_string(), "Follow \"Upgrade\" in docs/operate.md");
+        }
         Err(error @ OpenError::NewerFormat { .. }) => {
             return check.failure(error.to_string(), "Install the newer version");
         }
@@ -127,11 +130,12 @@ mod tests {
             std::fs::write(dir.path().join("store/FORMAT"), format!("folkmoot-store {line}\n")).unwrap();
             store(&crate::store::format_of(dir.path()), kind, &Ok(has_key), &Presence::Stopped)
         };
-        judge("2 sled", "sled", false).assert(Level::Ok, &["format 2"]);
+        judge("5 sled", "sled", false).assert(Level::Ok, &["format 5"]);
+        judge("4 sled", "sled", false).assert(Level::Failure, &["format 4", "folkmoot export"]);
         judge("99 sled", "sled", false).assert(Level::Failure, &["format 99", "Install the newer"]);
-        judge("2 redb", "sled", false).assert(Level::Failure, &["store = \"redb\""]);
-        judge("3 sled key-1", "sled", false).assert(Level::Warning, &["encryption_key_file"]);
-        judge("2 sled", "sled", true).assert(Level::Failure, &["not encrypted"]);
+        judge("5 redb", "sled", false).assert(Level::Failure, &["store = \"redb\""]);
+        judge("5 sled key-1", "sled", false).assert(Level::Warning, &["encryption_key_file"]);
+        judge("5 sled", "sled", true).assert(Level::Failure, &["not encrypted"]);
         judge("x", "sled", false).assert(Level::Failure, &["damaged"]);
     }
 }

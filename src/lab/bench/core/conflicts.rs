@@ -66,6 +66,7 @@ fn view(values: &[Json]) -> DocumentView {
         replica: format!("{n}"),
         at: 10 - n as u64,
         base: Some(json!("the fox")),
+        no_base: None,
     };
     DocumentView {
         fields: [("f".to_owned(), values[0].clone())].into_iter().collect(),

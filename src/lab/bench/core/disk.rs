@@ -114,7 +114,10 @@ pub async fn restart(dir: &Path, kind: StoreKind, documents: usize) -> Result<f6
     let begin = Instant::now();
     let node = Node::builder().name("bench").data_dir(dir).store(kind).start().await?;
     let seconds = begin.elapsed().as_secs_f64();
-    assert!(node.read(&address(&fixture::document(documents - 1))).document.is_some(), "the last document is there");
+    assert!(
+        node.read(&address(&fixture::document(documents - 1))).is_ok_and(|read| read.document.is_some()),
+        "the last document is there"
+    );
     node.shutdown().await;
     Ok(seconds)
 }

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use super::fixture::{self, Disk, document, field_key, now, value};
 use super::meter::{Meter, timed};
-use crate::clock::{Clock, Dot, HybridTime, Incarnation, ReplicaId, Slot};
+use crate::clock::{Dot, HybridTime, Incarnation, ReplicaId, Slot};
+use crate::crdt::based::{Tips, Versioning};
 use crate::document::Schema;
 use crate::document::batch::{Batch, Dots, OpReader, OpRef, OpWriter, OwnSlots};
 use crate::document::draft::Drafts;
@@ -223,7 +224,7 @@ impl Set {
             schema: &self.schema,
             replica_table: &self.state.replica_table,
             me: self.slot,
-            stable: &Clock::new(),
+            versioning: Versioning { tips: &Tips::default(), next_seq: self.seq + 1, document: Self::NAME },
             drafts: &Drafts::patient(),
         };
         let document = self.state.document(Self::NAME);

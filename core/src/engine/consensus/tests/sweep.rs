@@ -34,7 +34,7 @@ impl TestCluster {
         }
     }
 
-    fn take(&mut self, node: usize, name: &str, change: LockChange) -> u64 {
+    pub(super) fn take(&mut self, node: usize, name: &str, change: LockChange) -> u64 {
         match self.change(node, name, change) {
             LockVerdict::Granted(lock) => lock.token,
             other => panic!("{name}: {other:?}"),
@@ -131,7 +131,7 @@ impl TestCluster {
     }
 
     /// The member that is not a voter, and the voters.
-    fn spare(&self) -> (usize, Vec<usize>) {
+    pub(super) fn spare(&self) -> (usize, Vec<usize>) {
         let (voters, others): (Vec<usize>, Vec<usize>) = (0..self.nodes.len()).partition(|node| self.is_voter(*node));
         (others[0], voters)
     }
@@ -197,7 +197,7 @@ fn voters_keep_decided_fields_until_every_member_has_them() {
 }
 
 #[test]
-fn a_put_keeps_decided_fields_when_another_node_deletes_the_document() {
+fn a_put_does_not_bring_back_a_document_whose_decisions_are_forgotten() {
     let mut world = world();
     world.declare_host();
     world.place_vms(0..100);
@@ -208,9 +208,7 @@ fn a_put_keeps_decided_fields_when_another_node_deletes_the_document() {
     world.put(1, "vms/7", json!({ "cores": 4, "host": "ash" }));
     world.heal();
     world.settle();
-    assert_eq!(world.get(0, "vms/7"), json!({ "cores": 4, "host": "ash" }));
-    let second = world.decide(2, "vms/7", moves(2, None, "oak"), &[]).outcome;
-    assert_eq!(second, FieldsOutcome::Differs("host".to_owned()));
+    assert!((0..3).all(|node| world.get(node, "vms/7").is_null()));
 }
 
 #[test]
@@ -351,7 +349,7 @@ fn a_late_answer_does_not_count_for_the_next_registers() {
 
 impl TestCluster {
     /// Lets time pass, but drops all batches and cells on the links for which `is_cut` is true.
-    fn live_without_documents(&mut self, is_cut: impl Fn(usize, usize) -> bool, steps: usize) {
+    pub(super) fn live_without_documents(&mut self, is_cut: impl Fn(usize, usize) -> bool, steps: usize) {
         for _ in 0..steps {
             while let Some(((from, to), wire)) = self.wires.iter_mut().find(|(_, wire)| !wire.is_empty()) {
                 let (from, to) = (*from, *to);

@@ -1,0 +1,90 @@
+//! The table of the built-in collections: how the nodes treat each one, and which plain writes it takes. A *plain*
+//! write is one that a client or an embedding program composes itself. The types of the fields are in `builtin.toml`.
+
+use Property::{AdminsOnly, Internal, NoClashes, OfCluster, OwnDecisions, OwnFields, PerNode, System};
+use Writes::{Any, Definitions, Never, NoDeletions, OnlyDeletions};
+
+#[derive(Debug)]
+pub struct BuiltinCollection {
+    pub name: &'static str,
+    pub writes: Writes,
+    /// What changes the documents instead of a plain write. Errors name it.
+    pub owner: &'static str,
+    properties: &'static [Property],
+}
+
+/// The plain writes that a collection takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Writes {
+    Any,
+    Never,
+    OnlyDeletions,
+    NoDeletions,
+    /// Deletions, and whole documents with a valid `definition`.
+    Definitions,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Property {
+    /// All nodes depend on the documents. No schema, policy or resolved conflict changes how they read.
+    System,
+    /// Only admins may read and write it. A restore skips it, unless the request names it.
+    AdminsOnly,
+    /// It has its own interface. Diffs, restores, counts and watches of all documents leave it out.
+    Internal,
+    /// It describes one cluster, so an export leaves it out.
+    OfCluster,
+    /// Each node keeps its own records here. They do not count as changes during a partition.
+    PerNode,
+    /// The nodes reconcile it themselves, so the resolution of a partition skips it.
+    NoClashes,
+    /// Only its owner may change its quorum fields, and take the locks of its documents.
+    OwnDecisions,
+    /// An import or a restore leaves some of its fields unchanged.
+    OwnFields,
+}
+
+pub static ALL: [BuiltinCollection; 20] = [
+    row("advisor", Definitions, "`folkmoot advisor train`", &[System, AdminsOnly]),
+    row("agents", Any, "`folkmoot agent …`", &[]),
+    // A written entry would look new. The rule covers only the names that the cache itself uses.
+    row("cache", OnlyDeletions, "`folkmoot cache …`", &[]),
+    row("capacity", OnlyDeletions, "`folkmoot capacity …`", &[NoClashes, OwnDecisions]),
+    row("conflicts", Any, "`folkmoot conflicts …`", &[AdminsOnly, OfCluster, NoClashes]),
+    row("idempotency", Never, "a request with an idempotency key", &[System, AdminsOnly, Internal, PerNode]),
+    // A deletion would make old entries of the cache valid again.
+    row("invalidations", NoDeletions, "`folkmoot cache …`", &[AdminsOnly, Internal]),
+    row("knowledge", Any, "`folkmoot knowledge …`", &[]),
+    row("locks", Any, "`folkmoot lock …`", &[]),
+    row("mailboxes", OnlyDeletions, "`folkmoot message …`", &[System, AdminsOnly, Internal, PerNode]),
+    row("members", Never, "its own node, or `folkmoot leave`", &[System, AdminsOnly, OfCluster, PerNode, NoClashes]),
+    row("partitions", Any, "`folkmoot partition …`", &[AdminsOnly, OfCluster, PerNode]),
+    row("policies", Definitions, "`folkmoot policy put`", &[System, AdminsOnly]),
+    row("replicas", Never, "`folkmoot replica …`", &[AdminsOnly, OfCluster, NoClashes, OwnDecisions]),
+    row("schemas", Definitions, "`folkmoot schema put`", &[System, AdminsOnly]),
+    row("services", Any, "`folkmoot service …`", &[]),
+    row("tasks", Any, "`folkmoot task …`", &[OwnDecisions]),
+    row("tokens", Any, "`folkmoot token …`", &[System, AdminsOnly, OfCluster, OwnFields]),
+    row("vms", Any, "`folkmoot vm …`", &[OwnDecisions, OwnFields]),
+    row("workers", Any, "`folkmoot worker …`", &[OwnFields]),
+];
+
+/// Returns `None` for a collection of the user.
+pub fn find(collection: &str) -> Option<&'static BuiltinCollection> {
+    ALL.iter().find(|row| row.name == collection)
+}
+
+impl Property {
+    pub fn holds_for(self, collection: &str) -> bool {
+        find(collection).is_some_and(|row| row.properties.contains(&self))
+    }
+}
+
+const fn row(
+    name: &'static str,
+    writes: Writes,
+    owner: &'static str,
+    properties: &'static [Property],
+) -> BuiltinCollection {
+    BuiltinCollection { name, writes, owner, properties }
+}

@@ -1,0 +1,174 @@
+//! Tells each node about the members that it has no link to, and decides which ops the members have.
+//!
+//! Every member has a link to each voter. So only the voters hear from all members of a large cluster. Each voter
+//! sends its [`Overview`] to its peers. A node uses it only for members about which it has no direct knowledge.
+//!
+//! Two clocks come from this:
+//!
+//! - The *stable clock* covers the ops on the disk of every member. It stops while one member is off.
+//! - The *clean-up clock* skips the members that are *away*: those that have lacked ops for
+//!   [`Limits::away_ms`](crate::engine::Limits::away_ms).
+//!
+//! Neither clock may decide what a reader sees.
+
+use std::sync::Arc;
+
+use super::detector::Liveness;
+use super::peer::Peer;
+use crate::clock::{Clock, NodeId};
+use crate::engine::consensus::Voters;
+use crate::engine::message::Message;
+use crate::engine::{Mutant, Now, Replica};
+use crate::ordered::{OrderedMap, OrderedSet};
+
+/// The members as one voter sees them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Overview {
+    /// The stable clock at the last clean-up.
+    pub stable: Clock,
+    /// The clean-up clock. It covers `stable`.
+    pub cleanup: Clock,
+    /// The members that the voter cannot reach.
+    pub down: OrderedSet<NodeId>,
+    /// The members that the clean-up clock skips.
+    pub away: OrderedSet<NodeId>,
+}
+
+#[derive(Debug, Default)]
+pub(in crate::engine) struct Overviews {
+    /// This node's own view. Its sets are empty unless this node is a voter.
+    pub own: Overview,
+    /// The overview that this voter sent last.
+    sent: Overview,
+    /// The last overview of each voter that this node reaches.
+    received: OrderedMap<NodeId, Arc<Overview>>,
+    /// For each member, the time in ms at which it will count as away, unless it reports this clock before.
+    deadlines: OrderedMap<NodeId, (u64, Arc<Clock>)>,
+}
+
+impl Replica {
+    /// The status of a member. If this node needs no link to the member, the voters' view counts. A member about which
+    /// nothing is known counts as down.
+    pub fn liveness(&self, node: &NodeId) -> Liveness {
+        match self.link_liveness(node) {
+            Liveness::Alive => Liveness::Alive,
+            _ if !self.wants_link(node) && self.voters_reach(node) == Some(true) => Liveness::Alive,
+            liveness => liveness,
+        }
+    }
+
+    /// The status of this node's own link to a member.
+    pub fn link_liveness(&self, node: &NodeId) -> Liveness {
+        if *node == self.id.node {
+            return Liveness::Alive;
+        }
+        self.peers.get(node).map_or(Liveness::Down, |peer| peer.liveness)
+    }
+
+    /// True if any voter reaches the member. `None` if this node hears from no voter, or if `node` is not a member.
+    pub(in crate::engine) fn voters_reach(&self, node: &NodeId) -> Option<bool> {
+        self.members.get(node).filter(|member| !member.left && !self.config.hooks.planted(Mutant::UnlinkedIsDown))?;
+        let own = self.consensus.votes_here().then(|| self.link_liveness(node) != Liveness::Down);
+        let others = self.overviews.received.values().map(|overview| !overview.down.contains(node));
+        others.chain(own).reduce(|a, b| a || b)
+    }
+
+    /// The ops that are known to be on the disks of all current members and all linked nodes. A linked node can be a
+    /// new member, or an evicted one that comes back. It counts as having no ops until its first report.
+    pub fn stable(&self) -> Clock {
+        self.common_clock(&OrderedSet::new(), |overview| &overview.stable)
+    }
+
+    /// The ops that all nodes except `skipped` have on their disks. `of_voter` stands in for the members without a
+    /// link.
+    fn common_clock(&self, skipped: &OrderedSet<NodeId>, of_voter: impl Fn(&Overview) -> &Clock) -> Clock {
+        let mut clock = self.persistence.durable.clone();
+        for node in self.members.present().filter(|node| *node != self.id.node && !skipped.contains(node)) {
+            let Some(peer) = self.peers.get(&node) else {
+                clock = Clock::new();
+                break;
+            };
+            clock.meet(&peer.durable);
+        }
+        self.overviews.received.values().for_each(|overview| clock.join(of_voter(overview)));
+        let linked = self.peers.iter().filter(|(node, peer)| peer.established().is_some() && !skipped.contains(*node));
+        linked.for_each(|(_, peer)| clock.meet(&peer.durable));
+        clock.meet(&self.persistence.durable);
+        clock
+    }
+
+    /// Computes both clocks again.
+    pub(in crate::engine) fn update_clocks(&mut self, now: Now) {
+        self.update_away(now);
+        let Overviews { own, received, .. } = &self.overviews;
+        let skipped = received.values().flat_map(|overview| &overview.away).chain(&own.away).copied().collect();
+        self.overviews.own.cleanup = self.common_clock(&skipped, |overview| &overview.cleanup);
+        self.overviews.own.stable = self.stable();
+    }
+
+    /// A member is away if it is off or cut off, but also if its disk hangs. So the test is its progress, not its link.
+    fn update_away(&mut self, now: Now) {
+        // A voter without a quorum may be the one that is away.
+        if !self.consensus.votes_here() || !self.has_quorum() {
+            self.overviews.deadlines.clear();
+            return self.overviews.own.away.clear();
+        }
+        if !self.is_up_to_date(now) {
+            return;
+        }
+        let next = (now.mono_ms().saturating_add(self.config.limits.away_ms), Arc::new(self.durable().clone()));
+        let Overviews { own, received, deadlines, .. } = &mut self.overviews;
+        let mut earlier = std::mem::take(deadlines);
+        for node in self.members.present().filter(|node| *node != self.id.node) {
+            let peer = self.peers.get(&node).filter(|peer| peer.liveness != Liveness::Down);
+            let is_open = |(_, clock): &(u64, Arc<Clock>)| !peer.is_some_and(|peer| peer.durable.covers_all(clock));
+            let (mut at_ms, clock) = earlier.remove(&node).filter(is_open).unwrap_or_else(|| next.clone());
+            // So a restart of this voter does not start the wait again.
+            if peer.is_none() && received.values().any(|overview| overview.away.contains(&node)) {
+                at_ms = 0;
+            }
+            deadlines.insert(node, (at_ms, clock));
+        }
+        own.away = deadlines.iter().filter(|(_, (at_ms, _))| *at_ms <= now.mono_ms()).map(|(node, _)| *node).collect();
+    }
+
+    /// If this node is a voter, sends its overview to the peers that lack it.
+    pub(in crate::engine) fn send_overview(&mut self) {
+        if !self.consensus.votes_here() {
+            self.overviews.own.down.clear();
+            return self.peers.values_mut().flat_map(|peer| &mut peer.link).for_each(|link| link.has_overview = false);
+        }
+        let down = self.members.present().filter(|node| self.link_liveness(node) == Liveness::Down);
+        self.overviews.own.down = down.collect();
+        let is_new = self.overviews.own != self.overviews.sent;
+        let lacks = |(node, peer): (&NodeId, &mut Peer)| {
+            let link = peer.link.as_mut().filter(|link| link.established)?;
+            (!std::mem::replace(&mut link.has_overview, true) || is_new).then_some(*node)
+        };
+        let receivers: Vec<NodeId> = self.peers.iter_mut().filter_map(lacks).collect();
+        if !receivers.is_empty() {
+            self.overviews.sent = self.overviews.own.clone();
+            let message: Arc<[u8]> = Message::Overview(self.overviews.own.clone()).encode().into();
+            receivers.into_iter().for_each(|peer| self.send_bytes(peer, message.clone()));
+        }
+    }
+
+    pub(in crate::engine) fn on_overview(&mut self, peer: NodeId, overview: Overview) {
+        if let Some(link) = self.peers.get_mut(&peer).and_then(|peer| peer.link.as_mut()) {
+            link.overview = Some(Arc::new(overview));
+        }
+    }
+
+    /// Selects the overviews that count: those of the current voters that are not down.
+    pub(in crate::engine) fn select_overviews(&mut self) {
+        let of = |node: NodeId| {
+            let peer = self.peers.get(&node).filter(|peer| peer.liveness != Liveness::Down)?;
+            Some((node, peer.established()?.overview.clone()?))
+        };
+        let voters = self.consensus.voters().map(Voters::nodes).unwrap_or_default();
+        let received: OrderedMap<_, _> = voters.into_iter().filter_map(of).collect();
+        let before = self.overviews.received.values().map(|overview| &overview.down);
+        self.tree_due |= !before.eq(received.values().map(|overview| &overview.down));
+        self.overviews.received = received;
+    }
+}

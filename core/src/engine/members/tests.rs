@@ -1,0 +1,151 @@
+//! Tests: members without a link, members that are away, and nodes that are behind.
+
+use serde_json::json;
+
+use super::detector::Liveness;
+use super::eviction::NotLost;
+use crate::clock::HybridTime;
+use crate::document::Write;
+use crate::engine::consensus::lock::RequestId;
+use crate::engine::test_cluster::TestCluster;
+use crate::engine::{Input, Limits};
+
+const NODES: usize = 12;
+const AWAY_MS: u64 = 30_000;
+
+/// Returns a cluster with relay trees, and two members that are no voters and have no link to each other.
+fn large() -> (TestCluster, usize, usize) {
+    let limits = Limits { mesh_members: 4, group_members: 4, voters: 3, away_ms: AWAY_MS, ..Limits::default() };
+    let mut world = TestCluster::with_limits(NODES, limits);
+    world.run(12_000);
+    let mut pairs = (0..NODES).flat_map(|a| (0..a).map(move |b| (a, b)));
+    let (a, b) = pairs.find(|(a, b)| world.replica(*a).link_liveness(&world.id(*b)) == Liveness::Down).unwrap();
+    (world, a, b)
+}
+
+fn cut_off(world: &mut TestCluster, node: usize) -> Vec<usize> {
+    let others: Vec<usize> = (0..world.nodes.len()).filter(|other| *other != node).collect();
+    world.partition(&[node], &others);
+    others
+}
+
+#[test]
+fn a_member_without_a_link_is_alive_until_the_voters_lose_it() {
+    let (mut world, a, b) = large();
+    let id = world.id(b);
+    let evict = |world: &TestCluster| world.replica(a).plan_eviction(&id, "ada", RequestId(1), world.now).err();
+    assert_eq!(evict(&world), Some(NotLost::Alive(id)));
+    assert_eq!((0..NODES).filter(|node| world.replica(*node).leads()).count(), 1);
+    assert!((0..NODES).all(|node| world.replica(node).unreachable().is_empty()));
+    let others = cut_off(&mut world, b);
+    world.run(4_000);
+    assert_eq!(evict(&world), None);
+    others.into_iter().for_each(|node| assert_eq!(world.replica(node).unreachable(), [id], "n{node}"));
+}
+
+#[test]
+fn only_the_clean_up_clock_skips_a_member_that_is_away() {
+    let (mut world, a, b) = large();
+    world.put(a, "c/x", json!({ "v": 1 }));
+    world.run(12_000);
+    assert!(world.replica(a).stable().covers_all(&world.replica(a).own_ops(world.replica(a).own_seq())));
+    let others = cut_off(&mut world, b);
+    world.write(a, "c/x", Write::Delete);
+    world.put(b, "c/offline", json!({ "v": 2 }));
+    let deletion = world.replica(a).own_ops(world.replica(a).own_seq());
+    let has_records = |world: &TestCluster, node: usize| world.replica(node).state().document("c/x").is_some();
+    world.run(AWAY_MS - 10_000);
+    assert!(others.iter().all(|node| has_records(&world, *node)));
+    world.run(25_000);
+    assert!(!others.iter().any(|node| has_records(&world, *node)));
+    assert!(!world.replica(a).stable().covers_all(&deletion));
+    world.heal();
+    world.settle();
+    for node in 0..NODES {
+        assert_eq!((world.get(node, "c/x"), world.get(node, "c/offline")), (json!(null), json!({ "v": 2 })));
+    }
+}
+
+#[test]
+fn a_voter_that_restarts_learns_who_is_away() {
+    let (mut world, _, b) = large();
+    let voter = cut_off(&mut world, b).into_iter().find(|node| world.replica(*node).ballots().votes_here()).unwrap();
+    world.run(AWAY_MS + 10_000);
+    world.restart(voter, None);
+    world.settle();
+    assert_eq!(Vec::from_iter(&world.replica(voter).overviews.own.away), [&world.id(b)]);
+}
+
+#[test]
+fn the_past_waits_only_for_the_member_that_is_off() {
+    let (mut world, a, b) = large();
+    let before = HybridTime::from_ms(world.now.wall_ms - 6_000);
+    let off = (0..NODES).find(|node| ![a, b].contains(node) && !world.replica(*node).ballots().votes_here()).unwrap();
+    cut_off(&mut world, off);
+    let after = HybridTime::from_ms(world.now.wall_ms + 1_000);
+    world.run(15_000);
+    assert_eq!(Vec::from_iter(world.replica(a).unheard(before)), []);
+    assert_eq!(Vec::from_iter(world.replica(a).unheard(after)), [world.id(off)]);
+}
+
+#[test]
+fn the_voters_count_the_copies_that_a_writer_cannot_see() {
+    let (mut world, a, b) = large();
+    let off = (0..NODES).find(|node| ![a, b].contains(node)).unwrap();
+    cut_off(&mut world, off);
+    world.put(a, "c/x", json!({ "v": 1 }));
+    let seq = world.replica(a).own_seq();
+    world.run(3_000);
+    assert!(world.replica(a).replicated(seq) < NODES - 1);
+    let ops = world.replica(a).own_ops(seq);
+    world.nodes[a].replica.ask_for_copies(&ops);
+    world.run(200);
+    assert_eq!(world.replica(a).replicated(seq), NODES - 1);
+    world.put(a, "c/x", json!({ "v": 2 }));
+    assert!(world.replica(a).replicated(world.replica(a).own_seq()) <= 1, "the count is only about the first write");
+}
+
+/// Node 0 renews a document every 100 ms. The messages to the `late` nodes wait.
+fn renew(world: &mut TestCluster, late: &[usize], are_frozen: bool, ms: u64) {
+    for _ in 0..ms / 100 {
+        world.now.wall_ms += 100;
+        world.now.mono_us += 100_000;
+        world.put(0, "c/session", json!({ "at": world.now.mono_ms() }));
+        (0..3).filter(|node| !(are_frozen && late.contains(node))).for_each(|node| world.input(node, Input::Tick));
+        world.drain_but(late);
+    }
+}
+
+#[test]
+fn a_node_never_counts_as_synced_beyond_the_renewals_that_it_has() {
+    for (late, are_frozen) in [(&[2][..], true), (&[1, 2], true), (&[2], false)] {
+        let mut world = TestCluster::new(3);
+        renew(&mut world, &[], false, 1_000);
+        renew(&mut world, late, are_frozen, if are_frozen { 25_000 } else { 4_000 });
+        // The link from node 0 is slow. It brings old heartbeats at their usual rate.
+        for _ in 0..150 {
+            renew(&mut world, late, false, 100);
+            late.iter().for_each(|node| _ = world.deliver(0, *node));
+            while world.deliver(1, 2) || world.deliver(2, 1) {}
+            let renewed_ms = world.get(2, "c/session")["at"].as_u64().unwrap();
+            let synced_ms = world.replica(2).synced(world.now).map_or(0, |then| then.mono_ms());
+            assert!(synced_ms <= renewed_ms + 100, "{late:?}: synced to {synced_ms}, renewed at {renewed_ms}");
+        }
+        assert!(late.len() > 1 || world.replica(0).is_up_to_date(world.now), "one slow peer stops no timer");
+        renew(&mut world, &[], false, 3_000);
+        assert!(world.replica(2).is_up_to_date(world.now));
+    }
+}
+
+#[test]
+fn the_timers_go_on_in_a_partition() {
+    let mut world = TestCluster::new(3);
+    cut_off(&mut world, 2);
+    world.run(1_000);
+    assert!((0..3).all(|node| world.replica(node).is_up_to_date(world.now)));
+    world.restart(2, None);
+    world.run(5_000);
+    assert!(world.replica(2).synced(world.now).is_none(), "its peers may answer soon");
+    world.run(6_000);
+    assert!(world.replica(2).is_up_to_date(world.now));
+}

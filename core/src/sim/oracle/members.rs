@@ -1,0 +1,22 @@
+//! On a healthy network, each node knows which members run and which are off, also without a link to them.
+
+use super::{Verdict, wrong};
+use crate::clock::NodeId;
+use crate::engine::Replica;
+use crate::engine::members::detector::Liveness;
+use crate::ordered::OrderedSet;
+
+pub fn check<'a>(observers: impl Iterator<Item = &'a Replica>, running: &OrderedSet<NodeId>) -> Verdict {
+    for replica in observers {
+        for member in replica.members().present() {
+            let (is_off, liveness) = (!running.contains(&member), replica.liveness(&member));
+            let is_listed = replica.unreachable().contains(&member);
+            if is_listed != is_off || (liveness == Liveness::Down) != is_off {
+                let (name, truth) = (&replica.config().name, if is_off { "is off" } else { "runs" });
+                let text = format!("{member:?} {truth}, but for {name} it is {liveness:?} (unreachable: {is_listed})");
+                return wrong("members", text);
+            }
+        }
+    }
+    Ok(())
+}

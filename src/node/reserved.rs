@@ -1,0 +1,228 @@
+//! Enforces the [table of the built-in collections](crate::document::collections) on plain writes, decisions and locks.
+//! The owners of these collections write with [`Node::write_as_owner`], or through [`Host`](crate::domain::Host).
+
+use serde_json::{Map, Value as Json};
+
+use super::{Node, WriteBody, WriteError, schemas};
+use crate::conflict::Policy;
+use crate::conflict::advisor::TrainedModel;
+use crate::conflict::policies::ENFORCED_MAX;
+use crate::document::address::check_collection;
+use crate::document::collections::{self, Property, Writes};
+use crate::document::{Address, Schema};
+use crate::domain::write::DefinitionError::{self, Form, Invalid, Unusable};
+use crate::domain::write::Reserved;
+use crate::domain::{cache, messages};
+use crate::engine::schemas::{ADVISOR, ADVISOR_MODEL, COLLECTION as SCHEMAS, DEFINITION, POLICIES};
+
+/// The effect of a plain write on its document.
+#[derive(Clone, Copy)]
+pub(super) enum Plain<'a> {
+    Whole(&'a Map<String, Json>),
+    Part,
+    Deletion,
+}
+
+impl<'a> From<&'a WriteBody> for Plain<'a> {
+    fn from(body: &'a WriteBody) -> Self {
+        match body {
+            WriteBody::Put(fields) | WriteBody::Replace(fields) | WriteBody::Restore(fields) => Self::Whole(fields),
+            WriteBody::Edits(_) | WriteBody::JsonPatch(_) | WriteBody::MergePatch(_) => Self::Part,
+            WriteBody::Delete => Self::Deletion,
+        }
+    }
+}
+
+impl Node {
+    /// Refuses a write that would break a document which the nodes read. `index` is its place in the transaction.
+    pub(super) fn check_plain(&self, index: usize, address: &Address, write: Plain<'_>) -> Result<(), WriteError> {
+        let Some((writes, owner)) = rule_of(address) else { return Ok(()) };
+        match (writes, matches!(write, Plain::Deletion)) {
+            (Writes::Any, _) | (Writes::OnlyDeletions, true) | (Writes::NoDeletions, false) => Ok(()),
+            (Writes::Definitions, _) => {
+                let checked = self.check_definition(address, write, owner);
+                checked.map_err(|error| WriteError::Definition { index, address: address.clone(), error })
+            }
+            _ => Err(WriteError::Reserved { index, error: Reserved { address: address.clone(), owner } }),
+        }
+    }
+
+    fn check_definition(&self, address: &Address, write: Plain<'_>, owner: &str) -> Result<(), DefinitionError> {
+        check_name(address)?;
+        let text = match write {
+            Plain::Deletion => return Ok(()),
+            Plain::Part => return Err(Form(format!("can only be replaced as a whole: use {owner}"))),
+            Plain::Whole(fields) => fields.get(DEFINITION).filter(|_| fields.len() == 1).map(Json::to_string),
+        };
+        let text = text.ok_or_else(|| Form(format!("must have exactly one field, `{DEFINITION}`: use {owner}")))?;
+        match address.collection() {
+            SCHEMAS => {
+                Schema::from_json(&text).and_then(|it| schemas::check(address.id(), &it, &text)).map_err(Invalid)
+            }
+            POLICIES => self.check_rule_count(address.id(), &Policy::parse(&text).map_err(Invalid)?),
+            _ => TrainedModel::parse(&text).map(drop).map_err(|why| Unusable(format!("has no valid model: {why}"))),
+        }
+    }
+
+    /// Limits the number of rules, because a node may have to check all of them for each conflict.
+    fn check_rule_count(&self, name: &str, policy: &Policy) -> Result<(), DefinitionError> {
+        let (rules, beside) = (policy.rules.len(), self.rules_beside(name));
+        if rules + beside <= ENFORCED_MAX {
+            return Ok(());
+        }
+        Err(Unusable(format!(
+            "does not fit. {rules} rules are too many: the other policies have {beside}, and all policies together \
+             can have {ENFORCED_MAX}. Combine rules, or remove a policy"
+        )))
+    }
+}
+
+/// Refuses a plain change of quorum fields that belong to a built-in command.
+pub(super) fn check_decision(address: &Address) -> Result<(), Reserved> {
+    let Some((writes, owner)) = rule_of(address) else { return Ok(()) };
+    let takes_edits = matches!(writes, Writes::Any | Writes::NoDeletions);
+    if takes_edits && !Property::OwnDecisions.holds_for(address.collection()) {
+        return Ok(());
+    }
+    Err(Reserved { address: address.clone(), owner })
+}
+
+/// Refuses the direct use of a lock that belongs to a document, such as a VM.
+pub(super) fn check_lock(name: &str) -> Result<(), Reserved> {
+    let owned = Address::parse(name).ok().filter(|address| Property::OwnDecisions.holds_for(address.collection()));
+    owned.as_ref().map_or(Ok(()), check_decision)
+}
+
+/// The plain writes that a document takes, and its owner. `None` for a document of the user.
+pub(super) fn rule_of(address: &Address) -> Option<(Writes, &'static str)> {
+    let row = collections::find(address.collection())?;
+    match row.name {
+        cache::COLLECTION if !cache::is_copy(address.as_str()) => None,
+        // Without the counter, new messages could get numbers that receivers have already passed.
+        messages::COLLECTION if address.id() == messages::COUNTER => Some((Writes::Never, row.owner)),
+        _ => Some((row.writes, row.owner)),
+    }
+}
+
+fn check_name(address: &Address) -> Result<(), DefinitionError> {
+    match (address.collection(), address.id()) {
+        (SCHEMAS, id) if check_collection(id).is_err() || Property::System.holds_for(id) => Err(Form(
+            "cannot be a schema: its id must be the name of a collection whose types are not fixed".to_owned(),
+        )),
+        (ADVISOR, id) if id != ADVISOR_MODEL => {
+            Err(Form(format!("is not a model: the only document in `{ADVISOR}` is {ADVISOR}/{ADVISOR_MODEL}")))
+        }
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use serde_json::json;
+
+    use super::*;
+    use crate::document::Edit;
+    use crate::document::builtin::builtins;
+    use crate::node::past::tests::{now, put};
+    use crate::node::{Decision, DocumentWrite, Durability, Missing};
+
+    fn write(name: &str, body: WriteBody) -> DocumentWrite {
+        DocumentWrite { missing: Missing::Create, ..DocumentWrite::new(name.parse().unwrap(), body) }
+    }
+
+    fn fields(value: u8) -> Map<String, Json> {
+        Map::from_iter([("v".to_owned(), value.into())])
+    }
+
+    #[track_caller]
+    fn assert_reserved<T: std::fmt::Debug>(outcome: Result<T, impl ToString>) {
+        let said = outcome.unwrap_err().to_string();
+        assert!(said.contains("can only be changed by"), "{said}");
+    }
+
+    #[test]
+    fn the_table_has_each_built_in_schema_and_the_manual_has_the_table() {
+        assert!(builtins().keys().all(|name| collections::find(name).is_some()));
+        for row in &collections::ALL {
+            let kind = if Property::AdminsOnly.holds_for(row.name) { "| system" } else { "| built-in" };
+            let line = include_str!("../../docs/documents.md").lines().find(|line| line.starts_with(kind)).unwrap();
+            assert!(line.contains(&format!("`{}`", row.name)), "{}", row.name);
+        }
+    }
+
+    #[tokio::test]
+    async fn no_plain_write_of_an_embedder_changes_a_reserved_document() {
+        let node = Node::builder().start().await.unwrap();
+        let copy = format!("cache/tool/{:032x}", 7);
+        for name in ["mailboxes/a", "capacity/a", "members/a", "replicas/a", "idempotency/a", &copy] {
+            let address: Address = name.parse().unwrap();
+            for body in [
+                WriteBody::Put(fields(1)),
+                WriteBody::Replace(fields(1)),
+                WriteBody::Restore(fields(1)),
+                WriteBody::MergePatch(fields(1).into()),
+                WriteBody::JsonPatch(json_patch::Patch::default()),
+                WriteBody::Edits(vec![Edit::Incr { field: "v".into(), by: 1 }]),
+            ] {
+                let writes = vec![write("notes/a", WriteBody::Put(fields(1))), write(name, body)];
+                assert_reserved(node.write_once(&"key".parse().unwrap(), writes.clone(), Durability::Local).await);
+                assert_reserved(node.write(writes, Durability::Local).await);
+            }
+            assert_reserved(node.collection(address.collection()).unwrap().put(address.id(), &fields(1)).await);
+            assert_reserved(node.decide(&address, &Decision::default()).await);
+            // An import takes only the limits of a capacity, and skips a copy.
+            let imported = node.import(&address, fields(1)).await;
+            assert_eq!(imported.is_ok(), ["capacity/a", &copy].contains(&name), "{name}");
+            assert_eq!(node.read(&address).unwrap().document, None);
+        }
+        assert_eq!(node.list("notes", "", None, 1).unwrap().0, []);
+        for name in ["mailboxes/order", "invalidations/all", &format!("members/{}", node.id())] {
+            assert_reserved(node.write(vec![write(name, WriteBody::Delete)], Durability::Local).await);
+        }
+        for name in ["vms/a", "tasks/a", "capacity/a"] {
+            let patch = write(name, WriteBody::MergePatch(json!({ "host": "ash" })));
+            assert_reserved(node.write(vec![patch], Durability::Quorum).await);
+            assert_reserved(node.lock(name).acquire("ada", Duration::from_secs(1), Duration::ZERO).await);
+            assert_reserved(node.lock(name).renew(1).await);
+            assert_reserved(node.lock(name).release(1).await);
+        }
+    }
+
+    #[tokio::test]
+    async fn an_update_an_undo_and_a_restore_leave_a_reserved_document_alone() {
+        let node = Node::builder().start().await.unwrap();
+        for collection in ["capacity", "replicas"] {
+            let (name, typed) = (format!("{collection}/a"), node.collection::<Json>(collection).unwrap());
+            let set = |value| node.write_as_owner(vec![write(&name, WriteBody::Put(fields(value)))], Durability::Local);
+            set(1).await.unwrap();
+            let at = now(&node);
+            set(2).await.unwrap();
+            assert_reserved(typed.update("a", |value| value["v"] = 3.into()).await);
+            let siblings = [json!({ "dot": "a:1", "replica": "a", "at": 1, "value": 3 })];
+            let note =
+                json!({ "status": "resolved", "document": name, "field": "v", "value": 2, "siblings": siblings });
+            put(&node, "conflicts/forged", note).await;
+            assert_reserved(node.undo("forged", None, "ada", Durability::Local).await);
+            let request = serde_json::from_value(json!({ "documents": name, "at": at })).unwrap();
+            assert_eq!(node.restore_at(&request).await.unwrap().left_alone_count, 1);
+            assert_eq!(typed.get("a").unwrap().unwrap()["v"], 2);
+        }
+    }
+
+    #[tokio::test]
+    async fn an_embedder_cannot_write_a_harmful_definition() {
+        let node = Node::builder().start().await.unwrap();
+        for (name, definition) in [
+            ("schemas/mailboxes", json!({ "fields": {} })),
+            ("schemas/capacity", json!({ "fields": { "escrow": { "type": "lww" } } })),
+            ("policies/a", json!({ "rules": [] })),
+            ("advisor/model", json!({})),
+        ] {
+            let body = WriteBody::Put(Map::from_iter([(DEFINITION.to_owned(), definition)]));
+            let written = node.write(vec![write(name, body)], Durability::Local).await;
+            assert!(matches!(written, Err(WriteError::Definition { .. })), "{name}: {written:?}");
+        }
+    }
+}

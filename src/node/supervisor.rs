@@ -1,0 +1,182 @@
+//! Starts the background tasks and threads of a node, and notices when one of them fails.
+//!
+//! A node is *broken* after such a failure, and after a panic under the replica's lock. It then acts as if it had
+//! crashed: it stores and sends nothing more, and its callers get [`Broken`]. Only a new start repairs it.
+
+use std::any::Any;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::{Arc, OnceLock};
+use std::{io, thread};
+
+use futures::FutureExt;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use super::Broken;
+use super::handle::{Inner, Node};
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Supervisor {
+    /// The first failure. Each request reads it, so it has no lock.
+    failure: Arc<OnceLock<Broken>>,
+    /// True once the node was told to stop, has left, or is broken.
+    pub(super) stopping: watch::Sender<bool>,
+}
+
+/// When a task or a thread may end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ends {
+    WithNode,
+    WhenDone,
+}
+
+impl Supervisor {
+    /// Starts a task. It is cancelled when the node breaks.
+    pub fn spawn(
+        &self,
+        name: &'static str,
+        ends: Ends,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> JoinHandle<()> {
+        let (supervisor, task) = (self.clone(), task.boxed());
+        #[cfg(debug_assertions)]
+        let task = planted::in_task(name, task);
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                _ = supervisor.broken() => {}
+                outcome = AssertUnwindSafe(task).catch_unwind() => supervisor.on_end("task", name, ends, outcome),
+            }
+        })
+    }
+
+    /// Starts a thread. `top -H` and profilers show the name.
+    pub fn spawn_thread(
+        &self,
+        name: &'static str,
+        ends: Ends,
+        work: impl FnOnce() + Send + 'static,
+    ) -> io::Result<thread::JoinHandle<()>> {
+        let supervisor = self.clone();
+        let run = move || supervisor.on_end("thread", name, ends, catch_unwind(AssertUnwindSafe(work)));
+        thread::Builder::new().name(name.to_owned()).spawn(run)
+    }
+
+    pub fn check(&self) -> Result<(), Broken> {
+        self.failure.get().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Breaks the node, and returns its first failure. The caller may hold the replica's lock.
+    pub(super) fn fail(&self, cause: String) -> Broken {
+        let broken = self.failure.get_or_init(|| {
+            tracing::error!(cause, "this node stops because of a bug");
+            Broken { cause }
+        });
+        self.stopping.send_replace(true);
+        broken.clone()
+    }
+
+    pub(super) async fn broken(&self) -> Broken {
+        let mut stopping = self.stopping.subscribe();
+        loop {
+            if let Err(broken) = self.check() {
+                return broken;
+            }
+            // This cannot fail, because `self` has a sender.
+            let _ = stopping.changed().await;
+        }
+    }
+
+    fn on_end(&self, kind: &str, name: &str, ends: Ends, outcome: thread::Result<()>) {
+        let how = match outcome {
+            Err(panic) => format!("panicked ({})", message_of(&*panic)),
+            Ok(()) if ends == Ends::WhenDone || *self.stopping.borrow() => return,
+            Ok(()) => "ended too early".to_owned(),
+        };
+        self.fail(format!("the {kind} `{name}` {how}"));
+    }
+}
+
+impl Node {
+    /// Returns when a bug has stopped this node. Reads, writes, waits and watches then fail. Call [`Node::shutdown`],
+    /// and start a new node on the same data directory.
+    pub async fn broken(&self) -> Broken {
+        self.inner.supervisor.broken().await
+    }
+
+    pub(crate) fn supervisor(&self) -> &Supervisor {
+        &self.inner.supervisor
+    }
+}
+
+/// These errors report a broken node in one way, for reads and for writes.
+macro_rules! broken_as_write_error {
+    ($($error:ident),*) => {$(
+        impl From<Broken> for super::$error {
+            fn from(broken: Broken) -> Self {
+                Self::Write(broken.into())
+            }
+        }
+    )*};
+}
+
+broken_as_write_error!(AgentsError, CollectionError, FenceError, ImportError, KnowledgeError, MessagesError);
+broken_as_write_error!(PastError, ResolveError, ServicesError, WorkersError);
+
+/// When the node breaks, wakes all who wait for it, and closes its links and its store.
+pub(super) fn close_when_broken(inner: &Arc<Inner>) {
+    let (mut stopping, failure) = (inner.stopping.subscribe(), inner.supervisor.failure.clone());
+    let inner = Arc::downgrade(inner);
+    tokio::spawn(async move {
+        // This also ends when the node is gone.
+        let _ = stopping.wait_for(|_| failure.get().is_some()).await;
+        let Some(inner) = inner.upgrade() else { return };
+        inner.moved();
+        inner.written.send_replace(());
+        inner.ring.wake_all();
+        inner.effects.stop().await;
+    });
+}
+
+/// Runs blocking work for a task. A panic continues in that task, so that its supervisor sees it.
+pub(super) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(done) => done,
+        Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
+        // The runtime is shutting down and will also end this task.
+        Err(_) => std::future::pending().await,
+    }
+}
+
+pub(super) fn message_of(panic: &(dyn Any + Send)) -> &str {
+    let formatted = panic.downcast_ref::<String>().map(String::as_str);
+    formatted.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")
+}
+
+/// Panics for the tests of the daemon. A release build does not have this code.
+#[cfg(debug_assertions)]
+pub(super) mod planted {
+    use std::sync::LazyLock;
+    use std::time::Duration;
+
+    use crate::engine::Replica;
+
+    /// The name of a task, or of a document.
+    static PLACE: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("PLANTED_FOLKMOOT_PANIC").ok());
+
+    pub async fn in_task(name: &str, task: impl Future<Output = ()>) {
+        if PLACE.as_deref() != Some(name) {
+            return task.await;
+        }
+        let _ = tokio::time::timeout(Duration::from_secs(3), task).await;
+        panic!("planted");
+    }
+
+    /// Panics in the step that creates the document.
+    pub fn in_step(replica: &Replica) {
+        assert!(PLACE.as_deref().is_none_or(|name| !replica.state().is_visible(name)), "planted");
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,125 @@
+//! Notices a disk that hangs or is almost full.
+//!
+//! A sync does not report its progress. So each operation has a time limit that grows with its size. A small probe
+//! finds a hung disk in the meantime, and also while the node is idle.
+
+use std::path::Path;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::time::MissedTickBehavior;
+
+use super::driver::FREE_BYTES_MIN;
+use super::handle::{Inner, Node};
+use crate::store::durable;
+
+/// The watchdog counts ticks instead of reading a clock. So a freeze of the process counts as one tick.
+const TICK_S: u64 = 2;
+/// The time limit of a small operation. With [`SYNC_EVERY`], a hung disk is reported after at most 32 s.
+const PATIENCE_S: u64 = 20;
+/// A large operation gets the time that it needs at this speed. The slowest cloud volumes are ten times as fast.
+const BYTES_PER_S_MIN: u64 = 256 << 10;
+const SPACE_EVERY: Duration = Duration::from_millis(500);
+const SYNC_EVERY: Duration = Duration::from_secs(10);
+
+/// The operations on the disk. One thread does all operations of a kind.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Operation {
+    Commit,
+    Flush,
+    Probe,
+    History,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Watchdog {
+    running: Mutex<[Option<Running>; 4]>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Running {
+    waited_s: u64,
+    limit_s: u64,
+}
+
+impl Watchdog {
+    /// Runs `work`, which writes about `bytes`.
+    pub fn watch<R>(&self, operation: Operation, bytes: usize, work: impl FnOnce() -> R) -> R {
+        let limit_s = PATIENCE_S + bytes as u64 / BYTES_PER_S_MIN;
+        self.running.lock()[operation as usize] = Some(Running { waited_s: 0, limit_s });
+        let result = work();
+        self.running.lock()[operation as usize] = None;
+        result
+    }
+
+    /// Describes the first of these operations that has exceeded its time limit.
+    pub fn overdue(&self, operations: &[Operation]) -> Option<String> {
+        let running = *self.running.lock();
+        operations.iter().find_map(|operation| {
+            let Running { limit_s, .. } = running[*operation as usize].filter(|it| it.waited_s > it.limit_s)?;
+            let name = match operation {
+                Operation::Commit => "a commit to the log",
+                Operation::Flush => "a flush of the store",
+                Operation::Probe => "a check of the data directory",
+                Operation::History => "a write of the history",
+            };
+            Some(format!("the disk does not answer: {name} has not finished within {limit_s} s"))
+        })
+    }
+
+    fn tick(&self) {
+        self.running.lock().iter_mut().flatten().for_each(|running| running.waited_s += TICK_S);
+    }
+}
+
+pub(super) async fn count_ticks(node: Node) {
+    let mut due = tokio::time::interval(Duration::from_secs(TICK_S));
+    due.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    while node.tick(&mut due).await {
+        node.inner.watchdog.tick();
+    }
+}
+
+/// Probes the disk until the node stops. It needs its own thread, because even the query of the free space can hang.
+pub(super) fn probe(node: &Inner, dir: &Path) {
+    let mut synced = Instant::now();
+    while !node.is_stopping() {
+        node.watchdog.watch(Operation::Probe, 0, || {
+            check_space(node, dir);
+            if synced.elapsed() >= SYNC_EVERY {
+                // The sync of an unchanged directory writes no data. Only its time matters: writes report errors.
+                let _ = durable::sync_dir(dir);
+                synced = Instant::now();
+            }
+        });
+        std::thread::sleep(SPACE_EVERY);
+    }
+}
+
+/// Refuses writes before the disk is full, so that no write stops halfway.
+fn check_space(node: &Inner, dir: &Path) {
+    let Ok(full) = durable::free_bytes(dir).map(|free| free < FREE_BYTES_MIN) else { return };
+    if node.disk_is_full.swap(full, Ordering::Relaxed) != full {
+        tracing::warn!(full, "the free disk space crossed the limit; this node refuses writes while `full` is true");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_flush_gets_more_time_and_each_flush_starts_anew() {
+        let watchdog = Watchdog::default();
+        let is_overdue = |(bytes, seconds): (usize, u64)| {
+            watchdog.watch(Operation::Flush, bytes, || {
+                (0..seconds / TICK_S).for_each(|_| watchdog.tick());
+                watchdog.overdue(&[Operation::Flush]).is_some()
+            })
+        };
+        let flushes = [(100, 18), (100, 18), (100, 22), (100 << 20, 400), (100 << 20, 440)];
+        assert_eq!(flushes.map(is_overdue), [false, false, true, false, true]);
+        assert_eq!(watchdog.overdue(&[Operation::Flush]), None);
+    }
+}
