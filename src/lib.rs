@@ -57,7 +57,7 @@
 //! | [`api`], [`client`] | the HTTP API, and a client of it |
 //! | [`terminal`], [`lab`], [`cli`] | output and exit codes; experiments; the commands |
 
-pub use folkmoot_core::{clock, conflict, crdt, document, domain, engine, history, ordered, query, sim};
+pub use folkmoot_core::{clock, conflict, crdt, document, domain, engine, history, query, sim};
 
 pub mod api;
 pub mod cli;

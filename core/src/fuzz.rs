@@ -9,8 +9,7 @@ use std::sync::Arc;
 use crate::clock::{ClusterId, Incarnation, NodeId, ReplicaId, Slot};
 use crate::document::page::Page;
 use crate::engine::consensus::StoreId;
-use crate::engine::disk::log::Append;
-use crate::engine::disk::log::Header;
+use crate::engine::disk::log::{Append, Header};
 use crate::engine::disk::persist::Tree;
 use crate::engine::disk::rows::POSITION;
 use crate::engine::hooks::Hooks;
@@ -219,7 +218,7 @@ mod tests {
         world.nodes[0].replica.state.raise_floor(&clock);
         world.heal();
         world.put(1, "vms/3", json!({"n": 1}));
-        let (mut said, mut conversation) = (crate::ordered::OrderedMap::new(), Vec::new());
+        let (mut said, mut conversation) = (std::collections::BTreeMap::new(), Vec::new());
         for _ in 0..60 {
             let pairs: Vec<(usize, usize)> = world.wires.keys().copied().collect();
             for pair in pairs {

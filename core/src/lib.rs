@@ -11,6 +11,5 @@ pub mod engine;
 #[doc(hidden)]
 pub mod fuzz;
 pub mod history;
-pub mod ordered;
 pub mod query;
 pub mod sim;

@@ -110,7 +110,7 @@ async fn conflict(ask: &Ask) -> Result<Option<String>, Problem> {
 
 /// Searches an audit for conflict ids that begin with `prefix`.
 fn conflicts_with_prefix(node: &Node, of: Option<&str>, prefix: &str) -> Result<Vec<String>, AuditError> {
-    let mut found = crate::ordered::OrderedSet::new();
+    let mut found = std::collections::BTreeSet::new();
     let mut query = Query { newest_first: true, ..Query::default() };
     for _ in 0..PAGES_MAX {
         let page = node.audit(of, &query)?;

@@ -1,7 +1,7 @@
 //! `/v1/cluster`, `/v1/peers`, `/v1/leave` and `/v1/chaos`: operations for the operator of a node. They do not
 //! wait for a session's clock, because they must answer while the node is cut off.
 
-use crate::ordered::OrderedSet;
+use std::collections::BTreeSet;
 
 use serde::Deserialize;
 
@@ -150,7 +150,7 @@ async fn block(ask: Ask) -> Outcome<Blocked> {
 
 async fn unblock(ask: Ask) -> Outcome<Blocked> {
     chaos_enabled(&ask)?;
-    Ok(set_blocked(&ask, OrderedSet::new()))
+    Ok(set_blocked(&ask, BTreeSet::new()))
 }
 
 async fn shift_clock(ask: Ask, offset: ClockOffset) -> Outcome<ClockOffset> {
@@ -162,7 +162,7 @@ async fn shift_clock(ask: Ask, offset: ClockOffset) -> Outcome<ClockOffset> {
     Ok(offset)
 }
 
-fn set_blocked(ask: &Ask, peers: OrderedSet<NodeId>) -> Blocked {
+fn set_blocked(ask: &Ask, peers: BTreeSet<NodeId>) -> Blocked {
     let blocked = peers.iter().map(NodeId::to_string).collect();
     ask.node.set_blocked(peers);
     Blocked { blocked }

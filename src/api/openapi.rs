@@ -1,6 +1,6 @@
 //! `/openapi.json`: describes the API. The description and the router are built from the same lists of operations.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use schemars::generate::{SchemaGenerator, SchemaSettings};
 use schemars::{JsonSchema, Schema, json_schema};
@@ -135,7 +135,7 @@ fn taken(parameter: &Parameter) -> Value {
 }
 
 fn responses(operation: &Operation, generator: &mut SchemaGenerator) -> Value {
-    let mut by_status: OrderedMap<u16, Vec<Kind>> = OrderedMap::new();
+    let mut by_status: BTreeMap<u16, Vec<Kind>> = BTreeMap::new();
     for kind in operation.all_problems() {
         by_status.entry(kind.status().as_u16()).or_default().push(kind);
     }
@@ -212,9 +212,10 @@ fn schemas() -> Value {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::super::server::Server;
     use super::*;
-    use crate::ordered::OrderedSet;
 
     #[tokio::test]
     async fn every_operation_is_described_once_and_answers() {
@@ -223,7 +224,7 @@ mod tests {
         let described: usize =
             description["paths"].as_object().unwrap().values().map(|path| path.as_object().unwrap().len()).sum();
         assert_eq!(described, routes::operations().count());
-        let ids: OrderedSet<_> = routes::operations().map(|operation| operation.id).collect();
+        let ids: BTreeSet<_> = routes::operations().map(|operation| operation.id).collect();
         assert_eq!(ids.len(), routes::operations().count());
         for operation in routes::operations() {
             let path = operation
@@ -248,13 +249,13 @@ mod tests {
     fn every_reference_resolves_and_every_schema_is_used() {
         let description = description();
         let text = description.to_string();
-        let used: OrderedSet<_> = text
+        let used: BTreeSet<_> = text
             .split("#/components/schemas/")
             .skip(1)
             .filter_map(|rest| rest.split('"').next())
             .map(str::to_owned)
             .collect();
-        let there: OrderedSet<_> = description["components"]["schemas"].as_object().unwrap().keys().cloned().collect();
+        let there: BTreeSet<_> = description["components"]["schemas"].as_object().unwrap().keys().cloned().collect();
         assert_eq!(used, there);
     }
 

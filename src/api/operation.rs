@@ -1,6 +1,7 @@
 //! Describes each operation of the API as data. Before a handler runs, this module checks the permission and the
 //! parameters, waits for the session's clock, receives the body and takes a permit.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,6 @@ use serde::de::DeserializeOwned;
 use super::body::{self, Accepted, JSON, Received};
 use super::caller::Caller;
 use super::docs::DURABILITY;
-use super::health;
 use super::idempotency::{self, KeyUse};
 use super::openapi::{self, OBJECT, SCHEMA_TEXT, Shape};
 use super::permission::Permission;
@@ -26,12 +26,11 @@ use super::problem::{ANY, Kind, OF_BODIES, OF_DURABLE_WRITES, OF_WRITES, Problem
 use super::query::{Parameter, Params, Takes, decoded};
 use super::room::{RequestLimits, RequestPermit, Share, is_small_write};
 use super::serve::Api;
-use super::wire;
+use super::{health, wire};
 use crate::contract;
 use crate::contract::Role;
 use crate::document::Address;
 use crate::node::{Durability, Node, Receipt, SessionToken};
-use crate::ordered::OrderedSet;
 
 /// The header with the clock of a session, in requests and answers.
 pub(super) const CLOCK: HeaderName = HeaderName::from_static("folkmoot-clock");
@@ -413,7 +412,7 @@ impl Operation {
     }
 
     /// Every kind of problem that the operation may answer with.
-    pub fn all_problems(&self) -> OrderedSet<Kind> {
+    pub fn all_problems(&self) -> BTreeSet<Kind> {
         let durable = self.parameters.iter().any(|parameter| matches!(parameter.takes, Takes::Durability));
         let implied: [(bool, &[Kind]); 6] = [
             (true, ANY),

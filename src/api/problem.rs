@@ -431,14 +431,15 @@ impl From<LeaveError> for Problem {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
     use crate::node::StorageTrouble;
-    use crate::ordered::OrderedSet;
     use crate::store::{Changed, StoreError};
 
     #[test]
     fn every_kind_has_its_own_type_and_an_error_status() {
-        let urns: OrderedSet<_> = Kind::ALL.iter().map(|kind| kind.urn()).collect();
+        let urns: BTreeSet<_> = Kind::ALL.iter().map(|kind| kind.urn()).collect();
         assert_eq!(urns.len(), Kind::ALL.len());
         assert!(Kind::ALL.iter().all(|kind| kind.status().as_u16() >= 400));
     }

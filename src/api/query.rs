@@ -1,6 +1,6 @@
 //! Parses query parameters. Each operation declares its parameters and refuses all others.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use super::problem::{Kind, Problem};
 use crate::engine::consensus::lock::NAME_MAX;
@@ -45,12 +45,12 @@ pub(super) enum Takes {
 /// The validated parameters of one request.
 #[derive(Debug, Default)]
 pub(super) struct Params {
-    values: OrderedMap<&'static str, String>,
+    values: BTreeMap<&'static str, String>,
 }
 
 impl Params {
     pub fn parse(query: Option<&str>, allowed: &[&'static Parameter]) -> Result<Self, Problem> {
-        let mut values = OrderedMap::new();
+        let mut values = BTreeMap::new();
         for pair in query.unwrap_or("").split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let name = decoded(name, true).ok_or_else(|| undecodable(name))?;

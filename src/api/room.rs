@@ -5,7 +5,7 @@
 //! To accept a new connection, [`super::front`] may close a connection that holds no permit. There are fewer permits
 //! than connections, so a health check can always connect.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -18,7 +18,6 @@ use super::body::{BODIES_BYTES_MAX, BodyRoom};
 use super::caller::Caller;
 use super::connection::Activity;
 use super::problem::{Kind, Problem};
-use crate::ordered::OrderedMap;
 
 /// The maximum number of open connections.
 const CONNECTIONS_MAX: usize = 2_048;
@@ -156,7 +155,7 @@ impl RequestLimit {
     }
 
     /// The number of requests of each token. A token without requests has no entry.
-    pub fn by_token(&self) -> OrderedMap<String, usize> {
+    pub fn by_token(&self) -> BTreeMap<String, usize> {
         let markers = self.of_tokens.lock();
         let counts = markers.iter().map(|(token, marker)| (token.clone(), marker.strong_count()));
         counts.filter(|(_, count)| *count > 0).collect()

@@ -1,5 +1,6 @@
 //! Lists all operations, and finds the operation of a request.
 
+use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
 use axum::http::{HeaderValue, Method, header};
@@ -12,7 +13,6 @@ use super::{
     keys, knowledge, locks, mcp, messages, nearest, openapi, partitions, policies, replicas, schemas, services, socket,
     tasks, tokens, vms, watch, workers,
 };
-use crate::ordered::OrderedSet;
 
 /// Every operation of the API.
 static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
@@ -70,7 +70,7 @@ pub(super) fn operations() -> impl Iterator<Item = &'static Operation> {
 /// The operations of each path.
 static ROUTER: LazyLock<matchit::Router<Vec<&'static Operation>>> = LazyLock::new(|| {
     let mut router = matchit::Router::new();
-    for path in operations().map(|operation| operation.path).collect::<OrderedSet<_>>() {
+    for path in operations().map(|operation| operation.path).collect::<BTreeSet<_>>() {
         let of_path = operations().filter(|operation| operation.path == path).collect();
         router.insert(path, of_path).expect("the paths of the operations do not conflict");
     }

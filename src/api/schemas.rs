@@ -2,7 +2,7 @@
 //!
 //! A schema is the field `definition` of the document `schemas/<collection>`. So it replicates like any document.
 
-use crate::ordered::OrderedSet;
+use std::collections::BTreeSet;
 
 use super::body::{JSON, Received};
 use super::definition;
@@ -45,7 +45,7 @@ async fn list(ask: Ask) -> Outcome {
     let (declared, _) = ask.node.list(COLLECTION, "", None, LIST_MAX)?;
     let clock = ask.clock_now();
     let declared = declared.iter().map(|(id, _)| id.as_str());
-    let collections: OrderedSet<&str> = declared.chain(builtins().keys().map(String::as_str)).collect();
+    let collections: BTreeSet<&str> = declared.chain(builtins().keys().map(String::as_str)).collect();
     let items = collections.into_iter().map(|collection| described(&ask, collection)).collect();
     Ok(answer(&clock, &CollectionSchemas { items, clock: clock.to_string() }))
 }

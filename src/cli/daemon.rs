@@ -1,5 +1,6 @@
 //! Runs a node and its API server.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -21,7 +22,6 @@ use crate::history::archive::Retention;
 use crate::net::is_open;
 use crate::node::checkpoints::Schedule;
 use crate::node::{AlertSettings, Builder, CheckSettings, Join, KeyRetention, Node, NodeSettings, Ready, RunError};
-use crate::ordered::OrderedSet;
 use crate::terminal::local::socket_path;
 
 /// The time to wait for the cluster to accept or refuse this node. After the wait, the node reports that it is ready.
@@ -293,9 +293,9 @@ fn history_retention(settings: &NodeSettings) -> Result<Option<Retention>, Strin
 }
 
 /// Returns the nodes that may connect. `None` means that every node with the key may connect.
-fn allowed(settings: &NodeSettings) -> Result<Option<OrderedSet<NodeId>>, RunError> {
+fn allowed(settings: &NodeSettings) -> Result<Option<BTreeSet<NodeId>>, RunError> {
     let nodes = settings.allow.iter().map(|text| text.parse::<NodeId>().map_err(|error| wrong(&error)));
-    Ok(Some(nodes.collect::<Result<OrderedSet<NodeId>, _>>()?).filter(|nodes| !nodes.is_empty()))
+    Ok(Some(nodes.collect::<Result<BTreeSet<NodeId>, _>>()?).filter(|nodes| !nodes.is_empty()))
 }
 
 fn wrong(error: &dyn std::fmt::Display) -> RunError {

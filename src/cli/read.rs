@@ -1,5 +1,7 @@
 //! `get`: reads a document.
 
+use std::collections::BTreeMap;
+
 use clap::Args;
 
 use crate::cli::history::Warnings;
@@ -8,7 +10,6 @@ use crate::client::view::ClusterView;
 use crate::client::{self, Client, Terms};
 use crate::contract::{Document, Sibling};
 use crate::document::Address;
-use crate::ordered::OrderedMap;
 use crate::terminal::api::ApiArg;
 use crate::terminal::exit::Error;
 use crate::terminal::output::Output;
@@ -92,7 +93,7 @@ fn disagreeing(siblings: &[Sibling]) -> Option<Vec<String>> {
 }
 
 /// The names of all collections, with their numbers of documents.
-pub async fn collections(client: &Client) -> Result<OrderedMap<String, u64>, Error> {
+pub async fn collections(client: &Client) -> Result<BTreeMap<String, u64>, Error> {
     match ClusterView::read(client).await {
         Err(client::Error::Refused(mut problem)) if problem.kind.ends_with(":forbidden") => {
             problem.detail = "only admins can list all collections: name a collection".to_owned();

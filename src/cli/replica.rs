@@ -1,6 +1,6 @@
 //! `replica`: lists and fences replicas.
 
-use crate::ordered::OrderedSet;
+use std::collections::BTreeSet;
 
 use clap::{Args, Subcommand};
 
@@ -74,7 +74,7 @@ pub async fn replica(Ask { api, command }: Ask<ReplicaCommand>, output: Output) 
     let (replicas, by) = (client.replicas(), actor_name(None));
     let replica = match command {
         ReplicaCommand::Ls { of } => {
-            let current = if output.json { OrderedSet::new() } else { current(&client).await? };
+            let current = if output.json { BTreeSet::new() } else { current(&client).await? };
             let mut table = Table::new(["ID", "NODE", "CURRENT", "SEQ", "FENCE", "QUARANTINED"]);
             let show = |replica: Replica| {
                 let (seq, batches) = (replica.seq.to_string(), replica.aside.batches.to_string());
@@ -109,8 +109,8 @@ pub async fn replica(Ask { api, command }: Ask<ReplicaCommand>, output: Output) 
 }
 
 /// The ids of the replicas that the members use now.
-async fn current(client: &Client) -> Result<OrderedSet<String>, Error> {
-    let mut ids = OrderedSet::new();
+async fn current(client: &Client) -> Result<BTreeSet<String>, Error> {
+    let mut ids = BTreeSet::new();
     let mut members = client.documents().list(COLLECTION, None);
     while let Some(page) = members.next(client, u64::MAX).await? {
         let replicas = page.iter().filter_map(|member| member.fields.get("replica")?.as_str()?.rsplit_once('/'));

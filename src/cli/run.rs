@@ -11,9 +11,8 @@ use tokio::sync::watch;
 
 use crate::cli::checkpoint::read_chain;
 use crate::cli::daemon::{self, Orders};
-use crate::cli::encryption;
 use crate::cli::settings::{Given, Layer, keys, socket};
-use crate::cli::{config, secrets, systemd};
+use crate::cli::{config, encryption, secrets, systemd};
 use crate::node::supervisor::Ends;
 use crate::node::{Node, Ready, was_restored};
 use crate::telemetry::{LogError, LogFilter, log};
@@ -429,7 +428,7 @@ async fn handle_signals(
 
 #[cfg(test)]
 mod tests {
-    use crate::ordered::OrderedSet;
+    use std::collections::BTreeSet;
 
     use super::*;
 
@@ -445,7 +444,7 @@ mod tests {
     #[test]
     fn every_setting_has_a_flag() {
         let flags = json!(SettingArgs::default());
-        let flags: OrderedSet<&str> = flags.as_object().unwrap().keys().map(String::as_str).collect();
+        let flags: BTreeSet<&str> = flags.as_object().unwrap().keys().map(String::as_str).collect();
         assert_eq!(flags, keys().collect());
     }
 }

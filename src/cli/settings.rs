@@ -2,6 +2,7 @@
 //!
 //! Every source (flag, variable or file) provides a string or a list of strings. So all sources use the same parsers.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -13,7 +14,6 @@ use crate::cli::encryption::key_path;
 use crate::clock::{Millis, NodeId};
 use crate::domain::cache::TTL_MAX;
 use crate::node::{Join, NodeSettings};
-use crate::ordered::OrderedMap;
 use crate::store::StoreKind;
 use crate::telemetry::has_secret;
 use crate::terminal::exit::Error;
@@ -36,7 +36,7 @@ impl std::fmt::Debug for Given {
 }
 
 /// The settings from one source, or the merged settings from all sources.
-pub type Layer = OrderedMap<&'static str, Given>;
+pub type Layer = BTreeMap<&'static str, Given>;
 
 /// Parses the settings. `given` must contain every key, so it should include the defaults.
 pub fn read(given: &Layer) -> Result<NodeSettings, Error> {

@@ -1,6 +1,6 @@
 //! `worker`: registers and lists workers, and finds suitable workers for a job.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -256,7 +256,7 @@ fn print_candidates(candidates: &[Candidate], by: Option<&Ranking>, output: Outp
 }
 
 /// Explains why no worker fits.
-fn nobody(left_out: &OrderedMap<String, u64>) -> String {
+fn nobody(left_out: &BTreeMap<String, u64>) -> String {
     let count = |(reason, words): (&str, &str)| Some(format!("{} {words}", left_out.get(reason)?));
     let reasons: Vec<String> = REASONS.into_iter().chain(metrics::REASONS).filter_map(count).collect();
     let advice = match (left_out.get("silent"), left_out.get("no_metric")) {

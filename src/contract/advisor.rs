@@ -1,6 +1,6 @@
 //! `/v1/advisor`: the advisor learns from earlier decisions, and suggests how to resolve conflicts.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -41,7 +41,7 @@ pub struct AdvisorModel {
     pub held_out: usize,
     pub strategies: Vec<String>,
     /// For each field, the fraction of earlier decisions that chose each strategy.
-    pub habits: OrderedMap<String, OrderedMap<String, f64>>,
+    pub habits: BTreeMap<String, BTreeMap<String, f64>>,
 }
 
 /// The accuracy of the advice, measured on decisions that were not used for training. The fields `decisions`,
@@ -66,8 +66,7 @@ impl From<Evaluation> for AdvisorRating {
 impl From<&TrainedModel> for AdvisorModel {
     fn from(trained_model: &TrainedModel) -> Self {
         let origin = trained_model.model.origin();
-        let shares =
-            |of: &OrderedMap<Resolver, f64>| of.iter().map(|(name, share)| (name.to_string(), *share)).collect();
+        let shares = |of: &BTreeMap<Resolver, f64>| of.iter().map(|(name, share)| (name.to_string(), *share)).collect();
         Self {
             version: trained_model.version,
             trained_ms: trained_model.trained_ms,

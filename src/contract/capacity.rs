@@ -1,6 +1,6 @@
 //! `/v1/capacity`: limits of workers, and the things that are placed on them.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ pub struct Capacity {
     pub free: Amounts,
     pub used: Amounts,
     /// The capacity that is reserved for each replica. Such a reservation is called a right.
-    pub rights: OrderedMap<String, Amounts>,
+    pub rights: BTreeMap<String, Amounts>,
     pub placements: Vec<Placed>,
     /// The placements that no longer count, because the capacity of their replica was reclaimed.
     pub void: Vec<Placed>,

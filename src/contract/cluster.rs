@@ -1,6 +1,6 @@
 //! `/v1/cluster`, `/v1/peers`, `/v1/leave` and `/v1/chaos`: the cluster as a node sees it.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -35,7 +35,7 @@ pub struct ClusterView {
     pub members: Vec<MemberView>,
     /// The number of visible documents in each collection.
     #[serde(default)]
-    pub collections: OrderedMap<String, u64>,
+    pub collections: BTreeMap<String, u64>,
     #[serde(default)]
     pub documents: u64,
     #[serde(default)]

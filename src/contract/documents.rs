@@ -1,6 +1,6 @@
 //! `/v1/docs`, `/v1/batch` and `/v1/import`: documents.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -22,7 +22,7 @@ pub struct Document {
     pub id: String,
     pub fields: Map<String, Value>,
     /// The concurrent values of each field that has more than one value. The newest value comes first.
-    pub siblings: OrderedMap<String, Vec<Sibling>>,
+    pub siblings: BTreeMap<String, Vec<Sibling>>,
     /// True if at least one field has expired. Absent if no field has a `ttl_ms`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expired: Option<bool>,

@@ -1,5 +1,6 @@
 //! `/v1/history`, `/v1/diff` and `/v1/restore`: past states of documents.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use schemars::JsonSchema;
@@ -7,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::{Time, present};
-use crate::ordered::OrderedSet;
 
 /// The time that stands for the live state.
 pub const NOW: &str = "now";
@@ -137,7 +137,7 @@ impl DocumentDiff {
             (_, None) => DiffKind::Deleted,
             _ => DiffKind::Changed,
         };
-        let names: OrderedSet<&String> = before.into_iter().chain(after).flat_map(Map::keys).collect();
+        let names: BTreeSet<&String> = before.into_iter().chain(after).flat_map(Map::keys).collect();
         let compare = |field: &String| {
             let [before, after] = [before, after].map(|fields| fields?.get(field));
             (before != after).then(|| FieldDiff {

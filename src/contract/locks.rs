@@ -1,10 +1,11 @@
 //! `/v1/locks` and `/v1/voters`: decisions of a quorum.
 
+use std::collections::BTreeMap;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::engine::consensus::{self, LeaseState};
-use crate::ordered::OrderedMap;
 
 /// Asks for a lock.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
@@ -91,7 +92,7 @@ pub struct Voters {
     pub voters: Vec<String>,
     /// The name of each voter, by its id. A voter is missing until this node knows it as a member.
     #[serde(default)]
-    pub names: OrderedMap<String, String>,
+    pub names: BTreeMap<String, String>,
     pub changing: bool,
     pub is_voter: bool,
     /// True if the node reaches a majority of the voters.

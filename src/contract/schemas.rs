@@ -1,6 +1,6 @@
 //! `/v1/schemas`: the types of fields.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 /// The types of a collection's fields, and the rules between them.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct SchemaDefinition {
-    pub fields: OrderedMap<String, FieldDefinition>,
+    pub fields: BTreeMap<String, FieldDefinition>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rules: Vec<Value>,
 }

@@ -1,11 +1,12 @@
 //! `/v1/ws`: the frames of the WebSocket, and the summary of its connections. docs/websocket.md has the protocol.
 
+use std::collections::BTreeMap;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{AlertView, ConflictNote, DocumentLeft, DocumentPut, DroppedMessages, InboxMessage};
-use crate::ordered::OrderedMap;
 
 /// The close code after an invalid frame.
 pub const CLOSE_BAD_FRAME: u16 = 4400;
@@ -164,7 +165,7 @@ pub struct SocketSummary {
     /// The events that the node has sent since its start.
     pub events: u64,
     /// The connections that have ended since the node's start, by reason.
-    pub closed: OrderedMap<String, u64>,
+    pub closed: BTreeMap<String, u64>,
     /// The tokens that have a connection, sorted by id. Connections without a token are not listed.
     pub tokens: Vec<SocketToken>,
 }

@@ -1,6 +1,6 @@
 //! `/v1/tasks` and `/v1/queues`: tasks, each given to one worker at a time.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -113,7 +113,7 @@ pub enum QueueClaim {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Queue {
     pub queue: String,
-    pub tasks: OrderedMap<TaskState, u64>,
+    pub tasks: BTreeMap<TaskState, u64>,
 }
 
 /// The queues that have at least one task, sorted by name.

@@ -1,6 +1,6 @@
 //! `/v1/vms`: virtual machines.
 
-use crate::ordered::{OrderedMap, OrderedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -94,16 +94,16 @@ pub struct Vm {
     pub migration: Option<Migration>,
     pub size: Option<Size>,
     /// The size of each disk in MiB, by the disk's id.
-    pub disks: OrderedMap<String, u64>,
+    pub disks: BTreeMap<String, u64>,
     /// The settings of each network interface, by its name.
-    pub network: OrderedMap<String, Value>,
-    pub snapshots: OrderedSet<String>,
-    pub hidden_snapshots: OrderedSet<String>,
+    pub network: BTreeMap<String, Value>,
+    pub snapshots: BTreeSet<String>,
+    pub hidden_snapshots: BTreeSet<String>,
     pub restarts: i64,
     /// The workers that report that they run the VM.
-    pub running_on: OrderedSet<String>,
+    pub running_on: BTreeSet<String>,
     /// The fencing token of each worker that reports that it runs the VM.
-    pub running_under: OrderedMap<String, u64>,
+    pub running_under: BTreeMap<String, u64>,
     /// The host's lease, as the answering node knows it.
     pub lease: Option<LeaseState>,
     /// True if several workers report that they run the VM.

@@ -1,6 +1,6 @@
 //! `/v1/workers` and `/v1/assign`: manage workers, and find suitable workers for a job.
 
-use crate::ordered::{OrderedMap, OrderedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -35,7 +35,7 @@ pub struct WorkerHeartbeat {
     /// All tasks that the worker runs. If this list is absent, the recorded tasks of the worker do not change.
     #[serde(default)]
     #[schemars(length(max = workers::RUNNING_MAX))]
-    pub running_tasks: Option<OrderedSet<String>>,
+    pub running_tasks: Option<BTreeSet<String>>,
 }
 
 /// New values of a worker's metrics.
@@ -43,13 +43,13 @@ pub struct WorkerHeartbeat {
 #[serde(deny_unknown_fields)]
 pub struct PublishedMetrics {
     /// A null value removes a metric. All other metrics stay unchanged.
-    pub metrics: OrderedMap<String, Option<f64>>,
+    pub metrics: BTreeMap<String, Option<f64>>,
 }
 
 /// The metrics of the workers, by name.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct WorkerMetrics {
-    pub metrics: OrderedMap<String, Summary>,
+    pub metrics: BTreeMap<String, Summary>,
 }
 
 /// A request to find suitable workers for a job.

@@ -1,6 +1,6 @@
 //! Reads whole collections over HTTP, and sends batches of [`Write`] values.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -10,8 +10,8 @@ use crate::contract::{Batch, BatchWrite, Indexed, Op, Splice, Verb};
 use crate::document::{Address, Edit, Write};
 
 /// The fields of every document of a collection, by id.
-pub async fn read(client: &Client, collection: &str) -> Result<OrderedMap<String, Value>, client::Error> {
-    let (mut pages, mut documents) = (Pages::new(collection, None), OrderedMap::new());
+pub async fn read(client: &Client, collection: &str) -> Result<BTreeMap<String, Value>, client::Error> {
+    let (mut pages, mut documents) = (Pages::new(collection, None), BTreeMap::new());
     while let Some(page) = pages.next(client, u64::MAX).await? {
         documents.extend(page.into_iter().map(|document| (document.id, Value::Object(document.fields))));
     }

@@ -1,11 +1,11 @@
 //! The configuration of the transport, its limits, and its startup errors.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
 use super::network_keys::NetworkKeys;
 use crate::clock::NodeId;
-use crate::ordered::OrderedSet;
 
 /// The settings of one transport.
 #[derive(Clone)]
@@ -23,7 +23,7 @@ pub struct Config {
     /// only with TCP.
     pub keys: Option<NetworkKeys>,
     /// Only these nodes are dialled and accepted. `None` accepts every node. The pre-shared key still applies.
-    pub allow: Option<OrderedSet<NodeId>>,
+    pub allow: Option<BTreeSet<NodeId>>,
     /// Find nodes on the local network by multicast. This has no effect if the node listens only on loopback addresses,
     /// or if the host has more than 64 IPv4 addresses.
     pub mdns: bool,

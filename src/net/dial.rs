@@ -8,7 +8,7 @@
 //! its link has stayed up for `STABLE_MS`. A connection alone proves nothing, because a peer can accept the connection
 //! and then refuse this node.
 
-use crate::ordered::{OrderedMap, OrderedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
@@ -49,11 +49,11 @@ pub(super) struct Dial {
 pub(super) struct Planner {
     local: NodeId,
     /// The nodes that this node dials and accepts. `None` allows every node.
-    pub allow: Option<OrderedSet<NodeId>>,
-    blocked: OrderedSet<NodeId>,
+    pub allow: Option<BTreeSet<NodeId>>,
+    blocked: BTreeSet<NodeId>,
     /// Members that this node needs no link with. It dials them only while it has no link at all.
-    pub spared: OrderedSet<NodeId>,
-    peers: OrderedMap<NodeId, Peer>,
+    pub spared: BTreeSet<NodeId>,
+    peers: BTreeMap<NodeId, Peer>,
     seeds: Vec<Seed>,
     urgent: bool,
     backoff: Backoff,
@@ -125,9 +125,9 @@ impl Planner {
         let mut planner = Self {
             local,
             allow: None,
-            blocked: OrderedSet::new(),
-            spared: OrderedSet::new(),
-            peers: OrderedMap::new(),
+            blocked: BTreeSet::new(),
+            spared: BTreeSet::new(),
+            peers: BTreeMap::new(),
             seeds,
             urgent: false,
             backoff: Backoff::new(limits.backoff_ms_min, limits.backoff_ms_max, random),
@@ -141,7 +141,7 @@ impl Planner {
 
     // Settings of the node.
 
-    pub fn set_book(&mut self, book: OrderedMap<NodeId, Vec<Multiaddr>>, now: u64) {
+    pub fn set_book(&mut self, book: BTreeMap<NodeId, Vec<Multiaddr>>, now: u64) {
         for (id, peer) in &mut self.peers {
             if peer.book.is_some() && !book.contains_key(id) {
                 peer.book = None;
@@ -160,7 +160,7 @@ impl Planner {
         }
     }
 
-    pub fn set_blocked(&mut self, blocked: OrderedSet<NodeId>, now: u64) {
+    pub fn set_blocked(&mut self, blocked: BTreeSet<NodeId>, now: u64) {
         let released: Vec<_> = self.blocked.difference(&blocked).copied().collect();
         self.blocked = blocked;
         for id in released {

@@ -1,5 +1,6 @@
 //! The node's interface to the transport.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -13,7 +14,6 @@ use super::network_keys::{NetworkKeys, SharedKeys};
 use super::shared::Shared;
 use super::statistics::Statistics;
 use crate::clock::NodeId;
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// A handle is cheap to clone. All its methods except `shutdown` return at once. The transport stops when the receiver
 /// of its events is dropped, not when the handles are dropped.
@@ -72,7 +72,7 @@ impl Handle {
     /// Replaces the address book, which maps peers to their multiaddrs. This node never gives up dialling these peers.
     /// A peer needs no address in the book, because this node also tries the addresses that it discovers. Invalid
     /// addresses are ignored.
-    pub fn set_book(&self, peers: OrderedMap<NodeId, Vec<String>>) {
+    pub fn set_book(&self, peers: BTreeMap<NodeId, Vec<String>>) {
         let book = peers
             .into_iter()
             .map(|(peer, addresses)| {
@@ -92,14 +92,14 @@ impl Handle {
 
     /// Sets the members that this node normally does not dial. It dials them only while it has no link to any peer.
     /// They can still connect to this node.
-    pub fn set_spared(&self, peers: OrderedSet<NodeId>) {
+    pub fn set_spared(&self, peers: BTreeSet<NodeId>) {
         self.shared.planner.lock().spared = peers;
         self.shared.wake.notify_one();
     }
 
     /// Replaces the set of blocked peers. Their connections are closed at once, and new connections are refused in both
     /// directions. A peer that leaves the set is dialled at once.
-    pub fn set_blocked(&self, peers: OrderedSet<NodeId>) {
+    pub fn set_blocked(&self, peers: BTreeSet<NodeId>) {
         for peer in &peers {
             if let Some(sender) = self.shared.sender(peer) {
                 ask_to_close(&sender.closing, Closing::Now("blocked by this node".to_owned()));
@@ -111,7 +111,7 @@ impl Handle {
 
     /// Replaces the list of nodes that may connect, and disconnects all others. Returns false and changes nothing if
     /// the transport was started without a list.
-    pub fn set_allowed(&self, nodes: OrderedSet<NodeId>) -> bool {
+    pub fn set_allowed(&self, nodes: BTreeSet<NodeId>) -> bool {
         let has_list = self.shared.config.allow.is_some();
         if has_list {
             self.shared.planner.lock().allow = Some(nodes);
@@ -122,7 +122,7 @@ impl Handle {
 
     /// Replaces the pre-shared keys for new connections. If the current key changes, only the connections with the
     /// peers in `kept` stay open. Does nothing if the transport was started without keys.
-    pub fn set_keys(&self, keys: NetworkKeys, kept: OrderedSet<NodeId>) {
+    pub fn set_keys(&self, keys: NetworkKeys, kept: BTreeSet<NodeId>) {
         if let Some(shared) = &self.shared.keys {
             shared.set(keys, kept);
             self.shared.wake.notify_one();

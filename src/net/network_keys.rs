@@ -1,12 +1,12 @@
 //! The pre-shared keys that the handshakes use. The node replaces them while the transport runs.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
 use crate::clock::NodeId;
-use crate::ordered::OrderedSet;
 
 /// A notice that the key is retired counts for this long. That is twice the longest wait between two dials.
 const NOTICE_LIFETIME: Duration = Duration::from_secs(60);
@@ -39,7 +39,7 @@ struct State {
     /// The last time that a peer said that the current key is retired.
     noticed: Option<Instant>,
     /// Set when the current key changes: the peers whose connections may stay open.
-    kept: Option<OrderedSet<NodeId>>,
+    kept: Option<BTreeSet<NodeId>>,
 }
 
 impl SharedKeys {
@@ -51,7 +51,7 @@ impl SharedKeys {
         self.0.lock().keys.clone()
     }
 
-    pub fn set(&self, keys: NetworkKeys, kept: OrderedSet<NodeId>) {
+    pub fn set(&self, keys: NetworkKeys, kept: BTreeSet<NodeId>) {
         let mut state = self.0.lock();
         if state.keys.current != keys.current {
             (state.noticed, state.kept) = (None, Some(kept));
@@ -60,7 +60,7 @@ impl SharedKeys {
     }
 
     /// Returns the peers whose connections may stay open, once after each change of the current key.
-    pub fn take_kept(&self) -> Option<OrderedSet<NodeId>> {
+    pub fn take_kept(&self) -> Option<BTreeSet<NodeId>> {
         self.0.lock().kept.take()
     }
 

@@ -3,7 +3,7 @@
 //! The node with the smaller id opens links. [`hello`](super::hello) describes how both nodes agree. [`Pairing`] knows
 //! all connections, attempts and links.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -32,7 +32,6 @@ use super::link_sender::{Closing, LinkSender, ask_to_close};
 use super::network_keys::SharedKeys;
 use super::swarm::chain;
 use crate::clock::NodeId;
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// A connection is closed if it has carried no link for this long.
 const LINKLESS_MAX: Duration = Duration::from_secs(10);
@@ -79,15 +78,15 @@ type Handler = OneShotHandler<Greet, Greet, Greeting>;
 #[derive(Debug)]
 pub(super) struct Pairing {
     run: Run,
-    connections: OrderedMap<ConnectionId, Connection>,
-    attempts: OrderedMap<NodeId, Attempt>,
-    links: OrderedMap<NodeId, Link>,
+    connections: BTreeMap<ConnectionId, Connection>,
+    attempts: BTreeMap<NodeId, Attempt>,
+    links: BTreeMap<NodeId, Link>,
     /// Commands for libp2p. They need no waker, because the same task queues them and then polls the swarm.
     orders: VecDeque<ToSwarm<Infallible, Greet>>,
     /// The connection whose handshake began last. libp2p numbers its connections in ascending order.
     newest: Option<ConnectionId>,
     /// The newest connection at the last change of the key, and the peers that may keep such old connections.
-    key_change: Option<(ConnectionId, OrderedSet<NodeId>)>,
+    key_change: Option<(ConnectionId, BTreeSet<NodeId>)>,
 }
 
 impl NetworkBehaviour for Pairing {
@@ -178,9 +177,9 @@ impl Pairing {
     pub fn new(run: Run) -> Self {
         Self {
             run,
-            connections: OrderedMap::new(),
-            attempts: OrderedMap::new(),
-            links: OrderedMap::new(),
+            connections: BTreeMap::new(),
+            attempts: BTreeMap::new(),
+            links: BTreeMap::new(),
             orders: VecDeque::new(),
             newest: None,
             key_change: None,
@@ -288,7 +287,7 @@ impl Pairing {
     /// wants a link with it.
     pub fn try_wanted(&mut self) {
         let untried = self.connections.values().filter(|one| !one.tried).map(|connection| connection.peer);
-        let peers: OrderedSet<NodeId> = untried.filter(|peer| self.living(peer).is_none()).collect();
+        let peers: BTreeSet<NodeId> = untried.filter(|peer| self.living(peer).is_none()).collect();
         peers.into_iter().for_each(|peer| self.next_attempt(peer));
     }
 

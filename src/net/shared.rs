@@ -1,9 +1,11 @@
 //! The shared state of the handle, the swarm loop and the links. It outlives the loop. So the address book, the blocked
 //! peers, the counters and the ports survive a restart of the transport.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Instant;
 
 use libp2p::Multiaddr;
@@ -18,7 +20,6 @@ use super::link_sender::{LinkSender, Traffic};
 use super::network_keys::SharedKeys;
 use super::statistics::Counters;
 use crate::clock::NodeId;
-use crate::ordered::OrderedMap;
 
 /// A peer can report any text as its version. Real versions are much shorter.
 const VERSION_BYTES_MAX: usize = 64;
@@ -40,7 +41,7 @@ pub(super) struct Shared {
     pub wake: Notify,
     pub stop: AtomicBool,
     pub crash: AtomicBool,
-    peers: RwLock<OrderedMap<NodeId, Peer>>,
+    peers: RwLock<BTreeMap<NodeId, Peer>>,
     last_link: AtomicU64,
     started: Instant,
 }

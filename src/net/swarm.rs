@@ -1,7 +1,7 @@
 //! The loop that owns the swarm. It passes the events of libp2p to the planner, the pairing and the node, and carries
 //! out what they decide.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -25,7 +25,6 @@ use super::pairing::Pairing;
 use super::private::RETIRED;
 use super::shared::Shared;
 use super::transport::{self, Behaviour, BehaviourEvent};
-use crate::ordered::OrderedMap;
 
 const TICK: Duration = Duration::from_millis(500);
 /// The maximum time that `shutdown` spends on sending queued messages.
@@ -356,7 +355,7 @@ pub(super) fn chain(error: &dyn std::error::Error) -> String {
 
 fn explain(error: &DialError) -> String {
     let DialError::Transport(attempts) = error else { return chain(error) };
-    let reasons: OrderedMap<String, String> =
+    let reasons: BTreeMap<String, String> =
         attempts.iter().take(3).map(|(address, error)| (without_peer(address).to_string(), deepest(error))).collect();
     let told: Vec<_> = reasons.into_iter().map(|(address, reason)| format!("{address}: {reason}")).collect();
     told.join("; ")

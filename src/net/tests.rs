@@ -1,5 +1,6 @@
 //! Tests of whole transports on loopback: peers that come, go, send garbage, or are slow.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,6 @@ use tokio::time::timeout;
 
 use super::{Config, Error, Event, Events, Handle, Limits, LinkId, NetworkKeys, PeerState, SendError, start};
 use crate::clock::NodeId;
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The time limit for each wait. It is long enough for a busy machine. Each wait ends as soon as its condition holds.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -170,7 +170,7 @@ async fn nodes_that_dial_each_other_at_once_have_one_link_that_stays() {
     for _ in 0..5 {
         let mut alice = Node::start(config(1)).await;
         let mut bob = Node::start(config(2)).await;
-        let book = |of: &Node| OrderedMap::from([(of.id, vec![of.address.clone()])]);
+        let book = |of: &Node| BTreeMap::from([(of.id, vec![of.address.clone()])]);
         alice.handle.set_book(book(&bob));
         bob.handle.set_book(book(&alice));
         let (a, b) = (alice.link_up(bob.id).await, bob.link_up(alice.id).await);
@@ -189,7 +189,7 @@ async fn blocking_cuts_both_ways_at_once_and_unblocking_heals_within_a_second() 
         blocker.can_dial(other.id).await;
         other.handle.urgent(true);
         let cut = Instant::now();
-        blocker.handle.set_blocked(OrderedSet::from([other.id]));
+        blocker.handle.set_blocked(BTreeSet::from([other.id]));
         let (_, reason) = blocker.link_down(other.id).await;
         other.link_down(blocker.id).await;
         assert!(cut.elapsed() < Duration::from_secs(1), "{:?}", cut.elapsed());
@@ -198,7 +198,7 @@ async fn blocking_cuts_both_ways_at_once_and_unblocking_heals_within_a_second() 
         assert!(blocker.handle.peers()[0].blocked);
         assert_eq!(blocker.handle.peers()[0].state, PeerState::Idle);
         let healed = Instant::now();
-        blocker.handle.set_blocked(OrderedSet::new());
+        blocker.handle.set_blocked(BTreeSet::new());
         let (blocker_id, other_id) = (blocker.id, other.id);
         let (a, b) = tokio::join!(blocker.link_up(other_id), other.link_up(blocker_id));
         assert!(healed.elapsed() < Duration::from_secs(1), "{:?}", healed.elapsed());
@@ -246,8 +246,8 @@ async fn a_new_key_closes_only_the_links_of_peers_that_are_not_kept() {
     let link = alice.link_up(kept.id).await;
     let mut other = Node::start(Config { keys: Some(key(1)), ..with_seed(3, &alice) }).await;
     other.link_up(alice.id).await;
-    other.handle.set_blocked(OrderedSet::from([kept.id]));
-    alice.handle.set_keys(NetworkKeys { retired: vec![[1; 32]], ..key(2) }, OrderedSet::from([kept.id]));
+    other.handle.set_blocked(BTreeSet::from([kept.id]));
+    alice.handle.set_keys(NetworkKeys { retired: vec![[1; 32]], ..key(2) }, BTreeSet::from([kept.id]));
     other.link_down(alice.id).await;
     wait_until(|| other.handle.is_key_retired()).await;
     alice.handle.send(kept.id, link, vec![7]).unwrap();
@@ -257,7 +257,7 @@ async fn a_new_key_closes_only_the_links_of_peers_that_are_not_kept() {
 #[tokio::test]
 async fn only_allowed_nodes_can_connect() {
     let friend_id = start(config(3)).unwrap().0.local();
-    let mut alice = Node::start(Config { allow: Some(OrderedSet::from([friend_id])), ..config(1) }).await;
+    let mut alice = Node::start(Config { allow: Some(BTreeSet::from([friend_id])), ..config(1) }).await;
     let mut stranger = Node::start(with_seed(2, &alice)).await;
     let mut friend = Node::start(with_seed(3, &alice)).await;
     friend.link_up(alice.id).await;
@@ -271,7 +271,7 @@ async fn only_allowed_nodes_can_connect() {
 async fn a_peer_that_restarts_with_its_key_is_linked_again() {
     let (mut alice, _, bob, _) = pair().await;
     let (id, address) = (bob.id, bob.address.clone());
-    alice.handle.set_book(OrderedMap::from([(id, vec![address])]));
+    alice.handle.set_book(BTreeMap::from([(id, vec![address])]));
     let listen = vec![format!("/ip4/127.0.0.1/tcp/{}", bob.socket().port())];
     bob.handle.shutdown().await;
     let (_, reason) = alice.link_down(id).await;

@@ -1,5 +1,6 @@
 //! Requests to the quorum, the tasks that wait for their answers, and the duties of a voter.
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::time::{Duration, Instant};
 
@@ -15,7 +16,6 @@ use crate::engine::consensus::lock::RequestId;
 use crate::engine::consensus::{AskError, AskId, Guard, Outcome};
 use crate::engine::timing::Timing;
 use crate::engine::{Now, Replica};
-use crate::ordered::OrderedMap;
 
 /// The capacity of the channel that announces lock grants. If a waiter misses an announcement because the channel
 /// overflowed, it asks the voters for the lock again.
@@ -30,7 +30,7 @@ const APART_US: u64 = 1_000_000;
 /// The tasks that wait for answers.
 #[derive(Debug)]
 pub(super) struct Asks {
-    waiting: Mutex<OrderedMap<AskId, oneshot::Sender<Outcome>>>,
+    waiting: Mutex<BTreeMap<AskId, oneshot::Sender<Outcome>>>,
     /// Announces the id of a waiting request when that request gets its lock.
     pub passed: broadcast::Sender<RequestId>,
     /// The time from the request of a lock to its grant, in microseconds.

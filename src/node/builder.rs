@@ -1,5 +1,6 @@
 //! Starts a node inside a program.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -26,7 +27,6 @@ use crate::engine::message::{MESSAGE_BYTES_MAX, Refusal};
 use crate::engine::{Config, Limits, Loaded, Now, Replica};
 use crate::history::archive::Retention;
 use crate::net;
-use crate::ordered::OrderedSet;
 use crate::store::{CheckpointKeys, Cipher, DataDir, StoreKind, disk_id};
 
 /// The settings of a node. The defaults are safe on a laptop: a store in memory, and no network.
@@ -154,7 +154,7 @@ impl Builder {
     }
 
     /// Only these nodes can connect.
-    pub fn allow(mut self, nodes: OrderedSet<NodeId>) -> Self {
+    pub fn allow(mut self, nodes: BTreeSet<NodeId>) -> Self {
         self.network.allow = Some(nodes);
         self
     }

@@ -1,6 +1,7 @@
 //! The Rust API for the capacity of workers. [`domain::capacity`](crate::domain::capacity) explains how the limits are
 //! enforced.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::Map;
@@ -13,7 +14,6 @@ use crate::document::Address;
 use crate::domain::capacity::{self, Amounts, COLLECTION, Capacity, Escrow};
 pub use crate::domain::capacity::{EscrowError, Reclaimed, Released};
 use crate::node::Broken;
-use crate::ordered::OrderedMap;
 
 /// The maximum number of workers that the metric `folkmoot_capacity_void` covers. More workers would slow down a
 /// scrape.
@@ -75,7 +75,7 @@ pub(super) async fn tend(node: Node) {
     let mut due = tokio::time::interval(EVERY);
     let mut after = None;
     // The last error for each worker. An error is logged once, not twice a second.
-    let mut told: OrderedMap<String, EscrowError> = OrderedMap::new();
+    let mut told: BTreeMap<String, EscrowError> = BTreeMap::new();
     while node.tick(&mut due).await {
         let capacities = node.capacity();
         let Ok((read, next)) = capacities.list(after.as_deref(), WORKERS_AT_ONCE) else { return };

@@ -259,15 +259,17 @@ fn not_finite(value: &cel::Value) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::ordered::OrderedMap;
+    use std::collections::BTreeMap;
+
     use serde::Deserialize;
+
+    use super::*;
 
     #[tokio::test]
     async fn a_number_that_json_cannot_hold_is_refused_by_its_name() {
         #[derive(Debug, Serialize, Deserialize)]
         struct Load {
-            host: OrderedMap<String, Vec<f64>>,
+            host: BTreeMap<String, Vec<f64>>,
         }
         let node = Node::builder().start().await.unwrap();
         let loads = node.collection::<Load>("loads").unwrap();
@@ -293,7 +295,7 @@ mod tests {
     #[tokio::test]
     async fn an_update_can_remove_a_field() {
         let node = Node::builder().start().await.unwrap();
-        let sizes = node.collection::<OrderedMap<String, u64>>("sizes").unwrap();
+        let sizes = node.collection::<BTreeMap<String, u64>>("sizes").unwrap();
         sizes.put("1", &[("a".to_owned(), 1), ("b".to_owned(), 2)].into()).await.unwrap();
         sizes.update("1", |sizes| _ = sizes.remove("a")).await.unwrap();
         assert_eq!(sizes.get("1").unwrap(), Some([("b".to_owned(), 2)].into()));

@@ -1,9 +1,9 @@
 //! Carries out the outputs of the replica on real sockets, disks and clocks.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -22,7 +22,6 @@ use crate::engine::io::Signed;
 use crate::engine::keys::Keys;
 use crate::engine::{Event, Input, Output, Replica};
 use crate::net;
-use crate::ordered::OrderedMap;
 use crate::store::{DataDir, Log, Store};
 
 /// The node refuses writes if the free disk space falls below this size. The store needs this space to finish its work.
@@ -253,7 +252,7 @@ impl Inner {
         let Some(net) = &self.effects.net else { return };
         let wanted = replica.wanted_links();
         let members = replica.members().iter().filter(|(id, member)| !member.left && **id != self.id.node);
-        let (book, spared): (OrderedMap<_, _>, OrderedMap<_, _>) =
+        let (book, spared): (BTreeMap<_, _>, BTreeMap<_, _>) =
             members.map(|(id, member)| (*id, member.addresses.clone())).partition(|(id, _)| wanted.contains(id));
         net.set_book(book);
         net.set_spared(spared.into_keys().collect());

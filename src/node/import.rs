@@ -4,8 +4,7 @@
 //! A backup is older than the running cluster. So VMs, tasks and locks that are in use stay unchanged. Decided fields
 //! change only by a new decision. The result names every field that differs from the backup.
 
-use super::reserved::Plain;
-use crate::ordered::OrderedSet;
+use std::collections::BTreeSet;
 
 use serde_json::{Map, Value as Json};
 
@@ -13,6 +12,7 @@ use super::access::is_revocation;
 use super::capacity::EscrowError;
 use super::decide::{DecideError, Decision};
 use super::handle::Node;
+use super::reserved::Plain;
 use super::write::{DocumentWrite, Durability, IfMatch, Missing, TRIES_MAX, WriteBody, WriteError};
 use crate::crdt::FieldKind;
 use crate::document::collections::Property;
@@ -97,7 +97,7 @@ impl Node {
         // Decide first and write the document later. Otherwise a worker could see a completed task as pending.
         decide().await?;
         let wanted = self.with_grown(address, wanted);
-        self.write_whole(address, &wanted, &OrderedSet::new(), None).await?;
+        self.write_whole(address, &wanted, &BTreeSet::new(), None).await?;
         // Repeat the decision now that the document exists. This writes the decided fields into the document, even if
         // the voters have already deleted the first decision.
         decide().await.map_err(|error| ImportError::from(error).after_write(address))?;
@@ -126,7 +126,7 @@ impl Node {
         &self,
         address: &Address,
         wanted: &Map<String, Json>,
-        stays: &mut OrderedSet<String>,
+        stays: &mut BTreeSet<String>,
         expected: Option<&Map<String, Json>>,
     ) -> Result<(), ImportError> {
         let mut tries = 0;
@@ -164,19 +164,19 @@ impl Node {
         let here = self.fields_here(address);
         for field in self.fields_of(address, |kind| kind == FieldKind::GSet) {
             if let (Some(Json::Array(wanted)), Some(Json::Array(here))) = (wanted.get_mut(&field), here.get(&field)) {
-                let known: OrderedSet<String> = wanted.iter().map(Json::to_string).collect();
+                let known: BTreeSet<String> = wanted.iter().map(Json::to_string).collect();
                 wanted.extend(here.iter().filter(|element| !known.contains(&element.to_string())).cloned());
             }
         }
         wanted
     }
 
-    pub(super) fn decided_fields(&self, address: &Address) -> OrderedSet<String> {
+    pub(super) fn decided_fields(&self, address: &Address) -> BTreeSet<String> {
         self.fields_of(address, |kind| kind == FieldKind::Quorum)
     }
 
     /// The names of the declared fields whose type matches the predicate `wanted`.
-    fn fields_of(&self, address: &Address, wanted: impl Fn(FieldKind) -> bool) -> OrderedSet<String> {
+    fn fields_of(&self, address: &Address, wanted: impl Fn(FieldKind) -> bool) -> BTreeSet<String> {
         let replica = self.inner.replica.read();
         let fields = replica.schema(address.collection()).0.fields.iter();
         fields.filter(|(_, field)| wanted(field.kind)).map(|(name, _)| name.clone()).collect()
@@ -217,7 +217,7 @@ fn is_protected(address: &Address, field: &str, here: &Map<String, Json>) -> boo
 /// True if `old` and `here` differ in a field that [`Node::write_back`] would write.
 pub(super) fn has_changed(
     address: &Address,
-    stays: &OrderedSet<String>,
+    stays: &BTreeSet<String>,
     old: &Map<String, Json>,
     here: &Map<String, Json>,
 ) -> bool {
@@ -247,13 +247,13 @@ fn not_taken_back(error: &WriteError, here: &Map<String, Json>) -> Option<String
 
 /// The fields whose values differ between `wanted` and `here`, sorted by name.
 pub(super) fn differing(wanted: &Map<String, Json>, here: &Map<String, Json>) -> Vec<String> {
-    let names: OrderedSet<&String> = wanted.keys().chain(here.keys()).collect();
+    let names: BTreeSet<&String> = wanted.keys().chain(here.keys()).collect();
     let differs = |field: &&String| match (wanted.get(*field), here.get(*field)) {
         // Ignore the order of the elements. Sets have no order, so a handwritten file may list them in any order.
         (Some(Json::Array(a)), Some(Json::Array(b))) => {
             a != b
-                && OrderedSet::from_iter(a.iter().map(Json::to_string))
-                    != OrderedSet::from_iter(b.iter().map(Json::to_string))
+                && BTreeSet::from_iter(a.iter().map(Json::to_string))
+                    != BTreeSet::from_iter(b.iter().map(Json::to_string))
         }
         (a, b) => a != b,
     };

@@ -10,7 +10,7 @@
 //! | [`FINDINGS_MAX`] | the number of findings to keep; the oldest are dropped |
 //! | [`LOOKED_AT_MAX`] | the number of documents that a query reads for one page |
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -27,7 +27,6 @@ use crate::domain::Host;
 use crate::domain::knowledge::{Class, Finding, Index, Invalid, Item, Options};
 use crate::domain::messages::{Letter, Recipient};
 use crate::engine::Replica;
-use crate::ordered::OrderedSet;
 
 pub const COLLECTION: &str = "knowledge";
 
@@ -58,10 +57,10 @@ struct KnowledgeState {
     index: Index,
     bytes: usize,
     /// Items that did not fit into the index.
-    left_out: OrderedSet<String>,
+    left_out: BTreeSet<String>,
     /// Items that were compared with the others. An item that existed before the node started is compared only after it
     /// changes.
-    compared: OrderedSet<String>,
+    compared: BTreeSet<String>,
     /// True if the whole collection was read.
     whole: bool,
     /// The newest finding comes first.
@@ -277,8 +276,7 @@ async fn keep_up(node: &Node) {
             let mut changes = watch.ready_chunks(CHANGES);
             while let Some(changed) = changes.next().await {
                 let node = node.clone();
-                let ids: OrderedSet<String> =
-                    changed.into_iter().map(|change| change.address.id().to_owned()).collect();
+                let ids: BTreeSet<String> = changed.into_iter().map(|change| change.address.id().to_owned()).collect();
                 let taken = move || ids.iter().for_each(|id| drop(node.take_in(id)));
                 run_blocking(taken).await;
             }
@@ -356,9 +354,10 @@ impl KnowledgeFilter {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::domain::knowledge::Why;
-    use serde_json::json;
 
     async fn node() -> Node {
         Node::builder().name("k").store(crate::store::StoreKind::Memory).start().await.unwrap()

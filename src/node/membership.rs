@@ -1,6 +1,7 @@
 //! Checks whether the cluster admits this node. Also lets an operator evict a lost member, or replace a lost majority
 //! of the voters.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::decide::DecideError;
@@ -15,7 +16,6 @@ use crate::engine::members::detector::Liveness;
 use crate::engine::members::eviction::{NotAgreed, NotLost, departure};
 use crate::engine::message::Refusal;
 use crate::node::Broken;
-use crate::ordered::OrderedMap;
 
 /// The number of retries after a peer says that the name of this node is taken. The owner of the name may have died a
 /// moment ago, and the peer needs up to two seconds to notice that.
@@ -125,7 +125,7 @@ pub(super) async fn found_with_others(node: Node) {
 
 /// True if no name occurs twice among this node and these peers.
 fn have_different_names(replica: &Replica, peers: &[NodeId]) -> bool {
-    let mut owners = OrderedMap::from([(replica.config().name.as_str(), None)]);
+    let mut owners = BTreeMap::from([(replica.config().name.as_str(), None)]);
     // A list can name one peer by several addresses.
     let is_owner = |id| replica.peer(id).is_some_and(|peer| *owners.entry(&peer.name).or_insert(Some(id)) == Some(id));
     peers.iter().all(is_owner)
@@ -144,8 +144,8 @@ pub(super) fn names_of(replica: &Replica, nodes: impl Iterator<Item = NodeId>) -
 }
 
 /// The names that several live members have, each with these members.
-pub(super) fn shared_names(replica: &Replica) -> OrderedMap<&str, Vec<NodeId>> {
-    let mut names: OrderedMap<&str, Vec<NodeId>> = OrderedMap::new();
+pub(super) fn shared_names(replica: &Replica) -> BTreeMap<&str, Vec<NodeId>> {
+    let mut names: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
     for (id, member) in replica.members().iter() {
         if !member.left && replica.liveness(id) == Liveness::Alive {
             names.entry(&member.name).or_default().push(*id);

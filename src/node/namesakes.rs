@@ -1,12 +1,12 @@
 //! Lets a new host take the place of a lost member with the same name.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::handle::Node;
 use super::membership::shared_names;
 use crate::clock::NodeId;
-use crate::ordered::{OrderedMap, OrderedSet};
 use crate::store::durable;
 
 /// A file in the data directory. It lists the ids of other members that this node has seen alive under its own name.
@@ -19,10 +19,10 @@ pub(super) async fn replace_namesakes(node: Node, data_dir: Option<PathBuf>) {
     const EVERY: Duration = Duration::from_secs(2);
     const LOOKS: u32 = 5;
     let mut due = tokio::time::interval(EVERY);
-    let mut seen: OrderedMap<NodeId, u32> = OrderedMap::new();
+    let mut seen: BTreeMap<NodeId, u32> = BTreeMap::new();
     let path = data_dir.map(|dir| dir.join(MET_FILE));
     let stored = path.as_ref().and_then(|path| std::fs::read_to_string(path).ok()).unwrap_or_default();
-    let mut met: OrderedSet<NodeId> = stored.lines().filter_map(|line| line.parse().ok()).collect();
+    let mut met: BTreeSet<NodeId> = stored.lines().filter_map(|line| line.parse().ok()).collect();
     while node.tick(&mut due).await {
         for other in node.live_namesakes() {
             if !met.insert(other) {
@@ -52,7 +52,7 @@ pub(super) async fn replace_namesakes(node: Node, data_dir: Option<PathBuf>) {
     }
 }
 
-async fn save(path: &Path, met: &OrderedSet<NodeId>) {
+async fn save(path: &Path, met: &BTreeSet<NodeId>) {
     let (path, text) = (path.to_owned(), met.iter().map(|id| id.to_string() + "\n").collect::<String>());
     let saved = tokio::task::spawn_blocking(move || durable::write_file(&path, text.as_bytes(), 0o600)).await;
     if let Ok(Err(error)) = saved {

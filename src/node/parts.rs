@@ -4,6 +4,8 @@
 //! both the old and the new state have, even after a crash. A part consists of edits, so its cost does not depend on
 //! the size of the document.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Map, Value as Json};
 
 use super::handle::Node;
@@ -15,7 +17,6 @@ use crate::crdt::FieldKind;
 use crate::document::collections::Property;
 use crate::document::infer::fits;
 use crate::document::{Address, CellKey, CellRef, Document, Edit, Schema};
-use crate::ordered::OrderedSet;
 
 /// The approximate size of a part.
 const PART_BYTES: usize = 4 << 20;
@@ -35,7 +36,7 @@ impl Node {
         &self,
         address: &Address,
         wanted: &Fields,
-        untouched: &OrderedSet<String>,
+        untouched: &BTreeSet<String>,
         expected: Option<&Fields>,
     ) -> Result<(), ImportError> {
         let mut stays = self.decided_fields(address);
@@ -53,7 +54,7 @@ impl Node {
         &self,
         address: &Address,
         wanted: &Fields,
-        stays: OrderedSet<String>,
+        stays: BTreeSet<String>,
         expected: Option<&Fields>,
         part_bytes: usize,
     ) -> Result<(), ImportError> {
@@ -79,7 +80,7 @@ struct Writer<'a> {
     node: &'a Node,
     address: &'a Address,
     /// The fields that keep their current values.
-    stays: OrderedSet<String>,
+    stays: BTreeSet<String>,
     /// The document after the last part.
     known: Document,
     /// If true, a part fails with [`ImportError::Contended`] after a change by another writer.
@@ -158,7 +159,7 @@ fn container(schema: &Schema, field: &str, value: &Json) -> Option<FieldKind> {
 
 /// The maps and sets for which each edit reads the whole field: those with a time to live, or with large values of
 /// another type.
-fn slow_fields(schema: &Schema, document: &Document, wanted: &Fields) -> OrderedSet<String> {
+fn slow_fields(schema: &Schema, document: &Document, wanted: &Fields) -> BTreeSet<String> {
     let is_slow = |field: &str, kind: FieldKind| {
         let is_other = |cell: &CellRef<'_>| CellKey::decode(cell.key).is_none_or(|key| key.tag != kind.tag());
         let others = document.cells_of(field).filter(is_other).map(|cell| cell.packed.len());
@@ -187,7 +188,7 @@ fn differences<'a>(schema: &'a Schema, here: &'a Fields, wanted: &'a Fields) -> 
             }
             (Some(_), Json::Array(elements)) if !elements.is_empty() => {
                 let old = old.and_then(Json::as_array).into_iter().flatten();
-                let mut known: OrderedSet<String> = old.map(Json::to_string).collect();
+                let mut known: BTreeSet<String> = old.map(Json::to_string).collect();
                 let new = elements.iter().filter(move |element| known.insert(element.to_string()));
                 Box::new(new.map(move |element| Edit::Add { field: field.clone(), value: element.clone() }))
             }
@@ -278,15 +279,15 @@ mod tests {
 
         // With parts of one byte, each edit is a part.
         let slow = Map::from_iter([("aging".to_owned(), Json::Object(keys(WHOLE_WRITES_MAX + 1, 1)))]);
-        let stopped = node.write_in_parts(&address, &slow, OrderedSet::new(), None, 1).await;
+        let stopped = node.write_in_parts(&address, &slow, BTreeSet::new(), None, 1).await;
         assert_eq!(stopped, Err(ImportError::Partial { address: address.clone(), cause: None }));
-        assert_eq!(node.write_in_parts(&address, &slow, OrderedSet::new(), None, 1).await, Ok(()));
+        assert_eq!(node.write_in_parts(&address, &slow, BTreeSet::new(), None, 1).await, Ok(()));
         assert!(differing(&slow, &node.fields_here(&address)).is_empty());
 
         // No write can set `b`. The second attempt fails in its first part, because `a` is already written.
         let huge = Map::from_iter([("a".to_owned(), json!(1)), ("b".to_owned(), json!("x".repeat(17 << 20)))]);
         for is_partial in [true, false] {
-            let error = node.write_in_parts(&address, &huge, OrderedSet::new(), None, 1).await.unwrap_err();
+            let error = node.write_in_parts(&address, &huge, BTreeSet::new(), None, 1).await.unwrap_err();
             let said = error.to_string();
             assert_eq!(said.starts_with("c/a is only partly written"), is_partial, "{said}");
             assert_eq!(said.contains("nothing was written"), !is_partial, "{said}");
@@ -307,7 +308,7 @@ mod tests {
     async fn a_part_of_a_restore_does_not_replace_a_newer_write() {
         let node = Node::builder().start().await.unwrap();
         let address: Address = "c/a".parse().unwrap();
-        let (stays, known) = (OrderedSet::new(), Document::default());
+        let (stays, known) = (BTreeSet::new(), Document::default());
         let mut writer = Writer { node: &node, address: &address, stays, known, is_guarded: true, has_written: false };
         let part = [Edit::Set { field: "v".to_owned(), value: json!("past") }];
         assert_eq!(writer.edit(&part).await, Ok(true));

@@ -1,6 +1,7 @@
 //! Turns a write with preconditions or a patch into a plain [`Write`].
 
 use std::cell::LazyCell;
+use std::collections::BTreeSet;
 
 use json_patch::PatchOperation;
 use serde_json::{Map, Value as Json};
@@ -14,7 +15,6 @@ use crate::conflict::judge::place;
 use crate::document::{DocumentView, Edit, Write};
 use crate::domain::vms;
 use crate::engine::{Now, Replica};
-use crate::ordered::OrderedSet;
 
 /// The maximum size of a document's JSON text after a JSON Patch. A request has the same limit.
 const PATCHED_BYTES_MAX: usize = 8 << 20;
@@ -200,7 +200,7 @@ fn hidden_changes(patched: &Map<String, Json>, shown: &DocumentView, merged: &Ma
 }
 
 /// The fields that a patch sets. If the patch sets a key inside a field, the result also names that key.
-fn named(patch: &WriteBody) -> OrderedSet<(String, Option<String>)> {
+fn named(patch: &WriteBody) -> BTreeSet<(String, Option<String>)> {
     match patch {
         WriteBody::MergePatch(Json::Object(patch)) => {
             let named = patch.iter().flat_map(|(field, value)| match value {
@@ -221,7 +221,7 @@ fn named(patch: &WriteBody) -> OrderedSet<(String, Option<String>)> {
             };
             patch.0.iter().filter(writes).filter_map(place).collect()
         }
-        _ => OrderedSet::new(),
+        _ => BTreeSet::new(),
     }
 }
 

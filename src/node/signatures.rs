@@ -3,6 +3,7 @@
 //! The connection has already authenticated such a batch, so the node applies it first. The hash of a batch covers all
 //! earlier batches of its replica. So one correct signature confirms all of them.
 
+use std::collections::BTreeMap;
 use std::sync::{Weak, mpsc};
 use std::time::Duration;
 
@@ -10,7 +11,6 @@ use super::handle::Inner;
 use crate::engine::Input;
 use crate::engine::io::Signed;
 use crate::engine::keys::Keys;
-use crate::ordered::OrderedMap;
 
 /// The maximum number of signatures that wait for a check. If the queue is full, new signatures are skipped.
 pub(super) const WAITING_MAX: usize = 4_096;
@@ -32,7 +32,7 @@ pub(super) fn check(node: &Weak<Inner>, waiting: &mpsc::Receiver<Signed>, keys: 
 
 /// Checks the last signature of each replica, and returns the wrong ones.
 fn forged(batches: impl Iterator<Item = Signed>, keys: &dyn Keys) -> impl Iterator<Item = Signed> {
-    let mut last = OrderedMap::new();
+    let mut last = BTreeMap::new();
     for batch in batches {
         last.insert(batch.replica, batch);
     }

@@ -3,8 +3,7 @@
 //! Each host is a worker, and its node reports for it. A program can also be a worker. Such a program registers, and
 //! then sends a heartbeat every few seconds.
 
-use crate::node::Broken;
-use crate::ordered::{OrderedMap, OrderedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::handle::Node;
 use super::read::Shown;
@@ -16,6 +15,7 @@ use crate::domain::workers::{
     register, update,
 };
 use crate::domain::{Host, vms};
+use crate::node::Broken;
 
 /// The maximum number of workers or VMs that one request reads. This is ten times the size of the largest cluster so
 /// far.
@@ -80,7 +80,7 @@ impl Workers {
     /// Records a heartbeat. If the worker lists its running tasks, this also updates the counters of started and
     /// finished tasks, and waits for the disk. Without that list, the call does not wait, because the next heartbeat
     /// replaces a lost one.
-    pub async fn heartbeat(&self, id: &str, running: Option<&OrderedSet<String>>) -> Result<Receipt, WorkersError> {
+    pub async fn heartbeat(&self, id: &str, running: Option<&BTreeSet<String>>) -> Result<Receipt, WorkersError> {
         let now_ms = self.node.wall_ms();
         if running.is_some() {
             return self.edit(id, |worker| worker.heartbeat(running, now_ms)).await;
@@ -91,7 +91,7 @@ impl Workers {
 
     /// Publishes metrics of a worker. `None` removes a metric, and all other metrics stay unchanged. This is not a
     /// heartbeat. The call does not wait for the disk, because the next values replace lost ones.
-    pub async fn publish(&self, id: &str, values: &OrderedMap<String, Option<f64>>) -> Result<Receipt, WorkersError> {
+    pub async fn publish(&self, id: &str, values: &BTreeMap<String, Option<f64>>) -> Result<Receipt, WorkersError> {
         let now_ms = self.node.wall_ms();
         let change = |shown: Option<Shown>| {
             let shown = shown.ok_or_else(|| WorkersError::NotFound(id.to_owned()))?;
@@ -101,7 +101,7 @@ impl Workers {
     }
 
     /// Each metric of the workers that have these labels: the values with their ages, and their sum, mean and extremes.
-    pub fn metrics(&self, labels: &Selector) -> Result<OrderedMap<String, Summary>, Broken> {
+    pub fn metrics(&self, labels: &Selector) -> Result<BTreeMap<String, Summary>, Broken> {
         let filter = WorkerFilter { labels: labels.clone(), ..WorkerFilter::default() };
         Ok(metrics::summarize(&self.list(&filter, None, SCANNED_MAX)?.0))
     }
@@ -188,9 +188,9 @@ impl Workers {
     }
 
     /// The number of workers in each of [`STATES`].
-    pub fn counts(&self) -> Result<OrderedMap<&'static str, u64>, Broken> {
+    pub fn counts(&self) -> Result<BTreeMap<&'static str, u64>, Broken> {
         self.node.if_intact(|| {
-            let mut counts: OrderedMap<_, _> = STATES.into_iter().map(|state| (state, 0)).collect();
+            let mut counts: BTreeMap<_, _> = STATES.into_iter().map(|state| (state, 0)).collect();
             for (id, shown) in self.node.documents(COLLECTION, None).take(SCANNED_MAX) {
                 *counts.entry(self.worker(&id, &shown).state()).or_default() += 1;
             }
@@ -198,8 +198,8 @@ impl Workers {
         })
     }
 
-    fn taken_by_vms(&self) -> OrderedMap<String, Resources> {
-        let (vms, mut taken) = (self.node.vms(), OrderedMap::<String, Resources>::new());
+    fn taken_by_vms(&self) -> BTreeMap<String, Resources> {
+        let (vms, mut taken) = (self.node.vms(), BTreeMap::<String, Resources>::new());
         for (id, shown) in self.node.documents(vms::COLLECTION, None).take(SCANNED_MAX) {
             let vm = vms.vm(&id, &shown.view.fields, shown.stale);
             if let (false, Some(host), Some(size)) = (vm.is_expired(), vm.host, vm.size) {

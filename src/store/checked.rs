@@ -5,13 +5,14 @@
 //! backend into `Damaged`. It keeps a reserve of free space. It reopens the backend after a write has failed, for
 //! example on a full disk.
 
-use std::fmt;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::fs::File;
-use std::io;
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
+use std::{fmt, io};
 
 use super::contract::{Changed, Durability, KEY_BYTES_MAX, StoreError, Visit};
 use super::durable::{self, OpenPath};
@@ -20,8 +21,6 @@ use super::record::{NUMBER_KEY, checksum_of, end_of, flat_key, seal, tally_key, 
 use super::tally::Tally;
 use super::watermark::Watermark;
 use crate::engine::disk::persist::{Tree, WriteBatch};
-use crate::ordered::Entry;
-use crate::ordered::OrderedMap;
 
 /// A flat ordered map on a disk. Its methods may panic. The caller catches these panics.
 pub(super) trait Backend: Send {
@@ -37,7 +36,7 @@ pub(super) trait Backend: Send {
     fn scan(&self, from: &[u8], to: &[u8], order: Order, visit: Visit<'_>) -> Result<(), StoreError>;
 }
 
-pub(super) type FlatWrites = OrderedMap<Vec<u8>, Option<Vec<u8>>>;
+pub(super) type FlatWrites = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 pub(super) type Opener = Box<dyn Fn() -> Result<Box<dyn Backend>, StoreError> + Send>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -91,7 +90,7 @@ impl fmt::Debug for Store {
     }
 }
 
-type Tallies = OrderedMap<Tree, Option<Tally>>;
+type Tallies = BTreeMap<Tree, Option<Tally>>;
 
 impl Store {
     pub(super) fn open(opener: Opener, dir: Option<PathBuf>, cipher: Option<&Cipher>) -> Result<Self, StoreError> {

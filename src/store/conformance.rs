@@ -1,8 +1,10 @@
 //! Tests that run on every backend.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use super::checked::{Backend, FlatWrites, Order};
 use super::contract::Visit;
@@ -11,7 +13,6 @@ use super::open::{backend, store_dir};
 use super::record::flat_key;
 use super::{Changed, Cipher, Durability, KEY_BYTES_MAX, Store, StoreError, StoreKind, open};
 use crate::engine::disk::persist::{StoreWrite, Tree, WriteBatch};
-use crate::ordered::OrderedMap;
 
 /// A disk that outlives the stores opened on it.
 struct Disk {
@@ -157,7 +158,7 @@ fn a_key_too_long_is_refused_with_its_whole_batch(disk: &Disk) {
 /// Makes the same random writes in a store and in a plain map. Reopens the store after every 50 batches.
 fn a_store_agrees_with_a_map(disk: &Disk) {
     let mut store = disk.open();
-    let mut model: OrderedMap<(Tree, Vec<u8>), Vec<u8>> = OrderedMap::new();
+    let mut model: BTreeMap<(Tree, Vec<u8>), Vec<u8>> = BTreeMap::new();
     let mut random = Random(7);
     for step in 0..300u32 {
         let mut batch = WriteBatch::default();

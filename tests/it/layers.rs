@@ -8,9 +8,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The layers, lowest first. Layers with the same number must not import each other.
-const LAYERS: [(&str, u8); 23] = [
+const LAYERS: [(&str, u8); 22] = [
     ("clock", 0),
-    ("ordered", 0),
     ("crdt", 1),
     ("document", 2),
     ("conflict", 3),
@@ -149,7 +148,7 @@ impl Source {
             }
             let hashed = hash_collections(&self.code);
             for name in hashed.iter().filter(|name| iterates(&self.code, name)) {
-                complaints.push(format!("src/{}: `{name}` is hashed and iterated: use an OrderedMap", self.path));
+                complaints.push(format!("src/{}: `{name}` is hashed and iterated: use a BTreeMap", self.path));
             }
         }
         complaints

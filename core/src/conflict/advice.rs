@@ -4,6 +4,8 @@
 //! score, and the active model. The severity is computed from the score, so it does not depend on which resolver is
 //! used.
 
+use std::collections::BTreeSet;
+
 use serde::{Serialize, Serializer};
 use serde_json::Value as Json;
 
@@ -13,7 +15,6 @@ use super::detect::{AUTOMATIC_SCORE_MAX, Conflict};
 use crate::crdt::Resolver;
 use crate::document::Sibling;
 use crate::document::address::collection_of;
-use crate::ordered::OrderedSet;
 
 /// At most this many words or leaves of a value are compared. The rest of a longer value is ignored.
 const LEAVES_MAX: usize = 512;
@@ -144,18 +145,18 @@ fn likeness(a: &Json, b: &Json) -> f64 {
     }
 }
 
-fn jaccard<T: Ord>(a: &OrderedSet<T>, b: &OrderedSet<T>) -> f64 {
+fn jaccard<T: Ord>(a: &BTreeSet<T>, b: &BTreeSet<T>) -> f64 {
     let shared = a.intersection(b).count();
     shared as f64 / (a.len() + b.len() - shared).max(1) as f64
 }
 
-fn words(text: &str) -> OrderedSet<&str> {
+fn words(text: &str) -> BTreeSet<&str> {
     text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).take(LEAVES_MAX).collect()
 }
 
 /// The leaves of an object, with their paths. List indexes are not part of a path, because an element may have moved.
-fn leaves(value: &Json) -> OrderedSet<(String, String)> {
-    let mut found = OrderedSet::new();
+fn leaves(value: &Json) -> BTreeSet<(String, String)> {
+    let mut found = BTreeSet::new();
     walk(value, &mut String::new(), &mut |path, leaf| {
         found.insert((path.to_owned(), leaf.to_string()));
         found.len() < LEAVES_MAX
@@ -199,8 +200,9 @@ fn walk(value: &Json, path: &mut String, visit: &mut impl FnMut(&str, &Json) -> 
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     fn siblings(values: &[Json]) -> Vec<Sibling> {
         let sibling = |(n, value): (usize, &Json)| Sibling {

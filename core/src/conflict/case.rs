@@ -1,5 +1,6 @@
 //! A contested register, as a resolver sees it.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -12,7 +13,6 @@ use super::expression::Expression;
 use super::variables::Spent;
 use crate::crdt::NoBase;
 use crate::document::Sibling;
-use crate::ordered::OrderedMap;
 
 /// The siblings of one register and the document that contains the register. Both are replicated state, so two nodes
 /// with equal clocks see the same case.
@@ -129,7 +129,7 @@ pub type Custom = Arc<dyn Fn(&Case<'_>) -> Result<Json, String> + Send + Sync>;
 
 /// The functions that the embedding program has registered, by name.
 #[derive(Clone, Default)]
-pub struct CustomResolvers(OrderedMap<String, Custom>);
+pub struct CustomResolvers(BTreeMap<String, Custom>);
 
 impl CustomResolvers {
     pub fn register(&mut self, name: impl Into<String>, custom: Custom) {

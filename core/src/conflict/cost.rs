@@ -5,11 +5,12 @@
 //! operands completely, and that every loop runs to its end. It counts only the fields that the expression reads, so a
 //! rule about a small field also works in a large document.
 
+use std::collections::BTreeSet;
+
 use cel::IdedExpr;
 use cel::common::ast::{CallExpr, ComprehensionExpr, EntryExpr, Expr, LiteralValue, SelectExpr, operators};
 
 use super::variables::{Extent, Size, Variables};
-use crate::ordered::OrderedSet;
 
 /// These three constants are the times, in ns, of a name lookup, a call and a loop iteration. A debug build takes up to
 /// twice as long.
@@ -28,7 +29,7 @@ pub(super) struct Cost {
 /// The cost of evaluating `expression`, including the cost of copying the variables that it reads.
 pub(super) fn of(expression: &IdedExpr, variables: &Variables<'_>) -> Cost {
     let mut estimate =
-        Estimate { variables, loop_names: Vec::new(), counted: OrderedSet::new(), handed: Extent::default() };
+        Estimate { variables, loop_names: Vec::new(), counted: BTreeSet::new(), handed: Extent::default() };
     let part = estimate.part(expression);
     // The result is copied twice on its way to JSON.
     let ns = part.ns.saturating_add(part.size.all.ns.saturating_mul(2)).saturating_add(estimate.handed.ns);
@@ -41,7 +42,7 @@ struct Estimate<'e, 'v, 'a> {
     /// The variables of the enclosing loops, the innermost last.
     loop_names: Vec<(&'e str, Size)>,
     /// Variables and members that `handed` already includes.
-    counted: OrderedSet<(&'e str, &'e str)>,
+    counted: BTreeSet<(&'e str, &'e str)>,
     /// The cost of copying the variables for this evaluation. Each variable is copied once, even if a loop reads it.
     handed: Extent,
 }

@@ -7,6 +7,8 @@
 //! decisions on this field. Suppose that a person always takes the larger number. `max` matches all these decisions,
 //! but `last_writer` matches only half of them. If no strategy matches, the decision counts as `manual`.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Map, Value as Json};
 
 use super::advice::{Contested, tell};
@@ -16,7 +18,6 @@ use super::detect::score;
 use super::resolver::{Prepared, resolve_with};
 use crate::crdt::Resolver;
 use crate::document::Sibling;
-use crate::ordered::OrderedMap;
 
 /// The strategies that are tried. If several explain a decision equally well, the first wins. `rollback` is left out,
 /// because the invariants at the time of the decision are unknown. Without invariants, `rollback` behaves like
@@ -94,7 +95,7 @@ impl Recorded {
 pub fn told(recorded: &mut [Recorded], learned: usize) -> (Vec<Decision>, Habits) {
     // Decisions with the same time need an order that is the same on all nodes.
     recorded.sort_by(|a, b| (a.at_ms, &a.decider, a.place()).cmp(&(b.at_ms, &b.decider, b.place())));
-    let mut counts = OrderedMap::<_, OrderedMap<Resolver, usize>>::new();
+    let mut counts = BTreeMap::<_, BTreeMap<Resolver, usize>>::new();
     for recorded in recorded.iter().take(learned) {
         let of_place = counts.entry(recorded.place()).or_default();
         recorded.fitting.iter().for_each(|strategy| *of_place.entry(*strategy).or_default() += 1);
@@ -149,9 +150,10 @@ fn siblings(json: &Json) -> Option<Vec<Sibling>> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::document::settings::Settings;
-    use serde_json::json;
 
     /// Builds a decision in which a person chose `value`. `values` lists the siblings, the newest first.
     fn document(values: &[Json], value: Json, how: Json, at_ms: u64) -> Map<String, Json> {
@@ -203,7 +205,7 @@ mod tests {
         let mut recorded: Vec<Recorded> = (0..10).map(|n| read(&pair(n), json!(9), n)).collect();
         let (decisions, habits) = told(&mut recorded, 10);
         assert!(decisions.iter().all(|decision| decision.strategy == Resolver::Max), "{decisions:?}");
-        assert_eq!(habits.before("vms", "size"), OrderedMap::from([(Resolver::Max, 1.0)]));
+        assert_eq!(habits.before("vms", "size"), BTreeMap::from([(Resolver::Max, 1.0)]));
         assert!(decisions[0].case.habit.is_empty(), "the first decision has nothing before it");
         // Several strategies explain a single decision equally well, so the first of them is used.
         assert_eq!(told(&mut recorded, 1).0[0].strategy, Resolver::LastWriter);

@@ -5,6 +5,7 @@
 //! so an evaluation always ends soon. The order in which a loop visits the members of an object is not defined. Avoid
 //! results that depend on this order, because they would differ between nodes.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, LazyLock};
@@ -18,7 +19,6 @@ use smallvec::{SmallVec, smallvec};
 use super::cost::{self, Cost};
 use super::failure;
 use super::variables::{STEP_NS, Seen, Variables};
-use crate::ordered::OrderedSet;
 
 /// The functions of the language. Building this table takes far longer than evaluating an expression.
 static ENVIRONMENT: LazyLock<Arc<Env>> = LazyLock::new(|| Arc::new(Env::stdlib()));
@@ -28,9 +28,9 @@ pub struct Expression {
     text: String,
     tree: IdedExpr,
     /// The variables that the expression uses.
-    sees: OrderedSet<String>,
+    sees: BTreeSet<String>,
     /// The variables that the expression uses as a whole, and not only through their members.
-    whole: OrderedSet<String>,
+    whole: BTreeSet<String>,
 }
 
 /// The maximum memory use of an evaluation, in bytes.
@@ -106,7 +106,7 @@ impl Expression {
     /// Makes an expression from a parsed tree, or from a part of one. Errors quote `text`.
     pub(crate) fn of_tree(text: &str, tree: IdedExpr) -> Self {
         let sees = tree.references().variables().into_iter().map(str::to_owned).collect();
-        let mut whole = OrderedSet::new();
+        let mut whole = BTreeSet::new();
         note_whole(&tree, &mut whole);
         Self { text: text.to_owned(), tree, sees, whole }
     }
@@ -220,7 +220,7 @@ fn loops(expression: &IdedExpr) -> usize {
 }
 
 /// Collects the names that the expression uses as a whole.
-fn note_whole(expression: &IdedExpr, whole: &mut OrderedSet<String>) {
+fn note_whole(expression: &IdedExpr, whole: &mut BTreeSet<String>) {
     match &expression.expr {
         Expr::Ident(name) => drop(whole.insert(name.clone())),
         // The evaluator cannot look up a single member if its name contains a dot.
@@ -324,11 +324,12 @@ fn to_json(value: &Value) -> Option<Json> {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+    use serde_json::json;
+
     use super::*;
     use crate::conflict::variables::{STEPS_MAX, Spent};
     use crate::document::settings::EXPRESSION_BYTES_MAX;
-    use proptest::prelude::*;
-    use serde_json::json;
 
     fn evaluate(text: &str, doc: &Json) -> Result<Json, String> {
         Expression::parse(text).unwrap().evaluate(&Variables::new(&Spent::default()).with("doc", doc))

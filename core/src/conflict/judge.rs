@@ -1,5 +1,6 @@
 //! Applies a schema to documents: resolves contested registers and checks rules. Expressions are parsed only once.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::{Map, Value as Json};
@@ -16,13 +17,12 @@ use super::variables::{Spent, Variables};
 use crate::crdt::{FieldKind, Resolver};
 use crate::document::rule::{Class, Rule};
 use crate::document::{DocumentView, Schema};
-use crate::ordered::OrderedMap;
 
 /// Resolves contested registers and checks the rules of one collection.
 #[derive(Debug, Default)]
 pub struct Judge {
     schema: Arc<Schema>,
-    prepared: OrderedMap<String, Prepared>,
+    prepared: BTreeMap<String, Prepared>,
     rules: Vec<Ready>,
 }
 

@@ -1,5 +1,7 @@
 //! The active policies. They apply in the order of their names. The rules of a policy apply from top to bottom.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Value as Json, json};
 
 use super::case::Case;
@@ -10,7 +12,6 @@ use super::resolver::Prepared;
 use super::variables::{Spent, Variables};
 use crate::crdt::Resolver;
 use crate::document::address::collection_of;
-use crate::ordered::OrderedMap;
 
 /// The maximum number of rules in all active policies together. Each rule may be evaluated for each conflict, and one
 /// evaluation takes about 5 µs. A new policy is refused if it would exceed this limit. Concurrent writes can still
@@ -23,7 +24,7 @@ pub const PREVIEWED: &str = "previewed";
 /// The active policies.
 #[derive(Debug, Default)]
 pub struct Policies {
-    by_name: OrderedMap<String, Ready>,
+    by_name: BTreeMap<String, Ready>,
     /// The number of members in the cluster. Conditions can use it as `members`.
     pub members: usize,
 }

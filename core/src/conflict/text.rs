@@ -6,10 +6,11 @@
 //! inserted text at the same place, the insertions follow in the order of the siblings. Equal insertions appear once.
 //! The result does not depend on clocks or random numbers, so it is the same on every node.
 
+use std::collections::BTreeMap;
+
 use unicode_segmentation::UnicodeSegmentation;
 
 use crate::crdt::difference::{Stretch, stretches, tokenized};
-use crate::ordered::OrderedMap;
 
 /// The maximum total size of the base and all siblings, in bytes.
 pub const TEXT_BYTES_MAX: usize = 256 << 10;
@@ -44,7 +45,7 @@ pub fn merged(base: &str, texts: &[&str]) -> Result<String, Unmerged> {
         return Err(Unmerged::TooLong);
     }
     let mut work = WORK_MAX;
-    let (mut put, mut gone) = (OrderedMap::<usize, Vec<&str>>::new(), Vec::new());
+    let (mut put, mut gone) = (BTreeMap::<usize, Vec<&str>>::new(), Vec::new());
     for text in texts {
         for edit in edits(base, text, &mut work)? {
             match edit.start == edit.end {
@@ -68,7 +69,7 @@ pub fn merged(base: &str, texts: &[&str]) -> Result<String, Unmerged> {
 }
 
 /// Applies the edits to the base. The edits in `gone` must not overlap, and must be sorted by position.
-fn apply(base: &str, gone: &[Edit<'_>], put: OrderedMap<usize, Vec<&str>>) -> String {
+fn apply(base: &str, gone: &[Edit<'_>], put: BTreeMap<usize, Vec<&str>>) -> String {
     let mut put = put.into_iter().peekable();
     let (mut text, mut at) = (String::with_capacity(base.len()), 0);
     // If something was inserted where other text was replaced, the insertion comes first.
@@ -126,8 +127,9 @@ fn changed<'t, T: Iterator<Item = &'t str>>(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[track_caller]
     fn merges(base: &str, texts: &[&str], expected: &str) {

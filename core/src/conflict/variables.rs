@@ -4,7 +4,7 @@
 //! expression first uses it. The copy borrows all texts, and later expressions share it. If an expression names only
 //! some members of an object, only these members are copied.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -15,7 +15,6 @@ use serde_json::{Map, Number, Value as Json};
 use smallvec::SmallVec;
 
 use crate::document::Sibling;
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// Variables by name, with their values.
 #[derive(Debug)]
@@ -31,7 +30,7 @@ struct Variable<'a> {
     name: &'a str,
     whole: LazyValue<'a>,
     /// The members of an object, by name.
-    members: OnceLock<OrderedMap<&'a str, LazyValue<'a>>>,
+    members: OnceLock<BTreeMap<&'a str, LazyValue<'a>>>,
 }
 
 /// A value that is measured and copied when it is first needed.
@@ -163,7 +162,7 @@ impl<'a> Variables<'a> {
 }
 
 /// Returns the members of an object, and adds the special member [`Variables::NAMES`].
-fn parts(members: &Map<String, Json>) -> OrderedMap<&str, LazyValue<'_>> {
+fn parts(members: &Map<String, Json>) -> BTreeMap<&str, LazyValue<'_>> {
     let named = members.iter().map(|(name, value)| (name.as_str(), LazyValue::of(Source::Json(value))));
     named.chain([(Variables::NAMES, LazyValue::of(Source::Names(members)))]).collect()
 }
@@ -261,7 +260,7 @@ impl Size {
 pub(super) struct Seen<'v, 'a> {
     pub variables: &'v Variables<'a>,
     /// The variables that the expression uses as a whole, and not only through their members.
-    pub whole: &'v OrderedSet<String>,
+    pub whole: &'v BTreeSet<String>,
 }
 
 impl VariableResolver for Seen<'_, '_> {

@@ -18,6 +18,7 @@
 //! Numbers are little-endian. [`Value::decode`](super::Value::decode) returns the value of the own version.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -25,7 +26,6 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::live::Live;
 use super::value::VALUE_BYTES_MAX;
 use crate::clock::ReplicaId;
-use crate::ordered::OrderedMap;
 
 /// The kind byte of a value with its ancestry. [`value`](super::value) defines the other kind bytes.
 pub(super) const BASED: u8 = 8;
@@ -101,8 +101,8 @@ pub fn base<'a>(siblings: &[Live<'a>]) -> Result<&'a [u8], NoBase> {
 /// replica starts another one, as after a restart.
 #[derive(Clone, Debug, Default)]
 pub struct Tips {
-    recent: OrderedMap<u64, u64>,
-    older: OrderedMap<u64, u64>,
+    recent: BTreeMap<u64, u64>,
+    older: BTreeMap<u64, u64>,
 }
 
 impl Tips {

@@ -20,7 +20,7 @@
 //! splices it, the splice is lost, too. A write of the whole value must survive such a removal, as with any other type.
 //! So such a write always creates a snapshot. Every edit of a small text also creates a snapshot.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use automerge::transaction::{CommitOptions, Transactable};
@@ -30,7 +30,6 @@ use serde_json::Value as Json;
 use super::live::{Change, Live, State};
 use super::value::VALUE_BYTES_MAX;
 use crate::clock::ReplicaId;
-use crate::ordered::OrderedSet;
 
 /// The key in the document's root under which the base creates the text or object.
 pub(super) const KEY: &str = "value";
@@ -112,8 +111,8 @@ type Mark = [u8; 16];
 /// The hashes of all entries in the two cells.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Marks {
-    snapshots: OrderedSet<Mark>,
-    changes: OrderedSet<Mark>,
+    snapshots: BTreeSet<Mark>,
+    changes: BTreeSet<Mark>,
 }
 
 impl Cells<'_> {
@@ -263,7 +262,7 @@ pub(super) fn draft<C: Content>(
         commit(&mut document);
         snapshot = document.save();
     }
-    let marks = Marks { snapshots: OrderedSet::from([mark(&snapshot)]), changes: OrderedSet::new() };
+    let marks = Marks { snapshots: BTreeSet::from([mark(&snapshot)]), changes: BTreeSet::new() };
     keep(Loaded::new::<C>(document, marks, snapshot.len(), true));
     Ok(Draft { made_on, edit: Edit::Snapshot(snapshot) })
 }
@@ -293,7 +292,7 @@ impl Draft {
     /// again. This happens if `me` edited the field in the meantime, or if the edit depends on entries that no longer
     /// exist.
     pub fn place(&self, cells: &Cells<'_>, me: ReplicaId) -> Option<Vec<CellChange>> {
-        let seen = |state: &State<'_>, marks: &OrderedSet<Mark>| {
+        let seen = |state: &State<'_>, marks: &BTreeSet<Mark>| {
             let (known, new): (Vec<&Live<'_>>, Vec<_>) =
                 state.live.iter().partition(|entry| marks.contains(&mark(entry.value)));
             let fits = known.len() >= marks.len() && new.iter().all(|entry| entry.replica != me);

@@ -13,6 +13,7 @@
 //! The join follows the same rule as `State::join_document` in the engine: an entry is kept if both nodes have it, or
 //! if one node has it and the other node's clock does not cover it. All other entries were superseded.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use proptest::prelude::*;
@@ -28,7 +29,6 @@ use super::register::Resolver;
 use super::text::TextEdit;
 use super::{Overflow, Value, extreme, flag, map, quorum, register, set, text};
 use crate::clock::{Clock, Dot, HybridTime, Incarnation, NodeId, ReplicaId, Slot};
-use crate::ordered::{OrderedMap, OrderedSet};
 
 const REPLICAS: u32 = 4;
 
@@ -63,12 +63,12 @@ struct Op {
     change: Change,
 }
 
-type Entries = OrderedMap<Dot, (HybridTime, Option<Vec<u8>>)>;
+type Entries = BTreeMap<Dot, (HybridTime, Option<Vec<u8>>)>;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Node {
     clock: Clock,
-    cells: OrderedMap<Sub, Entries>,
+    cells: BTreeMap<Sub, Entries>,
 }
 
 /// The ids and the slots sort in different orders. So the test fails if a read rule compares slots, which differ
@@ -117,7 +117,7 @@ impl Node {
         self.join_cells(other, subs);
     }
 
-    fn join_cells(&mut self, other: &Node, subs: OrderedSet<Sub>) {
+    fn join_cells(&mut self, other: &Node, subs: BTreeSet<Sub>) {
         let none = Entries::new();
         for sub in subs {
             let (ours, theirs) = (self.cells.get(&sub).unwrap_or(&none), other.cells.get(&sub).unwrap_or(&none));
@@ -131,7 +131,7 @@ impl Node {
 
     /// The state that must result from a set of ops. It contains each op that no other op in the set supersedes.
     fn of_ops<'a>(ops: impl Iterator<Item = &'a Op> + Clone) -> Self {
-        let dead: OrderedSet<Dot> = ops.clone().flat_map(|op| op.change.supersedes.iter().copied()).collect();
+        let dead: BTreeSet<Dot> = ops.clone().flat_map(|op| op.change.supersedes.iter().copied()).collect();
         let mut node = Node::default();
         for op in ops {
             node.clock.raise(op.dot.slot(), op.dot.seq());

@@ -5,12 +5,12 @@
 //! type that would break a built-in workflow, [`check`] refuses the schema. If an older version accepted such a type,
 //! [`in_force`] ignores the type.
 
+use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use super::schema::{Schema, parse_file};
-use crate::ordered::OrderedMap;
 
-static SCHEMAS: LazyLock<OrderedMap<String, Schema>> =
+static SCHEMAS: LazyLock<BTreeMap<String, Schema>> =
     LazyLock::new(|| parse_file(include_str!("builtin.toml")).expect("the text is ours, and a test parses it"));
 
 /// Built-in fields that no workflow needs. A user's schema may give them any type.
@@ -35,7 +35,7 @@ pub fn builtin(collection: &str) -> Option<&'static Schema> {
 }
 
 /// All built-in schemas, by collection.
-pub fn builtins() -> &'static OrderedMap<String, Schema> {
+pub fn builtins() -> &'static BTreeMap<String, Schema> {
     &SCHEMAS
 }
 

@@ -1,6 +1,6 @@
 //! Plans a write of one field, or of one key of a map.
 
-use crate::ordered::OrderedSet;
+use std::collections::BTreeSet;
 
 use serde_json::Value as Json;
 

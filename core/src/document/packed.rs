@@ -249,10 +249,11 @@ fn field_prefix(field: &str) -> SmallVec<[u8; 32]> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::ordered::OrderedMap;
+    use std::collections::BTreeMap;
+
     use proptest::prelude::*;
 
+    use super::*;
     use crate::clock::{Dot, HybridTime, Slot};
     use crate::document::{CellKey, EntryRef};
 
@@ -314,13 +315,13 @@ mod tests {
         fn a_document_is_an_ordered_map_of_cells(
             edits in prop::collection::vec((0u8..40, 0usize..900, any::<bool>()), 1..200),
         ) {
-            let (mut document, mut model, mut rows) = (Document::default(), OrderedMap::new(), OrderedMap::new());
+            let (mut document, mut model, mut rows) = (Document::default(), BTreeMap::new(), BTreeMap::new());
             for (seq, (name, len, remove)) in edits.into_iter().enumerate() {
                 let key = CellKey { field: &format!("f{name}"), tag: 1, sub: b"" }.encode();
                 let entries = if remove { Vec::new() } else { packed(seq as u64 + 1, len) };
                 let touched = document.put(&key, &entries);
                 if remove { model.remove(&key); } else { model.insert(key, entries); }
-                let store = |id: u32, rows: &mut OrderedMap<u32, Vec<u8>>| {
+                let store = |id: u32, rows: &mut BTreeMap<u32, Vec<u8>>| {
                     rows.insert(id, document.page(id).unwrap().bytes().to_vec());
                 };
                 match touched {

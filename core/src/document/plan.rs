@@ -6,6 +6,7 @@
 //! This file handles whole documents. [`field`](super::field) handles a single field.
 
 use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value as Json};
 
@@ -24,7 +25,6 @@ use crate::clock::{Dot, ReplicaId, ReplicaTable, Slot};
 use crate::crdt::based::Versioning;
 use crate::crdt::text::TextEdit;
 use crate::crdt::{FieldKind, Value};
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The context that a replica needs to plan a write.
 #[derive(Clone, Copy, Debug)]
@@ -149,7 +149,7 @@ impl<'a> Planner<'a> {
     ) -> Result<(), PlanError> {
         // Unchanged fields do not count towards the limit. So a document that was read can always be written back.
         let mut written = 0;
-        let mut present: OrderedMap<&str, Vec<Seen<'_>>> = OrderedMap::new();
+        let mut present: BTreeMap<&str, Vec<Seen<'_>>> = BTreeMap::new();
         for_each_field(document, self.replica_table, |name, seen| {
             present.insert(name, seen.to_vec());
         });
@@ -176,7 +176,7 @@ impl<'a> Planner<'a> {
     /// Each edit sees the result of the edits before it. A draft is only needed if two edits change the same field.
     fn edit_all(self, document: &Document, edits: &[Edit], out: &mut Vec<PlannedOp>) -> Result<(), PlanError> {
         let edits = &*self.with_conversions(document, edits)?;
-        let mut names = OrderedSet::new();
+        let mut names = BTreeSet::new();
         let apart = edits.len() < 2 || edits.iter().all(|edit| names.insert(edit.field()));
         if apart {
             return edits.iter().try_for_each(|edit| self.edit(document, edit, out));
@@ -193,7 +193,7 @@ impl<'a> Planner<'a> {
         if !edits.iter().any(|edit| edit.is_partial() && self.schema.field(edit.field()).is_some()) {
             return Ok(Cow::Borrowed(edits));
         }
-        let mut names = OrderedSet::new();
+        let mut names = BTreeSet::new();
         let mut converted = Vec::new();
         for edit in edits.iter().filter(|edit| names.insert(edit.field())) {
             if let Some(value) = self.to_convert(document, edit)? {
@@ -230,7 +230,7 @@ impl<'a> Planner<'a> {
     fn edit_in_turn(self, draft: &mut Draft, edits: &[Edit], out: &mut Vec<PlannedOp>) -> Result<(), PlanError> {
         // An edit depends only on earlier edits of the same field, so the fields can be processed one by one.
         let mut fields: Vec<(&str, Vec<&Edit>)> = Vec::new();
-        let mut places = OrderedMap::new();
+        let mut places = BTreeMap::new();
         for edit in edits {
             let place = *places.entry(edit.field()).or_insert(fields.len());
             if place == fields.len() {
@@ -361,7 +361,7 @@ impl Draft {
     /// Combines the ops of each cell into one op. The combined op has the last value. It supersedes the same dots as
     /// the original ops, except for the placeholders.
     fn merge(&self, start: usize, out: &mut Vec<PlannedOp>) {
-        let mut merged: OrderedMap<Vec<u8>, PlannedOp> = OrderedMap::new();
+        let mut merged: BTreeMap<Vec<u8>, PlannedOp> = BTreeMap::new();
         for op in out.drain(start..) {
             let into =
                 merged.entry(op.key.clone()).or_insert_with(|| PlannedOp { supersedes: Vec::new(), ..op.clone() });

@@ -15,7 +15,7 @@
 //! field for the first time, the 5 still counts once. If one side removes an element from a list while the other side
 //! adds a different element, the removed element stays removed.
 
-use crate::ordered::{OrderedMap, OrderedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value as Json;
 use smallvec::SmallVec;
@@ -163,8 +163,8 @@ pub fn collaborative_cells<'a>(seen: &[Seen<'a>], kind: FieldKind) -> Cells<'a> 
 }
 
 /// The keys of a map, sorted. Each key has its cells in the same form as a field.
-pub fn keys<'a>(seen: &[Seen<'a>]) -> OrderedMap<&'a str, Vec<Seen<'a>>> {
-    let mut keys = OrderedMap::<_, Vec<_>>::new();
+pub fn keys<'a>(seen: &[Seen<'a>]) -> BTreeMap<&'a str, Vec<Seen<'a>>> {
+    let mut keys = BTreeMap::<_, Vec<_>>::new();
     for cell in seen.iter().filter(|cell| cell.kind == FieldKind::Map) {
         if let Some((kind, key)) = map::decode_key(cell.sub) {
             keys.entry(key).or_default().push(Seen { kind, sub: &[], ..cell.clone() });
@@ -263,11 +263,11 @@ fn elements(seen: &[Seen<'_>]) -> Json {
         cells().filter(|cell| set::has(&cell.state)).filter_map(|cell| Value::decode(cell.sub).ok()).collect();
     let lists = cell_of(seen, FieldKind::Contested).and_then(lists).unwrap_or_default();
     if !lists.is_empty() {
-        let own: OrderedMap<&[u8], &State<'_>> = cells().map(|cell| (cell.sub, &cell.state)).collect();
+        let own: BTreeMap<&[u8], &State<'_>> = cells().map(|cell| (cell.sub, &cell.state)).collect();
         let items =
             lists.iter().flat_map(|(list, items)| items.iter().map(move |item| (list, Value::encode_json(item))));
         let more = items.filter(|(list, item)| own.get(&item[..]).is_none_or(|state| !set::is_hidden(state, list)));
-        let more: OrderedSet<Vec<u8>> = more.map(|(_, item)| item).collect();
+        let more: BTreeSet<Vec<u8>> = more.map(|(_, item)| item).collect();
         values.extend(more.iter().filter_map(|item| Value::decode(item).ok()));
     }
     values.sort_by(Value::compare);

@@ -139,7 +139,7 @@ pub(super) fn bounded_rules<'de, D: Deserializer<'de>>(deserializer: D) -> Resul
     if rules.len() > RULES_MAX {
         return Err(de::Error::custom(format!("a schema can have at most {RULES_MAX} rules")));
     }
-    let mut names = crate::ordered::OrderedSet::new();
+    let mut names = std::collections::BTreeSet::new();
     for rule in &rules {
         rule.check().map_err(de::Error::custom)?;
         if !names.insert(&rule.name) {

@@ -20,6 +20,7 @@
 //! A schema can also have [`Rule`]s for whole documents, see [`rule`](super::rule). Two more keys apply to the whole
 //! collection: `index` and `ttl_delete`, see [`Schema`]. In TOML they come before the first table.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 use std::str::FromStr;
@@ -34,7 +35,6 @@ use super::json::{JsonError, is_object, parse};
 use super::rule::{Rule, bounded_rules};
 use super::settings::{Criterion, Settings};
 use crate::crdt::{FieldKind, Overflow, Resolver};
-use crate::ordered::OrderedMap;
 
 /// The maximum number of fields in a schema or in a write.
 pub const FIELDS_MAX: usize = 1024;
@@ -45,9 +45,9 @@ pub const INDEXES_MAX: usize = 8;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(from = "Written")]
 pub struct Schema {
-    pub fields: OrderedMap<String, Field>,
+    pub fields: BTreeMap<String, Field>,
     /// The settings of the fields' resolvers.
-    pub settings: OrderedMap<String, Settings>,
+    pub settings: BTreeMap<String, Settings>,
     pub rules: Vec<Rule>,
     /// The fields that have an index. `labels.env` names a member of a field.
     pub index: Vec<String>,
@@ -60,7 +60,7 @@ pub struct Schema {
 #[serde(deny_unknown_fields)]
 struct Written {
     #[serde(default, deserialize_with = "bounded_fields")]
-    fields: OrderedMap<String, Declared>,
+    fields: BTreeMap<String, Declared>,
     #[serde(default, deserialize_with = "bounded_rules")]
     rules: Vec<Rule>,
     #[serde(default, deserialize_with = "bounded_index")]
@@ -184,12 +184,12 @@ impl Schema {
 }
 
 /// Parses a text with several collections: `[collections.vms.fields.power_state]`.
-pub fn parse_file(text: &str) -> Result<OrderedMap<String, Schema>, SchemaError> {
+pub fn parse_file(text: &str) -> Result<BTreeMap<String, Schema>, SchemaError> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
     struct File {
         #[serde(default)]
-        collections: OrderedMap<CollectionName, Schema>,
+        collections: BTreeMap<CollectionName, Schema>,
     }
     let file: File = from_toml(text)?;
     Ok(file.collections.into_iter().map(|(name, schema)| (name.0, schema)).collect())
@@ -482,15 +482,15 @@ fn bounded_index<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Strin
     Ok(names)
 }
 
-fn bounded_fields<'de, D: Deserializer<'de>>(deserializer: D) -> Result<OrderedMap<String, Declared>, D::Error> {
+fn bounded_fields<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<String, Declared>, D::Error> {
     struct Fields;
     impl<'de> Visitor<'de> for Fields {
-        type Value = OrderedMap<String, Declared>;
+        type Value = BTreeMap<String, Declared>;
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             f.write_str("a table of fields, each with its type")
         }
         fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-            let mut fields = OrderedMap::new();
+            let mut fields = BTreeMap::new();
             while let Some(FieldName(name)) = map.next_key()? {
                 if fields.len() == FIELDS_MAX {
                     return Err(de::Error::custom(format!(

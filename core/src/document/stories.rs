@@ -1,7 +1,7 @@
 //! Tests of the field types as users see them. They plan writes at several replicas, exchange them, and read the
 //! result.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use serde_json::{Map, Value as Json, json};
 
@@ -420,7 +420,7 @@ fn one_element_of_a_large_set_is_edited_without_reading_the_set() {
         drafts: &Drafts::patient(),
     };
     plan(Some(&replica.document), planner, &Write::Edits(vec![add("s", json!(1))]), &mut ops).unwrap();
-    let removed: OrderedMap<_, _> = ops.iter().map(|op| (op.key.clone(), op.value.is_none())).collect();
+    let removed: BTreeMap<_, _> = ops.iter().map(|op| (op.key.clone(), op.value.is_none())).collect();
     assert_eq!((ops.len(), removed[&key]), (2, true));
 }
 

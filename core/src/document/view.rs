@@ -1,6 +1,6 @@
 //! A document in the form that clients read.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value as Json};
@@ -24,7 +24,7 @@ pub struct DocumentView {
     pub fields: Map<String, Json>,
     /// The concurrent values of each field, newest first. They come from contested registers, or from writes of
     /// different types. A map key is listed as `field.key`.
-    pub siblings: OrderedMap<String, Vec<Sibling>>,
+    pub siblings: BTreeMap<String, Vec<Sibling>>,
     /// The names of the undeclared fields, sorted.
     pub inferred: Vec<String>,
     /// Fields that a quorum decides.
@@ -32,7 +32,7 @@ pub struct DocumentView {
     pub decided: Vec<String>,
     /// The time to live of each field that has one, in ms.
     #[serde(skip)]
-    pub ttl_ms: OrderedMap<String, u64>,
+    pub ttl_ms: BTreeMap<String, u64>,
 }
 
 /// A value of a conflict: it was written concurrently with other values.

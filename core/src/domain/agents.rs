@@ -14,7 +14,7 @@
 //!
 //! Their [`messages`](super::messages) are in the mailboxes of the task.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
@@ -50,7 +50,7 @@ pub struct Agent {
     pub role: Option<String>,
     /// The state that the agent reported. It is `left` after the agent has left the task.
     pub state: Option<String>,
-    pub data: OrderedMap<String, Json>,
+    pub data: BTreeMap<String, Json>,
     /// True if the agent has not left and its heartbeat has not expired. The answering node checks the heartbeat
     /// against its own clock.
     pub alive: bool,
@@ -69,7 +69,7 @@ pub struct AgentChange {
     pub state: Option<String>,
     /// The keys to change. The value `null` removes a key.
     #[serde(default)]
-    pub data: OrderedMap<String, Json>,
+    pub data: BTreeMap<String, Json>,
 }
 
 /// The reason why a change of an agent is refused. Nothing was changed.

@@ -16,6 +16,7 @@
 pub mod metrics;
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
@@ -26,7 +27,6 @@ use self::metrics::Metric;
 use super::name::{NameError, check_name, shortened};
 use super::vms::Size;
 use crate::document::Edit;
-use crate::ordered::{OrderedMap, OrderedSet};
 
 pub const COLLECTION: &str = "workers";
 /// The maximum number of labels of one worker or one selector.
@@ -100,7 +100,7 @@ impl fmt::Display for Status {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[serde(transparent)]
-pub struct Resources(pub OrderedMap<String, u64>);
+pub struct Resources(pub BTreeMap<String, u64>);
 
 impl Resources {
     pub fn new(cpus: u64, memory_mb: u64) -> Self {
@@ -147,7 +147,7 @@ impl From<Size> for Resources {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[serde(transparent)]
-pub struct Selector(pub OrderedMap<String, String>);
+pub struct Selector(pub BTreeMap<String, String>);
 
 impl Selector {
     pub fn selects(&self, worker: &Worker) -> bool {
@@ -159,7 +159,7 @@ impl FromStr for Selector {
     type Err = WorkerError;
 
     fn from_str(text: &str) -> Result<Self, WorkerError> {
-        let mut labels = OrderedMap::new();
+        let mut labels = BTreeMap::new();
         for pair in text.split(',').filter(|pair| !pair.is_empty()) {
             let (label, value) = pair.split_once('=').ok_or_else(|| WorkerError::Selector(shortened(pair)))?;
             let (label, value) = (label.trim().to_owned(), value.trim().to_owned());
@@ -185,7 +185,7 @@ pub struct WorkerSpec {
     pub capacity: Option<Resources>,
     /// The labels to set. A null value removes a label. All other labels stay unchanged.
     #[serde(default)]
-    pub labels: OrderedMap<String, Option<String>>,
+    pub labels: BTreeMap<String, Option<String>>,
 }
 
 /// A worker, as read from its document.
@@ -200,9 +200,9 @@ pub struct Worker {
     pub heartbeat_ms: Option<u64>,
     /// The declared capacity. It is empty if none was declared.
     pub capacity: Resources,
-    pub labels: OrderedMap<String, String>,
+    pub labels: BTreeMap<String, String>,
     /// The tasks that the worker reports as running.
-    pub running_tasks: OrderedSet<String>,
+    pub running_tasks: BTreeSet<String>,
     pub tasks_started: i64,
     pub tasks_finished: i64,
     /// The node on the worker's host. Null if the worker is a program that registered itself.
@@ -211,7 +211,7 @@ pub struct Worker {
     pub figures: Map<String, Json>,
     /// The metrics that the worker published and the measurements of its host, each with its age.
     #[serde(default)]
-    pub metrics: OrderedMap<String, Metric>,
+    pub metrics: BTreeMap<String, Metric>,
 }
 
 /// The reason why a change of a worker is refused. Nothing was changed.
@@ -251,7 +251,7 @@ impl Worker {
             tasks_finished: integer("tasks_finished"),
             node: fields.get("node").and_then(Json::as_str).map(str::to_owned),
             figures: FIGURES.into_iter().filter_map(figure).collect(),
-            metrics: OrderedMap::new(),
+            metrics: BTreeMap::new(),
         }
     }
 
@@ -280,7 +280,7 @@ impl Worker {
 
     /// Records a heartbeat. The worker can send a list of its running tasks. Tasks that are new in this list count as
     /// started. Tasks that are no longer in the list count as finished.
-    pub fn heartbeat(&self, running: Option<&OrderedSet<String>>, now_ms: u64) -> Result<Vec<Edit>, WorkerError> {
+    pub fn heartbeat(&self, running: Option<&BTreeSet<String>>, now_ms: u64) -> Result<Vec<Edit>, WorkerError> {
         if self.status == Status::Gone {
             return Err(WorkerError::Gone(self.id.clone()));
         }
@@ -329,7 +329,7 @@ pub fn update(now: Option<&Worker>, spec: &WorkerSpec) -> Result<Vec<Edit>, Work
         capacity.check()?;
         edits.push(Edit::Set { field: "capacity".into(), value: json!(capacity) });
     }
-    let mut labels: OrderedSet<&String> = now.into_iter().flat_map(|worker| worker.labels.keys()).collect();
+    let mut labels: BTreeSet<&String> = now.into_iter().flat_map(|worker| worker.labels.keys()).collect();
     for (label, value) in &spec.labels {
         check_name("a label", label)?;
         let (field, key) = ("labels".to_owned(), label.clone());
@@ -400,7 +400,7 @@ pub struct Assignment {
     /// reason can be the worker's state: `gone`, `silent`, `draining` or `unknown`. The other reasons are `labels`,
     /// `undeclared` (no capacity is known), `too_small` and `full`. A ranking by a metric adds `no_metric`, `stale`
     /// and `cutoff`.
-    pub left_out: OrderedMap<String, u64>,
+    pub left_out: BTreeMap<String, u64>,
 }
 
 /// The reasons for rejecting a worker. Each reason comes with the text that users see.
@@ -419,7 +419,7 @@ pub const REASONS: [(&str, &str); 8] = [
 /// in use on each worker.
 pub fn assign<'w>(
     workers: impl IntoIterator<Item = &'w Worker>,
-    taken: &OrderedMap<String, Resources>,
+    taken: &BTreeMap<String, Resources>,
     needs: &Needs,
     limit: usize,
 ) -> Result<Assignment, WorkerError> {

@@ -7,7 +7,7 @@
 //! its recorded arrival. So this node computes a second age from the writer's timestamp, and uses the higher of the two
 //! ages.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use crate::clock::{Dot, HybridTime, Slot};
 use crate::document::{CellRef, Document};
@@ -34,7 +34,7 @@ struct Arrival {
 
 /// The arrivals of each replica's ops, in order.
 #[derive(Debug, Default)]
-pub struct Arrivals(OrderedMap<Slot, Vec<Arrival>>);
+pub struct Arrivals(BTreeMap<Slot, Vec<Arrival>>);
 
 impl Arrivals {
     pub fn note(&mut self, replica: Slot, seq: u64, live: bool, now: Now) {

@@ -158,9 +158,11 @@ fn distinct(mut documents: Vec<u32>) -> Vec<u32> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::ordered::OrderedMap;
+    use std::collections::BTreeMap;
+
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn a_walk_names_each_document_above_the_clock_once() {
@@ -181,7 +183,7 @@ mod tests {
             pushes in prop::collection::vec((0u64..4, 0u32..2), 0..20),
             inserts in prop::collection::vec((1u64..24, 0u32..4), 0..4),
         ) {
-            let (mut index, mut model, mut seq) = (DotIndex::default(), OrderedMap::new(), 0);
+            let (mut index, mut model, mut seq) = (DotIndex::default(), BTreeMap::new(), 0);
             for (gap, document) in pushes {
                 seq += 1 + gap / 3;
                 index.push(Dot::new(Slot(0), seq), document);

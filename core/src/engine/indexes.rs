@@ -6,13 +6,13 @@
 //! A start, a new schema or a large catch-up affects too many documents for one step. These documents are indexed in
 //! portions, between other inputs. In the meantime the indexes of the collection are *behind*, and no search uses them.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
 use super::conflicts::collection_of;
 use super::{Mutant, Replica};
 use crate::document::{Document, Schema};
-use crate::ordered::OrderedMap;
 use crate::query::{Index, Key, Path, Reader, Source};
 
 /// Reading a contested field takes as long as reading this many plain fields.
@@ -33,7 +33,7 @@ pub struct FieldIndex {
 
 #[derive(Debug, Default)]
 pub(super) struct Indexes {
-    tables: OrderedMap<Box<str>, Table>,
+    tables: BTreeMap<Box<str>, Table>,
     /// True if a table is new. A small collection then gets its indexes in the same step.
     has_new: bool,
     /// The approximate size of the documents that wait for [`Replica::index_touched`].

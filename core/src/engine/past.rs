@@ -4,12 +4,13 @@
 //! *word*: its whole clock at one time. A time is *final* when every member has sent a word after that time, and this
 //! node has all ops of these words.
 
+use std::collections::BTreeMap;
+
 use super::disk::journal::Change;
 use super::message::Message;
 use super::{Event, Mutant, Now, Replica};
 use crate::clock::{Clock, HybridTime, NodeId};
 use crate::history::archive::{Archive, Flaw, Live, Omitted, Snapshot, Surroundings};
-use crate::ordered::OrderedMap;
 
 const WORD_EVERY_MS: u64 = 5_000;
 
@@ -24,19 +25,19 @@ pub struct Word {
     pub final_until: HybridTime,
     pub clock: Clock,
     /// The members that a voter cannot reach, each with the time up to which the voter has heard from it.
-    pub down: OrderedMap<NodeId, HybridTime>,
+    pub down: BTreeMap<NodeId, HybridTime>,
 }
 
 #[derive(Debug, Default)]
 pub struct Words {
     /// The last word of each member, until the durable clock covers it.
-    waiting: OrderedMap<NodeId, Word>,
+    waiting: BTreeMap<NodeId, Word>,
     /// The time of each member's last covered word, whether it went to this node or to a voter.
-    heard: OrderedMap<NodeId, HybridTime>,
+    heard: BTreeMap<NodeId, HybridTime>,
     /// The latest final time that a member has reported in a covered word.
     final_until: HybridTime,
     /// The time by which each member's last word was ahead of this host's clock, in ms.
-    ahead_ms: OrderedMap<NodeId, u64>,
+    ahead_ms: BTreeMap<NodeId, u64>,
     due_ms: u64,
 }
 
@@ -134,7 +135,7 @@ impl Replica {
         let at = self.hybrid.stamp(now.wall_ms);
         // A node that has not caught up may not know all members.
         let heard = self.heard().filter(|_| self.met && self.has_data());
-        let (down, others): (OrderedMap<_, _>, OrderedMap<_, _>) =
+        let (down, others): (BTreeMap<_, _>, BTreeMap<_, _>) =
             heard.partition(|(node, _)| self.overviews.own.down.contains(node));
         let final_until = others.into_values().min().unwrap_or_default().min(at);
         let word = Word { asks, at, final_until, clock: self.state.clock.clone(), down };

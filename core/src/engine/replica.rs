@@ -4,7 +4,7 @@
 //! outputs and carry them out in order, before you pass the next input. You can read at any time in between. Time and
 //! randomness are arguments, and outputs come from ordered maps only. So the same inputs always give the same outputs.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use super::arrivals::Arrivals;
@@ -38,7 +38,6 @@ use crate::clock::{Clock, ClusterId, HybridClock, Incarnation, NodeId, ReplicaId
 use crate::conflict::CustomResolvers;
 use crate::crdt::based::Tips;
 use crate::document::codec::DecodeError;
-use crate::ordered::OrderedMap;
 
 /// The configuration of a replica.
 #[derive(Clone, Debug)]
@@ -123,7 +122,7 @@ pub struct Replica {
     pub(super) cluster: Option<ClusterId>,
     /// True if the cluster id is on the disk. The node does not act on the id before that.
     pub(super) cluster_durable: bool,
-    pub(super) peers: OrderedMap<NodeId, Peer>,
+    pub(super) peers: BTreeMap<NodeId, Peer>,
     pub(super) members: Members,
     /// The tree along which members forward batches. It is updated when a heartbeat is due. `None` in a full mesh.
     pub(super) tree: Option<Tree>,
@@ -143,14 +142,14 @@ pub struct Replica {
     pub(super) persistence: Persistence,
     pub(super) salvaged: Salvaged,
     /// Replicas whose further batches are refused, because this node detected a fork or a forged signature.
-    pub(super) frozen: OrderedMap<Slot, ()>,
+    pub(super) frozen: BTreeMap<Slot, ()>,
     /// Write snapshots share it.
     pub(super) tips: Arc<Tips>,
     pub(super) fences: Fences,
     pub(super) overviews: Overviews,
     pub(super) freshness: Freshness,
     /// For a number of disks, the ops that a voter has counted on so many disks.
-    pub(super) counted_copies: OrderedMap<usize, Clock>,
+    pub(super) counted_copies: BTreeMap<usize, Clock>,
     /// True if this node has caught up with another member since this start.
     pub(super) met: bool,
     pub(super) data: DataFlag,
@@ -189,7 +188,7 @@ impl Replica {
             started_ms: now.wall_ms,
             cluster,
             cluster_durable: cluster.is_some(),
-            peers: OrderedMap::new(),
+            peers: BTreeMap::new(),
             members: Members::default(),
             tree: None,
             tree_due: true,
@@ -207,11 +206,11 @@ impl Replica {
             persistence,
             salvaged: Salvaged::new(salvaged),
             tips: Arc::default(),
-            frozen: OrderedMap::new(),
+            frozen: BTreeMap::new(),
             fences: Fences::load(quarantine, wrote, config.incarnation),
             overviews: Overviews::default(),
             freshness: Freshness::new(now),
-            counted_copies: OrderedMap::new(),
+            counted_copies: BTreeMap::new(),
             founding: Founding::Never,
             met: false,
             data,

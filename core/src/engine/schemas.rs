@@ -1,6 +1,7 @@
 //! The schema of each collection. It comes from the replicated document `schemas/<collection>`. Without this document,
 //! the built-in schema applies, if there is one.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -15,7 +16,6 @@ use crate::document::address::split_name;
 use crate::document::builtin::{builtins, in_force};
 use crate::document::collections::Property;
 use crate::document::{CellKey, DocumentView, Schema};
-use crate::ordered::{OrderedMap, OrderedSet};
 
 pub const COLLECTION: &str = "schemas";
 /// Policies choose the resolvers of conflicts.
@@ -58,17 +58,17 @@ impl ToJudge {
 
 #[derive(Debug)]
 pub struct Schemas {
-    declared: OrderedMap<Box<str>, Arc<Schema>>,
-    builtin: OrderedMap<&'static str, Arc<Schema>>,
+    declared: BTreeMap<Box<str>, Arc<Schema>>,
+    builtin: BTreeMap<&'static str, Arc<Schema>>,
     none: Arc<Schema>,
     /// The judge of each collection that has a schema.
-    judges: OrderedMap<Box<str>, Arc<Judge>>,
+    judges: BTreeMap<Box<str>, Arc<Judge>>,
     no_judge: Arc<Judge>,
     pub(super) policies: Policies,
     /// The collections that have rules, and the collections that these rules read.
-    pub(super) ruled: OrderedSet<Box<str>>,
+    pub(super) ruled: BTreeSet<Box<str>>,
     /// The hash of each declared schema.
-    hashes: OrderedMap<Box<str>, u64>,
+    hashes: BTreeMap<Box<str>, u64>,
     /// `None`: no model was trained, and the advisor is off.
     pub(super) advisor: Option<Arc<TrainedModel>>,
     /// See [`Replica::rule_changes`].
@@ -77,20 +77,20 @@ pub struct Schemas {
 
 impl Default for Schemas {
     fn default() -> Self {
-        let builtin: OrderedMap<_, _> =
+        let builtin: BTreeMap<_, _> =
             builtins().iter().map(|(name, schema)| (name.as_str(), Arc::new(schema.clone()))).collect();
         let judge = |(name, schema): (&&str, &Arc<Schema>)| ((*name).into(), Arc::new(Judge::of(schema)));
-        let judges: OrderedMap<Box<str>, Arc<Judge>> = builtin.iter().map(judge).collect();
+        let judges: BTreeMap<Box<str>, Arc<Judge>> = builtin.iter().map(judge).collect();
         let ruled = ruled_collections(&judges);
         Self {
-            declared: OrderedMap::new(),
+            declared: BTreeMap::new(),
             builtin,
             none: Arc::default(),
             judges,
             no_judge: Arc::default(),
             policies: Policies::default(),
             ruled,
-            hashes: OrderedMap::new(),
+            hashes: BTreeMap::new(),
             advisor: None,
             changes: 0,
         }
@@ -153,7 +153,7 @@ impl Schemas {
     }
 }
 
-fn ruled_collections(judges: &OrderedMap<Box<str>, Arc<Judge>>) -> OrderedSet<Box<str>> {
+fn ruled_collections(judges: &BTreeMap<Box<str>, Arc<Judge>>) -> BTreeSet<Box<str>> {
     let with_rules = judges.iter().filter(|(_, judge)| !judge.rules().is_empty());
     with_rules.flat_map(|(name, judge)| across::looks_at(judge).map(Box::from).chain([name.clone()])).collect()
 }

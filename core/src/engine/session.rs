@@ -9,6 +9,7 @@
 //! kind is 1 if nothing was dropped, 2 if reads were dropped, and 3 if own writes were dropped.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
@@ -21,7 +22,6 @@ use crate::clock::{Clock, Dot, ReplicaId, ReplicaTable};
 use crate::crdt::named::named;
 use crate::document::Document;
 use crate::document::codec::{Reader, Writer};
-use crate::ordered::OrderedMap;
 
 /// The writes that a session has made or seen. Every node satisfies an empty token.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -95,7 +95,7 @@ impl SessionToken {
         if self.entries.len() < 2 {
             return;
         }
-        let mut highest = OrderedMap::<u64, u64>::new();
+        let mut highest = BTreeMap::<u64, u64>::new();
         for entry in &self.entries {
             let seq = highest.entry(entry.key).or_default();
             *seq = entry.seq.max(*seq);

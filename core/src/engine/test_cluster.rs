@@ -1,7 +1,7 @@
 //! A small cluster in memory, for tests. Its links deliver messages in order, and its disks can lose writes. Its clock
 //! moves only when a test moves it.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use serde_json::{Value as Json, json};
@@ -12,20 +12,19 @@ use super::keys::{Ed25519, Keys};
 use super::{Awaited, Config, Event, Input, Limits, LinkId, Loaded, Loader, Now, Output, Replica, Ticket};
 use crate::clock::{ClusterId, Incarnation, NodeId};
 use crate::document::{Address, Edit, Write};
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The messages in transit on a link, in order.
 type Wire = VecDeque<(LinkId, Vec<u8>)>;
-type Rows = OrderedMap<(Tree, Vec<u8>), Vec<u8>>;
-pub type LogFiles = OrderedMap<u64, Vec<u8>>;
+type Rows = BTreeMap<(Tree, Vec<u8>), Vec<u8>>;
+pub type LogFiles = BTreeMap<u64, Vec<u8>>;
 
 pub struct TestCluster {
     limits: Limits,
     pub now: Now,
     pub nodes: Vec<Node>,
-    pub cut: OrderedSet<(usize, usize)>,
-    links: OrderedMap<(usize, usize), LinkId>,
-    pub wires: OrderedMap<(usize, usize), Wire>,
+    pub cut: BTreeSet<(usize, usize)>,
+    links: BTreeMap<(usize, usize), LinkId>,
+    pub wires: BTreeMap<(usize, usize), Wire>,
     next: u64,
     /// If true, disks complete their writes only in `TestCluster::sync`. If false, they complete every write at once.
     pub slow_disks: bool,
@@ -81,9 +80,9 @@ impl TestCluster {
             now: Now { wall_ms: 1_700_000_000_000, mono_us: 1_000_000 },
             limits: Limits { flush_ms: 0, ..Limits::default() },
             nodes: Vec::new(),
-            cut: OrderedSet::new(),
-            links: OrderedMap::new(),
-            wires: OrderedMap::new(),
+            cut: BTreeSet::new(),
+            links: BTreeMap::new(),
+            wires: BTreeMap::new(),
             next: 0,
             slow_disks: false,
             sent_bytes: 0,

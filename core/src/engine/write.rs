@@ -1,6 +1,7 @@
 //! Local writes. The node first plans the ops of a write, based on its own state. Then it gives the ops a timestamp,
 //! applies them, and adds them to the group that is sent next.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::members::fence::FenceState;
@@ -13,7 +14,6 @@ use crate::document::draft::Drafts;
 use crate::document::plan::plan;
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{Address, AddressError, Document, PlanError, PlannedOp, Planner, Schema, Write, reading};
-use crate::ordered::OrderedMap;
 
 /// The reason why nothing was written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -51,8 +51,8 @@ pub struct Written {
 /// Copies of the documents that a write changes. They are used to plan a large write without the replica's lock.
 #[derive(Debug)]
 pub struct WriteSnapshot {
-    documents: OrderedMap<Address, Document>,
-    schemas: OrderedMap<Address, Arc<Schema>>,
+    documents: BTreeMap<Address, Document>,
+    schemas: BTreeMap<Address, Arc<Schema>>,
     replica_table: ReplicaTable,
     me: Slot,
     stable: Clock,
@@ -139,9 +139,9 @@ impl Basis<'_> {
     fn plan_all(&self, writes: &[(Address, Write)], drafts: &Drafts) -> Result<Vec<(usize, PlannedOp)>, WriteError> {
         let mut all = Vec::with_capacity(writes.len());
         let mut ops = Vec::new();
-        let mut ahead: OrderedMap<&str, Document> = OrderedMap::new();
+        let mut ahead: BTreeMap<&str, Document> = BTreeMap::new();
         // The first write follows no other. So a single write needs no entry here.
-        let last: OrderedMap<&Address, usize> =
+        let last: BTreeMap<&Address, usize> =
             writes.iter().enumerate().skip(1).map(|(n, (address, _))| (address, n)).collect();
         for (n, (address, write)) in writes.iter().enumerate() {
             let schema = (self.schema)(address);

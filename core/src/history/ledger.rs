@@ -6,14 +6,13 @@
 //!
 //! The key of a row is `ledger/` followed by the entry's number, big-endian. A row holds a version byte and the entry.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
 use crate::crdt::named::named;
 use crate::crdt::{FieldKind, Resolver};
 use crate::document::codec::{DecodeError, FORMAT_VERSION, decode_serde, encode_serde};
-use crate::ordered::OrderedMap;
 
 /// The maximum number of entries. At 1 KB each, they take 64 MB, both in memory and on disk. See also [`BYTES_MAX`].
 pub const ENTRIES_MAX: usize = 65_536;
@@ -97,7 +96,7 @@ pub struct Ledger {
     next: u64,
     bytes: usize,
     /// The numbers of the entries, by dot and field. They prevent duplicate entries.
-    known: OrderedMap<(String, String), u64>,
+    known: BTreeMap<(String, String), u64>,
 }
 
 impl Ledger {

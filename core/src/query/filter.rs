@@ -1,5 +1,7 @@
 //! Parses a filter, and replaces its field names with paths.
 
+use std::collections::BTreeSet;
+
 use cel::IdedExpr;
 use cel::common::ast::{CallExpr, EntryExpr, Expr, LiteralValue, SelectExpr, SourceInfo, operators};
 use serde_json::{Map, Value as Json};
@@ -9,7 +11,6 @@ use super::{Fields, Mention, Path, QueryError, Ranges, TypeCheck, hints};
 use crate::conflict::expression::{ExpressionError, parse_untrusted};
 use crate::conflict::variables::Spent;
 use crate::document::settings::EXPRESSION_BYTES_MAX;
-use crate::ordered::OrderedSet;
 
 /// The maximum length of a filter. The parser and the evaluator recurse, so the length also limits their stack.
 pub const FILTER_BYTES_MAX: usize = EXPRESSION_BYTES_MAX;
@@ -31,7 +32,7 @@ pub struct Filter {
     text: String,
     condition: Condition,
     /// The fields to decode first. See [`REREADS_MAX`].
-    read_first: Option<OrderedSet<String>>,
+    read_first: Option<BTreeSet<String>>,
     mentions: Vec<Mention>,
 }
 
@@ -56,7 +57,7 @@ impl Filter {
         let mut names =
             Names { text, source, loop_variables: Vec::new(), paths: Vec::new(), reads: 0, mentions: Vec::new() };
         names.replace(&mut tree)?;
-        let fields: OrderedSet<String> = names.paths.iter().filter_map(Path::field).map(str::to_owned).collect();
+        let fields: BTreeSet<String> = names.paths.iter().filter_map(Path::field).map(str::to_owned).collect();
         let read_first = (names.reads > fields.len() + REREADS_MAX).then_some(fields);
         Ok(Self {
             text: text.to_owned(),

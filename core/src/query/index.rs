@@ -3,12 +3,12 @@
 //! The documents with the same key share a *bucket*, in no order. The index stores each document's place in its bucket.
 //! So a write costs one lookup among the distinct keys, however many documents there are.
 
+use std::collections::BTreeMap;
 use std::hint::black_box;
 
 use smallvec::SmallVec;
 
 use super::{Key, Ranges};
-use crate::ordered::OrderedMap;
 
 /// The places of this many documents share one allocation. The numbers of a small collection can be far apart, and then
 /// each document needs its own block of 512 bytes.
@@ -18,7 +18,7 @@ const SHORTCUTS: usize = 8_192;
 
 #[derive(Debug, Default)]
 pub struct Index {
-    by_key: OrderedMap<Key, u32>,
+    by_key: BTreeMap<Key, u32>,
     buckets: Vec<Bucket>,
     /// The bucket that was last used for each hash of a key. It is only a guess, but much faster than `by_key`. A full
     /// hash table would stop the node each time it grows.

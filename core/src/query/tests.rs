@@ -1,9 +1,10 @@
+use std::collections::BTreeMap;
+
 use proptest::prelude::*;
 use serde_json::{Map, Value as Json, json};
 
 use super::condition::Condition;
 use super::*;
-use crate::ordered::OrderedMap;
 
 fn test(filter: &str, document: &Json) -> Result<bool, Undecided> {
     Filter::parse(filter).unwrap().test(&("vm-1", document.as_object().unwrap()))
@@ -247,7 +248,7 @@ proptest! {
     fn an_index_is_a_map_from_documents_to_keys(
         writes in prop::collection::vec((0u32..20, prop::option::of(0i64..6)), 0..100),
     ) {
-        let (mut index, mut model) = (Index::default(), OrderedMap::new());
+        let (mut index, mut model) = (Index::default(), BTreeMap::new());
         for (document, value) in writes {
             index.set(document * 9, value.map(|value| Key::of(&json!(value))));
             model.insert(document * 9, value);

@@ -1,6 +1,7 @@
 //! Tests of the built-in alerts. Each test causes a real condition in a simulated cluster, and every node samples and
 //! evaluates once a second, as a real node does. `tests/it/alerts.rs` covers the conditions that need a real host.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use super::disk::DiskFault;
@@ -13,7 +14,6 @@ use super::world::{HookChoice, World};
 use crate::clock::Millis;
 use crate::domain::alerts::{CheckpointAge, Evaluator, HostFacts, Rules, Sampler, State};
 use crate::engine::Mutant;
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The default interval of a real node's checkpoints.
 const CHECKPOINT_EVERY_MS: u64 = 300_000;
@@ -25,10 +25,10 @@ struct Watched {
     world: World,
     rules: Rules,
     /// By host and generation.
-    watchers: OrderedMap<(usize, u64), Watcher>,
+    watchers: BTreeMap<(usize, u64), Watcher>,
     /// The kinds that have fired and that were resolved, each with the host.
-    fired: OrderedSet<(String, usize)>,
-    resolved: OrderedSet<(String, usize)>,
+    fired: BTreeSet<(String, usize)>,
+    resolved: BTreeSet<(String, usize)>,
     checkpoints: u64,
 }
 
@@ -44,7 +44,7 @@ impl Watched {
         let world = World::new(Plan::new(scenario, seed), HookChoice { mutant, rare: 0 }, Trace::default());
         let rules = Rules::new(&toml::from_str(tuning).unwrap(), None).unwrap();
         let (fired, resolved) = Default::default();
-        Self { world, rules, watchers: OrderedMap::new(), fired, resolved, checkpoints: 0 }
+        Self { world, rules, watchers: BTreeMap::new(), fired, resolved, checkpoints: 0 }
     }
 
     /// `tables` are the tables of a scenario.

@@ -1,5 +1,6 @@
 //! Clients that read, compute and invalidate the results of tools. They use the same cache as a real node.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +18,6 @@ use crate::domain::cache::{
     Cache, CacheLimits, CacheMemory, EntryOptions, Invalidation, Key, LEASE_MAX, Lookup, Stored,
 };
 use crate::engine::Replica;
-use crate::ordered::OrderedMap;
 
 const TOOLS: [&str; 2] = ["search", "fetch"];
 const KEYS: [&str; 4] = ["a", "b", "c", "d"];
@@ -30,7 +30,7 @@ const TEND_EVERY: Duration = Duration::from_millis(500);
 pub struct Caches {
     rng: Rng,
     /// The cache of each host's current process.
-    memories: OrderedMap<usize, Arc<CacheMemory>>,
+    memories: BTreeMap<usize, Arc<CacheMemory>>,
     calls: u64,
     history: History,
 }

@@ -1,6 +1,6 @@
 //! Simulates people who resolve the conflicts that their node lists. They later reopen some of these conflicts.
 
-use crate::ordered::OrderedSet;
+use std::collections::BTreeSet;
 
 use serde_json::Value as Json;
 
@@ -98,6 +98,6 @@ impl World {
 
 /// True if a field shows the written value. A set may show its elements in another order.
 fn reads_as(shown: Option<&Json>, written: &Json) -> bool {
-    let elements = |json: &Json| Some(json.as_array()?.iter().map(Json::to_string).collect::<OrderedSet<_>>());
+    let elements = |json: &Json| Some(json.as_array()?.iter().map(Json::to_string).collect::<BTreeSet<_>>());
     shown.is_some_and(|shown| shown == written || elements(shown).is_some_and(|shown| Some(shown) == elements(written)))
 }

@@ -1,6 +1,6 @@
 //! Simulates clients that ask a quorum to decide a field of a document. Some of them hold the document's lock.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use serde_json::json;
 
@@ -28,9 +28,9 @@ pub const FIELD: &str = "owner";
 pub struct Decisions {
     rng: Rng,
     /// The tokens that clients believe they hold, by client and document.
-    held: OrderedMap<(usize, usize), u64>,
+    held: BTreeMap<(usize, usize), u64>,
     /// The last value of the field that each client received, by client and document.
-    seen: OrderedMap<(usize, usize), Option<Vec<u8>>>,
+    seen: BTreeMap<(usize, usize), Option<Vec<u8>>>,
     requests: u128,
 }
 

@@ -6,6 +6,7 @@
 //! A checksum cannot detect an old version of a row; only the engine's own digest can.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use xxhash_rust::xxh3::Xxh3;
@@ -20,7 +21,6 @@ use crate::engine::disk::salvage::Salvage;
 use crate::engine::hooks::Hooks;
 use crate::engine::{LoadError, Loaded, Loader, Mutant, Ticket};
 use crate::history::archive::MemoryFiles;
-use crate::ordered::OrderedMap;
 
 type Place = (Tree, Vec<u8>);
 
@@ -53,10 +53,10 @@ pub enum DiskFault {
 /// A snapshot of the store and the log.
 #[derive(Clone, Debug, Default)]
 pub struct Image {
-    rows: OrderedMap<Place, Row>,
-    log: OrderedMap<u64, Vec<u8>>,
+    rows: BTreeMap<Place, Row>,
+    log: BTreeMap<u64, Vec<u8>>,
     /// The voter's rows as of the last durable commit. Only the oracle reads them.
-    ballots: OrderedMap<Vec<u8>, Vec<u8>>,
+    ballots: BTreeMap<Vec<u8>, Vec<u8>>,
     /// True if a fault has changed the data.
     is_tampered: bool,
 }
@@ -65,8 +65,8 @@ pub struct Image {
 pub struct Disk {
     image: Image,
     /// The previous version of each replaced or removed row. [`Disk::lose_write`] brings one back.
-    before: OrderedMap<Place, Row>,
-    pub in_flight: OrderedMap<Ticket, DiskWrite>,
+    before: BTreeMap<Place, Row>,
+    pub in_flight: BTreeMap<Ticket, DiskWrite>,
     /// The files of the archive. They stay when the store is rebuilt or restored.
     pub history: Arc<MemoryFiles>,
     /// The position of the next record in the current log file.
@@ -273,7 +273,7 @@ impl Disk {
     }
 
     /// The promises and votes that a start must find, unless the disk was tampered with.
-    pub fn committed_ballots(&self) -> &OrderedMap<Vec<u8>, Vec<u8>> {
+    pub fn committed_ballots(&self) -> &BTreeMap<Vec<u8>, Vec<u8>> {
         &self.image.ballots
     }
 

@@ -1,7 +1,7 @@
 //! Simulates evictions. Operators ask a quorum to evict a member that is cut off. The simulation calls the same
 //! functions as a real node. Sometimes the member that is cut off tries to evict another one.
 
-use crate::ordered::OrderedSet;
+use std::collections::BTreeSet;
 
 use super::asking::Question;
 use super::oracle::decisions::Asked;
@@ -29,7 +29,7 @@ pub struct Evictions {
     agreed: Vec<Attempt>,
     requests: u128,
     /// The faults that have ended in an eviction.
-    done: OrderedSet<usize>,
+    done: BTreeSet<usize>,
     pub history: History,
 }
 

@@ -1,7 +1,7 @@
 //! Simulates clients that ask a quorum to fence the replica of a running node. Later, the clients release or discard
 //! the quarantined writes of this replica.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use serde_json::json;
 
@@ -38,7 +38,7 @@ const LOOK_US: u64 = 20_000;
 pub struct Fences {
     rng: Rng,
     /// The latest decision about each replica that any client received.
-    decided: OrderedMap<ReplicaId, Option<Fence>>,
+    decided: BTreeMap<ReplicaId, Option<Fence>>,
     requests: u128,
     discards: u32,
     pub fenced_writes: FencedWrites,

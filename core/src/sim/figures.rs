@@ -1,6 +1,6 @@
 //! Measures how fast the writes of clients spread, and how many bytes that takes. Meant for large clusters.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use serde::Serialize;
 
@@ -12,7 +12,7 @@ pub struct Spread {
     /// The time that each write took to reach each other node, µs. Nodes that were ever paused or stopped do not count.
     delays_us: Vec<u32>,
     /// Messages and bytes sent, by kind.
-    pub sent: OrderedMap<&'static str, (u64, u64)>,
+    pub sent: BTreeMap<&'static str, (u64, u64)>,
     began_us: u64,
     applied_before: u64,
     received_before: u64,
@@ -31,7 +31,7 @@ pub struct Figures {
     pub bytes: u64,
     /// The share of `bytes` that carried neither batches nor cells of a catch-up.
     pub control_share: f64,
-    pub bytes_by_kind: OrderedMap<&'static str, u64>,
+    pub bytes_by_kind: BTreeMap<&'static str, u64>,
     pub control_bytes_per_node_s: f64,
 }
 

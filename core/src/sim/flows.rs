@@ -1,6 +1,7 @@
 //! Workflows on simulated hosts. A real node runs the same code. The simulator polls the workflows in virtual time, and
 //! drops them when their process dies.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -17,23 +18,21 @@ use super::trace::What;
 use super::world::{Due, World};
 use crate::document::plan::Write;
 use crate::document::{Address, Edit};
-use crate::domain::Host;
 use crate::domain::capacity::Accounts;
 use crate::domain::host::{FellBehind, locked};
 use crate::domain::tasks::queue_index::QueueIndex;
 use crate::domain::write::WriteError;
-use crate::domain::{capacity, tasks, vms};
+use crate::domain::{Host, capacity, tasks, vms};
 use crate::engine::consensus::lock::RequestId;
 use crate::engine::consensus::{Ask, AskId, AskReply, Outcome};
 use crate::engine::hooks::Mutant;
 use crate::engine::{Awaited, Now, Replica};
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The workflows of all hosts.
 #[derive(Debug, Default)]
 pub struct Flows {
     /// The running workflows, sorted first by host and then by start order.
-    running: OrderedMap<(usize, u64), Flow>,
+    running: BTreeMap<(usize, u64), Flow>,
     begun: u64,
 }
 
@@ -66,18 +65,18 @@ struct HostState {
     /// Holds the replica while a workflow is polled. It is `None` at all other times.
     lent: Mutex<Option<Box<Replica>>>,
     /// Workflows that can continue.
-    ready: Arc<Mutex<OrderedSet<u64>>>,
-    answers: Mutex<OrderedMap<AskId, Answer>>,
-    timers: Mutex<OrderedMap<Duration, Vec<Waker>>>,
+    ready: Arc<Mutex<BTreeSet<u64>>>,
+    answers: Mutex<BTreeMap<AskId, Answer>>,
+    timers: Mutex<BTreeMap<Duration, Vec<Waker>>>,
     /// Workflows that wait for the disk.
     disk: Mutex<Vec<Waker>>,
     changed: Mutex<Changed>,
     /// Reports that the world has not received yet.
     reports: Mutex<Vec<Report>>,
     /// VMs that must be stopped, and the workflows that wait for a request to stop a VM.
-    orders: Mutex<(OrderedSet<usize>, Vec<Waker>)>,
+    orders: Mutex<(BTreeSet<usize>, Vec<Waker>)>,
     /// VMs that a workflow of this host has reserved.
-    taken_up: Mutex<OrderedSet<usize>>,
+    taken_up: Mutex<BTreeSet<usize>>,
     drawn: Mutex<u64>,
     queue_index: Mutex<QueueIndex>,
     accounts: Accounts<Duration>,
@@ -93,7 +92,7 @@ enum Answer {
 
 struct Ready {
     flow: u64,
-    ready: Arc<Mutex<OrderedSet<u64>>>,
+    ready: Arc<Mutex<BTreeSet<u64>>>,
 }
 
 impl Wake for Ready {

@@ -1,6 +1,7 @@
 //! Starts and ends the faults of a scenario. A fault lasts from `at` until `heal`, or until the simulator ends all
 //! faults.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::disk::{DiskFault, Image};
@@ -13,16 +14,15 @@ use super::trace::What;
 use super::world::{Next, World};
 use crate::clock::Millis;
 use crate::engine::Input;
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The active faults, and their effects.
 #[derive(Debug, Default)]
 pub struct Faults {
-    lasting: OrderedSet<usize>,
+    lasting: BTreeSet<usize>,
     /// The connections that each fault has cut, as `(from, to)`.
-    cuts: OrderedMap<usize, Vec<(usize, usize)>>,
+    cuts: BTreeMap<usize, Vec<(usize, usize)>>,
     /// Images of disks for later restores, by fault.
-    images: OrderedMap<usize, Image>,
+    images: BTreeMap<usize, Image>,
     healed: bool,
     diverged: bool,
 }

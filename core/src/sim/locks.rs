@@ -1,6 +1,6 @@
 //! Simulated clients that acquire, renew and release locks, and write to the resources that the locks protect.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use super::asking::Question;
 use super::oracle::fence::Resources;
@@ -22,9 +22,9 @@ const RARE: usize = 40;
 pub struct Locks {
     rng: Rng,
     /// The tokens of the locks that clients believe they hold, by client and lock.
-    held: OrderedMap<(usize, usize), u64>,
+    held: BTreeMap<(usize, usize), u64>,
     /// Requests to be made again: their outcome is unknown, or they wait in the queue.
-    again: OrderedMap<(usize, usize), RequestId>,
+    again: BTreeMap<(usize, usize), RequestId>,
     requests: u128,
     resources: Resources,
     pub history: History,

@@ -1,5 +1,7 @@
 //! Senders and receivers of messages. Both move between nodes, and use the same code as a real node.
 
+use std::collections::BTreeMap;
+
 use super::oracle::ledger::GlobalDot;
 use super::oracle::messages::{History, Sent, check_priorities};
 use super::oracle::wrong;
@@ -10,7 +12,6 @@ use super::world::World;
 use crate::document::{Address, Write};
 use crate::domain::messages::{self, Delivery, Inbox, Letter, Position, Priority, plan_send};
 use crate::engine::Now;
-use crate::ordered::OrderedMap;
 
 /// A mailbox keeps few messages, so that a short run fills it.
 const KEPT_MAX: usize = 12;
@@ -24,7 +25,7 @@ pub struct Messages {
     rng: Rng,
     history: History,
     /// For each client: its number as a sender, and the first op of its last message.
-    senders: OrderedMap<usize, (u64, GlobalDot)>,
+    senders: BTreeMap<usize, (u64, GlobalDot)>,
     receivers: [Receiver; RECEIVERS],
 }
 

@@ -1,5 +1,7 @@
 //! Workers that publish metrics, and clients that assign work by them.
 
+use std::collections::BTreeMap;
+
 use super::oracle::metrics::{History, check_spread};
 use super::probe::Probe;
 use super::rng::Rng;
@@ -9,7 +11,6 @@ use super::world::World;
 use crate::document::{Address, Write};
 use crate::domain::workers::metrics::{self, Ranking};
 use crate::domain::workers::{self, Assignment, COLLECTION, Needs, Worker, WorkerSpec};
-use crate::ordered::OrderedMap;
 
 const WORKERS: [&str; 3] = ["m0", "m1", "m2"];
 /// Work is assigned by this metric. The workers publish another metric more often.
@@ -32,7 +33,7 @@ impl Metrics {
     fn assign(&mut self, workers: &[Worker]) -> Assignment {
         let ranking = Ranking { metric: LOAD.into(), max_age_ms: Some(MAX_AGE_MS), ..Ranking::default() };
         let random = (u128::from(self.rng.bits()) << 64) | u128::from(self.rng.bits());
-        let assignment = workers::assign(workers, &OrderedMap::new(), &Needs::default(), usize::MAX);
+        let assignment = workers::assign(workers, &BTreeMap::new(), &Needs::default(), usize::MAX);
         assignment.and_then(|mut it| ranking.rank(&mut it, workers, random).map(|()| it)).unwrap_or_default()
     }
 }

@@ -5,12 +5,12 @@
 //! duplicated or overtaken, because the protocol tolerates it. A stream never does that, but relays and full send
 //! windows have the same effect.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::rng::Rng;
 use super::scenario::Network as Settings;
 use crate::clock::NodeId;
-use crate::ordered::{OrderedMap, OrderedSet};
 
 #[derive(Debug)]
 pub struct Link {
@@ -42,7 +42,7 @@ impl Link {
 #[derive(Debug, Default)]
 pub struct NetworkFaults {
     /// For each pair of hosts `(from, to)`, the number of faults that cut this direction.
-    cut: OrderedMap<(usize, usize), usize>,
+    cut: BTreeMap<(usize, usize), usize>,
     pub loss: f64,
     pub factor: f64,
 }
@@ -70,12 +70,12 @@ impl NetworkFaults {
 pub struct Network {
     pub settings: Settings,
     pub faults: NetworkFaults,
-    pub links: OrderedMap<u64, Link>,
+    pub links: BTreeMap<u64, Link>,
     /// The links that each host considers open.
-    open_at: OrderedMap<usize, OrderedSet<u64>>,
+    open_at: BTreeMap<usize, BTreeSet<u64>>,
     /// For each pair of hosts, the link that both consider open. `opening` has the pairs that are still connecting.
-    pub between: OrderedMap<(usize, usize), u64>,
-    pub opening: OrderedSet<(usize, usize)>,
+    pub between: BTreeMap<(usize, usize), u64>,
+    pub opening: BTreeSet<(usize, usize)>,
     rng: Rng,
     seed: u64,
     next: u64,

@@ -1,6 +1,7 @@
 //! Simulates clients that place things on workers and release these things. The clients also reclaim the rights of lost
 //! replicas. They use the same workflows as a real node.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,7 +26,6 @@ use crate::domain::capacity::{
 use crate::engine::Replica;
 use crate::engine::consensus::Guard;
 use crate::engine::members::detector::Liveness;
-use crate::ordered::OrderedMap;
 
 /// Number of workers that clients place things on.
 const WORKERS: usize = 2;
@@ -43,7 +43,7 @@ type Place = (usize, usize);
 pub struct Placements {
     rng: Rng,
     /// How often clients released each thing on each worker.
-    releases: OrderedMap<Place, u64>,
+    releases: BTreeMap<Place, u64>,
     pub history: History,
 }
 

@@ -1,6 +1,7 @@
 //! Turns a scenario and a seed into a plan. The plan records the random choices. It is itself a scenario, but has no
 //! `storm` and no `swarm` table. You can print it, edit it, and make it smaller.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use super::fault::{Attack, Fault, FaultKind};
@@ -8,7 +9,6 @@ use super::rng::Rng;
 use super::scenario::{Expectation, Scenario};
 use crate::clock::Millis;
 use crate::engine::Limits;
-use crate::ordered::OrderedMap;
 
 /// A scenario with fixed faults and limits. Other random choices are made during the run.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -152,7 +152,7 @@ impl PlanBuilder {
         &mut self,
         what: &str,
         p: f64,
-        of: fn(&mut Scenario) -> &mut OrderedMap<K, u64>,
+        of: fn(&mut Scenario) -> &mut BTreeMap<K, u64>,
     ) {
         let names: Vec<K> = of(&mut self.scenario).keys().cloned().collect();
         for name in names {

@@ -1,7 +1,7 @@
 //! Probes count events that should happen in some runs. If an event is missing from all runs, the simulation does not
 //! test this case.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 macro_rules! probes {
     ($($variant:ident, $name:literal;)*) => {
@@ -158,7 +158,7 @@ probes! {
 /// How often each event happened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Probes {
-    counts: OrderedMap<Probe, u64>,
+    counts: BTreeMap<Probe, u64>,
 }
 
 impl Probes {

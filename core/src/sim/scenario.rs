@@ -1,5 +1,6 @@
 //! A scenario describes a simulation in a TOML file. The scenarios are in `simulations/`.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
@@ -10,7 +11,6 @@ use super::plan::set_limit;
 use super::workload::{Durability, Kind, Recording};
 use crate::clock::Millis;
 use crate::engine::Limits;
-use crate::ordered::OrderedMap;
 
 /// The description of a simulation. [`Scenario::parse`] reads and validates it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -36,8 +36,8 @@ pub struct Scenario {
     #[serde(default)]
     pub workload: Workload,
     /// Limits of the engine that differ from the defaults, see `engine/limits.rs`.
-    #[serde(default, skip_serializing_if = "OrderedMap::is_empty")]
-    pub limits: OrderedMap<String, u64>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub limits: BTreeMap<String, u64>,
     #[serde(default, rename = "fault", skip_serializing_if = "Vec::is_empty")]
     pub faults: Vec<Fault>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -108,7 +108,7 @@ pub struct DiskTimes {
 #[serde(deny_unknown_fields, default)]
 pub struct Workload {
     /// The relative frequency of each kind of write.
-    pub mix: OrderedMap<Kind, u64>,
+    pub mix: BTreeMap<Kind, u64>,
     /// Writes per second, over all clients.
     pub rate: f64,
     pub keys: u64,
@@ -116,7 +116,7 @@ pub struct Workload {
     pub from: Millis,
     pub until: Millis,
     /// The relative frequency of each durability.
-    pub durability: OrderedMap<String, u64>,
+    pub durability: BTreeMap<String, u64>,
     /// The probability that a client reads its write back. The read may go to another node, in the same session.
     pub read: f64,
     /// The recorded writes for the kind `trace` in `mix`. The caller sets this field. It is not in the TOML file.
@@ -128,7 +128,7 @@ pub struct Workload {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Storm {
-    pub kinds: OrderedMap<FaultKind, u64>,
+    pub kinds: BTreeMap<FaultKind, u64>,
     /// The average time between two faults.
     pub every: Millis,
     pub from: Millis,
@@ -319,7 +319,7 @@ impl Scenario {
     }
 
     /// Checks the rules that the types do not express. An error contains its offset in the text.
-    fn check(&self, places: &OrderedMap<String, Place>, tables: &Tables) -> Result<(), (usize, String)> {
+    fn check(&self, places: &BTreeMap<String, Place>, tables: &Tables) -> Result<(), (usize, String)> {
         let top = |name: &str| places.get(name).map_or(0, |place| place.span().start);
         if self.version != Self::VERSION {
             let cause = format!("version {} is unknown: this program reads version {}", self.version, Self::VERSION);

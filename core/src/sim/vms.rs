@@ -2,6 +2,7 @@
 //! hosts use the same workflows as a real node. A VM pauses or dies together with the process of its host. Another host
 //! takes over after the lease has ended.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,7 +24,6 @@ use crate::domain::deciding::read_decided;
 use crate::domain::host::either;
 use crate::domain::leases::LeaseKeeper;
 use crate::domain::vms::{COLLECTION, Power, Vm, VmSpec, Vms as Workflows};
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// Maximum number of VMs in a run.
 const VMS_MAX: usize = 4;
@@ -38,12 +38,12 @@ pub struct Vms {
     rng: Rng,
     made: usize,
     /// The running VMs.
-    owners: OrderedMap<Place, Owner>,
+    owners: BTreeMap<Place, Owner>,
     /// The VMs that an owner has released, each with the fencing token of this owner.
-    freed: OrderedSet<(usize, u64)>,
+    freed: BTreeSet<(usize, u64)>,
     /// The VMs that have run since everything was healed. This field is `None` until the final check begins. The final
     /// check stops each VM as soon as the VM runs.
-    closing: Option<OrderedSet<usize>>,
+    closing: Option<BTreeSet<usize>>,
     pub history: History,
 }
 
@@ -315,7 +315,7 @@ impl World {
             let text = format!("{} runs on {:?}, but a read shows it as stopped", vm.id, vm.running_on);
             return self.judge(home, wrong("vms", text));
         }
-        self.vms.closing = Some(OrderedSet::new());
+        self.vms.closing = Some(BTreeSet::new());
         let owned: Vec<Place> = self.vms.owners.keys().copied().collect();
         owned.into_iter().for_each(|place| self.order_stop(place));
         let left = |world: &Self| -> Vec<usize> {

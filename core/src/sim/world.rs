@@ -4,7 +4,7 @@
 //! Only [`World::input`] passes inputs to a [`Replica`]. It also carries out the outputs of the replica. After each
 //! input, the oracles check the node.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use super::asking::Question;
@@ -39,7 +39,6 @@ use crate::engine::keys::Keys;
 use crate::engine::message::Message;
 use crate::engine::own::OwnWrite;
 use crate::engine::{Input, Limits, Now, Output, Replica, Ticket};
-use crate::ordered::OrderedMap;
 
 /// A world counts as large if it has more hosts than this.
 const LARGE: usize = 64;
@@ -91,7 +90,7 @@ pub struct World {
     pub(super) limits: Limits,
     pub(super) now_us: u64,
     /// The events by time. Events with the same time keep the order in which they were planned.
-    queue: OrderedMap<(u64, u64), Next>,
+    queue: BTreeMap<(u64, u64), Next>,
     order: u64,
     pub(super) hosts: Vec<Host>,
     pub(super) network: Network,
@@ -119,7 +118,7 @@ pub struct World {
     pub(super) checkpoints: Checkpoints,
     pub(super) evictions: Evictions,
     /// The questions that the voters have not answered yet. The key is (host, generation of the host, question id).
-    pub(super) asked: OrderedMap<(usize, u64, AskId), Question>,
+    pub(super) asked: BTreeMap<(usize, u64, AskId), Question>,
     /// The quorum decisions about fields. A decision is recorded when any client learns of it.
     pub(super) decided: decisions::History,
     /// The first violation that an oracle found.

@@ -1,7 +1,8 @@
+use std::collections::BTreeSet;
+
 use super::super::routes;
 use super::super::server::{Answer, Server};
 use super::*;
-use crate::ordered::OrderedSet;
 
 async fn send(server: &Server, key: &str, route: &str, body: Value) -> Answer {
     let (method, path) = route.split_once(' ').unwrap();
@@ -52,7 +53,7 @@ fn writes() -> Vec<(&'static str, Value)> {
 #[tokio::test]
 async fn every_operation_that_honours_keys_replays_its_first_answer_and_writes_nothing() {
     let server = Server::start().await;
-    let (mut answers, mut tested) = (Vec::new(), OrderedSet::new());
+    let (mut answers, mut tested) = (Vec::new(), BTreeSet::new());
     for (n, (route, body)) in writes().into_iter().enumerate() {
         let first = send(&server, &n.to_string(), route, body).await;
         assert_eq!((first.status, first.header("idempotent-replayed")), (200, ""), "{route}: {}", first.value());
@@ -69,7 +70,7 @@ async fn every_operation_that_honours_keys_replays_its_first_answer_and_writes_n
     }
     assert_eq!(state(), before);
     let honouring = routes::operations().filter(|operation| matches!(operation.key_use, KeyUse::Honoured(_)));
-    assert_eq!(tested, honouring.map(|operation| operation.id).collect::<OrderedSet<_>>());
+    assert_eq!(tested, honouring.map(|operation| operation.id).collect::<BTreeSet<_>>());
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! The tools that wait for new changes, and that list past changes.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -14,7 +15,6 @@ use super::tool::{Outcome, PAGE_LEN_MAX, page_len, wait_ms};
 use crate::contract::url::query;
 use crate::contract::{DocumentVersion, FieldDiff, History};
 use crate::document::Address;
-use crate::ordered::OrderedSet;
 
 /// After its first change, a watch collects further changes for this long. It is also the shortest wait.
 const COLLECT_TIME: Duration = Duration::from_millis(100);
@@ -160,6 +160,6 @@ fn only_in(first: &Option<Value>, second: &Option<Value>) -> Value {
     fn texts(map: &Option<Value>) -> impl Iterator<Item = &str> {
         map.iter().filter_map(Value::as_object).flat_map(|map| map.values()).filter_map(Value::as_str)
     }
-    let mut seen: OrderedSet<&str> = texts(second).collect();
+    let mut seen: BTreeSet<&str> = texts(second).collect();
     texts(first).filter(|text| seen.insert(*text)).collect()
 }

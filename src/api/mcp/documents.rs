@@ -1,5 +1,7 @@
 //! The tools that read, write and find documents.
 
+use std::collections::BTreeMap;
+
 use axum::http::Method;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -12,7 +14,6 @@ use crate::contract::url::query;
 use crate::contract::{Document, Embedding, Listing, NearestQuery, Neighbours};
 use crate::document::Address;
 use crate::document::address::check_collection;
-use crate::ordered::OrderedMap;
 
 /// Reads a shared JSON document. `siblings` lists values that were written concurrently.
 #[derive(Deserialize, JsonSchema)]
@@ -45,7 +46,7 @@ pub(super) struct Write {
     /// Fields to set. Objects merge with the old value, and null removes a field
     set: Option<Map<String, Value>>,
     /// Integers to add to counters, by field
-    increment: Option<OrderedMap<String, i64>>,
+    increment: Option<BTreeMap<String, i64>>,
     delete: Option<bool>,
     /// Write only if the document still has this etag
     if_match: Option<String>,

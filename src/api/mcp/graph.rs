@@ -3,6 +3,8 @@
 //! A change reads the documents that it names, and writes one batch. The batch only adds or removes keys, so it needs
 //! no precondition, and cannot undo the write of another agent.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use schemars::JsonSchema;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
@@ -13,7 +15,6 @@ use super::layout::{ENTITIES, Ends, RELATIONS, StoredEntity, StoredRelation, ent
 use super::tool::{Outcome, check_writable, shown, too_large};
 use crate::contract::{BatchWrite, Document, Indexed, Listing, Op, PATCH_OPS_MAX, Verb, WRITES_MAX};
 use crate::document::Address;
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The maximum number of entities or relations in one change. They must fit into one batch.
 pub const ITEMS_MAX: usize = WRITES_MAX;
@@ -69,7 +70,7 @@ impl Graph {
             bytes_left = bytes_left.checked_sub(len).ok_or_else(too_large)?;
             Ok(())
         };
-        let (mut entities, mut creations) = (Vec::new(), OrderedMap::new());
+        let (mut entities, mut creations) = (Vec::new(), BTreeMap::new());
         scan(call, ENTITIES, |_, stored: StoredEntity| {
             let entity = stored.shown();
             if filter.is_none_or(|accepts| accepts(&entity)) {
@@ -90,7 +91,7 @@ impl Graph {
             Ok(())
         })
         .await?;
-        let names: OrderedSet<String> = entities.iter().map(|(_, entity)| entity.name.clone()).collect();
+        let names: BTreeSet<String> = entities.iter().map(|(_, entity)| entity.name.clone()).collect();
         let mut relations = Vec::new();
         scan(call, RELATIONS, |_, stored: StoredRelation| {
             let Relation { from, to, .. } = &stored.relation;
@@ -121,13 +122,13 @@ pub(super) enum Existing {
 pub(super) struct Change<'c> {
     call: &'c Call,
     /// The entities that were read, by name. They include the effects of `writes`.
-    entities: OrderedMap<String, Option<StoredEntity>>,
+    entities: BTreeMap<String, Option<StoredEntity>>,
     writes: Vec<BatchWrite>,
 }
 
 impl<'c> Change<'c> {
     pub fn new(call: &'c Call) -> Self {
-        Self { call, entities: OrderedMap::new(), writes: Vec::new() }
+        Self { call, entities: BTreeMap::new(), writes: Vec::new() }
     }
 
     /// Returns the entities that were created.
@@ -154,7 +155,7 @@ impl<'c> Change<'c> {
 
     /// Returns the relations that were created.
     pub async fn create_relations(mut self, relations: &[Relation]) -> Outcome<Vec<Relation>> {
-        let (mut created, mut ids) = (Vec::new(), OrderedSet::new());
+        let (mut created, mut ids) = (Vec::new(), BTreeSet::new());
         for relation in relations {
             let id = relation_id(relation);
             if !ids.insert(id.clone()) {
@@ -202,7 +203,7 @@ impl<'c> Change<'c> {
     /// relations.
     pub async fn delete_entities(mut self, names: &[String]) -> Outcome<()> {
         self.delete_existing(names.iter().map(|name| entity_id(name)).collect()).await?;
-        let (call, names) = (self.call, names.iter().collect::<OrderedSet<&String>>());
+        let (call, names) = (self.call, names.iter().collect::<BTreeSet<&String>>());
         scan(call, RELATIONS, |id, relation: Relation| {
             if names.contains(&relation.from) || names.contains(&relation.to) {
                 self.delete(id);
@@ -228,7 +229,7 @@ impl<'c> Change<'c> {
         Ok(self.entity(name).await?.as_ref().map(StoredEntity::creations).unwrap_or_default())
     }
 
-    async fn delete_existing(&mut self, ids: OrderedSet<String>) -> Outcome<()> {
+    async fn delete_existing(&mut self, ids: BTreeSet<String>) -> Outcome<()> {
         for id in ids {
             if read::<IgnoredAny>(self.call, &id).await?.is_some() {
                 self.delete(id);

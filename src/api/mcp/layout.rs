@@ -3,6 +3,7 @@
 //! Each observation and each creation is a key of a map. The key is a *stamp*, which no other writer uses. So
 //! concurrent writers never replace each other's data, and the keys give the order of the results.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -12,7 +13,6 @@ use serde_json::{Value, json};
 use super::graph::{Entity, Relation};
 use crate::contract::Op;
 use crate::document::Address;
-use crate::ordered::{OrderedMap, OrderedSet};
 
 pub(super) const ENTITIES: &str = "entities/";
 pub(super) const RELATIONS: &str = "relations/";
@@ -30,10 +30,10 @@ pub(super) struct StoredEntity {
     pub name: String,
     pub entity_type: String,
     #[serde(default)]
-    pub observations: OrderedMap<Stamp, String>,
+    pub observations: BTreeMap<Stamp, String>,
     /// It has several stamps if several writers created the entity concurrently.
     #[serde(default)]
-    created: OrderedMap<Stamp, bool>,
+    created: BTreeMap<Stamp, bool>,
 }
 
 /// The document of a relation.
@@ -41,7 +41,7 @@ pub(super) struct StoredEntity {
 pub(super) struct StoredRelation {
     #[serde(flatten)]
     pub relation: Relation,
-    created: OrderedMap<Stamp, Ends>,
+    created: BTreeMap<Stamp, Ends>,
 }
 
 /// The creations of the two entities of a relation. A list is empty if the entity does not exist.
@@ -56,12 +56,12 @@ impl StoredEntity {
     pub fn create(name: &str, entity_type: &str) -> (Self, Vec<Op>) {
         let ops = vec![set("name", name), set("entityType", entity_type), set_key(CREATED, stamp(), json!(true))];
         let (name, entity_type) = (name.to_owned(), entity_type.to_owned());
-        (Self { name, entity_type, observations: OrderedMap::new(), created: OrderedMap::new() }, ops)
+        (Self { name, entity_type, observations: BTreeMap::new(), created: BTreeMap::new() }, ops)
     }
 
     /// Adds the texts that the entity lacks, and returns them. Appends their writes to `ops`.
     pub fn observe(&mut self, texts: &[String], ops: &mut Vec<Op>) -> Vec<String> {
-        let mut known: OrderedSet<&String> = self.observations.values().collect();
+        let mut known: BTreeSet<&String> = self.observations.values().collect();
         let added: Vec<String> = texts.iter().filter(|text| known.insert(*text)).cloned().collect();
         for text in &added {
             let key = stamp();
@@ -73,7 +73,7 @@ impl StoredEntity {
 
     /// The ops that remove these texts. A text has several keys if several writers added it concurrently.
     pub fn forget(&self, texts: &[String]) -> Vec<Op> {
-        let texts: OrderedSet<&String> = texts.iter().collect();
+        let texts: BTreeSet<&String> = texts.iter().collect();
         let keys = self.observations.iter().filter(|(_, text)| texts.contains(text)).map(|(key, _)| key.clone());
         keys.map(|key| Op { field: OBSERVATIONS.to_owned(), key: Some(key), unset: Some(true), ..Op::default() })
             .collect()
@@ -85,7 +85,7 @@ impl StoredEntity {
     }
 
     pub fn shown(&self) -> Entity {
-        let mut seen = OrderedSet::new();
+        let mut seen = BTreeSet::new();
         let observations = self.observations.values().filter(|text| seen.insert(*text)).cloned().collect();
         Entity { name: self.name.clone(), entity_type: self.entity_type.clone(), observations }
     }

@@ -1,6 +1,8 @@
 //! The tools of the knowledge graph. Their names, arguments and results are those of the reference memory server,
 //! `@modelcontextprotocol/server-memory`. `tests/mcp/reference.js` compares the two servers.
 
+use std::collections::BTreeSet;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -8,7 +10,6 @@ use serde_json::json;
 use super::call::{Call, Failure};
 use super::graph::{Change, Entity, Existing, Graph, ITEMS_MAX, Relation};
 use super::tool::{Answer, Outcome, RESULT_BYTES_MAX};
-use crate::ordered::OrderedSet;
 
 /// The maximum number of attempts for a change whose documents other agents delete meanwhile.
 const ATTEMPTS_MAX: usize = 8;
@@ -133,7 +134,7 @@ pub(super) struct OpenNodes {
 }
 
 pub(super) async fn open_nodes(call: Call, OpenNodes { names }: OpenNodes) -> Outcome {
-    let names: OrderedSet<String> = names.into_iter().collect();
+    let names: BTreeSet<String> = names.into_iter().collect();
     let is_named = |entity: &Entity| names.contains(&entity.name);
     Ok(Graph::read(&call, Some(&is_named), RESULT_BYTES_MAX).await?.into())
 }

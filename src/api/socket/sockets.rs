@@ -1,5 +1,6 @@
 //! The state that all WebSockets of a node share: their limits, and the numbers for the summary and the metrics.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -13,7 +14,6 @@ use crate::contract::{SocketSummary, SocketToken};
 use crate::node::Figure;
 use crate::node::figures::{counter, gauge, labelled};
 use crate::node::watch::WATCHES_MAX;
-use crate::ordered::OrderedMap;
 
 /// A subscription needs at least one of the node's watches.
 const SUBSCRIPTIONS_MAX: usize = WATCHES_MAX / 2;
@@ -35,7 +35,7 @@ pub(in crate::api) struct Sockets {
     /// Each connection holds a clone while its next event waits for an acknowledgement.
     pub(super) waiting: Arc<()>,
     pub(super) events: AtomicU64,
-    closed: Mutex<OrderedMap<String, u64>>,
+    closed: Mutex<BTreeMap<String, u64>>,
 }
 
 impl Sockets {

@@ -3,7 +3,7 @@
 //! Each local address gets its own certificate when a client first connects to it. So a listener on `0.0.0.0` also
 //! serves addresses that the host gets later, and a client does not learn the other addresses of the host.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,7 +11,6 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::authority::{Authority, Certificate, IssueError};
-use crate::ordered::OrderedSet;
 
 /// A certificate is replaced at this age.
 pub const RENEW_AFTER_S: u64 = 24 * 3_600;
@@ -55,7 +54,7 @@ impl Issuer {
         {
             return Ok(certificate.clone());
         }
-        let names: OrderedSet<String> = self.names.iter().cloned().chain([address.to_string()]).collect();
+        let names: BTreeSet<String> = self.names.iter().cloned().chain([address.to_string()]).collect();
         let (from_s, expires_s) = (now_s.saturating_sub(SKEW_S_MAX), now_s + RENEW_AFTER_S + SKEW_S_MAX);
         let certificate = authority.issue(names.into_iter().collect(), from_s, expires_s)?;
         if issued.len() >= CERTIFICATES_MAX {

@@ -1,6 +1,6 @@
 //! The answers of the node, their age, and the rates that follow from two readings.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
@@ -11,7 +11,6 @@ use crate::client::{Client, Error};
 use crate::conflict::Status;
 use crate::contract::{AlertList, AlertState, AlertView, Conflict, Lag, MemberLag};
 use crate::node::ConflictFilter;
-use crate::ordered::OrderedMap;
 
 /// The columns of the matrix. A wide terminal has room for about this many.
 const WRITERS_MAX: usize = 10;
@@ -88,7 +87,7 @@ pub struct State {
     /// The largest lag of a member. The newest sample is last.
     pub lags: VecDeque<u64>,
     /// The writes per second of each member, by its id.
-    member_rates: OrderedMap<String, u64>,
+    member_rates: BTreeMap<String, u64>,
     /// The readings before the current one, the oldest first.
     earlier: VecDeque<(Instant, Lag)>,
 }
@@ -96,7 +95,7 @@ pub struct State {
 impl State {
     pub fn new(snapshot: Snapshot, now: Instant) -> Self {
         let lags = VecDeque::from([snapshot.largest_lag()]);
-        let (rates, member_rates, earlier) = (VecDeque::new(), OrderedMap::new(), VecDeque::new());
+        let (rates, member_rates, earlier) = (VecDeque::new(), BTreeMap::new(), VecDeque::new());
         Self { snapshot, read_at: now, failure: None, rates, lags, member_rates, earlier }
     }
 

@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn every_text_has_100_bytes_and_is_unique() {
-        let texts: crate::ordered::OrderedSet<String> = (0..1_000).map(text).collect();
+        let texts: std::collections::BTreeSet<String> = (0..1_000).map(text).collect();
         assert_eq!(texts.len(), 1_000);
         assert!(texts.iter().all(|text| text.len() == 100));
     }

@@ -3,6 +3,7 @@
 //! The same seed gives the same transactions as in the simulator. Here, each transaction also writes its own marker
 //! document. After the run, the markers show which transactions were applied.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +18,6 @@ use crate::lab::chaos::lockers::Lockers;
 use crate::lab::chaos::stage::Stage;
 use crate::lab::chaos::verdict::Verdict;
 use crate::lab::documents::{self, put};
-use crate::ordered::OrderedMap;
 use crate::sim::Plan;
 use crate::sim::rng::Rng;
 use crate::sim::trace::{Entry, Trace, What};
@@ -44,9 +44,9 @@ pub struct Marker {
 /// The answers that all clients received.
 #[derive(Debug, Default)]
 pub struct History {
-    pub markers: OrderedMap<String, Marker>,
+    pub markers: BTreeMap<String, Marker>,
     /// The increments of each counter: the node, the amount, and the answer.
-    pub increments: OrderedMap<String, Vec<(usize, i64, Acknowledged)>>,
+    pub increments: BTreeMap<String, Vec<(usize, i64, Acknowledged)>>,
     /// The number of writes that were certainly not applied, because the node refused them or was down.
     pub refused: u64,
     /// Reads that missed an earlier write of the same session.

@@ -2,7 +2,7 @@
 //!
 //! Every value is written only once. So the result of a read identifies one decision.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use reqwest::Method;
@@ -26,12 +26,12 @@ struct State {
     /// For each document, the highest version that any client has received so far.
     told: [u64; DOCUMENTS],
     /// For each client and document, the last value that the client has seen.
-    seen: OrderedMap<(usize, usize), Option<String>>,
+    seen: BTreeMap<(usize, usize), Option<String>>,
     /// Maps each attempted write (document and value) to the version that the node returned. If the node repeated the
     /// request, the version can belong to a later write.
-    asked: OrderedMap<(usize, String), Option<u64>>,
+    asked: BTreeMap<(usize, String), Option<u64>>,
     /// The value that replaced each tested value.
-    replaced: OrderedMap<String, String>,
+    replaced: BTreeMap<String, String>,
     requests: u64,
     reads: usize,
     writes: usize,

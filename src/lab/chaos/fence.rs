@@ -4,7 +4,7 @@
 //! write. So the oracles notice if the fence accepts a write with an old token. All times are in µs on one clock, so
 //! they can be compared.
 
-use crate::ordered::{OrderedMap, OrderedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -57,10 +57,10 @@ pub struct Fence {
     /// All writes, in the order of their arrival.
     pub writes: Vec<Write>,
     /// The lease period of each token.
-    pub lease_periods: OrderedMap<u64, LeasePeriod>,
+    pub lease_periods: BTreeMap<u64, LeasePeriod>,
     /// Tokens that were given out twice.
     pub twice: Vec<String>,
-    pub asking: OrderedSet<usize>,
+    pub asking: BTreeSet<usize>,
 }
 
 impl Fence {

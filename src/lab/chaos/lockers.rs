@@ -4,7 +4,7 @@
 //! The simulator has the same workload (`sim/locks.rs`). Here all clients share one clock, so the oracles can also
 //! detect that two clients hold a lock at the same time.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -32,9 +32,9 @@ struct State {
     /// Describes each answer with an outdated token: a higher token was known before the request was sent.
     back: Vec<String>,
     /// The token of each lock that a client holds, as far as the client knows.
-    held: OrderedMap<(usize, usize), u64>,
+    held: BTreeMap<(usize, usize), u64>,
     /// The requests whose outcome is unknown. Clients repeat them.
-    again: OrderedMap<(usize, usize), PendingRequest>,
+    again: BTreeMap<(usize, usize), PendingRequest>,
     requests: u64,
     done: usize,
     /// The time of the latest grant.

@@ -1,5 +1,6 @@
 //! The nodes of a run, and the faults that hit them.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -14,7 +15,6 @@ use crate::lab::chaos::namespace::Hosts;
 use crate::lab::chaos::timeline::{Act, entry};
 use crate::lab::chaos::verdict::Verdict;
 use crate::lab::processes::{Plan, Process, all_met, until};
-use crate::ordered::OrderedSet;
 use crate::sim::trace::{Entry, What};
 use crate::terminal::exit::Error;
 
@@ -33,7 +33,7 @@ pub struct Stage {
     nodes: Vec<Option<Process>>,
     /// The address of the first node, which the others join.
     join: Option<String>,
-    stopped: OrderedSet<usize>,
+    stopped: BTreeSet<usize>,
     failures: Vec<Failure>,
     /// The highest memory use of any node, in KiB.
     pub memory_kib_max: u64,
@@ -54,7 +54,7 @@ impl Stage {
         let mut stage = Self {
             nodes: plan.names.iter().map(|_| None).collect(),
             join: None,
-            stopped: OrderedSet::new(),
+            stopped: BTreeSet::new(),
             failures: Vec::new(),
             memory_kib_max: 0,
             plan,

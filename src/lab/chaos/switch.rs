@@ -7,11 +7,11 @@
 //!
 //! Nothing here reads a clock or a device. [`super::wire`] does.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::Serialize;
 
-use crate::ordered::OrderedMap;
 use crate::sim::network::Network;
 use crate::sim::rng::Rng;
 use crate::sim::scenario::Network as Settings;
@@ -63,9 +63,9 @@ pub struct Switch {
     /// The network settings and the current faults: cuts, packet loss and the delay factor.
     pub network: Network,
     rng: Rng,
-    lanes: OrderedMap<(usize, usize), Lane>,
+    lanes: BTreeMap<(usize, usize), Lane>,
     /// The frames in flight, sorted by due time and then by arrival.
-    waiting: OrderedMap<(u64, u64), Frame>,
+    waiting: BTreeMap<(u64, u64), Frame>,
     number: u64,
     pub tally: Tally,
 }
@@ -77,8 +77,8 @@ impl Switch {
             hosts,
             network: Network::new(settings, seed),
             rng: Rng::of(seed, "switch"),
-            lanes: OrderedMap::new(),
-            waiting: OrderedMap::new(),
+            lanes: BTreeMap::new(),
+            waiting: BTreeMap::new(),
             number: 0,
             tally: Tally::default(),
         }

@@ -1,6 +1,6 @@
 //! Converts the faults of a scenario to steps in real time. Also lists the faults that the lab cannot inject.
 
-use crate::ordered::OrderedSet;
+use std::collections::BTreeSet;
 
 use crate::sim::fault::{Fault, FaultKind};
 use crate::sim::scenario::{Cluster, DiskTimes, Expectation, Network};
@@ -109,7 +109,7 @@ pub struct Timeline {
     /// The number of hosts: the first members, and those that join later.
     pub hosts: usize,
     /// Nodes whose disk is rolled back. They can lose writes that only they had acknowledged.
-    pub rolled_back: OrderedSet<usize>,
+    pub rolled_back: BTreeSet<usize>,
 }
 
 /// Nodes must notice a cut that lasts this long.

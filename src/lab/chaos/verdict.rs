@@ -1,7 +1,7 @@
 //! The oracles that check documents. At the end of a run, they read the documents of all nodes over HTTP. They compare
 //! these documents with the answers that clients got.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use serde::Serialize;
 use serde_json::Value;
@@ -40,7 +40,7 @@ impl Verdict {
 }
 
 /// The fields of each document, by collection and document id.
-type StoredDocuments = OrderedMap<&'static str, OrderedMap<String, Value>>;
+type StoredDocuments = BTreeMap<&'static str, BTreeMap<String, Value>>;
 
 async fn held(client: &Client) -> Result<StoredDocuments, client::Error> {
     let mut held = StoredDocuments::new();
@@ -72,7 +72,7 @@ pub async fn judge(stage: &Stage, history: &History, timeline: &Timeline) -> Res
             differ.push(format!("n{first} and n{node} hold different {name}: {}", ids.join(", ")));
         }
     }
-    let documents = held.values().map(OrderedMap::len).sum();
+    let documents = held.values().map(BTreeMap::len).sum();
     Ok(vec![
         Verdict::new("all nodes have the same documents", documents, differ),
         durability(history, held, timeline),

@@ -3,6 +3,7 @@
 //! The devices are TAPs. Their other ends are in the hosts' namespaces. A device exists while its file descriptor is
 //! open. No child process inherits the descriptor, so the devices disappear when this process ends.
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +16,6 @@ use rustix::io::Errno;
 use tappers::{Interface, Tap};
 
 use crate::lab::chaos::switch::Switch;
-use crate::ordered::OrderedMap;
 use crate::terminal::exit::Error;
 
 /// The maximum time between two checks of the stop flag.
@@ -69,7 +69,7 @@ fn carry(devices: Vec<Tap>, switch: &Mutex<Switch>, stop: &AtomicBool) {
     let begin = Instant::now();
     let now_us = || begin.elapsed().as_micros() as u64;
     // After its namespace is removed, a device returns only errors. The loop drops such a device.
-    let mut devices: OrderedMap<usize, Tap> = devices.into_iter().enumerate().collect();
+    let mut devices: BTreeMap<usize, Tap> = devices.into_iter().enumerate().collect();
     let mut buffer = [0; FRAME_BYTES_MAX];
     while !stop.load(Ordering::Relaxed) {
         let due_us = switch.lock().next_due_us();
@@ -92,7 +92,7 @@ fn carry(devices: Vec<Tap>, switch: &Mutex<Switch>, stop: &AtomicBool) {
 }
 
 /// Returns the ports that have a frame or an error. If there are none, it waits up to `sleep`.
-fn awake(devices: &OrderedMap<usize, Tap>, sleep: Duration) -> Vec<usize> {
+fn awake(devices: &BTreeMap<usize, Tap>, sleep: Duration) -> Vec<usize> {
     let mut fds: Vec<_> = devices.values().map(|device| PollFd::new(device, PollFlags::IN)).collect();
     let timeout = Timespec { tv_sec: 0, tv_nsec: i64::from(sleep.subsec_nanos()) };
     match poll(&mut fds, Some(&timeout)) {

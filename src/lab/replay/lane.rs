@@ -3,6 +3,7 @@
 //! A batch with an unknown outcome must not be repeated blindly, because it increments counters. The lane is the only
 //! writer of these counters, so their values show if the batch was applied.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use indicatif::ProgressBar;
@@ -13,7 +14,6 @@ use crate::client::address::encode;
 use crate::document::{self, Address};
 use crate::lab::documents;
 use crate::lab::replay::plan::Write;
-use crate::ordered::OrderedMap;
 use crate::terminal::exit::Error;
 
 /// The maximum number of writes in a batch. They share one fsync and one round trip. A write has about 300 bytes, so
@@ -41,12 +41,12 @@ pub struct Lane {
     bar: ProgressBar,
     sent: Sent,
     /// How many times this lane has incremented the counters of each worker.
-    counted: OrderedMap<Address, u64>,
+    counted: BTreeMap<Address, u64>,
 }
 
 impl Lane {
     pub fn new(client: Client, bar: ProgressBar) -> Self {
-        Self { client, bar, sent: Sent::default(), counted: OrderedMap::new() }
+        Self { client, bar, sent: Sent::default(), counted: BTreeMap::new() }
     }
 
     /// Sends all writes in order.
@@ -125,7 +125,7 @@ impl Lane {
 fn cut(waiting: &mut Vec<Write>, writes_max: usize) -> Vec<Write> {
     let mut batch: Vec<Write> = Vec::new();
     // The index of each document in the batch, or `None` if a write to the document has to wait.
-    let mut places: OrderedMap<Address, Option<usize>> = OrderedMap::new();
+    let mut places: BTreeMap<Address, Option<usize>> = BTreeMap::new();
     for write in std::mem::take(waiting) {
         match places.get(&write.address) {
             None if batch.len() < writes_max => {

@@ -1,5 +1,6 @@
 //! Reads the two files of a trace in the openb CSV format. Errors name the file, the line and the column.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io::Read;
 
@@ -8,7 +9,6 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::document::Address;
-use crate::ordered::OrderedMap;
 use crate::terminal::exit::Error;
 
 /// A machine of the trace.
@@ -98,7 +98,7 @@ fn rows<T: DeserializeOwned>(
         let there = header.iter().collect::<Vec<_>>().join(", ");
         return Err(bad(1, missing, &format!("is missing; the file has {there}")));
     }
-    let (mut rows, mut lines) = (Vec::new(), OrderedMap::new());
+    let (mut rows, mut lines) = (Vec::new(), BTreeMap::new());
     for record in reader.records() {
         let record = record.map_err(unreadable)?;
         let line = record.position().map_or(0, Position::line);

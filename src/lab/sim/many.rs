@@ -1,5 +1,6 @@
 //! `folkmoot sim run`: runs scenarios with many seeds.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,7 +16,6 @@ use serde_json::json;
 
 use crate::lab::sim::args::{Planted, Recorded};
 use crate::lab::sim::file::{self, Read};
-use crate::ordered::OrderedMap;
 use crate::sim::figures::Figures;
 use crate::sim::probe::{Probe, Probes};
 use crate::sim::report::{Case, junit};
@@ -272,7 +272,7 @@ fn in_order<T: Send>(
             });
         }
         drop(sender);
-        let (mut due, mut early) = (*range.start(), OrderedMap::new());
+        let (mut due, mut early) = (*range.start(), BTreeMap::new());
         for (at, result) in receiver {
             early.insert(at, result);
             while let Some(result) = early.remove(&due) {

@@ -121,7 +121,7 @@ fn a_blocked_peer_is_not_dialled_until_it_is_unblocked() {
     assert_eq!(targets(planner.due(0)), [Target::Peer(node(2))]);
     assert!(!planner.admits(&node(1)));
     assert_eq!(planner.next_at(), None);
-    planner.set_blocked(OrderedSet::new(), 90_000);
+    planner.set_blocked(BTreeSet::new(), 90_000);
     assert_eq!(targets(planner.due(90_000)), [Target::Peer(node(1))]);
 }
 
@@ -233,6 +233,6 @@ fn only_a_node_without_links_dials_spared_members() {
     planner.on_link_up(node(1), 1_100);
     planner.on_failed(&Target::Peer(node(2)), "refused", 1_100);
     assert!(planner.due(100_000).is_empty());
-    planner.spared = OrderedSet::new();
+    planner.spared = BTreeSet::new();
     assert_eq!(targets(planner.due(100_000)), [Target::Peer(node(2))]);
 }

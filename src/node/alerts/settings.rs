@@ -1,5 +1,6 @@
 //! Reads the file of the setting `alerts_file`.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
@@ -9,7 +10,6 @@ use serde::Deserialize;
 
 use crate::clock::Millis;
 use crate::domain::alerts::{AlertSeverity, RuleSpec, Rules};
-use crate::ordered::OrderedMap;
 
 /// The default has the built-in alerts, and no webhook.
 #[derive(Debug, Clone, Default)]
@@ -49,7 +49,7 @@ struct File {
     webhook_authorization: Option<String>,
     webhook_severity: Option<AlertSeverity>,
     sample_every: Option<String>,
-    rules: OrderedMap<String, RuleSpec>,
+    rules: BTreeMap<String, RuleSpec>,
 }
 
 impl AlertSettings {

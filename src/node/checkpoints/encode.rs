@@ -1,12 +1,12 @@
 //! Compresses a snapshot on several threads.
 
+use std::collections::BTreeMap;
 use std::num::NonZero;
 use std::thread;
 
 use parking_lot::Mutex;
 
 use crate::engine::checkpoint::{Blocks, FileWriter, Snapshot};
-use crate::ordered::OrderedMap;
 
 /// Four threads compress about 2 GB per second. More would only wait for the disk, and take cores from requests.
 const THREADS_MAX: usize = 4;
@@ -19,7 +19,7 @@ pub(super) fn encode(snapshot: Snapshot) -> Vec<u8> {
 fn encode_on(threads: usize, snapshot: Snapshot) -> Vec<u8> {
     let (file, parts) = snapshot.into_parts();
     let parts = Mutex::new(parts.enumerate());
-    let file = Mutex::new(InOrder { file, next: 0, early: OrderedMap::new() });
+    let file = Mutex::new(InOrder { file, next: 0, early: BTreeMap::new() });
     let next_part = || parts.lock().next();
     let work = || {
         while let Some((number, part)) = next_part() {
@@ -42,7 +42,7 @@ struct InOrder {
     file: FileWriter,
     next: usize,
     /// The parts that wait for an earlier one. They are never larger than the file.
-    early: OrderedMap<usize, Blocks>,
+    early: BTreeMap<usize, Blocks>,
 }
 
 impl InOrder {
@@ -81,7 +81,7 @@ mod tests {
         assert_eq!(Checkpoint::load(&[&expected]).unwrap().into_contents().documents("notes/").count(), 200);
 
         let (file, parts) = snapshot.clone().into_parts();
-        let (mut file, parts) = (InOrder { file, next: 0, early: OrderedMap::new() }, parts.collect::<Vec<_>>());
+        let (mut file, parts) = (InOrder { file, next: 0, early: BTreeMap::new() }, parts.collect::<Vec<_>>());
         assert!(parts.len() > 3);
         parts.into_iter().enumerate().rev().for_each(|(number, part)| file.add(number, part.compress()));
         assert!(file.file.finish() == expected);

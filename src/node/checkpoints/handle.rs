@@ -1,5 +1,6 @@
 //! The operations on the checkpoints in a node's destination.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +15,6 @@ use crate::node::figures::{counter, gauge};
 use crate::node::read::page;
 use crate::node::shared::beside_others;
 use crate::node::{Figure, Node};
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The checkpoints in a node's destination, including those of other nodes.
 #[derive(Debug, Clone)]
@@ -91,7 +91,7 @@ impl Checkpoints {
     }
 
     /// Checks that the `kept` checkpoints are enough to restore the cluster.
-    async fn check_rest(&self, kept: &[CheckpointView], cluster: &str, gone: &OrderedSet<String>) -> Result<()> {
+    async fn check_rest(&self, kept: &[CheckpointView], cluster: &str, gone: &BTreeSet<String>) -> Result<()> {
         let refused = |reason: &str| CheckpointsError::Refused(format!("nothing was deleted: {reason}"));
         for view in kept {
             if let Some(parent) = view.parent.as_ref().filter(|parent| gone.contains(*parent)) {
@@ -145,13 +145,13 @@ impl Checkpoints {
 }
 
 /// The ids that a request names, and the ids of this cluster that its rule does not keep.
-fn choose(all: &[CheckpointView], cluster: &str, request: &ForgetCheckpoints) -> Result<OrderedSet<String>> {
-    let mut chosen: OrderedSet<String> = request.ids.iter().cloned().collect();
+fn choose(all: &[CheckpointView], cluster: &str, request: &ForgetCheckpoints) -> Result<BTreeSet<String>> {
+    let mut chosen: BTreeSet<String> = request.ids.iter().cloned().collect();
     if let Some(id) = chosen.difference(&all.iter().map(|view| view.id.clone()).collect()).next() {
         return Err(unknown(id));
     }
     let Some(keep) = request.keep else { return Ok(chosen) };
-    let mut by_series: OrderedMap<&str, Vec<CheckpointView>> = OrderedMap::new();
+    let mut by_series: BTreeMap<&str, Vec<CheckpointView>> = BTreeMap::new();
     for view in all.iter().filter(|view| view.cluster == cluster || view.unreadable.is_some()) {
         by_series.entry(series_of(&view.id)).or_default().push(view.clone());
     }

@@ -1,7 +1,8 @@
 //! Chooses the checkpoints that a retention rule deletes.
 
+use std::collections::BTreeSet;
+
 use crate::contract::{CheckpointView, KeepCheckpoints};
-use crate::ordered::OrderedSet;
 
 const HOUR_MS: u64 = 3_600_000;
 pub(super) const DAY_MS: u64 = 24 * HOUR_MS;
@@ -14,7 +15,7 @@ pub(super) const DAY_MS: u64 = 24 * HOUR_MS;
 pub(super) fn expired(series: &[CheckpointView], latest: &str, keep: KeepCheckpoints) -> Vec<String> {
     let (counted, exempt): (Vec<_>, Vec<_>) =
         series.iter().partition(|view| view.unreadable.is_none() && view.id.as_str() <= latest);
-    let mut kept: OrderedSet<&str> =
+    let mut kept: BTreeSet<&str> =
         counted.iter().take(keep.last.max(1)).chain(&exempt).map(|view| view.id.as_str()).collect();
     kept.extend(counted.iter().find(|view| view.quorum).map(|view| view.id.as_str()));
     // An unreadable file may be intact, and may build on the file before it.

@@ -1,5 +1,6 @@
 //! Reads checkpoints without a node, because no node is left after a disaster.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::catalog::{CHAIN_FILES_MAX, VERIFIED, Verified, file_name, series_of};
@@ -7,7 +8,6 @@ use super::destination::Destination;
 use super::error::{CheckpointsError, Result};
 use crate::contract::CheckpointView;
 use crate::engine::checkpoint::Checkpoint;
-use crate::ordered::OrderedSet;
 use crate::store::{CheckpointKeys, Cipher};
 
 /// A checkpoint file, or a directory or S3 prefix that stands for its newest checkpoint.
@@ -108,7 +108,7 @@ impl Source {
 /// The newest checkpoint, followed by the checkpoints that may be a better choice. The newest may belong to an empty
 /// cluster that somebody started by mistake, or to a node that was cut off from the majority or lost its data.
 fn candidates(all: &[CheckpointView]) -> Vec<&CheckpointView> {
-    let mut series = OrderedSet::new();
+    let mut series = BTreeSet::new();
     let mut chosen: Vec<&CheckpointView> = Vec::new();
     if let Some(newest) = all.first().filter(|newest| newest.unreadable.is_some()) {
         return vec![newest];

@@ -1,5 +1,6 @@
 //! Finds the collections whose data a conflict shows. The API uses them to decide who may see the conflict.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use parking_lot::Mutex;
@@ -7,7 +8,6 @@ use parking_lot::Mutex;
 use crate::conflict::Conflict;
 use crate::document::address::collection_of;
 use crate::engine::Replica;
-use crate::ordered::OrderedMap;
 
 /// The origin of the data in a conflict, or in a message that quotes a document.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,7 +45,7 @@ impl From<&str> for DataSources {
 /// The `over` collection of each current conflict that has one, by the conflict's id. A conflict ends a moment after
 /// its rule is removed. In that moment, the schema no longer names the collection.
 #[derive(Debug, Default)]
-pub(in crate::node) struct OverConflicts(Mutex<OrderedMap<String, String>>);
+pub(in crate::node) struct OverConflicts(Mutex<BTreeMap<String, String>>);
 
 impl OverConflicts {
     pub fn sources(&self, replica: &Replica, conflict: &Conflict) -> DataSources {

@@ -5,6 +5,7 @@
 //! at least as old as the first note that covers it. This stays true if the file is old or was copied from another
 //! node.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -15,7 +16,6 @@ use crate::document::{Document, EntryRef};
 use crate::engine::{Now, Replica};
 use crate::node::Node;
 use crate::node::supervisor::run_blocking;
-use crate::ordered::OrderedMap;
 use crate::store::DataDir;
 
 /// The time between two notes. After a restart, an op can look younger by up to twice this time.
@@ -31,7 +31,7 @@ pub(super) struct Ages {
     /// The running time of all earlier starts.
     earlier_ms: u64,
     /// For each replica: a seq, and the total running time at which this node had it. The oldest comes first.
-    notes: OrderedMap<String, Vec<(u64, u64)>>,
+    notes: BTreeMap<String, Vec<(u64, u64)>>,
 }
 
 /// The time from one note to the next. It doubles after a start, so that a short run counts too.

@@ -7,7 +7,7 @@
 //! If a member stays silent for [`Limits::away_ms`](crate::engine::Limits::away_ms), the rounds go on without it. The
 //! member may still renew the documents that it knows. So these stay until it returns, and only newer ones are freed.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::time::Duration;
 
@@ -17,7 +17,6 @@ use crate::document::expiry::marks;
 use crate::engine::{Now, Replica};
 use crate::node::Node;
 use crate::node::sweep::{STEP_EVERY, Step, turn};
-use crate::ordered::OrderedMap;
 
 /// A round takes at least this long. With other members, it takes about 5 s, because they send their clocks at this
 /// interval.
@@ -48,7 +47,7 @@ pub(super) struct Cleanup {
     finished: VecDeque<Clock>,
     /// Set while a sweep is under way.
     after: Option<String>,
-    silent: OrderedMap<NodeId, Silent>,
+    silent: BTreeMap<NodeId, Silent>,
 }
 
 /// A member that has not sent its clock in this round.

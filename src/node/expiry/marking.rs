@@ -4,6 +4,7 @@
 //! restart or a catch-up can delay a deletion, but cannot cause one. A node that is cut off may mark a live
 //! document. Such a mark has no effect on any node that has the renewal.
 
+use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::Duration;
 
@@ -19,7 +20,6 @@ use crate::engine::{Now, Replica};
 use crate::node::Node;
 use crate::node::schemas::check_ttl_delete;
 use crate::node::sweep::{STEP_EVERY, Step, held_ms, turn};
-use crate::ordered::OrderedMap;
 use crate::store::DataDir;
 
 /// The pause between two sweeps of a collection is a quarter of its shortest time to live, within these limits.
@@ -44,7 +44,7 @@ struct Sweep {
 
 /// Runs until the node stops. `dir` is weak, because the directory must be unlocked when the node has stopped.
 pub(in crate::node) async fn mark_expired(node: Node, dir: Weak<DataDir>) {
-    let (mut sweeps, mut rule_changes) = (OrderedMap::<String, Sweep>::new(), None);
+    let (mut sweeps, mut rule_changes) = (BTreeMap::<String, Sweep>::new(), None);
     let started = Instant::now();
     let (mut ages, mut noted, mut wake) = (Ages::load(&dir), started, started);
     loop {
@@ -85,7 +85,7 @@ pub(in crate::node) async fn mark_expired(node: Node, dir: Weak<DataDir>) {
 }
 
 /// Keeps one sweep for each collection with `ttl_delete`.
-fn follow_schemas(replica: &Replica, rule_changes: &mut Option<u64>, sweeps: &mut OrderedMap<String, Sweep>) {
+fn follow_schemas(replica: &Replica, rule_changes: &mut Option<u64>, sweeps: &mut BTreeMap<String, Sweep>) {
     if rule_changes.replace(replica.rule_changes()) == Some(replica.rule_changes()) {
         return;
     }

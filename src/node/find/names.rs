@@ -1,11 +1,11 @@
 //! Parses the texts of a query, and refuses the name of a field that does not exist. Also warns of wrong types.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use super::walk::Walk;
 use super::{FindError, Query};
 use crate::document::view::field_names;
-use crate::ordered::OrderedSet;
 use crate::query::{Column, Filter, Mention, Path, QueryError, shorthands};
 
 /// An error lists the fields of this many documents.
@@ -97,7 +97,7 @@ impl Walk<'_> {
     }
 
     /// The fields that the schema names, and the shorthands of the collection.
-    fn declared(&self) -> OrderedSet<String> {
+    fn declared(&self) -> BTreeSet<String> {
         let schema = self.node.inner.replica.read().schema(self.collection).0.clone();
         let indexed = schema.index.iter().filter_map(|name| Path::dotted(name).field().map(str::to_owned));
         let short = shorthands(self.collection).iter().map(|(name, _)| (*name).to_owned());
@@ -106,7 +106,7 @@ impl Walk<'_> {
 
     /// Adds the fields that exist to an error.
     fn refuse(&self, part: &'static str, error: QueryError) -> FindError {
-        let (selection, mut fields) = (self.selection(None), OrderedSet::new());
+        let (selection, mut fields) = (self.selection(None), BTreeSet::new());
         for (_, document) in self.slices(&selection, &[]).map_while(Result::ok).flatten().take(SAMPLE_DOCUMENTS) {
             for name in field_names(&document) {
                 if fields.len() < SAMPLE_FIELDS_MAX && !fields.contains(name) {
@@ -115,7 +115,7 @@ impl Walk<'_> {
             }
         }
         // The caller may have access to this prefix only. The schema also describes the other documents.
-        let declared = if self.has_prefix() { OrderedSet::new() } else { self.declared() };
+        let declared = if self.has_prefix() { BTreeSet::new() } else { self.declared() };
         FindError::Query { part, error: error.with_fields(fields.into_iter().chain(declared)) }
     }
 }

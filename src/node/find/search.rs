@@ -1,5 +1,6 @@
 //! Runs one search, and makes a page of documents or a list of counts.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::time::Instant;
 
@@ -11,7 +12,6 @@ use crate::conflict::judge::id_of;
 use crate::contract::Group;
 use crate::node::past::State;
 use crate::node::{Node, Shown};
-use crate::ordered::OrderedMap;
 use crate::query::{Column, Index, Key, Path};
 
 /// The default and the maximum number of documents on a page.
@@ -106,7 +106,7 @@ impl Walk<'_> {
     }
 
     fn count_each(&self, path: &Path) -> Result<Vec<(Key, u64)>, FindError> {
-        let mut counts: OrderedMap<Key, u64> = OrderedMap::new();
+        let mut counts: BTreeMap<Key, u64> = BTreeMap::new();
         self.each(None, None, &mut |_, reader| {
             *counts.entry(Key::of(&path.read(&WithDefaults(reader)))).or_default() += 1;
             if counts.len() > GROUPS_MAX { Err(FindError::TooManyGroups) } else { Ok(ControlFlow::Continue(())) }

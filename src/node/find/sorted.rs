@@ -7,6 +7,7 @@
 //! page sorts all others, once.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -15,7 +16,6 @@ use super::defaults::WithDefaults;
 use super::search::Page;
 use super::walk::{Copied, Restriction, Walk};
 use super::{FindError, Query};
-use crate::ordered::OrderedSet;
 use crate::query::{Column, Key, Reader};
 
 /// The memory for the keys and names of one sort. A document takes about 60 bytes if its key is a number or a short
@@ -95,7 +95,7 @@ impl Walk<'_> {
 
     /// The names in `first`, followed by all other documents in order.
     fn all(&self, sort: &[Column], first: &[Arc<str>]) -> Result<Order, FindError> {
-        let known: OrderedSet<&str> = first.iter().map(|name| &**name).collect();
+        let known: BTreeSet<&str> = first.iter().map(|name| &**name).collect();
         let (mut others, mut bytes, mut place) = (Vec::new(), 0, None);
         self.each(None, None, &mut |(name, _), reader| {
             if !known.contains(&**name) {

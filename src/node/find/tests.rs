@@ -1,3 +1,4 @@
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -7,7 +8,6 @@ use serde_json::{Value as Json, json};
 use super::*;
 use crate::document::Edit;
 use crate::node::{DocumentWrite, Durability, Moment, Node, WriteBody};
-use crate::ordered::OrderedSet;
 use crate::query::Filter;
 
 /// Too many documents for one lookup, and for one slice.
@@ -147,7 +147,7 @@ async fn pages_neither_repeat_nor_skip_documents_whose_values_change() {
         }
     });
     for query in [Query::filter("size >= 0"), Query::default().sort("-size"), Query::filter("size >= 0").sort("size")] {
-        let (query, mut seen, mut after) = (query.limit(150), OrderedSet::new(), None);
+        let (query, mut seen, mut after) = (query.limit(150), BTreeSet::new(), None);
         loop {
             let found = node.find("c", &query, Paging { after, ..Paging::default() }).await.unwrap();
             found.items.into_iter().for_each(|(id, _)| assert!(seen.insert(id), "a document came twice"));

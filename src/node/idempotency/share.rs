@@ -3,19 +3,17 @@
 //! A token may hold at most as many keys as are still free. So a single token gets half of the limit, and some keys
 //! always stay free. A record does not name its token, so each node counts in memory the keys that it has written.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-
-use crate::ordered::OrderedMap;
 
 /// A token has at most this many counters, plus one. An expired key still counts for up to one period.
 const PERIODS: u32 = 64;
 
 /// For each name of a token, the numbers of new keys in recent periods. Only admins create names.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Shares(Mutex<OrderedMap<String, VecDeque<Period>>>);
+pub(in crate::node) struct Shares(Mutex<BTreeMap<String, VecDeque<Period>>>);
 
 #[derive(Debug)]
 struct Period {

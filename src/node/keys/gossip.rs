@@ -3,6 +3,8 @@
 //! Each node keeps a table with the [`Holding`] of every member, and sends the changed rows to its neighbours. It sends
 //! a key to each neighbour that is a recipient and lacks the key. So both also reach members without a direct link.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::key::{Key, KeyId};
@@ -10,7 +12,6 @@ use super::keyring::{Keyring, NEXT_MAX};
 use crate::clock::NodeId;
 use crate::document::codec::{decode_serde, encode_serde};
 use crate::net::LinkId;
-use crate::ordered::OrderedMap;
 
 /// The first byte of a message about keys. A message of the engine begins with its format version.
 const MARK: u8 = 0xff;
@@ -68,9 +69,9 @@ impl Message {
 #[derive(Debug, Default)]
 pub(super) struct Gossip {
     /// Each holding, with the value of `changes` after its last change.
-    table: OrderedMap<NodeId, (Holding, u64)>,
+    table: BTreeMap<NodeId, (Holding, u64)>,
     changes: u64,
-    sent: OrderedMap<LinkId, Sent>,
+    sent: BTreeMap<LinkId, Sent>,
     /// Keys that have arrived, but may not be on the disk yet. In ascending order.
     received: Vec<Key>,
 }

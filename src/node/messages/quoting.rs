@@ -1,5 +1,7 @@
 //! Builds the messages that quote knowledge and conflicts. Every node builds the same ones from the same state.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value as Json, json};
 
 use crate::conflict::Conflict;
@@ -9,7 +11,6 @@ use crate::domain::knowledge::{Finding, Item};
 use crate::domain::messages::{BODY_BYTES_MAX, Letter, Priority, Recipient};
 use crate::domain::{agents, tasks, vms, workers};
 use crate::node::{DataSources, knowledge};
-use crate::ordered::OrderedSet;
 
 /// The sender of the messages that the nodes send themselves.
 const NODES: &str = "folkmoot";
@@ -51,7 +52,7 @@ pub(super) fn of_contradiction(mut items: [Item; 2], finding: &Finding) -> Vec<L
         about: Some(format!("{}/{}", knowledge::COLLECTION, first.id)),
         ..Letter::default()
     };
-    let sources: OrderedSet<&str> = items.iter().map(|item| item.source.as_str()).filter(|it| is_name(it)).collect();
+    let sources: BTreeSet<&str> = items.iter().map(|item| item.source.as_str()).filter(|it| is_name(it)).collect();
     sources.into_iter().map(|source| Letter { to: Recipient::One(source.to_owned()), ..letter.clone() }).collect()
 }
 
@@ -89,7 +90,7 @@ pub(super) fn of_conflict(conflict: &Conflict, sources: &DataSources, view: &Doc
 }
 
 /// The mailboxes that a document names, each with its task. Concurrent values of a field count too.
-fn concerned(document: &str, view: &DocumentView) -> OrderedSet<(Option<String>, Recipient)> {
+fn concerned(document: &str, view: &DocumentView) -> BTreeSet<(Option<String>, Recipient)> {
     let names = |field: &str| -> Vec<String> {
         let siblings = view.siblings.get(field).into_iter().flatten().map(|sibling| &sibling.value);
         let values = view.fields.get(field).into_iter().chain(siblings);

@@ -7,6 +7,7 @@
 //! A full mailbox forgets the ids that it drops. So a node does not repeat a report to a full mailbox. The repeat would
 //! drop another report, and then each turn and each restart would send all reports again.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -19,7 +20,6 @@ use crate::domain::knowledge::Finding;
 use crate::domain::messages::{KEPT_MAX, Letter, TTL_MS_DEFAULT, may_have_dropped};
 use crate::node::sweep::turn;
 use crate::node::{Durability, Node, WatchEvent};
-use crate::ordered::OrderedMap;
 
 /// The first member waits this long. So a conflict that the next write ends at once is not reported.
 const FIRST_WAIT: Duration = Duration::from_secs(1);
@@ -46,7 +46,7 @@ struct Report {
 #[derive(Debug, Default)]
 struct Waiting {
     /// The key is the time and a serial number.
-    reports: OrderedMap<(Instant, u64), Report>,
+    reports: BTreeMap<(Instant, u64), Report>,
     serial: u64,
 }
 

@@ -3,6 +3,8 @@
 //! Most documents are written in batches. If a batch fails, each of its documents is written alone, like a document of
 //! a backup. So a large, frozen or busy document does not hold up the others.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Map, Value as Json};
 use tokio::runtime::Handle;
 
@@ -20,7 +22,6 @@ use crate::history::archive::Selection;
 use crate::node::read::register_of;
 use crate::node::reserved::{Plain, rule_of};
 use crate::node::{DocumentWrite, Durability, IfMatch, ImportError, Missing, Node, WriteBody, WriteError, import};
-use crate::ordered::OrderedSet;
 
 /// The documents of one transaction. Other writers wait while it is applied.
 const BATCH_DOCUMENTS: usize = 128;
@@ -54,7 +55,7 @@ struct Step {
     /// `None` if nothing is written.
     diff: Option<DocumentDiff>,
     left_alone: Option<LeftAlone>,
-    omitted: OrderedSet<String>,
+    omitted: BTreeSet<String>,
     /// True if the document must not be written in a batch.
     is_alone: bool,
     bytes: usize,
@@ -147,7 +148,7 @@ impl Restore<'_> {
 
     /// True if the document has writes with stamps in the future. This checks both the history and the live state. An
     /// old deletion is only in the history. A write in a gap of the history is only in the live state.
-    fn is_ahead(&self, name: &str, live: &Document, omitted: &OrderedSet<String>) -> Result<bool, PastError> {
+    fn is_ahead(&self, name: &str, live: &Document, omitted: &BTreeSet<String>) -> Result<bool, PastError> {
         let has_history = |cell: &CellRef<'_>| CellKey::decode(cell.key).is_none_or(|key| !omitted.contains(key.field));
         let stamps = live.cells().filter(has_history).flat_map(|cell| cell.entries()).map(|entry| entry.at);
         let trusted = self.node.last_trusted_stamp(self.state.coverage.at.0)?;

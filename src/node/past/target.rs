@@ -1,12 +1,13 @@
 //! Decides how far a restore can change a document.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Map, Value as Json};
 
 use crate::crdt::{FieldKind, Value};
 use crate::document::{Address, DocumentView, Field, Schema};
 use crate::domain::{tasks, vms, workers};
 use crate::node::access::{is_revocation, is_system};
-use crate::ordered::OrderedSet;
 
 /// A document in the past and now. A state is `None` if the document does not exist in it.
 pub(super) struct Comparison<'a> {
@@ -15,7 +16,7 @@ pub(super) struct Comparison<'a> {
     pub past: Option<&'a DocumentView>,
     pub live: Option<&'a DocumentView>,
     /// The fields without history.
-    pub omitted: &'a OrderedSet<String>,
+    pub omitted: &'a BTreeSet<String>,
     /// True if the request names the collection.
     pub is_named: bool,
 }
@@ -55,7 +56,7 @@ impl Comparison<'_> {
         let Some(past) = self.past else { return Target::default() };
         let is_vm = self.address.collection() == vms::COLLECTION;
         let mut wanted = if is_vm { vms::restored(past.fields.clone()) } else { past.fields.clone() };
-        let names: OrderedSet<String> = self.views().flat_map(|view| view.fields.keys()).cloned().collect();
+        let names: BTreeSet<String> = self.views().flat_map(|view| view.fields.keys()).cloned().collect();
         let mut kept = Vec::new();
         for name in names {
             let (old, live) = (wanted.remove(&name), self.live.and_then(|live| live.fields.get(&name)));
@@ -107,7 +108,7 @@ fn nearest(field: Option<&Field>, past: Option<Json>, live: Option<&Json>) -> Op
         (FieldKind::Fww, Some(_)) | (FieldKind::GSet, None) => Some(live.clone()),
         (FieldKind::GSet, Some(Json::Array(past))) => {
             let mut all = live.as_array().cloned().unwrap_or_default();
-            let present: OrderedSet<String> = all.iter().map(Json::to_string).collect();
+            let present: BTreeSet<String> = all.iter().map(Json::to_string).collect();
             if past.iter().filter(|element| present.contains(&element.to_string())).count() == all.len() {
                 return Some(past.into());
             }

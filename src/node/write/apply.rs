@@ -1,6 +1,7 @@
 //! Checks, plans and applies a transaction. A small one is planned under the replica's lock. A large one is planned on
 //! copies of its documents, so that other requests do not wait.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use super::{DocumentWrite, Durability, WriteBody, WriteError};
@@ -15,7 +16,6 @@ use crate::node::Node;
 use crate::node::plan::{Before, refuse_frozen, resolve};
 use crate::node::read::Copied;
 use crate::node::shared::beside_others;
-use crate::ordered::OrderedSet;
 
 /// Writes above this size are planned without the replica's lock. The size includes everything that the write reads or
 /// replaces. Planning takes 1 to 5 ms for each 64 KiB.
@@ -280,7 +280,7 @@ fn resolve_all<'a>(
     bodies: Vec<WriteBody>,
     before: impl Fn(usize) -> Before<'a>,
 ) -> Result<Vec<(Address, Write)>, WriteError> {
-    let mut created = OrderedSet::new();
+    let mut created = BTreeSet::new();
     let mut plain = Vec::with_capacity(writes.len());
     for (index, (write, body)) in writes.iter().zip(bodies).enumerate() {
         let is_created = created.contains(&write.address);

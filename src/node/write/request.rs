@@ -1,12 +1,13 @@
 //! The write of one document, with its preconditions. Also estimates the cost of planning it.
 
+use std::collections::BTreeSet;
+
 use json_patch::PatchOperation;
 use serde_json::{Map, Value as Json};
 
 use crate::document::{Address, Document, Edit};
 use crate::domain::vms;
 use crate::node::patch::text_bytes;
-use crate::ordered::OrderedSet;
 
 #[derive(Debug, Clone)]
 pub struct DocumentWrite {
@@ -50,7 +51,7 @@ impl DocumentWrite {
             return document.live_bytes();
         }
         let whole = edits.iter().filter(|edit| matches!(edit, Edit::Set { .. } | Edit::Unset { .. }));
-        let fields: OrderedSet<&str> = whole.map(Edit::field).collect();
+        let fields: BTreeSet<&str> = whole.map(Edit::field).collect();
         fields.into_iter().flat_map(|field| document.cells_of(field)).map(|cell| cell.packed.len()).sum()
     }
 }

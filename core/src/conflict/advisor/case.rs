@@ -1,11 +1,12 @@
 //! The inputs of the advisor: descriptions of conflicts, and the decisions that people made.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
 use crate::crdt::Resolver;
 use crate::crdt::named::named;
-use crate::ordered::OrderedMap;
 
 /// The resolvers that the advisor can suggest: all except `text`, `expr`, `custom`, `vote` and `advisor`.
 pub const STRATEGIES: [Resolver; 13] = [
@@ -100,7 +101,7 @@ pub struct Case {
     /// The earlier choices of the person who last decided on this field. Each strategy has a share, and the shares add
     /// up to 1. See [`super::Habits::before`].
     #[serde(default)]
-    pub habit: OrderedMap<Resolver, f64>,
+    pub habit: BTreeMap<Resolver, f64>,
 }
 
 /// A case and the strategy that somebody chose for it.
@@ -166,9 +167,10 @@ fn shares<'a>(name: &'static str, shares: impl IntoIterator<Item = &'a f64>) -> 
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::super::simulated;
     use super::*;
-    use serde_json::json;
 
     #[test]
     fn the_error_for_an_invalid_case_names_the_field() {

@@ -1,11 +1,12 @@
 //! Measures how good the advice would have been, on decisions that the model has not seen.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::case::Decision;
 use super::model::{Advice, Model, Why};
 use crate::crdt::Resolver;
-use crate::ordered::OrderedMap;
 
 /// Predictions are grouped by confidence into this many bins of equal width.
 const BINS: usize = 10;
@@ -24,7 +25,7 @@ pub struct Evaluation {
     /// evaluation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub right_by_frequency: Option<usize>,
-    pub per_strategy: OrderedMap<Resolver, OfStrategy>,
+    pub per_strategy: BTreeMap<Resolver, OfStrategy>,
     pub calibration: Reliability,
 }
 
@@ -89,7 +90,7 @@ pub fn split_by_time(mut decisions: Vec<Decision>, share: f64) -> (Vec<Decision>
 /// Evaluates the model. Counts only the decisions that are newer than its training data.
 pub fn evaluate(model: &Model, decisions: &[Decision]) -> Evaluation {
     let later: Vec<&Decision> = decisions.iter().filter(|d| d.at_ms > model.origin().until_ms).collect();
-    let mut per_strategy = OrderedMap::<Resolver, OfStrategy>::new();
+    let mut per_strategy = BTreeMap::<Resolver, OfStrategy>::new();
     let mut guesses = Vec::new();
     let (mut answered, mut right, mut right_by_frequency) = (0, 0, 0);
     for decision in &later {
@@ -113,7 +114,7 @@ pub fn evaluate(model: &Model, decisions: &[Decision]) -> Evaluation {
 }
 
 /// Returns the most frequent choice. In a tie, the first one wins.
-fn most_frequent(habit: &OrderedMap<Resolver, f64>) -> Option<Resolver> {
+fn most_frequent(habit: &BTreeMap<Resolver, f64>) -> Option<Resolver> {
     habit.iter().rev().max_by(|a, b| a.1.total_cmp(b.1)).map(|(strategy, _)| *strategy)
 }
 

@@ -160,7 +160,7 @@ mod tests {
         };
         let features = features(&wild);
         assert!(features.iter().all(|(_, value)| (-1.0..=1.0).contains(value)), "{features:?}");
-        let names: crate::ordered::OrderedSet<_> = features.iter().map(|(name, _)| name).collect();
+        let names: std::collections::BTreeSet<_> = features.iter().map(|(name, _)| name).collect();
         assert_eq!(names.len(), features.len());
     }
 }

@@ -1,7 +1,8 @@
 //! Habits: the earlier choices of each person on each field.
 
+use std::collections::BTreeMap;
+
 use crate::crdt::Resolver;
-use crate::ordered::OrderedMap;
 
 /// The number of latest choices to keep for each person and field. A new habit outweighs the old habit once more than
 /// half of these choices follow it.
@@ -18,7 +19,7 @@ pub const DECIDERS_MAX: usize = 8;
 /// reveal the choice that the model must predict.
 #[derive(Clone, Debug, Default)]
 pub struct Habits {
-    places: OrderedMap<(String, String), Vec<Decider>>,
+    places: BTreeMap<(String, String), Vec<Decider>>,
 }
 
 #[derive(Clone, Debug)]
@@ -48,10 +49,10 @@ impl Habits {
     }
 
     /// The latest choices of the person who last decided on this field, as shares. Empty if the field has no decisions.
-    pub fn before(&self, collection: &str, field: &str) -> OrderedMap<Resolver, f64> {
+    pub fn before(&self, collection: &str, field: &str) -> BTreeMap<Resolver, f64> {
         let place = (collection.to_owned(), field.to_owned());
-        let Some(last) = self.places.get(&place).and_then(|deciders| deciders.last()) else { return OrderedMap::new() };
-        let mut counts = OrderedMap::<_, u32>::new();
+        let Some(last) = self.places.get(&place).and_then(|deciders| deciders.last()) else { return BTreeMap::new() };
+        let mut counts = BTreeMap::<_, u32>::new();
         for choice in &last.choices {
             *counts.entry(*choice).or_default() += 1;
         }
@@ -70,14 +71,14 @@ mod tests {
         assert!(habits.before("vms", "status").is_empty());
         habits.record("vms", "status", "ann", Resolver::Max);
         habits.record("vms", "status", "ben", Resolver::Manual);
-        assert_eq!(habits.before("vms", "status"), OrderedMap::from([(Resolver::Manual, 1.0)]));
+        assert_eq!(habits.before("vms", "status"), BTreeMap::from([(Resolver::Manual, 1.0)]));
         habits.record("vms", "status", "ann", Resolver::Min);
-        let anns = OrderedMap::from([(Resolver::Max, 0.5), (Resolver::Min, 0.5)]);
+        let anns = BTreeMap::from([(Resolver::Max, 0.5), (Resolver::Min, 0.5)]);
         assert_eq!(habits.before("vms", "status"), anns);
         for _ in 0..CHOICES_MAX {
             habits.record("vms", "status", "ann", Resolver::Union);
         }
-        assert_eq!(habits.before("vms", "status"), OrderedMap::from([(Resolver::Union, 1.0)]));
+        assert_eq!(habits.before("vms", "status"), BTreeMap::from([(Resolver::Union, 1.0)]));
         assert!(habits.before("vms", "owner").is_empty());
     }
 

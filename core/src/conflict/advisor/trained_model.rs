@@ -3,6 +3,8 @@
 //! A case includes the habit of the person who last decided on the field. All nodes read this habit from the document,
 //! so nodes with equal clocks get the same advice.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::case::{Case, FIELD_BYTES_MAX};
@@ -10,7 +12,6 @@ use super::evaluation::Evaluation;
 use super::habit::Habits;
 use super::model::{FEATURES_MAX, MODEL_BYTES_MAX, Model, Unreadable};
 use crate::crdt::Resolver;
-use crate::ordered::OrderedMap;
 
 /// The maximum size of a [`TrainedModel`] as JSON. The text contains a model, the habits for at most 512 fields, and
 /// some kilobytes of evaluation. A habit has up to 13 shares and takes 800 bytes with its field's name. The text fits
@@ -27,7 +28,7 @@ pub struct TrainedModel {
     /// The result of [`Habits::before`] at the time of training, for each field that the model knows. The key is
     /// `collection.field`.
     #[serde(default)]
-    pub habits: OrderedMap<String, OrderedMap<Resolver, f64>>,
+    pub habits: BTreeMap<String, BTreeMap<Resolver, f64>>,
     /// The evaluation of another model, which was trained on the earlier decisions only and tested on the later ones.
     #[serde(default)]
     pub evaluation: Option<Evaluation>,
@@ -57,8 +58,7 @@ impl TrainedModel {
             return Err(Unreadable::Long(text.len()));
         }
         let trained_model: Self = serde_json::from_str(text).map_err(|error| Unreadable::Shape(error.to_string()))?;
-        let shares =
-            trained_model.habits.values().flat_map(OrderedMap::values).all(|share| (0.0..=1.0).contains(share));
+        let shares = trained_model.habits.values().flat_map(BTreeMap::values).all(|share| (0.0..=1.0).contains(share));
         trained_model.model.check().map_err(|what| Unreadable::Shape(what.to_owned()))?;
         match (shares, trained_model.habits.len() <= FEATURES_MAX, trained_model.by.len() <= FIELD_BYTES_MAX) {
             (true, true, true) => Ok(trained_model),
@@ -68,7 +68,7 @@ impl TrainedModel {
         }
     }
 
-    pub fn habit(&self, case: &Case) -> OrderedMap<Resolver, f64> {
+    pub fn habit(&self, case: &Case) -> BTreeMap<Resolver, f64> {
         self.habits.get(&case.place()).cloned().unwrap_or_default()
     }
 }
@@ -94,7 +94,7 @@ mod tests {
         let text = serde_json::to_string(&trained_model).unwrap();
         assert_eq!(TrainedModel::parse(&text), Ok(trained_model.clone()));
         assert_eq!(trained_model.habits.keys().collect::<Vec<_>>(), ["vms.memory_mb"]);
-        assert_eq!(trained_model.habit(&simulated::case()), OrderedMap::from([(Resolver::Max, 1.0)]));
+        assert_eq!(trained_model.habit(&simulated::case()), BTreeMap::from([(Resolver::Max, 1.0)]));
     }
 
     #[test]

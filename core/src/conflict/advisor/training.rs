@@ -7,11 +7,12 @@
 //! two parameters of the confidence. The first is the temperature (Guo et al., "On Calibration of Modern Neural
 //! Networks", 2017). The second is the share of random choices, called slips.
 
+use std::collections::BTreeMap;
+
 use super::case::Decision;
 use super::features::{Feature, features};
 use super::model::{Calibration, FEATURES_MAX, Model, Origin, UNIT, VERSION, WEIGHT_MAX, score, softmax};
 use crate::crdt::Resolver;
-use crate::ordered::OrderedMap;
 
 /// Training needs this many decisions. With fewer, it cannot tell habits from chance.
 pub const DECISIONS_MIN: usize = 50;
@@ -118,7 +119,7 @@ fn latest(decisions: &[Decision]) -> Vec<&Decision> {
 
 /// The strategies that were chosen often enough, sorted.
 fn strategies(decisions: &[&Decision]) -> Result<Vec<Resolver>, TooFew> {
-    let mut counts = OrderedMap::<Resolver, usize>::new();
+    let mut counts = BTreeMap::<Resolver, usize>::new();
     for decision in decisions {
         *counts.entry(decision.strategy).or_default() += 1;
     }
@@ -128,8 +129,8 @@ fn strategies(decisions: &[&Decision]) -> Result<Vec<Resolver>, TooFew> {
 }
 
 /// The most frequent features, sorted by name, each with its index.
-fn names(cases: &[Vec<Feature>]) -> OrderedMap<&str, usize> {
-    let mut counts = OrderedMap::<&str, usize>::new();
+fn names(cases: &[Vec<Feature>]) -> BTreeMap<&str, usize> {
+    let mut counts = BTreeMap::<&str, usize>::new();
     for (name, _) in cases.iter().flatten() {
         *counts.entry(name).or_default() += 1;
     }

@@ -1,15 +1,16 @@
 //! Conflicts across documents: limits over a collection, and exclusive values.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Map, Value as Json};
 
 use super::{Class, Conflict, conflict_id, of_rule};
 use crate::conflict::judge::{Judge, Ready, id_of, of_document};
 use crate::conflict::variables::{STEPS_MAX, Spent};
 use crate::document::rule::{Over, Rule};
-use crate::ordered::OrderedMap;
 
 /// The current fields of each document in a collection, by `collection/id`.
-pub type Collection = OrderedMap<String, Map<String, Json>>;
+pub type Collection = BTreeMap<String, Map<String, Json>>;
 
 /// The maximum number of document pairs that one rule may evaluate. The limit does not apply if the rule's `where` is
 /// `item.FIELD == id` or `item.FIELD == doc.FIELD`. Such a rule runs as a join and does not visit every pair.
@@ -79,7 +80,7 @@ fn listed(rule: &Rule, mut found: Vec<Conflict>, collection: &Collection, room: 
 }
 
 fn contentions(rule: &Rule, field: &str, collection: &Collection) -> Vec<Conflict> {
-    let mut claims: OrderedMap<String, Vec<&str>> = OrderedMap::new();
+    let mut claims: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for (name, fields) in collection {
         if let Some(value) = key(fields.get(field)) {
             claims.entry(value).or_default().push(name);
@@ -113,7 +114,7 @@ fn bounds(ready: &Ready, over: &Over, collection: &Collection, items: &Collectio
     let mut found = Vec::new();
     let spent = Spent::of(PAIRS_STEPS_MAX);
     let joined = Join::of(&over.condition);
-    let mut by_value: OrderedMap<String, (f64, u64)> = OrderedMap::new();
+    let mut by_value: BTreeMap<String, (f64, u64)> = BTreeMap::new();
     if let Some(join) = &joined {
         for item in items.values() {
             let Some(key) = join.of_item(item) else { continue };
@@ -236,10 +237,12 @@ fn whole(float: f64) -> Option<Json> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use serde_json::json;
+
     use super::*;
     use crate::document::Schema;
-    use serde_json::json;
-    use std::sync::Arc;
 
     fn collection(name: &str, documents: Json) -> Collection {
         let Json::Object(documents) = documents else { return Collection::new() };

@@ -1,12 +1,12 @@
 //! Aligns the members of objects and lists: finds the same key or element in the base and in every side.
 
+use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use serde_json::{Map, Value as Json, map};
 
 use super::rules::ListRule;
 use crate::crdt::Value;
-use crate::ordered::OrderedMap;
 
 /// True if the maps of `serde_json` are sorted by key. A program that embeds this crate may enable a feature of
 /// `serde_json` that keeps the order of insertion.
@@ -106,7 +106,7 @@ pub(super) fn next_key<'a>(base: &Entries<'a>, sides: &[Entries<'a>]) -> Option<
 #[derive(Debug, Default)]
 pub(super) struct Elements<'a> {
     pub in_order: Vec<(Vec<u8>, &'a Json)>,
-    places: OrderedMap<Vec<u8>, usize>,
+    places: BTreeMap<Vec<u8>, usize>,
 }
 
 impl<'a> Elements<'a> {
@@ -156,8 +156,9 @@ fn identity(item: &Json, rule: &ListRule) -> Option<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     #[test]
     fn objects_line_up_by_key() {

@@ -22,6 +22,7 @@
 //! | `lists` | how the list at exactly this path merges, see [`ListRule`]. By default, a list is one value |
 //! | `atomic` | objects that merge as one value, such as CPU and memory that only make sense together |
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::Deserialize;
@@ -32,7 +33,6 @@ use super::path::Trail;
 use super::pattern::Pattern;
 use crate::crdt::named::named;
 use crate::document::json::{is_object, parse};
-use crate::ordered::OrderedMap;
 
 /// The maximum number of patterns in a table of rules. Every conflict is compared with each of them.
 pub const PATTERNS_MAX: usize = 256;
@@ -251,7 +251,7 @@ impl TryFrom<Written> for Rules {
 
 /// A table from patterns to rules that are not parsed yet.
 #[derive(Default)]
-struct Table(OrderedMap<String, Json>);
+struct Table(BTreeMap<String, Json>);
 
 impl Table {
     fn compile<T>(self, table: &str, read: fn(&Json) -> Result<T, String>) -> Result<Vec<(Pattern, T)>, String> {
@@ -278,7 +278,7 @@ impl<'de> Deserialize<'de> for Table {
                 f.write_str("a table of patterns, each with its rule")
             }
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Table, A::Error> {
-                let mut rows = OrderedMap::new();
+                let mut rows = BTreeMap::new();
                 while let Some((pattern, rule)) = map.next_entry::<String, Json>()? {
                     if rows.len() == PATTERNS_MAX {
                         return Err(de::Error::custom(format!("more than {PATTERNS_MAX} patterns in one table")));

@@ -3,6 +3,8 @@
 //! This check does not rely on the merge. It compares each side with the base again and looks for each change in the
 //! result. If a change is missing there, the report must list it for that side.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Number, Value as Json};
 
 use super::MergeError;
@@ -10,7 +12,6 @@ use super::account::{Account, Loss, Settlement, Why};
 use super::members::{Elements, Entries, next_key};
 use super::path::{Path, Step, Trail};
 use super::rules::{ListRule, Rules, Strategy};
-use crate::ordered::OrderedMap;
 
 /// A callback for each change that the result lacks. It receives the path and the side's value at this path.
 type Tell<'t, 'a> = &'t mut dyn FnMut(&Trail<'_>, Option<&'a Json>) -> Result<(), MergeError>;
@@ -110,11 +111,11 @@ pub(super) fn verify(case: &Case<'_, '_>) -> Result<(), MergeError> {
 
 /// The overruled changes, indexed by the text of their path. Lookups must be fast, because the check may need one for
 /// each value of each side.
-struct Losses<'m>(OrderedMap<String, Vec<&'m Loss<'m>>>);
+struct Losses<'m>(BTreeMap<String, Vec<&'m Loss<'m>>>);
 
 impl<'m> Losses<'m> {
     fn of(account: &'m Account<'_>) -> Self {
-        let mut losses = OrderedMap::<String, Vec<&'m Loss<'m>>>::new();
+        let mut losses = BTreeMap::<String, Vec<&'m Loss<'m>>>::new();
         for loss in &account.overruled {
             losses.entry(loss.path.to_string()).or_default().push(loss);
         }

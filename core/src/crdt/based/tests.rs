@@ -10,7 +10,7 @@ const C: u8 = 3;
 #[derive(Default)]
 struct History {
     versions: Vec<(u8, Vec<u8>)>,
-    tips: OrderedMap<u8, Tips>,
+    tips: BTreeMap<u8, Tips>,
 }
 
 fn id(author: u8) -> ReplicaId {

@@ -1,10 +1,10 @@
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::*;
 use crate::clock::{Dot, HybridTime, Incarnation, NodeId, Slot};
 use crate::crdt::json;
 use crate::crdt::text::{self, TextEdit};
-use crate::ordered::OrderedMap;
 
 pub fn replica(n: u8) -> ReplicaId {
     ReplicaId { node: NodeId([n; 32]), incarnation: Incarnation([n; 16]) }
@@ -13,8 +13,8 @@ pub fn replica(n: u8) -> ReplicaId {
 /// A field as one replica holds it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Field {
-    entries: OrderedMap<Dot, (&'static [u8], Option<Vec<u8>>)>,
-    superseded: OrderedSet<Dot>,
+    entries: BTreeMap<Dot, (&'static [u8], Option<Vec<u8>>)>,
+    superseded: BTreeSet<Dot>,
 }
 
 impl Field {

@@ -98,6 +98,6 @@ impl FieldPlan<'_> {
 }
 
 /// The encoded elements of a list.
-pub(super) fn encoded(list: &Json) -> OrderedSet<Vec<u8>> {
+pub(super) fn encoded(list: &Json) -> BTreeSet<Vec<u8>> {
     list.as_array().into_iter().flatten().map(Value::encode_json).collect()
 }

@@ -4,10 +4,9 @@ use serde_json::{Map, Value as Json};
 
 use crate::clock::{Dot, HybridTime, Incarnation, NodeId, ReplicaId, ReplicaTable};
 use crate::crdt::based::{Tips, Versioning};
-use crate::document::EntryRef;
 use crate::document::cell::apply_op;
 use crate::document::draft::Drafts;
-use crate::document::*;
+use crate::document::{EntryRef, *};
 
 pub const SCHEMA: &str = r#"
 [fields.restarts]
@@ -124,7 +123,7 @@ impl ReplicatedDocument {
         let mut ops = Vec::new();
         plan(Some(&replica.document), planner, &write, &mut ops)?;
         self.now_ms += 1;
-        let keys: crate::ordered::OrderedSet<_> = ops.iter().map(|op| op.key.clone()).collect();
+        let keys: std::collections::BTreeSet<_> = ops.iter().map(|op| op.key.clone()).collect();
         assert_eq!(keys.len(), ops.len(), "a plan names a cell twice");
         let count = ops.len();
         for op in ops {

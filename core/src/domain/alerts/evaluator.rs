@@ -4,7 +4,7 @@
 //! All durations use the monotonic clock, so a jump of the wall clock neither fires nor resolves an alert.
 
 use std::cmp::Reverse;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
@@ -14,7 +14,6 @@ use super::rules::{AlertSeverity, MetricRule, Rules};
 use super::window::{Reading, Window};
 use crate::crdt::named::named;
 use crate::engine::Now;
-use crate::ordered::OrderedMap;
 
 /// The maximum number of alerts of one kind. A node links to about 32 members. Further subjects wait for a free place.
 pub const SUBJECTS_MAX: usize = 64;
@@ -81,10 +80,10 @@ struct Active {
 pub struct Evaluator {
     rules: Rules,
     /// By kind, and then by subject.
-    active: OrderedMap<String, OrderedMap<String, Active>>,
+    active: BTreeMap<String, BTreeMap<String, Active>>,
     /// The newest first.
     resolved: VecDeque<Alert>,
-    windows: OrderedMap<String, Window>,
+    windows: BTreeMap<String, Window>,
 }
 
 impl Evaluator {

@@ -1,5 +1,7 @@
 //! The rules of a node: the built-in alerts with the user's changes, and the user's own rules over metrics.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::builtin::{BUILT_INS, BuiltIn};
@@ -7,7 +9,6 @@ use super::health::Area;
 use crate::clock::Millis;
 use crate::crdt::named::named;
 use crate::domain::name::shortened;
-use crate::ordered::OrderedMap;
 
 /// The maximum number of the user's own rules.
 const RULES_MAX: usize = 64;
@@ -55,7 +56,7 @@ pub struct RuleSpec {
     pub deviation: Option<f64>,
     pub min_change: Option<f64>,
     pub metric: Option<String>,
-    pub labels: Option<OrderedMap<String, String>>,
+    pub labels: Option<BTreeMap<String, String>>,
     pub rate: Option<bool>,
     pub window: Option<String>,
     pub summary: Option<String>,
@@ -84,7 +85,7 @@ pub struct Rule {
 pub struct MetricRule {
     /// The rule watches the sum of all series that have this name and these labels.
     pub name: String,
-    pub labels: OrderedMap<String, String>,
+    pub labels: BTreeMap<String, String>,
     /// If true, the rule watches the change per second.
     pub rate: bool,
     pub window_ms: u64,
@@ -107,7 +108,7 @@ pub enum Check {
 /// The rules by the kind of their alert. The default has the built-in alerts.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Rules {
-    by_kind: OrderedMap<String, Rule>,
+    by_kind: BTreeMap<String, Rule>,
     sample_every: Millis,
 }
 
@@ -130,7 +131,7 @@ impl Default for Rules {
 
 impl Rules {
     /// A spec with the name of a built-in alert changes this alert. Any other spec is a rule over a metric.
-    pub fn new(specs: &OrderedMap<String, RuleSpec>, sample_every: Option<Millis>) -> Result<Self, RuleError> {
+    pub fn new(specs: &BTreeMap<String, RuleSpec>, sample_every: Option<Millis>) -> Result<Self, RuleError> {
         let mut rules = Self { sample_every: sample_every.unwrap_or(SAMPLE_EVERY), ..Self::default() };
         if rules.sample_every < SAMPLE_EVERY_MIN {
             return Err(RuleError::TooOften);

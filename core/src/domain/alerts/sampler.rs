@@ -1,5 +1,7 @@
 //! Finds the conditions of the built-in alerts in a replica. A sample reads no document.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Value as Json, json};
 
 use super::evaluator::Condition;
@@ -10,7 +12,6 @@ use crate::engine::incident::{Incident, NodeIdText, ReplicaIdText};
 use crate::engine::members::detector::Liveness;
 use crate::engine::members::peer::Peer;
 use crate::engine::{Now, Replica};
-use crate::ordered::OrderedMap;
 
 /// The lag of a member still counts for this long after its link has ended, in ms. A slow member loses its link again
 /// and again, and that must not hide its lag. After a longer gap, `partition` fires.
@@ -54,7 +55,7 @@ pub struct Sample {
 pub struct Sampler {
     marks: Marks,
     /// The time of the last sample in which each member was connected, in ms.
-    connected_ms: OrderedMap<NodeId, u64>,
+    connected_ms: BTreeMap<NodeId, u64>,
     /// The replica's incidents at the last sample.
     seen: Vec<(u64, Incident)>,
 }

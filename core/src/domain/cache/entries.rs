@@ -1,9 +1,9 @@
 //! The entries in the memory of one node, in the order of their last use.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::request::{CacheLimits, Hit, Key};
-use crate::ordered::OrderedMap;
 
 /// The approximate size of an entry without its texts: its fields, and its overhead in two maps.
 const ENTRY_BYTES: usize = 256;
@@ -50,8 +50,8 @@ impl Entry {
 #[derive(Debug, Default)]
 pub(super) struct Entries {
     /// Each entry comes with the value of `uses` at its last use.
-    by_key: OrderedMap<Key, (u64, Entry)>,
-    by_use: OrderedMap<u64, Key>,
+    by_key: BTreeMap<Key, (u64, Entry)>,
+    by_use: BTreeMap<u64, Key>,
     uses: u64,
     bytes: usize,
 }

@@ -3,12 +3,12 @@
 //! A lease solves two problems: concurrent misses compute a value once, and a value that was computed before an
 //! invalidation is not stored (Nishtala et al., "Scaling Memcache at Facebook", 2013, section 3.2.1).
 
+use std::collections::BTreeMap;
 use std::task::Waker;
 
 use super::FILLS_MAX;
 use super::request::{FillLease, Key};
 use crate::clock::Clock;
-use crate::ordered::OrderedMap;
 
 #[derive(Debug)]
 pub(super) struct Fill {
@@ -19,11 +19,11 @@ pub(super) struct Fill {
     /// The writes that the node had when the computation began.
     pub known: Clock,
     /// A waiter removes its waker when it stops waiting.
-    pub waiters: OrderedMap<u128, Waker>,
+    pub waiters: BTreeMap<u128, Waker>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Fills(OrderedMap<Key, Fill>);
+pub(super) struct Fills(BTreeMap<Key, Fill>);
 
 impl Fills {
     /// The number of leases that have not run out.
@@ -46,7 +46,7 @@ impl Fills {
         let has_room = self.0.len() < FILLS_MAX;
         if has_room {
             let (until_ms, known) = (now_ms + length_ms, known.clone());
-            self.0.insert(key.clone(), Fill { lease, until_ms, length_ms, known, waiters: OrderedMap::new() });
+            self.0.insert(key.clone(), Fill { lease, until_ms, length_ms, known, waiters: BTreeMap::new() });
         }
         has_room
     }

@@ -4,7 +4,7 @@
 //! The account never claims more than the quorum granted. The right grows only after the quorum has granted the
 //! increase. But the right shrinks before the quorum is asked to reduce it.
 
-use crate::ordered::{OrderedMap, OrderedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
 
@@ -23,7 +23,7 @@ pub struct Account {
     next: u64,
     /// The version of the last decision that this replica knows.
     version: u64,
-    pub(super) placed: OrderedMap<String, Placement>,
+    pub(super) placed: BTreeMap<String, Placement>,
     /// False only if the simulator planted the bug that ignores the right.
     enforced: bool,
 }
@@ -38,7 +38,7 @@ impl Account {
             from: 1,
             next: 1,
             version: 0,
-            placed: OrderedMap::new(),
+            placed: BTreeMap::new(),
             enforced,
         }
     }
@@ -89,7 +89,7 @@ impl Account {
 
     /// Returns the edits that release a thing, if this replica placed it. Call [`Account::note_released`] after the
     /// write.
-    pub fn release(&self, thing: &str, freed: &OrderedSet<Freed>) -> Option<Vec<Edit>> {
+    pub fn release(&self, thing: &str, freed: &BTreeSet<Freed>) -> Option<Vec<Edit>> {
         self.placed.contains_key(thing).then(|| {
             let mut edits = vec![Edit::UnsetKey { field: PLACED.into(), key: format!("{}/{thing}", self.replica) }];
             let asked = freed.iter().filter(|freed| freed.replica == self.replica && freed.thing == thing);
@@ -103,7 +103,7 @@ impl Account {
     }
 
     /// Returns the things that this replica must still drop at the request of other replicas.
-    pub fn to_drop<'f>(&'f self, freed: &'f OrderedSet<Freed>) -> impl Iterator<Item = &'f str> {
+    pub fn to_drop<'f>(&'f self, freed: &'f BTreeSet<Freed>) -> impl Iterator<Item = &'f str> {
         let has = |freed: &&Freed| {
             freed.replica == self.replica && self.placed.get(&freed.thing).is_some_and(|placed| placed.n == freed.n)
         };
@@ -214,7 +214,7 @@ mod tests {
     fn losing_a_right_removes_its_placements_from_the_account() {
         let (mut account, escrow) = account();
         place(&mut account, "x", 30);
-        let gone = escrow.settle("a/1", OrderedMap::new()).unwrap();
+        let gone = escrow.settle("a/1", BTreeMap::new()).unwrap();
         account.hear(1, &gone);
         assert_eq!(account.unspent(), mb(10), "a known version changes nothing");
         account.hear(2, &gone);
@@ -252,7 +252,7 @@ mod tests {
     fn a_thing_released_by_another_node_is_dropped_unless_it_was_placed_again() {
         let (mut account, _) = account();
         place(&mut account, "x", 30);
-        let freed: OrderedSet<Freed> = [Freed { replica: "a/1".into(), n: 1, thing: "x".into() }].into();
+        let freed: BTreeSet<Freed> = [Freed { replica: "a/1".into(), n: 1, thing: "x".into() }].into();
         assert_eq!(account.to_drop(&freed).collect::<Vec<_>>(), ["x"]);
         assert_eq!(account.release("x", &freed).map(|edits| edits.len()), Some(2), "also removes the request");
         place(&mut account, "x", 20);

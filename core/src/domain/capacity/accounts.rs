@@ -1,10 +1,10 @@
 //! The rights of this process. The process starts without rights, because each process is a new replica.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use super::{Account, Amounts};
 use crate::domain::host::{Turns, locked};
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The maximum number of workers on which a node can hold rights. A cluster of a thousand workers needs a quarter of
 /// this limit.
@@ -16,12 +16,12 @@ const DOUBTED_MAX: usize = 1_024;
 /// The accounts of this process, one for each worker. `T` is the time type of the host's clock.
 #[derive(Debug)]
 pub struct Accounts<T> {
-    all: Mutex<OrderedMap<String, Arc<WorkerAccount<T>>>>,
+    all: Mutex<BTreeMap<String, Arc<WorkerAccount<T>>>>,
     /// Things for which this process is currently looking for capacity.
     moving: Mutex<Vec<String>>,
     /// Pairs of a worker and a thing. This process reserved capacity for the thing, but does not know whether the
     /// reservation is used.
-    doubted: Mutex<OrderedSet<(String, String)>>,
+    doubted: Mutex<BTreeSet<(String, String)>>,
 }
 
 /// A guard that keeps the reservation of a thing, even if the reservation looks unused.

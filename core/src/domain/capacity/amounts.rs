@@ -1,6 +1,6 @@
 //! Amounts of resources.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +10,7 @@ use super::{AMOUNT_MAX, CapacityError, RESOURCES_MAX, check_name};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[serde(transparent)]
-pub struct Amounts(OrderedMap<String, u64>);
+pub struct Amounts(BTreeMap<String, u64>);
 
 impl Amounts {
     /// Checks that the names are valid and no amount is too large.

@@ -1,6 +1,6 @@
 //! Asks the quorum to increase a right, to reduce it, or to take it back from a dead replica.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use serde_json::json;
 
@@ -136,7 +136,7 @@ impl<H: Host> Capacities<H> {
             let mut read = self.read(worker)?;
             read.escrow = escrow.clone();
             let forgets = self.host.planted(Mutant::RightNotSettled);
-            let left = if forgets { OrderedMap::new() } else { read.left_by(&name) };
+            let left = if forgets { BTreeMap::new() } else { read.left_by(&name) };
             let settled = left.keys().cloned().collect();
             let next = match escrow.settle(&name, left) {
                 // An earlier attempt with an unknown outcome was decided after all.

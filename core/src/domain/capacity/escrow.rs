@@ -4,7 +4,7 @@
 //! A method that makes a change returns a new value. The caller sends the new value to the quorum as a compare-and-set.
 //! In every value, rights and settled placements together are within the limits.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
@@ -17,10 +17,10 @@ pub struct Escrow {
     pub limits: Amounts,
     /// The right of each replica. The key is the full replica id.
     #[serde(default)]
-    pub rights: OrderedMap<String, Right>,
+    pub rights: BTreeMap<String, Right>,
     /// Placements that stay after their replica died. The outer key is the replica, and the inner key is the thing.
     #[serde(default)]
-    pub settled: OrderedMap<String, OrderedMap<String, Placement>>,
+    pub settled: BTreeMap<String, BTreeMap<String, Placement>>,
 }
 
 /// The amounts that a replica may place.
@@ -47,7 +47,7 @@ impl Escrow {
 
     pub fn settled(&self) -> impl Iterator<Item = (&str, &str, &Placement)> {
         let of = |(replica, things)| {
-            let things: &OrderedMap<String, Placement> = things;
+            let things: &BTreeMap<String, Placement> = things;
             let replica: &String = replica;
             things.iter().map(move |(thing, placement)| (replica.as_str(), thing.as_str(), placement))
         };
@@ -125,7 +125,7 @@ impl Escrow {
     }
 
     /// Takes back the right of a dead replica. The placements in `placed` are kept.
-    pub fn settle(&self, gone: &str, placed: OrderedMap<String, Placement>) -> Result<Self, CapacityError> {
+    pub fn settle(&self, gone: &str, placed: BTreeMap<String, Placement>) -> Result<Self, CapacityError> {
         let mut next = self.clone();
         let right = next.rights.remove(gone).ok_or_else(|| CapacityError::NoRight(gone.to_owned()))?;
         let within: Amounts = placed.values().map(|placement| &placement.amounts).sum();
@@ -161,9 +161,10 @@ impl Escrow {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::domain::capacity::mb;
-    use serde_json::json;
 
     fn thing(n: u64, amount: u64) -> Placement {
         Placement { n, amounts: mb(amount) }
@@ -220,7 +221,7 @@ mod tests {
         let granted = grant(&hundred(), "a", 40).unwrap();
         let gone = granted.settle("a", [("vms/7".to_owned(), thing(1, 30))].into()).unwrap();
         assert_eq!((gone.rights.len(), gone.free()), (0, mb(70)));
-        assert_eq!(gone.settle("a", OrderedMap::new()), Err(CapacityError::NoRight("a".into())));
+        assert_eq!(gone.settle("a", BTreeMap::new()), Err(CapacityError::NoRight("a".into())));
         let beyond = granted.settle("a", [("vms/7".to_owned(), thing(1, 41))].into());
         assert!(beyond.is_err(), "more than its right is never settled");
         assert_eq!(gone.forget("a", "vms/7").free(), mb(100));

@@ -8,7 +8,7 @@
 //! So the valid placements never use more than the rights plus the settled placements. Every decision of the quorum
 //! keeps that total within the limits. It does not matter which placements this node has received.
 
-use crate::ordered::{OrderedMap, OrderedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
@@ -43,11 +43,11 @@ pub struct Placed {
 pub struct Capacity {
     pub worker: String,
     pub escrow: Escrow,
-    pub freed: OrderedSet<Freed>,
+    pub freed: BTreeSet<Freed>,
     /// True if this node reaches no quorum, so the limits and rights may be outdated.
     pub stale: bool,
     /// The placements from the field `placed`. The key is the replica and the thing.
-    cells: OrderedMap<(String, String), Placement>,
+    cells: BTreeMap<(String, String), Placement>,
 }
 
 /// The steps to release a thing that another replica placed.
@@ -120,8 +120,8 @@ impl Capacity {
     }
 
     /// The placements of each replica, in the order in which they were made.
-    fn by_replica(&self) -> OrderedMap<&str, Vec<(&str, &Placement)>> {
-        let mut all: OrderedMap<&str, Vec<(&str, &Placement)>> = OrderedMap::new();
+    fn by_replica(&self) -> BTreeMap<&str, Vec<(&str, &Placement)>> {
+        let mut all: BTreeMap<&str, Vec<(&str, &Placement)>> = BTreeMap::new();
         for ((replica, thing), placement) in &self.cells {
             all.entry(replica).or_default().push((thing, placement));
         }
@@ -150,7 +150,7 @@ impl Capacity {
 
     /// Selects which placements of a dead replica are kept. A placement is kept if it is valid on this node and was not
     /// released.
-    pub fn left_by(&self, gone: &str) -> OrderedMap<String, Placement> {
+    pub fn left_by(&self, gone: &str) -> BTreeMap<String, Placement> {
         let (counts, _) = self.placements();
         let left = counts.into_iter().filter(|placed| placed.by == gone && !placed.settled);
         let stays = |placed: &Placed| {
@@ -261,10 +261,11 @@ fn placed(replica: &str, thing: &str, placement: &Placement, settled: bool) -> P
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::document::builtin;
     use crate::domain::capacity::{COLLECTION, Right, mb};
-    use serde_json::json;
 
     fn cell(n: u64, amount: u64) -> Json {
         json!({ "n": n, "amounts": { "memory_mb": amount } })

@@ -6,7 +6,7 @@
 //! would miss many contradictions and overlaps, because such texts often share only half of their words. Signatures of
 //! embeddings find items that share no word.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
@@ -63,9 +63,9 @@ pub enum Full {
 
 #[derive(Debug, Default)]
 pub struct Index {
-    by_kind: OrderedMap<String, KindIndex>,
+    by_kind: BTreeMap<String, KindIndex>,
     /// The kind of each item, and its slot in the index of that kind.
-    places: OrderedMap<String, (String, u32)>,
+    places: BTreeMap<String, (String, u32)>,
 }
 
 /// The items of one kind.
@@ -276,8 +276,9 @@ fn keys(reading: &Reading) -> Vec<u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn item(id: &str, content: &str) -> Item {
         Item {

@@ -1,5 +1,6 @@
 //! The meaning of single words, read from `lexicon.toml`. To add a word, edit that file.
 
+use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use rust_stemmers::{Algorithm, Stemmer};
@@ -7,7 +8,6 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use serde::Deserialize;
 
 use super::text::{Part, Term};
-use crate::ordered::OrderedMap;
 
 static LEXICON: LazyLock<Lexicon> = LazyLock::new(|| {
     // A test checks that this embedded file parses. If parsing fails anyway, texts are still compared by their stems.
@@ -23,7 +23,7 @@ struct File {
     phrases: Vec<(String, String)>,
     same: Vec<String>,
     opposite: Vec<String>,
-    units: OrderedMap<String, OrderedMap<String, f64>>,
+    units: BTreeMap<String, BTreeMap<String, f64>>,
 }
 
 /// The tables are only for lookups. Never iterate over them.

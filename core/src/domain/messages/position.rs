@@ -6,13 +6,13 @@
 //!
 //! The stream that advanced last comes last. If there are too many streams, the text leaves out the first ones.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::letter::MessageError;
-use crate::ordered::OrderedMap;
 
 /// The number of streams in the text that a client presents. So the text has at most 4,097 bytes.
 pub const STREAMS_PRESENTED_MAX: usize = 256;
@@ -39,7 +39,7 @@ pub(super) fn stream_hash(name: &str) -> u64 {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Position {
     /// For each stream: its number, and the value of `steps` when it advanced.
-    streams: OrderedMap<u64, (u64, u64)>,
+    streams: BTreeMap<u64, (u64, u64)>,
     steps: u64,
 }
 

@@ -2,6 +2,7 @@
 //! mailboxes.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use super::layout::{self, BODY, Entry, POSITION};
 use super::letter::{Dropped, GROUPS_MAX, Letter, Message, MessageError, Priority, Recipient, check_task};
@@ -10,7 +11,6 @@ use super::sending::{check_room, planted, put};
 use crate::document::{Address, Write};
 use crate::engine::hooks::Mutant;
 use crate::engine::{Now, Replica};
-use crate::ordered::OrderedMap;
 
 /// The maximum number of deliveries in a page. So the text of the position after a page names all of their streams.
 pub const PAGE_MAX: usize = STREAMS_PRESENTED_MAX;
@@ -185,7 +185,7 @@ struct Reader<'a> {
 }
 
 /// The next unread entry of each stream, in the order of delivery.
-type Heads<'s> = OrderedMap<(Reverse<Priority>, u64, &'s str), Entry<'s>>;
+type Heads<'s> = BTreeMap<(Reverse<Priority>, u64, &'s str), Entry<'s>>;
 
 impl<'a> Reader<'a> {
     fn page(&self, firsts: &[Entry<'a>], start: Position, limit: usize) -> Page {

@@ -1,5 +1,7 @@
 //! Plans the writes of a send. The caller must apply them before it releases the replica, as one transaction.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Value as Json, json};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -10,7 +12,6 @@ use super::reading::stored_position;
 use crate::document::{Address, Write};
 use crate::engine::hooks::Mutant;
 use crate::engine::{Now, Replica};
-use crate::ordered::OrderedMap;
 
 /// One send drops at most this many messages. A mailbox can be over its limit by more than one, because nodes send
 /// concurrently.
@@ -103,7 +104,7 @@ impl Sending {
         };
         let is_unread = |entry: &Entry<'_>| acknowledged.number(entry.mark().stream) < entry.number;
         messages.sort_by_cached_key(|entry| (is_unread(entry), entry.number));
-        let mut last_dropped: OrderedMap<&str, u64> = OrderedMap::new();
+        let mut last_dropped: BTreeMap<&str, u64> = BTreeMap::new();
         for entry in messages.into_iter().take(excess) {
             self.writes.push((Address::parse(entry.name)?, Write::Delete));
             let Some(document) = replica.state().document(entry.name) else { continue };

@@ -4,7 +4,7 @@
 //! the observer or an unreachable node. A report has the id of its earliest observation. You can also find the report
 //! by the id of any of its other observations.
 
-use crate::ordered::{OrderedMap, OrderedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -50,7 +50,7 @@ pub struct Partition {
     /// How these conflicts were resolved.
     pub conflicts: Vec<Dispute>,
     /// The names of the members, by node id.
-    pub names: OrderedMap<String, String>,
+    pub names: BTreeMap<String, String>,
     /// The observation of each node.
     pub observations: Vec<ObservationSummary>,
     #[serde(skip)]
@@ -97,7 +97,7 @@ fn grouped<'a>(ordered: &[&'a (String, Observation)]) -> Vec<Vec<&'a (String, Ob
     let mut groups = Groups { parents: (0..ordered.len()).collect() };
     // Several observations can name the same node. For each node, remember the observation that ends last. If a later
     // observation of this node overlaps the remembered one, their groups are merged.
-    let mut last: OrderedMap<&str, (u64, usize)> = OrderedMap::new();
+    let mut last: BTreeMap<&str, (u64, usize)> = BTreeMap::new();
     for (at, (_, told)) in ordered.iter().enumerate() {
         for node in told.lost.iter().map(|lost| lost.node.as_str()).chain([told.observer.as_str()]) {
             let (until_ms, longest) = last.entry(node).or_insert((told.until_ms, at));
@@ -109,7 +109,7 @@ fn grouped<'a>(ordered: &[&'a (String, Observation)]) -> Vec<Vec<&'a (String, Ob
             }
         }
     }
-    let mut by_first: OrderedMap<usize, Vec<&'a (String, Observation)>> = OrderedMap::new();
+    let mut by_first: BTreeMap<usize, Vec<&'a (String, Observation)>> = BTreeMap::new();
     for (at, told) in ordered.iter().enumerate() {
         by_first.entry(groups.first(at)).or_default().push(told);
     }
@@ -141,14 +141,14 @@ impl Partition {
     fn of(group: &[&(String, Observation)]) -> Self {
         let told: Vec<ObservationSummary> = group.iter().map(|(id, told)| ObservationSummary::of(id, told)).collect();
         let all = || group.iter().map(|(_, told)| told);
-        let observers: OrderedSet<&str> = all().map(|told| told.observer.as_str()).collect();
-        let lost: OrderedSet<&str> = all().flat_map(|told| &told.lost).map(|lost| lost.node.as_str()).collect();
+        let observers: BTreeSet<&str> = all().map(|told| told.observer.as_str()).collect();
+        let lost: BTreeSet<&str> = all().flat_map(|told| &told.lost).map(|lost| lost.node.as_str()).collect();
         let named = |node: &&str| !observers.contains(node) && !lost.contains(node);
-        let away: OrderedSet<&str> = all().flat_map(|told| &told.away).map(String::as_str).filter(named).collect();
-        let owned = |nodes: OrderedSet<&str>| nodes.into_iter().map(str::to_owned).collect::<Vec<String>>();
+        let away: BTreeSet<&str> = all().flat_map(|told| &told.away).map(String::as_str).filter(named).collect();
+        let owned = |nodes: BTreeSet<&str>| nodes.into_iter().map(str::to_owned).collect::<Vec<String>>();
         let silent = owned(lost.difference(&observers).copied().collect());
         let WidestSplit { sides, one_way, apart_within } = WidestSplit::of(&told);
-        let disputed: OrderedSet<Disputed> = all().flat_map(|told| told.disputed.iter().cloned()).collect();
+        let disputed: BTreeSet<Disputed> = all().flat_map(|told| told.disputed.iter().cloned()).collect();
         Self {
             id: told.first().map(|told| told.id.clone()).unwrap_or_default(),
             from_ms: all().map(|told| told.from_ms).min().unwrap_or_default(),
@@ -164,7 +164,7 @@ impl Partition {
             locks: locks(all()),
             conflict_count: all().map(|told| told.conflicts).max().unwrap_or_default().max(disputed.len() as u64),
             conflicts: Vec::new(),
-            names: OrderedMap::new(),
+            names: BTreeMap::new(),
             observations: told,
             disputed: disputed.into_iter().take(NAMES_MAX).collect(),
         }
@@ -186,7 +186,7 @@ impl Partition {
 impl Counted {
     /// No node sees everything. So use the largest reported count, or the number of names if that is larger.
     fn of<'a>(told: impl Iterator<Item = (u64, &'a Vec<String>)>) -> Self {
-        let (mut most, mut names) = (0, OrderedSet::new());
+        let (mut most, mut names) = (0, BTreeSet::new());
         for (count, some) in told {
             most = most.max(count);
             names.extend(some.iter().cloned());
@@ -205,7 +205,7 @@ impl ObservationSummary {
 
 /// Returns each lock with the highest token that any node reported for it.
 fn locks<'a>(told: impl Iterator<Item = &'a Observation>) -> Vec<Moved> {
-    let mut tokens: OrderedMap<&str, u64> = OrderedMap::new();
+    let mut tokens: BTreeMap<&str, u64> = BTreeMap::new();
     for Moved { name, token } in told.flat_map(|told| &told.locks) {
         let highest = tokens.entry(name).or_default();
         *highest = (*highest).max(*token);

@@ -4,6 +4,8 @@
 //! it forgets removal records, and the fields of a deleted document. Entries of one cell are always concurrent. So the
 //! times are needed only to distinguish this partition from earlier ones.
 
+use std::collections::BTreeMap;
+
 use serde_json::Value as Json;
 
 use super::Partition;
@@ -11,7 +13,6 @@ use crate::clock::{Dot, HybridTime, ReplicaTable, Slot};
 use crate::crdt::{FieldKind, Value, map};
 use crate::document::view::{EXISTENCE_KEY, print_dot};
 use crate::document::{CellKey, CellRef, Document, DocumentView, EntryRef, Schema};
-use crate::ordered::OrderedMap;
 
 /// A field, or one key of a map.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,7 +59,7 @@ pub struct Clash {
 /// The sides of one partition, by replica.
 #[derive(Debug)]
 pub struct Split<'a> {
-    sides: OrderedMap<Slot, usize>,
+    sides: BTreeMap<Slot, usize>,
     from: HybridTime,
     replica_table: &'a ReplicaTable,
 }
@@ -128,7 +129,7 @@ impl<'a> Split<'a> {
     fn registers(&self, document: &Document, schema: &Schema) -> Vec<Clash> {
         use FieldKind::{Contested, Flag, Fww, Lww, Mv};
         let Some(view) = DocumentView::of(document, schema, self.replica_table) else { return Vec::new() };
-        let mut registers: OrderedMap<Register, Vec<SideWrite>> = OrderedMap::new();
+        let mut registers: BTreeMap<Register, Vec<SideWrite>> = BTreeMap::new();
         for cell in document.cells() {
             let Some((register, kind)) = Register::of(&cell) else { continue };
             let siblings = view.siblings.get(&register.name());

@@ -6,7 +6,7 @@
 //!
 //! The report also lists one-way losses, and losses between two nodes of the same side.
 
-use crate::ordered::{OrderedMap, OrderedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -48,7 +48,7 @@ impl WidestSplit {
     pub fn of(told: &[ObservationSummary]) -> Self {
         let losses = widest_losses(told);
         let apart = |a: &str, b: &str| losses.contains(&(a, b)) || losses.contains(&(b, a));
-        let mut nodes = OrderedSet::new();
+        let mut nodes = BTreeSet::new();
         for told in told {
             nodes.insert(told.observer.as_str());
             nodes.extend(told.lost.iter().map(|lost| lost.node.as_str()));
@@ -84,7 +84,7 @@ fn side(members: &[&str], sides: usize, told: &[ObservationSummary]) -> Side {
 }
 
 /// Returns the losses at the widest moment, as pairs `(observer, lost node)`. In a tie, the earliest moment wins.
-fn widest_losses(told: &[ObservationSummary]) -> OrderedSet<(&str, &str)> {
+fn widest_losses(told: &[ObservationSummary]) -> BTreeSet<(&str, &str)> {
     let mut events: Vec<(u64, bool, (&str, &str))> = Vec::new();
     for told in told {
         for lost in &told.lost {
@@ -95,7 +95,7 @@ fn widest_losses(told: &[ObservationSummary]) -> OrderedSet<(&str, &str)> {
         }
     }
     events.sort_unstable();
-    let (mut lasting, mut widest): (OrderedMap<(&str, &str), usize>, OrderedSet<_>) = Default::default();
+    let (mut lasting, mut widest): (BTreeMap<(&str, &str), usize>, BTreeSet<_>) = Default::default();
     for (_, begins, pair) in events {
         let count = lasting.entry(pair).or_default();
         *count = if begins { *count + 1 } else { count.saturating_sub(1) };
@@ -110,7 +110,7 @@ fn widest_losses(told: &[ObservationSummary]) -> OrderedSet<(&str, &str)> {
 }
 
 /// Groups of nodes that reach each other, directly or through others. The largest comes first.
-fn connected<'a>(nodes: &OrderedSet<&'a str>, apart: impl Fn(&str, &str) -> bool) -> Vec<Vec<&'a str>> {
+fn connected<'a>(nodes: &BTreeSet<&'a str>, apart: impl Fn(&str, &str) -> bool) -> Vec<Vec<&'a str>> {
     let mut left = nodes.clone();
     let mut groups = Vec::new();
     while let Some(first) = left.pop_first() {

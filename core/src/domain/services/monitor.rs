@@ -1,5 +1,6 @@
 //! The workflow that runs the checks and the recovery commands of one node, and publishes their results.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::{Future, poll_fn};
 use std::sync::Arc;
 use std::task::Poll;
@@ -16,7 +17,6 @@ use super::watcher::{Checked, Watcher};
 use crate::document::Address;
 use crate::domain::host::{FellBehind, Host, either};
 use crate::engine::hooks::Mutant;
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The node stops a recovery command after this time.
 pub const RECOVERY_MS_MAX: u64 = 120_000;
@@ -49,7 +49,7 @@ pub trait Prober: Clone + Send + Sync + 'static {
 /// Checks the services that this node owns or has taken over, until the node stops.
 pub async fn monitor<H: Host, P: Prober>(host: H, prober: P) {
     let me = host.look(|replica| replica.config().name.clone());
-    let (changes, services) = (host.changes(), OrderedMap::new());
+    let (changes, services) = (host.changes(), BTreeMap::new());
     let mut monitor = Monitor { host, prober, me, changes, services, jobs: Vec::new(), tickets: 0 };
     monitor.read_all();
     while !monitor.host.is_stopping() {
@@ -71,7 +71,7 @@ struct Monitor<H, P> {
     /// The position in the changes of the node.
     changes: u64,
     /// The services by document name. A service with an invalid definition has no watcher.
-    services: OrderedMap<Arc<str>, Option<Watcher>>,
+    services: BTreeMap<Arc<str>, Option<Watcher>>,
     jobs: Vec<Job>,
     tickets: u64,
 }
@@ -84,7 +84,7 @@ impl<H: Host, P: Prober> Monitor<H, P> {
     }
 
     fn read_changes(&mut self) {
-        let (prefix, mut changed) = (format!("{COLLECTION}/"), OrderedSet::new());
+        let (prefix, mut changed) = (format!("{COLLECTION}/"), BTreeSet::new());
         loop {
             match self.host.next_changed(&mut self.changes, &prefix) {
                 Ok(Some(name)) => _ = changed.insert(name),

@@ -1,6 +1,7 @@
 //! Reads and writes the definition of a service and the reports of its checks.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -14,7 +15,6 @@ use crate::crdt::{FieldKind, map};
 use crate::document::{Address, CellKey, Document, Edit, FieldValue, builtin, exists};
 use crate::domain::name::check_name;
 use crate::engine::{Now, Replica};
-use crate::ordered::OrderedMap;
 
 pub const COLLECTION: &str = "services";
 /// The field that holds the [`ServiceSpec`]. A document without this field is not checked.
@@ -100,7 +100,7 @@ pub(super) struct Record {
     pub address: Address,
     pub spec: ServiceSpec,
     /// Each node's report, and its age in ms.
-    pub reports: OrderedMap<String, (Report, u64)>,
+    pub reports: BTreeMap<String, (Report, u64)>,
 }
 
 impl Service {

@@ -1,5 +1,6 @@
 //! Hands out the tasks of a queue. Higher priorities come first, then older tasks.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::{Claim, TaskError, Tasks, TasksError, check_queue, check_worker};
@@ -9,7 +10,6 @@ use crate::domain::leases::LockError;
 use crate::domain::write::WriteError;
 use crate::engine::Replica;
 use crate::engine::consensus::decision::check_lease;
-use crate::ordered::OrderedSet;
 
 /// The maximum time that a request waits for a task.
 pub const WAIT_MAX: Duration = Duration::from_secs(600);
@@ -64,7 +64,7 @@ impl<H: Host> Queue<H> {
     }
 
     async fn claim_now(&self, worker: &str, lease: Duration) -> Result<Option<Claim<H::Time>>, TasksError> {
-        let (mut lost, rank) = (OrderedSet::new(), self.rank());
+        let (mut lost, rank) = (BTreeSet::new(), self.rank());
         while lost.len() < LOST_MAX {
             let Some(picked) = self.pick(rank, &lost) else { return Ok(None) };
             match Tasks::on(self.host.clone()).take(&picked.id, worker, lease).await {
@@ -85,7 +85,7 @@ impl<H: Host> Queue<H> {
         Ok(None)
     }
 
-    fn pick(&self, rank: usize, lost: &OrderedSet<String>) -> Option<Picked<'_, H>> {
+    fn pick(&self, rank: usize, lost: &BTreeSet<String>) -> Option<Picked<'_, H>> {
         let mut queue_index = locked(self.host.queue_index());
         queue_index.look(&self.host);
         let id = queue_index.pick(&self.name, rank, lost, self.host.now().mono_ms())?;

@@ -1,6 +1,7 @@
 //! An in-memory index of the waiting tasks of each queue. It follows the changes of documents.
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::working::read;
 use super::{COLLECTION, Task, TaskState, is_task};
@@ -8,10 +9,9 @@ use crate::document::Address;
 use crate::domain::host::{FellBehind, Host, fields};
 use crate::engine::Now;
 use crate::engine::arrivals::STAMP_ERROR_MS;
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The number of tasks in each state.
-pub type Depth = OrderedMap<TaskState, u64>;
+pub type Depth = BTreeMap<TaskState, u64>;
 
 /// The time for which a queue counts as contended after this node lost a task to another node.
 const CONTENDED_MS: u64 = 500;
@@ -24,14 +24,14 @@ const CLAIM_STRIDE: usize = 4;
 pub struct QueueIndex {
     /// The last change that the index contains. `None` before the first call of `look`.
     followed: Option<u64>,
-    tasks: OrderedMap<String, Brief>,
-    queues: OrderedMap<String, PendingQueue>,
+    tasks: BTreeMap<String, Brief>,
+    queues: BTreeMap<String, PendingQueue>,
     /// Tasks that this node is asking a quorum about.
-    busy: OrderedSet<String>,
+    busy: BTreeSet<String>,
     /// Pending tasks that somebody asked to cancel.
-    unwanted: OrderedSet<String>,
+    unwanted: BTreeSet<String>,
     /// Tasks that are held by a worker.
-    held: OrderedSet<String>,
+    held: BTreeSet<String>,
 }
 
 /// The indexed data of a task.
@@ -53,9 +53,9 @@ type Place = (Reverse<i64>, (u64, u64));
 struct PendingQueue {
     depth: Depth,
     /// Tasks that can be handed out, in order.
-    ready: OrderedSet<(Place, String)>,
+    ready: BTreeSet<(Place, String)>,
     /// Tasks that are not due yet, sorted by due time.
-    later: OrderedSet<(u64, String)>,
+    later: BTreeSet<(u64, String)>,
     /// Until this time, other nodes probably ask for the same tasks.
     contended_until_ms: u64,
 }
@@ -128,7 +128,7 @@ impl QueueIndex {
     /// Picks a task that is due, and hides it until `put_back` is called. Normally it picks the first task. In a
     /// contended queue, it picks a later task of the same priority, so that nodes do not collide. `rank` is the
     /// position of this node among the members.
-    pub fn pick(&mut self, queue: &str, rank: usize, shunned: &OrderedSet<String>, now_ms: u64) -> Option<String> {
+    pub fn pick(&mut self, queue: &str, rank: usize, shunned: &BTreeSet<String>, now_ms: u64) -> Option<String> {
         let pending = self.queues.get_mut(queue)?;
         pending.move_due(now_ms, &self.tasks);
         let after = if pending.contended_until_ms > now_ms { rank * CLAIM_STRIDE } else { 0 };
@@ -210,7 +210,7 @@ impl PendingQueue {
     }
 
     /// Moves all due tasks from `later` to `ready`.
-    fn move_due(&mut self, now_ms: u64, tasks: &OrderedMap<String, Brief>) {
+    fn move_due(&mut self, now_ms: u64, tasks: &BTreeMap<String, Brief>) {
         while self.later.first().is_some_and(|(at_ms, _)| *at_ms <= now_ms) {
             let Some((_, id)) = self.later.pop_first() else { return };
             if let Some(brief) = tasks.get(&id) {
@@ -241,7 +241,7 @@ mod tests {
     }
 
     fn drain(queue_index: &mut QueueIndex, now_ms: u64) -> Vec<String> {
-        std::iter::from_fn(|| queue_index.pick("q", 0, &OrderedSet::new(), now_ms)).collect()
+        std::iter::from_fn(|| queue_index.pick("q", 0, &BTreeSet::new(), now_ms)).collect()
     }
 
     #[test]
@@ -265,10 +265,10 @@ mod tests {
     fn in_a_contended_queue_each_node_starts_at_its_own_offset() {
         let mut queue_index = QueueIndex::default();
         (0..9).for_each(|n| queue_index.set(&n.to_string(), brief(TaskState::Pending, 0, n, 0)));
-        let none = OrderedSet::new();
+        let none = BTreeSet::new();
         assert_eq!(queue_index.pick("q", 1, &none, 0).as_deref(), Some("0"), "the queue is not contended yet");
         queue_index.note_lost("q", 0);
-        let shunned = OrderedSet::from(["1".to_owned()]);
+        let shunned = BTreeSet::from(["1".to_owned()]);
         assert_eq!(queue_index.pick("q", 0, &shunned, 0).as_deref(), Some("2"));
         assert_eq!(queue_index.pick("q", 1, &none, 0).as_deref(), Some("6"));
         assert_eq!(queue_index.pick("q", 7, &none, 0).as_deref(), Some("8"));

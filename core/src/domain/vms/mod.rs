@@ -14,18 +14,17 @@
 
 pub mod running;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
+pub use running::{VmRun, VmStop, Vms, VmsError};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
-
-pub use running::{VmRun, VmStop, Vms, VmsError};
 
 use super::name::{NameError, check_name, shortened};
 use crate::document::Edit;
 use crate::engine::consensus::{Decision, LeaseState, Take};
-use crate::ordered::{OrderedMap, OrderedSet};
 
 pub const COLLECTION: &str = "vms";
 /// The name of a rule in the built-in schema. The rule is violated if two hosts report that they run the same VM.
@@ -88,10 +87,10 @@ pub struct VmSpec {
     pub memory_mb: u64,
     /// The size of each disk in MiB, by the disk's id.
     #[serde(default)]
-    pub disks: OrderedMap<String, u64>,
+    pub disks: BTreeMap<String, u64>,
     /// The settings of each network interface, by its name.
     #[serde(default)]
-    pub network: OrderedMap<String, Json>,
+    pub network: BTreeMap<String, Json>,
 }
 
 /// A planned migration of a VM from its current host to a new host.
@@ -119,16 +118,16 @@ pub struct Vm {
     pub host: Option<String>,
     pub migration: Option<Migration>,
     pub size: Option<Size>,
-    pub disks: OrderedMap<String, u64>,
-    pub network: OrderedMap<String, Json>,
+    pub disks: BTreeMap<String, u64>,
+    pub network: BTreeMap<String, Json>,
     /// Snapshots that are not hidden.
-    pub snapshots: OrderedSet<String>,
-    pub hidden_snapshots: OrderedSet<String>,
+    pub snapshots: BTreeSet<String>,
+    pub hidden_snapshots: BTreeSet<String>,
     pub restarts: i64,
     /// The hosts that report that they run the VM. If there are several, the VM has a split brain.
-    pub running_on: OrderedSet<String>,
+    pub running_on: BTreeSet<String>,
     /// The token under which each host in `running_on` runs the VM.
-    pub running_under: OrderedMap<String, u64>,
+    pub running_under: BTreeMap<String, u64>,
     /// The state of the host's lease, as the answering node knows it; `None` if there is no host.
     pub lease: Option<LeaseState>,
     /// Decided fields that may be outdated, because this node reaches no quorum.
@@ -189,7 +188,7 @@ impl Vm {
         let names =
             |field: &str| fields.get(field).and_then(Json::as_array).into_iter().flatten().filter_map(Json::as_str);
         let map = |field: &str| fields.get(field).and_then(Json::as_object).cloned().unwrap_or_default();
-        let hidden: OrderedSet<String> = names("hidden_snapshots").map(str::to_owned).collect();
+        let hidden: BTreeSet<String> = names("hidden_snapshots").map(str::to_owned).collect();
         Self {
             id: id.to_owned(),
             power: text("power_state").and_then(|name| name.parse().ok()).unwrap_or(Power::Stopped),

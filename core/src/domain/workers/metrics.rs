@@ -3,6 +3,8 @@
 //! The field `metrics` of a worker is a map. Each metric merges separately and has its own age. So a program that
 //! publishes one metric does not keep the metrics of a dead program fresh.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 
@@ -12,7 +14,6 @@ use crate::document::kinds::key_cell;
 use crate::document::{Document, Edit};
 use crate::domain::name::check_name;
 use crate::engine::{Mutant, Now, Replica};
-use crate::ordered::{OrderedMap, OrderedSet};
 
 pub const FIELD: &str = "metrics";
 /// The maximum number of metrics of one worker. With names of 30 bytes, one publication takes about 10 KiB.
@@ -48,7 +49,7 @@ pub struct Summary {
     pub min: Option<f64>,
     pub max: Option<f64>,
     /// The value of each worker.
-    pub workers: OrderedMap<String, Metric>,
+    pub workers: BTreeMap<String, Metric>,
 }
 
 /// Ranks workers by a metric.
@@ -74,8 +75,8 @@ pub struct Ranking {
 }
 
 /// Reads the metrics of a worker, and the measurements of its host.
-pub fn read(replica: &Replica, worker: &str, fields: &Map<String, Json>, now: Now) -> OrderedMap<String, Metric> {
-    let Some(document) = replica.state().document(&format!("{COLLECTION}/{worker}")) else { return OrderedMap::new() };
+pub fn read(replica: &Replica, worker: &str, fields: &Map<String, Json>, now: Now) -> BTreeMap<String, Metric> {
+    let Some(document) = replica.state().document(&format!("{COLLECTION}/{worker}")) else { return BTreeMap::new() };
     let ttl_ms = replica.schema(COLLECTION).0.field("heartbeat").and_then(|field| field.ttl_ms).unwrap_or(u64::MAX);
     let metric = |name: &str, value: &Json, age_ms: Option<u64>| {
         let (value, age_ms) = (value.as_f64().filter(|value| value.abs() <= VALUE_MAX)?, age_ms?);
@@ -102,10 +103,10 @@ fn age(replica: &Replica, document: &Document, name: &str, now: Now) -> Option<u
 /// Sets the metrics in `values`, and removes those without a value. `fields` are the current fields of the worker.
 pub fn publish(
     fields: &Map<String, Json>,
-    values: &OrderedMap<String, Option<f64>>,
+    values: &BTreeMap<String, Option<f64>>,
     now_ms: u64,
 ) -> Result<Vec<Edit>, WorkerError> {
-    let mut names: OrderedSet<&String> =
+    let mut names: BTreeSet<&String> =
         fields.get(FIELD).and_then(Json::as_object).into_iter().flat_map(Map::keys).collect();
     // Both sides of a partition can fill the map. The worker can then still update its metrics.
     let names_max = METRICS_MAX.max(names.len());
@@ -128,8 +129,8 @@ pub fn publish(
 }
 
 /// Summarizes each metric over the workers that have not left.
-pub fn summarize<'w>(workers: impl IntoIterator<Item = &'w Worker>) -> OrderedMap<String, Summary> {
-    let mut summaries = OrderedMap::<String, Summary>::new();
+pub fn summarize<'w>(workers: impl IntoIterator<Item = &'w Worker>) -> BTreeMap<String, Summary> {
+    let mut summaries = BTreeMap::<String, Summary>::new();
     for worker in workers.into_iter().filter(|worker| worker.status != Status::Gone) {
         for (name, metric) in &worker.metrics {
             let summary = summaries.entry(name.clone()).or_default();
@@ -160,7 +161,7 @@ impl Ranking {
         if self.cutoff.is_some_and(f64::is_nan) {
             return Err(WorkerError::Value(self.metric.clone()));
         }
-        let metrics: OrderedMap<&str, Metric> =
+        let metrics: BTreeMap<&str, Metric> =
             workers.iter().filter_map(|it| Some((it.id.as_str(), *it.metrics.get(&self.metric)?))).collect();
         let mut ranked = Vec::new();
         for candidate in std::mem::take(&mut assignment.candidates) {
@@ -208,7 +209,7 @@ mod tests {
     }
 
     fn ranked(workers: &[Worker], ranking: &Ranking, random: u128) -> Assignment {
-        let mut assignment = assign(workers, &OrderedMap::new(), &Needs::default(), usize::MAX).unwrap();
+        let mut assignment = assign(workers, &BTreeMap::new(), &Needs::default(), usize::MAX).unwrap();
         ranking.rank(&mut assignment, workers, random).unwrap();
         assignment
     }

@@ -9,7 +9,7 @@ fn offering(id: &str, cpus: u64, memory_mb: u64) -> Worker {
     worker(id, json!({ "status": "active", "capacity": { "cpus": cpus, "memory_mb": memory_mb } }))
 }
 
-fn ranked(workers: &[Worker], taken: &OrderedMap<String, Resources>, needs: Resources) -> Vec<String> {
+fn ranked(workers: &[Worker], taken: &BTreeMap<String, Resources>, needs: Resources) -> Vec<String> {
     let needs = Needs { needs, ..Needs::default() };
     let ranked = assign(workers, taken, &needs, 10).unwrap().candidates;
     ranked.into_iter().map(|candidate| candidate.worker).collect()
@@ -104,8 +104,8 @@ fn a_selector_names_labels_and_their_values() {
 #[test]
 fn the_worker_with_the_most_room_is_first_and_ids_break_ties() {
     let fleet = [offering("oak", 8, 4096), offering("ash", 8, 4096), offering("elm", 2, 65_536)];
-    assert_eq!(ranked(&fleet, &OrderedMap::new(), Resources::new(1, 1024)), ["ash", "oak", "elm"]);
-    assert_eq!(ranked(&fleet, &OrderedMap::new(), Resources::new(1, 4096)), ["elm", "ash", "oak"]);
+    assert_eq!(ranked(&fleet, &BTreeMap::new(), Resources::new(1, 1024)), ["ash", "oak", "elm"]);
+    assert_eq!(ranked(&fleet, &BTreeMap::new(), Resources::new(1, 4096)), ["elm", "ash", "oak"]);
     // Resources in use are subtracted. A worker without enough free capacity is left out.
     let taken = [("ash".to_owned(), Resources::new(6, 0))].into();
     assert_eq!(ranked(&fleet, &taken, Resources::new(1, 1024)), ["oak", "ash", "elm"]);
@@ -119,15 +119,15 @@ fn work_goes_to_active_workers_that_have_what_it_needs() {
     let mut fleet = [offering("ash", 8, 4096), offering("oak", 8, 4096), offering("elm", 8, 4096)];
     fleet[0].status = Status::Draining;
     fleet[1].alive = false;
-    assert_eq!(ranked(&fleet, &OrderedMap::new(), Resources::new(1, 1)), ["elm"]);
-    assert_eq!(ranked(&fleet, &OrderedMap::new(), Resources([("gpus".to_owned(), 1)].into())), [""; 0]);
+    assert_eq!(ranked(&fleet, &BTreeMap::new(), Resources::new(1, 1)), ["elm"]);
+    assert_eq!(ranked(&fleet, &BTreeMap::new(), Resources([("gpus".to_owned(), 1)].into())), [""; 0]);
     // If the work needs no resources, the worker with the fewest tasks comes first.
     let idle = worker("yew", json!({ "status": "active" }));
     let busy = worker("box", json!({ "status": "active", "running_tasks": ["a"] }));
-    assert_eq!(ranked(&[busy, idle], &OrderedMap::new(), Resources::default()), ["yew", "box"]);
+    assert_eq!(ranked(&[busy, idle], &BTreeMap::new(), Resources::default()), ["yew", "box"]);
     let needs = Needs { labels: "zone=eu".parse().unwrap(), ..Needs::default() };
-    assert_eq!(assign(&fleet, &OrderedMap::new(), &needs, 10).unwrap().candidates, []);
-    assert_eq!(assign(&fleet, &OrderedMap::new(), &Needs::default(), 0).unwrap().candidates, []);
+    assert_eq!(assign(&fleet, &BTreeMap::new(), &needs, 10).unwrap().candidates, []);
+    assert_eq!(assign(&fleet, &BTreeMap::new(), &Needs::default(), 0).unwrap().candidates, []);
 }
 
 #[test]

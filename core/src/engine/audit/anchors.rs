@@ -5,7 +5,7 @@
 //! after this node's chain and before the imported chains. If two anchors have the same index but different hashes,
 //! both are kept, because they prove a fork.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use super::rows::Rows;
 use crate::clock::NodeId;
@@ -24,7 +24,7 @@ pub const NODES_MAX: usize = 4_096;
 
 #[derive(Debug, Default)]
 pub struct Anchors {
-    of: OrderedMap<NodeId, OrderedMap<(u64, Hash), Anchor>>,
+    of: BTreeMap<NodeId, BTreeMap<(u64, Hash), Anchor>>,
 }
 
 pub(super) fn is_key(key: &[u8]) -> bool {
@@ -38,11 +38,11 @@ fn key_of(anchor: &Anchor) -> Vec<u8> {
 impl Anchors {
     /// Anchors of a node, oldest first.
     pub fn of(&self, node: &NodeId) -> impl Iterator<Item = &Anchor> {
-        self.of.get(node).into_iter().flat_map(OrderedMap::values)
+        self.of.get(node).into_iter().flat_map(BTreeMap::values)
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Anchor> {
-        self.of.values().flat_map(OrderedMap::values)
+        self.of.values().flat_map(BTreeMap::values)
     }
 
     /// Stores a new anchor. The caller must have checked its signature.

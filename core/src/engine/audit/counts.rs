@@ -1,6 +1,6 @@
 //! Counts the audit's events, for metrics. The number of labels is bounded.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use crate::conflict::Conflict;
 use crate::conflict::detect::Class;
@@ -16,17 +16,17 @@ const OTHERS: &str = "others";
 /// Counts since the start of the process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    pub records: OrderedMap<Kind, u64>,
-    pub detected: OrderedMap<(Class, Severity), u64>,
+    pub records: BTreeMap<Kind, u64>,
+    pub detected: BTreeMap<(Class, Severity), u64>,
     /// The number of resolutions for each strategy and outcome.
-    pub resolutions: OrderedMap<(&'static str, &'static str), u64>,
+    pub resolutions: BTreeMap<(&'static str, &'static str), u64>,
     /// The number of conflicts that needed a decision when they were detected.
     pub manual: u64,
     pub invariants: u64,
     /// The number of times that each policy chose the resolver of a conflict.
-    pub policies: OrderedMap<String, u64>,
+    pub policies: BTreeMap<String, u64>,
     /// The number of merges of concurrent values, for each field type.
-    pub merges: OrderedMap<&'static str, u64>,
+    pub merges: BTreeMap<&'static str, u64>,
 }
 
 impl Counts {

@@ -4,12 +4,12 @@
 //! second, only the first conflicts get their own records. The remaining conflicts form a *group*, which gets one
 //! summary record. The summary contains the number of conflicts, their fields, and some of their ids.
 
-use crate::document::address::collection_of;
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use serde_json::{Value as Json, json};
 
 use crate::conflict::Conflict;
+use crate::document::address::collection_of;
 use crate::history::audit::Kind;
 use crate::history::audit::detail::STRATEGY;
 
@@ -30,7 +30,7 @@ pub struct Flood {
     room: u64,
     filled_ms: u64,
     /// There are at most two groups: one for new conflicts and one for ended conflicts.
-    groups: OrderedMap<Kind, Group>,
+    groups: BTreeMap<Kind, Group>,
 }
 
 #[derive(Debug, Default)]
@@ -38,7 +38,7 @@ struct Group {
     since_ms: u64,
     conflicts: u64,
     /// The number of conflicts by collection, field and resolver.
-    by: OrderedMap<(String, String, &'static str), u64>,
+    by: BTreeMap<(String, String, &'static str), u64>,
     /// The number of conflicts that are not counted in `by`, because that map was full.
     others: u64,
     named: Vec<String>,
@@ -46,7 +46,7 @@ struct Group {
 
 impl Default for Flood {
     fn default() -> Self {
-        Self { room: BURST * 1_000, filled_ms: 0, groups: OrderedMap::new() }
+        Self { room: BURST * 1_000, filled_ms: 0, groups: BTreeMap::new() }
     }
 }
 

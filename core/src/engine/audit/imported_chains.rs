@@ -1,6 +1,6 @@
 //! Stores audit chains that were imported from other nodes. They are read-only, and their total size is limited.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use super::rows::Rows;
 use crate::clock::NodeId;
@@ -11,7 +11,7 @@ use crate::history::audit::{Anchor, Check, ImportError, Imported};
 /// The maximum total size of all imported chains. They are kept in memory, like this node's own chain.
 pub const IMPORTED_BYTES_MAX: usize = 64 << 20;
 
-type ImportedRows = OrderedMap<Vec<u8>, Vec<u8>>;
+type ImportedRows = BTreeMap<Vec<u8>, Vec<u8>>;
 
 #[derive(Debug)]
 pub struct ImportedChains {

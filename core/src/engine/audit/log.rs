@@ -3,7 +3,7 @@
 //! The number of records and their total size are limited. [`retain`](super::retain) removes the oldest records. If too
 //! many records wait for the disk, new records are dropped. A later record reports how many were dropped.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use serde_json::{Value as Json, json};
 
@@ -34,7 +34,7 @@ const MARK_RECORDS: u64 = 4_096;
 pub struct Audit {
     pub(super) chain: Chain,
     /// This node's own rows by key, including the base row.
-    pub(super) records: OrderedMap<Vec<u8>, Vec<u8>>,
+    pub(super) records: BTreeMap<Vec<u8>, Vec<u8>>,
     pub(super) bytes: usize,
     pub(super) index: Index,
     pub(super) at_start: Report,
@@ -65,9 +65,9 @@ pub struct Audit {
 
 impl Audit {
     /// Loads the rows of the tree. Reports damage, but never fails.
-    pub(in crate::engine) fn load(node: NodeId, held: OrderedMap<Vec<u8>, Vec<u8>>, check: Check<'_>) -> Self {
+    pub(in crate::engine) fn load(node: NodeId, held: BTreeMap<Vec<u8>, Vec<u8>>, check: Check<'_>) -> Self {
         let (first, end) = own_range();
-        let (mut records, mut imported) = (OrderedMap::new(), OrderedMap::new());
+        let (mut records, mut imported) = (BTreeMap::new(), BTreeMap::new());
         let (mut anchors, mut recorded_conflicts) = (Anchors::default(), RecordedConflicts::default());
         for (key, row) in held {
             if key >= first && key < end {
@@ -128,7 +128,7 @@ impl Audit {
     }
 
     /// This node's own rows, sorted by key.
-    pub fn records(&self) -> &OrderedMap<Vec<u8>, Vec<u8>> {
+    pub fn records(&self) -> &BTreeMap<Vec<u8>, Vec<u8>> {
         &self.records
     }
 

@@ -1,6 +1,6 @@
 //! Read-only access to the audit: pages of records, conflict statistics, exports and verification.
 
-use crate::ordered::OrderedSet;
+use std::collections::BTreeSet;
 
 use super::log::Audit;
 use crate::clock::NodeId;
@@ -26,7 +26,7 @@ pub struct Verified {
 
 impl Audit {
     /// Returns the ids of this node and of all nodes whose chains were imported.
-    pub fn nodes(&self) -> OrderedSet<NodeId> {
+    pub fn nodes(&self) -> BTreeSet<NodeId> {
         self.imported_chains.archive().chains().keys().copied().chain([self.chain.node()]).collect()
     }
 

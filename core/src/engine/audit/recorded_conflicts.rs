@@ -11,7 +11,7 @@
 //! Rows in the tree `audit` have the key `02 | id`. The value contains: version, collection (empty for a conflict
 //! within one document), document, field, rule.
 
-use crate::ordered::{OrderedMap, OrderedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::rows::Rows;
 use crate::conflict::detect::across;
@@ -31,7 +31,7 @@ pub const RECORDED_CONFLICTS_MAX: usize = 65_536;
 #[derive(Debug, Default)]
 pub struct RecordedConflicts {
     /// The recorded conflicts. The outer key is the collection whose rules found the conflict. The inner key is the id.
-    told: OrderedMap<String, OrderedMap<String, Conflict>>,
+    told: BTreeMap<String, BTreeMap<String, Conflict>>,
     len: usize,
 }
 
@@ -72,7 +72,7 @@ impl RecordedConflicts {
     }
 
     /// The remembered conflicts of a collection that are not among `found`.
-    fn gone(&self, collection: &str, found: &OrderedSet<&str>) -> Vec<Conflict> {
+    fn gone(&self, collection: &str, found: &BTreeSet<&str>) -> Vec<Conflict> {
         let told = self.told.get(collection).into_iter().flatten();
         told.filter(|(id, _)| !found.contains(id.as_str())).map(|(_, conflict)| conflict.clone()).collect()
     }
@@ -199,7 +199,7 @@ impl Replica {
 
     /// Records the end of each remembered conflict that no longer exists. `stands` has the ids of the current
     /// conflicts.
-    fn end_missed(&mut self, collection: &str, stands: &OrderedSet<&str>, now: Now) {
+    fn end_missed(&mut self, collection: &str, stands: &BTreeSet<&str>, now: Now) {
         if self.lacks_documents() {
             return;
         }
@@ -221,7 +221,7 @@ impl Replica {
         let gone: Vec<String> =
             self.audit.recorded_conflicts.told.keys().filter(|name| !ruled(name)).cloned().collect();
         for collection in gone {
-            self.end_missed(&collection, &OrderedSet::new(), now);
+            self.end_missed(&collection, &BTreeSet::new(), now);
         }
     }
 }
@@ -242,11 +242,11 @@ mod tests {
         (0..9).for_each(|n| recorded_conflicts.begin("vms", &conflict(n), &mut rows));
         recorded_conflicts.begin("hosts", &Conflict { field: None, ..conflict(9) }, &mut rows);
         recorded_conflicts.end("vms", &conflict(4).id, &mut rows);
-        let disk: OrderedMap<_, _> = rows.take().into_iter().filter_map(|(key, row)| Some((key, row?))).collect();
+        let disk: BTreeMap<_, _> = rows.take().into_iter().filter_map(|(key, row)| Some((key, row?))).collect();
         let mut read = RecordedConflicts::default();
         disk.iter().for_each(|(key, row)| assert!(is_key(key) && read.load(key, row).is_some()));
         assert_eq!((&read.told, read.len), (&recorded_conflicts.told, 9));
-        assert_eq!(read.gone("vms", &OrderedSet::from([conflict(1).id.as_str()])).len(), 7);
+        assert_eq!(read.gone("vms", &BTreeSet::from([conflict(1).id.as_str()])).len(), 7);
         assert_eq!(read.load(&key_of("x"), &[9]), None);
     }
 

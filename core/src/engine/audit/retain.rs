@@ -31,8 +31,9 @@ impl Audit {
     /// Each cut adds a `Retained` record. Returns true if a cut up to `last` would remove any other kind of record.
     /// Without this check, an idle node would replace its `Retained` record with a new one every year.
     fn is_worth_cutting(&self, last: u64) -> bool {
-        let upto = self.records.range(key_of(self.chain.span().0).to_vec()..=key_of(last).to_vec());
-        upto.into_iter().any(|(_, row)| RecordRef::decode(row).map_or(true, |record| record.kind != Kind::Retained))
+        let kept = self.records.range(key_of(self.chain.span().0).to_vec()..);
+        kept.take_while(|(key, _)| key[..] <= key_of(last)[..])
+            .any(|(_, row)| RecordRef::decode(row).map_or(true, |record| record.kind != Kind::Retained))
     }
 
     /// The number of records that should remain after a full audit is cut.

@@ -1,6 +1,6 @@
 //! Changes to the tree `audit` that are not on disk yet.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 /// The maximum number of changes that may wait for the disk. It allows two changes for each remembered conflict, plus a
 /// hundred thousand anchors. Records have a separate, smaller limit: [`UNSTORED_MAX`](super::log::UNSTORED_MAX).
@@ -8,7 +8,7 @@ pub const WAITING_MAX: usize = 1 << 18;
 
 /// The latest change of each key.
 #[derive(Debug, Default)]
-pub struct Rows(OrderedMap<Vec<u8>, Option<Vec<u8>>>);
+pub struct Rows(BTreeMap<Vec<u8>, Option<Vec<u8>>>);
 
 impl Rows {
     pub(super) fn put(&mut self, key: Vec<u8>, value: Vec<u8>) {
@@ -24,7 +24,7 @@ impl Rows {
         self.0.len() >= WAITING_MAX
     }
 
-    pub(in crate::engine) fn take(&mut self) -> OrderedMap<Vec<u8>, Option<Vec<u8>>> {
+    pub(in crate::engine) fn take(&mut self) -> BTreeMap<Vec<u8>, Option<Vec<u8>>> {
         std::mem::take(&mut self.0)
     }
 }

@@ -1,6 +1,7 @@
 //! Loads a chain of files into memory. The rows go through the same [`Loader`] as the rows of a store. So a chain that
 //! loads has passed the checks of a start: valid pages, a clock that covers every dot, and the right digests.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::format::{Damage, FileReader, Record};
@@ -12,7 +13,6 @@ use crate::engine::disk::persist::Tree;
 use crate::engine::disk::rows::page_key;
 use crate::engine::hooks::Hooks;
 use crate::engine::state::State;
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// A verified chain, in memory.
 #[derive(Debug)]
@@ -77,8 +77,8 @@ fn damaged(header: &Header, damage: &Damage) -> CheckpointError {
 struct NewestRows {
     loader: Loader,
     /// The documents in the incremental files so far.
-    named: OrderedSet<String>,
-    registers: OrderedMap<String, Option<Accepted>>,
+    named: BTreeSet<String>,
+    registers: BTreeMap<String, Option<Accepted>>,
 }
 
 impl NewestRows {

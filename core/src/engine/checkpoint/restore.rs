@@ -3,6 +3,7 @@
 //! The new cluster begins without registers, as if the voters had freed all of them. So every lock is free, tokens
 //! start above the floor of the new epoch, and the next decision on a document starts from the fields in the document.
 
+use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -23,7 +24,6 @@ use crate::engine::keys::{Ed25519, Keys};
 use crate::engine::members::eviction::departure;
 use crate::engine::write::WriteError;
 use crate::engine::{Awaited, Config, Limits, Loaded, Now, Replica};
-use crate::ordered::OrderedSet;
 
 /// The documents of a checkpoint, as a node with the checkpoint's schemas and policies reads them.
 #[derive(Debug)]
@@ -117,7 +117,7 @@ impl Restoring {
             let Some(before) = self.replica.view(&name).map(|view| view.fields) else { continue };
             let after = adjust(before.clone());
             let differs = |field: &&String| before.get(*field) != after.get(*field);
-            for field in before.keys().chain(after.keys()).filter(differs).collect::<OrderedSet<_>>() {
+            for field in before.keys().chain(after.keys()).filter(differs).collect::<BTreeSet<_>>() {
                 // An error in a single document must not prevent the restore of all others.
                 if let Err(error) = self.set(&name, field, after.get(field)) {
                     tracing::warn!(document = &*name, field, %error, "this field keeps its value from the checkpoint");

@@ -1,10 +1,10 @@
 //! Checks rules over whole collections.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::conflict::detect::across::{self, Collection};
 use crate::engine::{Now, Replica};
-use crate::ordered::OrderedMap;
 
 /// The interval between checks of rules over whole collections, in ms. Each check reads all documents of these
 /// collections.
@@ -31,7 +31,7 @@ impl Replica {
         for collection in std::mem::take(&mut self.conflicts.due) {
             let judge = self.schemas.judge(&collection);
             let own = self.collection(&collection);
-            let others: OrderedMap<&str, Collection> =
+            let others: BTreeMap<&str, Collection> =
                 across::looks_at(&judge).map(|other| (other, self.collection(other))).collect();
             // Each rule reads all of these documents once.
             read += (own.len() + others.values().map(Collection::len).sum::<usize>()) * judge.rules().len().max(1);

@@ -6,9 +6,11 @@
 //! meantime, because a read resolves the conflicts of a waiting document itself. Only the list of conflicts is out of
 //! date.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::escalation;
+use super::list::{Difference, Judged};
+use super::{collection_of, escalation};
 use crate::conflict::advice::suggest;
 use crate::conflict::detect::across::has_rules;
 use crate::conflict::detect::within;
@@ -19,10 +21,6 @@ use crate::document::collections::Property;
 use crate::engine::schemas::Schemas;
 use crate::engine::state::State;
 use crate::engine::{Event, Mutant, Now, Replica};
-use crate::ordered::OrderedSet;
-
-use super::collection_of;
-use super::list::{Difference, Judged};
 
 /// The cost of merging one byte of siblings, in steps. A step takes about 200 ns, so 1 MB takes about half a second.
 const STEPS_PER_BYTE: u64 = 2;
@@ -30,7 +28,7 @@ const STEPS_PER_BYTE: u64 = 2;
 impl Replica {
     /// Judges the documents that changed. This costs nothing if they have no siblings and no rule reads them.
     pub(in crate::engine) fn judge_changed(&mut self, changed: &[Arc<str>], now: Now) {
-        let mut due: OrderedSet<Arc<str>> = std::mem::take(&mut self.state.disputed).into_iter().collect();
+        let mut due: BTreeSet<Arc<str>> = std::mem::take(&mut self.state.disputed).into_iter().collect();
         for id in changed.iter().filter_map(|name| name.strip_prefix(escalation::COLLECTION)?.strip_prefix('/')) {
             // A note about a conflict changes the state of the conflict.
             due.extend(self.conflicts.get(id).map(|conflict| Arc::from(conflict.document.as_str())));
@@ -52,7 +50,7 @@ impl Replica {
     }
 
     /// Judges one portion of these documents. The others wait.
-    fn judge_due(&mut self, due: OrderedSet<Arc<str>>, now: Now) {
+    fn judge_due(&mut self, due: BTreeSet<Arc<str>>, now: Now) {
         let mut due = due.into_iter();
         let mut portion = Portion::new(self.config.limits.judged_at_once);
         while !portion.is_full()
@@ -67,7 +65,7 @@ impl Replica {
     pub(in crate::engine) fn judge_all(&mut self, collection: Option<&str>) {
         // Include documents whose siblings did not count as a conflict before.
         let contested = self.state.contested(collection).cloned();
-        let judged: OrderedSet<Arc<str>> = self.conflicts.documents(collection).cloned().chain(contested).collect();
+        let judged: BTreeSet<Arc<str>> = self.conflicts.documents(collection).cloned().chain(contested).collect();
         judged.iter().for_each(|name| self.state.set_stale(name));
         self.conflicts.waiting.extend(judged);
         let ruled = ruled_documents(&self.schemas, &self.state, collection);

@@ -1,29 +1,29 @@
 //! The list of conflicts, indexed by id, by status, by document and by collection.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
 use crate::conflict::judge::Settlement;
 use crate::conflict::{Conflict, Status};
 use crate::history::ledger::{Ledger, Rows};
-use crate::ordered::{OrderedMap, OrderedSet};
 
-type ById = OrderedMap<Box<str>, Arc<Conflict>>;
+type ById = BTreeMap<Box<str>, Arc<Conflict>>;
 
 #[derive(Debug, Default)]
 pub struct Conflicts {
     by_id: ById,
     /// The conflicts that wait for a decision. Alerts, metrics and `top` poll them, and must not visit all others.
-    undecided: OrderedMap<Status, ById>,
+    undecided: BTreeMap<Status, ById>,
     /// The result of judging each document that has siblings or broken rules.
-    within: OrderedMap<Arc<str>, Judged>,
+    within: BTreeMap<Arc<str>, Judged>,
     /// Conflicts across documents, by collection.
-    across: OrderedMap<Box<str>, Vec<Arc<Conflict>>>,
+    across: BTreeMap<Box<str>, Vec<Arc<Conflict>>>,
     /// Documents that will be judged later, in portions. Documents wait here if many of them changed at once, or if a
     /// schema or policy changed.
-    pub(super) waiting: OrderedSet<Arc<str>>,
+    pub(super) waiting: BTreeSet<Arc<str>>,
     /// Collections that are affected by changed documents. Their rules across documents must be checked again.
-    pub(super) due: OrderedSet<Box<str>>,
+    pub(super) due: BTreeSet<Box<str>>,
     /// The time of the next check of rules across documents.
     pub(super) look_at_ms: u64,
     pub(in crate::engine) escalated_ms: u64,

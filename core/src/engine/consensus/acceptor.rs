@@ -3,6 +3,7 @@
 //! A voter may send an answer only after the promise or the accepted value is on its disk. If a voter forgets a
 //! promise, two majorities can decide differently. The model in `tests/ballots` shows how.
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -11,7 +12,6 @@ use serde::{Deserialize, Serialize};
 use super::ask::GUARD;
 use super::guard::Guard;
 use super::number::Ballot;
-use crate::ordered::OrderedMap;
 
 /// The encoded value of a register. The encoding depends on the kind of register.
 pub type Value = Vec<u8>;
@@ -74,7 +74,7 @@ impl RegisterRecord {
 pub struct Acceptor {
     /// The latest version of the voters that this acceptor knows. It refuses questions that name an older one.
     version: u64,
-    registers: OrderedMap<Arc<str>, RegisterRecord>,
+    registers: BTreeMap<Arc<str>, RegisterRecord>,
 }
 
 impl Acceptor {

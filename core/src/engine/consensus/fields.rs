@@ -3,7 +3,7 @@
 //! A write can test the present values. It is applied only if the tests hold at the moment of the decision. While
 //! somebody holds the document's lock, only writes with its token are accepted.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +12,6 @@ use super::lock::{LockChange, LockVerdict, RequestId};
 use crate::clock::ReplicaTable;
 use crate::document::Document;
 use crate::document::decided::all_published;
-use crate::ordered::OrderedMap;
 
 /// The number of recent writes that a register remembers, so that a repeated request is applied only once.
 pub const RECENT_MAX: usize = 16;
@@ -24,7 +23,7 @@ pub type FieldValue = Option<Vec<u8>>;
 pub struct Fields {
     /// Grows with every decided write.
     pub version: u64,
-    values: OrderedMap<String, Decided>,
+    values: BTreeMap<String, Decided>,
     /// The most recent writes. Each has its request id and the version that it created.
     recent: VecDeque<(RequestId, u64)>,
 }
@@ -83,7 +82,7 @@ impl Fields {
         let decided = all_published(document, replica_table).map(|(field, decided)| {
             (field.to_owned(), Decided { version: decided.version, value: decided.value.map(<[u8]>::to_vec) })
         });
-        let values: OrderedMap<String, Decided> = decided.collect();
+        let values: BTreeMap<String, Decided> = decided.collect();
         let version = values.values().map(|decided| decided.version).max().unwrap_or_default();
         Self { version, values, recent: VecDeque::new() }
     }

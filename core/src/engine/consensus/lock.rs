@@ -9,7 +9,7 @@
 //! reads the current state of the lock. It waits 10 % longer than the lease, then takes the lock. Waiting nodes form a
 //! queue. A released lock passes to the first node in the queue. This node must then claim the lock.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
@@ -217,7 +217,7 @@ impl LockChange {
 /// Remembers when this process first read each lock in its present state. After a restart, all timers start again.
 #[derive(Debug, Default)]
 pub struct Watch {
-    seen: OrderedMap<String, Seen>,
+    seen: BTreeMap<String, Seen>,
 }
 
 /// A held lock, and the time when it may be taken if its state does not change.

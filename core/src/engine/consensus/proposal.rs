@@ -3,7 +3,7 @@
 //! The proposer asks a majority for their accepted values, applies its change to the latest one, and asks a majority to
 //! accept the result. If its last decision brought a promise for the next ballot, it skips the first question.
 
-use crate::ordered::{OrderedMap, OrderedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::acceptor::Value;
 use super::{Accepted, Answer, Ballot, Question, Voter, Voters};
@@ -57,19 +57,19 @@ pub struct Proposal<C: Change> {
     ballot: Ballot,
     voters: Voters,
     phase: Phase<C::Verdict>,
-    refused: OrderedMap<Voter, Ballot>,
+    refused: BTreeMap<Voter, Ballot>,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 enum Phase<V> {
-    Preparing { answers: OrderedMap<Voter, Option<Accepted>> },
-    Accepting { value: Value, verdict: Option<V>, votes: OrderedSet<Voter> },
+    Preparing { answers: BTreeMap<Voter, Option<Accepted>> },
+    Accepting { value: Value, verdict: Option<V>, votes: BTreeSet<Voter> },
 }
 
 impl<C: Change> Proposal<C> {
     pub fn new(voters: Voters, ballot: Ballot, change: C) -> (Self, Question) {
-        let phase = Phase::Preparing { answers: OrderedMap::new() };
-        (Self { change, ballot, voters, phase, refused: OrderedMap::new() }, Question::Prepare { ballot })
+        let phase = Phase::Preparing { answers: BTreeMap::new() };
+        (Self { change, ballot, voters, phase, refused: BTreeMap::new() }, Question::Prepare { ballot })
     }
 
     /// Skips `Prepare` and starts with `Accept`. Fails and returns the change if the voters have changed
@@ -86,8 +86,8 @@ impl<C: Change> Proposal<C> {
         };
         let ballot = promise.ballot;
         let question = Question::Accept { ballot, value: value.clone(), promise: ballot.next() };
-        let phase = Phase::Accepting { value, verdict: Some(verdict), votes: OrderedSet::new() };
-        Ok((Self { change, ballot, voters: voters.clone(), phase, refused: OrderedMap::new() }, question))
+        let phase = Phase::Accepting { value, verdict: Some(verdict), votes: BTreeSet::new() };
+        Ok((Self { change, ballot, voters: voters.clone(), phase, refused: BTreeMap::new() }, question))
     }
 
     pub fn ballot(&self) -> Ballot {
@@ -178,7 +178,7 @@ impl<C: Change> Proposal<C> {
                 return Step::Decided { verdict, promise };
             }
         };
-        self.phase = Phase::Accepting { value, verdict: Some(verdict), votes: OrderedSet::new() };
+        self.phase = Phase::Accepting { value, verdict: Some(verdict), votes: BTreeSet::new() };
         self.refused.clear();
         self.question().map_or(Step::Wait, Step::Ask)
     }
@@ -206,7 +206,7 @@ mod tests {
     }
 
     /// Three voters, and the number of questions they got.
-    struct Cluster(OrderedMap<Voter, Acceptor>, usize);
+    struct Cluster(BTreeMap<Voter, Acceptor>, usize);
 
     impl Cluster {
         fn new() -> Self {

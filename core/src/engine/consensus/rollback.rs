@@ -87,7 +87,7 @@ impl Replica {
 
 #[cfg(test)]
 mod tests {
-    use crate::ordered::OrderedMap;
+    use std::collections::BTreeMap;
 
     use super::super::Voters;
     use super::super::tests::voter;
@@ -100,7 +100,7 @@ mod tests {
         DurabilityEvidence { store: StoreId([store; 16]), incarnation: Incarnation([incarnation; 16]), seq }
     }
 
-    fn start(rows: &OrderedMap<Vec<u8>, Vec<u8>>, incarnation: u8, past: &[(u8, u64)]) -> Consensus {
+    fn start(rows: &BTreeMap<Vec<u8>, Vec<u8>>, incarnation: u8, past: &[(u8, u64)]) -> Consensus {
         let replica = |incarnation: u8| ReplicaId { node: NODE, incarnation: Incarnation([incarnation; 16]) };
         Consensus::load(
             rows.clone(),
@@ -110,7 +110,7 @@ mod tests {
         )
     }
 
-    fn write(consensus: &mut Consensus, disk: &mut OrderedMap<Vec<u8>, Vec<u8>>) {
+    fn write(consensus: &mut Consensus, disk: &mut BTreeMap<Vec<u8>, Vec<u8>>) {
         let mut batch = WriteBatch::default();
         consensus.take_rows(&mut batch);
         for row in batch.writes {
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn a_disk_that_lacks_reported_ops_counts_as_rolled_back() {
-        let mut disk = OrderedMap::new();
+        let mut disk = BTreeMap::new();
         let mut first = start(&disk, 1, &[]);
         assert!(!first.was_set_back(&evidence(1, 9, 5)), "a new store cannot have lost ops");
         first.found();
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn a_restart_keeps_the_store_id_after_voters_and_reports_change() {
-        let mut disk = OrderedMap::new();
+        let mut disk = BTreeMap::new();
         let mut consensus = start(&disk, 1, &[]);
         let voters =
             |version: u64, of: &[u8]| Voters { version, set: of.iter().map(|n| voter(*n)).collect(), next: None };

@@ -3,6 +3,7 @@
 //! The replica calls a `handle_…` method, or [`ask`](Consensus::ask), with a [`Context`]. It then takes the [`Action`]s
 //! and carries them out in order (`Replica::drive`). Nothing here does I/O or waits.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::attempts::Running;
@@ -24,7 +25,6 @@ use crate::engine::members::peer::{Peer, Peers};
 use crate::engine::replica::Config;
 use crate::engine::state::State;
 use crate::engine::timing::Timing;
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The id of one request to the voters.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -131,19 +131,19 @@ pub struct Consensus {
     /// The highest round that this node used or saw in a promise.
     pub(super) round: u64,
     pub(super) asked: u64,
-    pub(super) running: OrderedMap<Arc<str>, Running>,
-    pub(super) promises: OrderedMap<Arc<str>, Promise>,
+    pub(super) running: BTreeMap<Arc<str>, Running>,
+    pub(super) promises: BTreeMap<Arc<str>, Promise>,
     pub(super) watch: Watch,
     pub(super) transfer: Transfer,
     /// The voters that are down. Each has the time when this node noticed the failure, in ms of the monotonic clock.
-    pub(super) gone: OrderedMap<NodeId, u64>,
+    pub(super) gone: BTreeMap<NodeId, u64>,
     /// The last time at which this node checked `gone` and was up to date, in ms.
     pub(super) gone_checked_ms: u64,
     pub(super) sweep: Sweep,
     pub(super) freed: Freed,
     /// Rises with each change of `freed`. It is 0 until the clock has a row on the disk.
     pub(super) freed_revision: u64,
-    pub(super) surveys: OrderedMap<AskId, Survey>,
+    pub(super) surveys: BTreeMap<AskId, Survey>,
     /// The latest version of the voters that is on the disk. A former voter updates it only after it has removed its
     /// old registers.
     pub(super) version_on_disk: u64,
@@ -151,18 +151,18 @@ pub struct Consensus {
     pub(super) version_reported: u64,
     /// The documents in which this voter must check that its accepted values were published. Each has the time of its
     /// check, in µs.
-    pub(super) publish_checks: OrderedMap<String, u64>,
+    pub(super) publish_checks: BTreeMap<String, u64>,
     pub(super) votes: Votes,
     /// The last report of each voter. This node sends the report back, so that the voter can detect a rollback of its
     /// disk.
-    pub(super) evidence: OrderedMap<NodeId, DurabilityEvidence>,
+    pub(super) evidence: BTreeMap<NodeId, DurabilityEvidence>,
     /// The number of ops of each earlier incarnation of this node, as found on the disk at startup.
-    pub(super) past: OrderedMap<Incarnation, u64>,
+    pub(super) past: BTreeMap<Incarnation, u64>,
     pub(super) tally: BallotTally,
     pub(super) took: Timing,
     /// The names of the held locks, according to the values that this voter accepted. Without this set, listing the
     /// locks would read every register.
-    pub(super) held: OrderedSet<Arc<str>>,
+    pub(super) held: BTreeSet<Arc<str>>,
     /// Answers to send once the disk has their rows.
     pub(super) waiting: Vec<Due>,
     pub(super) actions: Vec<Action>,
@@ -193,7 +193,7 @@ impl Consensus {
     }
 
     /// The voters that are down. Each has the time when this node noticed the failure, in ms of the monotonic clock.
-    pub fn gone(&self) -> &OrderedMap<NodeId, u64> {
+    pub fn gone(&self) -> &BTreeMap<NodeId, u64> {
         &self.gone
     }
 
@@ -211,7 +211,7 @@ impl Consensus {
     }
 
     /// The sorted names of the held locks, according to the values that this voter accepted.
-    pub fn locks_held(&self) -> &OrderedSet<Arc<str>> {
+    pub fn locks_held(&self) -> &BTreeSet<Arc<str>> {
         &self.held
     }
 

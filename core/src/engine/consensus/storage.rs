@@ -3,6 +3,7 @@
 //! One row holds a checksum over all others. If the checksum is wrong at a start, rows are missing or outdated. The
 //! voter may have forgotten a promise, so it starts again as a new voter with another [`StoreId`].
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::Serialize;
@@ -20,7 +21,6 @@ use crate::clock::{NodeId, ReplicaId};
 use crate::document::codec::{DecodeError, decode_serde, encode_serde};
 use crate::engine::disk::persist::{Tree, WriteBatch};
 use crate::engine::timing::Timing;
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The maximum number of old registers to remove in one step. With this limit, a step takes a few milliseconds.
 const REMOVED_AT_ONCE: usize = 2_048;
@@ -41,7 +41,7 @@ pub(super) struct Storage {
     /// The sum of the hashes of all rows except the row [`STORE`], which stores this sum.
     sum: u64,
     /// Rows to write; `None` removes one. Every write also updates [`STORE`].
-    dirty: OrderedMap<Vec<u8>, Option<Vec<u8>>>,
+    dirty: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
 }
 
 impl Storage {
@@ -74,7 +74,7 @@ impl Consensus {
     /// Loads the state from its rows. `disk` is the id of the disk that holds the rows. `durable` gives, for each
     /// replica, the number of ops on this disk.
     pub(in crate::engine) fn load(
-        rows: OrderedMap<Vec<u8>, Vec<u8>>,
+        rows: BTreeMap<Vec<u8>, Vec<u8>>,
         disk: u64,
         id: ReplicaId,
         durable: impl Iterator<Item = (ReplicaId, u64)>,
@@ -84,30 +84,30 @@ impl Consensus {
         let own = durable.into_iter().filter(|(replica, _)| replica.node == id.node);
         let mut consensus = Self {
             id,
-            storage: Storage { id: StoreId(id.incarnation.0), disk, sum: 0, dirty: OrderedMap::new() },
+            storage: Storage { id: StoreId(id.incarnation.0), disk, sum: 0, dirty: BTreeMap::new() },
             acceptor: Acceptor::default(),
             voters: None,
             round: 0,
             asked: 0,
-            running: OrderedMap::new(),
-            promises: OrderedMap::new(),
+            running: BTreeMap::new(),
+            promises: BTreeMap::new(),
             watch: Watch::default(),
             transfer: Transfer::default(),
-            gone: OrderedMap::new(),
+            gone: BTreeMap::new(),
             gone_checked_ms: 0,
             sweep: Sweep::default(),
             freed: Freed::default(),
             freed_revision: 0,
-            surveys: OrderedMap::new(),
+            surveys: BTreeMap::new(),
             version_on_disk: 0,
             version_reported: 0,
-            publish_checks: OrderedMap::new(),
+            publish_checks: BTreeMap::new(),
             votes: Votes::default(),
-            evidence: OrderedMap::new(),
+            evidence: BTreeMap::new(),
             past: own.map(|(replica, seq)| (replica.incarnation, seq)).collect(),
             tally: BallotTally::default(),
             took: Timing::default(),
-            held: OrderedSet::new(),
+            held: BTreeSet::new(),
             waiting: Vec::new(),
             actions: Vec::new(),
         };
@@ -119,7 +119,7 @@ impl Consensus {
     }
 
     /// True if the rows are complete and still on the disk that they were written to.
-    fn read_back(&mut self, rows: &OrderedMap<Vec<u8>, Vec<u8>>, slots: usize) -> Result<bool, DecodeError> {
+    fn read_back(&mut self, rows: &BTreeMap<Vec<u8>, Vec<u8>>, slots: usize) -> Result<bool, DecodeError> {
         let Some(row) = rows.get(STORE) else { return Ok(false) };
         let (store, disk, sum): (StoreId, u64, u64) = decode_serde(row)?;
         for (key, row) in rows.iter().filter(|(key, _)| *key != STORE) {

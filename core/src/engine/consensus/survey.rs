@@ -3,6 +3,7 @@
 //! A survey uses no ballot, so it disturbs no proposer. For each register it keeps the value with the highest ballot.
 //! That value includes every decision made before the survey began. It may also include a request that is undecided.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::message::LISTED_MAX;
@@ -10,7 +11,6 @@ use super::state::Action;
 use super::{Accepted, AskError, AskId, AskReply, BallotMessage, Consensus, Context, Outcome, Voter, Voters};
 use crate::clock::NodeId;
 use crate::engine::io::Event;
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The maximum number of surveys that run at once.
 const SURVEYS_MAX: usize = 4;
@@ -20,13 +20,13 @@ const SILENCE_US: u64 = 2_000_000;
 const PAGE_BYTES: usize = 128 << 10;
 
 /// The accepted values of registers, by name.
-pub type Registers = OrderedMap<String, Accepted>;
+pub type Registers = BTreeMap<String, Accepted>;
 
 #[derive(Debug)]
 pub(super) struct Survey {
     voters: Voters,
     /// The voters that have sent all their registers.
-    complete: OrderedSet<Voter>,
+    complete: BTreeSet<Voter>,
     registers: Registers,
     due_us: u64,
 }
@@ -47,7 +47,7 @@ impl Consensus {
             Ok(voters) => {
                 let question = BallotMessage::Survey { survey: id.0, version: voters.version, after: None };
                 let (nodes, due_us) = (voters.nodes(), cx.now.mono_us + SILENCE_US);
-                let survey = Survey { voters, complete: OrderedSet::new(), registers: Registers::new(), due_us };
+                let survey = Survey { voters, complete: BTreeSet::new(), registers: Registers::new(), due_us };
                 self.surveys.insert(id, survey);
                 nodes.into_iter().for_each(|node| self.say(node, question.clone(), cx));
             }

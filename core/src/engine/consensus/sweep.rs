@@ -23,6 +23,7 @@
 //! If a client uses a register after its removal, the tokens start above the floor. The decided fields are restored
 //! from the document. The [freed clock](super::freed) tells a proposer whether its document is new enough.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -41,7 +42,6 @@ use crate::document::decided::{decided_cells, plan_decided};
 use crate::document::view::exists;
 use crate::document::{CellRef, Document};
 use crate::engine::hooks::Mutant;
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The maximum number of registers to check in one step. With this limit, a step takes a few milliseconds.
 const LOOKED_AT: usize = 2_048;
@@ -97,7 +97,7 @@ pub struct Sweep {
 struct Earlier {
     clock: Clock,
     /// The members that were away. `clock` may lack their ops.
-    away: OrderedSet<NodeId>,
+    away: BTreeSet<NodeId>,
 }
 
 /// A pass over the registers of this voter.
@@ -106,7 +106,7 @@ struct Pass {
     /// The last register that was checked.
     after: Option<Arc<str>>,
     asked: Vec<Idle>,
-    agreed: OrderedMap<Voter, OrderedSet<String>>,
+    agreed: BTreeMap<Voter, BTreeSet<String>>,
 }
 
 impl Sweep {

@@ -1,5 +1,6 @@
 //! Changes the set of voters. Before the change is complete, both sets accept the value of every register.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::ask::{VOTERS, VotersChange};
@@ -10,7 +11,6 @@ use crate::clock::{Clock, NodeId};
 use crate::engine::hooks::Mutant;
 use crate::engine::io::Event;
 use crate::engine::members::detector::Liveness;
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The maximum number of registers to transfer at once.
 const AT_ONCE: usize = 16;
@@ -24,12 +24,12 @@ pub struct Transfer {
     /// The version of the voters during this change.
     version: u64,
     /// The progress of each old voter in listing its registers.
-    listed: OrderedMap<Voter, Listing>,
-    names: OrderedSet<String>,
+    listed: BTreeMap<Voter, Listing>,
+    names: BTreeSet<String>,
     /// The registers for which any request was decided during this change. The new set has accepted them too, so they
     /// need no transfer.
-    decided: OrderedSet<Arc<str>>,
-    again: OrderedMap<AskId, String>,
+    decided: BTreeSet<Arc<str>>,
+    again: BTreeMap<AskId, String>,
     change: Option<AskId>,
 }
 
@@ -273,7 +273,7 @@ impl Consensus {
         let is_down = |node: &NodeId| {
             *node != self.id.node && cx.peers.get(node).is_none_or(|peer| peer.liveness == Liveness::Down)
         };
-        let down: OrderedSet<NodeId> = voters.nodes().into_iter().filter(is_down).collect();
+        let down: BTreeSet<NodeId> = voters.nodes().into_iter().filter(is_down).collect();
         self.gone.retain(|node, _| down.contains(node));
         for node in down {
             self.gone.entry(node).or_insert(cx.now.mono_ms());

@@ -5,8 +5,7 @@
 //! conflict. The first decided value is the outcome, even if other nodes proposed different values. The outcome then
 //! replaces the siblings, as if a person had resolved the conflict.
 
-use crate::engine::Awaited;
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use serde_json::{Value as Json, json};
 
@@ -20,6 +19,7 @@ use crate::conflict::variables::Spent;
 use crate::crdt::Value;
 use crate::document::plan::{Edit, Write};
 use crate::document::{Address, AddressError};
+use crate::engine::Awaited;
 use crate::engine::conflicts::collection_of;
 use crate::engine::conflicts::escalation::COLLECTION;
 use crate::engine::io::Now;
@@ -38,16 +38,16 @@ const PATIENCE_US: u64 = 2_000_000;
 
 #[derive(Debug, Default)]
 pub struct Votes {
-    running: OrderedMap<String, Vote>,
+    running: BTreeMap<String, Vote>,
     /// Outcomes to write over the siblings.
-    decided: OrderedMap<String, Vec<u8>>,
+    decided: BTreeMap<String, Vec<u8>>,
     looked_us: u64,
 }
 
 #[derive(Debug)]
 struct Vote {
     begun_us: u64,
-    nominations: OrderedMap<Voter, Option<Vec<u8>>>,
+    nominations: BTreeMap<Voter, Option<Vec<u8>>>,
     /// The request that proposes the most frequent nomination.
     asked: Option<AskId>,
 }
@@ -97,7 +97,7 @@ impl Replica {
 
     fn begin_vote(&mut self, conflict: String, now: Now) {
         let Some(nodes) = self.consensus.voters().map(Voters::nodes) else { return };
-        let vote = Vote { begun_us: now.mono_us, nominations: OrderedMap::new(), asked: None };
+        let vote = Vote { begun_us: now.mono_us, nominations: BTreeMap::new(), asked: None };
         self.consensus.votes.running.insert(conflict.clone(), vote);
         for node in nodes {
             let nominate = BallotMessage::Nominate { conflict: conflict.clone() };
@@ -204,7 +204,7 @@ impl Replica {
 /// The most frequent value. If several are equally frequent, the first in byte order wins. So all nodes choose the same
 /// value.
 fn most_nominated<'v>(nominations: impl Iterator<Item = &'v Vec<u8>>) -> Option<Vec<u8>> {
-    let mut counts: OrderedMap<&Vec<u8>, usize> = OrderedMap::new();
+    let mut counts: BTreeMap<&Vec<u8>, usize> = BTreeMap::new();
     nominations.for_each(|value| *counts.entry(value).or_default() += 1);
     let most = counts.values().max().copied()?;
     counts.into_iter().find(|(_, count)| *count == most).map(|(value, _)| value.clone())

@@ -6,6 +6,7 @@
 //! old set knows of the change, the old set can no longer decide alone. Before the change is complete, both sets accept
 //! the value of every register.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
@@ -13,7 +14,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::NodeId;
 use crate::clock::id::{ParseIdError, parse_error, parse_hex, write_hex};
-use crate::ordered::OrderedSet;
 
 /// The id of an acceptor's store. A new store gets a new id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -117,7 +117,7 @@ impl Voters {
     }
 
     /// The nodes of all voters, in order.
-    pub fn nodes(&self) -> OrderedSet<NodeId> {
+    pub fn nodes(&self) -> BTreeSet<NodeId> {
         self.set.iter().chain(self.next.iter().flatten()).map(|voter| voter.node).collect()
     }
 

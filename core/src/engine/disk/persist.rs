@@ -1,11 +1,11 @@
 //! The writes that a replica asks its disk for. These types do not depend on the kind of disk.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::log::Append;
 use super::rows::page_key;
 use crate::document::page::Page;
-use crate::ordered::OrderedMap;
 
 /// A write to the disk. At most one append and one flush run at the same time.
 #[derive(Clone, Debug)]
@@ -90,7 +90,7 @@ pub struct StoreWrite {
 }
 
 impl StoreWrite {
-    pub fn apply_to(&self, rows: &mut OrderedMap<(Tree, Vec<u8>), Vec<u8>>) {
+    pub fn apply_to(&self, rows: &mut BTreeMap<(Tree, Vec<u8>), Vec<u8>>) {
         let key = (self.tree, self.key.clone());
         match &self.value {
             Some(value) => rows.insert(key, value.clone()),

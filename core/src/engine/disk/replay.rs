@@ -4,6 +4,8 @@
 //! saved with its last flush. Each batch must follow directly on the clock. At the end, the state must have the
 //! checksum of the last record.
 
+use std::collections::BTreeMap;
+
 use super::journal::Change;
 use super::log::{Contents, Header, RecordCipher};
 use super::persist::{StoreWrite, Tree};
@@ -15,10 +17,9 @@ use crate::document::{CellRef, EntryRef};
 use crate::engine::Mutant;
 use crate::engine::hooks::Hooks;
 use crate::engine::state::State;
-use crate::ordered::OrderedMap;
 
 /// The rows of the trees that are not part of the state.
-pub(super) type SideRows = OrderedMap<(Tree, Vec<u8>), Vec<u8>>;
+pub(super) type SideRows = BTreeMap<(Tree, Vec<u8>), Vec<u8>>;
 
 /// The log as a start found it.
 #[derive(Debug, Default)]

@@ -20,6 +20,7 @@
 //! The digests are written in the same atomic step as the pages. So if the disk silently loses a page, the node notices
 //! the loss at its next start.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -39,7 +40,6 @@ use crate::engine::members::fence::WROTE;
 use crate::engine::members::has_data::HAS_DATA;
 use crate::engine::state::State;
 use crate::history::ledger::{self, Ledger};
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// Pages and rows that changed since they were last written out.
 #[derive(Debug, Default)]
@@ -260,13 +260,13 @@ pub struct Loaded {
     pub(in crate::engine) ledger: Ledger,
     /// The rows of the audit. The replica reads them when it starts. They fit into memory, because a replica removes
     /// the oldest ones.
-    pub(crate) audit: OrderedMap<Vec<u8>, Vec<u8>>,
+    pub(crate) audit: BTreeMap<Vec<u8>, Vec<u8>>,
     /// The rows of the acceptor. If the store was damaged, this map is empty, and the node starts with a new acceptor.
-    pub(crate) ballots: OrderedMap<Vec<u8>, Vec<u8>>,
+    pub(crate) ballots: BTreeMap<Vec<u8>, Vec<u8>>,
     /// The batches that a fenced replica wrote after its fence.
-    pub(in crate::engine) quarantine: OrderedMap<(Slot, u64), Vec<u8>>,
+    pub(in crate::engine) quarantine: BTreeMap<(Slot, u64), Vec<u8>>,
     /// The incarnations of this node that wrote into this store.
-    pub(in crate::engine) wrote: OrderedSet<Incarnation>,
+    pub(in crate::engine) wrote: BTreeSet<Incarnation>,
     /// See [`Loaded::has_data`].
     pub(in crate::engine) data_flag: Option<bool>,
     /// The batches of this node that were recovered from a damaged store. The node applies them again after it has

@@ -5,7 +5,7 @@
 //! parked already, the new batch is dropped. The clock then shows that its ops are missing, so a later catch-up brings
 //! them.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use crate::clock::{Dot, HybridTime, NodeId, Slot};
 use crate::document::batch::{Batch, FullIds, OpRef, OwnSlots, PeerSlots, chain};
@@ -19,7 +19,7 @@ use crate::engine::{Incident, Limits, Mutant, Now, Output, Replica};
 /// Batches that wait for missing dots, by replica and first seq. Their ops contain the slots of this node.
 #[derive(Debug, Default)]
 pub struct Parked {
-    batches: OrderedMap<(Slot, u64), ParkedBatch>,
+    batches: BTreeMap<(Slot, u64), ParkedBatch>,
     bytes: usize,
 }
 

@@ -1,7 +1,7 @@
 //! Links and forwarding in a cluster too large for a full mesh: which members this node keeps links to, and which
 //! batches it forwards.
 
-use crate::ordered::OrderedSet;
+use std::collections::BTreeSet;
 
 use super::tree::Tree;
 use crate::clock::{Dot, NodeId};
@@ -16,7 +16,7 @@ const SPARE_LINK_MS: u64 = 10_000;
 impl Replica {
     /// The members that this node needs links to. In a small cluster, these are all other members. In a large cluster,
     /// they are the voters and this node's neighbours in the tree.
-    pub fn wanted_links(&self) -> OrderedSet<NodeId> {
+    pub fn wanted_links(&self) -> BTreeSet<NodeId> {
         match &self.tree {
             Some(tree) => self.needed(tree),
             None => self.members.present().filter(|id| *id != self.id.node).collect(),
@@ -31,7 +31,7 @@ impl Replica {
 
     /// The neighbours in the tree, and the voters. The voters are needed because this node asks each voter directly for
     /// decisions.
-    fn needed(&self, tree: &Tree) -> OrderedSet<NodeId> {
+    fn needed(&self, tree: &Tree) -> BTreeSet<NodeId> {
         let voters = self.consensus.voters().map(|voters| voters.all()).unwrap_or_default();
         let voters =
             voters.into_iter().map(|voter| voter.node).filter(|node| *node != self.id.node && tree.knows(node));

@@ -13,7 +13,7 @@
 //! so the nodes need not agree on one tree. If their views of the members differ, they forward a little too much or too
 //! little. The receivers pull what they missed.
 
-use crate::ordered::{OrderedMap, OrderedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -28,7 +28,7 @@ type GroupName = (String, usize);
 /// The links and groups as one node sees them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tree {
-    groups: OrderedMap<NodeId, GroupName>,
+    groups: BTreeMap<NodeId, GroupName>,
     own: GroupName,
     mates: Vec<NodeId>,
     /// The gateways of other groups that this node is linked to, if it is a gateway itself.
@@ -44,12 +44,12 @@ impl Tree {
         size: usize,
         is_down: impl Fn(&NodeId) -> bool,
     ) -> Self {
-        let mut regions: OrderedMap<&str, Vec<NodeId>> = OrderedMap::new();
+        let mut regions: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
         for (node, region) in members {
             regions.entry(region).or_default().push(node);
         }
         let mut tree = Self::default();
-        let mut groups: OrderedMap<GroupName, Vec<NodeId>> = OrderedMap::new();
+        let mut groups: BTreeMap<GroupName, Vec<NodeId>> = BTreeMap::new();
         for (region, nodes) in regions {
             let count = nodes.len().div_ceil(size.max(1));
             for node in nodes {
@@ -75,7 +75,7 @@ impl Tree {
     }
 
     /// The members that this node must be linked to.
-    pub fn neighbours(&self) -> OrderedSet<NodeId> {
+    pub fn neighbours(&self) -> BTreeSet<NodeId> {
         self.mates.iter().chain(&self.beyond).copied().collect()
     }
 
@@ -132,8 +132,9 @@ fn gateways(pair: u64, group: &[NodeId], is_down: impl Fn(&NodeId) -> bool) -> [
 mod tests {
     use std::collections::VecDeque;
 
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn node(n: usize) -> NodeId {
         let mut id = [0; 32];
@@ -142,7 +143,7 @@ mod tests {
         NodeId(id)
     }
 
-    fn trees(regions: &[&str], down: &OrderedSet<NodeId>) -> OrderedMap<NodeId, Tree> {
+    fn trees(regions: &[&str], down: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Tree> {
         let members: Vec<(NodeId, &str)> = regions.iter().enumerate().map(|(n, region)| (node(n), *region)).collect();
         let tree =
             |(id, _): &(NodeId, &str)| (*id, Tree::new(*id, members.iter().copied(), 28, |node| down.contains(node)));
@@ -151,11 +152,11 @@ mod tests {
 
     /// How often each node receives a batch of `origin`, and the largest number of hops.
     fn spread(
-        trees: &OrderedMap<NodeId, Tree>,
+        trees: &BTreeMap<NodeId, Tree>,
         origin: NodeId,
-        down: &OrderedSet<NodeId>,
-    ) -> (OrderedMap<NodeId, usize>, usize) {
-        let (mut copies, mut hops_max) = (OrderedMap::new(), 0);
+        down: &BTreeSet<NodeId>,
+    ) -> (BTreeMap<NodeId, usize>, usize) {
+        let (mut copies, mut hops_max) = (BTreeMap::new(), 0);
         let mut under_way: VecDeque<(Option<NodeId>, NodeId, usize)> = [(None, origin, 0)].into();
         while let Some((from, at, hops)) = under_way.pop_front() {
             if down.contains(&at) {
@@ -181,7 +182,7 @@ mod tests {
     #[test]
     fn a_batch_reaches_a_thousand_nodes_in_three_hops_with_few_copies_and_links() {
         let regions: Vec<&str> = (0..1_000).map(|n| REGIONS[n % 12]).collect();
-        let none = OrderedSet::new();
+        let none = BTreeSet::new();
         let trees = trees(&regions, &none);
         for origin in [0, 1, 500, 999].map(node) {
             let (copies, hops) = spread(&trees, origin, &none);
@@ -202,7 +203,7 @@ mod tests {
         #[test]
         fn every_origin_reaches_all_nodes(regions in proptest::collection::vec(0usize..12, 1..300), origin: usize) {
             let regions: Vec<&str> = regions.iter().map(|region| if *region == 0 { "" } else { REGIONS[*region] }).collect();
-            let none = OrderedSet::new();
+            let none = BTreeSet::new();
             let trees = trees(&regions, &none);
             let origin = node(origin % regions.len());
             let (copies, hops) = spread(&trees, origin, &none);
@@ -216,7 +217,7 @@ mod tests {
             nodes in 40usize..200, down in proptest::collection::btree_set(1usize..200, 0..20),
         ) {
             let regions: Vec<&str> = (0..nodes).map(|n| REGIONS[n % 5]).collect();
-            let down: OrderedSet<NodeId> = down.into_iter().filter(|n| *n < nodes).map(node).collect();
+            let down: BTreeSet<NodeId> = down.into_iter().filter(|n| *n < nodes).map(node).collect();
             let trees = trees(&regions, &down);
             let (copies, _) = spread(&trees, node(0), &down);
             let reached = copies.keys().filter(|id| **id != node(0)).count();

@@ -1,5 +1,6 @@
 //! The members of the cluster. Each has an ordinary replicated document, `members/<node id>`.
 
+use std::collections::BTreeMap;
 use std::ops::Deref;
 
 use serde_json::{Map, Value as Json, json};
@@ -17,7 +18,6 @@ use crate::engine::disk::rows::Loaded;
 use crate::engine::io::Now;
 use crate::engine::replica::Replica;
 use crate::engine::write::WriteError;
-use crate::ordered::OrderedMap;
 
 pub const COLLECTION: &str = "members";
 
@@ -38,10 +38,10 @@ pub struct Member {
 
 /// The members, as read from their documents.
 #[derive(Clone, Debug, Default)]
-pub struct Members(OrderedMap<NodeId, Member>);
+pub struct Members(BTreeMap<NodeId, Member>);
 
 impl Deref for Members {
-    type Target = OrderedMap<NodeId, Member>;
+    type Target = BTreeMap<NodeId, Member>;
 
     fn deref(&self) -> &Self::Target {
         &self.0

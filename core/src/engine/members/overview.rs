@@ -11,6 +11,7 @@
 //!
 //! Neither clock may decide what a reader sees.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::detector::Liveness;
@@ -19,7 +20,6 @@ use crate::clock::{Clock, NodeId};
 use crate::engine::consensus::Voters;
 use crate::engine::message::Message;
 use crate::engine::{Mutant, Now, Replica};
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The members as one voter sees them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,9 +29,9 @@ pub struct Overview {
     /// The clean-up clock. It covers `stable`.
     pub cleanup: Clock,
     /// The members that the voter cannot reach.
-    pub down: OrderedSet<NodeId>,
+    pub down: BTreeSet<NodeId>,
     /// The members that the clean-up clock skips.
-    pub away: OrderedSet<NodeId>,
+    pub away: BTreeSet<NodeId>,
 }
 
 #[derive(Debug, Default)]
@@ -41,9 +41,9 @@ pub(in crate::engine) struct Overviews {
     /// The overview that this voter sent last.
     sent: Overview,
     /// The last overview of each voter that this node reaches.
-    received: OrderedMap<NodeId, Arc<Overview>>,
+    received: BTreeMap<NodeId, Arc<Overview>>,
     /// For each member, the time in ms at which it will count as away, unless it reports this clock before.
-    deadlines: OrderedMap<NodeId, (u64, Arc<Clock>)>,
+    deadlines: BTreeMap<NodeId, (u64, Arc<Clock>)>,
 }
 
 impl Replica {
@@ -76,12 +76,12 @@ impl Replica {
     /// The ops that are known to be on the disks of all current members and all linked nodes. A linked node can be a
     /// new member, or an evicted one that comes back. It counts as having no ops until its first report.
     pub fn stable(&self) -> Clock {
-        self.common_clock(&OrderedSet::new(), |overview| &overview.stable)
+        self.common_clock(&BTreeSet::new(), |overview| &overview.stable)
     }
 
     /// The ops that all nodes except `skipped` have on their disks. `of_voter` stands in for the members without a
     /// link.
-    fn common_clock(&self, skipped: &OrderedSet<NodeId>, of_voter: impl Fn(&Overview) -> &Clock) -> Clock {
+    fn common_clock(&self, skipped: &BTreeSet<NodeId>, of_voter: impl Fn(&Overview) -> &Clock) -> Clock {
         let mut clock = self.persistence.durable.clone();
         for node in self.members.present().filter(|node| *node != self.id.node && !skipped.contains(node)) {
             let Some(peer) = self.peers.get(&node) else {
@@ -166,7 +166,7 @@ impl Replica {
             Some((node, peer.established()?.overview.clone()?))
         };
         let voters = self.consensus.voters().map(Voters::nodes).unwrap_or_default();
-        let received: OrderedMap<_, _> = voters.into_iter().filter_map(of).collect();
+        let received: BTreeMap<_, _> = voters.into_iter().filter_map(of).collect();
         let before = self.overviews.received.values().map(|overview| &overview.down);
         self.tree_due |= !before.eq(received.values().map(|overview| &overview.down));
         self.overviews.received = received;

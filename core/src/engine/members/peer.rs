@@ -1,6 +1,6 @@
 //! A peer, and its link if there is one.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use super::detector::{Detector, Liveness};
@@ -10,10 +10,9 @@ use crate::engine::consensus::{DurabilityEvidence, StoreId};
 use crate::engine::io::LinkId;
 use crate::engine::limits::{HEARTBEAT_MS, LINK_DOWN_MS};
 use crate::engine::message::Founding;
-use crate::ordered::OrderedMap;
 
 /// All peers that this node has met since it started.
-pub type Peers = OrderedMap<NodeId, Peer>;
+pub type Peers = BTreeMap<NodeId, Peer>;
 
 #[derive(Debug)]
 pub struct Peer {

@@ -3,12 +3,12 @@
 //! A member is away once the failure detector reports it as down. Its absence counts from its last message, and ends
 //! with its next heartbeat. Memory is bounded by the number of linked members and by [`CHANGED_MAX`].
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::observation::{Disputed, NAMES_MAX};
 use crate::clock::{Clock, NodeId, ReplicaId};
 use crate::conflict::Conflict;
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The maximum number of changed documents to remember for the report. Their names are shared with the state. Each
 /// takes 64 bytes, so together they take 16 MB.
@@ -26,13 +26,13 @@ pub const FOUND_MAX: usize = 4_096;
 
 #[derive(Debug, Default)]
 pub struct Cuts {
-    pub(super) away: OrderedMap<NodeId, Away>,
-    pub(super) back: OrderedMap<NodeId, Back>,
+    pub(super) away: BTreeMap<NodeId, Away>,
+    pub(super) back: BTreeMap<NodeId, Back>,
     /// The tokens of locks when the partition began, as far as this voter knows them.
-    pub(super) tokens: OrderedMap<Arc<str>, u64>,
+    pub(super) tokens: BTreeMap<Arc<str>, u64>,
     /// Conflicts found since a member came back, by id. They are kept here, because they may be resolved before the
     /// report.
-    pub(super) found: OrderedMap<String, Found>,
+    pub(super) found: BTreeMap<String, Found>,
     /// The earliest time for the next report, in ms.
     pub(super) not_before_ms: u64,
 }
@@ -73,7 +73,7 @@ pub(super) struct Back {
     pub changed: Changed,
 }
 
-pub(super) type Names = OrderedSet<Arc<str>>;
+pub(super) type Names = BTreeSet<Arc<str>>;
 
 /// The documents that were changed during a partition.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]

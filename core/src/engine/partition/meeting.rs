@@ -5,6 +5,7 @@
 //! Once the missing dots have arrived here, this node finds their documents. The first two members that meet see all
 //! changes. Members that meet later see only the changes that are still missing on one side.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::Cuts;
@@ -14,7 +15,6 @@ use crate::document::collections::Property;
 use crate::engine::limits::HEARTBEAT_MS;
 use crate::engine::members::detector::Liveness;
 use crate::engine::{Mutant, Now, Replica};
-use crate::ordered::OrderedMap;
 
 /// The maximum number of locks to remember when a partition begins. It is enough for a large fleet. Each lock takes 100
 /// bytes.
@@ -115,7 +115,7 @@ impl Replica {
     }
 
     /// The tokens of all locks that this voter knows.
-    pub(super) fn tokens(&self) -> OrderedMap<Arc<str>, u64> {
+    pub(super) fn tokens(&self) -> BTreeMap<Arc<str>, u64> {
         let tokens = self.consensus.acceptor().guards().map(|(name, guard)| (name, guard.lock.token));
         tokens.filter(|(_, token)| *token > 0).take(TOKENS_MAX).collect()
     }

@@ -1,6 +1,7 @@
 //! Writes the report of a partition once it is over. The same transaction removes the oldest of this node's own
 //! reports.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::cuts::{AGAIN_MS, Back, Changed, Found, Names};
@@ -12,7 +13,6 @@ use crate::document::{Address, Document, Write};
 use crate::engine::conflicts::collection_of;
 use crate::engine::members::detector::Liveness;
 use crate::engine::{Awaited, Mutant, Now, Replica};
-use crate::ordered::OrderedMap;
 
 /// The maximum number of reports to keep for each node. A report is rarely larger than 4 KB. In a full mesh of 32
 /// members, the reports take 8 MB.
@@ -76,7 +76,7 @@ impl Replica {
         }
         self.cuts.back.clear();
         self.cuts.found.clear();
-        self.cuts.tokens = if self.cuts.is_empty() { OrderedMap::new() } else { self.tokens() };
+        self.cuts.tokens = if self.cuts.is_empty() { BTreeMap::new() } else { self.tokens() };
     }
 
     /// The old reports that this node must delete so that its next report does not exceed the limit.
@@ -142,7 +142,7 @@ impl Replica {
 
     /// Counts the changed work documents, such as tasks. Also returns some of their names.
     fn work(&self, changed: &Changed) -> (u64, Vec<String>) {
-        let mut decided = OrderedMap::new();
+        let mut decided = BTreeMap::new();
         let mut is_work = |name: &str| {
             let collection = collection_of(name);
             let decides = || self.schema(collection).0.fields.values().any(|field| field.kind == FieldKind::Quorum);
@@ -172,7 +172,7 @@ impl Replica {
         let across = self.conflicts.iter().filter(|conflict| !conflict.others.is_empty());
         let listed = within.chain(across).map(Found::of).filter(between).map(|found| found.disputed);
         let settled = self.cuts.found.values().filter(|found| between(found)).map(|found| found.disputed.clone());
-        let all: OrderedMap<String, Disputed> = listed.chain(settled).map(|found| (found.id.clone(), found)).collect();
+        let all: BTreeMap<String, Disputed> = listed.chain(settled).map(|found| (found.id.clone(), found)).collect();
         (all.len() as u64, all.into_values().take(NAMES_MAX).collect())
     }
 

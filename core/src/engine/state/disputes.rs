@@ -1,6 +1,7 @@
 //! Tracks the documents with competing values, and the documents that must be judged. To *judge* a document means to
 //! find and resolve its conflicts.
 
+use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -10,7 +11,6 @@ use crate::crdt::{FieldKind, map};
 use crate::document::kinds::{Rivalry, rivalry};
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{CellKey, CellRef, Document};
-use crate::ordered::OrderedSet;
 
 /// A value of a register that had several values at once.
 #[derive(Clone, Debug)]
@@ -118,7 +118,7 @@ impl State {
         if self.mixed_changed.is_empty() {
             return Vec::new();
         }
-        let changed: OrderedSet<Arc<str>> = std::mem::take(&mut self.mixed_changed).into_iter().collect();
+        let changed: BTreeSet<Arc<str>> = std::mem::take(&mut self.mixed_changed).into_iter().collect();
         let registers = |name: Arc<str>| {
             let registers = self.mixed.get(&name)?.iter().cloned().collect();
             Some((name, registers))

@@ -12,10 +12,15 @@ mod join;
 mod numbers;
 mod visibility;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use disputes::Dispute;
+pub(super) use disputes::Rival;
 use hashbrown::HashTable;
+use join::paired;
+pub use join::{StagedCell, StagedEntry};
 
 use super::checkpoint::ChangeLog;
 use super::disk::journal::{Change, Journal};
@@ -30,12 +35,6 @@ use crate::document::kinds::possible_rivals;
 use crate::document::packed::{CellPosition, Touched};
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{CellRef, Document, EntryRef};
-use crate::ordered::{OrderedMap, OrderedSet};
-
-use disputes::Dispute;
-pub(super) use disputes::Rival;
-use join::paired;
-pub use join::{StagedCell, StagedEntry};
 
 #[derive(Clone, Debug)]
 pub(super) struct Stored {
@@ -78,19 +77,19 @@ pub struct State {
     free: Vec<u32>,
     by_name: HashTable<u32>,
     /// The names of all documents except those in `deleted`.
-    ordered: OrderedMap<Arc<str>, u32>,
+    ordered: BTreeMap<Arc<str>, u32>,
     /// The names of the deleted and the expired documents. While a member is away, they can far outnumber the others.
     /// So they have their own map, which readers never visit.
-    deleted: OrderedMap<Arc<str>, u32>,
+    deleted: BTreeMap<Arc<str>, u32>,
     index: DotIndex,
     fingerprint: Fingerprint,
     /// A sum like `fingerprint`, but over the removal records. Nodes with the same data may have different sums. On one
     /// node, the sums in memory and on disk must be equal.
     pub(super) records: u128,
     counts: Counts,
-    visible: OrderedMap<Box<str>, usize>,
+    visible: BTreeMap<Box<str>, usize>,
     /// The documents with an expiry mark.
-    marked: OrderedSet<Arc<str>>,
+    marked: BTreeSet<Arc<str>>,
     pub(super) dirty: DirtyRows,
     pub(super) change_log: ChangeLog,
     pub(super) journal: Journal,
@@ -103,11 +102,11 @@ pub struct State {
     /// again.
     pub(super) disputed: Vec<Arc<str>>,
     /// Documents with a contested register that has siblings.
-    contested: OrderedSet<Arc<str>>,
+    contested: BTreeSet<Arc<str>>,
     /// Entries that became siblings and are not in the ledger yet. An entry may be listed more than once.
     pub(super) siblings: Vec<Rival>,
     /// Registers that have values of several types, by document.
-    mixed: OrderedMap<Arc<str>, OrderedSet<Box<str>>>,
+    mixed: BTreeMap<Arc<str>, BTreeSet<Box<str>>>,
     /// The documents in `mixed` that changed since the last [`State::take_mixed`].
     mixed_changed: Vec<Arc<str>>,
     /// Buffers that are kept between calls, so that applying an op does not allocate new ones.

@@ -10,7 +10,7 @@
 //! the union of their entries. This loses nothing, but it may restore removed values, and an alert says so. A repair
 //! that does not help is repeated with growing pauses.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use super::compare::Repair;
 use crate::clock::{Clock, NodeId};
@@ -53,8 +53,8 @@ pub struct Checker {
 struct Round {
     since_ms: u64,
     everyone: bool,
-    asked: OrderedMap<NodeId, u64>,
-    answers: OrderedMap<NodeId, Answer>,
+    asked: BTreeMap<NodeId, u64>,
+    answers: BTreeMap<NodeId, Answer>,
 }
 
 /// A peer's digests, and this node's digests at the same moment.
@@ -210,8 +210,7 @@ impl Replica {
     /// everywhere.
     fn verdict(&self, round: &Round) -> Option<(NodeId, Shards, Repair)> {
         let now = self.state.shard_digests();
-        let (mut wrong, mut unknown): (OrderedMap<NodeId, Vec<usize>>, OrderedMap<NodeId, Vec<usize>>) =
-            Default::default();
+        let (mut wrong, mut unknown): (BTreeMap<NodeId, Vec<usize>>, BTreeMap<NodeId, Vec<usize>>) = Default::default();
         let mut shards: Vec<usize> = round.answers.values().flat_map(Answer::differs).collect();
         shards.sort_unstable();
         shards.dedup();
@@ -235,7 +234,7 @@ impl Replica {
                 unknown.entry(*peer).or_default().push(shard);
             }
         }
-        let most = |of: OrderedMap<NodeId, Vec<usize>>| of.into_iter().max_by_key(|(_, shards)| shards.len());
+        let most = |of: BTreeMap<NodeId, Vec<usize>>| of.into_iter().max_by_key(|(_, shards)| shards.len());
         let plan = |how| move |(peer, shards): (NodeId, Vec<usize>)| (peer, shards.into_iter().collect(), how);
         most(wrong).map(plan(Repair::Take)).or_else(|| most(unknown).map(plan(Repair::Union)))
     }

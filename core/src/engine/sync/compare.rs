@@ -9,6 +9,7 @@
 //! - *In a repair*, [`State::repair_document`] adds the entries that only the sender has. With [`Repair::Take`],
 //!   [`State::strike`] also drops the entries that only the receiver has.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -17,7 +18,6 @@ use crate::clock::{Clock, Dot};
 use crate::document::{CellRef, Document, EntryRef};
 use crate::engine::fingerprint::{self, Shards};
 use crate::engine::state::{StagedCell, State};
-use crate::ordered::OrderedSet;
 
 /// Selects the entries to compare. The clock `meet` must cover them. If `shards` is set, they must be in these shards.
 #[derive(Clone, Debug)]
@@ -105,7 +105,7 @@ impl State {
 
     /// Drops the entries whose hashes are in `dead`, and returns how many were dropped. If `unchanged` is true, skips
     /// the documents that have changed since the comparison.
-    pub(in crate::engine) fn strike(&mut self, scope: &Scope, dead: &OrderedSet<u64>, unchanged: bool) -> usize {
+    pub(in crate::engine) fn strike(&mut self, scope: &Scope, dead: &BTreeSet<u64>, unchanged: bool) -> usize {
         let mut doomed: Vec<(Arc<str>, Vec<u8>, Dot)> = Vec::new();
         let documents = self.names_from(std::ops::Bound::Unbounded);
         let documents = documents.filter(|(_, document)| !unchanged || scope.holds_all_of(document));
@@ -125,7 +125,7 @@ impl State {
     /// Checks the entries that arrived by gossip during the session. Drops such an entry if the sender's clock covers
     /// it but the sender did not send it. The entry is dead at the sender, and its removal record may already be
     /// deleted.
-    pub(in crate::engine) fn strike_since(&mut self, asked: &Clock, theirs: &Clock, sent: &OrderedSet<Dot>) -> usize {
+    pub(in crate::engine) fn strike_since(&mut self, asked: &Clock, theirs: &Clock, sent: &BTreeSet<Dot>) -> usize {
         let mut doomed: Vec<(u32, Vec<u8>, Dot)> = Vec::new();
         for at in self.documents_between(asked, theirs) {
             for cell in self.stored(at).document.cells() {

@@ -10,7 +10,7 @@
 //! fail, and a hash collision does not repeat in the next session. With a million items on each side, a difference of
 //! one item takes 57 bytes of symbols. A difference of 100 items takes 2.8 KB, and one of 10,000 items takes 205 KB.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -137,7 +137,7 @@ pub struct Decoder {
     symbols: Vec<Symbol>,
     /// The items of the difference that were found so far. Each item maps to its side and its next symbol. The side is
     /// 1 if the sender has the item, and -1 if this side has it.
-    found: OrderedMap<u64, (i64, SymbolMapping)>,
+    found: BTreeMap<u64, (i64, SymbolMapping)>,
 }
 
 /// The symbols contradict each other, or there are too many of them. The difference stays unknown.
@@ -146,7 +146,7 @@ pub struct Undecodable;
 
 impl Decoder {
     pub fn new(items: impl IntoIterator<Item = u64>) -> Self {
-        Self { own: Encoder::new(items), symbols: Vec::new(), found: OrderedMap::new() }
+        Self { own: Encoder::new(items), symbols: Vec::new(), found: BTreeMap::new() }
     }
 
     /// The number of symbols received so far.
@@ -241,10 +241,11 @@ fn expected(at: usize, items: usize) -> i64 {
 
 #[cfg(test)]
 mod tests {
-    use crate::ordered::OrderedSet;
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
 
     use super::*;
-    use proptest::prelude::*;
 
     fn hash(n: u64) -> u64 {
         xxh3_64_with_seed(&n.to_le_bytes(), 7)
@@ -273,7 +274,7 @@ mod tests {
         let theirs: Vec<u64> = range(0, common + only_theirs).collect();
         let ours: Vec<u64> = range(0, common).chain(range(1 << 32, only_ours)).collect();
         let (difference, _) = compare(&theirs, &ours);
-        let sets = (theirs.iter().copied().collect::<OrderedSet<_>>(), ours.iter().copied().collect::<OrderedSet<_>>());
+        let sets = (theirs.iter().copied().collect::<BTreeSet<_>>(), ours.iter().copied().collect::<BTreeSet<_>>());
         assert_eq!(difference.theirs, sets.0.difference(&sets.1).copied().collect::<Vec<_>>());
         assert_eq!(difference.ours, sets.1.difference(&sets.0).copied().collect::<Vec<_>>());
     }

@@ -7,6 +7,7 @@
 //! A repair compares the states first. A catch-up compares them only if removal records may be missing. See
 //! [`reconcile`](super::reconcile).
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use super::chunk::{for_each_document, read_cells, staged_cells};
@@ -19,7 +20,6 @@ use crate::engine::fingerprint::Shards;
 use crate::engine::members::peer::Peer;
 use crate::engine::message::{AskEntry, ClockEntry, Message, Mode};
 use crate::engine::{Event, Limits, LinkId, Mutant, Now, Replica};
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The delay before a retry, if a peer refused a session or stopped answering.
 const RETRY_MS: u64 = 500;
@@ -32,11 +32,11 @@ const STALLS_MAX: u32 = 3;
 /// Schedules the catch-ups and repairs of this node. Only one session runs at a time, and the others wait.
 #[derive(Debug)]
 pub struct Puller {
-    wanted: OrderedSet<NodeId>,
+    wanted: BTreeSet<NodeId>,
     /// The time of the next attempt for each peer that refused a session or stopped answering.
-    retries_ms: OrderedMap<NodeId, u64>,
+    retries_ms: BTreeMap<NodeId, u64>,
     /// The number of stalled sessions of each peer, since its link came up or a session with it was fast.
-    stalls: OrderedMap<NodeId, u32>,
+    stalls: BTreeMap<NodeId, u32>,
     /// The next repair.
     repair: Option<(NodeId, Shards, Repair)>,
     pub(in crate::engine) current: Option<Pull>,
@@ -68,7 +68,7 @@ pub(in crate::engine) struct Pull {
     /// Set while the states are compared.
     pub decoder: Option<Decoder>,
     /// The scope of the comparison, and the hashes of the entries that only this side has.
-    pub compared: Option<(Scope, OrderedSet<u64>)>,
+    pub compared: Option<(Scope, BTreeSet<u64>)>,
     /// The chunks as they arrived, with the peer's slots.
     pub staged: Vec<Vec<u8>>,
     pub staged_bytes: usize,
@@ -91,9 +91,9 @@ impl Puller {
     pub fn new(incarnation: &Incarnation) -> Self {
         let (seed, _) = incarnation.0.split_first_chunk().unwrap_or((&[0; 8], &[]));
         Self {
-            wanted: OrderedSet::new(),
-            retries_ms: OrderedMap::new(),
-            stalls: OrderedMap::new(),
+            wanted: BTreeSet::new(),
+            retries_ms: BTreeMap::new(),
+            stalls: BTreeMap::new(),
             repair: None,
             current: None,
             next_session: u64::from_le_bytes(*seed),
@@ -259,7 +259,7 @@ impl Replica {
             let shards = pull.aim.shards().cloned();
             let records_above = shards.is_none().then(|| floor.clone());
             let scope = Scope { salt: session, meet, records_above, shards };
-            pull.compared = Some((scope, OrderedSet::new()));
+            pull.compared = Some((scope, BTreeSet::new()));
         }
         pull.start = Some(Start { complete, clock, heads: entries.to_vec(), floor });
         self.tally.pulls_full += u64::from(mode != Mode::Incremental || whole);
@@ -404,7 +404,7 @@ impl Replica {
         if !self.state.replica_table.iter().any(|(slot, id)| twin(slot, id)) {
             return;
         }
-        let mut latest: OrderedMap<Slot, u64> = OrderedMap::new();
+        let mut latest: BTreeMap<Slot, u64> = BTreeMap::new();
         let entries = staged_cells(chunks, table).flat_map(|(_, cell)| cell.entries).map(|staged| staged.entry);
         for entry in entries.filter(|entry| !self.state.clock.covers(entry.dot) && !entry.at.is_raised()) {
             let at = latest.entry(entry.dot.slot()).or_default();

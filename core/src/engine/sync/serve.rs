@@ -1,7 +1,7 @@
 //! The sending side of a catch-up (rule R2). It sends an immutable snapshot in chunks, as fast as the receiver takes
 //! them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use super::chunk::ChunkWriter;
@@ -13,15 +13,14 @@ use crate::document::codec::Writer;
 use crate::engine::fingerprint::Shards;
 use crate::engine::message::{AskEntry, ClockEntry, Message, Mode};
 use crate::engine::{Incident, Mutant, Now, Replica};
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The sessions that this node serves. There is at most one for each peer, and at most `Limits::serves` in total.
 #[derive(Debug, Default)]
 pub struct Server {
-    serves: OrderedMap<NodeId, Serve>,
+    serves: BTreeMap<NodeId, Serve>,
     /// For each peer, the start of its current rate limit period, and the number of comparisons since then. Peers
     /// without a recent comparison are not listed.
-    compared: OrderedMap<NodeId, (u64, u32)>,
+    compared: BTreeMap<NodeId, (u64, u32)>,
 }
 
 #[derive(Debug)]
@@ -50,7 +49,7 @@ enum Choice {
     News,
     All,
     /// The cells that a repair asked for, by document and key.
-    Wanted(OrderedSet<(Arc<str>, Vec<u8>)>),
+    Wanted(BTreeSet<(Arc<str>, Vec<u8>)>),
 }
 
 #[derive(Debug)]
@@ -260,8 +259,8 @@ impl Replica {
         let Some(Comparing { scope, .. }) = serve.comparing.take() else { return };
         if scope.shards.is_some() {
             let documents = std::mem::take(&mut serve.documents);
-            let wanted: OrderedSet<u64> = want.iter().copied().collect();
-            let mut cells = OrderedSet::new();
+            let wanted: BTreeSet<u64> = want.iter().copied().collect();
+            let mut cells = BTreeSet::new();
             self.state.each_item(
                 documents.iter().map(|(name, document)| (name, document)),
                 &scope,

@@ -6,7 +6,7 @@
 //!
 //! A node has one request at a time, and gets the reply in parts.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -20,7 +20,6 @@ use super::upkeep::Surroundings;
 use super::view::{View, exact_from};
 use crate::clock::{HybridTime, NodeId};
 use crate::document::codec::{DecodeError, Reader, Writer, encode_serde};
-use crate::ordered::OrderedMap;
 
 const PART_BYTES: usize = 256 << 10;
 /// The maximum size of a reply. A base is as large as the compressed state.
@@ -100,7 +99,7 @@ pub struct Exchange {
     queries: VecDeque<(Selection, HybridTime)>,
     /// The best reply to the current query so far: its history reaches furthest back.
     best: Option<Box<View>>,
-    replies: OrderedMap<NodeId, Reply>,
+    replies: BTreeMap<NodeId, Reply>,
     outputs: Vec<Output>,
 }
 

@@ -1,10 +1,10 @@
 //! The files of an archive. The node keeps them in a directory, and the simulator in memory.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::document::codec::DecodeError;
-use crate::ordered::OrderedMap;
 
 /// Files that are written once. Each has a number as its name.
 pub trait Files: fmt::Debug + Send + Sync {
@@ -48,7 +48,7 @@ impl From<DecodeError> for ArchiveError {
 }
 
 #[derive(Debug, Default)]
-pub struct MemoryFiles(Mutex<OrderedMap<u64, Vec<u8>>>);
+pub struct MemoryFiles(Mutex<BTreeMap<u64, Vec<u8>>>);
 
 impl Files for MemoryFiles {
     fn list(&self) -> Result<Vec<(u64, usize)>> {

@@ -7,6 +7,7 @@
 //! dot      position in the index's list of replicas varint | seq varint
 //! ```
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -21,7 +22,6 @@ use crate::document::address::collection_of;
 use crate::document::batch::Dots;
 use crate::document::codec::{DecodeError, Reader, Writer, encode_serde};
 use crate::document::{CellKey, Document, EntryRef, expiry};
-use crate::ordered::{OrderedMap, OrderedSet};
 
 const MAGIC: [u8; 8] = *b"fkmhist1";
 const FOOTER_BYTES: usize = 24;
@@ -35,7 +35,7 @@ const DECODED_BYTES_MAX: usize = 64 << 20;
 
 /// The fields without history, by collection.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Omitted(OrderedMap<String, OrderedSet<String>>);
+pub struct Omitted(BTreeMap<String, BTreeSet<String>>);
 
 impl Omitted {
     pub fn insert(&mut self, collection: &str, field: &str) {

@@ -1,5 +1,6 @@
 //! Keeps the archive small and fast: merges segments, makes bases, and deletes old history.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::base::Snapshot;
@@ -10,7 +11,6 @@ use super::segment::{Kind, Segment, SegmentWriter, Summary};
 use super::store::Archive;
 use super::view::{Live, View, exact_from};
 use crate::clock::{HybridTime, NodeId};
-use crate::ordered::OrderedMap;
 
 /// This many segments of a similar size are merged into one.
 const FAN_IN: usize = 8;
@@ -60,7 +60,7 @@ pub struct Upkeep {
     /// After an error, the upkeep pauses until this time.
     paused_until_ms: u64,
     /// For the time of each base, the monotonic time at which this process first saw it.
-    first_seen_ms: OrderedMap<HybridTime, u64>,
+    first_seen_ms: BTreeMap<HybridTime, u64>,
     /// The size of the archive at the last tick.
     pub bytes: usize,
     /// The last error. It stays until all due work is done.
@@ -168,7 +168,7 @@ fn expire(archive: &Archive, view: &View, base: &Summary) -> Result<()> {
 
 /// The groups of segments to merge. The same bases cover all segments of a group, so these segments expire together.
 fn to_merge(view: &View) -> impl Iterator<Item = Vec<Arc<Segment>>> {
-    let mut groups: OrderedMap<_, Vec<_>> = OrderedMap::new();
+    let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for ops in view.ops.iter().filter(|ops| ops.is_saved() && ops.index.raw_bytes() < LARGE_BYTES) {
         let base = view.bases.iter().position(|base| base.summary.covered.covers(&ops.summary.covered));
         let size = (ops.index.raw_bytes() / SMALL_BYTES).checked_ilog(FAN_IN);

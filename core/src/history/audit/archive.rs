@@ -1,5 +1,7 @@
 //! Imported chains of other nodes. They are read-only. Each is stored separately from all other chains.
 
+use std::collections::BTreeMap;
+
 use super::anchor::{Anchor, Check};
 use super::chain::Head;
 use super::finding::Report;
@@ -9,7 +11,6 @@ use super::record::RecordRef;
 use super::row::{Row, imported_key, split_imported};
 use super::walk::Walk;
 use crate::clock::NodeId;
-use crate::ordered::OrderedMap;
 
 /// The stored part of another node's chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,13 +32,13 @@ impl ImportedChain {
 #[derive(Clone, Debug)]
 pub struct Archive {
     own: NodeId,
-    chains: OrderedMap<NodeId, ImportedChain>,
+    chains: BTreeMap<NodeId, ImportedChain>,
 }
 
 impl Archive {
     /// An empty archive of the node `own`.
     pub fn new(own: NodeId) -> Self {
-        Self { own, chains: OrderedMap::new() }
+        Self { own, chains: BTreeMap::new() }
     }
 
     /// Loads the imported chains. `rows` must be sorted by key. Rows that belong to no imported chain are skipped. Also
@@ -47,8 +48,8 @@ impl Archive {
         rows: impl IntoIterator<Item = (K, V)>,
         check: Check<'_>,
         mut seen: impl FnMut(&NodeId, &RecordRef<'_>),
-    ) -> (Self, OrderedMap<NodeId, Report>) {
-        let mut walks: OrderedMap<NodeId, Walk<'_>> = OrderedMap::new();
+    ) -> (Self, BTreeMap<NodeId, Report>) {
+        let mut walks: BTreeMap<NodeId, Walk<'_>> = BTreeMap::new();
         for (key, bytes) in rows {
             let Some((node, key)) = split_imported(key.as_ref()) else { continue };
             let walk = walks.entry(node).or_insert_with(|| Walk::new(node, &[], check));
@@ -81,7 +82,7 @@ impl Archive {
     }
 
     /// The stored chains, by node.
-    pub fn chains(&self) -> &OrderedMap<NodeId, ImportedChain> {
+    pub fn chains(&self) -> &BTreeMap<NodeId, ImportedChain> {
         &self.chains
     }
 
@@ -116,7 +117,7 @@ mod tests {
     fn import(
         archive: &mut Archive,
         world: &TestChain,
-        disk: &mut OrderedMap<Vec<u8>, Vec<u8>>,
+        disk: &mut BTreeMap<Vec<u8>, Vec<u8>>,
     ) -> Result<Imported, ImportError> {
         let mut rows = Vec::new();
         let imported = archive.import(lines(world), &[], &check, &mut |row| rows.push(row))?;
@@ -155,7 +156,7 @@ mod tests {
     fn an_import_must_continue_the_previous_import() {
         let mut bob = TestChain::of(2);
         (0..5).for_each(|n| bob.append(entry(n)));
-        let (mut archive, mut disk) = (Archive::new(TestChain::new().node()), OrderedMap::new());
+        let (mut archive, mut disk) = (Archive::new(TestChain::new().node()), BTreeMap::new());
         import(&mut archive, &bob, &mut disk).unwrap();
         let older = bob.clone();
         (5..9).for_each(|n| bob.append(entry(n)));

@@ -1,6 +1,6 @@
 //! Detects flapping: a field whose resolved value keeps changing between two values.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_64;
@@ -57,7 +57,7 @@ impl FlapDetector {
     }
 }
 
-pub(super) fn flapping(detectors: OrderedMap<(String, String), FlapDetector>, least: u64, top: usize) -> Vec<Flapping> {
+pub(super) fn flapping(detectors: BTreeMap<(String, String), FlapDetector>, least: u64, top: usize) -> Vec<Flapping> {
     let mut found: Vec<Flapping> = detectors
         .into_iter()
         .filter(|(_, detector)| detector.longest >= least.max(1))

@@ -1,5 +1,7 @@
 //! A mark identifies the state before a change. If a change can be undone, its record contains a mark.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -7,7 +9,6 @@ use super::detail::BEFORE;
 use super::kind::Kind;
 use super::record::Record;
 use crate::clock::{HybridTime, ReplicaId};
-use crate::ordered::OrderedMap;
 
 /// The maximum number of replicas in a mark. Each replica takes 100 bytes, and the mark must fit into a record's
 /// detail. If the clock has more replicas, the mark contains only the time.
@@ -19,11 +20,11 @@ pub struct Mark {
     pub at: HybridTime,
     /// The highest seq of each replica. `None` if there were too many replicas or if the clock is unknown. Without a
     /// clock, only the time `at` identifies the state.
-    pub clock: Option<OrderedMap<ReplicaId, u64>>,
+    pub clock: Option<BTreeMap<ReplicaId, u64>>,
 }
 
 impl Mark {
-    pub fn new(at: HybridTime, clock: OrderedMap<ReplicaId, u64>) -> Self {
+    pub fn new(at: HybridTime, clock: BTreeMap<ReplicaId, u64>) -> Self {
         Self { at, clock: Some(clock).filter(|clock| clock.len() <= MARK_REPLICAS_MAX) }
     }
 

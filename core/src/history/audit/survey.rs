@@ -4,6 +4,8 @@
 //! [`detail`](super::detail) defines the JSON keys that are read from the detail of a record. If a record lacks these
 //! keys, it is still included in the counts that do not need them.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde_json::Value;
 
 use super::detail::{NODES, STRATEGY, VALUE};
@@ -12,7 +14,6 @@ use super::kind::Kind;
 pub use super::patterns::{Count, FieldCount, Flapping, PairCount, Patterns, Window};
 use super::record::RecordRef;
 use super::tally::{KEYS_MAX, Tally};
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// The strategy name for a decision by a person.
 const MANUAL: &str = "manual";
@@ -35,9 +36,9 @@ pub struct Survey {
     strategies: Tally<String>,
     manual: u64,
     /// The ids of up to [`KEYS_MAX`] open conflicts. If such a conflict is recorded again, it does not count twice.
-    open: OrderedSet<String>,
+    open: BTreeSet<String>,
     /// The value changes of each field. Only the first [`KEYS_MAX`] fields are stored.
-    detectors: OrderedMap<(String, String), FlapDetector>,
+    detectors: BTreeMap<(String, String), FlapDetector>,
 }
 
 impl Survey {
@@ -51,8 +52,8 @@ impl Survey {
             pairs: Tally::default(),
             strategies: Tally::default(),
             manual: 0,
-            open: OrderedSet::new(),
-            detectors: OrderedMap::new(),
+            open: BTreeSet::new(),
+            detectors: BTreeMap::new(),
         }
     }
 
@@ -92,7 +93,7 @@ impl Survey {
         let detail = record.detail_value().unwrap_or_default();
         let listed = detail.get(NODES).and_then(Value::as_array).into_iter().flatten();
         let names = listed.filter_map(Value::as_str).filter(|name| name.len() <= NAME_BYTES_MAX);
-        let nodes: OrderedSet<&str> = names.take(NODES_MAX).collect();
+        let nodes: BTreeSet<&str> = names.take(NODES_MAX).collect();
         for (place, a) in nodes.iter().enumerate() {
             nodes.iter().skip(place + 1).for_each(|b| self.pairs.add(((*a).to_owned(), (*b).to_owned())));
         }

@@ -4,7 +4,7 @@
 //! zero. So a count can be too low. The error is at most the number of reductions, see [`Tally::short_by`]. Frequent
 //! keys always stay.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 /// The maximum number of keys in one tally. At about 150 bytes each, they take 2.5 MB. If all names have the maximum
 /// length, they take 34 MB.
@@ -12,14 +12,14 @@ pub const KEYS_MAX: usize = 16_384;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tally<K> {
-    counts: OrderedMap<K, u64>,
+    counts: BTreeMap<K, u64>,
     keys_max: usize,
     short_by: u64,
 }
 
 impl<K> Default for Tally<K> {
     fn default() -> Self {
-        Self { counts: OrderedMap::new(), keys_max: KEYS_MAX, short_by: 0 }
+        Self { counts: BTreeMap::new(), keys_max: KEYS_MAX, short_by: 0 }
     }
 }
 
@@ -59,15 +59,16 @@ impl<K: Ord + Clone> Tally<K> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     proptest! {
         #[test]
         fn counts_stay_within_the_reported_error(keys in prop::collection::vec(0u8..12, 0..200), room in 1..14usize) {
             let mut tally = Tally::new(room);
             keys.iter().for_each(|key| tally.add(*key));
-            let counted: OrderedMap<u8, u64> = tally.top(usize::MAX, 1).into_iter().collect();
+            let counted: BTreeMap<u8, u64> = tally.top(usize::MAX, 1).into_iter().collect();
             prop_assert!(counted.len() <= room);
             prop_assert!(tally.short_by() * (room as u64 + 1) <= keys.len() as u64);
             for key in 0..12 {

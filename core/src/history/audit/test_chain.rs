@@ -1,12 +1,13 @@
 //! A test node with an audit.
 
+use std::collections::BTreeMap;
+
 use ed25519_dalek::{Signature, Signer as _, SigningKey, VerifyingKey};
 use serde_json::json;
 
 use super::chain::Appended;
 use super::*;
 use crate::clock::{Incarnation, NodeId};
-use crate::ordered::OrderedMap;
 
 #[derive(Clone, Debug)]
 pub struct Signer(SigningKey);
@@ -36,7 +37,7 @@ pub fn check(node: &NodeId, message: &[u8; 32], signature: &[u8; 64]) -> bool {
 pub struct TestChain {
     pub signer: Signer,
     pub chain: Chain,
-    pub rows: OrderedMap<Vec<u8>, Vec<u8>>,
+    pub rows: BTreeMap<Vec<u8>, Vec<u8>>,
     pub anchors: Vec<Anchor>,
 }
 
@@ -47,7 +48,7 @@ impl TestChain {
 
     pub fn of(seed: u8) -> Self {
         let signer = Signer::new(seed);
-        Self { chain: Chain::new(signer.node()), signer, rows: OrderedMap::new(), anchors: Vec::new() }
+        Self { chain: Chain::new(signer.node()), signer, rows: BTreeMap::new(), anchors: Vec::new() }
     }
 
     pub fn with(records: u64) -> Self {

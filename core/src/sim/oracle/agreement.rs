@@ -1,6 +1,6 @@
 //! After the network heals, all nodes reach equal clocks and equal states, byte for byte.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use super::{Verdict, differing, wrong};
 use crate::clock::ReplicaId;
@@ -12,7 +12,7 @@ pub fn agree<'a>(replicas: impl Iterator<Item = &'a Replica>) -> bool {
 }
 
 /// All entries that have a value. The keys contain replica ids instead of slots, so they are the same on every node.
-type Content = OrderedMap<(String, Vec<u8>, ReplicaId, u64), (u64, Vec<u8>)>;
+type Content = BTreeMap<(String, Vec<u8>, ReplicaId, u64), (u64, Vec<u8>)>;
 
 fn content(replica: &Replica) -> Content {
     let replica_table = &replica.state().replica_table;
@@ -39,7 +39,7 @@ pub fn check_bytes<'a>(replicas: impl Iterator<Item = &'a Replica> + Clone) -> V
     Ok(())
 }
 
-fn clock(replica: &Replica) -> OrderedMap<ReplicaId, u64> {
+fn clock(replica: &Replica) -> BTreeMap<ReplicaId, u64> {
     let state = replica.state();
     state.clock.iter().map(|(slot, seq)| (*state.replica_table.id(slot), seq)).collect()
 }

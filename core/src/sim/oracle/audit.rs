@@ -4,7 +4,7 @@
 //!
 //! The caller must leave out disks that lost or changed data, hosts that were cloned, and members that lie.
 
-use crate::ordered::OrderedSet;
+use std::collections::BTreeSet;
 
 use super::{Verdict, wrong};
 use crate::clock::NodeId;
@@ -39,7 +39,7 @@ pub fn check<'a>(
 /// Checks conflicts that come from a violated rule. Such a conflict has the same id each time. It must be resolved
 /// before it is reported again.
 fn check_reported_once<'a>(rows: impl Iterator<Item = &'a [u8]>) -> Verdict {
-    let mut open = OrderedSet::new();
+    let mut open = BTreeSet::new();
     for record in rows.filter_map(|row| RecordRef::decode(row).ok()) {
         let of_rule = record.detail_value().is_ok_and(|detail| detail["rule"].is_string());
         match (record.kind, record.conflict) {

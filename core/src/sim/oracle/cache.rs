@@ -1,11 +1,12 @@
 //! A node returns no value that is older than an invalidation that it has, or older than its time to live. On each
 //! node, only one caller at a time holds the lease of a key.
 
+use std::collections::BTreeMap;
+
 use super::ledger::GlobalDot;
 use super::state::Shadow;
 use super::{Verdict, wrong};
 use crate::domain::cache::{CacheStatistics, Invalidation, Key};
-use crate::ordered::OrderedMap;
 
 /// A host, and the generation of its process.
 pub type ProcessId = (usize, u64);
@@ -23,11 +24,11 @@ struct Computation {
 #[derive(Debug, Default)]
 pub struct History {
     invalidations: Vec<(Invalidation, GlobalDot)>,
-    computations: OrderedMap<u64, Computation>,
+    computations: BTreeMap<u64, Computation>,
     /// The running computation of each key, and the end of its lease.
-    leases: OrderedMap<(ProcessId, Key), (u64, u64)>,
+    leases: BTreeMap<(ProcessId, Key), (u64, u64)>,
     /// The time at which a process first stored or returned a value.
-    first_ms: OrderedMap<(ProcessId, u64), u64>,
+    first_ms: BTreeMap<(ProcessId, u64), u64>,
 }
 
 impl History {

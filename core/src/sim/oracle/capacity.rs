@@ -3,7 +3,7 @@
 //! replica are within its right. An acknowledged placement counts as used capacity until it is released. It also stops
 //! counting if a node reclaims the right without knowing of the placement.
 
-use crate::ordered::{OrderedMap, OrderedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::durability::DiskEpoch;
 use super::{Verdict, wrong};
@@ -34,10 +34,10 @@ impl Known {
 #[derive(Debug, Default)]
 pub struct History {
     /// The latest decision about each worker that any node received, with its version.
-    decided: OrderedMap<usize, (u64, Escrow)>,
-    placed: OrderedMap<Key, Known>,
+    decided: BTreeMap<usize, (u64, Escrow)>,
+    placed: BTreeMap<Key, Known>,
     /// The disks of the hosts that reclaimed the right of a replica.
-    reclaimers: OrderedMap<(usize, String), OrderedSet<DiskEpoch>>,
+    reclaimers: BTreeMap<(usize, String), BTreeSet<DiskEpoch>>,
 }
 
 impl History {

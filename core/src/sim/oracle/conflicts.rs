@@ -2,17 +2,17 @@
 //! A node updates its list incrementally. The result equals a list that is computed from scratch. Every overruled value
 //! is in the ledger.
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use super::{Verdict, Violation, wrong};
 use crate::conflict::{Conflict, Status};
 use crate::document::{Document, DocumentView};
 use crate::engine::Replica;
-use crate::ordered::OrderedMap;
 
 /// All conflicts of a node, by id. Two conflicts with the same id are an error.
-fn listed(replica: &Replica) -> Result<OrderedMap<&str, &Conflict>, Violation> {
-    let mut by_id = OrderedMap::new();
+fn listed(replica: &Replica) -> Result<BTreeMap<&str, &Conflict>, Violation> {
+    let mut by_id = BTreeMap::new();
     for conflict in replica.conflicts().iter() {
         if by_id.insert(conflict.id.as_str(), conflict).is_some() {
             wrong("conflicts", format!("two conflicts have the id {}", conflict.id))?;

@@ -1,6 +1,6 @@
 //! A counter equals the sum of the increments that its node's clock covers. Each increment counts once.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use super::ledger::GlobalDot;
 use super::state::Shadow;
@@ -11,7 +11,7 @@ use crate::engine::Replica;
 #[derive(Debug, Default)]
 pub struct CounterIncrements {
     /// For each document, the last dot and the amount of each transaction that increments the counter.
-    increments: OrderedMap<String, Vec<(GlobalDot, i64)>>,
+    increments: BTreeMap<String, Vec<(GlobalDot, i64)>>,
 }
 
 impl CounterIncrements {

@@ -2,7 +2,7 @@
 //! write is applied once, and only if its tests were true just before. A write with an old token is refused once
 //! another holder has a newer token. Nodes read only decided values.
 
-use crate::ordered::{OrderedMap, OrderedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Verdict, wrong};
 use crate::document::decided::published;
@@ -23,7 +23,7 @@ pub struct Asked {
 /// The decisions that clients received, by document.
 #[derive(Debug, Default)]
 pub struct History {
-    documents: OrderedMap<String, Decided>,
+    documents: BTreeMap<String, Decided>,
     /// The collections whose documents were all read through a quorum at the end of the run. These documents must show
     /// the last decision.
     pub complete: Vec<&'static str>,
@@ -32,11 +32,11 @@ pub struct History {
 #[derive(Debug, Default)]
 struct Decided {
     /// The decided fields, by version.
-    contents: OrderedMap<u64, Fields>,
+    contents: BTreeMap<u64, Fields>,
     version: u64,
     token: u64,
     /// The version that each write made.
-    made: OrderedMap<RequestId, u64>,
+    made: BTreeMap<RequestId, u64>,
 }
 
 impl History {
@@ -90,7 +90,7 @@ impl History {
         for (at, Decided { contents, .. }) in &self.documents {
             let Some(shown) = replica.state().document(at).filter(|shown| exists(shown)) else { continue };
             let is_complete = self.complete.iter().any(|collection| at.split('/').next() == Some(*collection));
-            let names: OrderedSet<&str> =
+            let names: BTreeSet<&str> =
                 contents.values().flat_map(|fields| fields.iter().map(|(field, _)| field)).collect();
             for field in names {
                 let read = published(shown, &replica.state().replica_table, field);

@@ -1,13 +1,13 @@
 //! An acknowledged write survives as long as one of the disks that acknowledged it is intact. Such a disk has the write
 //! at the next start. After all faults have ended, every node has the write.
 
+use std::collections::BTreeMap;
 use std::slice;
 
 use super::ledger::{GlobalDot, Ledger};
 use super::state::Shadow;
 use super::{Verdict, wrong};
 use crate::engine::Loaded;
-use crate::ordered::OrderedMap;
 use crate::sim::disk::{Damage, Disk};
 
 /// A host and the epoch of its disk. A disk that was tampered with counts as another disk.
@@ -17,7 +17,7 @@ pub type DiskEpoch = (usize, u64);
 #[derive(Debug, Default)]
 pub struct Promises {
     /// For each replica, the highest seq that was acknowledged as being on its own node's disk.
-    local: OrderedMap<u32, (u64, DiskEpoch)>,
+    local: BTreeMap<u32, (u64, DiskEpoch)>,
     /// Dots acknowledged as being on several disks, with those disks.
     wide: Vec<(GlobalDot, Vec<DiskEpoch>)>,
     /// Writes that were not acknowledged before their node stopped.

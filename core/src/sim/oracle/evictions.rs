@@ -1,6 +1,7 @@
 //! A member counts as gone only if it left, or if a quorum agreed to evict it. A side without a quorum evicts nobody.
 //! The oracle checks the state of the voters directly. It does not trust the node that reports the eviction.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{Verdict, wrong};
@@ -10,12 +11,11 @@ use crate::engine::Replica;
 use crate::engine::consensus::ask::GUARD;
 use crate::engine::consensus::{Guard, Voter, Voters};
 use crate::engine::members::member::COLLECTION;
-use crate::ordered::OrderedSet;
 
 #[derive(Debug, Default)]
 pub struct History {
     /// Members that left, or that a quorum agreed to evict.
-    gone: OrderedSet<NodeId>,
+    gone: BTreeSet<NodeId>,
 }
 
 impl History {

@@ -1,15 +1,15 @@
 //! Resources with one writer at a time. A resource refuses a token below the highest that it has seen.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use super::{Verdict, wrong};
 use crate::engine::consensus::Lock;
 
 #[derive(Debug, Default)]
 pub struct Resources {
-    highest: OrderedMap<String, u64>,
+    highest: BTreeMap<String, u64>,
     /// The holder of each resource and token.
-    holders: OrderedMap<(String, u64), String>,
+    holders: BTreeMap<(String, u64), String>,
 }
 
 impl Resources {

@@ -1,7 +1,7 @@
 //! A record of every op that any replica ever issued. The ledger compares the writer's documents before and after each
 //! write.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -53,19 +53,19 @@ impl Version {
 }
 
 /// Copies of documents by name. A copy shares its pages with the original until either document changes.
-pub type Copies = OrderedMap<String, Document>;
+pub type Copies = BTreeMap<String, Document>;
 
 /// The entries of some documents, by document, cell and dot.
-type Entries<'a> = OrderedMap<(&'a str, &'a [u8], Dot), (HybridTime, Option<&'a [u8]>)>;
+type Entries<'a> = BTreeMap<(&'a str, &'a [u8], Dot), (HybridTime, Option<&'a [u8]>)>;
 
 #[derive(Debug, Default)]
 pub struct Ledger {
     replicas: Vec<ReplicaId>,
-    numbers: OrderedMap<ReplicaId, u32>,
+    numbers: BTreeMap<ReplicaId, u32>,
     ops: Vec<Vec<Op>>,
     /// For each replica that forked on purpose, the seq of its first forked op. From this op on, different nodes get
     /// different data, so there is no correct state.
-    forks: OrderedMap<u32, u64>,
+    forks: BTreeMap<u32, u64>,
 }
 
 impl Ledger {
@@ -134,8 +134,8 @@ impl Ledger {
         }
         let replica_table = &replica.state().replica_table;
         let own = replica_table.slot(&replica.id());
-        let mut ops: OrderedMap<u64, Op> = (from + 1..=to).map(|seq| (seq, Op { at_us, ..Op::default() })).collect();
-        let mut stamps = OrderedMap::new();
+        let mut ops: BTreeMap<u64, Op> = (from + 1..=to).map(|seq| (seq, Op { at_us, ..Op::default() })).collect();
+        let mut stamps = BTreeMap::new();
         for ((document, key, dot), (at, value)) in &after {
             if Some(dot.slot()) != own || dot.seq() <= from {
                 continue;

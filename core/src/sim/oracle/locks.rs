@@ -1,7 +1,7 @@
 //! Decisions about locks and voters are unique. A lock has one holder for each token. An answer is at least as new as
 //! every answer that arrived before the question was asked. All nodes agree on the voters of a version.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use super::{Verdict, wrong};
 use crate::engine::Replica;
@@ -14,10 +14,10 @@ pub type Place = (u64, u64);
 
 #[derive(Debug, Default)]
 pub struct History {
-    places: OrderedMap<usize, Place>,
+    places: BTreeMap<usize, Place>,
     /// The request that received each token, by lock and token.
-    granted: OrderedMap<(usize, u64), RequestId>,
-    voters: OrderedMap<u64, Voters>,
+    granted: BTreeMap<(usize, u64), RequestId>,
+    voters: BTreeMap<u64, Voters>,
 }
 
 fn place_of(lock: &Lock) -> Place {
@@ -82,7 +82,7 @@ impl History {
 
 /// In each ballot, all nodes accept the same value for a register.
 pub fn check_ballots<'a>(replicas: impl Iterator<Item = &'a Replica>) -> Verdict {
-    let mut values: OrderedMap<(&str, Ballot), &Value> = OrderedMap::new();
+    let mut values: BTreeMap<(&str, Ballot), &Value> = BTreeMap::new();
     for replica in replicas {
         for (register, held) in replica.ballots().acceptor().registers() {
             let Some(accepted) = &held.accepted else { continue };

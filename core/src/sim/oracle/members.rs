@@ -1,12 +1,13 @@
 //! On a healthy network, each node knows which members run and which are off, also without a link to them.
 
+use std::collections::BTreeSet;
+
 use super::{Verdict, wrong};
 use crate::clock::NodeId;
 use crate::engine::Replica;
 use crate::engine::members::detector::Liveness;
-use crate::ordered::OrderedSet;
 
-pub fn check<'a>(observers: impl Iterator<Item = &'a Replica>, running: &OrderedSet<NodeId>) -> Verdict {
+pub fn check<'a>(observers: impl Iterator<Item = &'a Replica>, running: &BTreeSet<NodeId>) -> Verdict {
     for replica in observers {
         for member in replica.members().present() {
             let (is_off, liveness) = (!running.contains(&member), replica.liveness(&member));

@@ -1,6 +1,8 @@
 //! Each merge starts from the right base, and has the right result. This oracle computes both from all ancestors of
 //! the siblings in the ledger. A node may say that the base is unknown only at the limits that `crdt::based` states.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value as Json;
 
 use super::ledger::{GlobalDot, Ledger, Version};
@@ -10,11 +12,10 @@ use crate::crdt::based::{ANCESTORS_MAX, VALUES_MAX};
 use crate::crdt::{FieldKind, NoBase};
 use crate::document::CellKey;
 use crate::engine::Replica;
-use crate::ordered::OrderedSet;
 use crate::sim::merges::{COLLECTION, NOTE, OWNER, SPEC, STOCK};
 use crate::sim::probe::{Probe, Probes};
 
-type Dots = OrderedSet<GlobalDot>;
+type Dots = BTreeSet<GlobalDot>;
 
 /// Checks the fields of a document that have siblings.
 pub fn check(name: &str, replica: &Replica, shadow: &Shadow, ledger: &Ledger, probes: &mut Probes) -> Verdict {

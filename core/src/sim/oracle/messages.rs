@@ -9,12 +9,13 @@
 //! - A message that was sent at two nodes with one id has no place in the order. A node that lacks one of the copies
 //!   may show the other copy again.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::ledger::GlobalDot;
 use super::state::Shadow;
 use super::{Verdict, wrong};
 use crate::domain::messages::{Delivery, Inbox, Letter, Priority, Recipient, TTL_MS_DEFAULT};
 use crate::engine::Replica;
-use crate::ordered::{OrderedMap, OrderedSet};
 
 const ORACLE: &str = "messages";
 
@@ -34,17 +35,17 @@ pub struct Sent {
 pub struct History {
     pub sent: Vec<Sent>,
     /// The ids that a sender got in the list of dropped messages.
-    pub dropped: OrderedSet<String>,
-    receivers: OrderedMap<String, Receiver>,
+    pub dropped: BTreeSet<String>,
+    receivers: BTreeMap<String, Receiver>,
 }
 
 #[derive(Debug, Default)]
 struct Receiver {
-    acknowledged: OrderedSet<usize>,
+    acknowledged: BTreeSet<usize>,
     /// The last message of each sender and priority.
-    last: OrderedMap<(u64, Priority), usize>,
+    last: BTreeMap<(u64, Priority), usize>,
     /// The time of the last notice about each mailbox and priority.
-    notices_us: OrderedMap<(Recipient, Priority), u64>,
+    notices_us: BTreeMap<(Recipient, Priority), u64>,
 }
 
 impl Sent {

@@ -1,14 +1,15 @@
 //! A worker with a stale metric gets no work, and a burst of assignments is spread over several workers.
 
+use std::collections::BTreeMap;
+
 use super::cache::ProcessId;
 use super::{Verdict, wrong};
 use crate::domain::workers::Assignment;
-use crate::ordered::OrderedMap;
 
 #[derive(Debug, Default)]
 pub struct History {
     /// The time at which a process first showed a value. No value is published twice.
-    first_ms: OrderedMap<(ProcessId, u64), u64>,
+    first_ms: BTreeMap<(ProcessId, u64), u64>,
 }
 
 impl History {
@@ -47,7 +48,7 @@ mod tests {
     fn a_burst_that_goes_to_one_worker_is_found() {
         let fields = serde_json::json!({ "status": "active" });
         let workers = ["a", "b"].map(|id| Worker::of(id, fields.as_object().unwrap(), true));
-        let assignment = assign(&workers, &OrderedMap::new(), &Needs::default(), 2).unwrap();
+        let assignment = assign(&workers, &BTreeMap::new(), &Needs::default(), 2).unwrap();
         let mut burst = std::array::from_fn(|_| assignment.clone());
         assert!(check_spread(&burst).is_err());
         burst[7].candidates.reverse();

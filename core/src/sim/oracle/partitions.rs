@@ -1,7 +1,7 @@
 //! All nodes report the same partitions. If the scenario plans a partition, the nodes must report it. The report lists
 //! the members of each side and the documents that both sides wrote.
 
-use crate::ordered::OrderedSet;
+use std::collections::BTreeSet;
 
 use super::ledger::Ledger;
 use super::{Verdict, differing, wrong};
@@ -17,7 +17,7 @@ pub struct Cut {
     pub until_us: u64,
     /// The wall clock at the beginning of the run, ms.
     pub epoch_ms: u64,
-    pub sides: Vec<OrderedSet<NodeId>>,
+    pub sides: Vec<BTreeSet<NodeId>>,
 }
 
 /// The margins at the start and at the end of the cut, µs. The check ignores writes within these margins. Early writes
@@ -39,11 +39,11 @@ pub fn check_alike<'a>(replicas: impl Iterator<Item = &'a Replica>) -> Verdict {
 /// Checks the report of a node against the planned cut.
 pub fn check_planned(cut: &Cut, replica: &Replica, ledger: &Ledger) -> Verdict {
     let told = partitions(replica);
-    let sides: OrderedSet<OrderedSet<String>> =
+    let sides: BTreeSet<BTreeSet<String>> =
         cut.sides.iter().map(|side| side.iter().map(NodeId::to_string).collect()).collect();
     let has = |partition: &&Partition| {
-        let found = partition.sides.iter().map(|side| side.members.iter().cloned().collect::<OrderedSet<_>>());
-        found.collect::<OrderedSet<_>>() == sides
+        let found = partition.sides.iter().map(|side| side.members.iter().cloned().collect::<BTreeSet<_>>());
+        found.collect::<BTreeSet<_>>() == sides
     };
     let Some(partition) = told.iter().find(has) else {
         return wrong("partitions", format!("no report has the sides {sides:?}: {told:?}"));
@@ -59,7 +59,7 @@ pub fn check_planned(cut: &Cut, replica: &Replica, ledger: &Ledger) -> Verdict {
         return wrong("partitions", format!("all nodes are back, but the report is incomplete: {partition:?}"));
     }
     let both = written_on_both_sides(cut, ledger);
-    let named: OrderedSet<&str> = partition.diverged.names.iter().map(String::as_str).collect();
+    let named: BTreeSet<&str> = partition.diverged.names.iter().map(String::as_str).collect();
     let missing = both.iter().find(|name| !named.contains(name.as_str()));
     match missing.filter(|_| (partition.diverged.count as usize) < NAMES_MAX) {
         Some(name) => {
@@ -70,12 +70,12 @@ pub fn check_planned(cut: &Cut, replica: &Replica, ledger: &Ledger) -> Verdict {
 }
 
 /// Returns the documents that every side wrote during the cut. Superseded values do not count.
-fn written_on_both_sides(cut: &Cut, ledger: &Ledger) -> OrderedSet<String> {
+fn written_on_both_sides(cut: &Cut, ledger: &Ledger) -> BTreeSet<String> {
     let during = (cut.from_us + MARGIN_US.0)..cut.until_us.saturating_sub(MARGIN_US.1);
     let mut of_sides = cut.sides.iter().map(|side| {
         let written =
             ledger.standing().filter(|(writer, op)| side.contains(&writer.node) && during.contains(&op.at_us));
-        written.filter_map(|(_, op)| Some(op.cell.split_once(' ')?.0.to_owned())).collect::<OrderedSet<_>>()
+        written.filter_map(|(_, op)| Some(op.cell.split_once(' ')?.0.to_owned())).collect::<BTreeSet<_>>()
     });
     let first = of_sides.next().unwrap_or_default();
     let both = of_sides.fold(first, |both, side| both.intersection(&side).cloned().collect());

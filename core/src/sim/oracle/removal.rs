@@ -1,18 +1,18 @@
 //! After a node has removed an entry, the entry never comes back at this node. This oracle does not use the ledger, so
 //! a bug in the ledger cannot hide a violation.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::ledger::{GlobalDot, Slots};
 use super::{Verdict, wrong};
 use crate::engine::Replica;
-use crate::ordered::{OrderedMap, OrderedSet};
 
 /// Tracks the entries that existed at the last check, and all entries that have disappeared so far.
 #[derive(Debug, Default)]
 pub struct RemovedEntries {
-    alive: OrderedMap<String, OrderedSet<GlobalDot>>,
-    dead: OrderedSet<GlobalDot>,
+    alive: BTreeMap<String, BTreeSet<GlobalDot>>,
+    dead: BTreeSet<GlobalDot>,
 }
 
 impl RemovedEntries {
@@ -21,7 +21,7 @@ impl RemovedEntries {
     pub fn look(&mut self, name: &str, replica: &Replica, slots: &Slots) -> Result<Vec<GlobalDot>, GlobalDot> {
         let document = replica.state().document(name);
         let entries = document.iter().flat_map(|document| document.cells()).flat_map(|cell| cell.valued());
-        let now: OrderedSet<GlobalDot> = entries.map(|entry| slots.global(entry.dot)).collect();
+        let now: BTreeSet<GlobalDot> = entries.map(|entry| slots.global(entry.dot)).collect();
         if let Some(risen) = now.iter().find(|dot| self.dead.contains(dot)) {
             return Err(*risen);
         }

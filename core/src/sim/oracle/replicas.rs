@@ -1,7 +1,7 @@
 //! A node that knows of a fence applies no writes beyond it. There is one exception: another member may have applied
 //! such writes before it learned of the fence. Nodes copy the whole state of that member, including these writes.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use super::{Verdict, wrong};
 use crate::clock::{Incarnation, ReplicaId};
@@ -11,7 +11,7 @@ use crate::engine::members::fence::{Fence, FenceState};
 /// For each replica that clients fence, how many of its writes reached other members.
 #[derive(Debug, Default)]
 pub struct FencedWrites {
-    replicas: OrderedMap<ReplicaId, FencedReplica>,
+    replicas: BTreeMap<ReplicaId, FencedReplica>,
 }
 
 #[derive(Debug, Default)]
@@ -20,7 +20,7 @@ struct FencedReplica {
     /// For each fence, the highest seq at any node that did not know of the fence.
     unaware: Vec<(Fence, u64)>,
     /// The fence that each process knew after its last step.
-    knows: OrderedMap<Incarnation, Fence>,
+    knows: BTreeMap<Incarnation, Fence>,
 }
 
 impl FencedWrites {

@@ -7,10 +7,11 @@
 //! change must show within one interval, plus the timeout of a check, plus the delivery time. If the owner is not in
 //! the group, a standby must have taken over. If the group has no standby either, the status must be stale.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::{Verdict, wrong};
 use crate::domain::services::{BreakerState, EventKind, Health, LastCheck, Service, events};
 use crate::engine::Replica;
-use crate::ordered::{OrderedMap, OrderedSet};
 use crate::sim::fault::{Fault, FaultKind};
 use crate::sim::probe::{Probe, Probes};
 use crate::sim::services::{INTERVAL_MS, Mock, Mode};
@@ -42,14 +43,14 @@ type Topology = (u64, Vec<Process>, Vec<u64>, Vec<bool>);
 #[derive(Debug, Default)]
 pub struct History {
     /// The checks of each service by each process, in order.
-    checks: OrderedMap<(usize, Process), Vec<Truth>>,
+    checks: BTreeMap<(usize, Process), Vec<Truth>>,
     /// The events that were checked: the service, the node, the time and the kind.
-    seen: OrderedSet<(usize, String, u64, &'static str)>,
+    seen: BTreeSet<(usize, String, u64, &'static str)>,
     topology: Topology,
     /// The time at which the topology last changed, or at which a node last caught up.
     disturbed_us: u64,
     /// The end of each host's last catch-up. Most catch-ups begin and end between two looks of this oracle.
-    caught_up_us: OrderedMap<usize, u64>,
+    caught_up_us: BTreeMap<usize, u64>,
 }
 
 impl History {

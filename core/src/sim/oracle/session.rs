@@ -5,6 +5,8 @@
 //! that the client wrote or saw, unless the token says that it has dropped this. If the client saw that an entry was
 //! removed, the node must not show this entry.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::ledger::{GlobalDot, Ledger, Op};
 use super::removal::RemovedEntries;
 use super::state::Shadow;
@@ -12,7 +14,6 @@ use super::{Verdict, wrong};
 use crate::clock::{Clock, NodeId};
 use crate::engine::Replica;
 use crate::engine::session::{Dropped, SessionToken};
-use crate::ordered::{OrderedMap, OrderedSet};
 use crate::sim::host::Host;
 
 /// One in this many reads is a list.
@@ -26,13 +27,13 @@ pub struct Session {
     /// The last write of the client at each replica, the newest first.
     written: Vec<GlobalDot>,
     /// The merged clock of all lists that the client has read.
-    listed: OrderedMap<u32, u64>,
+    listed: BTreeMap<u32, u64>,
     seen: RemovedEntries,
     reads: u64,
     /// The writes that the token has left out as stable.
-    stable: OrderedMap<u32, u64>,
+    stable: BTreeMap<u32, u64>,
     /// The nodes that were members at each answer.
-    members: Option<OrderedSet<NodeId>>,
+    members: Option<BTreeSet<NodeId>>,
 }
 
 impl Session {
@@ -126,7 +127,7 @@ impl Session {
     }
 }
 
-fn join(into: &mut OrderedMap<u32, u64>, clock: &Clock, shadow: &Shadow) {
+fn join(into: &mut BTreeMap<u32, u64>, clock: &Clock, shadow: &Shadow) {
     for (slot, seq) in clock.iter() {
         let known = into.entry(shadow.slots().number(slot)).or_default();
         *known = seq.max(*known);

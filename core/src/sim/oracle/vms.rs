@@ -1,7 +1,7 @@
 //! A VM has one owner. Two hosts never run it at the same time. A quorum chooses the host, and this host holds the VM's
 //! lock. Once another host has started the VM, writes of the earlier owner are refused.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use super::fence::Resources;
 use super::{Verdict, Violation, wrong};
@@ -13,7 +13,7 @@ use crate::engine::consensus::{Guard, Lock};
 pub struct History {
     disks: Resources,
     /// The last host that started each VM, and its token.
-    begun: OrderedMap<String, (usize, u64)>,
+    begun: BTreeMap<String, (usize, u64)>,
 }
 
 impl History {

@@ -1,12 +1,13 @@
 //! Checks the settings, the state, the quorum and the alerts of the node.
 
+use std::collections::BTreeMap;
+
 use super::{AS_NODE_USER, NEW_JOIN_STRING};
 use crate::cli::config::Config;
 use crate::cli::doctor::finding::{Check, Finding, Level};
 use crate::cli::doctor::gather::{Live, Presence, Probe, Process, Silence};
 use crate::contract::{AlertView, ClusterKey, Voters};
 use crate::node::Join;
-use crate::ordered::OrderedMap;
 
 const ASK_AGAIN: &str = "Run the doctor again";
 
@@ -133,7 +134,7 @@ fn quorum(voters: &Probe<Voters>) -> Finding {
 /// Reports the latest firing alert of each kind.
 pub fn alerts(alerts: &[AlertView]) -> Vec<Finding> {
     let check = Check("cluster.alerts");
-    let latest: OrderedMap<&str, &AlertView> = alerts.iter().map(|alert| (alert.kind.as_str(), alert)).collect();
+    let latest: BTreeMap<&str, &AlertView> = alerts.iter().map(|alert| (alert.kind.as_str(), alert)).collect();
     let judge = |alert: &&AlertView| {
         let (level, fix) = advice(&alert.kind);
         let at = jiff::Timestamp::from_second((alert.at / 1_000).cast_signed()).unwrap_or_default();

@@ -1,11 +1,11 @@
 //! Counts operations and their latencies in a fixed amount of memory.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use crate::lab::bench::figure::Figure;
-use crate::ordered::OrderedMap;
 
 /// Each bucket is 1 % wider than the previous one.
 const BUCKETS_PER_E: f64 = 100.0;
@@ -46,7 +46,7 @@ impl Histogram {
 
 /// A histogram for each kind of operation.
 #[derive(Debug, Clone, Default)]
-pub struct Latencies(pub OrderedMap<&'static str, Histogram>);
+pub struct Latencies(pub BTreeMap<&'static str, Histogram>);
 
 impl Latencies {
     pub fn add(&mut self, kind: &'static str, latency: Duration) {

@@ -2,13 +2,14 @@
 //!
 //! Each write adds 1 to a counter in its document. So a later write cannot hide the loss of an earlier one.
 
+use std::collections::BTreeMap;
+
 use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::report::Criterion;
 use crate::client::Client;
 use crate::lab::documents;
-use crate::ordered::OrderedMap;
 
 pub const COLLECTION: &str = "load";
 /// The field that counts the writes of a document. The id of a document is its number.
@@ -62,7 +63,7 @@ impl Ledger {
     }
 
     /// Returns the number of missing writes, and the number of unexpected writes.
-    fn compare(&self, documents: &OrderedMap<String, Value>) -> (u64, u64) {
+    fn compare(&self, documents: &BTreeMap<String, Value>) -> (u64, u64) {
         let (mut lost, mut extra) = (0, 0);
         for (id, writes) in self.0.lock().iter().enumerate() {
             let count = documents.get(&id.to_string()).and_then(|fields| fields[COUNTER].as_u64()).unwrap_or(0);
@@ -86,6 +87,6 @@ mod tests {
         ledger.on_unknown(0);
         let compare = |count: u64| ledger.compare(&[("0".to_owned(), json!({ COUNTER: count }))].into_iter().collect());
         assert_eq!([0, 1, 2, 3].map(compare), [(1, 0), (0, 0), (0, 0), (0, 1)]);
-        assert_eq!(ledger.compare(&OrderedMap::new()), (1, 0));
+        assert_eq!(ledger.compare(&BTreeMap::new()), (1, 0));
     }
 }

@@ -1,6 +1,7 @@
 //! Measures the nodes at regular intervals. Writes the samples and their plots during the run, so an interrupted run
 //! leaves them too.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
@@ -19,7 +20,6 @@ use crate::contract::Lag;
 use crate::lab::bench::figure::{Figure, median, round};
 use crate::lab::bench::plot::{Axis, Lines};
 use crate::lab::processes::{allocated_bytes, processor_s, sum_of};
-use crate::ordered::{OrderedMap, OrderedSet};
 use crate::terminal::exit::Error;
 
 /// A measured quantity. `key` names it in the samples, and names its plot.
@@ -61,7 +61,7 @@ struct Sample {
     phase: String,
     /// For each measure, the value of each node or kind of operation.
     #[serde(flatten)]
-    values: OrderedMap<&'static str, OrderedMap<String, f64>>,
+    values: BTreeMap<&'static str, BTreeMap<String, f64>>,
 }
 
 impl Sample {
@@ -82,7 +82,7 @@ pub struct Sampler {
     sampled: Instant,
     plotted: Instant,
     /// The processor time of each process at the last sample.
-    processor_s: OrderedMap<u32, f64>,
+    processor_s: BTreeMap<u32, f64>,
 }
 
 impl Sampler {
@@ -103,7 +103,7 @@ impl Sampler {
             start: now,
             sampled: now,
             plotted: now,
-            processor_s: OrderedMap::new(),
+            processor_s: BTreeMap::new(),
         })
     }
 
@@ -115,7 +115,7 @@ impl Sampler {
         work: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
         self.recent.lock().0.clear();
-        (self.sampled, self.processor_s) = (Instant::now(), OrderedMap::new());
+        (self.sampled, self.processor_s) = (Instant::now(), BTreeMap::new());
         let sampling = async {
             loop {
                 sleep(self.interval).await;
@@ -241,7 +241,7 @@ fn worst_growth(samples: &[&Sample], measure: Measure, noise: f64) -> Result<Gro
 /// The name of each series, and its points as minutes and values.
 fn series(samples: &[&Sample], measure: Measure) -> Vec<(String, Vec<(f64, f64)>)> {
     let values = || samples.iter().filter_map(|sample| Some((sample.at_s / 60.0, sample.values.get(measure.key)?)));
-    let names: OrderedSet<&String> = values().flat_map(|(_, values)| values.keys()).collect();
+    let names: BTreeSet<&String> = values().flat_map(|(_, values)| values.keys()).collect();
     let points = |name: &String| values().filter_map(|(at, values)| Some((at, *values.get(name)?))).collect();
     names.into_iter().map(|name| (name.clone(), points(name))).collect()
 }

@@ -1,5 +1,6 @@
 //! Measures votes, task claims and partitions. These measurements have no equivalent in etcd.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
@@ -12,7 +13,6 @@ use crate::client::Client;
 use crate::lab::bench::figure::Figure;
 use crate::lab::documents::{put, send};
 use crate::lab::processes::{LocalCluster, wait_for_voters};
-use crate::ordered::OrderedMap;
 use crate::terminal::exit::Error;
 
 /// The time limit of one measurement.
@@ -75,7 +75,7 @@ async fn voted(cluster: &LocalCluster, round: u64) -> Result<Vec<Figure>, Error>
 /// the first list, a time starts when the node first shows both values. In the second list, it starts at `healed`.
 async fn watch(client: &Client, paths: Vec<String>, healed: Instant) -> Result<(Vec<Duration>, Vec<Duration>), Error> {
     let (mut after_seen, mut after_heal) = (Vec::new(), Vec::new());
-    let mut waiting: OrderedMap<String, Option<Instant>> = paths.into_iter().map(|path| (path, None)).collect();
+    let mut waiting: BTreeMap<String, Option<Instant>> = paths.into_iter().map(|path| (path, None)).collect();
     while !waiting.is_empty() {
         if healed.elapsed() > LIMIT {
             return Err(Error::Failed(format!("the voters did not resolve {} conflicts in time", waiting.len())));

@@ -18,8 +18,10 @@ mod quarantine;
 #[cfg(test)]
 mod tests;
 
-use crate::ordered::{OrderedMap, OrderedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
+pub use enforcement::ReplicaStatus;
+pub use quarantine::{Quarantine, QuarantineSize};
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
@@ -31,9 +33,6 @@ use crate::engine::consensus::lock::RequestId;
 use crate::engine::consensus::{Fields, FieldsChange};
 use crate::engine::disk::persist::{Tree, WriteBatch};
 use crate::engine::disk::rows::Loaded;
-
-pub use enforcement::ReplicaStatus;
-pub use quarantine::{Quarantine, QuarantineSize};
 
 pub const COLLECTION: &str = "replicas";
 /// The decided field that holds a [`Fence`].
@@ -119,15 +118,15 @@ impl Fence {
 /// All fences that were ever decided, and the quarantined batches.
 #[derive(Debug, Default)]
 pub struct Fences {
-    by_slot: OrderedMap<Slot, Fence>,
+    by_slot: BTreeMap<Slot, Fence>,
     pub(in crate::engine) quarantine: Quarantine,
     /// The last seq that the node of each fenced replica reported. Only seqs beyond the fence are listed.
-    told: OrderedMap<Slot, u64>,
+    told: BTreeMap<Slot, u64>,
     /// Released replicas whose quarantined batches are not applied yet.
-    released: OrderedSet<Slot>,
+    released: BTreeSet<Slot>,
     /// The replicas of this node that wrote into this store. If another replica of this node wrote ops, they reached
     /// this store through peers. So a fence on such a replica does not stop this node.
-    wrote: OrderedSet<Incarnation>,
+    wrote: BTreeSet<Incarnation>,
     /// The incarnation of this process. It becomes `None` once its `wrote/` row is handed to the disk.
     untold: Option<Incarnation>,
 }
@@ -137,8 +136,8 @@ pub(in crate::engine) const WROTE: &[u8] = b"wrote/";
 
 impl Fences {
     pub(in crate::engine) fn load(
-        quarantine: OrderedMap<(Slot, u64), Vec<u8>>,
-        mut wrote: OrderedSet<Incarnation>,
+        quarantine: BTreeMap<(Slot, u64), Vec<u8>>,
+        mut wrote: BTreeSet<Incarnation>,
         own: Incarnation,
     ) -> Self {
         let untold = wrote.insert(own).then_some(own);

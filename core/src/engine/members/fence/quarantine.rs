@@ -1,7 +1,7 @@
 //! Quarantined batches of fenced replicas, with their signatures and full ids. They are also stored on the disk,
 //! because their node may never come back to send them again.
 
-use crate::ordered::OrderedMap;
+use std::collections::BTreeMap;
 
 use serde::Serialize;
 
@@ -14,9 +14,9 @@ use crate::engine::limits::Limits;
 /// released later, this node pulls the dropped ops from a peer.
 #[derive(Debug, Default)]
 pub struct Quarantine {
-    batches: OrderedMap<(Slot, u64), Vec<u8>>,
+    batches: BTreeMap<(Slot, u64), Vec<u8>>,
     bytes: usize,
-    dropped: OrderedMap<Slot, u64>,
+    dropped: BTreeMap<Slot, u64>,
     /// Keys whose rows on the disk are out of date.
     changed: Vec<(Slot, u64)>,
 }
@@ -32,7 +32,7 @@ pub struct QuarantineSize {
 
 impl Quarantine {
     /// Loads the batches from the store.
-    pub(in crate::engine) fn load(batches: OrderedMap<(Slot, u64), Vec<u8>>) -> Self {
+    pub(in crate::engine) fn load(batches: BTreeMap<(Slot, u64), Vec<u8>>) -> Self {
         let bytes = batches.values().map(Vec::len).sum();
         Self { batches, bytes, ..Self::default() }
     }

@@ -1,5 +1,6 @@
 //! Checks that each fault fires its alerts, and that no alert fires without its fault.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -10,7 +11,6 @@ use crate::client::Client;
 use crate::contract::{AlertList, AlertState};
 use crate::lab::bench::load::nodes::{NODES, name};
 use crate::lab::bench::load::report::Criterion;
-use crate::ordered::OrderedSet;
 
 /// A node checks its rules at this interval, too.
 const POLL: Duration = Duration::from_secs(1);
@@ -76,7 +76,7 @@ impl Seen {
 
     /// Names each kind once for each node.
     fn unexpected(&self, faults: &[Fault]) -> Vec<String> {
-        let (mut unexpected, mut named) = (Vec::new(), OrderedSet::new());
+        let (mut unexpected, mut named) = (Vec::new(), BTreeSet::new());
         for alert in self.firing.iter().filter(|alert| !faults.iter().any(|fault| alert.is_caused_by(fault))) {
             if named.insert((alert.node, &alert.kind)) {
                 unexpected.push(format!("{} fired {} at {} s", name(alert.node), alert.kind, alert.at.as_secs()));

@@ -1,5 +1,6 @@
 //! Follows the documents with one watch on each node. In the end, each watch must show the documents of its node.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -14,7 +15,6 @@ use crate::lab::bench::load::nodes::NODES;
 use crate::lab::bench::load::report::Criterion;
 use crate::lab::documents;
 use crate::lab::processes::until;
-use crate::ordered::OrderedMap;
 
 /// The pause before a new watch, after a watch has given up on a node that is down.
 const REOPEN_PAUSE: Duration = Duration::from_millis(500);
@@ -26,7 +26,7 @@ pub struct Watches([Mutex<View>; NODES]);
 
 #[derive(Debug, Default)]
 struct View {
-    documents: OrderedMap<String, Value>,
+    documents: BTreeMap<String, Value>,
     events: u64,
 }
 

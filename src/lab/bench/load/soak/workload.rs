@@ -1,5 +1,6 @@
 //! The clients of a soak. Each request goes to a random node, even if that node is down or cut off.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -15,7 +16,6 @@ use crate::domain::tasks::TaskSpec;
 use crate::lab::bench::load::latency::Recent;
 use crate::lab::bench::load::ledger::{COLLECTION, COUNTER, Ledger};
 use crate::lab::bench::load::report::Criterion;
-use crate::ordered::OrderedSet;
 
 /// A node and a filtered watch each keep their last 65,536 events. At about 40 writes per second, these buffers are
 /// full after half an hour. If they filled later, their growth would look like a leak.
@@ -92,7 +92,7 @@ impl Workload<'_> {
     }
 
     async fn tasks(&self) -> Criterion {
-        let (mut open, mut completed, mut wrong, mut created) = (OrderedSet::new(), OrderedSet::new(), Vec::new(), 0);
+        let (mut open, mut completed, mut wrong, mut created) = (BTreeSet::new(), BTreeSet::new(), Vec::new(), 0);
         let spec = TaskSpec { queue: NAME.to_owned(), max_attempts: 1_000, backoff_ms: 100, ..TaskSpec::default() };
         let claim = QueueClaimRequest { worker: NAME.to_owned(), lease_ms: LEASE_MS, wait_ms: 0 };
         while self.continues(&open) {
@@ -127,7 +127,7 @@ impl Workload<'_> {
     }
 
     async fn messages(&self) -> Criterion {
-        let (mut open, mut received, mut wrong, mut sent) = (OrderedSet::new(), OrderedSet::new(), Vec::new(), 0);
+        let (mut open, mut received, mut wrong, mut sent) = (BTreeSet::new(), BTreeSet::new(), Vec::new(), 0);
         let mut position: Option<String> = None;
         while self.continues(&open) {
             let (id, ttl_ms) = (self.start.elapsed().as_millis().to_string(), self.message_ttl.as_millis() as u64);
@@ -164,7 +164,7 @@ impl Workload<'_> {
     }
 
     /// After the load, a client waits for the `open` items.
-    fn continues(&self, open: &OrderedSet<String>) -> bool {
+    fn continues(&self, open: &BTreeSet<String>) -> bool {
         self.is_loading() || !open.is_empty() && self.start.elapsed() < self.length + RECOVERY
     }
 
