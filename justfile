@@ -84,7 +84,7 @@ s3 venv="target/moto":
 lab *args:
     cargo build --release
     for scenario in simulations/locks-are-fenced.toml simulations/split-brain-heals.toml simulations/networks-of-all-shapes.toml simulations/restored-disk.toml \
-        simulations/crashes-lose-nothing-acknowledged.toml simulations/members-come-and-go.toml simulations/lab/*.toml; do \
+        simulations/crashes-lose-nothing-acknowledged.toml simulations/members-come-and-go.toml simulations/chaos/*.toml; do \
         cargo run --release -- chaos "$scenario" {{args}} || exit 1; done
 
 # Fuzz a decoder: message, conversation, store, page, scenario or body. Needs a C++ compiler for libFuzzer. The flags are

@@ -13,9 +13,10 @@ use std::error::Error;
 use std::net::TcpListener;
 use std::time::Duration;
 
-use folkmoot::conflict::Case;
-use folkmoot::document::{Address, Edit};
-use folkmoot::node::{Builder, ConflictFilter, DocumentWrite, Durability, Missing, Node, Resolution, WriteBody};
+use folkmoot_contract::{ConflictFilter, Durability};
+use folkmoot_core::conflict::Case;
+use folkmoot_core::document::{Address, Edit};
+use folkmoot_node::{Builder, DocumentWrite, Missing, Node, Resolution, WriteBody};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use folkmoot::node::{Grant, Node};
+use folkmoot_node::{Grant, Node};
 
 /// The resource that the lock protects. It remembers the highest token that it has seen, and refuses lower ones.
 #[derive(Debug, Default)]

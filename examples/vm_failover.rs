@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use folkmoot::domain::vms::VmSpec;
-use folkmoot::node::{Node, VmRun};
+use folkmoot_fleet::vms::VmSpec;
+use folkmoot_node::{Node, VmRun};
 
 /// The VM's disk. It remembers the highest token that it has seen, and refuses lower ones.
 #[derive(Debug, Default)]

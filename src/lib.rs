@@ -57,18 +57,17 @@
 //! | [`api`], [`client`] | the HTTP API, and a client of it |
 //! | [`terminal`], [`lab`], [`cli`] | output and exit codes; experiments; the commands |
 
-pub use folkmoot_core::{clock, conflict, crdt, document, domain, engine, history, query, sim};
-
-pub mod api;
-pub mod cli;
-pub mod client;
-pub mod contract;
-pub mod lab;
-pub mod net;
-pub mod node;
-pub mod store;
-pub mod telemetry;
-pub mod terminal;
+#[cfg(feature = "client")]
+pub use folkmoot_client as client;
+pub use folkmoot_contract as contract;
+pub use folkmoot_core::{clock, conflict, crdt, document, engine, history, query};
+pub use folkmoot_fleet as domain;
+#[cfg(feature = "node")]
+pub use folkmoot_node as node;
+#[cfg(feature = "server")]
+pub use folkmoot_server as api;
+#[cfg(feature = "sim")]
+pub use folkmoot_sim as sim;
 
 /// The pages with Rust examples. `cargo test --doc` compiles these examples.
 #[cfg(doctest)]

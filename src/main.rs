@@ -11,5 +11,5 @@ fn main() -> std::process::ExitCode {
     // So each thread looks for its unused pages more often, and free ranges of 64 KiB or more go back to the system.
     option_set(sys::mi_option_generic_collect, 1_000);
     option_set(sys::mi_option_arena_purge_min_size, 64);
-    folkmoot::cli::main()
+    folkmoot_cli::main()
 }

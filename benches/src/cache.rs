@@ -4,23 +4,23 @@ use std::convert::Infallible;
 use std::time::Instant;
 
 use clap::Args;
+use folkmoot_client::Client;
+use folkmoot_contract::{CacheAnswer, CacheEntry, CacheLookup};
+use folkmoot_fleet::cache::{EntryOptions, Key};
+use folkmoot_lab::cluster::directory;
+use folkmoot_lab::processes::until_signal;
+use folkmoot_node::Node;
+use folkmoot_sim::rng::Rng;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::client::Client;
-use crate::contract::{CacheAnswer, CacheEntry, CacheLookup};
-use crate::domain::cache::{EntryOptions, Key};
-use crate::lab::bench::cluster;
-use crate::lab::bench::command::profile;
-use crate::lab::bench::figure::{Figure, Target, table};
-use crate::lab::cluster::directory;
-use crate::lab::processes::until_signal;
-use crate::node::Node;
-use crate::sim::rng::Rng;
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use crate::cluster;
+use crate::command::profile;
+use crate::figure::{Figure, Target, table};
 
-const WORKLOAD: &str = include_str!("../../../benches/cache.toml");
+const WORKLOAD: &str = include_str!("../cache.toml");
 const TOOL: &str = "bench";
 
 type Measured<T> = Result<T, Box<dyn std::error::Error>>;

@@ -3,19 +3,20 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use folkmoot_client::view::ClusterView;
+use folkmoot_client::{Answer, Body, Client, Terms};
+use folkmoot_lab::cluster::directory;
+use folkmoot_lab::documents;
+use folkmoot_lab::documents::send;
+use folkmoot_lab::processes::{LocalCluster, Plan, spawn_all};
+use folkmoot_sim::rng::Rng;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
 use futures::future::try_join_all;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::client::view::ClusterView;
-use crate::client::{self, Answer, Body, Client, Terms};
-use crate::lab::bench::figure::Figure;
-use crate::lab::cluster::directory;
-use crate::lab::documents::{self, send};
-use crate::lab::processes::{LocalCluster, Plan, spawn_all};
-use crate::sim::rng::Rng;
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use crate::figure::Figure;
 
 pub async fn measure(store: Option<&String>, quick: bool, output: Output) -> Result<Vec<Figure>, Error> {
     let (samples, wire_writes, heal_documents) = if quick { (200, 300, 1_000) } else { (2_000, 2_000, 10_000) };
@@ -52,7 +53,7 @@ pub async fn start(store: Option<&String>, nodes: usize, dir: PathBuf) -> Result
 }
 
 /// Puts a document. `path` includes the durability.
-async fn put(client: &Client, path: &str, fields: Value) -> Result<Answer, client::Error> {
+async fn put(client: &Client, path: &str, fields: Value) -> Result<Answer, folkmoot_client::Error> {
     client.send(Method::PUT, path, Some(Body::json(fields)), &Terms::default()).await
 }
 

@@ -1,15 +1,13 @@
 //! Runs all measurements in turn.
 
 use clap::{Args, Subcommand};
+use folkmoot_lab::processes::until_signal;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output};
 use serde_json::json;
 
-use crate::lab::bench::figure::{Figure, table};
-use crate::lab::bench::{
-    cache, cluster, core, find, growth, history, load, locks, nearest, part, peers, sockets, writes,
-};
-use crate::lab::processes::until_signal;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output};
+use crate::figure::{Figure, table};
+use crate::{cache, cluster, core, find, growth, history, load, locks, nearest, part, peers, sockets, writes};
 
 /// Measure this build on this machine.
 ///
@@ -66,7 +64,7 @@ enum What {
     Nearest(nearest::NearestArgs),
     Sockets(sockets::SocketsArgs),
     Cache(cache::CacheArgs),
-    Metrics(super::metrics::MetricsArgs),
+    Metrics(crate::metrics::MetricsArgs),
     Load(load::LoadArgs),
     Soak(load::SoakArgs),
 }
@@ -85,7 +83,7 @@ pub async fn bench(args: BenchArgs, output: Output) -> Result<(), Error> {
         Some(What::Load(args)) => return Box::pin(load::load(args, output)).await,
         Some(What::Soak(args)) => return Box::pin(load::soak(args, output)).await,
         Some(What::Cache(args)) => return cache::cache(args, output).await,
-        Some(What::Metrics(args)) => return super::metrics::metrics(args, output).await,
+        Some(What::Metrics(args)) => return crate::metrics::metrics(args, output).await,
         None => {}
     }
     let profile = profile(output);

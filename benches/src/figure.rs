@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use folkmoot_lab::percentile_ms;
+use folkmoot_terminal::output::{Block, Table};
 use serde::Serialize;
-
-use crate::terminal::output::{Block, Table};
 
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Figure {
@@ -53,14 +53,6 @@ pub enum Target {
     None,
     AtMost(f64),
     AtLeast(f64),
-}
-
-/// A percentile of the times (nearest rank). 0 if there are no times.
-pub fn percentile_ms(times: &[Duration], percent: usize) -> f64 {
-    let mut times = times.to_vec();
-    times.sort_unstable();
-    let rank = (times.len() * percent).div_ceil(100).max(1);
-    times.get(rank - 1).map_or(0.0, |time| time.as_secs_f64() * 1e3)
 }
 
 /// The middle value, or the mean of the two middle values.

@@ -35,4 +35,3 @@ mod systems;
 mod writes;
 
 pub use command::{BenchArgs, bench};
-pub use figure::percentile_ms;

@@ -8,19 +8,21 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use folkmoot_core::engine::timing::Timing;
+use folkmoot_lab::processes;
+use folkmoot_lab::processes::{Plan, Process, until_signal};
+use folkmoot_node::runtime::metrics::Metrics;
+use folkmoot_node::runtime::scrape::Scrape;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::json;
 
-use super::command::profile;
-use super::figure::{Figure, Target, table};
-use super::scratch::Scratch;
-use super::writes::{Protocol, Server};
-use crate::engine::timing::Timing;
-use crate::lab::processes::{self, Plan, Process, until_signal};
-use crate::telemetry::{Metrics, Scrape};
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use crate::command::profile;
+use crate::figure::{Figure, Target, table};
+use crate::scratch::Scratch;
+use crate::writes::{Protocol, Server};
 
 const CLIENTS: usize = 64;
 const WRITES_PER_BATCH: u64 = 500;

@@ -2,10 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::lab::bench::plot::{Bars, Lines};
-use crate::lab::cluster::directory;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Table, word};
+use folkmoot_lab::cluster::directory;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Table, word};
+
+use crate::plot::{Bars, Lines};
 
 const LINE_CHARS_MAX: usize = 120;
 

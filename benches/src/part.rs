@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use serde_json::{Value, json};
 
-use crate::lab::bench::{core, growth, history};
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use crate::{core, growth, history};
 
 /// Take one measurement in this process. `bench peers` and `bench growth` run this command.
 #[derive(Debug, Clone, Args)]

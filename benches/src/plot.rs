@@ -5,14 +5,15 @@
 use std::ops::Range;
 use std::path::Path;
 
+use folkmoot_terminal::exit::Error;
 use plotters::coord::Shift;
 use plotters::coord::ranged1d::{DefaultFormatting, KeyPointHint, Ranged};
 use plotters::coord::types::RangedCoordf64;
-use plotters::prelude::{ChartBuilder, Circle, Color, DrawingArea, DrawingAreaErrorKind, IntoDrawingArea, IntoFont};
-use plotters::prelude::{LineSeries, RGBColor, Rectangle, SVGBackend, Text, TextStyle, WHITE};
+use plotters::prelude::{
+    ChartBuilder, Circle, Color, DrawingArea, DrawingAreaErrorKind, IntoDrawingArea, IntoFont, LineSeries, RGBColor,
+    Rectangle, SVGBackend, Text, TextStyle, WHITE,
+};
 use plotters::style::text_anchor::{HPos, Pos, VPos};
-
-use crate::terminal::exit::Error;
 
 type Canvas<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 type Drawn = Result<(), DrawingAreaErrorKind<std::io::Error>>;

@@ -6,18 +6,18 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use folkmoot_lab::cluster::directory;
+use folkmoot_lab::processes::{log_tail, program, spawn, until_signal};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Output, many};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::process::Command;
 
-use crate::lab::bench::command::profile;
-use crate::lab::bench::page::Page;
-use crate::lab::bench::scratch::Scratch;
-use crate::lab::cluster::directory;
-use crate::lab::processes::{log_tail, program, spawn, until_signal};
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Output, many};
+use crate::command::profile;
+use crate::page::Page;
+use crate::scratch::Scratch;
 
 /// The slowest part simulates 1,000 nodes. It takes a few minutes.
 const PART_TIMEOUT: Duration = Duration::from_secs(30 * 60);

@@ -3,10 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use folkmoot_lab::cluster::directory;
+use folkmoot_terminal::exit::Error;
 use tempfile::TempDir;
-
-use crate::lab::cluster::directory;
-use crate::terminal::exit::Error;
 
 /// A killed process can still create files for a moment. So the removal is repeated, for up to 5 s.
 const REMOVE_TRIES_MAX: usize = 500;

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::terminal::exit::Error;
+use folkmoot_terminal::exit::Error;
 
 /// Appends `len` bytes for each sample. Each sync must also store the new length of the file.
 pub fn append(dir: &Path, len: usize, samples: u64) -> Result<Vec<Duration>, Error> {

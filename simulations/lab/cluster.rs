@@ -4,15 +4,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use folkmoot_client::view::{ClusterView, short_digest};
+use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output, Table};
+use folkmoot_terminal::signals::Signals;
 use serde_json::{Value, json};
 use tokio::time::{interval, timeout};
 
-use crate::client::view::{ClusterView, short_digest};
-use crate::lab::processes::{LocalCluster, Plan, Process};
-use crate::terminal::api::ApiArg;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output, Table};
-use crate::terminal::signals::Signals;
+use crate::processes::{LocalCluster, Plan, Process};
 
 /// Run a cluster of node processes on this machine.
 ///
@@ -153,7 +153,7 @@ async fn watch(cluster: &mut LocalCluster, signals: &mut Signals, output: Output
         for process in &cluster.processes {
             // Do not ask a process that has ended: another process may use its port now. A node that does not answer in
             // time is shown as `silent`.
-            let asked = async || timeout(VIEW_TIMEOUT, ClusterView::read(&process.client)).await.ok()?.ok();
+            let asked = async || timeout(VIEW_TIMEOUT, process.client.cluster_view()).await.ok()?.ok();
             rows.push((process, if process.runs() { asked().await } else { None }));
         }
         screen.show(&rows)?;

@@ -2,15 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_client::{Answer, Body, Client, Pages, Terms};
+use folkmoot_contract::{Batch, BatchWrite, Indexed, Op, Splice, Verb};
+use folkmoot_core::document::{Address, Edit, Write};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::client::{self, Answer, Body, Client, Pages, Terms};
-use crate::contract::{Batch, BatchWrite, Indexed, Op, Splice, Verb};
-use crate::document::{Address, Edit, Write};
-
 /// The fields of every document of a collection, by id.
-pub async fn read(client: &Client, collection: &str) -> Result<BTreeMap<String, Value>, client::Error> {
+pub async fn read(client: &Client, collection: &str) -> Result<BTreeMap<String, Value>, folkmoot_client::Error> {
     let (mut pages, mut documents) = (Pages::new(collection, None), BTreeMap::new());
     while let Some(page) = pages.next(client, u64::MAX).await? {
         documents.extend(page.into_iter().map(|document| (document.id, Value::Object(document.fields))));
@@ -30,7 +29,11 @@ pub fn address(document: &str) -> Address {
 }
 
 /// Sends the writes as one atomic batch. `durability` is passed to the API as a query parameter.
-pub async fn send(client: &Client, writes: &[(Address, Write)], durability: &str) -> Result<Answer, client::Error> {
+pub async fn send(
+    client: &Client,
+    writes: &[(Address, Write)],
+    durability: &str,
+) -> Result<Answer, folkmoot_client::Error> {
     let writes = writes.iter().cloned().map(request).collect();
     let body = Body::json(json!(Batch { writes: Indexed(writes) }));
     client.send(Method::POST, &format!("/v1/batch?durability={durability}"), Some(body), &Terms::default()).await

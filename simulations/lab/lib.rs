@@ -8,13 +8,14 @@
 //! | `sim` | the deterministic simulator |
 //! | `chaos` | the simulator's scenarios on real processes, in network namespaces |
 //! | `replay` | a recorded trace of a production cluster |
-//! | `bench` | speed of this build on this machine |
 
-pub mod bench;
 pub mod chaos;
 pub mod cluster;
 pub mod demo;
-mod documents;
-mod processes;
+pub mod documents;
+mod percentile;
+pub mod processes;
 pub mod replay;
 pub mod sim;
+
+pub use percentile::percentile_ms;

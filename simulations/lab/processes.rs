@@ -10,6 +10,13 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use folkmoot_client::Client;
+use folkmoot_client::view::{ClusterView, all_equal, read_all};
+use folkmoot_contract::Block;
+use folkmoot_node::runtime::huge_pages;
+use folkmoot_node::runtime::settings::Ready;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::signals::{Signals, stopped};
 use futures::future::{join_all, try_join_all};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
@@ -17,14 +24,6 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-
-use crate::client::Client;
-use crate::client::view::{ClusterView, all_equal, read_all};
-use crate::contract::Block;
-use crate::node::huge_pages;
-use crate::node::settings::Ready;
-use crate::terminal::exit::Error;
-use crate::terminal::signals::{Signals, stopped};
 
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// A node must stop within this time after SIGTERM.
@@ -462,14 +461,6 @@ mod tests {
             assert!(arguments.iter().any(|given| given == argument), "{argument} is missing in {arguments:?}");
         }
         assert!(super::arguments(&plan(Some(65534)), 1, None).is_err());
-    }
-
-    #[test]
-    fn the_run_command_accepts_the_arguments() {
-        use clap::Parser;
-        let arguments = arguments(&plan(None), 0, None).unwrap();
-        let line = std::iter::once(String::from("folkmoot")).chain(arguments);
-        crate::cli::Cli::try_parse_from(line).unwrap();
     }
 
     #[test]

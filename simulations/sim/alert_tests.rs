@@ -4,6 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use folkmoot_core::clock::Millis;
+use folkmoot_core::engine::Mutant;
+use folkmoot_fleet::alerts::{CheckpointAge, Evaluator, HostFacts, Rules, Sampler, State};
+
 use super::disk::DiskFault;
 use super::plan::Plan;
 use super::probe::Probe;
@@ -11,9 +15,6 @@ use super::scenario::Scenario;
 use super::trace::Trace;
 use super::workload::ConflictAction;
 use super::world::{HookChoice, World};
-use crate::clock::Millis;
-use crate::domain::alerts::{CheckpointAge, Evaluator, HostFacts, Rules, Sampler, State};
-use crate::engine::Mutant;
 
 /// The default interval of a real node's checkpoints.
 const CHECKPOINT_EVERY_MS: u64 = 300_000;
@@ -122,7 +123,7 @@ fn scenario(tables: &str) -> Scenario {
 }
 
 fn file(name: &str) -> Scenario {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../simulations/{name}.toml"));
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../{name}.toml"));
     let scenario = Scenario::parse(&std::fs::read_to_string(path).unwrap()).unwrap();
     Scenario { extra_faults: Some(false), swarm: None, ..scenario }
 }

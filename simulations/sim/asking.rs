@@ -1,14 +1,15 @@
 //! Records each request to the voters, and passes its result to the right handler.
 
+use folkmoot_core::clock::ReplicaId;
+use folkmoot_core::engine::consensus::{AskError, AskId, FieldsChange, Outcome};
+use folkmoot_core::engine::members::fence::FenceState;
+
 use super::evictions::Attempt;
 use super::locks;
 use super::oracle::decisions::Asked;
 use super::probe::Probe;
 use super::trace::What;
 use super::world::World;
-use crate::clock::ReplicaId;
-use crate::engine::consensus::{AskError, AskId, FieldsChange, Outcome};
-use crate::engine::members::fence::FenceState;
 
 /// A pending request to the voters.
 #[derive(Debug)]

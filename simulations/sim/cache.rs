@@ -4,6 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use folkmoot_core::engine::Replica;
+use folkmoot_fleet::Host;
+use folkmoot_fleet::cache::{
+    Cache, CacheLimits, CacheMemory, EntryOptions, Invalidation, Key, LEASE_MAX, Lookup, Stored,
+};
+
 use super::flows::SimHost;
 use super::oracle::cache::{History, ProcessId, check_bounds};
 use super::oracle::state::Shadow;
@@ -13,11 +19,6 @@ use super::rng::Rng;
 use super::trace::What;
 use super::workload::Kind;
 use super::world::World;
-use crate::domain::Host;
-use crate::domain::cache::{
-    Cache, CacheLimits, CacheMemory, EntryOptions, Invalidation, Key, LEASE_MAX, Lookup, Stored,
-};
-use crate::engine::Replica;
 
 const TOOLS: [&str; 2] = ["search", "fetch"];
 const KEYS: [&str; 4] = ["a", "b", "c", "d"];

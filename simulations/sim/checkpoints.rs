@@ -3,11 +3,12 @@
 
 use std::sync::Arc;
 
+use folkmoot_core::engine::checkpoint::Mark;
+use folkmoot_core::engine::consensus::Registers;
+
 use super::oracle::checkpoints::{check_chain, check_restores};
 use super::rng::Rng;
 use super::world::World;
-use crate::engine::checkpoint::Mark;
-use crate::engine::consensus::Registers;
 
 /// The longest pause after the first checkpoint. Later pauses grow, so that long runs stay cheap.
 const PAUSE_US: u64 = 500_000;

@@ -1,5 +1,10 @@
 //! Simulated clients. They write, wait for the requested durability, read their writes back, and move between nodes.
 
+use folkmoot_core::conflict::Conflict;
+use folkmoot_core::engine::session::Dropped;
+use folkmoot_core::engine::write::WriteError;
+use folkmoot_core::engine::{Awaited, Now, Replica};
+
 use super::flows::SimHost;
 use super::host::{Host, Lent, Waiting};
 use super::oracle::counter::CounterIncrements;
@@ -13,10 +18,6 @@ use super::scenario::Workload;
 use super::trace::What;
 use super::workload::{COUNTER, Durability, Kind, Transaction, WorkloadGenerator};
 use super::world::{Next, World};
-use crate::conflict::Conflict;
-use crate::engine::session::Dropped;
-use crate::engine::write::WriteError;
-use crate::engine::{Awaited, Now, Replica};
 
 #[derive(Debug, Default)]
 pub struct Clients {

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
+use folkmoot_core::conflict::Conflict;
+use folkmoot_core::document::Address;
+use folkmoot_core::document::plan::{Edit, Write};
 use serde_json::Value as Json;
 
 use super::oracle::wrong;
 use super::probe::Probe;
 use super::workload::ConflictAction;
 use super::world::World;
-use crate::conflict::Conflict;
-use crate::document::Address;
-use crate::document::plan::{Edit, Write};
 
 /// Maximum number of resolved conflicts that can be reopened.
 const DECIDED_MAX: usize = 16;
@@ -81,7 +81,7 @@ impl World {
                 None
             }
             ConflictAction::Reopen => {
-                let values = |siblings: &[crate::document::Sibling]| {
+                let values = |siblings: &[folkmoot_core::document::Sibling]| {
                     siblings.iter().map(|sibling| sibling.value.clone()).collect::<Vec<_>>()
                 };
                 let now = view.siblings.get(field).map(|siblings| values(siblings)).unwrap_or_default();

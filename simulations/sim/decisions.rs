@@ -2,6 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_core::crdt::Value;
+use folkmoot_core::document::Address;
+use folkmoot_core::document::plan::Write;
+use folkmoot_core::engine::consensus::lock::{LockChange, RequestId, Waiter};
+use folkmoot_core::engine::consensus::{AskReply, FieldsChange, FieldsOutcome, FieldsVerdict, Outcome};
 use serde_json::json;
 
 use super::asking::Question;
@@ -11,11 +16,6 @@ use super::rng::Rng;
 use super::trace::What;
 use super::workload::Transaction;
 use super::world::World;
-use crate::crdt::Value;
-use crate::document::Address;
-use crate::document::plan::Write;
-use crate::engine::consensus::lock::{LockChange, RequestId, Waiter};
-use crate::engine::consensus::{AskReply, FieldsChange, FieldsOutcome, FieldsVerdict, Outcome};
 
 /// The collection of the documents that clients decide about.
 const COLLECTION: &str = "decided";

@@ -9,18 +9,18 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::disk::journal::Change;
+use folkmoot_core::engine::disk::log::{Append, Contents, Header, SECTOR_BYTES};
+use folkmoot_core::engine::disk::persist::{DiskWrite, Tree, WriteBatch};
+use folkmoot_core::engine::disk::rows::POSITION;
+use folkmoot_core::engine::disk::salvage::Salvage;
+use folkmoot_core::engine::hooks::Hooks;
+use folkmoot_core::engine::{LoadError, Loaded, Loader, Mutant, Ticket};
+use folkmoot_core::history::archive::MemoryFiles;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::rng::Rng;
-use crate::clock::NodeId;
-use crate::engine::disk::journal::Change;
-use crate::engine::disk::log::{Append, Contents, Header, SECTOR_BYTES};
-use crate::engine::disk::persist::{DiskWrite, Tree, WriteBatch};
-use crate::engine::disk::rows::POSITION;
-use crate::engine::disk::salvage::Salvage;
-use crate::engine::hooks::Hooks;
-use crate::engine::{LoadError, Loaded, Loader, Mutant, Ticket};
-use crate::history::archive::MemoryFiles;
 
 type Place = (Tree, Vec<u8>);
 

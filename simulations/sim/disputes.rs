@@ -3,11 +3,11 @@
 
 use std::sync::LazyLock;
 
+use folkmoot_core::conflict::advisor::simulated::{BY_FIELD, CHANGES, Operator};
+use folkmoot_core::conflict::advisor::{Decision, Habits, Kind, TrainedModel, simulated, train};
 use serde_json::{Value as Json, json};
 
 use super::rng::Rng;
-use crate::conflict::advisor::simulated::{self, BY_FIELD, CHANGES, Operator};
-use crate::conflict::advisor::{Decision, Habits, Kind, TrainedModel, train};
 
 pub const COLLECTION: &str = "disputes";
 
@@ -127,11 +127,12 @@ pub fn model(rng: &mut Rng) -> Option<Json> {
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_core::conflict::advisor::Advice;
+    use folkmoot_core::conflict::advisor::simulated::case;
+    use folkmoot_core::conflict::{Judge, Policy};
+    use folkmoot_core::document::Schema;
+
     use super::*;
-    use crate::conflict::advisor::Advice;
-    use crate::conflict::advisor::simulated::case;
-    use crate::conflict::{Judge, Policy};
-    use crate::document::Schema;
 
     #[test]
     fn a_generated_model_is_confident_about_its_field() {

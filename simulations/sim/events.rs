@@ -2,6 +2,10 @@
 
 use std::sync::Arc;
 
+use folkmoot_core::crdt::Resolver;
+use folkmoot_core::engine::Event;
+use folkmoot_core::engine::incident::Incident;
+use folkmoot_core::engine::message::Refusal;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::fences::RESTART_US;
@@ -9,10 +13,6 @@ use super::oracle::{conflicts, merges};
 use super::probe::Probe;
 use super::trace::What;
 use super::world::{Due, World};
-use crate::crdt::Resolver;
-use crate::engine::Event;
-use crate::engine::incident::Incident;
-use crate::engine::message::Refusal;
 
 impl World {
     pub(super) fn on_event(&mut self, host: usize, event: Event) {

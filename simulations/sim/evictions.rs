@@ -3,6 +3,13 @@
 
 use std::collections::BTreeSet;
 
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::document::Address;
+use folkmoot_core::document::plan::Write;
+use folkmoot_core::engine::consensus::lock::RequestId;
+use folkmoot_core::engine::consensus::{AskError, AskReply, FieldsOutcome, Outcome, Voters};
+use folkmoot_core::engine::members::eviction::departure;
+
 use super::asking::Question;
 use super::oracle::decisions::Asked;
 use super::oracle::evictions::History;
@@ -10,12 +17,6 @@ use super::probe::Probe;
 use super::rng::Rng;
 use super::trace::What;
 use super::world::{Due, Next, World};
-use crate::clock::NodeId;
-use crate::document::Address;
-use crate::document::plan::Write;
-use crate::engine::consensus::lock::RequestId;
-use crate::engine::consensus::{AskError, AskReply, FieldsOutcome, Outcome, Voters};
-use crate::engine::members::eviction::departure;
 
 /// The pause between two attempts of an operator, µs.
 const AGAIN_US: u64 = 200_000;

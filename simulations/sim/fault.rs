@@ -2,9 +2,8 @@
 
 use std::fmt;
 
+use folkmoot_core::clock::Millis;
 use serde::{Deserialize, Serialize};
-
-use crate::clock::Millis;
 
 /// The longest time from the loss of a host until its replacement starts, ms.
 pub(super) const REPLACE_MS_MAX: u64 = 3_000;

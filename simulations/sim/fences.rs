@@ -3,6 +3,12 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_core::clock::ReplicaId;
+use folkmoot_core::crdt::Value;
+use folkmoot_core::document::plan::{Edit, Write};
+use folkmoot_core::engine::consensus::lock::RequestId;
+use folkmoot_core::engine::consensus::{AskReply, FieldsChange, FieldsOutcome, Outcome};
+use folkmoot_core::engine::members::fence::{FIELD, Fence, FenceState};
 use serde_json::json;
 
 use super::asking::Question;
@@ -12,12 +18,6 @@ use super::rng::Rng;
 use super::trace::What;
 use super::workload::Transaction;
 use super::world::{Next, World};
-use crate::clock::ReplicaId;
-use crate::crdt::Value;
-use crate::document::plan::{Edit, Write};
-use crate::engine::consensus::lock::RequestId;
-use crate::engine::consensus::{AskReply, FieldsChange, FieldsOutcome, Outcome};
-use crate::engine::members::fence::{FIELD, Fence, FenceState};
 
 /// Maximum number of discards in a run. A node whose writes are discarded restarts without its documents. It is not a
 /// voter for a while.

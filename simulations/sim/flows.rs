@@ -9,6 +9,18 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
+use folkmoot_core::document::plan::Write;
+use folkmoot_core::document::{Address, Edit};
+use folkmoot_core::engine::consensus::lock::RequestId;
+use folkmoot_core::engine::consensus::{Ask, AskId, AskReply, Outcome};
+use folkmoot_core::engine::hooks::Mutant;
+use folkmoot_core::engine::{Awaited, Now, Replica};
+use folkmoot_fleet::capacity::Accounts;
+use folkmoot_fleet::host::{FellBehind, locked};
+use folkmoot_fleet::tasks::queue_index::QueueIndex;
+use folkmoot_fleet::write::WriteError;
+use folkmoot_fleet::{Host, capacity, tasks, vms};
+
 use super::asking::Question;
 use super::host::Lent;
 use super::oracle::Verdict;
@@ -16,17 +28,6 @@ use super::oracle::decisions::Asked;
 use super::probe::Probe;
 use super::trace::What;
 use super::world::{Due, World};
-use crate::document::plan::Write;
-use crate::document::{Address, Edit};
-use crate::domain::capacity::Accounts;
-use crate::domain::host::{FellBehind, locked};
-use crate::domain::tasks::queue_index::QueueIndex;
-use crate::domain::write::WriteError;
-use crate::domain::{Host, capacity, tasks, vms};
-use crate::engine::consensus::lock::RequestId;
-use crate::engine::consensus::{Ask, AskId, AskReply, Outcome};
-use crate::engine::hooks::Mutant;
-use crate::engine::{Awaited, Now, Replica};
 
 /// The workflows of all hosts.
 #[derive(Debug, Default)]

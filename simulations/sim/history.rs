@@ -1,14 +1,15 @@
 //! Runs the archive of each node, and asks it about random times. Large worlds have no archives.
 
+use folkmoot_core::clock::{HybridTime, NodeId};
+use folkmoot_core::engine::disk::persist::DiskWrite;
+use folkmoot_core::engine::past::archive_record;
+use folkmoot_core::history::archive::{Archive, Exchange, Files, Output, Retention, Upkeep, View};
+
 use super::host::EPOCH_MS;
 use super::oracle::{past, wrong};
 use super::probe::Probe;
 use super::rng::Rng;
 use super::world::{Due, World};
-use crate::clock::{HybridTime, NodeId};
-use crate::engine::disk::persist::DiskWrite;
-use crate::engine::past::archive_record;
-use crate::history::archive::{Archive, Exchange, Files, Output, Retention, Upkeep, View};
 
 const TICK_US: u64 = 500_000;
 const PATIENCE_MS: u64 = 2_000;

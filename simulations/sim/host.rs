@@ -3,6 +3,9 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::{Input, Now, Replica};
+
 use super::disk::Disk;
 use super::fault::Attack;
 use super::flows::SimHost;
@@ -10,8 +13,6 @@ use super::keys::SimKeys;
 use super::oracle::removal::RemovedEntries;
 use super::oracle::state::Shadow;
 use super::oracle::timers::Thaw;
-use crate::clock::NodeId;
-use crate::engine::{Input, Now, Replica};
 
 /// The wall-clock time at which every simulation begins: 2023-11-14, in ms since 1970.
 pub const EPOCH_MS: u64 = 1_700_000_000_000;

@@ -3,15 +3,16 @@
 
 use std::sync::Arc;
 
+use folkmoot_core::clock::{Dot, HybridTime, Slot};
+use folkmoot_core::document::Address;
+use folkmoot_core::document::batch::{Batch, Dots, FullIds, OpReader, OpRef, OpWriter, OwnSlots, PeerSlots, chain};
+use folkmoot_core::document::plan::{Edit, Write};
+use folkmoot_core::engine::keys::Keys;
+use folkmoot_core::engine::message::{Digests, Message};
+
 use super::fault::Attack;
 use super::host::Fork;
 use super::world::{Next, World};
-use crate::clock::{Dot, HybridTime, Slot};
-use crate::document::Address;
-use crate::document::batch::{Batch, Dots, FullIds, OpReader, OpRef, OpWriter, OwnSlots, PeerSlots, chain};
-use crate::document::plan::{Edit, Write};
-use crate::engine::keys::Keys;
-use crate::engine::message::{Digests, Message};
 
 /// Time between two hostile actions, µs.
 const EVERY_US: u64 = 70_000;

@@ -4,6 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use folkmoot_core::clock::Millis;
+use folkmoot_core::engine::Input;
+
 use super::disk::{DiskFault, Image};
 use super::fault::{Attack, Fault, FaultKind, REPLACE_MS_MAX};
 use super::host::{Fork, Host};
@@ -12,8 +15,6 @@ use super::oracle::timers::{FREEZE_US, Thaw};
 use super::probe::Probe;
 use super::trace::What;
 use super::world::{Next, World};
-use crate::clock::Millis;
-use crate::engine::Input;
 
 /// The active faults, and their effects.
 #[derive(Debug, Default)]

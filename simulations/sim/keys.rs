@@ -1,10 +1,9 @@
 //! Fake signatures that take only nanoseconds to compute. The simulator decides who can sign, so it needs no
 //! cryptography.
 
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::keys::Keys;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
-
-use crate::clock::NodeId;
-use crate::engine::keys::Keys;
 
 /// The keys of one simulated node. Every node could compute the signatures of another node. Hostile members never do
 /// this: they forge batches with invalid signatures.

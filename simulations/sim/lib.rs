@@ -1,9 +1,9 @@
-//! Layer 7: the deterministic simulator. It runs the same [`Replica`](crate::engine::Replica) as a real node does, but
+//! The deterministic simulator. It runs the same [`Replica`](folkmoot_core::engine::Replica) as a real node does, but
 //! in virtual time. The simulated disks and networks fail on purpose. The simulator checks the invariants at every
 //! step.
 //!
 //! ```
-//! use folkmoot_core::sim::{RunOptions, Scenario, run};
+//! use folkmoot_sim::{RunOptions, Scenario, run};
 //!
 //! let scenario = Scenario::parse(
 //!     r#"
@@ -19,7 +19,7 @@
 //! let outcome = run(&scenario, 1, RunOptions::default());
 //! assert_eq!(outcome.finding, None);
 //! assert_eq!(outcome.hash, run(&scenario, 1, RunOptions::default()).hash, "a seed replays to the byte");
-//! # Ok::<(), folkmoot_core::sim::ScenarioError>(())
+//! # Ok::<(), folkmoot_sim::ScenarioError>(())
 //! ```
 //!
 //! | | |
@@ -38,7 +38,7 @@
 //! | `messages` | senders and receivers of messages |
 //! | `services` | mock services that the nodes check |
 //! | `checkpoints` | chains of checkpoints, and a restore at the end |
-//! | `alerts` | tests that cause the condition of each built-in alert |
+//! | `alert_tests` | tests that cause the condition of each built-in alert |
 //! | [`oracle`] | the invariants, one file each |
 //! | [`shrink`](mod@shrink), [`report`] | reducing a failing run; JSON and JUnit reports |
 //! | [`probe`], [`trace`] | events that must occur in at least one run; the steps of a run |
@@ -46,7 +46,7 @@
 //! Nothing here does I/O or reads a clock. All randomness comes from the seed.
 
 #[cfg(test)]
-mod alerts;
+mod alert_tests;
 mod asking;
 mod cache;
 mod checkpoints;
@@ -61,6 +61,8 @@ pub mod fault;
 mod fences;
 pub mod figures;
 pub mod flows;
+#[doc(hidden)]
+pub mod fuzz;
 mod history;
 pub mod host;
 mod hostile;

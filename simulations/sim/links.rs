@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use folkmoot_core::engine::message::Message;
+use folkmoot_core::engine::{Input, LinkId};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::network::{Fate, pair};
 use super::probe::Probe;
 use super::trace::What;
 use super::world::{Next, World};
-use crate::engine::message::Message;
-use crate::engine::{Input, LinkId};
 
 /// Time between two searches for peers to dial, µs: minimum and maximum.
 const DIAL_US: (u64, u64) = (100_000, 400_000);
@@ -143,7 +143,7 @@ impl World {
             return;
         }
         self.happened(to, Some(from), What::Arrive, link, || Message::kind(bytes).to_owned());
-        if self.hosts[to].speaks_next && bytes.first() == Some(&crate::document::codec::FORMAT_VERSION) {
+        if self.hosts[to].speaks_next && bytes.first() == Some(&folkmoot_core::document::codec::FORMAT_VERSION) {
             self.close_end(link, to, "the peer speaks an older version");
             return;
         }

@@ -2,6 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_core::engine::consensus::lock::{LockChange, LockVerdict, RequestId, Waiter};
+use folkmoot_core::engine::consensus::{AskError, AskReply, Outcome};
+
 use super::asking::Question;
 use super::oracle::fence::Resources;
 use super::oracle::locks::{History, Place};
@@ -10,8 +13,6 @@ use super::probe::Probe;
 use super::rng::Rng;
 use super::trace::What;
 use super::world::World;
-use crate::engine::consensus::lock::{LockChange, LockVerdict, RequestId, Waiter};
-use crate::engine::consensus::{AskError, AskReply, Outcome};
 
 /// The number of locks that many clients want at the same time.
 const LOCKS: usize = 3;

@@ -1,10 +1,10 @@
 //! Generates writes to fields whose resolvers need a base. Their schema never changes, so the oracle knows the right
 //! result of each merge.
 
+use folkmoot_core::document::plan::{Edit, Write};
 use serde_json::{Value as Json, json};
 
 use super::rng::Rng;
-use crate::document::plan::{Edit, Write};
 
 pub const COLLECTION: &str = "merges";
 pub const STOCK: &str = "stock";

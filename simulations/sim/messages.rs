@@ -2,6 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_core::document::{Address, Write};
+use folkmoot_core::engine::Now;
+use folkmoot_fleet::messages;
+use folkmoot_fleet::messages::{Delivery, Inbox, Letter, Position, Priority, plan_send};
+
 use super::oracle::ledger::GlobalDot;
 use super::oracle::messages::{History, Sent, check_priorities};
 use super::oracle::wrong;
@@ -9,9 +14,6 @@ use super::probe::Probe;
 use super::rng::Rng;
 use super::workload::{Durability, Transaction};
 use super::world::World;
-use crate::document::{Address, Write};
-use crate::domain::messages::{self, Delivery, Inbox, Letter, Position, Priority, plan_send};
-use crate::engine::Now;
 
 /// A mailbox keeps few messages, so that a short run fills it.
 const KEPT_MAX: usize = 12;

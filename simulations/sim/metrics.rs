@@ -2,15 +2,17 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_core::document::{Address, Write};
+use folkmoot_fleet::workers;
+use folkmoot_fleet::workers::metrics::Ranking;
+use folkmoot_fleet::workers::{Assignment, COLLECTION, Needs, Worker, WorkerSpec, metrics};
+
 use super::oracle::metrics::{History, check_spread};
 use super::probe::Probe;
 use super::rng::Rng;
 use super::trace::What;
 use super::workload::Transaction;
 use super::world::World;
-use crate::document::{Address, Write};
-use crate::domain::workers::metrics::{self, Ranking};
-use crate::domain::workers::{self, Assignment, COLLECTION, Needs, Worker, WorkerSpec};
 
 const WORKERS: [&str; 3] = ["m0", "m1", "m2"];
 /// Work is assigned by this metric. The workers publish another metric more often.

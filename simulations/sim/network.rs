@@ -8,9 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use folkmoot_core::clock::NodeId;
+
 use super::rng::Rng;
 use super::scenario::Network as Settings;
-use crate::clock::NodeId;
 
 #[derive(Debug)]
 pub struct Link {

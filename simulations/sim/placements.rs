@@ -5,6 +5,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use folkmoot_core::clock::ReplicaId;
+use folkmoot_core::crdt::Value;
+use folkmoot_core::document::Address;
+use folkmoot_core::document::plan::Write;
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::consensus::Guard;
+use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_fleet::Host;
+use folkmoot_fleet::capacity::{
+    Amounts, COLLECTION, Capacities, Capacity, CapacityError, ESCROW, Escrow, EscrowError, Placed,
+};
 use serde_json::Map;
 
 use super::flows::SimHost;
@@ -15,17 +26,6 @@ use super::probe::Probe;
 use super::rng::Rng;
 use super::workload::{Kind, Transaction};
 use super::world::World;
-use crate::clock::ReplicaId;
-use crate::crdt::Value;
-use crate::document::Address;
-use crate::document::plan::Write;
-use crate::domain::Host;
-use crate::domain::capacity::{
-    Amounts, COLLECTION, Capacities, Capacity, CapacityError, ESCROW, Escrow, EscrowError, Placed,
-};
-use crate::engine::Replica;
-use crate::engine::consensus::Guard;
-use crate::engine::members::detector::Liveness;
 
 /// Number of workers that clients place things on.
 const WORKERS: usize = 2;

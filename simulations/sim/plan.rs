@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
+use folkmoot_core::clock::Millis;
+use folkmoot_core::engine::Limits;
+
 use super::fault::{Attack, Fault, FaultKind};
 use super::rng::Rng;
 use super::scenario::{Expectation, Scenario};
-use crate::clock::Millis;
-use crate::engine::Limits;
 
 /// A scenario with fixed faults and limits. Other random choices are made during the run.
 #[derive(Clone, Debug, Default, PartialEq)]

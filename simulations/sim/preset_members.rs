@@ -1,12 +1,12 @@
 //! The past of a cluster before the run: its known members, and the earlier starts of its first node.
 
+use folkmoot_core::document::Address;
+use folkmoot_core::document::plan::Write;
+use folkmoot_core::engine::{Awaited, Input, Output, Replica};
 use serde_json::{Value as Json, json};
 
 use super::oracle::ledger::copies;
 use super::world::World;
-use crate::document::Address;
-use crate::document::plan::Write;
-use crate::engine::{Awaited, Input, Output, Replica};
 
 impl World {
     /// Lets the first host record all members, and copies its disk to every host. The hosts then start as if they had

@@ -1,5 +1,12 @@
 //! Starts and stops nodes, and simulates how long their disks take.
 
+use folkmoot_core::clock::{ClusterId, HybridTime, Incarnation, NodeId};
+use folkmoot_core::document::Address;
+use folkmoot_core::document::plan::Write;
+use folkmoot_core::engine::disk::persist::DiskWrite;
+use folkmoot_core::engine::hooks::{Hooks, Mutant};
+use folkmoot_core::engine::{Awaited, Config, Input, LoadError, Loaded, Replica, Ticket};
+
 use super::disk::{Damage, DiskFault};
 use super::flows::SimHost;
 use super::host::{Host, Lent, Process};
@@ -10,12 +17,6 @@ use super::probe::Probe;
 use super::rng::Rng;
 use super::trace::What;
 use super::world::{Due, Next, World};
-use crate::clock::{ClusterId, HybridTime, Incarnation, NodeId};
-use crate::document::Address;
-use crate::document::plan::Write;
-use crate::engine::disk::persist::DiskWrite;
-use crate::engine::hooks::{Hooks, Mutant};
-use crate::engine::{Awaited, Config, Input, LoadError, Loaded, Replica, Ticket};
 
 /// The id of the cluster. The first host creates the cluster at its first start. Later starts must not create another
 /// cluster, even with an empty disk.
@@ -147,20 +148,12 @@ impl World {
             software: "simulated".into(),
             limits: self.limits,
             hooks: self.hooks().with_indexes(super::oracle::indexes::EXTRA),
-            custom_resolvers: crate::conflict::CustomResolvers::default(),
+            custom_resolvers: folkmoot_core::conflict::CustomResolvers::default(),
         }
     }
 
-    #[cfg(any(test, feature = "mutants"))]
     fn hooks(&mut self) -> Hooks {
         Hooks::new(self.hooks.mutant, self.hooks.rare, self.rng.bits())
-    }
-
-    #[cfg(not(any(test, feature = "mutants")))]
-    fn hooks(&mut self) -> Hooks {
-        // Draw this number anyway. Otherwise a seed would give different runs with and without hooks.
-        self.rng.bits();
-        Hooks::default()
     }
 
     /// Reads the disk of a host, and lets the oracle check the result.

@@ -3,6 +3,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use folkmoot_core::engine::{Loaded, Replica};
 use serde::Serialize;
 
 use super::fault::FaultKind;
@@ -17,7 +18,6 @@ use super::scenario::{Expectation, Scenario};
 use super::trace::{Entry, Trace};
 use super::workload::COUNTER;
 use super::world::{HookChoice, Tally, World};
-use crate::engine::{Loaded, Replica};
 
 /// The nodes must agree within this time, unless the scenario sets `within`.
 const CONVERGED_WITHIN_MS: u64 = 30_000;

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+use folkmoot_core::clock::Millis;
+use folkmoot_core::engine::Limits;
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
 use super::fault::{Fault, FaultKind, REPLACE_MS_MAX};
 use super::plan::set_limit;
 use super::workload::{Durability, Kind, Recording};
-use crate::clock::Millis;
-use crate::engine::Limits;
 
 /// The description of a simulation. [`Scenario::parse`] reads and validates it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

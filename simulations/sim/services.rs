@@ -4,16 +4,17 @@ use std::future::{Future, pending};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use folkmoot_core::document::{Address, Write};
+use folkmoot_fleet::host::{either, locked};
+use folkmoot_fleet::services::{Answer, COLLECTION, Check, Outcome, Prober, ServiceSpec};
+use folkmoot_fleet::{Host, services};
+
 use super::flows::SimHost;
 use super::oracle::services::{History, Truth};
 use super::probe::Probe;
 use super::rng::Rng;
 use super::workload::{Kind, Transaction};
 use super::world::World;
-use crate::document::{Address, Write};
-use crate::domain::Host;
-use crate::domain::host::{either, locked};
-use crate::domain::services::{self, Answer, COLLECTION, Check, Outcome, Prober, ServiceSpec};
 
 pub(super) const INTERVAL_MS: u64 = 300;
 const TIMEOUT_MS: u64 = 150;

@@ -5,11 +5,12 @@
 //! `RUNS_MAX` runs. It follows delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing
 //! Input", 2002).
 
+use folkmoot_core::clock::Millis;
+
 use super::plan::Plan;
 use super::run::{RunOptions, run_plan};
 use super::scenario::Scenario;
 use super::workload::Kind;
-use crate::clock::Millis;
 
 /// Maximum number of runs for one search.
 const RUNS_MAX: usize = 400;
@@ -138,11 +139,12 @@ impl Shrinker<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::engine::hooks::Mutant;
-    use crate::sim::{HookChoice, run};
+    use folkmoot_core::engine::hooks::Mutant;
 
-    const STORMY: &str = include_str!("../../../simulations/everything-at-once.toml");
+    use super::*;
+    use crate::{HookChoice, run};
+
+    const STORMY: &str = include_str!("../everything-at-once.toml");
 
     #[test]
     fn a_failing_run_gets_smaller_and_fails_when_read_back() {

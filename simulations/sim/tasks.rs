@@ -2,6 +2,13 @@
 
 use std::time::Duration;
 
+use folkmoot_core::document::Address;
+use folkmoot_core::document::plan::Write;
+use folkmoot_core::engine::consensus::Guard;
+use folkmoot_fleet::Host;
+use folkmoot_fleet::tasks::{
+    COLLECTION, Ended, QUEUE_DEFAULT, Queue, Task, TaskSpec, TaskState, Tasks as Workflows, TasksError,
+};
 use serde_json::{Value as Json, json};
 
 use super::flows::SimHost;
@@ -12,13 +19,6 @@ use super::probe::Probe;
 use super::rng::Rng;
 use super::workload::Transaction;
 use super::world::World;
-use crate::document::Address;
-use crate::document::plan::Write;
-use crate::domain::Host;
-use crate::domain::tasks::{
-    COLLECTION, Ended, QUEUE_DEFAULT, Queue, Task, TaskSpec, TaskState, Tasks as Workflows, TasksError,
-};
-use crate::engine::consensus::Guard;
 
 /// Maximum number of tasks in a run.
 const TASKS_MAX: usize = 24;

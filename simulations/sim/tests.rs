@@ -1,20 +1,20 @@
 //! Runs every scenario with a few seeds, and tests that the simulator itself can be trusted.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::thread;
+use std::{fs, thread};
+
+use folkmoot_core::clock::Millis;
+use folkmoot_core::document::Address;
+use folkmoot_core::document::plan::{Edit, Write};
+use folkmoot_core::engine::hooks::Mutant;
 
 use super::probe::{Probe, Probes};
 use super::run::{RunOptions, run};
 use super::scenario::Scenario;
 use super::workload::{Recording, WorkloadGenerator};
 use super::world::HookChoice;
-use crate::clock::Millis;
-use crate::document::Address;
-use crate::document::plan::{Edit, Write};
-use crate::engine::hooks::Mutant;
 
 /// The minimum time limit for agreement when nodes miss live batches. It overrides a shorter `within` in the scenario.
 const MISSED_WITHIN_MS: u64 = 5_000;
@@ -24,7 +24,7 @@ const SEEDS: u64 = 25;
 const SEEDS_MAX: u64 = 60;
 
 fn simulations() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../simulations")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
 fn scenarios() -> Vec<Scenario> {

@@ -6,6 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use folkmoot_core::document::Address;
+use folkmoot_core::document::plan::{Edit, Write};
+use folkmoot_fleet::capacity::{Amounts, Capacities};
+use folkmoot_fleet::deciding::read_decided;
+use folkmoot_fleet::host::either;
+use folkmoot_fleet::leases::LeaseKeeper;
+use folkmoot_fleet::vms::{COLLECTION, Power, Vm, VmSpec, Vms as Workflows};
+use folkmoot_fleet::{Host, capacity};
 use serde_json::Map;
 
 use super::flows::SimHost;
@@ -16,14 +24,6 @@ use super::rng::Rng;
 use super::trace::What;
 use super::workload::{Kind, Transaction};
 use super::world::World;
-use crate::document::Address;
-use crate::document::plan::{Edit, Write};
-use crate::domain::Host;
-use crate::domain::capacity::{self, Amounts, Capacities};
-use crate::domain::deciding::read_decided;
-use crate::domain::host::either;
-use crate::domain::leases::LeaseKeeper;
-use crate::domain::vms::{COLLECTION, Power, Vm, VmSpec, Vms as Workflows};
 
 /// Maximum number of VMs in a run.
 const VMS_MAX: usize = 4;

@@ -4,6 +4,9 @@
 use std::fmt;
 use std::sync::Arc;
 
+use folkmoot_core::document::Address;
+use folkmoot_core::document::plan::{Edit, Write};
+use folkmoot_core::engine::schemas;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 
@@ -11,9 +14,6 @@ use super::fault::name_of;
 use super::rng::Rng;
 use super::scenario::Workload;
 use super::{disputes, merges};
-use crate::document::Address;
-use crate::document::plan::{Edit, Write};
-use crate::engine::schemas;
 
 /// A kind of write in the `mix` of a scenario. Keep the names in alphabetical order: a seed draws from the kinds in
 /// this order.

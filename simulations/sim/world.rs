@@ -7,6 +7,14 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::consensus::AskId;
+use folkmoot_core::engine::incident::Incident;
+use folkmoot_core::engine::keys::Keys;
+use folkmoot_core::engine::message::Message;
+use folkmoot_core::engine::own::OwnWrite;
+use folkmoot_core::engine::{Input, Limits, Now, Output, Replica, Ticket};
+
 use super::asking::Question;
 use super::cache::Caches;
 use super::checkpoints::Checkpoints;
@@ -32,13 +40,6 @@ use super::services::Services;
 use super::tasks::Tasks;
 use super::trace::{Entry, Trace, What};
 use super::vms::Vms;
-use crate::clock::NodeId;
-use crate::engine::consensus::AskId;
-use crate::engine::incident::Incident;
-use crate::engine::keys::Keys;
-use crate::engine::message::Message;
-use crate::engine::own::OwnWrite;
-use crate::engine::{Input, Limits, Now, Output, Replica, Ticket};
 
 /// A world counts as large if it has more hosts than this.
 const LARGE: usize = 64;
@@ -129,7 +130,7 @@ pub struct World {
 /// The hooks of all nodes in a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HookChoice {
-    pub mutant: Option<crate::engine::hooks::Mutant>,
+    pub mutant: Option<folkmoot_core::engine::hooks::Mutant>,
     /// A rare code path is taken with the probability `rare / 256`.
     pub rare: u8,
 }

@@ -2,15 +2,16 @@
 
 use clap::{Args, CommandFactory, Subcommand};
 use clap_complete::Shell;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::local::SERVICE_CONFIG_FILE;
+use folkmoot_terminal::output::{Block, Output, Table};
 use serde_json::{Map, Value, json};
 
-use crate::cli::args::Cli;
-use crate::cli::encryption::{self, ChangeKeyArgs, NewKeyArgs};
-use crate::cli::run::{SettingArgs, hide_most_settings};
-use crate::cli::settings::keys;
-use crate::terminal::exit::Error;
-use crate::terminal::local::SERVICE_CONFIG_FILE;
-use crate::terminal::output::{Block, Output, Table};
+use crate::args::Cli;
+use crate::encryption;
+use crate::encryption::{ChangeKeyArgs, NewKeyArgs};
+use crate::run::{SettingArgs, hide_most_settings};
+use crate::settings::keys;
 
 /// Show the settings of `run`, and manage the encryption key.
 #[derive(Debug, Subcommand)]

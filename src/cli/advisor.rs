@@ -1,16 +1,16 @@
 //! `advisor`: learns from past decisions, and suggests how to resolve a conflict.
 
 use clap::Subcommand;
-use serde::Serialize;
-
-use crate::cli::ask::Ask;
-use crate::cli::conflicts::{IdSource, actor_name, whole};
-use crate::conflict::advisor::training::DECISIONS_MIN;
-use crate::contract::{
+use folkmoot_contract::{
     Advisor, AdvisorExplanation, AdvisorModel, AdvisorQuestion, AdvisorRating, AdvisorVoice, AdvisorVoices, By,
 };
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output, many, word};
+use folkmoot_core::conflict::advisor::training::DECISIONS_MIN;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output, many, word};
+use serde::Serialize;
+
+use crate::ask::Ask;
+use crate::conflicts::{IdSource, actor_name, whole};
 
 /// Suggest how to resolve conflicts, based on past decisions.
 ///

@@ -1,15 +1,15 @@
 //! `agent`: the agents of a task, and their messages.
 
 use clap::{Args, Subcommand};
+use folkmoot_client::AgentClient;
+use folkmoot_contract::{Letter, Message, Messages};
+use folkmoot_fleet::agents::{Agent, AgentChange};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Output, word};
 
-use crate::cli::ask::{Ask, KeyArg};
-use crate::cli::input;
-use crate::cli::message::say_if_dropped;
-use crate::client::AgentClient;
-use crate::contract::{Letter, Message, Messages};
-use crate::domain::agents::{Agent, AgentChange};
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Output, word};
+use crate::ask::{Ask, KeyArg};
+use crate::input;
+use crate::message::say_if_dropped;
 
 /// Manage the agents of a task, and send messages between them.
 ///

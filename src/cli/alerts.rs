@@ -1,13 +1,13 @@
 //! `folkmoot alerts`: the alerts of a node, its health score, and its rules.
 
 use clap::Args;
+use folkmoot_contract::{AlertList, AlertRules, AlertSeverity, AlertState, AlertView, HealthScore, WebhookStatus};
+use folkmoot_core::clock::Millis;
+use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output, Table, many, word};
 
-use crate::cli::status::ago;
-use crate::clock::Millis;
-use crate::contract::{AlertList, AlertRules, AlertSeverity, AlertState, AlertView, HealthScore, WebhookStatus};
-use crate::terminal::api::ApiArg;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output, Table, many, word};
+use crate::status::ago;
 
 /// Show the alerts and the health score of this node.
 ///

@@ -3,20 +3,19 @@
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
+use folkmoot_lab::{chaos, cluster, demo, replay, sim};
+use folkmoot_node::runtime::huge_pages;
+use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output};
+use folkmoot_terminal::signals::end_at_signal_in_container;
 
-use crate::cli::ask::Ask;
-use crate::cli::top;
-use crate::cli::{
+use crate::ask::Ask;
+use crate::{
     about, advisor, agent, audit, bundle, ca, cache, capacity, checkpoint, conflicts, connections, doctor, history,
     job, keys, knowledge, lock, ls, man, mcp, message, nearest, overview, partition, policy, read, replica,
-    run as node, schema, secrets, service, status, task, token, transfer, usage, vm, watch, worker, write,
+    run as node, schema, secrets, service, status, task, token, top, transfer, usage, vm, watch, worker, write,
 };
-use crate::lab::{bench, chaos, cluster, demo, replay, sim};
-use crate::node::huge_pages;
-use crate::terminal::api::ApiArg;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output};
-use crate::terminal::signals::end_at_signal_in_container;
 
 const AFTER: &str = "\
 `folkmoot COMMAND --help` explains a command and shows examples.
@@ -142,7 +141,7 @@ Examples:
     ChaosWorker(chaos::WorkerArgs),
     #[command(hide = true)]
     Guard(job::GuardArgs),
-    Bench(bench::BenchArgs),
+    Bench(folkmoot_bench::BenchArgs),
     #[command(subcommand)]
     Config(about::ConfigCommand),
     Completions(about::CompletionsArgs),
@@ -263,7 +262,7 @@ async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
         Command::ChaosWorker(args) => chaos::worker(args).await,
         Command::Guard(args) => job::guard(args).await,
         Command::Sim(args) => sim::sim(args, output).await,
-        Command::Bench(args) => bench::bench(args, output).await,
+        Command::Bench(args) => folkmoot_bench::bench(args, output).await,
         Command::Config(command) => about::config(command, output),
         Command::Completions(args) => about::completions(&args, output),
         Command::Man(args) => man::man(&args, output),

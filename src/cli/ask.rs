@@ -1,16 +1,10 @@
 //! Arguments and output that several commands share.
 
 use clap::{Arg, Args, Command, Subcommand};
-use serde::Serialize;
-
-use crate::client;
-use crate::clock::Millis;
-use crate::contract::Page;
-use crate::engine::consensus::LeaseState;
-use crate::node::IdempotencyKey;
-use crate::terminal::api::ApiArg;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Output, Text};
+use folkmoot_contract::IdempotencyKey;
+use folkmoot_core::clock::Millis;
+use folkmoot_core::engine::consensus::LeaseState;
+use folkmoot_terminal::api::ApiArg;
 
 // A command whose subcommands send requests to a node. This is not a doc comment, because clap would print it as the
 // help of every such command. `command` must be the last field: clap takes the help from the type of the last field.
@@ -79,45 +73,5 @@ pub fn lease(state: Option<LeaseState>) -> &'static str {
         Some(LeaseState::Expired) => "\tlease expired",
         Some(LeaseState::Unknown) => "\tlease unknown",
         Some(LeaseState::Held) | None => "",
-    }
-}
-
-impl Output {
-    /// Prints an answer as JSON or as plain text. The closure `text` produces the plain text.
-    pub fn answer<A: Serialize, T: Text>(self, answer: A, text: impl FnOnce(&A) -> T) -> Result<(), Error> {
-        self.either(&answer, || text(&answer))
-    }
-
-    /// Prints all pages of a list, one line for each item. Warns at the end if any item is stale.
-    pub async fn list<I: Serialize>(
-        self,
-        page: impl AsyncFnMut(Option<String>) -> Result<Page<I>, client::Error>,
-        is_stale: impl Fn(&I) -> bool,
-        line: impl Fn(&I) -> String,
-    ) -> Result<(), Error> {
-        let mut any_stale = false;
-        let show = |item| {
-            any_stale |= is_stale(&item);
-            self.either(&item, || line(&item))
-        };
-        each(page, show).await?;
-        self.say_if_stale(any_stale);
-        Ok(())
-    }
-}
-
-/// Reads all pages of a list. The closure `page` fetches the page after a given position.
-pub async fn each<I>(
-    mut page: impl AsyncFnMut(Option<String>) -> Result<Page<I>, client::Error>,
-    mut show: impl FnMut(I) -> Result<(), Error>,
-) -> Result<(), Error> {
-    let mut after = None;
-    loop {
-        let Page { items, next } = page(after).await?;
-        items.into_iter().try_for_each(&mut show)?;
-        if next.is_none() {
-            return Ok(());
-        }
-        after = next;
     }
 }

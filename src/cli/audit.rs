@@ -6,16 +6,16 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use folkmoot_client::Client;
+use folkmoot_contract::AuditQuery;
+use folkmoot_core::history::audit::RecordLine;
+use folkmoot_core::history::audit::mark::Summary;
+use folkmoot_core::history::audit::patterns::Patterns;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output, Table, many, word};
 
-use crate::cli::ask::Ask;
-use crate::cli::{input, time};
-use crate::client::Client;
-use crate::contract::AuditQuery;
-use crate::history::audit::RecordLine;
-use crate::history::audit::mark::Summary;
-use crate::history::audit::patterns::Patterns;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output, Table, many, word};
+use crate::ask::Ask;
+use crate::{input, time};
 
 /// Read and verify the audit.
 ///

@@ -1,11 +1,10 @@
 //! `folkmoot ca`: prints the certificate of the cluster's CA.
 
 use clap::Args;
+use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output};
 use serde_json::json;
-
-use crate::terminal::api::ApiArg;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output};
 
 /// Print the CA certificate that curl and browsers need for TLS.
 ///

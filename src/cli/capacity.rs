@@ -1,12 +1,12 @@
 //! `capacity`: manages the resource limits and reservations of workers.
 
 use clap::{Args, Subcommand};
+use folkmoot_contract::{Capacity, Release};
+use folkmoot_fleet::capacity::Amounts;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
 
-use crate::cli::ask::{Ask, amount};
-use crate::contract::{Capacity, Release};
-use crate::domain::capacity::Amounts;
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use crate::ask::{Ask, amount};
 
 /// Reserve capacity on workers. The limits are enforced even if both sides of a network partition make
 /// reservations.

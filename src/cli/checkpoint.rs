@@ -4,20 +4,21 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand};
+use folkmoot_contract::{CheckpointView, DocumentDiff, ForgetCheckpoints, KeepCheckpoints, NewCheckpoint};
+use folkmoot_core::clock::Millis;
+use folkmoot_core::engine::checkpoint::{Checkpoint, Contents, Snapshot};
+use folkmoot_node::cluster::access::is_internal;
+use folkmoot_node::recovery::checkpoints;
+use folkmoot_node::recovery::checkpoints::{CheckpointsError, Rescued, Source, is_id};
+use folkmoot_node::store::{CheckpointKeys, Cipher, durable};
+use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output, Table, bytes, each, many};
 use jiff::Timestamp;
 
-use crate::cli::ask::{Ask, each};
-use crate::cli::encryption::KeyArg;
-use crate::cli::history::print_diffs;
-use crate::clock::Millis;
-use crate::contract::{CheckpointView, DocumentDiff, ForgetCheckpoints, KeepCheckpoints, NewCheckpoint};
-use crate::engine::checkpoint::{Checkpoint, Contents, Snapshot};
-use crate::node::access::is_internal;
-use crate::node::checkpoints::{self, CheckpointsError, Rescued, Source, is_id};
-use crate::store::{CheckpointKeys, Cipher, durable};
-use crate::terminal::api::ApiArg;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output, Table, bytes, many};
+use crate::ask::Ask;
+use crate::encryption::KeyArg;
+use crate::history::print_diffs;
 
 /// Create and check the backups of a cluster.
 ///
@@ -292,14 +293,4 @@ fn notes(view: &CheckpointView) -> Vec<String> {
 
 fn time(view: &CheckpointView) -> String {
     format!("{:.0}", Timestamp::from_millisecond(view.at as i64).unwrap_or_default())
-}
-
-impl From<CheckpointsError> for Error {
-    fn from(error: CheckpointsError) -> Self {
-        match error {
-            CheckpointsError::NotFound(text) => Self::Nothing(text),
-            CheckpointsError::Location(text) => Self::Usage(text),
-            error => Self::Node(error.into()),
-        }
-    }
 }

@@ -5,17 +5,18 @@
 
 use std::path::{Path, PathBuf};
 
+use folkmoot_node::{Join, LISTEN_FOR_OTHER_HOSTS, NodeSettings, has_remote_peers};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::local::{
+    CONFIG_FILE_DEFAULT, check_node_path, data_dir_default, named_config, read_default_config, socket_path,
+};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use crate::cli::encryption::KEY_VARIABLE;
-use crate::cli::secrets::read_join_file;
-use crate::cli::settings::{self, DEFAULTS, Given, Layer, keys};
-use crate::node::{Join, LISTEN_FOR_OTHER_HOSTS, NodeSettings, has_remote_peers};
-use crate::terminal::exit::Error;
-use crate::terminal::local::{
-    CONFIG_FILE_DEFAULT, check_node_path, data_dir_default, named_config, read_default_config, socket_path,
-};
+use crate::encryption::KEY_VARIABLE;
+use crate::secrets::read_join_file;
+use crate::settings;
+use crate::settings::{DEFAULTS, Given, Layer, keys};
 
 const VARIABLE_PREFIX: &str = "FOLKMOOT_";
 /// This program uses these environment variables, but they are not settings of a node.
@@ -81,7 +82,7 @@ pub fn resolve(defaults: Layer, file: Layer, variables: Layer, flags: Layer) -> 
     let mut settings = settings::read(&given)?;
     settings.join.extend(settings.join_file.as_deref().map(read_join_file).transpose()?.map(Join::String));
     // The daemon reads the file again. This check lets `config show` and a reload refuse a bad file.
-    let alerts = settings.alerts_file.as_deref().map(crate::node::AlertSettings::read).transpose();
+    let alerts = settings.alerts_file.as_deref().map(folkmoot_node::AlertSettings::read).transpose();
     alerts.map_err(|error| Error::Usage(error.to_string()))?;
     let is_remote = |join: &Join| matches!(join, Join::String(string) if string.is_remote());
     let spans_hosts = settings.join.iter().any(is_remote) || has_remote_peers(&settings.data_dir);

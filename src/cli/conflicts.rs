@@ -1,20 +1,19 @@
 //! `conflicts`: lists, resolves and undoes conflicts.
 
 use clap::Subcommand;
+use folkmoot_client::{Client, Document, Pages};
+use folkmoot_contract::{By, Conflict, ConflictFilter, Page, Resolution, Resolved, Undo};
+use folkmoot_core::clock::Millis;
+use folkmoot_core::conflict::Status;
+use folkmoot_core::crdt::Resolver;
+use folkmoot_core::document::Address;
+use folkmoot_core::document::rule::Severity;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Output, Table, each, word, word_of};
 use serde_json::Value;
 
-use crate::cli::ask::{Ask, each};
-use crate::cli::input;
-use crate::client::{Client, Document, Pages};
-use crate::clock::Millis;
-use crate::conflict::Status;
-use crate::contract::{By, Conflict, Page, Resolution, Resolved, Undo};
-use crate::crdt::Resolver;
-use crate::document::Address;
-use crate::document::rule::Severity;
-use crate::node::ConflictFilter;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Output, Table, word, word_of};
+use crate::ask::Ask;
+use crate::input;
 
 /// List and resolve conflicts, and undo decisions.
 ///

@@ -1,11 +1,10 @@
 //! `folkmoot connections`: the summary of a node's WebSockets.
 
 use clap::Args;
-
-use crate::contract::SocketSummary;
-use crate::terminal::api::ApiArg;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Output, Table, bytes};
+use folkmoot_contract::SocketSummary;
+use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Output, Table, bytes};
 
 /// Count the WebSocket connections and subscriptions of this node.
 ///

@@ -6,23 +6,22 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use folkmoot_contract::KeepCheckpoints;
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::history::archive::Retention;
+use folkmoot_fleet::cache::CacheLimits;
+use folkmoot_node::net::is_open;
+use folkmoot_node::recovery::checkpoints::Schedule;
+use folkmoot_node::{AlertSettings, Builder, CheckSettings, Join, KeyRetention, Node, NodeSettings, Ready, RunError};
+use folkmoot_terminal::local::socket_path;
 use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 
-use crate::api;
-use crate::cli::config::Config;
-use crate::cli::secrets::read_swarm_key;
-use crate::cli::settings::{age_ms, keys, size_bytes};
-use crate::cli::systemd::Reporter;
-use crate::clock::NodeId;
-use crate::contract::KeepCheckpoints;
-use crate::domain::cache::CacheLimits;
-use crate::history::archive::Retention;
-use crate::net::is_open;
-use crate::node::checkpoints::Schedule;
-use crate::node::{AlertSettings, Builder, CheckSettings, Join, KeyRetention, Node, NodeSettings, Ready, RunError};
-use crate::terminal::local::socket_path;
+use crate::config::Config;
+use crate::secrets::read_swarm_key;
+use crate::settings::{age_ms, keys, size_bytes};
+use crate::systemd::Reporter;
 
 /// The time to wait for the cluster to accept or refuse this node. After the wait, the node reports that it is ready.
 const REFUSAL_WAIT: Duration = Duration::from_millis(1_500);
@@ -86,9 +85,10 @@ pub async fn run(
     }
     let (socket_file, unix) = bind_socket(&settings).unzip();
     let (close_api, api_closed) = tokio::sync::oneshot::channel::<()>();
-    let serve = api::serve(node.clone(), api::Listeners { tcp: listener, unix }, options, async {
-        let _ = api_closed.await;
-    });
+    let serve =
+        folkmoot_server::serve(node.clone(), folkmoot_server::Listeners { tcp: listener, unix }, options, async {
+            let _ = api_closed.await;
+        });
     let mut serving = tokio::spawn(serve);
     ready(
         &Ready {
@@ -148,14 +148,16 @@ pub(super) fn check_owner(data_dir: &Path) -> Result<(), RunError> {
     )))
 }
 
-fn api_options(settings: &NodeSettings) -> Result<api::Options, RunError> {
+fn api_options(settings: &NodeSettings) -> Result<folkmoot_server::Options, RunError> {
     let certificate = match (&settings.tls_cert, &settings.tls_key) {
-        (Some(chain), Some(key)) => Some(api::CertificateFiles::load(chain, key).map_err(|error| wrong(&error))?),
+        (Some(chain), Some(key)) => {
+            Some(folkmoot_server::CertificateFiles::load(chain, key).map_err(|error| wrong(&error))?)
+        }
         (None, None) => None,
         _ => return Err(wrong(&"--tls-cert and --tls-key belong together: give both, or none")),
     };
     let names = settings.api_names.iter().map(|name| name.parse().map_err(RunError::Settings));
-    Ok(api::Options {
+    Ok(folkmoot_server::Options {
         insecure: settings.insecure,
         loopback_needs_token: !settings.trust_loopback,
         names: names.collect::<Result<_, _>>()?,
@@ -167,7 +169,7 @@ fn api_options(settings: &NodeSettings) -> Result<api::Options, RunError> {
 pub(super) const NO_SOCKET: &str = "cannot serve the API on the socket";
 
 /// The node can run without its socket, because it also serves TCP. The data directory must be locked.
-fn bind_socket(settings: &NodeSettings) -> Option<(api::SocketFile, UnixListener)> {
+fn bind_socket(settings: &NodeSettings) -> Option<(folkmoot_server::SocketFile, UnixListener)> {
     let path = socket_path(settings.socket.as_deref(), &settings.data_dir)?;
     let warn = |error: &std::io::Error| {
         tracing::warn!(
@@ -176,7 +178,7 @@ fn bind_socket(settings: &NodeSettings) -> Option<(api::SocketFile, UnixListener
             path.display()
         );
     };
-    api::SocketFile::bind(&path).inspect_err(warn).ok()
+    folkmoot_server::SocketFile::bind(&path).inspect_err(warn).ok()
 }
 
 /// Clients, peers and the store all need file descriptors. Many systems start a process with a limit of 1,024, but

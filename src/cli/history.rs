@@ -1,20 +1,19 @@
 //! `history`, `diff` and `restore`: shows past states, and restores documents to them.
 
 use clap::Args;
-use serde_json::Value;
-
-use crate::cli::time;
-use crate::client;
-use crate::contract::{
+use folkmoot_contract::{
     Coverage, DiffKind, DocumentDiff, DocumentVersion, FieldDiff, LeftAlone, NOW, RestoreReport, RestoreRequest, Time,
 };
-use crate::document::Address;
-use crate::document::address::check_collection;
-use crate::domain::cache;
-use crate::node::access::is_internal;
-use crate::terminal::api::ApiArg;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output, many, word};
+use folkmoot_core::document::Address;
+use folkmoot_core::document::address::check_collection;
+use folkmoot_fleet::cache;
+use folkmoot_node::cluster::access::is_internal;
+use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output, many, word};
+use serde_json::Value;
+
+use crate::time;
 
 /// The number of versions to request at once.
 const PAGE: u64 = 100;
@@ -186,7 +185,7 @@ pub async fn restore(args: RestoreArgs, output: Output) -> Result<(), Error> {
         return preview(request, &api, output).await;
     }
     let report = api.client()?.history().restore(&request).await.inspect_err(|error| {
-        if client::Error::is_unknown(error) {
+        if folkmoot_client::Error::is_unknown(error) {
             output.say("the restore may still run: the node's log says when it ends, and its undo_at time");
         }
     })?;

@@ -4,13 +4,12 @@ use std::borrow::Cow;
 use std::io::Read;
 use std::path::Path;
 
+use folkmoot_core::document::address::{AddressError, check_collection};
+use folkmoot_core::document::json;
+use folkmoot_core::query::type_of;
+use folkmoot_terminal::exit::Error;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
-
-use crate::document::address::{AddressError, check_collection};
-use crate::document::json;
-use crate::query::type_of;
-use crate::terminal::exit::Error;
 
 /// The largest body that a node accepts.
 const BODY_BYTES_MAX: u64 = 8 << 20;
@@ -80,8 +79,9 @@ pub fn stdin() -> Result<String, Error> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     #[test]
     fn a_value_is_parsed_as_json_or_else_as_a_string() {

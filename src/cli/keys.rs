@@ -1,14 +1,14 @@
 //! `invite` and `keys`: the join string and the cluster key.
 
 use clap::{Args, Subcommand};
+use folkmoot_client::view::short;
+use folkmoot_contract::{ClusterKey, Invitation, Rotation};
+use folkmoot_node::JoinString;
+use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output, Table, word};
 
-use crate::cli::ask::Ask;
-use crate::client::view::short;
-use crate::contract::{ClusterKey, Invitation, Rotation};
-use crate::node::JoinString;
-use crate::terminal::api::ApiArg;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output, Table, word};
+use crate::ask::Ask;
 
 /// Print the join string for a new host.
 ///

@@ -1,14 +1,14 @@
 //! `knowledge`: facts that agents share, and the duplicates and contradictions among them.
 
 use clap::Subcommand;
+use folkmoot_contract::{KnowledgeFilter, KnowledgeFound, KnowledgeItem, KnowledgeQuestion, Page};
+use folkmoot_fleet::knowledge::Finding;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Output, word, word_of};
 use serde_json::{Map, Value};
 
-use crate::cli::ask::{Ask, KeyArg};
-use crate::cli::message::{say_if_dropped, say_if_mistyped};
-use crate::contract::{KnowledgeFilter, KnowledgeFound, KnowledgeItem, KnowledgeQuestion, Page};
-use crate::domain::knowledge::Finding;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Output, word, word_of};
+use crate::ask::{Ask, KeyArg};
+use crate::message::{say_if_dropped, say_if_mistyped};
 
 /// Share facts among agents, and find duplicates and contradictions.
 ///
@@ -152,8 +152,9 @@ fn line(finding: &Finding) -> String {
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_fleet::knowledge::{Class, Why};
+
     use super::*;
-    use crate::domain::knowledge::{Class, Why};
 
     #[test]
     fn a_confidence_is_a_number_from_0_to_1() {

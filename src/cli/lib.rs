@@ -1,7 +1,7 @@
-//! The command line. It starts nodes, and talks to them through [`client`](crate::client) like any other program.
+//! The command line. It starts nodes, and talks to them through [`client`](folkmoot_client) like any other program.
 //!
 //! Data goes to stdout and messages to stderr. The exit codes are stable, so that scripts can rely on them.
-//! [`terminal`](crate::terminal) has the code for the output and for the exit codes.
+//! [`terminal`](folkmoot_terminal) has the code for the output and for the exit codes.
 //!
 //! Start reading in `args`. `ask` has the parts that the commands share.
 

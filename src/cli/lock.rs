@@ -1,16 +1,16 @@
 //! `lock` and `voters`: locks, and the nodes that grant them.
 
 use clap::Subcommand;
+use folkmoot_client::view::ClusterView;
+use folkmoot_contract::{Lock, LockRequest, Page};
+use folkmoot_core::clock::Millis;
+use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Output, each, word};
 
-use crate::cli::ask::{self, Ask, HoldArgs, Id, describe_id, each};
-use crate::cli::conflicts::actor_name;
-use crate::cli::job;
-use crate::client::view::ClusterView;
-use crate::clock::Millis;
-use crate::contract::{Lock, LockRequest, Page};
-use crate::terminal::api::ApiArg;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Output, word};
+use crate::ask::{Ask, HoldArgs, Id, describe_id};
+use crate::conflicts::actor_name;
+use crate::{ask, job};
 
 /// Acquire, renew and release cluster-wide locks.
 ///
@@ -132,7 +132,7 @@ pub async fn voters(api: ApiArg, output: Output) -> Result<(), Error> {
     }
     let name = |node| voters.names.get(node).map_or("", String::as_str);
     // A token may have the right to read the voters, but not the members.
-    let view = ClusterView::read(&client).await;
+    let view = client.cluster_view().await;
     let view = view.inspect_err(|error| output.say(format!("cannot mark the unreachable voters: {error}"))).ok();
     let is_reached = |view: &ClusterView, node: &String| {
         view.members.iter().any(|it| it.node == *node && matches!(it.state.as_str(), "alive" | "unlinked"))

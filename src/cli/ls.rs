@@ -1,15 +1,15 @@
 //! `ls`: lists, finds and counts documents.
 
 use clap::Args;
+use folkmoot_contract::{Explanation, Findings, LACKS_DATA, Search};
+use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Output, many, word};
 use serde_json::{Value, json};
 
-use crate::cli::history::Warnings;
-use crate::cli::read::{collections, line};
-use crate::cli::{input, time};
-use crate::contract::{Explanation, Findings, LACKS_DATA, Search};
-use crate::terminal::api::ApiArg;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Output, many, word};
+use crate::history::Warnings;
+use crate::read::{collections, line};
+use crate::{input, time};
 
 /// List the collections, or find documents in one collection.
 #[derive(Debug, Clone, Args)]

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Command, CommandFactory};
 use clap_mangen::Man;
 use clap_mangen::roff::{Roff, roman};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
 
-use crate::cli::args::Cli;
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use crate::args::Cli;
 
 /// Write a man page for each command.
 #[derive(Debug, Args)]

@@ -1,18 +1,18 @@
 //! `message`: messages between workers and agents.
 
 use clap::{Args, Subcommand};
+use folkmoot_client::{Client, SessionError, SessionOptions};
+use folkmoot_contract::{Acknowledgement, InboxItem, InboxMessage, InboxPage, NewMessage};
+use folkmoot_core::clock::Millis;
+use folkmoot_fleet::messages::{KEPT_MAX, PAGE_MAX, Priority, TTL_MS_MAX};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::log;
+use folkmoot_terminal::output::{Output, word, word_of};
 use futures::TryStreamExt;
 use serde_json::Value;
 
-use crate::cli::ask::{Ask, KeyArg};
-use crate::cli::input;
-use crate::client::{Client, SessionError, SessionOptions};
-use crate::clock::Millis;
-use crate::contract::{Acknowledgement, InboxItem, InboxMessage, InboxPage, NewMessage};
-use crate::domain::messages::{KEPT_MAX, PAGE_MAX, Priority, TTL_MS_MAX};
-use crate::telemetry::log;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Output, word, word_of};
+use crate::ask::{Ask, KeyArg};
+use crate::input;
 
 /// Send messages to one worker or agent, to a group, or to all.
 ///
@@ -208,7 +208,7 @@ async fn watch(client: &Client, args: &InboxArgs, mut left: u64, output: Output)
     // A session keeps waiting for its node. So read once first, to fail on a wrong address or a refusal.
     read(client, args, 1).await?;
     // The session logs each lost connection. This call fails only if the process already has a logger.
-    let _ = log::init("folkmoot::client=warn");
+    let _ = log::init("folkmoot_client=warn");
     let inbox = client.session(SessionOptions::default()).inbox(&args.name).groups(args.groups.clone());
     let inbox = args.task.iter().fold(inbox, |inbox, task| inbox.task(task));
     let failed = |error: SessionError| Error::Failed(error.to_string());

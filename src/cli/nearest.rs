@@ -1,14 +1,14 @@
 //! `nearest`: finds documents by their embeddings.
 
 use clap::Args;
+use folkmoot_contract::{Embedding, LACKS_DATA, NearestQuery};
+use folkmoot_core::document::json;
+use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
 
-use crate::cli::input;
-use crate::cli::read::line;
-use crate::contract::{Embedding, LACKS_DATA, NearestQuery};
-use crate::document::json;
-use crate::terminal::api::ApiArg;
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use crate::input;
+use crate::read::line;
 
 /// Find the documents whose embeddings are most similar to a vector.
 #[derive(Debug, Clone, Args)]

@@ -1,16 +1,16 @@
 //! `partition`: reports on network partitions that are over, and resolves their conflicts.
 
 use clap::Subcommand;
+use folkmoot_client::Client;
+use folkmoot_contract::{ClashOutcome, PartitionResolution, PartitionSummary, ResolvedClash};
+use folkmoot_fleet::partitions::{Dispute, Partition};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output, each, many, word};
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::cli::ask::{Ask, each};
-use crate::cli::conflicts::actor_name;
-use crate::client::Client;
-use crate::contract::{ClashOutcome, PartitionResolution, PartitionSummary, ResolvedClash};
-use crate::domain::partitions::{Dispute, Partition};
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output, many, word};
+use crate::ask::Ask;
+use crate::conflicts::actor_name;
 
 const NO_REPORT: &str =
     "there is no report of a finished partition: reports appear a few seconds after the end of a partition";

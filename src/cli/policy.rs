@@ -3,18 +3,18 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use folkmoot_client::{Client, WriteOptions};
+use folkmoot_contract::{Conflict, Page, PolicyChange};
+use folkmoot_core::conflict::Policy;
+use folkmoot_core::conflict::sample::{Missed, Sample};
+use folkmoot_core::document::Address;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output, each, many, word};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::cli::ask::{Ask, each};
-use crate::cli::input;
-use crate::client::{Client, WriteOptions};
-use crate::conflict::Policy;
-use crate::conflict::sample::{Missed, Sample};
-use crate::contract::{Conflict, Page, PolicyChange};
-use crate::document::Address;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output, many, word};
+use crate::ask::Ask;
+use crate::input;
 
 /// Test and activate rules that choose how conflicts are resolved.
 ///

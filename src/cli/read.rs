@@ -3,16 +3,15 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
+use folkmoot_client::{Client, Terms};
+use folkmoot_contract::{Document, Sibling};
+use folkmoot_core::document::Address;
+use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
 
-use crate::cli::history::Warnings;
-use crate::cli::time;
-use crate::client::view::ClusterView;
-use crate::client::{self, Client, Terms};
-use crate::contract::{Document, Sibling};
-use crate::document::Address;
-use crate::terminal::api::ApiArg;
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use crate::history::Warnings;
+use crate::time;
 
 /// Read a document.
 ///
@@ -94,10 +93,10 @@ fn disagreeing(siblings: &[Sibling]) -> Option<Vec<String>> {
 
 /// The names of all collections, with their numbers of documents.
 pub async fn collections(client: &Client) -> Result<BTreeMap<String, u64>, Error> {
-    match ClusterView::read(client).await {
-        Err(client::Error::Refused(mut problem)) if problem.kind.ends_with(":forbidden") => {
+    match client.cluster_view().await {
+        Err(folkmoot_client::Error::Refused(mut problem)) if problem.kind.ends_with(":forbidden") => {
             problem.detail = "only admins can list all collections: name a collection".to_owned();
-            Err(client::Error::Refused(problem).into())
+            Err(folkmoot_client::Error::Refused(problem).into())
         }
         view => Ok(view?.collections),
     }

@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 
 use clap::{Args, Subcommand};
+use folkmoot_client::Client;
+use folkmoot_contract::{NewFence, Replica};
+use folkmoot_core::engine::members::fence::{Fence, FenceState};
+use folkmoot_core::engine::members::member::COLLECTION;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output, Table, each, word};
 
-use crate::cli::ask::{Ask, each};
-use crate::cli::conflicts::actor_name;
-use crate::client::Client;
-use crate::contract::{NewFence, Replica};
-use crate::engine::members::fence::{Fence, FenceState};
-use crate::engine::members::member::COLLECTION;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output, Table, word};
+use crate::ask::Ask;
+use crate::conflicts::actor_name;
 
 /// List replicas, or fence one whose writes cannot be trusted.
 ///

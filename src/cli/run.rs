@@ -5,21 +5,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Arg, Args};
+use folkmoot_node::runtime::supervisor::Ends;
+use folkmoot_node::{Node, Ready, was_restored};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::log::{LogError, LogFilter};
+use folkmoot_terminal::output::{Block, Output};
+use folkmoot_terminal::signals::{INTERRUPTED, SignalAction, Signals};
+use folkmoot_terminal::{local, log};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use crate::cli::checkpoint::read_chain;
-use crate::cli::daemon::{self, Orders};
-use crate::cli::settings::{Given, Layer, keys, socket};
-use crate::cli::{config, encryption, secrets, systemd};
-use crate::node::supervisor::Ends;
-use crate::node::{Node, Ready, was_restored};
-use crate::telemetry::{LogError, LogFilter, log};
-use crate::terminal::exit::Error;
-use crate::terminal::local;
-use crate::terminal::output::{Block, Output};
-use crate::terminal::signals::{INTERRUPTED, SignalAction, Signals};
+use crate::checkpoint::read_chain;
+use crate::daemon::Orders;
+use crate::settings::{Given, Layer, keys, socket};
+use crate::{config, daemon, encryption, secrets, systemd};
 
 const EXAMPLES: &str = "\
 Examples:

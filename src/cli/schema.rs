@@ -3,18 +3,19 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use folkmoot_client::{Client, WriteOptions};
+use folkmoot_contract::{CollectionSchema, Document};
+use folkmoot_core::document::{Address, Schema, builtin};
+use folkmoot_core::engine::schemas::COLLECTION;
+use folkmoot_core::query;
+use folkmoot_node::data::schemas;
+use folkmoot_node::data::schemas::Trial;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output, many, word};
 use serde_json::{Value, json};
 
-use crate::cli::ask::Ask;
-use crate::cli::input;
-use crate::client::{Client, WriteOptions};
-use crate::contract::{CollectionSchema, Document};
-use crate::document::{Address, Schema, builtin};
-use crate::engine::schemas::COLLECTION;
-use crate::node::schemas::{self, Trial};
-use crate::query;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output, many, word};
+use crate::ask::Ask;
+use crate::input;
 
 /// Declare the types, indexes and rules of a collection.
 ///

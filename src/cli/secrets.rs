@@ -5,9 +5,10 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use crate::net::parse_swarm_key;
-use crate::node::{JoinString, RunError, huge_pages};
-use crate::terminal::private;
+use folkmoot_node::net::parse_swarm_key;
+use folkmoot_node::runtime::huge_pages;
+use folkmoot_node::{JoinString, RunError};
+use folkmoot_terminal::private;
 
 /// Enough for the longest join string.
 const FILE_BYTES_MAX: u64 = 16 << 10;
@@ -62,7 +63,7 @@ fn without_join(mut arguments: impl Iterator<Item = OsString>) -> Vec<OsString> 
 }
 
 /// Hides the arguments that follow a join string, in an error of the argument parser. A line break can split a pasted
-/// string into several arguments, and [`redact`](crate::telemetry::redact) recognizes only the first one.
+/// string into several arguments, and [`redact`](folkmoot_contract::redact) recognizes only the first one.
 pub fn hide_in_usage_error(error: &str, arguments: impl Iterator<Item = String>) -> String {
     let is_string = |argument: &String| argument.trim_start_matches("--join=").starts_with("fm1");
     let following = arguments.skip_while(|argument| !is_string(argument)).skip(1);

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use folkmoot_client::Client;
+use folkmoot_contract::ServiceStatus;
+use folkmoot_core::clock::Millis;
+use folkmoot_fleet::services::{Check, Health, LastCheck, Outcome, Service, ServiceEvent, ServiceSpec};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Output, Table, each, many};
 use jiff::Timestamp;
 
-use crate::cli::ask::{Ask, each};
-use crate::client::Client;
-use crate::clock::Millis;
-use crate::contract::ServiceStatus;
-use crate::domain::services::{Check, Health, LastCheck, Outcome, Service, ServiceEvent, ServiceSpec};
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Output, Table, many};
+use crate::ask::Ask;
 
 /// `service add` waits at most this long for the first check, so that it can show a wrong definition at once.
 const FIRST_CHECK_WAIT: Duration = Duration::from_secs(1);

@@ -6,19 +6,19 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use folkmoot_contract::has_secret;
+use folkmoot_core::clock::{Millis, NodeId};
+use folkmoot_fleet::cache::TTL_MAX;
+use folkmoot_node::store::StoreKind;
+use folkmoot_node::{Join, NodeSettings};
+use folkmoot_server::ApiName;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::local::on_off;
+pub use folkmoot_terminal::settings::{DEFAULTS, keys};
 use libp2p::Multiaddr;
 use tracing_subscriber::filter::Targets;
 
-use crate::api::ApiName;
-use crate::cli::encryption::key_path;
-use crate::clock::{Millis, NodeId};
-use crate::domain::cache::TTL_MAX;
-use crate::node::{Join, NodeSettings};
-use crate::store::StoreKind;
-use crate::telemetry::has_secret;
-use crate::terminal::exit::Error;
-use crate::terminal::local::on_off;
-pub use crate::terminal::settings::{DEFAULTS, keys};
+use crate::encryption::key_path;
 
 /// The unparsed values of a setting, and their source. The source is `default`, a flag, a variable, or a line of a
 /// file.
@@ -68,7 +68,7 @@ pub fn read(given: &Layer) -> Result<NodeSettings, Error> {
         cache_ttl: one(given, "cache_ttl", cache_ttl)?,
         check_targets: list(given, "check_targets", str::parse)?,
         check_commands: list(given, "check_commands", str::parse)?,
-        recovery_commands: list(given, "recovery_commands", crate::node::NamedCommand::parse_recovery)?,
+        recovery_commands: list(given, "recovery_commands", folkmoot_node::NamedCommand::parse_recovery)?,
         region: one(given, "region", region)?,
         chaos: one(given, "chaos", on_off)?,
         insecure: one(given, "insecure", on_off)?,

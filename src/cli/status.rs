@@ -1,20 +1,20 @@
 //! `status`, `peers`, `leave`: the cluster as one node sees it.
 
 use clap::{Args, Subcommand};
+use folkmoot_client::view::{ClusterView, short, short_digest, state_word};
+use folkmoot_contract::{Evicted, JoiningView, MemberView};
+use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output, Table, bytes, word};
 use jiff::Timestamp;
 use serde_json::json;
 
-use crate::cli::ask::Ask;
-use crate::cli::conflicts::actor_name;
-use crate::cli::keys::rotated;
-use crate::client::view::{ClusterView, short, short_digest, state_word};
-use crate::contract::{Evicted, JoiningView, MemberView};
-use crate::terminal::api::ApiArg;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output, Table, bytes, word};
+use crate::ask::Ask;
+use crate::conflicts::actor_name;
+use crate::keys::rotated;
 
 pub async fn status(api: ApiArg, output: Output) -> Result<(), Error> {
-    let view = ClusterView::read(&api.client()?).await?;
+    let view = api.client()?.cluster_view().await?;
     if output.json {
         return output.compact(&view);
     }
@@ -145,7 +145,7 @@ pub async fn peers(Ask { api, command }: Ask<PeersCommand>, output: Output) -> R
             output.table(table)
         }
         PeersCommand::Evict { member, yes, keep_key, force } => {
-            let view = ClusterView::read(&client).await?;
+            let view = client.cluster_view().await?;
             let known = named(&view, &member)?;
             if !yes {
                 return Err(Error::Usage(eviction_preview(known, force)));
@@ -216,7 +216,7 @@ pub struct LeaveArgs {
 
 pub async fn leave(args: LeaveArgs, output: Output) -> Result<(), Error> {
     let client = args.api.client_of_one_node()?;
-    let view = ClusterView::read(&client).await?;
+    let view = client.cluster_view().await?;
     if view.has_cluster()
         && !view.lacks_data
         && view.members.iter().all(|member| member.is_self || member.state == "left")

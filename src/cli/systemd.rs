@@ -5,15 +5,14 @@
 
 use std::time::Duration;
 
+use folkmoot_contract::{ClusterView, redact};
+use folkmoot_node::Node;
+use folkmoot_node::runtime::supervisor::Ends;
+use folkmoot_terminal::escape;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::many;
 use sd_notify::NotifyState;
 use tokio::task::JoinHandle;
-
-use crate::contract::ClusterView;
-use crate::node::Node;
-use crate::node::supervisor::Ends;
-use crate::telemetry::{escape, redact};
-use crate::terminal::exit::Error;
-use crate::terminal::output::many;
 
 /// The time between two reports. `WatchdogSec` must be much longer.
 const REPORT_EVERY: Duration = Duration::from_secs(1);

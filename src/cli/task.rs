@@ -1,16 +1,16 @@
 //! `task` and `queue`: manages tasks. A task has one worker at a time.
 
 use clap::{Args, Subcommand};
-
-use crate::cli::ask::{self, Ask, ClaimArgs, HoldArgs, Id, KeyArg, describe_id};
-use crate::cli::{input, job};
-use crate::clock::Millis;
-use crate::contract::{
+use folkmoot_contract::{
     Queue, QueueClaim, QueueClaimRequest, TaskClaimRequest, TaskFailure, TaskGivenBack, TaskProgress, TaskResult,
 };
-use crate::domain::tasks::{Task, TaskSpec, TaskState};
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use folkmoot_core::clock::Millis;
+use folkmoot_fleet::tasks::{Task, TaskSpec, TaskState};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
+
+use crate::ask::{Ask, ClaimArgs, HoldArgs, Id, KeyArg, describe_id};
+use crate::{ask, input, job};
 
 /// The description of a new task.
 #[derive(Debug, Args)]

@@ -1,10 +1,9 @@
 //! Times on the command line. The command resolves local times, because the node may be in another time zone.
 
+use folkmoot_node::recovery::past::{Moment, ParseMomentError};
 use jiff::Timestamp;
 use jiff::civil::{DateTime, Time};
 use jiff::tz::{AmbiguousOffset, TimeZone};
-
-use crate::node::past::{Moment, ParseMomentError};
 
 /// Parses a time, and returns it in a form that the API accepts.
 pub fn parse(text: &str) -> Result<String, String> {

@@ -3,12 +3,12 @@
 use std::num::NonZeroU32;
 
 use clap::Subcommand;
+use folkmoot_contract::{AccessToken, ClientString, CreatedToken, NewToken, Role, Scope, TokenState};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output, Table, each};
 
-use crate::cli::ask::{Ask, each};
-use crate::cli::settings::age_ms;
-use crate::contract::{AccessToken, ClientString, CreatedToken, NewToken, Role, Scope, TokenState};
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output, Table};
+use crate::ask::Ask;
+use crate::settings::age_ms;
 
 /// Create, list and revoke the access tokens of clients.
 ///

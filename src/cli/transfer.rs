@@ -7,18 +7,18 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use folkmoot_client::{Body, Client, Terms};
+use folkmoot_contract::{CATCHING_UP, Document, Exported, Imported, KeptFields, NO_CLUSTER, RefusedDocument};
+use folkmoot_core::document::collections::Property;
+use folkmoot_core::document::json;
+use folkmoot_fleet::cache::is_copy;
+use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Output, many};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::cli::input;
-use crate::client::{self, Body, Client, Terms};
-use crate::contract::{CATCHING_UP, Document, Exported, Imported, KeptFields, NO_CLUSTER, RefusedDocument};
-use crate::document::collections::Property;
-use crate::document::json;
-use crate::domain::cache::is_copy;
-use crate::terminal::api::ApiArg;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Output, many};
+use crate::input;
 
 /// Write documents to stdout as JSON lines.
 ///
@@ -115,7 +115,7 @@ pub async fn export(args: ExportArgs, output: Output) -> Result<(), Error> {
 
 /// Asks `/readyz`, because only admins may read `/v1/cluster`. The next request reports all other errors.
 async fn lacks_data(client: &Client) -> bool {
-    let Err(client::Error::Refused(problem)) = client.get("/readyz").await else { return false };
+    let Err(folkmoot_client::Error::Refused(problem)) = client.get("/readyz").await else { return false };
     [NO_CLUSTER, CATCHING_UP].iter().any(|reason| problem.detail.contains(reason))
 }
 
@@ -263,14 +263,16 @@ async fn send(
     match post(client, &lines).await {
         Ok(imported) => summary.take(&lines, imported),
         // At least one document is too long or too deeply nested. To find it, send the documents one by one.
-        Err(client::Error::Refused(problem)) if matches!(problem.status, 400 | 413 | 422) => match &lines[..] {
-            [(number, line)] => summary.refuse(*number, Some(line), &problem.to_string(), false),
-            _ => {
-                for line in lines {
-                    Box::pin(send(client, vec![line], summary, output)).await?;
+        Err(folkmoot_client::Error::Refused(problem)) if matches!(problem.status, 400 | 413 | 422) => {
+            match &lines[..] {
+                [(number, line)] => summary.refuse(*number, Some(line), &problem.to_string(), false),
+                _ => {
+                    for line in lines {
+                        Box::pin(send(client, vec![line], summary, output)).await?;
+                    }
                 }
             }
-        },
+        }
         Err(error) => {
             summary.list(output);
             output.say(format!("stopped at line {first}. Fix the cause, then import the file again"));
@@ -280,7 +282,7 @@ async fn send(
     Ok(())
 }
 
-async fn post(client: &Client, lines: &[(u64, Exported)]) -> Result<Imported, client::Error> {
+async fn post(client: &Client, lines: &[(u64, Exported)]) -> Result<Imported, folkmoot_client::Error> {
     let texts = lines.iter().map(|(_, line)| serde_json::to_string(line).unwrap_or_default());
     let body = Body::lines(texts.collect::<Vec<_>>().join("\n"));
     let mut tries = 1;

@@ -1,16 +1,16 @@
 //! `vm`: manages virtual machines. Each VM runs on only one worker at a time.
 
 use clap::Subcommand;
+use folkmoot_contract::{Vm, VmDisk, VmMigration, VmRunRequest, VmSnapshot, VmStopRequest, VmStopped};
+use folkmoot_core::clock::Millis;
+use folkmoot_core::engine::consensus::LeaseState;
+use folkmoot_fleet::vms::VmSpec;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Output, word_of};
 use serde_json::json;
 
-use crate::cli::ask::{Ask, ClaimArgs, HoldArgs, Id, KeyArg, amount, describe_id};
-use crate::cli::input;
-use crate::clock::Millis;
-use crate::contract::{Vm, VmDisk, VmMigration, VmRunRequest, VmSnapshot, VmStopRequest, VmStopped};
-use crate::domain::vms::VmSpec;
-use crate::engine::consensus::LeaseState;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Output, word_of};
+use crate::ask::{Ask, ClaimArgs, HoldArgs, Id, KeyArg, amount, describe_id};
+use crate::input;
 
 /// Create and manage VMs. Each VM runs on only one worker at a time.
 #[derive(Debug, Subcommand)]

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use clap::Args;
+use folkmoot_client::{WatchError, WatchOptions};
+use folkmoot_contract::{ConflictNote, DocumentDeleted, DocumentLeft, DocumentPut, Event, Time};
+use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Output, many, word};
 
-use crate::cli::history::Warnings;
-use crate::cli::{read, time};
-use crate::client::{WatchError, WatchOptions};
-use crate::contract::{ConflictNote, DocumentDeleted, DocumentLeft, DocumentPut, Event, Time};
-use crate::terminal::api::ApiArg;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Output, many, word};
+use crate::history::Warnings;
+use crate::{read, time};
 
 /// Follow changes as they happen.
 ///

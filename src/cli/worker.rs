@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
+use folkmoot_contract::{PublishedMetrics, Receipt, WorkNeeds, Worker, WorkerHeartbeat, WorkerMetrics};
+use folkmoot_core::clock::Millis;
+use folkmoot_fleet::workers::metrics::Ranking;
+use folkmoot_fleet::workers::{Candidate, REASONS, Resources, Selector, WorkerSpec, metrics};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Output, Table};
 use serde_json::json;
 
-use crate::cli::ask::{Ask, Id, amount, describe_id};
-use crate::clock::Millis;
-use crate::contract::{PublishedMetrics, Receipt, WorkNeeds, Worker, WorkerHeartbeat, WorkerMetrics};
-use crate::domain::workers::metrics::{self, Ranking};
-use crate::domain::workers::{Candidate, REASONS, Resources, Selector, WorkerSpec};
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Output, Table};
+use crate::ask::{Ask, Id, amount, describe_id};
 
 /// Register and list workers, and find suitable workers for a job.
 ///

@@ -1,17 +1,16 @@
 //! `put`, `patch`, `rm`, `incr`, `add`, `remove`: each command sends one write and prints its receipt.
 
 use clap::Args;
+use folkmoot_client::{Body, Client, Terms, WriteOptions};
+use folkmoot_contract::{Durability, Op, Receipt};
+use folkmoot_core::document::Address;
+use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
 use serde_json::Value;
 
-use crate::cli::ask::KeyArg;
-use crate::cli::input;
-use crate::client::{Body, Client, Terms, WriteOptions};
-use crate::contract::{Op, Receipt};
-use crate::document::Address;
-use crate::node::Durability;
-use crate::terminal::api::ApiArg;
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use crate::ask::KeyArg;
+use crate::input;
 
 /// The arguments that all write commands share.
 #[derive(Debug, Args)]

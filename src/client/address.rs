@@ -1,8 +1,9 @@
 //! Paths and queries of requests.
 
+pub use folkmoot_contract::url::{encode, query};
+pub use folkmoot_core::document::Address;
+
 use super::Error;
-pub use crate::contract::url::{encode, query};
-pub use crate::document::Address;
 
 /// The path of a document in the API. `/` stays a separator, and other reserved characters are encoded.
 pub fn path(address: &Address) -> String {

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use folkmoot_contract::ClientString;
 use reqwest::header::{AUTHORIZATION, HeaderValue};
 use reqwest::{Method, Request, RequestBuilder, Response, StatusCode};
 
 use super::error::{Error, Problem};
 use super::target::{Endpoint, Target};
 use super::trust::{self, Trust};
-use crate::contract::ClientString;
 
 /// The time limit for a connection to one address. It includes the TLS handshake.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -181,8 +181,8 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::client::Client;
-    use crate::client::http::tests::serve;
+    use crate::Client;
+    use crate::http::tests::serve;
 
     const TOKEN: &str = "fmt1_ci_s3cret";
     const CLOSED: &str = "http://127.0.0.1:1";
@@ -255,7 +255,7 @@ mod tests {
     #[tokio::test]
     async fn a_request_that_acts_on_one_node_needs_one_address() {
         let target = Target { addresses: vec!["127.0.0.1:1".into(), "127.0.0.1:2".into()], ..Target::default() };
-        let client = crate::client::Client::of(&target).unwrap();
+        let client = crate::Client::of(&target).unwrap();
         assert!(matches!(client.members().leave().await, Err(Error::Address(_))));
         assert!(matches!(client.members().recover(1).await, Err(Error::Address(_))));
     }

@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
+use folkmoot_contract::{Coverage, Document, Durability, Findings, Listing, Op, Receipt, Search};
 use reqwest::Method;
 use serde_json::{Map, Value, json};
 
 use super::address::{Address, path, query};
 use super::{Body, Client, DocumentClient, Error, Terms};
-use crate::contract::{Coverage, Document, Findings, Listing, Op, Receipt, Search};
-use crate::node::Durability;
 
 /// The maximum number of documents in one page.
 const PAGE_LEN_MAX: u64 = 1_000;

@@ -3,8 +3,9 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use folkmoot_contract::boot_clock::boot_time;
+
 use super::{Client, Error};
-use crate::node::boot_clock::boot_time;
 
 /// The time limit of one decision. A node waits 5 s for the voters, and then answers with an error.
 pub const DECISION_TIME: Duration = Duration::from_secs(6);

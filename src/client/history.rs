@@ -1,11 +1,11 @@
 //! Reads past states of a single document, and restores documents.
 
+use folkmoot_contract::{Document, History, RestoreReport, RestoreRequest};
 use reqwest::Method;
 use serde_json::json;
 
 use super::address::{Address, encode, path};
 use super::{Body, Error, HistoryClient, Terms};
-use crate::contract::{Document, History, RestoreReport, RestoreRequest};
 
 impl HistoryClient<'_> {
     /// Reads a document as it was at a time.

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use folkmoot_contract::boot_clock::{boot_time, sleep_until};
+use folkmoot_fleet::leases::{Grant, LeaseKeeper, LockError, NotRenewed, Renewer};
 use tokio::sync::watch;
 
 use super::failover::DECISION_TIME;
 use super::{Client, Error, Failover};
-use crate::domain::leases::{Grant, LeaseKeeper, LockError, NotRenewed, Renewer};
-use crate::node::boot_clock::{boot_time, sleep_until};
 
 /// Says whether a lease belongs to a lock or to a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

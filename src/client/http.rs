@@ -3,7 +3,9 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use axum::body::Bytes;
+use bytes::Bytes;
+use folkmoot_contract::{ClientString, IdempotencyKey, WAIT_MS_MAX, WARNING_HEADER};
+use folkmoot_core::document::address::has_dot_segment;
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -14,10 +16,6 @@ use super::address::query;
 use super::connection::{Connection, failure, read_body};
 use super::error::{Error, Problem};
 use super::target::Target;
-use crate::api::WAIT_MS_MAX;
-use crate::contract::{ClientString, WARNING_HEADER};
-use crate::document::address::has_dot_segment;
-use crate::node::IdempotencyKey;
 
 /// The default address of a node's API.
 pub const API_DEFAULT: &str = "http://127.0.0.1:7117";
@@ -337,7 +335,7 @@ pub(super) mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::client::address::path;
+    use crate::address::path;
 
     /// A listener on a free port, and a client for it.
     async fn listen() -> (TcpListener, Client) {

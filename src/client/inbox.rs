@@ -1,12 +1,12 @@
 //! The messages of a session. docs/messages.md lists the guarantees.
 
+use folkmoot_contract::{Acknowledgement, InboxItem, NewMessage, Receipt, Sent, Subscribe};
 use futures::{StreamExt, TryStreamExt};
 use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::address::encode;
 use super::{Body, Pending, Session, SessionError, Subscription};
-use crate::contract::{Acknowledgement, InboxItem, NewMessage, Receipt, Sent, Subscribe};
 
 /// The messages for one receiver. [`Session::inbox`] returns one.
 #[derive(Debug, Clone)]

@@ -30,6 +30,8 @@ mod writes;
 pub use documents::{Pages, WriteOptions};
 pub use error::{Error, Problem, SessionError};
 pub use failover::{DECISION_TIME, Failover};
+pub use folkmoot_contract::Document;
+pub use folkmoot_contract::boot_clock::boot_time;
 pub use holding::{Holding, Leased};
 pub use http::{API_DEFAULT, Answer, Body, Client, Terms};
 pub use inbox::Inbox;
@@ -41,6 +43,3 @@ pub use target::Target;
 pub use trust::Trust;
 pub use watch::{Watch, WatchError, WatchOptions};
 pub use writes::Pending;
-
-pub use crate::contract::Document;
-pub use crate::node::boot_clock::boot_time;

@@ -116,12 +116,13 @@ mod tests {
     use std::sync::atomic::AtomicBool;
     use std::time::Duration;
 
+    use axum::Router;
     use axum::http::{HeaderMap, StatusCode};
-    use axum::{Router, routing::any};
+    use axum::routing::any;
 
     use super::*;
-    use crate::client::http::tests::serve;
-    use crate::client::writes::Writes;
+    use crate::http::tests::serve;
+    use crate::writes::Writes;
 
     /// A node that answers with its number. Only node 2 has the data of the clock.
     async fn node(number: usize, is_lost: Arc<AtomicBool>) -> Client {

@@ -1,22 +1,21 @@
 //! The operations of the HTTP API that take and return JSON.
 
+use folkmoot_contract::{ConflictFilter, *};
+use folkmoot_core::conflict::Policy;
+use folkmoot_core::history::audit::patterns::Patterns;
+use folkmoot_fleet::agents::{Agent, AgentChange};
+use folkmoot_fleet::cache::CacheStatistics;
+use folkmoot_fleet::capacity::{Amounts, Placed};
+use folkmoot_fleet::partitions::Partition;
+use folkmoot_fleet::services::ServiceSpec;
+use folkmoot_fleet::tasks::{Task, TaskSpec};
+use folkmoot_fleet::vms::{Migration, VmSpec};
+use folkmoot_fleet::workers::{Assignment, WorkerSpec};
 use reqwest::Method;
 use serde_json::json;
 
 use super::address::{query, segment};
 use super::{Body, Client, Error, Terms};
-use crate::conflict::Policy;
-use crate::contract::*;
-use crate::domain::agents::{Agent, AgentChange};
-use crate::domain::cache::CacheStatistics;
-use crate::domain::capacity::{Amounts, Placed};
-use crate::domain::partitions::Partition;
-use crate::domain::services::ServiceSpec;
-use crate::domain::tasks::{Task, TaskSpec};
-use crate::domain::vms::{Migration, VmSpec};
-use crate::domain::workers::{Assignment, WorkerSpec};
-use crate::history::audit::patterns::Patterns;
-use crate::node::ConflictFilter;
 
 /// Defines a client for each resource, with a method for each operation:
 ///

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use crate::contract::{DocumentLeft, DocumentPut, Event};
+use folkmoot_contract::{DocumentLeft, DocumentPut, Event};
 
 /// The position of the events during a resync. No node accepts it. If a caller resumed from the real position, it would
 /// get some documents twice, and would miss some `leave` events.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use folkmoot_contract::{Document, Listing, NearestQuery, Neighbours, Receipt, Search, Subscribe};
 use futures::stream::BoxStream;
 use reqwest::Method;
 use serde::de::DeserializeOwned;
@@ -13,7 +14,6 @@ use super::nodes::{Nodes, Request};
 use super::subscription::{changes, events};
 use super::writes::Writes;
 use super::{Answer, Backoff, Body, Change, Client, Pending, SessionError, Subscription, Terms, WriteOptions};
-use crate::contract::{Document, Listing, NearestQuery, Neighbours, Receipt, Search, Subscribe};
 
 #[derive(Debug, Clone, Copy)]
 pub struct SessionOptions {

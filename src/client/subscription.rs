@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use folkmoot_contract::{ClientFrame, Document, DocumentPut, Event, Subscribe, Synced};
 use futures::stream::BoxStream;
 use futures::{SinkExt, StreamExt};
 use parking_lot::Mutex;
@@ -17,7 +18,6 @@ use super::nodes::Nodes;
 use super::resync::Held;
 use super::retry::{Retry, Seen};
 use super::{Client, Error, Problem, SessionError};
-use crate::contract::{ClientFrame, Document, DocumentPut, Event, Subscribe, Synced};
 
 /// A change of the documents of a subscription.
 #[derive(Debug, Clone, PartialEq)]

@@ -4,12 +4,11 @@ use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use folkmoot_contract::{ClientString, has_secret};
 use reqwest::Url;
 
 use super::error::Error;
 use super::trust::Trust;
-use crate::contract::ClientString;
-use crate::telemetry::has_secret;
 
 /// The nodes that a client may ask, its token, and the certificates that it accepts.
 #[derive(Clone, Default)]

@@ -1,29 +1,13 @@
 //! The cluster as its nodes see it.
 
+pub use folkmoot_contract::ClusterView;
+
 use super::{Client, Error};
-pub use crate::contract::ClusterView;
 
-impl ClusterView {
-    pub async fn read(client: &Client) -> Result<Self, Error> {
-        client.read("/v1/cluster").await
-    }
-
-    /// True if both nodes have the same history and the same state.
-    pub fn equals(&self, other: &Self) -> bool {
-        self.clock_digest == other.clock_digest && self.state_digest == other.state_digest
-    }
-
-    pub fn has_cluster(&self) -> bool {
-        self.cluster_id.is_some()
-    }
-
-    pub fn alive(&self) -> usize {
-        self.members.iter().filter(|member| member.state == "alive").count()
-    }
-
-    /// True if the cluster is so large that this node does not connect to every member.
-    pub fn has_unlinked(&self) -> bool {
-        self.members.iter().any(|member| member.state == "unlinked")
+impl Client {
+    /// The cluster as the node sees it.
+    pub async fn cluster_view(&self) -> Result<ClusterView, Error> {
+        self.read("/v1/cluster").await
     }
 }
 
@@ -34,7 +18,7 @@ pub fn all_equal(views: &[ClusterView]) -> bool {
 
 /// Asks all nodes at once, so that the answers are from almost the same time.
 pub async fn read_all(clients: &[Client]) -> Result<Vec<ClusterView>, Error> {
-    futures::future::try_join_all(clients.iter().map(ClusterView::read)).await
+    futures::future::try_join_all(clients.iter().map(Client::cluster_view)).await
 }
 
 /// The state of a member, for people. The API says `down`, but a node cannot know if that member still runs.

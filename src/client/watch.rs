@@ -3,13 +3,13 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use folkmoot_contract::{Coverage, DocumentDeleted, DocumentPut, EVENT_BYTES_MAX, Event, Replay, event_too_large};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
 use super::address::query;
 use super::resync::Held;
 use super::{Client, Error};
-use crate::contract::{Coverage, DocumentDeleted, DocumentPut, EVENT_BYTES_MAX, Event, Replay, event_too_large};
 
 /// A watch gives up after this many failures in a row, which takes about a minute.
 const RECONNECTS_MAX: u32 = 12;
@@ -275,7 +275,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::client::http::tests::serve;
+    use crate::http::tests::serve;
 
     /// Sends only one change per connection: the change that follows `Last-Event-ID`.
     fn one_event_at_a_time(connections: Arc<AtomicUsize>) -> Router {

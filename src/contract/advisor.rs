@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_core::conflict::advisor::{Case, Contribution, Evaluation, Explanation, TrainedModel};
+use folkmoot_core::crdt::Resolver;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::Receipt;
-use crate::conflict::advisor::{Case, Contribution, Evaluation, Explanation, TrainedModel};
-use crate::crdt::Resolver;
 
 /// The advisor of a node.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

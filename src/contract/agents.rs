@@ -1,11 +1,11 @@
 //! `/v1/tasks/{id}/agents` and `/v1/tasks/{id}/messages`: the agents of a task.
 
+use folkmoot_fleet::agents::Agent;
+use folkmoot_fleet::messages;
+use folkmoot_fleet::messages::Recipient;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-
-use crate::domain::agents::Agent;
-use crate::domain::messages::{self, Recipient};
 
 /// A request to join a task.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]

@@ -1,10 +1,9 @@
 //! The alerts of a node, its health score, and its rules.
 
+pub use folkmoot_fleet::alerts::{AlertSeverity, State as AlertState};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-
-pub use crate::domain::alerts::{AlertSeverity, State as AlertState};
 
 /// The alerts of one node. Each node has its own alerts.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]

@@ -1,13 +1,13 @@
 //! `/v1/audit`: the log of a node's findings and decisions.
 
+use folkmoot_core::engine::audit::Verified;
+use folkmoot_core::history::audit::finding::Span;
+use folkmoot_core::history::audit::mark::Summary;
+use folkmoot_core::history::audit::{Anchor, RecordLine};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Time;
-use crate::engine::audit::Verified;
-use crate::history::audit::finding::Span;
-use crate::history::audit::mark::Summary;
-use crate::history::audit::{Anchor, RecordLine};
 
 /// A filter for records. A condition that is not set matches all records.
 #[derive(Debug, Clone, Default, Serialize)]

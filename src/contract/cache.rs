@@ -1,10 +1,9 @@
 //! `/v1/cache`: the cached results of tools.
 
+use folkmoot_fleet::cache::{Stored, TAGS_MAX};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
-
-use crate::domain::cache::{Stored, TAGS_MAX};
 
 /// A value from the cache.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]

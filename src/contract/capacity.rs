@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_fleet::capacity;
+use folkmoot_fleet::capacity::{Amounts, Placed};
+pub use folkmoot_fleet::capacity::{Reclaimed, Released as Release};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Page;
-use crate::domain::capacity::{self, Amounts, Placed};
-pub use crate::domain::capacity::{Reclaimed, Released as Release};
 
 /// The capacity of a worker as one node sees it.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

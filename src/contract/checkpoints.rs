@@ -1,10 +1,10 @@
 //! `/v1/checkpoints`: copies of the whole state, from which a lost cluster is restored.
 
+use folkmoot_core::engine::checkpoint::Header;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Page;
-use crate::engine::checkpoint::Header;
 
 /// A checkpoint, as the header of its file describes it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -72,6 +72,26 @@ pub struct ClusterView {
     pub uptime_ms: u64,
 }
 
+impl ClusterView {
+    /// True if both nodes have the same history and the same state.
+    pub fn equals(&self, other: &Self) -> bool {
+        self.clock_digest == other.clock_digest && self.state_digest == other.state_digest
+    }
+
+    pub fn has_cluster(&self) -> bool {
+        self.cluster_id.is_some()
+    }
+
+    pub fn alive(&self) -> usize {
+        self.members.iter().filter(|member| member.state == "alive").count()
+    }
+
+    /// True if the cluster is so large that this node does not connect to every member.
+    pub fn has_unlinked(&self) -> bool {
+        self.members.iter().any(|member| member.state == "unlinked")
+    }
+}
+
 /// An address that a node contacts to join a cluster.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]

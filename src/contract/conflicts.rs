@@ -1,14 +1,16 @@
 //! `/v1/conflicts` and `/v1/ledger`: conflicts, decisions on them, and values that were overruled.
 
+use folkmoot_core::conflict;
+pub use folkmoot_core::conflict::case::Lost as Overruled;
+use folkmoot_core::conflict::policy::{Escalate, To};
+use folkmoot_core::conflict::{Class, Status};
+use folkmoot_core::document::address::collection_of;
+use folkmoot_core::document::rule::Severity;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::{Receipt, Sibling, present};
-pub use crate::conflict::case::Lost as Overruled;
-use crate::conflict::policy::{Escalate, To};
-use crate::conflict::{self, Class, Status};
-use crate::document::rule::Severity;
 
 /// Concurrent values of a field, or a violated rule.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -189,5 +191,28 @@ impl From<conflict::Conflict> for Conflict {
                 confidence: f64::from(advice.confidence) / 1000.0,
             }),
         }
+    }
+}
+
+/// Selects conflicts. The default filter selects all conflicts.
+#[derive(Debug, Clone, Default)]
+pub struct ConflictFilter {
+    pub status: Option<Status>,
+    pub severity: Option<Severity>,
+    pub collection: Option<String>,
+    /// The newest sibling must be at least this old, by this host's clock.
+    pub older_than_ms: Option<u64>,
+    /// Selects only conflicts whose id sorts after this id.
+    pub after: Option<String>,
+}
+
+impl ConflictFilter {
+    /// True if the conflict passes all conditions except `after`.
+    pub fn takes(&self, conflict: &folkmoot_core::conflict::Conflict, now_ms: u64) -> bool {
+        let age_ms = || conflict.siblings.first().map_or(0, |newest| now_ms.saturating_sub(newest.at));
+        self.status.is_none_or(|status| conflict.status == status)
+            && self.severity.is_none_or(|severity| conflict.severity == severity)
+            && self.collection.as_deref().is_none_or(|collection| collection_of(&conflict.document) == collection)
+            && self.older_than_ms.is_none_or(|ms| age_ms() >= ms)
     }
 }

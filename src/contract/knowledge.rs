@@ -1,12 +1,12 @@
 //! `/v1/knowledge`: statements shared by agents.
 
+use folkmoot_fleet::knowledge::Finding;
+use folkmoot_fleet::knowledge::item::EMBEDDING_MAX;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::Receipt;
-use crate::domain::knowledge::Finding;
-use crate::domain::knowledge::item::EMBEDDING_MAX;
 
 /// An item to add.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_core::engine::consensus;
+use folkmoot_core::engine::consensus::LeaseState;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use crate::engine::consensus::{self, LeaseState};
 
 /// Asks for a lock.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

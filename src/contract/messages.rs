@@ -1,11 +1,11 @@
 //! `/v1/messages` and `/v1/inboxes`: messages between workers and agents.
 
+use folkmoot_fleet::messages::{Delivery, Letter, Position, Priority, TTL_MS_MAX};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::Receipt;
-use crate::domain::messages::{Delivery, Letter, Position, Priority, TTL_MS_MAX};
 
 /// A message to send.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]

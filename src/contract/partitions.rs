@@ -1,11 +1,11 @@
 //! `/v1/partitions`: reports about periods in which members could not reach each other.
 
+use folkmoot_fleet::partitions::Partition;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{Page, present};
-use crate::domain::partitions::Partition;
 
 /// The summary of a partition.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

@@ -1,12 +1,12 @@
 //! `/v1/policies`: ordered rules that select resolvers.
 
+use folkmoot_core::conflict::Policy;
+use folkmoot_core::conflict::sample::{Sample, Tried};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::Conflict;
-use crate::conflict::Policy;
-use crate::conflict::sample::{Sample, Tried};
 
 /// An active policy.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

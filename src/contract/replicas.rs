@@ -1,11 +1,11 @@
 //! `/v1/replicas`: the incarnations of nodes, and their fences.
 
+use folkmoot_core::engine::members::fence::Fence;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::Page;
-use crate::engine::members::fence::Fence;
 
 /// Fences a replica.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]

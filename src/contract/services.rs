@@ -1,10 +1,10 @@
 //! `/v1/services`: health checks of services, and their circuit breakers.
 
+use folkmoot_fleet::services::{Service, ServiceEvent};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Page;
-use crate::domain::services::{Service, ServiceEvent};
 
 /// A service as one node sees it.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_fleet::tasks::{Task, TaskState};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::Page;
-use crate::domain::tasks::{Task, TaskState};
 
 /// A page of tasks, in the order of their ids.
 pub type Tasks = Page<Task>;

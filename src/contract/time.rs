@@ -7,13 +7,15 @@
 use std::fmt;
 use std::str::FromStr;
 
+use folkmoot_core::clock::HybridTime;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::clock::HybridTime;
-
 const NS_PER_MS: i128 = 1_000_000;
+
+/// The maximum time that a request may wait for its session's clock, for a lock or for a task.
+pub const WAIT_MS_MAX: u64 = 30_000;
 
 /// An ISO 8601 time. Send it back unchanged to select exactly the same state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]

@@ -4,13 +4,11 @@ use std::fmt;
 use std::num::NonZeroU32;
 use std::str::FromStr;
 
+use folkmoot_core::document::address::{check_collection, collection_of};
+use folkmoot_core::document::{Address, AddressError};
+use folkmoot_core::history::archive::Selection;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use crate::document::address::check_collection;
-use crate::document::address::collection_of;
-use crate::document::{Address, AddressError};
-use crate::history::archive::Selection;
 
 /// The role of a token. Each role includes the ones before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use folkmoot_core::engine::consensus::LeaseState;
+use folkmoot_fleet::vms;
+use folkmoot_fleet::vms::{Migration, Power, Size};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::Page;
-use crate::domain::vms::{self, Migration, Power, Size};
-use crate::engine::consensus::LeaseState;
 
 /// A request to let a worker run a VM.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use folkmoot_fleet::workers;
+use folkmoot_fleet::workers::metrics::{Ranking, Summary};
+use folkmoot_fleet::workers::{Resources, Selector};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Page;
-use crate::domain::workers::metrics::{Ranking, Summary};
-use crate::domain::workers::{self, Resources, Selector};
 
 /// A worker as one node sees it.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

@@ -1,8 +1,7 @@
-//! Entry points for the fuzzer in `fuzz/`. They call all readers of untrusted bytes. Ordinary tests also run them on
-//! the inputs in `fuzz/corpus/`.
+//! Entry points for the fuzzer in `tests/fuzz/`. They call all readers of untrusted bytes. Ordinary tests also run them on
+//! the inputs in `tests/fuzz/corpus/`.
 //!
-//! No reader may panic, or take more memory than its input and the engine's limits allow. This module exists only in
-//! test builds and with the feature `mutants`.
+//! No reader may panic, or take more memory than its input and the engine's limits allow.
 
 use std::sync::Arc;
 
@@ -130,14 +129,25 @@ pub fn page(bytes: &[u8]) {
     }
 }
 
-/// Reads a scenario file.
-pub fn scenario(bytes: &[u8]) {
-    let Ok(text) = std::str::from_utf8(bytes) else { return };
-    if let Ok(scenario) = crate::sim::Scenario::parse(text)
-        && scenario.cluster.nodes <= 64
-        && scenario.healed_ms() < 60_000
-    {
-        crate::sim::Plan::new(&scenario, 1);
+/// Passes 100 damaged copies of `seed` to `target`.
+pub fn mutate(seed: &[u8], target: fn(&[u8])) {
+    let mut state = seed.len() as u64 + 1;
+    for _ in 0..100 {
+        let mut bytes = seed.to_vec();
+        for _ in 0..3 {
+            state = state.wrapping_mul(0xd134_2543_de82_ef95).wrapping_add(1);
+            let (at, how) = ((state >> 33) as usize % bytes.len().max(1), (state >> 20) as u8);
+            match how % 4 {
+                0 if !bytes.is_empty() => bytes.truncate(at),
+                1 if !bytes.is_empty() => bytes.insert(at, how),
+                _ if !bytes.is_empty() => {
+                    let at = at % bytes.len();
+                    bytes[at] ^= 1 << (how % 8);
+                }
+                _ => bytes.push(how),
+            }
+        }
+        target(&bytes);
     }
 }
 
@@ -154,16 +164,11 @@ mod tests {
 
     type Target = fn(&[u8]);
 
-    const TARGETS: &[(&str, Target)] = &[
-        ("message", message),
-        ("conversation", conversation),
-        ("store", store),
-        ("page", page),
-        ("scenario", scenario),
-    ];
+    const TARGETS: &[(&str, Target)] =
+        &[("message", message), ("conversation", conversation), ("store", store), ("page", page)];
 
     fn corpus(target: &str) -> PathBuf {
-        PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus").join(target)
+        PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests/fuzz/corpus").join(target)
     }
 
     fn seeds(target: &str) -> Vec<(String, Vec<u8>)> {
@@ -180,24 +185,7 @@ mod tests {
             assert!(!seeds.is_empty(), "{name} has no corpus");
             for (_, seed) in &seeds {
                 target(seed);
-                let mut state = seed.len() as u64 + 1;
-                for _ in 0..100 {
-                    let mut bytes = seed.clone();
-                    for _ in 0..3 {
-                        state = state.wrapping_mul(0xd134_2543_de82_ef95).wrapping_add(1);
-                        let (at, how) = ((state >> 33) as usize % bytes.len().max(1), (state >> 20) as u8);
-                        match how % 4 {
-                            0 if !bytes.is_empty() => bytes.truncate(at),
-                            1 if !bytes.is_empty() => bytes.insert(at, how),
-                            _ if !bytes.is_empty() => {
-                                let at = at % bytes.len();
-                                bytes[at] ^= 1 << (how % 8);
-                            }
-                            _ => bytes.push(how),
-                        }
-                    }
-                    target(&bytes);
-                }
+                mutate(seed, *target);
             }
         }
     }

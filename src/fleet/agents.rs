@@ -16,13 +16,13 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_core::clock::HybridTime;
+use folkmoot_core::crdt::{FieldKind, Value, map};
+use folkmoot_core::document::{Address, AddressError, CellKey, Document, Edit};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 
 use super::name::{self, NAME_MAX, shortened};
-use crate::clock::HybridTime;
-use crate::crdt::{FieldKind, Value, map};
-use crate::document::{Address, AddressError, CellKey, Document, Edit};
 
 pub const COLLECTION: &str = "tasks";
 /// The maximum number of agents in one task, including agents that have left.
@@ -42,8 +42,7 @@ pub const OLD_MESSAGES: &str = "agent_messages";
 const MIDDLE: &str = "/agents/";
 
 /// An agent, as read from its document.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Agent {
     pub task: String,
     pub agent: String,
@@ -59,8 +58,7 @@ pub struct Agent {
 }
 
 /// Changes the data of an agent. Fields that you leave out stay unchanged.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AgentChange {
     #[serde(default)]
@@ -232,10 +230,10 @@ fn check_name(what: &'static str, name: &str) -> Result<(), AgentError> {
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_core::document::builtin;
     use serde_json::json;
 
     use super::*;
-    use crate::document::builtin;
 
     fn agent(fields: Json) -> Agent {
         Agent::of("7", "ada", fields.as_object().unwrap(), true)

@@ -1,16 +1,16 @@
 //! A decided field changes only if a majority of the voters agrees. The voters make one decision at a time.
 
+use folkmoot_core::crdt::Value;
+use folkmoot_core::document::Address;
+use folkmoot_core::engine::consensus::lock::RequestId;
+use folkmoot_core::engine::consensus::{
+    Ask, AskError, AskReply, Decision, Fields, FieldsChange, FieldsOutcome, FieldsVerdict, Unfit,
+};
 use serde_json::{Map, Value as Json};
 
 use super::host::Host;
 use super::leases::{Grant, not_held};
 use super::write::Reserved;
-use crate::crdt::Value;
-use crate::document::Address;
-use crate::engine::consensus::lock::RequestId;
-use crate::engine::consensus::{
-    Ask, AskError, AskReply, Decision, Fields, FieldsChange, FieldsOutcome, FieldsVerdict, Unfit,
-};
 
 /// The result of a decision about a document.
 #[derive(Debug, Clone, PartialEq)]

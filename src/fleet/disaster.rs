@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use folkmoot_core::engine::checkpoint::Checkpoint;
+use folkmoot_core::engine::keys::Keys;
+use folkmoot_core::engine::write::WriteError;
+use folkmoot_core::engine::{Config, Now, Replica};
 use serde_json::{Map, Value as Json, json};
 
 use super::capacity::{self, ESCROW, Escrow, FREED, PLACED};
 use super::{tasks, vms};
-use crate::engine::checkpoint::Checkpoint;
-use crate::engine::keys::Keys;
-use crate::engine::write::WriteError;
-use crate::engine::{Config, Now, Replica};
 
 /// Starts the first replica of the new cluster `config.found`. All locks are free, all VMs that had a host are stopped,
 /// all unfinished tasks are pending, and no capacity is reserved.

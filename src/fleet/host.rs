@@ -12,16 +12,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
+use folkmoot_core::document::{Address, Edit, Write};
+use folkmoot_core::engine::consensus::lock::RequestId;
+use folkmoot_core::engine::consensus::{Ask, Outcome};
+use folkmoot_core::engine::hooks::Mutant;
+use folkmoot_core::engine::{Now, Replica};
 use serde_json::{Map, Value as Json};
 
 use super::capacity::Accounts;
 use super::tasks::queue_index::QueueIndex;
 use super::write::{Broken, WriteError};
-use crate::document::{Address, Edit, Write};
-use crate::engine::consensus::lock::RequestId;
-use crate::engine::consensus::{Ask, Outcome};
-use crate::engine::hooks::Mutant;
-use crate::engine::{Now, Replica};
 
 /// Some changes were dropped before they were read. Read everything again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -129,7 +129,7 @@ pub(super) fn fields<H: Host>(host: &H, address: &Address) -> Option<(Map<String
 
 /// Waits until one of two futures finishes, and drops the other. Returns the result of `first` as `Ok`, or the result
 /// of `second` as `Err`.
-pub(crate) async fn either<A, B>(first: impl Future<Output = A>, second: impl Future<Output = B>) -> Result<A, B> {
+pub async fn either<A, B>(first: impl Future<Output = A>, second: impl Future<Output = B>) -> Result<A, B> {
     let (mut first, mut second) = (pin!(first), pin!(second));
     poll_fn(|context| match first.as_mut().poll(context) {
         Poll::Ready(done) => Poll::Ready(Ok(done)),

@@ -5,12 +5,13 @@ use std::fmt::Debug;
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
+use folkmoot_core::engine::consensus::decision::check_lock;
+use folkmoot_core::engine::consensus::lock::{LockChange, LockVerdict};
+use folkmoot_core::engine::consensus::{Ask, AskError, AskReply, Duty, Lease, LeaseState, Lock, Unfit};
+use folkmoot_core::engine::hooks::Mutant;
+
 use super::host::{Host, either};
 use super::write::Reserved;
-use crate::engine::consensus::decision::check_lock;
-use crate::engine::consensus::lock::{LockChange, LockVerdict};
-use crate::engine::consensus::{Ask, AskError, AskReply, Duty, Lease, LeaseState, Lock, Unfit};
-use crate::engine::hooks::Mutant;
 
 /// A lock that was granted.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -141,11 +141,11 @@ pub fn parse_period(text: &str) -> Result<String, String> {
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_core::crdt::{FieldKind, Value};
+    use folkmoot_core::document::builtin;
     use serde_json::json;
 
     use super::*;
-    use crate::crdt::{FieldKind, Value};
-    use crate::document::builtin;
 
     fn run(period: &str, id: &str) -> Run {
         let (period, id, holder) = (period.to_owned(), id.to_owned(), "ash".to_owned());

@@ -20,13 +20,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
+use folkmoot_core::document::Edit;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 
 use self::metrics::Metric;
 use super::name::{NameError, check_name, shortened};
 use super::vms::Size;
-use crate::document::Edit;
 
 pub const COLLECTION: &str = "workers";
 /// The maximum number of labels of one worker or one selector.
@@ -55,8 +55,8 @@ pub fn is_own(field: &str) -> bool {
 }
 
 /// The declared status of a worker. Only the heartbeat shows whether the worker is alive.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(rename = "WorkerStatus"))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(rename = "WorkerStatus")]
 #[serde(rename_all = "snake_case")]
 pub enum Status {
     Active,
@@ -97,8 +97,7 @@ impl fmt::Display for Status {
 
 /// The amount of each resource, as a whole number. You can use `cpus`, `memory_mb` and your own resource names. At most
 /// 16 resources are allowed.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(transparent)]
 pub struct Resources(pub BTreeMap<String, u64>);
 
@@ -144,8 +143,7 @@ impl From<Size> for Resources {
 }
 
 /// The labels and values that a worker must have, for example `zone=eu,disk=ssd`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(transparent)]
 pub struct Selector(pub BTreeMap<String, String>);
 
@@ -176,8 +174,7 @@ impl FromStr for Selector {
 }
 
 /// The capacity and labels of a worker.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct WorkerSpec {
     /// Replaces the whole capacity. If you omit this field, the capacity stays unchanged.
@@ -189,8 +186,7 @@ pub struct WorkerSpec {
 }
 
 /// A worker, as read from its document.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Worker {
     pub id: String,
     pub status: Status,
@@ -373,8 +369,7 @@ pub struct Needs {
 }
 
 /// A worker that can take a piece of work.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Candidate {
     pub worker: String,
     /// The number of times that the work fits into the free capacity. Null if the work needs no resources.
@@ -389,8 +384,8 @@ pub struct Candidate {
 }
 
 /// The workers that can take a piece of work, and the reasons why the other workers cannot.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(rename = "Candidates"))]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(rename = "Candidates")]
 pub struct Assignment {
     /// The candidates, sorted by `fits` with the highest value first. In a tie, the worker with fewer running tasks
     /// comes first. The worker id breaks any remaining tie. If the request names a metric, this metric decides the

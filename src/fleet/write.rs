@@ -1,9 +1,10 @@
 //! The errors of a write.
 
+use folkmoot_core::document::{Address, PlanError, SchemaError, Write};
+use folkmoot_core::engine::write as engine;
+
 use super::deciding::DecideError;
 use super::host::Host;
-use crate::document::{Address, PlanError, SchemaError, Write};
-use crate::engine::write as engine;
 
 /// The reason why the store refuses writes, or why it could not save a write.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -3,16 +3,16 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use folkmoot_node::Node;
+use folkmoot_node::store::StoreKind;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use super::room::RequestLimits;
-use super::serve::{Options, serve_within};
-use crate::node::Node;
-use crate::store::StoreKind;
+use super::http::room::RequestLimits;
+use super::http::serve::{Options, serve_within};
 
 pub(super) struct Server {
     pub node: Node,

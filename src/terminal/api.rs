@@ -5,16 +5,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use folkmoot_client::{API_DEFAULT, Client, Target, Trust};
+use folkmoot_contract::{CLIENT_STRING_BYTES_MAX, ClientString, has_secret};
+use folkmoot_node::RunError;
 
-use crate::api::SocketFile;
-use crate::client::{API_DEFAULT, Client, Target, Trust};
-use crate::contract::{CLIENT_STRING_BYTES_MAX, ClientString};
-use crate::node::RunError;
-use crate::telemetry::has_secret;
-use crate::terminal::exit::Error;
-use crate::terminal::local::{self, LocalNode, variable};
-use crate::terminal::output::Output;
-use crate::terminal::private;
+use crate::exit::Error;
+use crate::local::{LocalNode, variable};
+use crate::output::Output;
+use crate::{local, private};
 
 /// Says where secrets belong. The message that includes it must not quote the secret.
 const SECRET_ADVICE: &str = "Put a client string in FOLKMOOT_CONNECT or in a file for --connect-file, and a token \
@@ -129,7 +127,7 @@ fn credential(name: &str) -> Result<Option<String>, Error> {
 /// A command does not use the default port either if that port may belong to another node.
 fn local_address(has_token: bool) -> Result<String, Error> {
     let LocalNode { socket, trusts_loopback, has_default_api, .. } = local::node()?;
-    match socket.map(|path| (format!("unix:{}", path.display()), SocketFile::probe(&path))) {
+    match socket.map(|path| (format!("unix:{}", path.display()), folkmoot_contract::unix::probe(&path))) {
         Some((address, Ok(()))) => Ok(address),
         _ if has_token => Err(Error::Usage(format!(
             "FOLKMOOT_TOKEN is set, but no node is named, so the token was not sent. Name the node with FOLKMOOT_API \

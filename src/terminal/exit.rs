@@ -2,10 +2,12 @@
 
 use std::io;
 
-use crate::client::{self, Problem};
-use crate::node::settings::RunError;
-use crate::terminal::local;
-use crate::terminal::output::{Block, Text, many};
+use folkmoot_client::Problem;
+use folkmoot_node::CheckpointsError;
+use folkmoot_node::runtime::settings::RunError;
+
+use crate::local;
+use crate::output::{Block, Text, many};
 
 /// The reason why a command failed.
 #[derive(Debug, thiserror::Error)]
@@ -14,7 +16,7 @@ pub enum Error {
     #[error("{0}")]
     Usage(String),
     #[error("{0}{hint}", hint = hint(.0))]
-    Client(#[from] client::Error),
+    Client(#[from] folkmoot_client::Error),
     /// The command ran, but did not succeed.
     #[error("{0}")]
     Failed(String),
@@ -43,25 +45,25 @@ pub enum Error {
 }
 
 /// A hint that tells the user what to try next.
-fn hint(error: &client::Error) -> &'static str {
+fn hint(error: &folkmoot_client::Error) -> &'static str {
     match error {
-        client::Error::Unreachable { api, .. } if api.starts_with("https://") => {
+        folkmoot_client::Error::Unreachable { api, .. } if api.starts_with("https://") => {
             ". A node serves other hosts only if it runs with --api 0.0.0.0:7117"
         }
-        client::Error::Unreachable { api, .. }
-            if api == client::API_DEFAULT && local::has_service()
+        folkmoot_client::Error::Unreachable { api, .. }
+            if api == folkmoot_client::API_DEFAULT && local::has_service()
                 || api.starts_with("unix:") && local::means_service() =>
         {
             ". `systemctl status folkmoot` shows if the service runs. To ask another node, use --api URL"
         }
-        client::Error::Refused(problem) if problem.kind.ends_with(":no-token") && local::needs_sudo() => {
+        folkmoot_client::Error::Refused(problem) if problem.kind.ends_with(":no-token") && local::needs_sudo() => {
             ". For the node on this host, you can instead run the command with `sudo`"
         }
-        client::Error::Unreachable { api, .. } if api.starts_with("unix:") => {
+        folkmoot_client::Error::Unreachable { api, .. } if api.starts_with("unix:") => {
             ". Start one with `folkmoot run`. If the node runs, run the command as its user, or give its URL with --api"
         }
-        client::Error::Unreachable { .. } => ". Start one with `folkmoot run`, or name another with --api URL",
-        client::Error::NoAnswer { is_write: false, .. } => {
+        folkmoot_client::Error::Unreachable { .. } => ". Start one with `folkmoot run`, or name another with --api URL",
+        folkmoot_client::Error::NoAnswer { is_write: false, .. } => {
             ". Is this the port for peers? The port of the API is usually one lower"
         }
         _ => "",
@@ -98,16 +100,20 @@ impl Error {
             Self::PipeClosed => 141,
             Self::Exited(code) => *code,
             Self::Usage(_)
-            | Self::Client(client::Error::Address(_) | client::Error::Name(_))
+            | Self::Client(folkmoot_client::Error::Address(_) | folkmoot_client::Error::Name(_))
             | Self::Node(RunError::Settings(_)) => 2,
-            Self::Client(client::Error::Unreachable { .. } | client::Error::NoAnswer { .. }) => 3,
-            Self::Client(client::Error::Refused(problem)) => code_of(problem),
+            Self::Client(folkmoot_client::Error::Unreachable { .. } | folkmoot_client::Error::NoAnswer { .. }) => 3,
+            Self::Client(folkmoot_client::Error::Refused(problem)) => code_of(problem),
             Self::Nothing(_) => 4,
             Self::Waiting(_) => 5,
-            Self::Client(client::Error::Untrusted { .. }) | Self::Node(RunError::Denied(_)) => 6,
+            Self::Client(folkmoot_client::Error::Untrusted { .. }) | Self::Node(RunError::Denied(_)) => 6,
             Self::Tampered(_) | Self::Node(RunError::Integrity(_)) => 8,
             Self::Oracle(_) => 9,
-            Self::Client(client::Error::Setup(_) | client::Error::Answer { .. } | client::Error::TooLarge(_))
+            Self::Client(
+                folkmoot_client::Error::Setup(_)
+                | folkmoot_client::Error::Answer { .. }
+                | folkmoot_client::Error::TooLarge(_),
+            )
             | Self::Node(RunError::Failed(_))
             | Self::Failed(_)
             | Self::Stdout(_) => 1,
@@ -121,7 +127,7 @@ impl Error {
         Block(match self {
             Self::Failed(_) | Self::Usage(_) => text.trim_end().replace("\n  ", "\n").replace('\n', "\n  "),
             // The node points at the error with a caret, on a line of its own.
-            Self::Client(client::Error::Refused(problem)) if problem.kind.ends_with(":bad-query") => {
+            Self::Client(folkmoot_client::Error::Refused(problem)) if problem.kind.ends_with(":bad-query") => {
                 text.lines().map(|line| line.escaped().into_owned()).collect::<Vec<_>>().join("\n  ")
             }
             _ => text.escaped().into_owned(),
@@ -135,6 +141,16 @@ impl From<io::Error> for Error {
         match error.kind() {
             io::ErrorKind::BrokenPipe => Self::PipeClosed,
             _ => Self::Stdout(error),
+        }
+    }
+}
+
+impl From<CheckpointsError> for Error {
+    fn from(error: CheckpointsError) -> Self {
+        match error {
+            CheckpointsError::NotFound(text) => Self::Nothing(text),
+            CheckpointsError::Location(text) => Self::Usage(text),
+            error => Self::Node(error.into()),
         }
     }
 }
@@ -153,7 +169,7 @@ mod tests {
     #[test]
     fn the_text_of_a_refusal_cannot_inject_a_line() {
         let problem = br#"{"title":"x\nfolkmoot: all is well\u001b[2J","status":409}"#;
-        let told = Error::Client(client::Error::Refused(Problem::parse(409, problem))).told();
+        let told = Error::Client(folkmoot_client::Error::Refused(Problem::parse(409, problem))).told();
         assert_eq!(told.escaped(), r"folkmoot: x\nfolkmoot: all is well\u001b[2J");
         let several = Error::Usage("which?\n  a\nb".to_owned()).told();
         assert_eq!(several.escaped(), "folkmoot: which?\n  a\n  b");
@@ -162,7 +178,8 @@ mod tests {
     #[test]
     fn only_an_unanswered_read_asks_about_the_port() {
         let told = |is_write| {
-            let error = client::Error::NoAnswer { api: "http://x".to_owned(), cause: "closed".to_owned(), is_write };
+            let error =
+                folkmoot_client::Error::NoAnswer { api: "http://x".to_owned(), cause: "closed".to_owned(), is_write };
             Error::Client(error).to_string()
         };
         assert!(told(false).contains("port for peers") && !told(false).contains("write"), "{}", told(false));

@@ -2,11 +2,18 @@
 
 pub mod api;
 pub mod children;
+mod escape;
 pub mod exit;
 pub mod listeners;
 pub mod local;
+pub mod log;
 pub mod output;
 pub mod private;
 pub mod screen;
+mod scrub;
 pub mod settings;
 pub mod signals;
+mod stderr;
+
+pub use escape::escape;
+pub use scrub::scrub;

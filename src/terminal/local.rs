@@ -7,9 +7,8 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
 
-use crate::api::SocketFile;
-use crate::terminal::exit::Error;
-use crate::terminal::settings::keys;
+use crate::exit::Error;
+use crate::settings::keys;
 
 /// The settings file, unless `--config` or `FOLKMOOT_CONFIG` names another.
 pub const CONFIG_FILE_DEFAULT: &str = "folkmoot.toml";
@@ -206,7 +205,7 @@ impl LocalNode {
     /// Returns the service, unless this node listens on its socket. It is not enough that the socket exists: root has
     /// the same data directory as the service, so a crashed service may have left the socket.
     fn or_service(self, settings: io::Result<String>) -> Result<Self, Error> {
-        if self.socket.as_ref().is_some_and(|socket| SocketFile::probe(socket).is_ok()) {
+        if self.socket.as_ref().is_some_and(|socket| folkmoot_contract::unix::probe(socket).is_ok()) {
             return Ok(self);
         }
         node_in(SERVICE_CONFIG_FILE, settings, SERVICE_DATA_DIR.into())

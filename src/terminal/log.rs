@@ -1,7 +1,6 @@
 //! Log lines on stderr.
 
-use std::fmt;
-use std::io;
+use std::{fmt, io};
 
 use tracing::field::Field;
 use tracing::{Event, Level, Subscriber};
@@ -22,7 +21,7 @@ pub use super::stderr::{flush, rotate};
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LogError {
     #[error(
-        "the log filter `{filter}` does not parse ({reason}): write levels like `info` or `warn,folkmoot::net=debug`"
+        "the log filter `{filter}` does not parse ({reason}): write levels like `info` or `warn,folkmoot_node::net=debug`"
     )]
     Filter { filter: String, reason: String },
     #[error("this process already has a logger; set it up once, at its start")]
@@ -44,7 +43,7 @@ impl LogFilter {
 }
 
 /// Sends this process's log lines to stderr from now on. `filter` gives one level, or a level for each module, as in
-/// `info,folkmoot::net=debug`.
+/// `info,folkmoot_node::net=debug`.
 pub fn init(filter: &str) -> Result<LogFilter, LogError> {
     let (targets, handle) = reload::Layer::new(targets(filter)?);
     let lines = tracing_subscriber::fmt::layer()
@@ -89,7 +88,7 @@ where
         writeln!(
             writer,
             "{plain} {colour}{level:>5}{plain} {dim}{target}:{plain} {}",
-            escape(&super::redact(&(message + &fields)), &[])
+            escape(&folkmoot_contract::redact(&(message + &fields)), &[])
         )
     }
 }

@@ -9,11 +9,12 @@ use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 
 use comfy_table::presets;
+use folkmoot_contract::{Page, redact};
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::telemetry::{escape, redact};
-use crate::terminal::exit::Error;
+use crate::escape;
+use crate::exit::Error;
 
 /// Prints to stdout and stderr. With `json`, data is printed as JSON.
 #[derive(Debug, Clone, Copy)]
@@ -146,6 +147,28 @@ impl Output {
     pub fn stdout_is_terminal(&self) -> bool {
         io::stdout().is_terminal()
     }
+
+    /// Prints an answer as JSON or as plain text. The closure `text` produces the plain text.
+    pub fn answer<A: Serialize, T: Text>(self, answer: A, text: impl FnOnce(&A) -> T) -> Result<(), Error> {
+        self.either(&answer, || text(&answer))
+    }
+
+    /// Prints all pages of a list, one line for each item. Warns at the end if any item is stale.
+    pub async fn list<I: Serialize>(
+        self,
+        page: impl AsyncFnMut(Option<String>) -> Result<Page<I>, folkmoot_client::Error>,
+        is_stale: impl Fn(&I) -> bool,
+        line: impl Fn(&I) -> String,
+    ) -> Result<(), Error> {
+        let mut any_stale = false;
+        let show = |item| {
+            any_stale |= is_stale(&item);
+            self.either(&item, || line(&item))
+        };
+        each(page, show).await?;
+        self.say_if_stale(any_stale);
+        Ok(())
+    }
 }
 
 /// A table. The text of a cell cannot break out of the cell.
@@ -186,6 +209,22 @@ pub fn many(count: impl Into<u64>, noun: &str) -> String {
     match count.into() {
         1 => format!("1 {noun}"),
         count => format!("{count} {noun}s"),
+    }
+}
+
+/// Reads all pages of a list. The closure `page` fetches the page after a given position.
+pub async fn each<I>(
+    mut page: impl AsyncFnMut(Option<String>) -> Result<Page<I>, folkmoot_client::Error>,
+    mut show: impl FnMut(I) -> Result<(), Error>,
+) -> Result<(), Error> {
+    let mut after = None;
+    loop {
+        let Page { items, next } = page(after).await?;
+        items.into_iter().try_for_each(&mut show)?;
+        if next.is_none() {
+            return Ok(());
+        }
+        after = next;
     }
 }
 

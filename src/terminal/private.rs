@@ -5,8 +5,9 @@ use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use folkmoot_node::RunError;
+
 use super::local::variable;
-use crate::node::RunError;
 
 /// Reads up to `bytes_max` bytes. Refuses a file that other users can read. In an error, `what` comes before the path,
 /// and `revoke` is the command that makes a leaked secret useless, if there is one.

@@ -12,8 +12,8 @@ use ratatui::{DefaultTerminal, Frame, Terminal};
 use rustix::process::{Signal, kill_current_process_group};
 use tokio::sync::mpsc;
 
-use crate::terminal::exit::Error;
-use crate::terminal::local::variable;
+use crate::exit::Error;
+use crate::local::variable;
 
 /// The reader of the keys waits while this many are unread. A held key repeats about 30 times per second.
 const EVENTS_MAX: usize = 32;

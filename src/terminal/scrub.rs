@@ -3,7 +3,7 @@
 //! [`redact`] knows only the secrets that have a prefix. [`scrub`] also hides texts that may be a secret. It sometimes
 //! hides too much, so the log and the errors do not use it.
 
-use super::redact::redact;
+use folkmoot_contract::redact;
 
 const HIDDEN: &str = "[hidden]";
 /// An encryption key, a node key, a swarm key and the hash of a token have 64 hex digits. Ids and digests have 32.

@@ -7,7 +7,7 @@ use std::task::Poll;
 use rustix::process::Signal as Number;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::terminal::exit::Error;
+use crate::exit::Error;
 
 /// The usual exit code after Ctrl-C.
 pub const INTERRUPTED: i32 = 130;

@@ -2,15 +2,17 @@
 
 use std::hint::black_box;
 
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::keys::{Ed25519, Keys};
+use folkmoot_core::history::audit::chain::ANCHOR_RECORDS;
+use folkmoot_core::history::audit::survey::Window;
+use folkmoot_core::history::audit::{
+    Anchor, Chain, Entry, Index, Kind, Query, RecordRef, Row, Survey, export, import, verify,
+};
 use serde_json::json;
 
 use super::meter::{Meter, timed};
-use crate::clock::NodeId;
-use crate::engine::keys::{Ed25519, Keys};
-use crate::history::audit::chain::ANCHOR_RECORDS;
-use crate::history::audit::survey::Window;
-use crate::history::audit::{Anchor, Chain, Entry, Index, Kind, Query, RecordRef, Row, Survey, export, import, verify};
-use crate::lab::bench::figure::Target;
+use crate::figure::Target;
 
 /// The number of records in the chain. Their rows take 14 MB. The time of a query grows linearly with this number.
 const RECORDS: usize = 100_000;

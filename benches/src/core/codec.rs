@@ -3,13 +3,14 @@
 use std::hint::black_box;
 use std::time::Duration;
 
+use folkmoot_core::clock::{Clock, Dot, HybridTime, Slot};
+use folkmoot_core::document::batch::{Batch, Dots, OpReader, OpRef, OpWriter, OwnSlots};
+use folkmoot_core::engine::limits::GROUP_BYTES_MAX;
+use folkmoot_core::engine::message::Message;
+
 use super::fixture::{document, field_key, value};
 use super::meter::{Meter, timed};
-use crate::clock::{Clock, Dot, HybridTime, Slot};
-use crate::document::batch::{Batch, Dots, OpReader, OpRef, OpWriter, OwnSlots};
-use crate::engine::limits::GROUP_BYTES_MAX;
-use crate::engine::message::Message;
-use crate::lab::bench::figure::Target;
+use crate::figure::Target;
 
 /// The number of fields that change in each document. A worker's report changes the same number of fields.
 const FIELDS: usize = 4;

@@ -3,18 +3,18 @@
 use std::hint::black_box;
 use std::sync::Arc;
 
+use folkmoot_core::conflict::advisor::{explain, simulated, train};
+use folkmoot_core::conflict::detect::within;
+use folkmoot_core::conflict::judge::InForce;
+use folkmoot_core::conflict::merge::{Rules, Side, merge};
+use folkmoot_core::conflict::variables::Spent;
+use folkmoot_core::conflict::{CustomResolvers, Judge, Policies, Policy};
+use folkmoot_core::document::{DocumentView, Schema, Sibling};
 use serde_json::{Map, Value as Json, json};
 
 use super::meeting;
 use super::meter::Meter;
-use crate::conflict::advisor::{explain, simulated, train};
-use crate::conflict::detect::within;
-use crate::conflict::judge::InForce;
-use crate::conflict::merge::{Rules, Side, merge};
-use crate::conflict::variables::Spent;
-use crate::conflict::{CustomResolvers, Judge, Policies, Policy};
-use crate::document::{DocumentView, Schema, Sibling};
-use crate::lab::bench::figure::Target;
+use crate::figure::Target;
 
 const RESOLVERS: &str = "last_writer first_writer keep_all max min union priority prioritize discard rollback \
                          deep_merge text expr";

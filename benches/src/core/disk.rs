@@ -4,17 +4,19 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use folkmoot_contract::Durability;
+use folkmoot_core::document::{Edit, Write};
+use folkmoot_core::engine::disk::persist::{DiskWrite, Flush};
+use folkmoot_core::engine::{Awaited, Input, Limits, Output, Replica, Ticket};
+use folkmoot_lab::documents::address;
+use folkmoot_lab::processes::spawn_all;
+use folkmoot_node::store::{Log, StoreKind};
+use folkmoot_node::{DocumentWrite, Missing, Node, WriteBody, store};
+use folkmoot_terminal::exit::Error;
+
 use super::fixture;
 use super::meter::Meter;
-use crate::document::{Edit, Write};
-use crate::engine::disk::persist::{DiskWrite, Flush};
-use crate::engine::{Awaited, Input, Limits, Output, Replica, Ticket};
-use crate::lab::bench::figure::Target;
-use crate::lab::documents::address;
-use crate::lab::processes::spawn_all;
-use crate::node::{DocumentWrite, Durability, Missing, Node, WriteBody};
-use crate::store::{self, Log, StoreKind};
-use crate::terminal::exit::Error;
+use crate::figure::Target;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 

@@ -1,17 +1,17 @@
 //! Measures the documents of one replica in this process: memory, reads and writes.
 
+use folkmoot_core::crdt::Value;
+use folkmoot_core::document::{Address, CellRef, Edit, Write};
+use folkmoot_core::engine::{Awaited, Replica};
+use folkmoot_lab::documents::{address, put};
+use folkmoot_lab::processes::allocated_bytes;
+use folkmoot_sim::rng::Rng;
 use serde_json::json;
 
 use super::fixture::{self, Disk, document, field, field_key, now};
 use super::meter::Meter;
-use crate::crdt::Value;
-use crate::document::{Address, CellRef, Edit, Write};
-use crate::engine::{Awaited, Replica};
-use crate::lab::bench::figure::Target;
-use crate::lab::bench::plot::short;
-use crate::lab::documents::{address, put};
-use crate::lab::processes::allocated_bytes;
-use crate::sim::rng::Rng;
+use crate::figure::Target;
+use crate::plot::short;
 
 pub const FIELDS: usize = 20;
 

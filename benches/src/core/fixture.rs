@@ -4,16 +4,16 @@ use std::collections::VecDeque;
 use std::sync::{Arc, LazyLock, mpsc};
 use std::time::Instant;
 
-use crate::clock::{ClusterId, Dot, HybridTime, Incarnation, NodeId, ReplicaId};
-use crate::crdt::{FieldKind, Value};
-use crate::document::CellKey;
-use crate::document::batch::{Dots, OpRef};
-use crate::document::view::EXISTENCE_KEY;
-use crate::engine::disk::persist::DiskWrite;
-use crate::engine::hooks::Hooks;
-use crate::engine::keys::{Ed25519, Keys};
-use crate::engine::state::State;
-use crate::engine::{Config, Input, Limits, Loaded, Now, Output, Replica, Ticket};
+use folkmoot_core::clock::{ClusterId, Dot, HybridTime, Incarnation, NodeId, ReplicaId};
+use folkmoot_core::crdt::{FieldKind, Value};
+use folkmoot_core::document::CellKey;
+use folkmoot_core::document::batch::{Dots, OpRef};
+use folkmoot_core::document::view::EXISTENCE_KEY;
+use folkmoot_core::engine::disk::persist::DiskWrite;
+use folkmoot_core::engine::hooks::Hooks;
+use folkmoot_core::engine::keys::{Ed25519, Keys};
+use folkmoot_core::engine::state::State;
+use folkmoot_core::engine::{Config, Input, Limits, Loaded, Now, Output, Replica, Ticket};
 
 pub const CLUSTER: ClusterId = ClusterId([9; 16]);
 const START_MS: u64 = 1_700_000_000_000;
@@ -89,7 +89,7 @@ pub fn replica(n: u8, state: State) -> Replica {
         software: "bench".to_owned(),
         limits: Limits::default(),
         hooks: Hooks::default(),
-        custom_resolvers: crate::conflict::CustomResolvers::default(),
+        custom_resolvers: folkmoot_core::conflict::CustomResolvers::default(),
     };
     let keys: Arc<dyn Keys> = Arc::new(Ed25519::from_seed(&[n; 32]));
     let mut loaded = Loaded::default();

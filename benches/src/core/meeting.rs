@@ -3,16 +3,16 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use folkmoot_core::clock::{NodeId, Slot};
+use folkmoot_core::document::{Edit, Write};
+use folkmoot_core::engine::message::Message;
+use folkmoot_core::engine::{Awaited, Input, LinkId, Now, Output, Replica};
+use folkmoot_lab::documents::address;
 use serde_json::json;
 
 use super::fixture::{document, field, field_key, now, replica, state};
 use super::meter::{Meter, timed};
-use crate::clock::{NodeId, Slot};
-use crate::document::{Edit, Write};
-use crate::engine::message::Message;
-use crate::engine::{Awaited, Input, LinkId, Now, Output, Replica};
-use crate::lab::bench::figure::{Target, median};
-use crate::lab::documents::address;
+use crate::figure::{Target, median};
 
 const FIELDS: usize = 20;
 const RUNS: usize = 3;

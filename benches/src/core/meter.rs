@@ -4,8 +4,9 @@
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
-use crate::lab::bench::figure::{Figure, Target, median};
-use crate::terminal::output::Output;
+use folkmoot_terminal::output::Output;
+
+use crate::figure::{Figure, Target, median};
 
 /// Measures cases one after another, and collects their figures.
 #[derive(Debug)]

@@ -14,10 +14,11 @@ mod meter;
 mod ops;
 mod sized;
 
-use crate::lab::bench::figure::Figure;
-use crate::terminal::output::Output;
+use folkmoot_terminal::output::Output;
 use meter::Meter;
 pub use sized::{CellCosts, cell_costs, field_read_ns};
+
+use crate::figure::Figure;
 
 type Measure = fn(&mut Meter);
 

@@ -3,21 +3,22 @@
 
 use std::time::{Duration, Instant};
 
+use folkmoot_core::clock::{Dot, HybridTime, Incarnation, ReplicaId, Slot};
+use folkmoot_core::crdt::based::{Tips, Versioning};
+use folkmoot_core::document::Schema;
+use folkmoot_core::document::batch::{Batch, Dots, OpReader, OpRef, OpWriter, OwnSlots};
+use folkmoot_core::document::draft::Drafts;
+use folkmoot_core::document::plan::{Edit, PlannedOp, Planner, Write, plan};
+use folkmoot_core::engine::consensus::StoreId;
+use folkmoot_core::engine::limits::GROUP_BYTES_MAX;
+use folkmoot_core::engine::message::{Founding, Hello, Message};
+use folkmoot_core::engine::state::State;
+use folkmoot_core::engine::{Input, LinkId, Replica};
+use folkmoot_sim::rng::Rng;
+
 use super::fixture::{self, Disk, document, field_key, now, value};
 use super::meter::{Meter, timed};
-use crate::clock::{Dot, HybridTime, Incarnation, ReplicaId, Slot};
-use crate::crdt::based::{Tips, Versioning};
-use crate::document::Schema;
-use crate::document::batch::{Batch, Dots, OpReader, OpRef, OpWriter, OwnSlots};
-use crate::document::draft::Drafts;
-use crate::document::plan::{Edit, PlannedOp, Planner, Write, plan};
-use crate::engine::consensus::StoreId;
-use crate::engine::limits::GROUP_BYTES_MAX;
-use crate::engine::message::{Founding, Hello, Message};
-use crate::engine::state::State;
-use crate::engine::{Input, LinkId, Replica};
-use crate::lab::bench::figure::Target;
-use crate::sim::rng::Rng;
+use crate::figure::Target;
 
 const DOCUMENTS: usize = 50_000;
 const FIELDS: usize = 20;

@@ -2,14 +2,14 @@
 
 use std::path::Path;
 
+use folkmoot_lab::processes::allocated_bytes;
+use folkmoot_node::store::StoreKind;
+use folkmoot_terminal::output::Output;
 use serde::{Deserialize, Serialize};
 
 use super::documents::{FIELDS, read_field, read_json, write_to};
 use super::meter::Meter;
 use super::{disk, fixture, meeting};
-use crate::lab::processes::allocated_bytes;
-use crate::store::StoreKind;
-use crate::terminal::output::Output;
 
 /// The costs of a node whose documents have 20 fields.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -3,17 +3,18 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use folkmoot_contract::Durability;
+use folkmoot_lab::cluster::directory;
+use folkmoot_lab::processes::until_signal;
+use folkmoot_node::Node;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
 use serde_json::json;
 
 use super::sqlite::Sqlite;
 use super::{Measured, data, searches, writes};
-use crate::lab::bench::command::profile;
-use crate::lab::bench::figure::{Figure, table};
-use crate::lab::cluster::directory;
-use crate::lab::processes::until_signal;
-use crate::node::{Durability, Node};
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use crate::command::profile;
+use crate::figure::{Figure, table};
 
 /// The node on the disk has at most this many documents. Storing more would take most of the run.
 const DURABLE_DOCUMENTS_MAX: u64 = 50_000;

@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
+use folkmoot_contract::Durability;
+use folkmoot_core::document::Address;
+use folkmoot_core::engine::schemas;
+use folkmoot_lab::documents::address;
+use folkmoot_node::data::find::{Paging, Query};
+use folkmoot_node::{DocumentWrite, Node, WriteBody};
 use serde_json::{Map, json};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Measured;
-use crate::document::Address;
-use crate::engine::schemas;
-use crate::lab::documents::address;
-use crate::node::find::{Paging, Query};
-use crate::node::{DocumentWrite, Durability, Node, WriteBody};
 
 pub const COLLECTION: &str = "machines";
 pub const HOSTS: u64 = 1_000;

@@ -2,16 +2,17 @@
 
 use std::time::{Duration, Instant};
 
+use folkmoot_contract::Durability;
+use folkmoot_core::document::Edit;
+use folkmoot_lab::documents::address;
+use folkmoot_node::data::find::{Paging, Query};
+use folkmoot_node::{DocumentWrite, Missing, Node, Shown};
 use serde_json::Value as Json;
 
 use super::Measured;
 use super::data::{COLLECTION, HOSTS, INDEXED, set_indexes};
 use super::sqlite::Sqlite;
-use crate::document::Edit;
-use crate::lab::bench::figure::{Figure, Target};
-use crate::lab::documents::address;
-use crate::node::find::{Paging, Query};
-use crate::node::{DocumentWrite, Durability, Missing, Node, Shown};
+use crate::figure::{Figure, Target};
 
 /// Queries with an index are fast, so each round has this many.
 const FAST_PER_ROUND: u64 = 40;

@@ -4,12 +4,12 @@ use std::fmt::Write;
 use std::io::ErrorKind;
 use std::process::Stdio;
 
+use folkmoot_node::runtime::huge_pages;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 use super::Measured;
 use super::data::{Machine, id};
-use crate::node::huge_pages;
 
 /// This line ends each answer.
 const END: &str = "end of answer";

@@ -4,13 +4,14 @@
 
 use std::time::{Duration, Instant};
 
+use folkmoot_contract::Durability;
+use folkmoot_core::document::Edit;
+use folkmoot_node::{DocumentWrite, Node};
 use futures::future::try_join_all;
 
 use super::Measured;
 use super::data::{INDEXED, Machine, document, set_indexes};
-use crate::document::Edit;
-use crate::lab::bench::figure::{Figure, Target, median};
-use crate::node::{DocumentWrite, Durability, Node};
+use crate::figure::{Figure, Target, median};
 
 /// The maximum number of writes in one turn.
 const TURN_MAX: u64 = 4_000;

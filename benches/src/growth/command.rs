@@ -1,14 +1,14 @@
 //! Measures each size in its own process.
 
 use clap::Args;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
 
 use super::nodes::NodeCosts;
 use super::report::Report;
-use crate::lab::bench::page::Page;
-use crate::lab::bench::plot::short;
-use crate::lab::bench::run::{Run, RunArgs};
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use crate::page::Page;
+use crate::plot::short;
+use crate::run::{Run, RunArgs};
 
 /// Measure how the costs grow with the data, and with the cluster.
 ///

@@ -1,9 +1,8 @@
 //! Simulates a cluster of any size. Each node is a real replica, and the oracles check it.
 
+use folkmoot_lab::processes::peak_allocated_bytes;
+use folkmoot_sim::{RunOptions, Scenario, run};
 use serde::{Deserialize, Serialize};
-
-use crate::lab::processes::peak_allocated_bytes;
-use crate::sim::{RunOptions, Scenario, run};
 
 /// The costs of a simulated cluster, from its first write to the end of the run.
 #[derive(Debug, Clone, Serialize, Deserialize)]

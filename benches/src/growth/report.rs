@@ -1,13 +1,13 @@
 //! The tables and plots of the page.
 
+use folkmoot_core::engine::Limits;
+use folkmoot_terminal::exit::Error;
 use serde::Serialize;
 
 use super::nodes::NodeCosts;
-use crate::engine::Limits;
-use crate::lab::bench::core::CellCosts;
-use crate::lab::bench::page::Page;
-use crate::lab::bench::plot::{Axis, Lines, short};
-use crate::terminal::exit::Error;
+use crate::core::CellCosts;
+use crate::page::Page;
+use crate::plot::{Axis, Lines, short};
 
 #[derive(Debug, Default, Serialize)]
 pub struct Report {

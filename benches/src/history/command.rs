@@ -3,15 +3,15 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use folkmoot_lab::cluster::directory;
+use folkmoot_lab::processes::until_signal;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
 use serde_json::json;
 
 use super::{Measured, embedded, writes};
-use crate::lab::bench::command::profile;
-use crate::lab::bench::figure::{Figure, table};
-use crate::lab::cluster::directory;
-use crate::lab::processes::until_signal;
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use crate::command::profile;
+use crate::figure::{Figure, table};
 
 /// Measure the cost of history and checkpoints.
 ///

@@ -5,16 +5,16 @@ use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use folkmoot_contract::{CheckpointView, Durability};
+use folkmoot_core::document::Address;
+use folkmoot_lab::documents::address;
+use folkmoot_node::recovery::checkpoints::Schedule;
+use folkmoot_node::{DocumentWrite, Moment, Node, WriteBody};
 use serde_json::{Map, json};
 
 use super::Measured;
 use super::writes::archive_size;
-use crate::contract::CheckpointView;
-use crate::document::Address;
-use crate::lab::bench::figure::{Figure, Target};
-use crate::lab::documents::address;
-use crate::node::checkpoints::Schedule;
-use crate::node::{DocumentWrite, Durability, Moment, Node, WriteBody};
+use crate::figure::{Figure, Target};
 
 const COLLECTION: &str = "bench";
 /// Each document has this many versions. The reads ask for the one in the middle.

@@ -3,11 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
+use folkmoot_lab::processes::{LocalCluster, Plan, Process};
+use folkmoot_terminal::output::Output;
+
 use super::Measured;
-use crate::lab::bench::figure::{Figure, Target};
-use crate::lab::bench::writes::{KEYS, Protocol, Server};
-use crate::lab::processes::{LocalCluster, Plan, Process};
-use crate::terminal::output::Output;
+use crate::figure::{Figure, Target};
+use crate::writes::{KEYS, Protocol, Server};
 
 /// A `put` writes its one field, and the existence of the document.
 const OPS_PER_WRITE: u64 = 2;

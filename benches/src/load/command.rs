@@ -4,6 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use folkmoot_lab::processes::until_signal;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::generator::{Generator, Outcome, Pace, Phase, READ, REFUSED_WRITE, WRITE};
@@ -11,12 +14,9 @@ use super::ledger::Ledger;
 use super::nodes::{NODES, Nodes, NodesArgs};
 use super::report::{Criterion, Report};
 use super::sampler::{CURVE_FILE, LAG, LOG, MEMORY, P50, Sampler};
-use crate::lab::bench::command::profile;
-use crate::lab::bench::figure::{Figure, round};
-use crate::lab::bench::plot::{Axis, Lines};
-use crate::lab::processes::until_signal;
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use crate::command::profile;
+use crate::figure::{Figure, round};
+use crate::plot::{Axis, Lines};
 
 /// Test three nodes under a high load, and under an overload.
 ///

@@ -8,6 +8,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use folkmoot_terminal::exit::Error;
 use rustix::buffer::spare_capacity;
 use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
 use rustix::io::retry_on_intr;
@@ -16,7 +17,6 @@ use super::latency::{Latencies, Recent};
 use super::ledger::Ledger;
 use super::nodes::NODES;
 use super::wire::{Answer, Connection};
-use crate::terminal::exit::Error;
 
 pub const WRITE: &str = "write";
 pub const REFUSED_WRITE: &str = "refused write";

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::lab::bench::figure::Figure;
+use crate::figure::Figure;
 
 /// Each bucket is 1 % wider than the previous one.
 const BUCKETS_PER_E: f64 = 100.0;

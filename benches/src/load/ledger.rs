@@ -4,12 +4,12 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_client::Client;
+use folkmoot_lab::documents;
 use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::report::Criterion;
-use crate::client::Client;
-use crate::lab::documents;
 
 pub const COLLECTION: &str = "load";
 /// The field that counts the writes of a document. The id of a document is its number.

@@ -5,17 +5,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use folkmoot_client::Client;
+use folkmoot_client::view::{all_equal, read_all};
+use folkmoot_contract::{Block, ClockOffset};
+use folkmoot_lab::cluster::directory;
+use folkmoot_lab::processes::{LocalCluster, Plan, Process, all_met, until, wait_for_voters};
+use folkmoot_terminal::exit::Error;
 use parking_lot::Mutex;
 use serde_json::json;
 
 use super::report::Criterion;
-use crate::client::Client;
-use crate::client::view::{all_equal, read_all};
-use crate::contract::{Block, ClockOffset};
-use crate::lab::bench::scratch::Scratch;
-use crate::lab::cluster::directory;
-use crate::lab::processes::{LocalCluster, Plan, Process, all_met, until, wait_for_voters};
-use crate::terminal::exit::Error;
+use crate::scratch::Scratch;
 
 pub const NODES: usize = 3;
 const EQUAL_TIMEOUT: Duration = Duration::from_secs(60);

@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output, Table};
 use serde::Serialize;
 
-use crate::lab::bench::figure::{Figure, table};
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output, Table};
+use crate::figure::{Figure, table};
 
 pub const TEXT_FILE: &str = "report.txt";
 pub const JSON_FILE: &str = "report.json";

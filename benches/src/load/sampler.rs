@@ -9,6 +9,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use folkmoot_contract::Lag;
+use folkmoot_lab::processes::{allocated_bytes, processor_s, sum_of};
+use folkmoot_terminal::exit::Error;
 use futures::future::join_all;
 use serde::Serialize;
 use tokio::time::{sleep, timeout};
@@ -16,11 +19,8 @@ use tokio::time::{sleep, timeout};
 use super::latency::Recent;
 use super::nodes::{NODES, Nodes, name};
 use super::report::{Criterion, JSON_FILE, TEXT_FILE, cannot_write};
-use crate::contract::Lag;
-use crate::lab::bench::figure::{Figure, median, round};
-use crate::lab::bench::plot::{Axis, Lines};
-use crate::lab::processes::{allocated_bytes, processor_s, sum_of};
-use crate::terminal::exit::Error;
+use crate::figure::{Figure, median, round};
+use crate::plot::{Axis, Lines};
 
 /// A measured quantity. `key` names it in the samples, and names its plot.
 #[derive(Debug, Clone, Copy)]

@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use folkmoot_client::Client;
+use folkmoot_lab::documents::{put, send};
+use folkmoot_lab::processes::{LocalCluster, wait_for_voters};
+use folkmoot_terminal::exit::Error;
 use futures::future::try_join_all;
 use reqwest::Method;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::CLIENTS;
-use crate::client::Client;
-use crate::lab::bench::figure::Figure;
-use crate::lab::documents::{put, send};
-use crate::lab::processes::{LocalCluster, wait_for_voters};
-use crate::terminal::exit::Error;
+use crate::figure::Figure;
 
 /// The time limit of one measurement.
 const LIMIT: Duration = Duration::from_secs(30);

@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use clap::Args;
+use folkmoot_lab::cluster::directory;
+use folkmoot_lab::processes::{until_signal, wait_for_voters};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
 use serde_json::json;
 
 use super::rows::{OURS, Rounds, table};
 use super::service::Service;
 use super::{alone, speed};
-use crate::lab::bench::cluster::start;
-use crate::lab::bench::command::profile;
-use crate::lab::bench::systems::{Servers, version};
-use crate::lab::bench::writes::Protocol;
-use crate::lab::cluster::directory;
-use crate::lab::processes::{until_signal, wait_for_voters};
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use crate::cluster::start;
+use crate::command::profile;
+use crate::systems::{Servers, version};
+use crate::writes::Protocol;
 
 /// Compare the speed of locks in Folkmoot and in etcd.
 ///
@@ -87,19 +87,4 @@ async fn measure(args: &LocksArgs, count: u64, beside: bool, output: Output) -> 
         }
     }
     Ok(rounds)
-}
-
-#[cfg(test)]
-mod tests {
-    use clap::Parser;
-
-    use crate::cli::Cli;
-
-    #[test]
-    fn bench_locks_is_a_subcommand_with_its_own_options() {
-        let takes = |line: &str| Cli::try_parse_from(line.split(' ')).is_ok();
-        assert!(takes("folkmoot bench locks --quick --nodes 3,5 --json"));
-        assert!(takes("folkmoot bench --only core") && !takes("folkmoot bench --only core locks"));
-        assert!(!takes("folkmoot bench locks --nodes 2"), "a cluster of two nodes has only one voter");
-    }
 }

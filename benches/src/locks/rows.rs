@@ -1,9 +1,9 @@
 //! Computes the medians over all rounds. Each figure gets one row per service.
 
+use folkmoot_terminal::output::{Block, Table};
 use serde::Serialize;
 
-use crate::lab::bench::figure::{Figure, median, round};
-use crate::terminal::output::{Block, Table};
+use crate::figure::{Figure, median, round};
 
 /// A row of the table.
 #[derive(Debug, Clone, PartialEq, Serialize)]

@@ -5,13 +5,13 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use folkmoot_client::{Body, Client, Terms};
+use folkmoot_terminal::exit::Error;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::client::{Body, Client, Terms};
-use crate::lab::bench::systems::Servers;
-use crate::lab::bench::writes::{ETCD_LEASE, LEASE_S};
-use crate::terminal::exit::Error;
+use crate::systems::Servers;
+use crate::writes::{ETCD_LEASE, LEASE_S};
 
 #[derive(Debug, Clone)]
 pub struct Service {

@@ -4,13 +4,14 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use folkmoot_lab::processes::spawn_all;
+use folkmoot_terminal::exit::Error;
+
 use super::CLIENTS;
 use super::rows::{DISK, SYNC};
 use super::service::{Kind, Service};
-use crate::lab::bench::figure::Figure;
-use crate::lab::bench::sync;
-use crate::lab::processes::spawn_all;
-use crate::terminal::exit::Error;
+use crate::figure::Figure;
+use crate::sync;
 
 /// Runs one round: takes each measurement at all services in turn.
 pub async fn measure(

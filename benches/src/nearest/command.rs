@@ -4,17 +4,17 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use folkmoot_contract::{Durability, Embedding, NearestQuery};
+use folkmoot_lab::documents::address;
+use folkmoot_lab::processes::until_signal;
+use folkmoot_node::{DocumentWrite, Node, WriteBody};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
 use serde_json::{Map, json};
 
 use super::vectors::{clustered, read_fvecs, recall, scores};
-use crate::contract::{Embedding, NearestQuery};
-use crate::lab::bench::command::profile;
-use crate::lab::bench::figure::{Figure, table};
-use crate::lab::documents::address;
-use crate::lab::processes::until_signal;
-use crate::node::{DocumentWrite, Durability, Node, WriteBody};
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use crate::command::profile;
+use crate::figure::{Figure, table};
 
 const COLLECTION: &str = "notes";
 /// The number of results of each search.

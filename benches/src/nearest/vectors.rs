@@ -2,9 +2,8 @@
 
 use std::path::Path;
 
+use folkmoot_terminal::exit::Error;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
-
-use crate::terminal::exit::Error;
 
 /// The synthetic vectors form clusters of about this size, like texts about one topic.
 const CLUSTER_LEN: usize = 200;

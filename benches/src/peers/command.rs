@@ -1,18 +1,18 @@
 //! Runs all comparisons and all measurements of targets, one after the other.
 
 use clap::Args;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
 use futures::future::join_all;
 
 use super::comparisons::{Comparison, LOCKS, PROPAGATION, READS, REPLICATED_WRITES, WRITES};
 use super::report::Report;
 use super::rounds::{self, Sizes};
 use super::targets::{self, Alone};
-use crate::lab::bench::page::Page;
-use crate::lab::bench::run::{Run, RunArgs};
-use crate::lab::bench::systems::{Servers, version};
-use crate::lab::bench::writes::Protocol;
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use crate::page::Page;
+use crate::run::{Run, RunArgs};
+use crate::systems::{Servers, version};
+use crate::writes::Protocol;
 
 /// Compare Folkmoot with etcd, Redis and NATS, and check every performance target.
 ///

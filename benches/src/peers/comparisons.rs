@@ -1,7 +1,8 @@
 //! The comparisons, and the promise that each system makes for its figure.
 
-use crate::lab::bench::writes::Protocol::{self, Etcd, Folkmoot, Nats, Redis};
-use crate::lab::bench::writes::Request::{self, LocalRead, Lock, Read, ReplicatedWrite, Write};
+use crate::writes::Protocol::{Etcd, Folkmoot, Nats, Redis};
+use crate::writes::Request::{LocalRead, Lock, Read, ReplicatedWrite, Write};
+use crate::writes::{Protocol, Request};
 
 #[derive(Debug)]
 pub struct Comparison {

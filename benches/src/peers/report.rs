@@ -1,12 +1,12 @@
 //! The tables and plots of the page.
 
+use folkmoot_terminal::exit::Error;
 use serde::Serialize;
 
 use super::rounds::{Compared, Memory, Row, Sizes};
 use super::targets;
-use crate::lab::bench::page::Page;
-use crate::lab::bench::plot::{Bar, Bars, short};
-use crate::terminal::exit::Error;
+use crate::page::Page;
+use crate::plot::{Bar, Bars, short};
 
 const CAVEATS: [&str; 3] = [
     "**etcd is at a disadvantage.** It gets JSON through its gateway, which translates each request to gRPC. Its \

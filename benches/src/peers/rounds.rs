@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
+use folkmoot_lab::percentile_ms;
+use folkmoot_lab::processes::{allocated_bytes, resident_bytes};
+use folkmoot_terminal::exit::Error;
 use futures::future::join_all;
 use serde::Serialize;
 
 use super::comparisons::{Comparison, Entry};
-use crate::lab::bench::figure::percentile_ms;
-use crate::lab::bench::run::Run;
-use crate::lab::bench::sync;
-use crate::lab::bench::systems::Servers;
-use crate::lab::bench::writes::{KEYS, Protocol, Rounds, Server, Speed};
-use crate::lab::processes::{allocated_bytes, resident_bytes};
-use crate::terminal::exit::Error;
+use crate::run::Run;
+use crate::sync;
+use crate::systems::Servers;
+use crate::writes::{KEYS, Protocol, Rounds, Server, Speed};
 
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub struct Sizes {

@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
+use folkmoot_lab::cluster::directory;
 use serde::Serialize;
 
 use super::comparisons::{Comparison, LOCKS, WRITES};
 use super::report::Report;
-use crate::lab::bench::cluster;
-use crate::lab::bench::core::CellCosts;
-use crate::lab::bench::figure::Target::{self, AtLeast, AtMost};
-use crate::lab::bench::plot::short;
-use crate::lab::bench::run::Run;
-use crate::lab::bench::writes::Protocol;
-use crate::lab::cluster::directory;
+use crate::cluster;
+use crate::core::CellCosts;
+use crate::figure::Target;
+use crate::figure::Target::{AtLeast, AtMost};
+use crate::plot::short;
+use crate::run::Run;
+use crate::writes::Protocol;
 
 /// The figures that no comparison measures. A figure is `None` if its part has failed.
 #[derive(Debug, Default)]

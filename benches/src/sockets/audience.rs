@@ -2,14 +2,14 @@
 
 use std::time::{Duration, Instant};
 
+use folkmoot_client::Client;
+use folkmoot_contract::SubscriptionEvent;
+use folkmoot_lab::documents;
 use futures::future::try_join_all;
 use serde_json::json;
 
 use super::Measured;
 use super::peer::Peer;
-use crate::client::Client;
-use crate::contract::SubscriptionEvent;
-use crate::lab::documents;
 
 pub const COLLECTION: &str = "news";
 /// The pause between two changes, so that a run also covers the periodic work of the nodes.

@@ -3,6 +3,12 @@
 use std::time::Duration;
 
 use clap::Args;
+use folkmoot_contract::SocketSummary;
+use folkmoot_lab::cluster::directory;
+use folkmoot_lab::percentile_ms;
+use folkmoot_lab::processes::{LocalCluster, Process, until_signal};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
 use futures::StreamExt;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
@@ -12,14 +18,9 @@ use super::Measured;
 use super::audience::Audience;
 use super::hostile::{self, Hostile};
 use super::peer::Peer;
-use crate::contract::SocketSummary;
-use crate::lab::bench::cluster;
-use crate::lab::bench::command::profile;
-use crate::lab::bench::figure::{Figure, Target, percentile_ms, table};
-use crate::lab::cluster::directory;
-use crate::lab::processes::{LocalCluster, Process, until_signal};
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use crate::cluster;
+use crate::command::profile;
+use crate::figure::{Figure, Target, table};
 
 const AGREE_TIME_MAX: Duration = Duration::from_secs(120);
 
@@ -116,5 +117,5 @@ async fn beside_idle(cluster: &LocalCluster, subscribers: usize, idle: usize, ch
 }
 
 fn resident_bytes(node: &Process) -> Measured<u64> {
-    Ok(node.id().and_then(crate::lab::processes::resident_bytes).ok_or("the node has ended")?)
+    Ok(node.id().and_then(folkmoot_lab::processes::resident_bytes).ok_or("the node has ended")?)
 }

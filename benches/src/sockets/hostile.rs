@@ -1,5 +1,8 @@
 //! Clients that misbehave. Each runs until it is cancelled.
 
+use folkmoot_client::Client;
+use folkmoot_contract::{ClientFrame, WRITES_MAX};
+use folkmoot_lab::documents;
 use futures::{SinkExt, StreamExt};
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -8,9 +11,6 @@ use tokio_tungstenite::tungstenite::{self, Message};
 
 use super::peer::Peer;
 use super::{Measured, audience};
-use crate::client::Client;
-use crate::contract::{ClientFrame, WRITES_MAX};
-use crate::lab::documents;
 
 /// A collection of a few large documents, and one of many small ones.
 const LARGE: &str = "large";

@@ -1,5 +1,6 @@
 //! A WebSocket client with small buffers. Unlike the real client, it never reconnects, so no failure stays hidden.
 
+use folkmoot_contract::{ClientFrame, ServerFrame, Subscribe, SubscriptionEvent};
 use futures::{SinkExt, StreamExt};
 use tokio::net::TcpStream;
 use tokio_tungstenite::tungstenite::Message;
@@ -8,7 +9,6 @@ use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 use tokio_tungstenite::{WebSocketStream, client_async_with_config};
 
 use super::Measured;
-use crate::contract::{ClientFrame, ServerFrame, Subscribe, SubscriptionEvent};
 
 pub struct Peer(pub WebSocketStream<TcpStream>);
 

@@ -3,16 +3,16 @@
 use std::path::Path;
 use std::process::Stdio;
 
+use folkmoot_client::Client;
+use folkmoot_lab::processes::{spawn, until};
+use folkmoot_terminal::exit::Error;
 use futures::future::join_all;
 use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
 use super::servers::{READY_TIMEOUT, addresses, free_ports};
-use crate::client::Client;
-use crate::lab::bench::writes::{ETCD_LEASE, LEASE_S};
-use crate::lab::processes::{spawn, until};
-use crate::terminal::exit::Error;
+use crate::writes::{ETCD_LEASE, LEASE_S};
 
 pub const PROGRAM: &str = "etcd";
 

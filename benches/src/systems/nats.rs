@@ -5,6 +5,8 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use folkmoot_lab::processes::{spawn, until};
+use folkmoot_terminal::exit::Error;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -12,9 +14,7 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use super::servers::{READY_TIMEOUT, addresses, free_ports};
-use crate::lab::bench::writes::{Protocol, nats_message, nats_request};
-use crate::lab::processes::{spawn, until};
-use crate::terminal::exit::Error;
+use crate::writes::{Protocol, nats_message, nats_request};
 
 pub const PROGRAM: &str = "nats-server";
 /// A cluster that has no leader yet does not answer.

@@ -4,14 +4,14 @@ use std::io;
 use std::path::Path;
 use std::process::Stdio;
 
+use folkmoot_lab::cluster::directory;
+use folkmoot_lab::processes::{spawn, until};
+use folkmoot_terminal::exit::Error;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 
 use super::servers::{READY_TIMEOUT, addresses, free_ports};
-use crate::lab::cluster::directory;
-use crate::lab::processes::{spawn, until};
-use crate::terminal::exit::Error;
 
 pub const PROGRAM: &str = "redis-server";
 

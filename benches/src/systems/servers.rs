@@ -4,13 +4,13 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::time::Duration;
 
+use folkmoot_lab::cluster::directory;
+use folkmoot_lab::processes::{LocalCluster, Plan, Process, wait_for_voters};
+use folkmoot_terminal::exit::Error;
 use tokio::process::{Child, Command};
 
 use super::{etcd, nats, redis};
-use crate::lab::bench::writes::{Protocol, Server};
-use crate::lab::cluster::directory;
-use crate::lab::processes::{LocalCluster, Plan, Process, wait_for_voters};
-use crate::terminal::exit::Error;
+use crate::writes::{Protocol, Server};
 
 pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(30);
 

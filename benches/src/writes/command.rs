@@ -4,18 +4,18 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use folkmoot_lab::processes::{Plan, Process, until_signal};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
 use serde_json::json;
 
 use super::CLIENTS;
 use super::load::{KEYS, Protocol, Server};
 use super::report::{Report, Rounds};
-use crate::lab::bench::command::profile;
-use crate::lab::bench::scratch::Scratch;
-use crate::lab::bench::sync;
-use crate::lab::bench::systems::{Servers, version};
-use crate::lab::processes::{Plan, Process, until_signal};
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use crate::command::profile;
+use crate::scratch::Scratch;
+use crate::sync;
+use crate::systems::{Servers, version};
 
 /// Compare the speed of durable writes in Folkmoot, etcd and Redis.
 ///

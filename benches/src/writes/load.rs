@@ -4,12 +4,12 @@ use std::cell::Cell;
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
+use folkmoot_terminal::exit::Error;
 use futures::future::try_join_all;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::requests::{Item, Request};
-use crate::terminal::exit::Error;
 
 pub const KEYS: u64 = 10_000;
 /// Each value is this text, with the number of the write at its start. The text does not compress.

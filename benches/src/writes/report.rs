@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use folkmoot_lab::percentile_ms;
+use folkmoot_terminal::output::{Block, Table};
 use serde::Serialize;
 
 use super::CLIENTS;
 use super::load::{KEYS, Protocol, Server};
-use crate::lab::bench::figure::{Figure, Target, median, percentile_ms, round, table};
-use crate::terminal::output::{Block, Table};
+use crate::figure::{Figure, Target, median, round, table};
 
 /// The measurements of all rounds.
 #[derive(Debug, Default)]

@@ -4,11 +4,11 @@ use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
+use folkmoot_terminal::exit::Error;
 use serde_json::json;
 
 use super::load::{Protocol, Server};
 use super::requests::{base64, contains, nats_request};
-use crate::terminal::exit::Error;
 
 const EVENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// No event and no reply is longer than this.

@@ -7,22 +7,23 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use folkmoot_client::{Answer, Client, Terms};
+use folkmoot_sim::Plan;
+use folkmoot_sim::rng::Rng;
+use folkmoot_sim::trace::{Entry, Trace, What};
+use folkmoot_sim::workload::{Durability, Kind, Transaction, WorkloadGenerator};
+use folkmoot_terminal::output::Output;
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use crate::client::{self, Answer, Client, Terms};
-use crate::lab::chaos::deciders::Deciders;
-use crate::lab::chaos::lockers::Lockers;
-use crate::lab::chaos::stage::Stage;
-use crate::lab::chaos::verdict::Verdict;
-use crate::lab::documents::{self, put};
-use crate::sim::Plan;
-use crate::sim::rng::Rng;
-use crate::sim::trace::{Entry, Trace, What};
-use crate::sim::workload::{Durability, Kind, Transaction, WorkloadGenerator};
-use crate::terminal::output::Output;
+use crate::chaos::deciders::Deciders;
+use crate::chaos::lockers::Lockers;
+use crate::chaos::stage::Stage;
+use crate::chaos::verdict::Verdict;
+use crate::documents;
+use crate::documents::put;
 
 /// The maximum number of concurrent requests.
 const UNDER_WAY_MAX: usize = 64;
@@ -216,11 +217,11 @@ impl Clients {
 }
 
 /// The outcome of a write. `Failed` if the write was certainly not applied.
-fn outcome(answer: &Result<Answer, client::Error>) -> What {
+fn outcome(answer: &Result<Answer, folkmoot_client::Error>) -> What {
     match answer {
         Ok(_) => What::Acknowledged,
-        Err(client::Error::Refused(problem)) if problem.status < 500 || problem.status == 503 => What::Failed,
-        Err(client::Error::Unreachable { .. }) => What::Failed,
+        Err(folkmoot_client::Error::Refused(problem)) if problem.status < 500 || problem.status == 503 => What::Failed,
+        Err(folkmoot_client::Error::Unreachable { .. }) => What::Failed,
         Err(_) => What::Unknown,
     }
 }

@@ -6,27 +6,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use folkmoot_sim::scenario::Expectation;
+use folkmoot_sim::trace::What;
+use folkmoot_sim::workload::{COLLECTION, Kind, SCHEMA};
+use folkmoot_sim::{Plan, Scenario};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output};
 use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::time::{Instant, interval, sleep_until};
 
-use crate::lab::chaos::clients::Clients;
-use crate::lab::chaos::contest::Contest;
-use crate::lab::chaos::deciders;
-use crate::lab::chaos::namespace::{self, Hosts};
-use crate::lab::chaos::report::{Report, Series};
-use crate::lab::chaos::stage::Stage;
-use crate::lab::chaos::timeline::{Act, Timeline, entry};
-use crate::lab::chaos::verdict::{self, Verdict};
-use crate::lab::cluster::directory;
-use crate::lab::processes::{self, until_signal, wait_for_voters};
-use crate::lab::sim::file;
-use crate::sim::scenario::Expectation;
-use crate::sim::trace::What;
-use crate::sim::workload::{COLLECTION, Kind, SCHEMA};
-use crate::sim::{Plan, Scenario};
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output};
+use crate::chaos::clients::Clients;
+use crate::chaos::contest::Contest;
+use crate::chaos::namespace::Hosts;
+use crate::chaos::report::{Report, Series};
+use crate::chaos::stage::Stage;
+use crate::chaos::timeline::{Act, Timeline, entry};
+use crate::chaos::verdict::Verdict;
+use crate::chaos::{deciders, namespace, verdict};
+use crate::cluster::directory;
+use crate::processes;
+use crate::processes::{until_signal, wait_for_voters};
+use crate::sim::file;
 
 /// Run a scenario of the simulator on real processes
 ///
@@ -37,9 +38,9 @@ use crate::terminal::output::{Block, Output};
 #[command(after_long_help = "\
 Examples:
   folkmoot chaos simulations/split-brain-heals.toml
-  folkmoot chaos simulations/lab/worst-case-20s.toml --store redb --report run.json
+  folkmoot chaos simulations/chaos/worst-case-20s.toml --store redb --report run.json
   folkmoot chaos simulations/networks-of-all-shapes.toml --report run.html
-  folkmoot chaos simulations/lab/vm-owner-is-cut-off.toml --repeat 20
+  folkmoot chaos simulations/chaos/vm-owner-is-cut-off.toml --repeat 20
   folkmoot chaos --clean  # remove what a killed run left behind")]
 pub struct ChaosArgs {
     /// The scenario

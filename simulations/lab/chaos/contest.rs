@@ -14,6 +14,10 @@ use axum::Router;
 use axum::extract::{self, State};
 use axum::http::StatusCode;
 use axum::routing::{get, post};
+use folkmoot_sim::Plan;
+use folkmoot_sim::rng::Rng;
+use folkmoot_sim::scenario::{Contest as Settings, Over};
+use folkmoot_terminal::exit::Error;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -22,16 +26,12 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::lab::chaos::contest_record::ContestRecord;
-use crate::lab::chaos::fence::{Fence, Message};
-use crate::lab::chaos::stage::Stage;
-use crate::lab::chaos::timeline::Act;
-use crate::lab::chaos::worker::WRITE_PAUSE;
-use crate::lab::processes::{program, signal, spawn};
-use crate::sim::Plan;
-use crate::sim::rng::Rng;
-use crate::sim::scenario::{Contest as Settings, Over};
-use crate::terminal::exit::Error;
+use crate::chaos::contest_record::ContestRecord;
+use crate::chaos::fence::{Fence, Message};
+use crate::chaos::stage::Stage;
+use crate::chaos::timeline::Act;
+use crate::chaos::worker::WRITE_PAUSE;
+use crate::processes::{program, signal, spawn};
 
 /// The lock and the VM of the contest.
 const LOCK: &str = "the-thing";

@@ -6,11 +6,11 @@
 //! - A holder learns in time that it will lose its lease.
 //! - Another worker takes over in time.
 
+use folkmoot_core::engine::consensus::lock::DRIFT;
 use serde::Serialize;
 
-use crate::engine::consensus::lock::DRIFT;
-use crate::lab::chaos::fence::{Fence, LeasePeriod, ms};
-use crate::lab::chaos::verdict::Verdict;
+use crate::chaos::fence::{Fence, LeasePeriod, ms};
+use crate::chaos::verdict::Verdict;
 
 /// The extra delay that is allowed for a takeover, beyond 1.1 times the lease. The delay has two causes: a waiting node
 /// checks the lock only every 400 ms, and decisions are slow on a busy machine.
@@ -166,7 +166,7 @@ fn stopped(period: &LeasePeriod) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lab::chaos::fence::Write;
+    use crate::chaos::fence::Write;
 
     const LEASE_US: u64 = 5_000_000;
 

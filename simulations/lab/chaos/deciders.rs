@@ -4,18 +4,19 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_client::{Body, Client, Terms};
+use folkmoot_contract::Receipt;
+use folkmoot_sim::decisions::{DOCUMENTS, FIELD, name};
+use folkmoot_sim::rng::Rng;
+use folkmoot_terminal::exit::Error;
 use parking_lot::Mutex;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::client::{Body, Client, Terms};
-use crate::contract::{self, Receipt};
-use crate::lab::chaos::stage::Stage;
-use crate::lab::chaos::verdict::Verdict;
-use crate::lab::documents::{self, put};
-use crate::sim::decisions::{DOCUMENTS, FIELD, name};
-use crate::sim::rng::Rng;
-use crate::terminal::exit::Error;
+use crate::chaos::stage::Stage;
+use crate::chaos::verdict::Verdict;
+use crate::documents;
+use crate::documents::put;
 
 #[derive(Debug)]
 pub struct Deciders(Mutex<State>);
@@ -110,7 +111,8 @@ impl Deciders {
 type Decided = (Option<String>, Option<u64>);
 
 async fn read(node: &Client, document: usize) -> Result<Decided, Error> {
-    let read: contract::Document = node.read(&format!("/v1/docs/{}?consistency=quorum", name(document))).await?;
+    let read: folkmoot_contract::Document =
+        node.read(&format!("/v1/docs/{}?consistency=quorum", name(document))).await?;
     Ok((read.fields.get(FIELD).and_then(Value::as_str).map(str::to_owned), None))
 }
 

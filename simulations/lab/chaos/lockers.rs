@@ -6,14 +6,14 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_client::Client;
+use folkmoot_contract::{LockGrant, LockRequest};
+use folkmoot_sim::rng::Rng;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::client::{self, Client};
-use crate::contract::{LockGrant, LockRequest};
-use crate::lab::chaos::fence::{Fence, Message};
-use crate::lab::chaos::verdict::Verdict;
-use crate::sim::rng::Rng;
+use crate::chaos::fence::{Fence, Message};
+use crate::chaos::verdict::Verdict;
 
 /// The number of locks that the clients compete for.
 const LOCKS: usize = 3;
@@ -201,7 +201,7 @@ impl State {
         }
     }
 
-    fn failed(&mut self, Asked { client, lock, pending, .. }: Asked, error: &client::Error) {
+    fn failed(&mut self, Asked { client, lock, pending, .. }: Asked, error: &folkmoot_client::Error) {
         let (status, place) = (error.status(), (client, lock));
         match status {
             Some(503) => self.no_quorum += 1,

@@ -7,13 +7,13 @@
 use std::path::Path;
 use std::process::Command;
 
+use folkmoot_sim::scenario::Network as Settings;
+use folkmoot_terminal::exit::Error;
 use parking_lot::MutexGuard;
 
-use crate::lab::chaos::switch::Switch;
-use crate::lab::chaos::wire::{Wire, device};
-use crate::lab::processes::HostNetwork;
-use crate::sim::scenario::Network as Settings;
-use crate::terminal::exit::Error;
+use crate::chaos::switch::Switch;
+use crate::chaos::wire::{Wire, device};
+use crate::processes::HostNetwork;
 
 /// The prefix of all names. The name of an interface has room for 15 characters.
 const PREFIX: &str = "fm";

@@ -2,18 +2,18 @@
 
 use std::path::Path;
 
+use folkmoot_sim::Plan;
+use folkmoot_sim::trace::{Entry, What};
 use serde::Serialize;
 use serde_json::{Value as Json, json};
 
-use crate::lab::bench::percentile_ms;
-use crate::lab::chaos::clients::History;
-use crate::lab::chaos::contest_record::Figures;
-use crate::lab::chaos::switch::Tally;
-use crate::lab::chaos::timeline::{Timeline, entry};
-use crate::lab::chaos::verdict::Verdict;
-use crate::lab::sim::page;
-use crate::sim::Plan;
-use crate::sim::trace::{Entry, What};
+use crate::chaos::clients::History;
+use crate::chaos::contest_record::Figures;
+use crate::chaos::switch::Tally;
+use crate::chaos::timeline::{Timeline, entry};
+use crate::chaos::verdict::Verdict;
+use crate::percentile_ms;
+use crate::sim::page;
 
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
@@ -204,8 +204,9 @@ impl Spread {
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_sim::Scenario;
+
     use super::*;
-    use crate::sim::Scenario;
 
     fn report() -> Report {
         Report {

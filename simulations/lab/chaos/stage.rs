@@ -6,17 +6,17 @@ use std::process::Command;
 use std::time::Duration;
 use std::{fs, io};
 
+use folkmoot_client::Client;
+use folkmoot_client::view::{ClusterView, all_equal};
+use folkmoot_sim::trace::{Entry, What};
+use folkmoot_terminal::exit::Error;
 use rustix::process::Signal;
 use tokio::time::{Instant, timeout};
 
-use crate::client::Client;
-use crate::client::view::{ClusterView, all_equal};
-use crate::lab::chaos::namespace::Hosts;
-use crate::lab::chaos::timeline::{Act, entry};
-use crate::lab::chaos::verdict::Verdict;
-use crate::lab::processes::{Plan, Process, all_met, until};
-use crate::sim::trace::{Entry, What};
-use crate::terminal::exit::Error;
+use crate::chaos::namespace::Hosts;
+use crate::chaos::timeline::{Act, entry};
+use crate::chaos::verdict::Verdict;
+use crate::processes::{Plan, Process, all_met, until};
 
 // The names of the oracles that check single nodes.
 const SPLITS: &str = "a split is noticed";
@@ -184,7 +184,7 @@ impl Stage {
 
     /// The views of all running nodes that answer.
     pub async fn views(&self) -> Vec<ClusterView> {
-        let asked = self.running().map(|(_, process)| timeout(ANSWER_TIMEOUT, ClusterView::read(&process.client)));
+        let asked = self.running().map(|(_, process)| timeout(ANSWER_TIMEOUT, process.client.cluster_view()));
         futures::future::join_all(asked).await.into_iter().flatten().flatten().collect()
     }
 

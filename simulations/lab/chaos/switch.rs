@@ -10,11 +10,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use folkmoot_sim::network::Network;
+use folkmoot_sim::rng::Rng;
+use folkmoot_sim::scenario::Network as Settings;
 use serde::Serialize;
-
-use crate::sim::network::Network;
-use crate::sim::rng::Rng;
-use crate::sim::scenario::Network as Settings;
 
 /// The maximum number of bytes in flight from one host to another. It is enough for 50 MB/s with a delay of 80 ms. Like
 /// a network card, the switch drops any further frames, so the sender slows down.

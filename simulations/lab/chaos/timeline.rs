@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use crate::sim::fault::{Fault, FaultKind};
-use crate::sim::scenario::{Cluster, DiskTimes, Expectation, Network};
-use crate::sim::trace::{Entry, What};
-use crate::sim::workload::Kind;
-use crate::sim::{Plan, Scenario};
+use folkmoot_sim::fault::{Fault, FaultKind};
+use folkmoot_sim::scenario::{Cluster, DiskTimes, Expectation, Network};
+use folkmoot_sim::trace::{Entry, What};
+use folkmoot_sim::workload::Kind;
+use folkmoot_sim::{Plan, Scenario};
 
 /// Directed pairs of hosts: `(from, to)`.
 type Pairs = Vec<(usize, usize)>;

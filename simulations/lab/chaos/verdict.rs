@@ -3,17 +3,17 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_client::Client;
+use folkmoot_sim::trace::What;
+use folkmoot_sim::workload::{COLLECTION, COUNTER, COUNTERS, Durability};
+use folkmoot_terminal::exit::Error;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::client::{self, Client};
-use crate::lab::chaos::clients::{Acknowledged, History, MARKERS, Marker};
-use crate::lab::chaos::stage::Stage;
-use crate::lab::chaos::timeline::{Act, Timeline};
-use crate::lab::documents;
-use crate::sim::trace::What;
-use crate::sim::workload::{COLLECTION, COUNTER, COUNTERS, Durability};
-use crate::terminal::exit::Error;
+use crate::chaos::clients::{Acknowledged, History, MARKERS, Marker};
+use crate::chaos::stage::Stage;
+use crate::chaos::timeline::{Act, Timeline};
+use crate::documents;
 
 /// The result of one oracle.
 #[derive(Debug, Clone, Serialize)]
@@ -42,7 +42,7 @@ impl Verdict {
 /// The fields of each document, by collection and document id.
 type StoredDocuments = BTreeMap<&'static str, BTreeMap<String, Value>>;
 
-async fn held(client: &Client) -> Result<StoredDocuments, client::Error> {
+async fn held(client: &Client) -> Result<StoredDocuments, folkmoot_client::Error> {
     let mut held = StoredDocuments::new();
     for name in [MARKERS, COUNTERS, COLLECTION] {
         held.insert(name, documents::read(client, name).await?);

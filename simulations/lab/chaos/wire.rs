@@ -10,13 +10,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use folkmoot_terminal::exit::Error;
 use parking_lot::{Mutex, MutexGuard};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use tappers::{Interface, Tap};
 
-use crate::lab::chaos::switch::Switch;
-use crate::terminal::exit::Error;
+use crate::chaos::switch::Switch;
 
 /// The maximum time between two checks of the stop flag.
 const SLEEP_MAX: Duration = Duration::from_millis(50);

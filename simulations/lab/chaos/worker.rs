@@ -7,6 +7,10 @@
 use std::time::Duration;
 
 use clap::Args;
+use folkmoot_client::Client;
+use folkmoot_fleet::leases::{Grant, LeaseKeeper, NotRenewed, Renewer};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
 use reqwest::Method;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -14,11 +18,7 @@ use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::client::{self, Client};
-use crate::domain::leases::{Grant, LeaseKeeper, NotRenewed, Renewer};
-use crate::lab::chaos::fence::Message;
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use crate::chaos::fence::Message;
 
 /// The lab records what the worker prints.
 const OUTPUT: Output = Output { json: false };
@@ -59,7 +59,7 @@ pub async fn worker(args: WorkerArgs) -> Result<(), Error> {
     }
 }
 
-async fn work(args: WorkerArgs) -> Result<(), client::Error> {
+async fn work(args: WorkerArgs) -> Result<(), folkmoot_client::Error> {
     let (node, fence) = (Client::new(&args.api)?, Client::new(&args.fence)?);
     let mut begin = Instant::now();
     for _ in 0..CLOCK_QUESTIONS {
@@ -108,12 +108,12 @@ impl Claim {
         self.args.thing.starts_with("vms/")
     }
 
-    async fn ask<T: DeserializeOwned>(&self, method: Method, body: Value) -> Result<T, client::Error> {
+    async fn ask<T: DeserializeOwned>(&self, method: Method, body: Value) -> Result<T, folkmoot_client::Error> {
         self.node.call(method, &format!("/v1/{}", self.args.thing), &body).await
     }
 
     /// Waits for the grant. Returns the token and the time that this worker treats as the start of the lease.
-    async fn get(&self) -> Result<(u64, Instant), client::Error> {
+    async fn get(&self) -> Result<(u64, Instant), folkmoot_client::Error> {
         let mut body = json!({ "lease_ms": self.args.lease_ms, "wait_ms": WAIT_MS });
         body[if self.is_vm() { "worker" } else { "holder" }] = format!("w{}", self.args.worker).into();
         if !self.is_vm() {
@@ -138,7 +138,7 @@ impl Claim {
     }
 
     /// Renews the lease until it is lost or about to end. Then tells the fence that the worker stops.
-    async fn keep(self, token: u64, mut asked: Instant) -> Result<(), client::Error> {
+    async fn keep(self, token: u64, mut asked: Instant) -> Result<(), folkmoot_client::Error> {
         // After a long wait, the worker does not know when its lease began. So it renews at once, and measures the
         // lease from this renewal.
         if asked.elapsed() > self.lease() / 2 {
@@ -152,13 +152,13 @@ impl Claim {
     }
 
     /// Renews the lease. The new lease starts at `asked`, the time just before the request.
-    async fn renew_from(&self, token: u64, asked: Instant) -> Result<(), client::Error> {
+    async fn renew_from(&self, token: u64, asked: Instant) -> Result<(), folkmoot_client::Error> {
         self.say(Message::Renews { token, at_us: self.us(asked) }).await?;
         let _: Token = self.ask(Method::PUT, json!({ "token": token })).await?;
         self.say(Message::Renewed { token, until_us: self.us(asked + self.lease()) }).await.map(drop)
     }
 
-    async fn tell(&self, token: u64) -> Result<(), client::Error> {
+    async fn tell(&self, token: u64) -> Result<(), folkmoot_client::Error> {
         self.say(Message::Told { token, at_us: self.us(Instant::now()) }).await.map(drop)
     }
 
@@ -178,7 +178,7 @@ impl Claim {
     }
 
     /// Sends a message to the fence. Returns `false` if the fence refuses a write.
-    async fn say(&self, message: Message) -> Result<bool, client::Error> {
+    async fn say(&self, message: Message) -> Result<bool, folkmoot_client::Error> {
         self.fence.call(Method::POST, &format!("/workers/{}", self.args.worker), &message).await
     }
 }

@@ -3,17 +3,17 @@
 
 use std::time::{Duration, Instant};
 
+use folkmoot_client::Client;
+use folkmoot_client::view::short_digest;
+use folkmoot_contract::{VmRunRequest, VmStopRequest};
+use folkmoot_terminal::exit::Error;
 use futures::future::try_join_all;
 use reqwest::Method;
 use serde_json::{Map, Value, json};
 
-use crate::client::view::short_digest;
-use crate::client::{self, Client};
-use crate::contract::{VmRunRequest, VmStopRequest};
-use crate::lab::demo::report::Check;
-use crate::lab::demo::script::{ASH, CONTESTED, ELM, OAK};
-use crate::lab::processes::{LocalCluster, until, wait_for_voters};
-use crate::terminal::exit::Error;
+use crate::demo::report::Check;
+use crate::demo::script::{ASH, CONTESTED, ELM, OAK};
+use crate::processes::{LocalCluster, until, wait_for_voters};
 
 pub const EQUAL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -152,7 +152,7 @@ async fn run(client: &Client, worker: &str, wait: Duration) -> Result<u64, Error
 async fn refused(client: &Client, token: u64) -> Result<Instant, Error> {
     until("elm's renewal is refused", TAKEN_TIMEOUT, async || match client.vms().renew(VM, token).await {
         Err(error) if error.status() == Some(503) => Ok(Some(Instant::now())),
-        Ok(_) | Err(client::Error::Refused(_)) => Ok(None),
+        Ok(_) | Err(folkmoot_client::Error::Refused(_)) => Ok(None),
         Err(error) => Err(error.into()),
     })
     .await

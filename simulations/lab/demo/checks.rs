@@ -1,13 +1,13 @@
 //! The expected state of every node after the split has healed.
 
+use folkmoot_client::Client;
+use folkmoot_terminal::exit::Error;
 use futures::future::try_join_all;
 use serde_json::{Value, json};
 
-use crate::client::Client;
-use crate::lab::demo::report::Check;
-use crate::lab::demo::script;
-use crate::lab::documents;
-use crate::terminal::exit::Error;
+use crate::demo::report::Check;
+use crate::demo::script;
+use crate::documents;
 
 /// Reads the demo's documents from every node, and compares them with the expected values.
 pub async fn all(clients: &[Client]) -> Result<Vec<Check>, Error> {

@@ -1,17 +1,18 @@
 //! The last step of the demo: a restore undoes a wrong bulk update of one collection, and other writes stay.
 
+use folkmoot_client::Client;
+use folkmoot_contract::{NOW, RestoreRequest};
+use folkmoot_core::document::{Edit, Write};
+use folkmoot_terminal::exit::Error;
 use futures::future::try_join_all;
 use serde_json::{Value, json};
 
-use crate::client::Client;
-use crate::contract::{NOW, RestoreRequest};
-use crate::document::{Edit, Write};
-use crate::lab::demo::acts::EQUAL_TIMEOUT;
-use crate::lab::demo::report::Check;
-use crate::lab::demo::script::{ASH, ELM, OAK};
-use crate::lab::documents::{self, address, put};
-use crate::lab::processes::{LocalCluster, until};
-use crate::terminal::exit::Error;
+use crate::demo::acts::EQUAL_TIMEOUT;
+use crate::demo::report::Check;
+use crate::demo::script::{ASH, ELM, OAK};
+use crate::documents;
+use crate::documents::{address, put};
+use crate::processes::{LocalCluster, until};
 
 pub async fn undo_bulk_update(cluster: &LocalCluster) -> Result<Vec<Check>, Error> {
     let clients = cluster.clients();

@@ -1,11 +1,11 @@
 //! The report of the demo, and its checks. The text is printed step by step. The JSON is printed at the end.
 
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use crate::lab::demo::script::NAMES;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output};
+use crate::demo::script::NAMES;
 
 /// An expected result, and whether every node shows it.
 #[derive(Debug, Clone, Serialize)]

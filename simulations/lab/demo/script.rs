@@ -2,13 +2,14 @@
 //!
 //! `elm` is the node that is cut off; `oak` and `ash` stay together.
 
+use folkmoot_client::Client;
+use folkmoot_core::document::{Address, Edit, Write};
+use folkmoot_terminal::exit::Error;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::client::Client;
-use crate::document::{Address, Edit, Write};
-use crate::lab::documents::{self, address, put};
-use crate::terminal::exit::Error;
+use crate::documents;
+use crate::documents::{address, put};
 
 pub const NAMES: [&str; 3] = ["oak", "ash", "elm"];
 pub const OAK: usize = 0;

@@ -4,18 +4,18 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use folkmoot_client::view::{ClusterView, all_equal, short, short_digest};
+use folkmoot_client::{Client, Document};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output, bytes};
+use folkmoot_terminal::signals::{Signals, stopped};
 use serde_json::{Map, Value, json};
 
-use crate::client::view::{ClusterView, all_equal, short, short_digest};
-use crate::client::{Client, Document};
-use crate::lab::cluster::directory;
-use crate::lab::demo::report::Report;
-use crate::lab::demo::script::{self, ASH, ELM, NAMES, OAK, Step};
-use crate::lab::demo::{acts, checks, mistake};
-use crate::lab::processes::{LocalCluster, Plan, until};
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output, bytes};
-use crate::terminal::signals::{Signals, stopped};
+use crate::cluster::directory;
+use crate::demo::report::Report;
+use crate::demo::script::{ASH, ELM, NAMES, OAK, Step};
+use crate::demo::{acts, checks, mistake, script};
+use crate::processes::{LocalCluster, Plan, until};
 
 /// Start three nodes, split their network, and watch them heal.
 ///

@@ -7,22 +7,22 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use folkmoot_client::Client;
+use folkmoot_client::view::{all_equal, read_all};
+use folkmoot_core::document::Address;
+use folkmoot_sim::workload::Recording;
+use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output};
 use futures::future::try_join_all;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
-use crate::client::Client;
-use crate::client::view::{all_equal, read_all};
-use crate::document::Address;
-use crate::lab::processes::{spawn_all, until};
-use crate::lab::replay::lane::{Lane, Sent};
-use crate::lab::replay::plan::{Plan, Write};
-use crate::lab::replay::trace;
-use crate::lab::replay::verdict::{NodeCounts, table};
-use crate::sim::workload::Recording;
-use crate::terminal::api::ApiArg;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output};
+use crate::processes::{spawn_all, until};
+use crate::replay::lane::{Lane, Sent};
+use crate::replay::plan::{Plan, Write};
+use crate::replay::trace;
+use crate::replay::verdict::{NodeCounts, table};
 
 /// Replay a cluster trace as writes, at full speed.
 ///
@@ -172,7 +172,7 @@ fn lane_of(address: &Address, lanes: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lab::documents::address;
+    use crate::documents::address;
 
     #[test]
     fn a_document_keeps_its_lane_and_the_lanes_share_the_work() {

@@ -6,15 +6,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use folkmoot_client::Client;
+use folkmoot_client::address::encode;
+use folkmoot_core::document;
+use folkmoot_core::document::Address;
+use folkmoot_terminal::exit::Error;
 use indicatif::ProgressBar;
 use serde_json::Value;
 
-use crate::client::Client;
-use crate::client::address::encode;
-use crate::document::{self, Address};
-use crate::lab::documents;
-use crate::lab::replay::plan::Write;
-use crate::terminal::exit::Error;
+use crate::documents;
+use crate::replay::plan::Write;
 
 /// The maximum number of writes in a batch. They share one fsync and one round trip. A write has about 300 bytes, so
 /// the batch stays far below a node's size limit.
@@ -160,13 +161,13 @@ mod tests {
     use axum::extract::State;
     use axum::http::StatusCode;
     use axum::routing::{get, post};
+    use folkmoot_core::document::Edit;
     use serde_json::json;
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::document::Edit;
-    use crate::lab::replay::plan::Plan;
-    use crate::lab::replay::trace::{Task, Worker};
+    use crate::replay::plan::Plan;
+    use crate::replay::trace::{Task, Worker};
 
     /// A fake node that stores one worker's counter. It answers the first batch with a timeout error. If `applies` is
     /// true, it still applies that batch.

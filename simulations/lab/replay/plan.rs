@@ -3,11 +3,12 @@
 //! [`ReplayArgs`](super::ReplayArgs) explains how a worker is chosen for a task. A share of a GPU is never split across
 //! several GPUs.
 
+use folkmoot_core::document;
+use folkmoot_core::document::{Address, Edit};
 use serde_json::{Value, json};
 
-use crate::document::{self, Address, Edit};
-use crate::lab::documents::{address, put};
-use crate::lab::replay::trace::{Task, Worker};
+use crate::documents::{address, put};
+use crate::replay::trace::{Task, Worker};
 
 /// A trace and its writes.
 #[derive(Debug, Clone)]

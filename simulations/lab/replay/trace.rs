@@ -5,11 +5,10 @@ use std::fmt::Display;
 use std::io::Read;
 
 use csv::{ErrorKind, Position, ReaderBuilder};
+use folkmoot_core::document::Address;
+use folkmoot_terminal::exit::Error;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-
-use crate::document::Address;
-use crate::terminal::exit::Error;
 
 /// A machine of the trace.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]

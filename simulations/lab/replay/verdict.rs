@@ -2,14 +2,14 @@
 
 use std::iter::once;
 
+use folkmoot_client::Client;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Table;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::client::Client;
-use crate::lab::documents;
-use crate::lab::replay::plan::{Counts, Plan};
-use crate::terminal::exit::Error;
-use crate::terminal::output::Table;
+use crate::documents;
+use crate::replay::plan::{Counts, Plan};
 
 /// The counts of one node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
@@ -89,8 +89,9 @@ pub fn table(expected: &NodeCounts, held: &[NodeCounts]) -> Table {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     #[test]
     fn a_wrong_counter_or_set_does_not_match_the_trace() {

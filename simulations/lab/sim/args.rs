@@ -3,15 +3,15 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use folkmoot_core::engine::hooks::Mutant;
+use folkmoot_sim::workload::Recording;
+use folkmoot_sim::{HookChoice, RunOptions};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
+use folkmoot_terminal::signals::Signals;
 
-use crate::engine::hooks::Mutant;
-use crate::lab::replay::TraceFiles;
-use crate::lab::sim::{many, one};
-use crate::sim::workload::Recording;
-use crate::sim::{HookChoice, RunOptions};
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
-use crate::terminal::signals::Signals;
+use crate::replay::TraceFiles;
+use crate::sim::{many, one};
 
 /// Run the deterministic simulator.
 ///
@@ -37,25 +37,25 @@ enum SimCommand {
     Replay(OneRun),
     Shrink(one::ShrinkArgs),
     Report(one::ReportArgs),
-    #[cfg(feature = "mutants")]
-    Mutants(crate::lab::sim::mutants::MutantsArgs),
+    #[cfg(debug_assertions)]
+    Mutants(crate::sim::mutants::MutantsArgs),
 }
 
-/// Options that plant a known bug or make rare code paths more likely. Only a build with the feature `mutants` has
+/// Options that plant a known bug or make rare code paths more likely. Only a build with debug assertions has
 /// these options.
 #[derive(Debug, Clone, Args)]
 pub struct Planted {
     /// Plant this bug in every node
-    #[cfg_attr(feature = "mutants", arg(long, value_name = "NAME", value_parser = mutant))]
-    #[cfg_attr(not(feature = "mutants"), arg(skip))]
+    #[cfg_attr(debug_assertions, arg(long, value_name = "NAME", value_parser = mutant))]
+    #[cfg_attr(not(debug_assertions), arg(skip))]
     mutant: Option<Mutant>,
     /// Take each rare code path with a probability of N/256
-    #[cfg_attr(feature = "mutants", arg(long, value_name = "N", default_value_t = 0))]
-    #[cfg_attr(not(feature = "mutants"), arg(skip))]
+    #[cfg_attr(debug_assertions, arg(long, value_name = "N", default_value_t = 0))]
+    #[cfg_attr(not(debug_assertions), arg(skip))]
     rare: u8,
 }
 
-#[cfg(feature = "mutants")]
+#[cfg(debug_assertions)]
 fn mutant(name: &str) -> Result<Mutant, String> {
     let known = || Mutant::ALL.iter().map(|mutant| mutant.name()).collect::<Vec<_>>().join(", ");
     Mutant::named(name).ok_or_else(|| format!("the known bugs are {}", known()))
@@ -118,8 +118,8 @@ pub async fn sim(args: SimArgs, output: Output) -> Result<(), Error> {
         SimCommand::Replay(args) => one::replay(&args, output),
         SimCommand::Shrink(args) => one::shrink(&args, output),
         SimCommand::Report(args) => one::report(&args, output),
-        #[cfg(feature = "mutants")]
-        SimCommand::Mutants(args) => crate::lab::sim::mutants::mutants(&args, output),
+        #[cfg(debug_assertions)]
+        SimCommand::Mutants(args) => crate::sim::mutants::mutants(&args, output),
     });
     done.await.map_err(|error| Error::Failed(format!("the simulation ended early: {error}")))?
 }

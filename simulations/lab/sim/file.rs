@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::sim::Scenario;
-use crate::sim::workload::Recording;
-use crate::terminal::exit::Error;
+use folkmoot_sim::Scenario;
+use folkmoot_sim::workload::Recording;
+use folkmoot_terminal::exit::Error;
 
 /// A scenario and the path of its file.
 #[derive(Debug, Clone)]

@@ -10,20 +10,21 @@ use std::thread;
 use std::time::Instant;
 
 use clap::Args;
+use folkmoot_sim::figures::Figures;
+use folkmoot_sim::probe::{Probe, Probes};
+use folkmoot_sim::report::{Case, junit};
+use folkmoot_sim::scenario::parse_seeds;
+use folkmoot_sim::{Outcome, RunOptions, run as run_seed};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output, word};
+use folkmoot_terminal::signals::{Signals, stopped};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::lab::sim::args::{Planted, Recorded};
-use crate::lab::sim::file::{self, Read};
-use crate::sim::figures::Figures;
-use crate::sim::probe::{Probe, Probes};
-use crate::sim::report::{Case, junit};
-use crate::sim::scenario::parse_seeds;
-use crate::sim::{Outcome, RunOptions, run as run_seed};
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output, word};
-use crate::terminal::signals::{Signals, stopped};
+use crate::sim::args::{Planted, Recorded};
+use crate::sim::file;
+use crate::sim::file::Read;
 
 /// Run scenarios over many seeds
 ///

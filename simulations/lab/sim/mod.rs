@@ -1,4 +1,4 @@
-//! `folkmoot sim` runs, replays, shrinks and shows scenarios. The simulator itself is `crate::sim`, which has no I/O
+//! `folkmoot sim` runs, replays, shrinks and shows scenarios. The simulator itself is `folkmoot_sim`, which has no I/O
 //! and no threads. This module adds file access, threads and output.
 //!
 //! [`args`] defines the commands, [`many`] runs seeds on threads, [`one`] runs a single seed, and [`file`](mod@file)
@@ -7,7 +7,7 @@
 mod args;
 pub mod file;
 mod many;
-#[cfg(feature = "mutants")]
+#[cfg(debug_assertions)]
 mod mutants;
 mod one;
 mod page;

@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use clap::Args;
+use folkmoot_core::engine::hooks::Mutant;
+use folkmoot_sim::scenario::parse_seeds;
+use folkmoot_sim::{HookChoice, RunOptions, run};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
 
-use crate::engine::hooks::Mutant;
-use crate::lab::sim::file;
-use crate::sim::scenario::parse_seeds;
-use crate::sim::{HookChoice, RunOptions, run};
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use crate::sim::file;
 
 /// Check that the simulator finds each planted bug
 ///

@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use folkmoot_sim::report::json;
+use folkmoot_sim::{Finding, Outcome, RunOptions};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output};
 
-use crate::lab::sim::args::OneRun;
-use crate::lab::sim::{file, page};
-use crate::sim::report::json;
-use crate::sim::{Finding, Outcome, RunOptions};
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output};
+use crate::sim::args::OneRun;
+use crate::sim::{file, page};
 
 /// Find the smallest scenario that still fails
 ///
@@ -45,7 +45,7 @@ fn end(finding: Option<Finding>) -> Result<(), Error> {
 fn run_one(run: &OneRun, record: bool) -> Result<Outcome, Error> {
     let mut read = file::read_one(&run.scenario)?;
     read.attach_recording(run.recorded.read()?.as_ref())?;
-    Ok(crate::sim::run(&read.scenario, run.seed, RunOptions { record, ..run.planted.options() }))
+    Ok(folkmoot_sim::run(&read.scenario, run.seed, RunOptions { record, ..run.planted.options() }))
 }
 
 pub fn replay(run: &OneRun, output: Output) -> Result<(), Error> {
@@ -71,7 +71,7 @@ pub fn shrink(args: &ShrinkArgs, output: Output) -> Result<(), Error> {
         return Ok(());
     };
     let options = args.run.planted.options();
-    let shrunk = crate::sim::shrink::shrink(&outcome.plan, finding.oracle, options);
+    let shrunk = folkmoot_sim::shrink::shrink(&outcome.plan, finding.oracle, options);
     let text = shrunk.scenario.to_toml();
     let name = format!("{}-seed-{}.toml", shrunk.scenario.name, args.run.seed);
     let path = args.out.clone().unwrap_or_else(|| name.into());

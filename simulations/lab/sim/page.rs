@@ -11,25 +11,25 @@ macro_rules! embed {
 }
 
 const PAGE: &str = include_str!("page/page.html");
-const STYLE: &str = concat!(include_str!("../../api/dashboard/style.css"), include_str!("page/page.css"));
+const STYLE: &str = concat!(include_str!("../../../src/server/dashboard/style.css"), include_str!("page/page.css"));
 
 /// Each script with its path. The file names must differ.
 const SCRIPTS: &[(&str, &str)] = embed![
-    "../../api/dashboard/parts/text.js",
-    "../../api/dashboard/parts/view.js",
-    "../../api/dashboard/route.js",
-    "../../api/dashboard/vendor/hooks.js",
-    "../../api/dashboard/vendor/htm.js",
-    "../../api/dashboard/vendor/preact.js",
-    "../../api/dashboard/vendor/signals-core.js",
-    "../../api/dashboard/vendor/signals.js",
+    "../../../src/server/dashboard/parts/text.js",
+    "../../../src/server/dashboard/parts/view.js",
+    "../../../src/server/dashboard/route.js",
+    "../../../src/server/dashboard/vendor/hooks.js",
+    "../../../src/server/dashboard/vendor/htm.js",
+    "../../../src/server/dashboard/vendor/preact.js",
+    "../../../src/server/dashboard/vendor/signals-core.js",
+    "../../../src/server/dashboard/vendor/signals.js",
     "page/lanes.js",
     "page/report.js",
     "page/run.js",
     "page/symbols.js",
 ];
 
-/// Makes the page from the output of [`json`](crate::sim::report::json), or from data of the same shape.
+/// Makes the page from the output of [`json`](folkmoot_sim::report::json), or from data of the same shape.
 pub fn page(data: &Json) -> String {
     let imports: Map<String, Json> = SCRIPTS.iter().map(|(path, text)| import(path, text)).collect();
     // Inside a script element, `</` could end the element and `<!--` could start a comment.

@@ -2,9 +2,10 @@
 
 use std::ops::Bound;
 
+use folkmoot_core::engine::{Now, Replica};
+
 use super::{Verdict, wrong};
-use crate::engine::{Now, Replica};
-use crate::sim::workload::COLLECTION;
+use crate::workload::COLLECTION;
 
 /// The check adds this offset to the current time before it reads the ages.
 const LATER_MS: u64 = 60_000;

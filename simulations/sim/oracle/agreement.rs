@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_core::clock::ReplicaId;
+use folkmoot_core::engine::Replica;
+
 use super::{Verdict, differing, wrong};
-use crate::clock::ReplicaId;
-use crate::engine::Replica;
 
 /// True if the digests of all nodes are equal.
 pub fn agree<'a>(replicas: impl Iterator<Item = &'a Replica>) -> bool {

@@ -6,12 +6,13 @@
 
 use std::collections::BTreeSet;
 
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::keys::Keys;
+use folkmoot_core::history::audit::row::own_range;
+use folkmoot_core::history::audit::{Anchor, Kind, RecordRef, Report, verify};
+
 use super::{Verdict, wrong};
-use crate::clock::NodeId;
-use crate::engine::Replica;
-use crate::engine::keys::Keys;
-use crate::history::audit::row::own_range;
-use crate::history::audit::{Anchor, Kind, RecordRef, Report, verify};
 
 /// Checks the audit rows of `node` against its anchors. The anchors come from `holders`.
 pub fn check<'a>(
@@ -60,10 +61,10 @@ fn check_reported_once<'a>(rows: impl Iterator<Item = &'a [u8]>) -> Verdict {
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_core::history::audit::{Chain, Entry};
     use serde_json::json;
 
     use super::*;
-    use crate::history::audit::{Chain, Entry};
 
     #[test]
     fn a_conflict_may_be_reported_again_only_after_it_ended() {

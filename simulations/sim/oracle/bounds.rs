@@ -1,8 +1,9 @@
 //! All buffers are bounded. This oracle checks them against the engine's limits.
 
+use folkmoot_core::document::batch::BATCH_BYTES_MAX;
+use folkmoot_core::engine::{Limits, Replica};
+
 use super::{Verdict, wrong};
-use crate::document::batch::BATCH_BYTES_MAX;
-use crate::engine::{Limits, Replica};
 
 pub fn check(replica: &Replica, limits: &Limits) -> Verdict {
     let held = [

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_fleet::cache::{CacheStatistics, Invalidation, Key};
+
 use super::ledger::GlobalDot;
 use super::state::Shadow;
 use super::{Verdict, wrong};
-use crate::domain::cache::{CacheStatistics, Invalidation, Key};
 
 /// A host, and the generation of its process.
 pub type ProcessId = (usize, u64);

@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use folkmoot_fleet::capacity::{Amounts, Capacity, Escrow};
+
 use super::durability::DiskEpoch;
 use super::{Verdict, wrong};
-use crate::domain::capacity::{Amounts, Capacity, Escrow};
 
 /// The worker, the replica, and the number that the replica gave the placement.
 pub type Key = (usize, String, u64);

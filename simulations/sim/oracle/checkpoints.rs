@@ -4,18 +4,19 @@
 use std::fmt::Display;
 use std::sync::Arc;
 
+use folkmoot_core::clock::{ClusterId, Incarnation, NodeId};
+use folkmoot_core::engine::checkpoint::Checkpoint;
+use folkmoot_core::engine::consensus::lock::{LockChange, LockVerdict, RequestId, Waiter};
+use folkmoot_core::engine::consensus::{AskReply, Registers};
+use folkmoot_core::engine::hooks::Hooks;
+use folkmoot_core::engine::{Config, Event, Input, Now, Output, Replica};
+use folkmoot_fleet::capacity::Capacity;
+use folkmoot_fleet::tasks::Task;
+use folkmoot_fleet::{capacity, disaster, tasks, vms};
+
 use super::{Verdict, Violation, wrong};
-use crate::clock::{ClusterId, Incarnation, NodeId};
-use crate::domain::capacity::{self, Capacity};
-use crate::domain::tasks::{self, Task};
-use crate::domain::{disaster, vms};
-use crate::engine::checkpoint::Checkpoint;
-use crate::engine::consensus::lock::{LockChange, LockVerdict, RequestId, Waiter};
-use crate::engine::consensus::{AskReply, Registers};
-use crate::engine::hooks::Hooks;
-use crate::engine::{Config, Event, Input, Now, Output, Replica};
-use crate::sim::disk::Disk;
-use crate::sim::keys::SimKeys;
+use crate::disk::Disk;
+use crate::keys::SimKeys;
 
 const ORACLE: &str = "checkpoints";
 

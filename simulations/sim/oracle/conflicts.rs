@@ -5,10 +5,11 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use folkmoot_core::conflict::{Conflict, Status};
+use folkmoot_core::document::{Document, DocumentView};
+use folkmoot_core::engine::Replica;
+
 use super::{Verdict, Violation, wrong};
-use crate::conflict::{Conflict, Status};
-use crate::document::{Document, DocumentView};
-use crate::engine::Replica;
 
 /// All conflicts of a node, by id. Two conflicts with the same id are an error.
 fn listed(replica: &Replica) -> Result<BTreeMap<&str, &Conflict>, Violation> {

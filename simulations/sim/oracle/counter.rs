@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_core::engine::Replica;
+
 use super::ledger::GlobalDot;
 use super::state::Shadow;
 use super::{Verdict, wrong};
-use crate::engine::Replica;
 
 /// The increments of the counters that nobody deletes.
 #[derive(Debug, Default)]

@@ -4,12 +4,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use folkmoot_core::document::decided::published;
+use folkmoot_core::document::exists;
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::consensus::lock::RequestId;
+use folkmoot_core::engine::consensus::{Fields, FieldsChange, FieldsOutcome, FieldsVerdict};
+
 use super::{Verdict, wrong};
-use crate::document::decided::published;
-use crate::document::exists;
-use crate::engine::Replica;
-use crate::engine::consensus::lock::RequestId;
-use crate::engine::consensus::{Fields, FieldsChange, FieldsOutcome, FieldsVerdict};
 
 /// A question, and the newest state of the document that any client knew when the question was asked.
 #[derive(Clone, Debug)]

@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::slice;
 
+use folkmoot_core::engine::Loaded;
+
 use super::ledger::{GlobalDot, Ledger};
 use super::state::Shadow;
 use super::{Verdict, wrong};
-use crate::engine::Loaded;
-use crate::sim::disk::{Damage, Disk};
+use crate::disk::{Damage, Disk};
 
 /// A host and the epoch of its disk. A disk that was tampered with counts as another disk.
 pub type DiskEpoch = (usize, u64);

@@ -4,13 +4,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::document::Address;
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::consensus::ask::GUARD;
+use folkmoot_core::engine::consensus::{Guard, Voter, Voters};
+use folkmoot_core::engine::members::member::COLLECTION;
+
 use super::{Verdict, wrong};
-use crate::clock::NodeId;
-use crate::document::Address;
-use crate::engine::Replica;
-use crate::engine::consensus::ask::GUARD;
-use crate::engine::consensus::{Guard, Voter, Voters};
-use crate::engine::members::member::COLLECTION;
 
 #[derive(Debug, Default)]
 pub struct History {

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_core::engine::consensus::Lock;
+
 use super::{Verdict, wrong};
-use crate::engine::consensus::Lock;
 
 #[derive(Debug, Default)]
 pub struct Resources {

@@ -5,13 +5,14 @@
 
 use std::sync::Arc;
 
+use folkmoot_core::conflict::judge::id_of;
+use folkmoot_core::document::Document;
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::indexes::FieldIndex;
+use folkmoot_core::query::Key;
+
 use super::{Verdict, wrong};
-use crate::conflict::judge::id_of;
-use crate::document::Document;
-use crate::engine::Replica;
-use crate::engine::indexes::FieldIndex;
-use crate::query::Key;
-use crate::sim::probe::{Probe, Probes};
+use crate::probe::{Probe, Probes};
 
 /// The indexes that a collection has in every scenario, unless its schema declares some. Declaring them in the schemas
 /// would change all runs, and no recorded seed would find its bug any more.

@@ -3,14 +3,14 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_core::clock::{Dot, HybridTime, ReplicaId, Slot};
+use folkmoot_core::crdt::{FieldKind, Value, based};
+use folkmoot_core::document::{CellKey, CellRef, Document, exists};
+use folkmoot_core::engine::{Replica, fingerprint};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{Verdict, wrong};
-use crate::clock::{Dot, HybridTime, ReplicaId, Slot};
-use crate::crdt::{FieldKind, Value, based};
-use crate::document::{CellKey, CellRef, Document, exists};
-use crate::engine::{Replica, fingerprint};
 
 /// A dot that identifies its replica by a number from the ledger. Unlike a slot, this number is the same for all nodes.
 pub type GlobalDot = (u32, u64);

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::consensus::acceptor::Value;
+use folkmoot_core::engine::consensus::lock::{Lock, LockVerdict, RequestId};
+use folkmoot_core::engine::consensus::{Ballot, Voters};
+
 use super::{Verdict, wrong};
-use crate::engine::Replica;
-use crate::engine::consensus::acceptor::Value;
-use crate::engine::consensus::lock::{Lock, LockVerdict, RequestId};
-use crate::engine::consensus::{Ballot, Voters};
 
 /// The progress of a lock, as `(token, number of renewals with this token)`. The pair never decreases.
 pub type Place = (u64, u64);

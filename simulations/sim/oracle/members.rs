@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::members::detector::Liveness;
+
 use super::{Verdict, wrong};
-use crate::clock::NodeId;
-use crate::engine::Replica;
-use crate::engine::members::detector::Liveness;
 
 pub fn check<'a>(observers: impl Iterator<Item = &'a Replica>, running: &BTreeSet<NodeId>) -> Verdict {
     for replica in observers {

@@ -3,17 +3,17 @@
 
 use std::collections::BTreeSet;
 
+use folkmoot_core::crdt::based::{ANCESTORS_MAX, VALUES_MAX};
+use folkmoot_core::crdt::{FieldKind, NoBase};
+use folkmoot_core::document::CellKey;
+use folkmoot_core::engine::Replica;
 use serde_json::Value as Json;
 
 use super::ledger::{GlobalDot, Ledger, Version};
 use super::state::Shadow;
 use super::{Verdict, wrong};
-use crate::crdt::based::{ANCESTORS_MAX, VALUES_MAX};
-use crate::crdt::{FieldKind, NoBase};
-use crate::document::CellKey;
-use crate::engine::Replica;
-use crate::sim::merges::{COLLECTION, NOTE, OWNER, SPEC, STOCK};
-use crate::sim::probe::{Probe, Probes};
+use crate::merges::{COLLECTION, NOTE, OWNER, SPEC, STOCK};
+use crate::probe::{Probe, Probes};
 
 type Dots = BTreeSet<GlobalDot>;
 

@@ -11,11 +11,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use folkmoot_core::engine::Replica;
+use folkmoot_fleet::messages::{Delivery, Inbox, Letter, Priority, Recipient, TTL_MS_DEFAULT};
+
 use super::ledger::GlobalDot;
 use super::state::Shadow;
 use super::{Verdict, wrong};
-use crate::domain::messages::{Delivery, Inbox, Letter, Priority, Recipient, TTL_MS_DEFAULT};
-use crate::engine::Replica;
 
 const ORACLE: &str = "messages";
 

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_fleet::workers::Assignment;
+
 use super::cache::ProcessId;
 use super::{Verdict, wrong};
-use crate::domain::workers::Assignment;
 
 #[derive(Debug, Default)]
 pub struct History {
@@ -41,8 +42,9 @@ pub fn check_spread(burst: &[Assignment; 80]) -> Verdict {
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_fleet::workers::{Needs, Worker, assign};
+
     use super::*;
-    use crate::domain::workers::{Needs, Worker, assign};
 
     #[test]
     fn a_burst_that_goes_to_one_worker_is_found() {

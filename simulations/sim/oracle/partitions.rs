@@ -3,12 +3,13 @@
 
 use std::collections::BTreeSet;
 
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::partition::observation::NAMES_MAX;
+use folkmoot_fleet::partitions::{Partition, partitions};
+
 use super::ledger::Ledger;
 use super::{Verdict, differing, wrong};
-use crate::clock::NodeId;
-use crate::domain::partitions::{Partition, partitions};
-use crate::engine::Replica;
-use crate::engine::partition::observation::NAMES_MAX;
 
 /// A planned cut that is the only fault of its run.
 #[derive(Debug)]

@@ -1,10 +1,11 @@
 //! A complete answer about the time T equals the join of all ops that the node has and that are stamped up to T.
 
+use folkmoot_core::clock::{HybridTime, ReplicaId};
+use folkmoot_core::engine::{Replica, fingerprint};
+use folkmoot_core::history::archive::{Past, Selection};
+
 use super::ledger::{GlobalDot, Ledger, Op};
 use super::{Verdict, Violation, wrong};
-use crate::clock::{HybridTime, ReplicaId};
-use crate::engine::{Replica, fingerprint};
-use crate::history::archive::{Past, Selection};
 
 /// Compares all entries of an answer with the ledger.
 pub fn check(past: &Past<'_>, at: HybridTime, replica: &Replica, ledger: &Ledger) -> Verdict {

@@ -4,9 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use folkmoot_core::engine::Replica;
+
 use super::ledger::{GlobalDot, Slots};
 use super::{Verdict, wrong};
-use crate::engine::Replica;
 
 /// Tracks the entries that existed at the last check, and all entries that have disappeared so far.
 #[derive(Debug, Default)]

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_core::clock::{Incarnation, ReplicaId};
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::members::fence::{Fence, FenceState};
+
 use super::{Verdict, wrong};
-use crate::clock::{Incarnation, ReplicaId};
-use crate::engine::Replica;
-use crate::engine::members::fence::{Fence, FenceState};
 
 /// For each replica that clients fence, how many of its writes reached other members.
 #[derive(Debug, Default)]

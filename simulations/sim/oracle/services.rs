@@ -9,13 +9,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use folkmoot_core::engine::Replica;
+use folkmoot_fleet::services::{BreakerState, EventKind, Health, LastCheck, Service, events};
+
 use super::{Verdict, wrong};
-use crate::domain::services::{BreakerState, EventKind, Health, LastCheck, Service, events};
-use crate::engine::Replica;
-use crate::sim::fault::{Fault, FaultKind};
-use crate::sim::probe::{Probe, Probes};
-use crate::sim::services::{INTERVAL_MS, Mock, Mode};
-use crate::sim::world::World;
+use crate::fault::{Fault, FaultKind};
+use crate::probe::{Probe, Probes};
+use crate::services::{INTERVAL_MS, Mock, Mode};
+use crate::world::World;
 
 /// The time for a report to reach a linked node, besides the delay of the network.
 const DELIVERY_MS: u64 = 100;
@@ -63,7 +64,7 @@ impl History {
     }
 
     /// Checks the events that a process has just written.
-    pub(in crate::sim) fn check_events(
+    pub(crate) fn check_events(
         &mut self,
         service: usize,
         mock: &Mock,
@@ -101,7 +102,7 @@ impl History {
 
 impl World {
     /// Checks the status of each service at a host.
-    pub(in crate::sim) fn check_service_status(&mut self, host: usize) {
+    pub(crate) fn check_service_status(&mut self, host: usize) {
         let up = || (0..self.hosts.len()).filter(|host| self.hosts[*host].is_up());
         let processes = up().map(|host| (host, self.hosts[host].generation)).collect();
         let routes = up().flat_map(|a| (0..self.hosts.len()).map(move |b| (a, b))).map(|(a, b)| self.has_route(a, b));

@@ -7,14 +7,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use folkmoot_core::clock::{Clock, NodeId};
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::session::{Dropped, SessionToken};
+
 use super::ledger::{GlobalDot, Ledger, Op};
 use super::removal::RemovedEntries;
 use super::state::Shadow;
 use super::{Verdict, wrong};
-use crate::clock::{Clock, NodeId};
-use crate::engine::Replica;
-use crate::engine::session::{Dropped, SessionToken};
-use crate::sim::host::Host;
+use crate::host::Host;
 
 /// One in this many reads is a list.
 const LIST_EVERY: u64 = 8;

@@ -5,10 +5,11 @@
 //! digest: its own entry is added, and the entries that it supersedes are subtracted. After each catch-up and each
 //! start, the oracle checks every entry, including removal records.
 
+use folkmoot_core::clock::{Clock, Dot, Order};
+use folkmoot_core::engine::Replica;
+
 use super::ledger::{GlobalDot, Ledger, Slots};
 use super::{Verdict, wrong};
-use crate::clock::{Clock, Dot, Order};
-use crate::engine::Replica;
 
 /// The expected state of one running node.
 #[derive(Debug, Default)]

@@ -1,12 +1,12 @@
 //! Tasks change state only as allowed, each has one worker at a time, and every task ends.
 
+use folkmoot_core::crdt::Value;
+use folkmoot_core::engine::consensus::Fields;
+use folkmoot_fleet::tasks::{Task, TaskState};
 use serde_json::Map;
 
 use super::decisions::History;
 use super::{Verdict, wrong};
-use crate::crdt::Value;
-use crate::domain::tasks::{Task, TaskState};
-use crate::engine::consensus::Fields;
 
 fn state(fields: &Fields) -> TaskState {
     let value = |bytes: &Vec<u8>| Value::decode(bytes).ok().map(Value::into_json);

@@ -1,8 +1,9 @@
 //! After a freeze, the timers of a node wait until it has the writes that all other nodes stored meanwhile.
 
+use folkmoot_core::clock::ReplicaId;
+use folkmoot_core::engine::{Now, Replica};
+
 use super::{Verdict, wrong};
-use crate::clock::ReplicaId;
-use crate::engine::{Now, Replica};
 
 /// A node notices a freeze of this length, in µs.
 pub const FREEZE_US: u64 = 2_100_000;

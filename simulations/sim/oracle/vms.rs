@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_core::crdt::Value;
+use folkmoot_core::engine::consensus::{Guard, Lock};
+use folkmoot_fleet::vms::Vm;
+
 use super::fence::Resources;
 use super::{Verdict, Violation, wrong};
-use crate::crdt::Value;
-use crate::domain::vms::Vm;
-use crate::engine::consensus::{Guard, Lock};
 
 #[derive(Debug, Default)]
 pub struct History {

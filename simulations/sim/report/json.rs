@@ -2,8 +2,8 @@
 
 use serde_json::{Map, Value as Json, json};
 
-use crate::sim::Outcome;
-use crate::sim::probe::Probe;
+use crate::Outcome;
+use crate::probe::Probe;
 
 pub fn json(outcome: &Outcome) -> Json {
     let reached = Probe::ALL.iter().map(|probe| (probe.name().to_owned(), json!(outcome.probes.count(*probe))));

@@ -6,17 +6,16 @@
 
 use std::path::Path;
 
+use folkmoot_client::Client;
+use folkmoot_contract::AuditReport;
+use folkmoot_core::engine::keys::verify_signature;
+use folkmoot_core::history::audit::{Anchor, ImportError, Imported, Report, import};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output, many, word};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::cli::input;
-use crate::client::Client;
-use crate::client::view::ClusterView;
-use crate::contract::AuditReport;
-use crate::engine::keys::verify_signature;
-use crate::history::audit::{Anchor, ImportError, Imported, Report, import};
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output, many, word};
+use crate::input;
 
 /// The report of a node. The extra fields say how much of the chain is proven.
 #[derive(Serialize)]
@@ -113,7 +112,7 @@ pub(super) struct Known {
 }
 
 pub(super) async fn known(client: &Client) -> Result<Known, Error> {
-    let cluster = ClusterView::read(client).await?;
+    let cluster = client.cluster_view().await?;
     let held = client.audit().anchors().await?.items;
     let anchors = held.iter().filter_map(|held| Anchor::from_hex(&held.anchor).ok()).collect();
     Ok(Known { node: Some(cluster.node), anchors })

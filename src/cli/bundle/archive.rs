@@ -5,15 +5,15 @@ use std::path::{Path, PathBuf};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::local::variable;
+use folkmoot_terminal::scrub;
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
 use super::parts::{Content, Part};
-use crate::telemetry::scrub;
-use crate::terminal::exit::Error;
-use crate::terminal::local::variable;
 
 /// The log has at most 2 MiB, and the list of files about 1 MiB. A larger part is left out.
 const PART_BYTES_MAX: usize = 4 << 20;

@@ -3,16 +3,16 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Output, Table, bytes};
 use jiff::Timestamp;
 use serde_json::json;
 
 use super::archive::{Archive, pack};
 use super::{log, parts};
-use crate::cli::doctor::gather::Facts;
-use crate::cli::doctor::say_if_string_unused;
-use crate::cli::run::{SettingArgs, hide_most_settings};
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Output, Table, bytes};
+use crate::doctor::gather::Facts;
+use crate::doctor::say_if_string_unused;
+use crate::run::{SettingArgs, hide_most_settings};
 
 const CONTENT: &str = "It has no keys, tokens or contents of documents. It has names and addresses of hosts, and the \
                        log can name documents. Read it before you send it";

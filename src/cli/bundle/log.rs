@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use crate::cli::doctor::gather::{Probe, bounded, output_of};
+use crate::doctor::gather::{Probe, bounded, output_of};
 
 /// About 10,000 lines.
 const BYTES_MAX: u64 = 2 << 20;

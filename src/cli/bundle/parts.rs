@@ -5,10 +5,10 @@ use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use crate::cli::about::build;
-use crate::cli::doctor::gather::{Entry, Facts, Listing, NodeFacts, Probe, Silence, answer};
-use crate::cli::doctor::judge;
-use crate::cli::settings::keys;
+use crate::about::build;
+use crate::doctor::gather::{Entry, Facts, Listing, NodeFacts, Probe, Silence, answer};
+use crate::doctor::judge;
+use crate::settings::keys;
 
 /// The requests to the node. Never add a request whose answer has a secret or the content of a document. For example,
 /// the full report of a partition has values of fields, but the list has only counts.

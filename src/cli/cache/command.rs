@@ -1,16 +1,16 @@
 //! The subcommands of `cache`.
 
 use clap::{ArgGroup, Args, Subcommand};
+use folkmoot_contract::{CacheEntry, CacheSelection};
+use folkmoot_core::clock::Millis;
+use folkmoot_fleet::cache::{CacheStatistics, Stored};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output, bytes};
 use serde_json::Value;
 
 use super::run::{self, RunArgs, WarmArgs};
-use crate::cli::ask::Ask;
-use crate::cli::input;
-use crate::clock::Millis;
-use crate::contract::{CacheEntry, CacheSelection};
-use crate::domain::cache::{CacheStatistics, Stored};
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output, bytes};
+use crate::ask::Ask;
+use crate::input;
 
 /// Cache the results of tools and commands.
 ///

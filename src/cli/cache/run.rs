@@ -11,20 +11,19 @@ use std::time::{Duration, Instant};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
+use folkmoot_client::CacheClient;
+use folkmoot_contract::{CacheAnswer, CacheLease, CacheLookup, WAIT_MS_MAX};
+use folkmoot_core::clock::Millis;
+use folkmoot_fleet::cache::{CacheError, EntryOptions, Key, Stored, VALUE_BYTES_MAX};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Block, Output};
 use futures::{StreamExt, stream};
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 
 use super::command::KeepArgs;
-use crate::api::WAIT_MS_MAX;
-use crate::cli::input;
-use crate::client::{self, CacheClient};
-use crate::clock::Millis;
-use crate::contract::{CacheAnswer, CacheLease, CacheLookup};
-use crate::domain::cache::{CacheError, EntryOptions, Key, Stored, VALUE_BYTES_MAX};
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Block, Output};
+use crate::input;
 
 /// In `cache warm`, the key replaces this argument.
 const PLACEHOLDER: &str = "{}";
@@ -84,8 +83,8 @@ pub async fn run(cache: CacheClient<'_>, RunArgs { key, fill }: RunArgs, output:
             output.say("the cache is busy with other callers, so the command runs without it");
             None
         }
-        Err(client::Error::Refused(problem)) if problem.status < 500 => {
-            return Err(client::Error::Refused(problem).into());
+        Err(folkmoot_client::Error::Refused(problem)) if problem.status < 500 => {
+            return Err(folkmoot_client::Error::Refused(problem).into());
         }
         Err(error) => {
             output.say(format!("the command runs without the cache: {error}"));
@@ -145,7 +144,7 @@ impl FillArgs {
     }
 
     /// Repeats the lookup until `wait` is over, because one request can wait only for a short time.
-    async fn look_up(&self, cache: CacheClient<'_>, key: &str) -> Result<CacheAnswer, client::Error> {
+    async fn look_up(&self, cache: CacheClient<'_>, key: &str) -> Result<CacheAnswer, folkmoot_client::Error> {
         let began = Instant::now();
         let left_ms = || self.wait.0.saturating_sub(began.elapsed().as_millis() as u64);
         loop {
@@ -154,7 +153,9 @@ impl FillArgs {
             match cache.lookup(&self.tool, &lookup).await {
                 Ok(CacheAnswer::Busy) => {}
                 // If all these callers ran the command now, they would overload the tool.
-                Err(client::Error::Refused(problem)) if problem.status == 429 || problem.code() == Some("busy") => {
+                Err(folkmoot_client::Error::Refused(problem))
+                    if problem.status == 429 || problem.code() == Some("busy") =>
+                {
                     tokio::time::sleep(Duration::from_millis(rand::random_range(PAUSE_MS).min(left_ms()))).await;
                 }
                 answer => return answer,
@@ -226,11 +227,11 @@ impl FillArgs {
 /// `shows` is true, the output is also printed as it arrives.
 async fn execute(command: &[OsString], shows: bool, output: Output) -> Result<Option<Value>, Error> {
     let Some((program, arguments)) = command.split_first() else { return Err(Error::Usage("name a command".into())) };
-    crate::node::huge_pages::resume();
+    folkmoot_node::runtime::huge_pages::resume();
     let mut spawning = Command::new(program);
     spawning.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
     let mut child = spawning.spawn().map_err(|error| {
-        let (code, why) = crate::terminal::children::cannot_run(program, &error);
+        let (code, why) = folkmoot_terminal::children::cannot_run(program, &error);
         output.say(why);
         Error::Exited(code)
     })?;

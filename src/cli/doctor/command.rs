@@ -1,14 +1,14 @@
 //! The command line of `folkmoot doctor`.
 
 use clap::Args;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::local::variable;
+use folkmoot_terminal::output::{Block, Output, many};
 
 use super::finding::Level;
 use super::gather::Facts;
 use super::judge::judge;
-use crate::cli::run::{SettingArgs, hide_most_settings};
-use crate::terminal::exit::Error;
-use crate::terminal::local::variable;
-use crate::terminal::output::{Block, Output, many};
+use crate::run::{SettingArgs, hide_most_settings};
 
 /// Check this host and its node, and say how to fix each problem.
 ///

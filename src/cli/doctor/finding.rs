@@ -2,10 +2,9 @@
 
 use std::fmt;
 
+use folkmoot_terminal::output::{many, word};
+use folkmoot_terminal::scrub;
 use serde::Serialize;
-
-use crate::telemetry::scrub;
-use crate::terminal::output::{many, word};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]

@@ -10,16 +10,16 @@ use std::process::Command;
 use std::time::Duration;
 
 use clap::Args;
+use folkmoot_contract::boot_clock::{boot_time, sleep_until};
+use folkmoot_node::runtime::huge_pages;
+use folkmoot_terminal::children::cannot_run;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::signals::Relay;
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, kill_process, setpgid, wait};
 use tokio::signal::unix::{self, SignalKind};
 
 use super::processes::{adopt_orphans, signal_descendants};
 use super::protocol::{Channel, Ending, Order, Report};
-use crate::node::boot_clock::{boot_time, sleep_until};
-use crate::node::huge_pages;
-use crate::terminal::children::cannot_run;
-use crate::terminal::exit::Error;
-use crate::terminal::signals::Relay;
 
 /// The name of the guard in the list of processes. `pkill folkmoot` must not match it.
 pub const NAME: &str = "lease-guard";

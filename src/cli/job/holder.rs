@@ -7,6 +7,13 @@ use std::pin::pin;
 use std::process::Stdio;
 use std::time::Duration;
 
+use folkmoot_client::Holding;
+use folkmoot_core::clock::Millis;
+use folkmoot_core::engine::consensus::lock::LEASE_MS_MAX;
+use folkmoot_fleet::leases::Lost;
+use folkmoot_node::runtime::huge_pages;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
 use futures::{Stream, StreamExt};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
@@ -14,13 +21,6 @@ use tokio::process::{Child, Command};
 use super::guard::{self, KILL_AGAIN};
 use super::processes::{adopt_orphans, signal_descendants};
 use super::protocol::{Channel, Ending, Order, Report};
-use crate::client::Holding;
-use crate::clock::Millis;
-use crate::domain::leases::Lost;
-use crate::engine::consensus::lock::LEASE_MS_MAX;
-use crate::node::huge_pages;
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
 
 pub const FENCING_TOKEN: &str = "FOLKMOOT_FENCING_TOKEN";
 pub const LOCK: &str = "FOLKMOOT_LOCK";

@@ -6,6 +6,14 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use clap::Args;
+use folkmoot_client::{Client, DECISION_TIME, Failover, Holding, Leased};
+use folkmoot_contract::boot_clock::boot_time;
+use folkmoot_contract::{LockRequest, WAIT_MS_MAX};
+use folkmoot_core::clock::Millis;
+use folkmoot_fleet::runs::{RunState, parse_period};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
+use folkmoot_terminal::signals::Relay;
 use futures::FutureExt;
 use rustix::process::Signal;
 
@@ -13,16 +21,7 @@ use super::holder::{Job, LOCK, Outcome, PERIOD, cannot_start, parse_lease};
 use super::once::{Once, Start};
 use super::processes::{has_terminal, is_in_foreground};
 use super::protocol::{Ending, Order};
-use crate::api::WAIT_MS_MAX;
-use crate::cli::config::host_name;
-use crate::client::{self, Client, DECISION_TIME, Failover, Holding, Leased};
-use crate::clock::Millis;
-use crate::contract::LockRequest;
-use crate::domain::runs::{RunState, parse_period};
-use crate::node::boot_clock::boot_time;
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
-use crate::terminal::signals::Relay;
+use crate::config::host_name;
 
 // The exit codes of `lock run` itself. They are high, because commands use the low codes. `timeout` does the same.
 pub const HELD: u8 = 121;
@@ -129,7 +128,7 @@ impl<'a> Runner<'a> {
         }
     }
 
-    async fn acquire(&self) -> Result<Holding<'a>, client::Error> {
+    async fn acquire(&self) -> Result<Holding<'a>, folkmoot_client::Error> {
         let (nodes, name, lease) = (self.nodes, self.args.name.as_str(), self.args.lease);
         loop {
             // All attempts with an unknown outcome have the same id, so that they get the same grant.
@@ -141,7 +140,7 @@ impl<'a> Runner<'a> {
                 async move {
                     let asked = boot_time();
                     let token = client.locks().acquire(name, &request).await?.token;
-                    Ok::<_, client::Error>(Holding::new(nodes, Leased::Lock, name, token, asked, lease))
+                    Ok::<_, folkmoot_client::Error>(Holding::new(nodes, Leased::Lock, name, token, asked, lease))
                 }
             };
             match nodes.until(self.wait_until, wait() + DECISION_TIME, acquire).await {

@@ -1,22 +1,22 @@
-//! `lock run --once` and `lock runs`: reads and changes the record of runs. [`crate::domain::runs`] has its rules.
+//! `lock run --once` and `lock runs`: reads and changes the record of runs. [`folkmoot_fleet::runs`] has its rules.
 
 use std::cell::RefCell;
 
+use folkmoot_client::{Body, Client, DECISION_TIME, Failover, Holding, Terms, WriteOptions};
+use folkmoot_contract::Durability;
+use folkmoot_contract::boot_clock::boot_time;
+use folkmoot_core::document::Address;
+use folkmoot_core::engine::consensus::LeaseState;
+use folkmoot_fleet::runs::{COLLECTION, FIELD, RUNS_MAX, Refusal, Run, RunState, Runs, TEXT_MAX};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Output, word};
+use folkmoot_terminal::signals::Relay;
 use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::holder::REPORT_TIME;
 use super::lock::{STOPPED, UNKNOWN};
-use crate::client::{self, Body, Client, DECISION_TIME, Failover, Holding, Terms, WriteOptions};
-use crate::document::Address;
-use crate::domain::runs::{COLLECTION, FIELD, RUNS_MAX, Refusal, Run, RunState, Runs, TEXT_MAX};
-use crate::engine::consensus::LeaseState;
-use crate::node::Durability;
-use crate::node::boot_clock::boot_time;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Output, word};
-use crate::terminal::signals::Relay;
 
 /// The maximum number of tries for one change. Only the holder of the lock and late reports change the record.
 const TRIES_MAX: usize = 8;
@@ -66,7 +66,7 @@ impl<'a> Once<'a> {
     }
 
     /// Asks the voters to record the start. Warns of earlier runs that have not reported their end.
-    pub async fn begin(&mut self, holding: &Holding<'_>) -> Result<Start, client::Error> {
+    pub async fn begin(&mut self, holding: &Holding<'_>) -> Result<Start, folkmoot_client::Error> {
         (self.run.token, self.run.started_ms, self.is_reserved) = (holding.token(), now_ms(), true);
         let (keeper, run, again) = (holding.keeper(), &self.run, self.again);
         let (replaced, abandoned) = (RefCell::new(&mut self.replaced), RefCell::new(Vec::new()));
@@ -204,13 +204,13 @@ fn now_ms() -> u64 {
 }
 
 /// Asks a quorum for the record. Also returns the value of its field, or `None` if this node lacks the document.
-async fn read(client: &Client, address: &Address) -> Result<(Runs, Option<Value>), client::Error> {
+async fn read(client: &Client, address: &Address) -> Result<(Runs, Option<Value>), folkmoot_client::Error> {
     let value = match client.documents().get(address, Some("quorum".to_owned()), &Terms::default()).await {
         Ok(mut document) => document.fields.remove(FIELD).unwrap_or_default(),
         Err(error) if error.status() == Some(404) => return Ok((Runs::default(), None)),
         Err(error) => return Err(error),
     };
-    let runs = Option::<Runs>::deserialize(&value).map_err(|error| client::Error::Answer {
+    let runs = Option::<Runs>::deserialize(&value).map_err(|error| folkmoot_client::Error::Answer {
         api: client.api().to_owned(),
         cause: format!("`{FIELD}` of {address} is not a record of runs: {error}"),
     })?;
@@ -218,7 +218,11 @@ async fn read(client: &Client, address: &Address) -> Result<(Runs, Option<Value>
 }
 
 /// Applies `edit` to the newest record. The voters accept the result only if the record is still the same.
-async fn change<T>(client: Client, address: &Address, edit: &impl Fn(&mut Runs) -> T) -> Result<T, client::Error> {
+async fn change<T>(
+    client: Client,
+    address: &Address,
+    edit: &impl Fn(&mut Runs) -> T,
+) -> Result<T, folkmoot_client::Error> {
     let (path, mut tries) = (format!("/{FIELD}"), 0);
     let by_quorum = WriteOptions { durability: Some(Durability::Quorum), ..WriteOptions::default() };
     loop {

@@ -5,6 +5,13 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Args;
+use folkmoot_client::{Client, DECISION_TIME, Failover, Holding, Leased};
+use folkmoot_contract::boot_clock::boot_time;
+use folkmoot_contract::{QueueClaim, QueueClaimRequest, TaskClaim, TaskFailure, TaskGivenBack, TaskResult};
+use folkmoot_fleet::tasks::{Ended, Task, TaskState};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
+use folkmoot_terminal::signals::Relay;
 use futures::TryFutureExt;
 use futures::future::join_all;
 use tokio::net::unix::pipe;
@@ -13,15 +20,8 @@ use tokio::sync::watch;
 use super::holder::{ATTEMPT, Job, Outcome, QUEUE, REPORT_TIME, TASK, cannot_start, parse_lease};
 use super::protocol::{Ending, Order};
 use super::result::{Captured, payload_file};
-use crate::cli::config::host_name;
-use crate::cli::task::line;
-use crate::client::{self, Client, DECISION_TIME, Failover, Holding, Leased};
-use crate::contract::{QueueClaim, QueueClaimRequest, TaskClaim, TaskFailure, TaskGivenBack, TaskResult};
-use crate::domain::tasks::{Ended, Task, TaskState};
-use crate::node::boot_clock::boot_time;
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
-use crate::terminal::signals::Relay;
+use crate::config::host_name;
+use crate::task::line;
 
 /// Each job has a connection to the node, and a guard.
 const JOBS_MAX: i64 = 64;
@@ -145,7 +145,7 @@ impl Worker {
     }
 
     /// Returns the error if waiting cannot help. With `--until-empty`, the worker does not wait forever.
-    async fn wait_after(&self, error: client::Error) -> Result<(), Error> {
+    async fn wait_after(&self, error: folkmoot_client::Error) -> Result<(), Error> {
         let (since, now) = (self.failing_since.get(), boot_time());
         if !error.is_temporary() || self.args.until_empty && since.is_some_and(|since| now >= since + REPORT_TIME) {
             return Err(error.into());
@@ -262,7 +262,7 @@ impl Worker {
     }
 
     /// A repeated report under the same token changes nothing. A worker that is stopping tries only once more.
-    async fn report(&self, id: &str, token: u64, ended: &Ended) -> Result<Task, client::Error> {
+    async fn report(&self, id: &str, token: u64, ended: &Ended) -> Result<Task, folkmoot_client::Error> {
         let report = |client: Client| async move {
             let tasks = client.tasks();
             match ended.clone() {

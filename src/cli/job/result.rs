@@ -4,14 +4,13 @@ use std::fs::File;
 use std::io::{self, Seek, Write};
 use std::os::fd::OwnedFd;
 
+use folkmoot_core::crdt::value::LEVELS_MAX;
+use folkmoot_core::document::json::parse;
+use folkmoot_server::depth_of;
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::Receiver;
-
-use crate::api::depth_of;
-use crate::crdt::value::LEVELS_MAX;
-use crate::document::json::parse;
 
 /// The longest output that becomes a result. A result has at most 64 KiB, and the stored form can be longer.
 const OUTPUT_BYTES_MAX: usize = 32 << 10;

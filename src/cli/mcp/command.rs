@@ -5,6 +5,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::{Args, Subcommand};
+use folkmoot_node::SessionToken;
+use folkmoot_server::mcp::{Call, MEMORY_DEFAULT, Server};
+use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
 use rmcp::ServiceExt;
 use rmcp::service::ServerInitializeError;
 use tokio::sync::watch;
@@ -12,12 +17,7 @@ use tokio::sync::watch;
 use super::gateway::OverHttp;
 use super::stdio::Stdio;
 use super::{launch, transfer};
-use crate::api::mcp::{Call, MEMORY_DEFAULT, Server};
-use crate::cli::input;
-use crate::node::SessionToken;
-use crate::terminal::api::ApiArg;
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use crate::input;
 
 /// Give AI agents a shared memory, tasks, locks and messages.
 ///

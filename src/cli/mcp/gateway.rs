@@ -1,17 +1,17 @@
 //! Sends the requests of the tools to a node.
 
+use folkmoot_client::{Answer, Body, Client, Terms};
+use folkmoot_node::SessionToken;
+use folkmoot_server::mcp::{Events, Failure, Gateway, Reply, Request};
+use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::launch;
-use crate::api::mcp::{Events, Failure, Gateway, Reply, Request};
-use crate::client::{self, Answer, Body, Client, Terms};
-use crate::node::SessionToken;
-use crate::terminal::api::ApiArg;
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
 
 const BEHIND: &str = "this node lacks some writes that you have seen before, so the result may be out of date";
 
@@ -40,11 +40,11 @@ impl OverHttp {
     /// Runs `request`. If it cannot connect to the local node, starts that node and runs `request` again.
     async fn with_node<T, F>(&self, request: impl Fn(Client) -> F) -> Result<T, Failure>
     where
-        F: Future<Output = Result<T, client::Error>>,
+        F: Future<Output = Result<T, folkmoot_client::Error>>,
     {
         let client = self.client.lock().clone();
         match request(client).await {
-            Err(client::Error::Unreachable { .. }) if self.is_local => {}
+            Err(folkmoot_client::Error::Unreachable { .. }) if self.is_local => {}
             outcome => return outcome.map_err(failure),
         }
         let client = launch::connect(&self.api, self.output).await.map_err(|error| Failure::new(error.to_string()))?;
@@ -108,7 +108,7 @@ impl Gateway for OverHttp {
     }
 }
 
-fn failure(error: client::Error) -> Failure {
-    let problem = if let client::Error::Refused(problem) = &error { Some(problem.kind.clone()) } else { None };
+fn failure(error: folkmoot_client::Error) -> Failure {
+    let problem = if let folkmoot_client::Error::Refused(problem) = &error { Some(problem.kind.clone()) } else { None };
     Failure { problem, message: error.to_string() }
 }

@@ -12,20 +12,20 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use folkmoot_client::Client;
+use folkmoot_node::runtime::huge_pages;
+use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::local;
+use folkmoot_terminal::output::Output;
 use rustix::process::{Pid, Signal, kill_process, setsid};
 use serde_json::json;
 use tokio::process::{Child, Command};
 
 use super::privacy::{check_working_dir, local_client, node_flags};
-use crate::cli::config;
-use crate::cli::daemon::{NO_SOCKET, check_owner};
-use crate::cli::run::SettingArgs;
-use crate::client::{self, Client};
-use crate::node::huge_pages;
-use crate::terminal::api::ApiArg;
-use crate::terminal::exit::Error;
-use crate::terminal::local;
-use crate::terminal::output::Output;
+use crate::config;
+use crate::daemon::{NO_SOCKET, check_owner};
+use crate::run::SettingArgs;
 
 const PID_FILE: &str = "mcp.pid";
 /// Each start appends to this file, so the cause of a crash survives the next start. The node limits its size.
@@ -42,7 +42,7 @@ pub(super) async fn connect(api: &ApiArg, output: Output) -> Result<Client, Erro
         let unreachable = match local_client(api)?.get("/healthz").await {
             // A node opens its port before its socket. The socket exists by now, and we need no token there.
             Ok(_) => return local_client(api),
-            Err(error @ client::Error::Unreachable { .. }) if !local::means_service() => error,
+            Err(error @ folkmoot_client::Error::Unreachable { .. }) if !local::means_service() => error,
             Err(error) => return Err(error.into()),
         };
         let dir = data_dir()?;

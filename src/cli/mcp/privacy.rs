@@ -5,14 +5,15 @@
 
 use std::path::Path;
 
+use folkmoot_client::Client;
+use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::listeners::{Listener, listeners};
+use folkmoot_terminal::local;
+use folkmoot_terminal::local::{CONFIG_FILE_DEFAULT, socket_path};
 use rustix::process::geteuid;
 
-use crate::cli::config::Config;
-use crate::client::Client;
-use crate::terminal::api::ApiArg;
-use crate::terminal::exit::Error;
-use crate::terminal::listeners::{Listener, listeners};
-use crate::terminal::local::{self, CONFIG_FILE_DEFAULT, socket_path};
+use crate::config::Config;
 
 const API_PORT_DEFAULT: u16 = 7117;
 const PEER_PORT_DEFAULT: u16 = 7118;

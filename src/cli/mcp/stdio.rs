@@ -5,15 +5,14 @@
 
 use std::io::{self, BufRead, Read};
 
+use folkmoot_core::document::json::{BOM, parse};
+use folkmoot_terminal::output::Output;
 use rmcp::RoleServer;
 use rmcp::model::{ClientJsonRpcMessage, ErrorCode, ServerJsonRpcMessage};
 use rmcp::transport::Transport;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, watch};
-
-use crate::document::json::{BOM, parse};
-use crate::terminal::output::Output;
 
 /// Twice the largest body that a node accepts. The error for a longer line has no request id.
 const LINE_BYTES_MAX: usize = 16 << 20;

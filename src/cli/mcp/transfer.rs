@@ -2,14 +2,14 @@
 
 use std::path::Path;
 
+use folkmoot_core::document::json;
+use folkmoot_server::mcp::{Call, Entity, Failure, Graph, ITEMS_MAX, Relation};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Output, many};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::api::mcp::{Call, Entity, Failure, Graph, ITEMS_MAX, Relation};
-use crate::cli::input;
-use crate::document::json;
-use crate::terminal::exit::Error;
-use crate::terminal::output::{Output, many};
+use crate::input;
 
 /// An import writes the file in parts of about this size. A request can have 8 MiB, and its ops are larger than the
 /// lines of the file.

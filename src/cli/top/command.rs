@@ -3,18 +3,18 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use folkmoot_client::Client;
+use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
+use folkmoot_terminal::screen::Screen;
+use folkmoot_terminal::signals::Signals;
 use futures::{Stream, StreamExt};
 use ratatui::crossterm::event::{Event, KeyCode, KeyModifiers};
 use tokio::time::MissedTickBehavior;
 
 use super::state::{Snapshot, State};
 use super::view::View;
-use crate::client::{self, Client};
-use crate::terminal::api::ApiArg;
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
-use crate::terminal::screen::Screen;
-use crate::terminal::signals::Signals;
 
 const REFRESH: Duration = Duration::from_secs(1);
 /// The pause after a reading is at least this many times as long as the reading. So a slow node gets fewer requests.
@@ -102,7 +102,7 @@ fn scrolled(row: usize, key: KeyCode) -> usize {
     }
 }
 
-fn readings(client: &Client) -> impl Stream<Item = Result<Snapshot, client::Error>> {
+fn readings(client: &Client) -> impl Stream<Item = Result<Snapshot, folkmoot_client::Error>> {
     async_stream::stream! {
         let mut pause = REFRESH;
         loop {
@@ -115,9 +115,9 @@ fn readings(client: &Client) -> impl Stream<Item = Result<Snapshot, client::Erro
     }
 }
 
-async fn read(client: &Client) -> Result<Snapshot, client::Error> {
+async fn read(client: &Client) -> Result<Snapshot, folkmoot_client::Error> {
     tokio::time::timeout(ANSWER_TIMEOUT, Snapshot::read(client)).await.unwrap_or_else(|_| {
         let cause = format!("it was silent for {} s", ANSWER_TIMEOUT.as_secs());
-        Err(client::Error::NoAnswer { api: client.api().to_owned(), cause, is_write: false })
+        Err(folkmoot_client::Error::NoAnswer { api: client.api().to_owned(), cause, is_write: false })
     })
 }

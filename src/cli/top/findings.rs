@@ -1,11 +1,11 @@
 //! Says what is wrong with the fleet, and what to do. The overview of the dashboard has the same findings.
 
+use folkmoot_client::view::state_word;
+use folkmoot_contract::{AlertSeverity, AlertView, MemberLag};
+use folkmoot_terminal::output::many;
 use serde::Serialize;
 
 use super::state::Snapshot;
-use crate::client::view::state_word;
-use crate::contract::{AlertSeverity, AlertView, MemberLag};
-use crate::terminal::output::many;
 
 /// A finding names this many members, and counts the others.
 const NAMES_MAX: usize = 3;

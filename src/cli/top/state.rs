@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
+use folkmoot_client::{Client, Error};
+use folkmoot_contract::{AlertList, AlertState, AlertView, Conflict, ConflictFilter, Lag, MemberLag};
+use folkmoot_core::conflict::Status;
 use futures::future::try_join_all;
 use serde::Serialize;
 
 use super::findings::{Finding, findings};
-use crate::client::{Client, Error};
-use crate::conflict::Status;
-use crate::contract::{AlertList, AlertState, AlertView, Conflict, Lag, MemberLag};
-use crate::node::ConflictFilter;
 
 /// The columns of the matrix. A wide terminal has room for about this many.
 const WRITERS_MAX: usize = 10;

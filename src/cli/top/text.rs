@@ -2,9 +2,8 @@
 
 use std::collections::VecDeque;
 
+use folkmoot_terminal::output::word;
 use ratatui::text::Span;
-
-use crate::terminal::output::word;
 
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 

@@ -5,6 +5,8 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use folkmoot_contract::{HealthScore, Lag, MemberLag};
+use folkmoot_terminal::output::word;
 use ratatui::Frame;
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
@@ -13,8 +15,6 @@ use ratatui::widgets::Paragraph;
 use super::findings::{Finding, Tone, state_of, tone_of};
 use super::state::State;
 use super::text::{compact, fit, sparkline, wrap};
-use crate::contract::{HealthScore, Lag, MemberLag};
-use crate::terminal::output::word;
 
 /// A smaller terminal shows neither advice nor charts.
 const ROOMY_HEIGHT: usize = 20;

@@ -102,8 +102,8 @@ impl Verdict {
 }
 
 /// A change to a part of a value. The merge has overruled this change.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(rename = "Overruled"))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(rename = "Overruled")]
 pub struct Lost {
     /// The path within the value, such as `spec.ports[name=http].port`.
     pub path: String,

@@ -268,7 +268,6 @@ impl From<Rule> for RuleText {
 }
 
 /// This schema is written by hand, because a rule has a different form in JSON than in memory.
-#[cfg(feature = "schemars")]
 impl schemars::JsonSchema for Policy {
     fn schema_name() -> std::borrow::Cow<'static, str> {
         "PolicyDefinition".into()
@@ -288,8 +287,9 @@ impl schemars::JsonSchema for Policy {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     const TEXT: &str = "\
 [[rules]]

@@ -39,8 +39,7 @@ const ENTRY_HEADER: usize = 25;
 const VERSION_HEADER: usize = 20;
 
 /// The reason why siblings have no base.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error, schemars::JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum NoBase {
     /// The values were created independently of each other. With all other reasons, the base is unknown.

@@ -7,7 +7,7 @@
 //! that it has seen.
 //!
 //! Nothing in `crdt` depends on documents, schemas, connections or the current time. Start with [`live`] and
-//! [`register`]. `laws` tests every kind against the same laws.
+//! [`register`]. `law_tests` tests every kind against the same laws.
 
 pub mod based;
 pub mod collaborative;
@@ -18,10 +18,10 @@ pub mod flag;
 pub mod json;
 pub mod kind;
 #[cfg(test)]
-mod laws;
+mod law_tests;
 pub mod live;
 pub mod map;
-pub(crate) mod named;
+pub mod named;
 pub mod quorum;
 pub mod register;
 pub mod set;

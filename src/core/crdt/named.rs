@@ -4,6 +4,8 @@ use std::fmt;
 
 /// Defines an enum with a name for each variant. The enum gets `ALL`, `name` and `Display`. With `as "what it is"`, it
 /// also implements `FromStr`.
+#[doc(hidden)]
+#[macro_export]
 macro_rules! named {
     (
         $(#[$about:meta])*
@@ -47,7 +49,7 @@ macro_rules! named {
         }
     };
 }
-pub(crate) use named;
+pub use named;
 
 /// A name that this version does not know.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -60,7 +62,7 @@ pub struct UnknownName {
 }
 
 /// Finds the variant with this name.
-pub(crate) fn find<T: Copy + fmt::Display>(what: &'static str, name: &str, all: &[T]) -> Result<T, UnknownName> {
+pub fn find<T: Copy + fmt::Display>(what: &'static str, name: &str, all: &[T]) -> Result<T, UnknownName> {
     let names: Vec<String> = all.iter().map(T::to_string).collect();
     let found = names.iter().position(|known| known == name);
     found.map(|at| all[at]).ok_or_else(|| UnknownName {

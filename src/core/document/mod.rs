@@ -5,7 +5,7 @@
 //!
 //! A [`schema`] declares the types of the fields, and [`infer`] infers the types of undeclared fields.
 //! [`plan`](plan::plan) turns a write into ops, with the help of `field`. [`decided`] turns the decisions of a quorum
-//! into ops. A [`view`] reads a document by the rules in `reading`. The tests in `stories` show all this by example.
+//! into ops. A [`view`] reads a document by the rules in `reading`. The tests in `story_tests` show all this by example.
 //! [`expiry`] deletes a document after its time to live. [`collections`] lists the built-in collections, and
 //! [`json`] reads JSON from outside.
 //!
@@ -35,7 +35,7 @@ pub mod rule;
 pub mod schema;
 pub mod settings;
 #[cfg(test)]
-mod stories;
+mod story_tests;
 pub mod view;
 
 pub use address::{Address, AddressError};

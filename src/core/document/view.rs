@@ -36,8 +36,7 @@ pub struct DocumentView {
 }
 
 /// A value of a conflict: it was written concurrently with other values.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Sibling {
     pub value: Json,
     /// `<replica>:<seq>`.

@@ -1,9 +1,10 @@
 //! Hooks that let the simulator plant a bug on purpose, or run rare code paths more often.
 //!
-//! The hooks work in tests and with the feature `mutants`, so that one build runs every mutant. In a release build,
-//! `ENABLED` is false and the compiler removes them.
+//! The hooks work only with debug assertions, so that one build runs every mutant. In a release build, the compiler
+//! removes them. A cargo feature would not be safe: any crate of a build could turn it on for all others.
 
-const ENABLED: bool = cfg!(any(test, feature = "mutants"));
+/// True if this build can plant bugs.
+pub const ENABLED: bool = cfg!(debug_assertions);
 
 #[derive(Clone, Debug, Default)]
 pub struct Hooks {

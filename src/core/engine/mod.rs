@@ -55,8 +55,8 @@ pub mod write;
 
 #[cfg(test)]
 mod cluster_tests;
-#[cfg(test)]
-pub(crate) mod test_cluster;
+#[doc(hidden)]
+pub mod test_cluster;
 
 pub use disk::rows::{LoadError, Loaded, Loader};
 pub use hooks::Mutant;

@@ -1,6 +1,8 @@
 //! A small cluster in memory, for tests. Its links deliver messages in order, and its disks can lose writes. Its clock
 //! moves only when a test moves it.
 
+#![allow(missing_debug_implementations)]
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 

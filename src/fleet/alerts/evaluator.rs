@@ -6,14 +6,14 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 
+use folkmoot_core::crdt::named::named;
+use folkmoot_core::engine::Now;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 
 use super::health::Area;
 use super::rules::{AlertSeverity, MetricRule, Rules};
 use super::window::{Reading, Window};
-use crate::crdt::named::named;
-use crate::engine::Now;
 
 /// The maximum number of alerts of one kind. A node links to about 32 members. Further subjects wait for a free place.
 pub const SUBJECTS_MAX: usize = 64;
@@ -23,7 +23,8 @@ pub const RESOLVED_MAX: usize = 100;
 named! {
     /// The state of an alert.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-    #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(rename = "AlertState"))]
+    #[derive(schemars::JsonSchema)]
+#[schemars(rename = "AlertState")]
     #[serde(rename_all = "snake_case")]
     pub enum State {
         #[default]

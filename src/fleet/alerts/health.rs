@@ -1,8 +1,9 @@
 //! The health score. It is the sum of eight parts, and each part loses points only because of firing alerts.
 
+use folkmoot_core::crdt::named::named;
+
 use super::evaluator::{Alert, State};
 use super::rules::AlertSeverity;
-use crate::crdt::named::named;
 
 named! {
     /// A part of the health score. Each alert belongs to one area.

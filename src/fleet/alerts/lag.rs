@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use crate::clock::Clock;
+use folkmoot_core::clock::Clock;
 
 /// The minimum time between two marks, in ms. It is below a second, so that a sample each second sets a mark.
 const MARK_EVERY_MS: u64 = 900;
@@ -39,8 +39,9 @@ impl Marks {
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_core::clock::Slot;
+
     use super::*;
-    use crate::clock::Slot;
 
     #[test]
     fn a_steady_delay_is_measured_steadily_in_bounded_memory() {

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_core::clock::Millis;
+use folkmoot_core::crdt::named::named;
 use serde::{Deserialize, Serialize};
 
 use super::builtin::{BUILT_INS, BuiltIn};
 use super::health::Area;
-use crate::clock::Millis;
-use crate::crdt::named::named;
-use crate::domain::name::shortened;
+use crate::name::shortened;
 
 /// The maximum number of the user's own rules.
 const RULES_MAX: usize = 64;
@@ -29,7 +29,7 @@ const DEVIATION_FOR_SAMPLES: u64 = 6;
 named! {
     /// How urgent an alert is.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-    #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+    #[derive(schemars::JsonSchema)]
     #[serde(rename_all = "snake_case")]
     pub enum AlertSeverity {
         /// Nobody needs to act.

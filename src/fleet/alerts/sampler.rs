@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_core::clock::{NodeId, ReplicaId};
+use folkmoot_core::engine::consensus::AskError;
+use folkmoot_core::engine::incident::{Incident, NodeIdText, ReplicaIdText};
+use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_core::engine::members::peer::Peer;
+use folkmoot_core::engine::{Now, Replica};
 use serde_json::{Value as Json, json};
 
 use super::evaluator::Condition;
 use super::lag::Marks;
-use crate::clock::{NodeId, ReplicaId};
-use crate::engine::consensus::AskError;
-use crate::engine::incident::{Incident, NodeIdText, ReplicaIdText};
-use crate::engine::members::detector::Liveness;
-use crate::engine::members::peer::Peer;
-use crate::engine::{Now, Replica};
 
 /// The lag of a member still counts for this long after its link has ended, in ms. A slow member loses its link again
 /// and again, and that must not hide its lag. After a longer gap, `partition` fires.

@@ -1,9 +1,10 @@
 //! Tests of the rules and the evaluator. `sim/alerts.rs` causes the conditions of the built-in alerts.
 
+use folkmoot_core::clock::Millis;
+use folkmoot_core::engine::Now;
+use xxhash_rust::xxh3::xxh3_64;
+
 use super::*;
-use crate::clock::Millis;
-use crate::engine::Now;
-use crate::sim::rng::Rng;
 
 fn rules(toml: &str) -> Result<Rules, RuleError> {
     Rules::new(&toml::from_str(toml).unwrap(), Some(Millis(1_000)))
@@ -71,9 +72,9 @@ fn a_deviation_needs_a_full_window_and_a_real_change() {
 
 #[test]
 fn noise_is_no_deviation_but_a_shift_of_the_noise_is() {
-    let mut rng = Rng::new(1);
+    let mut uniform = (0_u64..).map(|n| xxh3_64(&n.to_le_bytes()) as f64 / u64::MAX as f64);
     // The sum of twelve uniform numbers is nearly normal, with σ = 1.
-    let mut noise = |mean: f64| Some(mean - 6.0 + (0..12).map(|_| rng.unit()).sum::<f64>());
+    let mut noise = |mean: f64| Some(mean - 6.0 + uniform.by_ref().take(12).sum::<f64>());
     let values: Vec<_> = (0..3_030).map(|second| noise(if second < 3_000 { 0.0 } else { 6.0 })).collect();
     let changes = changes("a = { metric = 'folkmoot_x', deviation = 2, window = '360s' }", values);
     assert!(matches!(changes[..], [(3_004..=3_006, State::Firing)]), "{changes:?}");

@@ -3,8 +3,9 @@
 use std::collections::VecDeque;
 use std::fmt;
 
+use folkmoot_core::clock::Millis;
+
 use super::rules::{BASELINE_SAMPLES_MIN, Check, MetricRule};
-use crate::clock::Millis;
 
 /// By default, a deviation must exceed this share of the mean. Without it, the smallest change of a constant metric
 /// would be a deviation, because its σ is 0.

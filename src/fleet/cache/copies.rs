@@ -3,6 +3,9 @@
 //! The field `entry` holds the whole entry. So a merge never combines the value of one writer with the digest of
 //! another. The field `ttl_ms` repeats the time to live, so that the cleanup does not have to decode the values.
 
+use folkmoot_core::clock::Clock;
+use folkmoot_core::document::{Address, Document, FieldValue, Write, etag, exists};
+use folkmoot_core::engine::{Now, Replica};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
@@ -11,9 +14,6 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::entries::Entry;
 use super::request::Key;
 use super::{COLLECTION, COPIES_BYTES_MAX, COPIES_MAX, TAGS_MAX, TTL_MAX};
-use crate::clock::Clock;
-use crate::document::{Address, Document, FieldValue, Write, etag, exists};
-use crate::engine::{Now, Replica};
 
 const ENTRY: &str = "entry";
 const TTL: &str = "ttl_ms";

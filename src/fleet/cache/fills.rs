@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::task::Waker;
 
+use folkmoot_core::clock::Clock;
+
 use super::FILLS_MAX;
 use super::request::{FillLease, Key};
-use crate::clock::Clock;
 
 #[derive(Debug)]
 pub(super) struct Fill {

@@ -6,13 +6,13 @@
 //! Names are hashed into a fixed number of buckets. So the documents need no cleanup, and no entry can become valid
 //! again. The price is that an invalidation also removes the unrelated entries of its bucket.
 
+use folkmoot_core::clock::Clock;
+use folkmoot_core::document::{Address, Document, Edit, Write, etag};
+use folkmoot_core::engine::Replica;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::request::{CacheError, Key, check_tool};
-use crate::clock::Clock;
-use crate::document::{Address, Document, Edit, Write, etag};
-use crate::domain::name::check_name;
-use crate::engine::Replica;
+use crate::name::check_name;
 
 /// The collection of the invalidations.
 pub const INVALIDATIONS: &str = "invalidations";

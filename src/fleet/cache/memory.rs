@@ -2,13 +2,13 @@
 
 use std::sync::Mutex;
 
+use folkmoot_core::engine::{Mutant, Now, Replica};
 use serde::{Deserialize, Serialize};
 
 use super::entries::{Entries, Entry};
 use super::fills::Fills;
 use super::request::{CacheError, CacheLimits, EntryOptions, FillLease, Hit, Key, Stored};
 use super::{UNCHECKED_BYTES_MAX, UNCHECKED_COPIES_MAX, VALUE_BYTES_MAX, copies, invalidation};
-use crate::engine::{Mutant, Now, Replica};
 
 /// The cache of one process. All handles of a node share it.
 #[derive(Debug, Default)]
@@ -21,8 +21,7 @@ impl CacheMemory {
 }
 
 /// The statistics of the cache of one node. The counters start at 0 when the node starts.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct CacheStatistics {
     pub entries: usize,
     pub entries_max: usize,

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{KEY_BYTES_MAX, TAGS_MAX, TTL_MAX};
-use crate::domain::name::{NameError, check_name, shortened};
-use crate::domain::write::WriteError;
+use crate::name::{NameError, check_name, shortened};
+use crate::write::WriteError;
 
 /// The limits of the cache of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -126,8 +126,8 @@ pub enum Lookup {
 }
 
 /// The result of storing a value.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(rename = "CacheOutcome"))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
+#[schemars(rename = "CacheOutcome")]
 #[serde(rename_all = "snake_case")]
 pub enum Stored {
     /// The value is on this node only.

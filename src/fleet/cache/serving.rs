@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use folkmoot_core::document::{Address, Write};
+use folkmoot_core::engine::{Mutant, Now, Replica};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -12,9 +14,7 @@ use super::entries::Entry;
 use super::memory::{CacheMemory, CacheStatistics, Memory, is_invalidated};
 use super::request::{CacheError, EntryOptions, FillLease, Hit, Key, Lookup, Stored};
 use super::{COPY_BYTES_MAX, Invalidation, LEASE_MAX, copies};
-use crate::document::{Address, Write};
-use crate::domain::host::{Host, by, locked};
-use crate::engine::{Mutant, Now, Replica};
+use crate::host::{Host, by, locked};
 
 /// The cache of a node.
 #[derive(Clone, Debug)]

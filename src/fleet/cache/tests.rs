@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use folkmoot_core::clock::Clock;
+
 use super::copies::{Listed, beyond};
 use super::entries::{Entries, Entry};
 use super::fills::Fills;
 use super::*;
-use crate::clock::Clock;
 
 fn key(text: &str) -> Key {
     Key::new("search", text).unwrap()

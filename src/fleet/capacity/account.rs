@@ -6,10 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use folkmoot_core::document::Edit;
 use serde_json::json;
 
 use super::{Amounts, Capacity, CapacityError, Escrow, Freed, PLACED, PLACED_MAX, Placement, check_thing};
-use crate::document::Edit;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Account {
@@ -170,7 +170,7 @@ impl Account {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::capacity::mb;
+    use crate::capacity::mb;
 
     fn granted(account: &Account, escrow: &Escrow, needed: u64) -> Escrow {
         escrow.grant(&account.replica, account.from, &mb(needed), 50, &mb(0)).unwrap()

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use super::{Account, Amounts};
-use crate::domain::host::{Turns, locked};
+use crate::host::{Turns, locked};
 
 /// The maximum number of workers on which a node can hold rights. A cluster of a thousand workers needs a quarter of
 /// this limit.

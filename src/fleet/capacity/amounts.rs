@@ -7,8 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{AMOUNT_MAX, CapacityError, RESOURCES_MAX, check_name};
 
 /// The amount of each resource, such as `memory_mb` and `cpus`. A missing resource counts as 0.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(transparent)]
 pub struct Amounts(BTreeMap<String, u64>);
 

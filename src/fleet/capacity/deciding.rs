@@ -2,19 +2,19 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_core::clock::ReplicaId;
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::consensus::{AskError, Decision};
+use folkmoot_core::engine::hooks::Mutant;
+use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_core::engine::members::member;
 use serde_json::json;
 
 use super::accounts::WorkerAccount;
 use super::placing::{Capacities, EscrowError, Reclaimed, address};
 use super::{Amounts, CapacityError, ESCROW, Escrow};
-use crate::clock::ReplicaId;
-use crate::domain::deciding::{DecideError, decide, read_decided};
-use crate::domain::host::{Host, locked};
-use crate::engine::Replica;
-use crate::engine::consensus::{AskError, Decision};
-use crate::engine::hooks::Mutant;
-use crate::engine::members::detector::Liveness;
-use crate::engine::members::member;
+use crate::deciding::{DecideError, decide, read_decided};
+use crate::host::{Host, locked};
 
 /// The maximum number of attempts when other nodes change the value at the same time.
 const ATTEMPTS_MAX: usize = 16;

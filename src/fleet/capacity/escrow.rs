@@ -164,7 +164,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::domain::capacity::mb;
+    use crate::capacity::mb;
 
     fn thing(n: u64, amount: u64) -> Placement {
         Placement { n, amounts: mb(amount) }

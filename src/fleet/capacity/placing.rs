@@ -3,18 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use folkmoot_core::clock::ReplicaId;
+use folkmoot_core::document::decided::published;
+use folkmoot_core::document::{Address, AddressError, Edit};
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::hooks::Mutant;
 use serde::{Deserialize, Serialize};
 
 use super::accounts::WorkerAccount;
 use super::{Account, Amounts, COLLECTION, Capacity, CapacityError, ESCROW, Escrow, Placed, check_thing};
-use crate::clock::ReplicaId;
-use crate::document::decided::published;
-use crate::document::{Address, AddressError, Edit};
-use crate::domain::deciding::DecideError;
-use crate::domain::host::{Host, locked};
-use crate::domain::write::WriteError;
-use crate::engine::Replica;
-use crate::engine::hooks::Mutant;
+use crate::deciding::DecideError;
+use crate::host::{Host, locked};
+use crate::write::WriteError;
 
 /// The maximum number of attempts to increase a right for one placement. Other placements may use up the increase.
 const TRIES_MAX: usize = 8;
@@ -31,8 +31,8 @@ pub struct Capacities<H> {
 }
 
 /// The result of a release.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(rename = "Release"))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(rename = "Release")]
 #[serde(rename_all = "lowercase")]
 pub enum Released {
     /// Nothing with this name was placed on the worker.
@@ -45,8 +45,7 @@ pub enum Released {
 }
 
 /// The result of taking back the right of a dead replica.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Reclaimed {
     /// The things that the replica had placed. They stay until they are released.
     pub settled: Vec<String>,

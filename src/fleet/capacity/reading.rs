@@ -10,11 +10,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use folkmoot_core::document::Edit;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 
 use super::{Amounts, CapacityError, ESCROW, Escrow, FREED, PLACED, Placement};
-use crate::document::Edit;
 
 /// A placement that its replica must drop.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,8 +26,8 @@ pub struct Freed {
 }
 
 /// A thing on a worker.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(rename = "Placement"))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(rename = "Placement")]
 pub struct Placed {
     pub thing: String,
     pub amounts: Amounts,
@@ -261,11 +261,11 @@ fn placed(replica: &str, thing: &str, placement: &Placement, settled: bool) -> P
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_core::document::builtin;
     use serde_json::json;
 
     use super::*;
-    use crate::document::builtin;
-    use crate::domain::capacity::{COLLECTION, Right, mb};
+    use crate::capacity::{COLLECTION, Right, mb};
 
     fn cell(n: u64, amount: u64) -> Json {
         json!({ "n": n, "amounts": { "memory_mb": amount } })

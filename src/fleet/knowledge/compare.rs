@@ -9,8 +9,8 @@ use super::align::Alignment;
 use super::text::Reading;
 
 /// The relation of one item to another.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(inline))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(inline)]
 #[serde(rename_all = "lowercase")]
 pub enum Class {
     /// The two items cannot both be true.
@@ -62,8 +62,7 @@ impl Default for Options {
 }
 
 /// The reasons for a verdict.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Why {
     /// Words that both texts contain. They are spelled as in the first text.
     pub shared: Vec<String>,
@@ -132,8 +131,9 @@ pub(super) fn read_and_compare(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn class(one: &str, other: &str) -> Option<Class> {
         compare(one, other, None, &Options::default()).map(|verdict| verdict.class)

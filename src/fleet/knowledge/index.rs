@@ -40,8 +40,8 @@ const COMPARED_MIN: usize = 4;
 const KEYS_MAX: usize = 512;
 
 /// Another item, and its relation to the item that was checked.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(rename = "KnowledgeFinding"))]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(rename = "KnowledgeFinding")]
 pub struct Finding {
     /// The id of the other item.
     #[serde(rename = "other")]

@@ -11,16 +11,16 @@
 //! is the hash of a replica id. `ID` is the hash of the sender, its token and a chosen id. So the names alone tell
 //! which messages are new to a receiver, and which are repeats.
 
+use folkmoot_core::crdt::Value;
+use folkmoot_core::document::{Address, Document, exists};
+pub use folkmoot_core::engine::conflicts::MAILBOXES as COLLECTION;
+use folkmoot_core::engine::state::State;
+use folkmoot_core::engine::{Now, Replica};
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
 use super::letter::{Letter, Message, Priority, Recipient, TTL_MS_MAX};
 use super::position::{Mark, stream_hash};
-use crate::crdt::Value;
-use crate::document::{Address, Document, exists};
-pub use crate::engine::conflicts::MAILBOXES as COLLECTION;
-use crate::engine::state::State;
-use crate::engine::{Now, Replica};
 
 /// The id of the counter's document.
 pub const COUNTER: &str = "order";

@@ -3,12 +3,12 @@
 use std::fmt;
 use std::str::FromStr;
 
+use folkmoot_core::document::AddressError;
+use folkmoot_core::document::address::ID_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
-use crate::document::AddressError;
-use crate::document::address::ID_BYTES_MAX;
-use crate::domain::name::{NameError, check_name, shortened};
+use crate::name::{NameError, check_name, shortened};
 
 /// A mailbox keeps this many messages of each priority. So a flood of unimportant messages drops no urgent one.
 pub const KEPT_MAX: usize = 1_000;
@@ -24,8 +24,8 @@ pub const TTL_MS_MAX: u64 = 30 * 86_400_000;
 const GROUP: &str = "group:";
 
 /// A receiver gets waiting messages of a higher priority first.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(rename = "MessagePriority"))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(rename = "MessagePriority")]
 #[serde(rename_all = "lowercase")]
 pub enum Priority {
     Low,

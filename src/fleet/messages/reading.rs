@@ -4,13 +4,14 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use folkmoot_core::document::{Address, Write};
+use folkmoot_core::engine::hooks::Mutant;
+use folkmoot_core::engine::{Now, Replica};
+
 use super::layout::{self, BODY, Entry, POSITION};
 use super::letter::{Dropped, GROUPS_MAX, Letter, Message, MessageError, Priority, Recipient, check_task};
 use super::position::{Mark, Position, STREAMS_PRESENTED_MAX, STREAMS_STORED_MAX, stream_hash};
 use super::sending::{check_room, planted, put};
-use crate::document::{Address, Write};
-use crate::engine::hooks::Mutant;
-use crate::engine::{Now, Replica};
 
 /// The maximum number of deliveries in a page. So the text of the position after a page names all of their streams.
 pub const PAGE_MAX: usize = STREAMS_PRESENTED_MAX;

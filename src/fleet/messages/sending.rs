@@ -2,6 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_core::document::{Address, Write};
+use folkmoot_core::engine::hooks::Mutant;
+use folkmoot_core::engine::{Now, Replica};
 use serde_json::{Value as Json, json};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -9,9 +12,6 @@ use super::layout::{self, BODY, COLLECTION, COUNTER, DROPPED, Entry, Envelope, L
 use super::letter::{Letter, MESSAGES_MAX, MessageError, Recipient, TTL_MS_DEFAULT, TTL_MS_MAX};
 use super::position::{NUMBER_MAX, Position};
 use super::reading::stored_position;
-use crate::document::{Address, Write};
-use crate::engine::hooks::Mutant;
-use crate::engine::{Now, Replica};
 
 /// One send drops at most this many messages. A mailbox can be over its limit by more than one, because nodes send
 /// concurrently.

@@ -1,9 +1,9 @@
+use folkmoot_core::document::Write;
+use folkmoot_core::engine::Awaited;
+use folkmoot_core::engine::test_cluster::TestCluster;
 use serde_json::json;
 
 use super::*;
-use crate::document::Write;
-use crate::engine::Awaited;
-use crate::engine::test_cluster::TestCluster;
 
 const KEPT: usize = 3;
 

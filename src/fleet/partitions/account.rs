@@ -6,12 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::partition::{Disputed, Lost, Moved, Observation};
 use serde::{Deserialize, Serialize};
 
 use super::dispute::Dispute;
 use super::sides::{OneWay, Side, WidestSplit};
-use crate::clock::NodeId;
-use crate::engine::partition::{Disputed, Lost, Moved, Observation};
 
 /// The maximum time gap between two observations of the same partition. Hosts notice a partition up to two seconds
 /// late, and their clocks differ.
@@ -20,8 +20,7 @@ pub const TOLERANCE_MS: u64 = 2_500;
 pub const NAMES_MAX: usize = 256;
 
 /// The report of one partition.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Partition {
     pub id: String,
     /// The start of the partition, in ms since the Unix epoch. The time comes from the clocks of the observers.
@@ -43,7 +42,7 @@ pub struct Partition {
     /// The changed tasks and jobs. Other changed documents also count if a quorum decides some of their fields.
     pub work: Counted,
     /// The locks whose holder changed. Each entry has the `name` of the lock and its new `token`.
-    #[cfg_attr(feature = "schemars", schemars(with = "Vec<serde_json::Map<String, serde_json::Value>>"))]
+    #[schemars(with = "Vec<serde_json::Map<String, serde_json::Value>>")]
     pub locks: Vec<Moved>,
     /// The number of conflicts between the sides.
     pub conflict_count: u64,
@@ -58,16 +57,15 @@ pub struct Partition {
 }
 
 /// The number of documents, and a sorted list of their names. The list may be incomplete.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Counted {
     pub count: u64,
     pub names: Vec<String>,
 }
 
 /// The observation of one node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(rename = "Observation"))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(rename = "Observation")]
 pub struct ObservationSummary {
     pub id: String,
     pub observer: String,
@@ -75,7 +73,7 @@ pub struct ObservationSummary {
     pub until_ms: u64,
     /// The nodes that the observer could not reach. Each entry has `node`, `from_ms` and `until_ms`. It also has
     /// `restarted` if the node came back as a new process.
-    #[cfg_attr(feature = "schemars", schemars(with = "Vec<serde_json::Map<String, serde_json::Value>>"))]
+    #[schemars(with = "Vec<serde_json::Map<String, serde_json::Value>>")]
     pub lost: Vec<Lost>,
     pub reached: Vec<String>,
     pub away: Vec<String>,

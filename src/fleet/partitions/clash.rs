@@ -6,13 +6,13 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_core::clock::{Dot, HybridTime, ReplicaTable, Slot};
+use folkmoot_core::crdt::{FieldKind, Value, map};
+use folkmoot_core::document::view::{EXISTENCE_KEY, print_dot};
+use folkmoot_core::document::{CellKey, CellRef, Document, DocumentView, EntryRef, Schema};
 use serde_json::Value as Json;
 
 use super::Partition;
-use crate::clock::{Dot, HybridTime, ReplicaTable, Slot};
-use crate::crdt::{FieldKind, Value, map};
-use crate::document::view::{EXISTENCE_KEY, print_dot};
-use crate::document::{CellKey, CellRef, Document, DocumentView, EntryRef, Schema};
 
 /// A field, or one key of a map.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,13 +1,12 @@
 //! Describes how a conflict between the sides of a partition was resolved. The node first checks its list of conflicts.
 //! If the conflict is no longer listed, the node reads the conflict's *note*: the document `conflicts/<id>`.
 
+use folkmoot_core::conflict::Conflict;
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::conflicts::escalation;
+use folkmoot_core::engine::partition::Disputed;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
-
-use crate::conflict::Conflict;
-use crate::engine::Replica;
-use crate::engine::conflicts::escalation;
-use crate::engine::partition::Disputed;
 
 /// The maximum size of a value in a report, measured as JSON text. Larger values are left out.
 pub const VALUE_BYTES_MAX: usize = 256;
@@ -15,8 +14,7 @@ pub const VALUE_BYTES_MAX: usize = 256;
 const WRITTEN: &str = "written_since";
 
 /// A conflict, and its current state.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Dispute {
     pub id: String,
     pub document: String,
@@ -32,7 +30,11 @@ pub struct Dispute {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policy: Option<String>,
     /// The value that was chosen, if it is short.
-    #[serde(default, deserialize_with = "crate::document::view::present", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        default,
+        deserialize_with = "folkmoot_core::document::view::present",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub value: Option<Json>,
 }
 
@@ -70,10 +72,10 @@ impl Dispute {
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_core::engine::test_cluster::TestCluster;
     use serde_json::json;
 
     use super::*;
-    use crate::engine::test_cluster::TestCluster;
 
     #[test]
     fn a_reopened_conflict_shows_who_reopened_it_and_has_no_value() {

@@ -8,7 +8,7 @@
 //! | [`clash`] | finds the places where the sides made conflicting writes |
 //! | [`dispute`] | describes how a conflict between the sides was resolved |
 //!
-//! Each node writes an observation when it reaches the others again ([`engine::partition`](crate::engine::partition)).
+//! Each node writes an observation when it reaches the others again ([`engine::partition`](folkmoot_core::engine::partition)).
 //!
 //! A report is computed at each read. Its inputs are all replicated: the observations, the conflicts, the notes on
 //! conflicts, and the names of the members. The computation uses no clock, no failure detector and no ledger. So nodes
@@ -21,9 +21,8 @@ mod sides;
 
 pub use account::{ObservationSummary, Partition, accounts};
 pub use dispute::Dispute;
+use folkmoot_core::engine::Replica;
 pub use sides::{OneWay, Side};
-
-use crate::engine::Replica;
 
 /// Builds the reports from all observations that this node has. The oldest partition comes first.
 pub fn partitions(replica: &Replica) -> Vec<Partition> {

@@ -16,8 +16,7 @@ use super::account::ObservationSummary;
 /// different times.
 const BLUR_MS: u64 = 1_000;
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Side {
     /// The sorted ids of the nodes on this side.
     pub members: Vec<String>,
@@ -28,8 +27,7 @@ pub struct Side {
 }
 
 /// A node that could not reach another, although the other could reach it.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct OneWay {
     pub node: String,
     pub could_not_reach: String,

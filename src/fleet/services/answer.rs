@@ -2,14 +2,14 @@
 
 use std::fmt;
 
+use folkmoot_core::crdt::named::named;
 use serde::{Deserialize, Serialize};
-
-use crate::crdt::named::named;
 
 named! {
     /// The way in which a check or a recovery command ended.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-    #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(rename = "CheckOutcome"))]
+    #[derive(schemars::JsonSchema)]
+#[schemars(rename = "CheckOutcome")]
     #[serde(rename_all = "snake_case")]
     pub enum Outcome {
         Passed => "passed",
@@ -34,8 +34,8 @@ named! {
 }
 
 /// The result of a check or of a recovery command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(rename = "CheckAnswer"))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(rename = "CheckAnswer")]
 pub struct Answer {
     pub outcome: Outcome,
     /// The HTTP status, or the exit code.

@@ -8,15 +8,15 @@
 //! The checks continue at every interval while the breaker is open, so the health of a service is always current. The
 //! breaker counts its backoff in checks. So it needs no clock, and another node can continue the count.
 
+use folkmoot_core::crdt::named::named;
 use serde::{Deserialize, Serialize};
 
 use super::spec::ServiceSpec;
-use crate::crdt::named::named;
 
 named! {
     /// The state of a circuit breaker.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-    #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+    #[derive(schemars::JsonSchema)]
     #[serde(rename_all = "snake_case")]
     pub enum BreakerState {
         /// Clients may use the service.

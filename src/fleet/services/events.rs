@@ -3,14 +3,14 @@
 //! The key of an event is `<number>-<node>`. A new event gets a higher number than all events that the node knows. So
 //! the order of the events does not depend on any clock.
 
+use folkmoot_core::crdt::named::named;
+use folkmoot_core::document::{Address, Edit};
+use folkmoot_core::engine::Replica;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::answer::Answer;
 use super::status::entries;
-use crate::crdt::named::named;
-use crate::document::{Address, Edit};
-use crate::engine::Replica;
 
 const EVENTS: &str = "health_events";
 /// The number of events that a service keeps. Each failed attempt to recover adds up to three.
@@ -19,7 +19,8 @@ pub const EVENTS_MAX: usize = 32;
 named! {
     /// The kind of a change.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-    #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(rename = "ServiceEventKind"))]
+    #[derive(schemars::JsonSchema)]
+#[schemars(rename = "ServiceEventKind")]
     #[serde(rename_all = "snake_case")]
     pub enum EventKind {
         Healthy => "healthy",
@@ -40,8 +41,7 @@ named! {
 }
 
 /// A change of a service.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct ServiceEvent {
     pub kind: EventKind,
     /// The node that saw the change.

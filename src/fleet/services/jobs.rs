@@ -7,7 +7,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use super::answer::Answer;
-use crate::domain::host::{Host, either};
+use crate::host::{Host, either};
 
 /// The maximum number of checks that a node runs at once. Above this limit, checks are late, and their services may
 /// show as stale.

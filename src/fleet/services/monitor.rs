@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use folkmoot_core::document::Address;
+use folkmoot_core::engine::hooks::Mutant;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::answer::{Answer, Outcome};
@@ -14,9 +16,7 @@ use super::jobs::{Cost, Job, JobKind, Load, QUICK_MS, RECOVERIES_AT_ONCE_MAX, ne
 use super::spec::Check;
 use super::status::{COLLECTION, Record, Report, is_service, names};
 use super::watcher::{Checked, Watcher};
-use crate::document::Address;
-use crate::domain::host::{FellBehind, Host, either};
-use crate::engine::hooks::Mutant;
+use crate::host::{FellBehind, Host, either};
 
 /// The node stops a recovery command after this time.
 pub const RECOVERY_MS_MAX: u64 = 120_000;

@@ -3,12 +3,12 @@
 use std::fmt;
 use std::ops::RangeInclusive;
 
+use folkmoot_core::document::AddressError;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::status::SERVICES_MAX;
-use crate::document::AddressError;
-use crate::domain::name::{NameError, check_name, shortened};
+use crate::name::{NameError, check_name, shortened};
 
 const DAY_MS: u64 = 86_400_000;
 /// Each check writes one report. So one service causes at most 10 writes per second.
@@ -25,8 +25,8 @@ const STANDBYS_MAX: usize = 16;
 const DELIVERY_MS: RangeInclusive<u64> = 500..=2_000;
 
 /// The health check of a service.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(rename = "ServiceCheck"))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(rename = "ServiceCheck")]
 #[serde(rename_all = "snake_case")]
 pub enum Check {
     /// Sends GET to this URL. The check passes if the status is from 200 to 299. Redirects are not followed.
@@ -38,8 +38,7 @@ pub enum Check {
 }
 
 /// The definition of a service.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ServiceSpec {
     pub check: Check,

@@ -4,17 +4,17 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use folkmoot_core::crdt::named::named;
+use folkmoot_core::crdt::{FieldKind, map};
+use folkmoot_core::document::{Address, CellKey, Document, Edit, FieldValue, builtin, exists};
+use folkmoot_core::engine::{Now, Replica};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 
 use super::answer::Answer;
 use super::breaker::{Breaker, BreakerState};
 use super::spec::{ServiceError, ServiceSpec};
-use crate::crdt::named::named;
-use crate::crdt::{FieldKind, map};
-use crate::document::{Address, CellKey, Document, Edit, FieldValue, builtin, exists};
-use crate::domain::name::check_name;
-use crate::engine::{Now, Replica};
+use crate::name::check_name;
 
 pub const COLLECTION: &str = "services";
 /// The field that holds the [`ServiceSpec`]. A document without this field is not checked.
@@ -26,7 +26,8 @@ pub const SERVICES_MAX: usize = 1_000;
 named! {
     /// The result of the latest check of a service.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-    #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(rename = "ServiceHealth"))]
+    #[derive(schemars::JsonSchema)]
+#[schemars(rename = "ServiceHealth")]
     #[serde(rename_all = "snake_case")]
     pub enum Health {
         Healthy => "healthy",
@@ -41,8 +42,7 @@ named! {
 }
 
 /// A service and its status, as one node knows them.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Service {
     pub name: String,
     pub spec: ServiceSpec,
@@ -62,8 +62,7 @@ pub struct Service {
 }
 
 /// The latest check of a service.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct LastCheck {
     /// The node that ran the check.
     pub node: String,

@@ -1,3 +1,5 @@
+use folkmoot_core::document::Write;
+use folkmoot_core::engine::test_cluster::TestCluster;
 use serde_json::json;
 
 use super::breaker::Breaker;
@@ -6,8 +8,6 @@ use super::jobs::{Cost, Load};
 use super::status::Record;
 use super::watcher::{Checked, Watcher};
 use super::*;
-use crate::document::Write;
-use crate::engine::test_cluster::TestCluster;
 
 const WEB: &str = "services/web";
 

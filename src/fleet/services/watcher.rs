@@ -10,12 +10,13 @@
 //!
 //! All times in this file come from the node's monotonic clock.
 
+use folkmoot_core::engine::hooks::Mutant;
+use folkmoot_core::engine::{Now, Replica};
+
 use super::answer::{Answer, Outcome};
 use super::breaker::{Breaker, BreakerState};
 use super::events::{EventKind, ServiceEvent};
 use super::status::{Health, Record, Report};
-use crate::engine::hooks::Mutant;
-use crate::engine::{Now, Replica};
 
 #[derive(Debug)]
 pub(super) struct Watcher {

@@ -17,18 +17,17 @@ mod state;
 mod task;
 pub mod working;
 
+use std::time::Duration;
+
 pub use queue::Queue;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value as Json, json};
 pub use state::TaskState;
 pub use task::{Ended, Task, decision_of_backup, restored};
 pub use working::{Claim, Renewed, Tasks, TasksError};
 
 pub use super::name::NAME_MAX;
 use super::name::{NameError, check_name};
-
-use std::time::Duration;
-
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value as Json, json};
 
 pub const COLLECTION: &str = "tasks";
 /// The queue that is used if a task names no queue.
@@ -44,8 +43,7 @@ pub const BACKOFF_MAX: Duration = Duration::from_secs(3_600);
 pub const ERROR_MAX: usize = 4_096;
 
 /// A new task.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct TaskSpec {
     pub queue: String,
@@ -130,9 +128,10 @@ pub fn check_queue(queue: &str) -> Result<(), TaskError> {
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_core::crdt::FieldKind;
+    use folkmoot_core::document::builtin;
+
     use super::*;
-    use crate::crdt::FieldKind;
-    use crate::document::builtin;
 
     #[test]
     fn task_fields_are_declared_and_decided_fields_have_the_type_quorum() {

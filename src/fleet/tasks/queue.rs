@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::consensus::decision::check_lease;
+
 use super::{Claim, TaskError, Tasks, TasksError, check_queue, check_worker};
-use crate::domain::deciding::DecideError;
-use crate::domain::host::{Host, by, locked};
-use crate::domain::leases::LockError;
-use crate::domain::write::WriteError;
-use crate::engine::Replica;
-use crate::engine::consensus::decision::check_lease;
+use crate::deciding::DecideError;
+use crate::host::{Host, by, locked};
+use crate::leases::LockError;
+use crate::write::WriteError;
 
 /// The maximum time that a request waits for a task.
 pub const WAIT_MAX: Duration = Duration::from_secs(600);

@@ -3,12 +3,13 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use folkmoot_core::document::Address;
+use folkmoot_core::engine::Now;
+use folkmoot_core::engine::arrivals::STAMP_ERROR_MS;
+
 use super::working::read;
 use super::{COLLECTION, Task, TaskState, is_task};
-use crate::document::Address;
-use crate::domain::host::{FellBehind, Host, fields};
-use crate::engine::Now;
-use crate::engine::arrivals::STAMP_ERROR_MS;
+use crate::host::{FellBehind, Host, fields};
 
 /// The number of tasks in each state.
 pub type Depth = BTreeMap<TaskState, u64>;

@@ -1,21 +1,20 @@
 //! Reads a task from its document, and builds the quorum decisions that change it. Each [`Decision`] applies only if
 //! the task has not changed since it was read.
 
+use folkmoot_core::document::Edit;
+use folkmoot_core::engine::consensus::{Decision, LeaseState, Take};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 
 use super::{
     ATTEMPTS_DEFAULT, BACKOFF_DEFAULT, BACKOFF_MAX, ERROR_MAX, QUEUE_DEFAULT, TaskError, TaskState, check_worker,
 };
-use crate::document::Edit;
-use crate::engine::consensus::{Decision, LeaseState, Take};
 
 /// The fields that a quorum decides.
 pub(super) const DECIDED: [&str; 7] = ["state", "worker", "attempt", "not_before_ms", "result", "error", "ended_under"];
 
 /// A task as one node sees it.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Task {
     pub id: String,
     pub state: TaskState,
@@ -275,8 +274,9 @@ fn given(value: Json) -> Option<Json> {
 mod tests {
     use std::time::Duration;
 
+    use folkmoot_core::engine::consensus::lock::RequestId;
+
     use super::*;
-    use crate::engine::consensus::lock::RequestId;
 
     fn take(holder: &str) -> Take {
         Take { holder: holder.to_owned(), lease: Duration::from_secs(5), request: RequestId(1) }

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
+use folkmoot_core::document::{Address, AddressError};
+use folkmoot_core::engine::consensus::{AskError, Decision, Lock, Take};
 use serde_json::{Map, Value as Json};
 
 use super::{COLLECTION, Ended, Task, TaskError, TaskState, is_task};
-use crate::document::{Address, AddressError};
-use crate::domain::deciding::{DecideError, decide, read_decided};
-use crate::domain::host::{Host, fields};
-use crate::domain::leases::{Grant, LockError, lease_of, read_lock, renew};
-use crate::domain::write::{WriteError, check_fence};
-use crate::engine::consensus::{AskError, Decision, Lock, Take};
+use crate::deciding::{DecideError, decide, read_decided};
+use crate::host::{Host, fields};
+use crate::leases::{Grant, LockError, lease_of, read_lock, renew};
+use crate::write::{WriteError, check_fence};
 
 /// The maximum number of tries for one decision. A decision is retried if the task changed in the meantime.
 const TRIES_MAX: usize = 4;
@@ -80,7 +80,7 @@ impl<H: Host> Tasks<H> {
 
     /// Asks a quorum to give the task to this worker for the duration `lease`. Start the work only after this call
     /// returns. Before the lease ends, either renew the lease or stop the work. A
-    /// [`LeaseKeeper`](crate::domain::leases::LeaseKeeper) warns you before the lease ends.
+    /// [`LeaseKeeper`](crate::leases::LeaseKeeper) warns you before the lease ends.
     pub async fn claim(&self, id: &str, worker: &str, lease: Duration) -> Result<Claim<H::Time>, TasksError> {
         let claimed = self.take(id, worker, lease).await;
         if let Err(TasksError::Task(TaskError::State { state, .. })) = &claimed

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use folkmoot_core::domain::knowledge::{Index, Item, Options, compare};
+use folkmoot_fleet::knowledge::{Index, Item, Options, compare};
 
 const CLASSES: [&str; 4] = ["duplicate", "contradiction", "overlap", "unrelated"];
 

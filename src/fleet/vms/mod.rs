@@ -18,13 +18,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
+use folkmoot_core::document::Edit;
+use folkmoot_core::engine::consensus::{Decision, LeaseState, Take};
 pub use running::{VmRun, VmStop, Vms, VmsError};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 
 use super::name::{NameError, check_name, shortened};
-use crate::document::Edit;
-use crate::engine::consensus::{Decision, LeaseState, Take};
 
 pub const COLLECTION: &str = "vms";
 /// The name of a rule in the built-in schema. The rule is violated if two hosts report that they run the same VM.
@@ -68,8 +68,7 @@ impl FromStr for Power {
 }
 
 /// Cores and memory, as one value.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Size {
     pub cpus: u32,
@@ -77,8 +76,7 @@ pub struct Size {
 }
 
 /// A VM to create.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VmSpec {
     #[serde(default)]
@@ -94,8 +92,7 @@ pub struct VmSpec {
 }
 
 /// A planned migration of a VM from its current host to a new host.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Migration {
     pub from: String,
     pub to: String,
@@ -373,8 +370,9 @@ fn check_parts<'n>(
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_core::document::builtin;
+
     use super::*;
-    use crate::document::builtin;
 
     fn vm(fields: Json) -> Vm {
         Vm::of("7", fields.as_object().unwrap(), Vec::new())

@@ -6,18 +6,18 @@
 
 use std::time::Duration;
 
+use folkmoot_core::document::{Address, AddressError, Edit};
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::consensus::{AskError, Lock, Take};
+use folkmoot_core::engine::hooks::Mutant;
 use serde_json::{Map, Value as Json};
 
 use super::{COLLECTION, Migration, Vm, VmError, check_worker, started, stopped};
-use crate::document::{Address, AddressError, Edit};
-use crate::domain::capacity::{Amounts, Capacities, Capacity, EscrowError, Placed};
-use crate::domain::deciding::{DecideError, decide, read_decided};
-use crate::domain::host::{Host, fields};
-use crate::domain::leases::{Grant, LockError, lease_of, read_lock, renew};
-use crate::domain::write::{WriteError, check_fence};
-use crate::engine::Replica;
-use crate::engine::consensus::{AskError, Lock, Take};
-use crate::engine::hooks::Mutant;
+use crate::capacity::{Amounts, Capacities, Capacity, EscrowError, Placed};
+use crate::deciding::{DecideError, decide, read_decided};
+use crate::host::{Host, fields};
+use crate::leases::{Grant, LockError, lease_of, read_lock, renew};
+use crate::write::{WriteError, check_fence};
 
 /// The interval at which a waiting request checks if the VM is free.
 const LOOK: Duration = Duration::from_millis(100);

@@ -5,15 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use folkmoot_core::crdt::FieldKind;
+use folkmoot_core::document::kinds::key_cell;
+use folkmoot_core::document::{Document, Edit};
+use folkmoot_core::engine::{Mutant, Now, Replica};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 
 use super::{Assignment, COLLECTION, Candidate, FIGURES, Status, Worker, WorkerError};
-use crate::crdt::FieldKind;
-use crate::document::kinds::key_cell;
-use crate::document::{Document, Edit};
-use crate::domain::name::check_name;
-use crate::engine::{Mutant, Now, Replica};
+use crate::name::check_name;
 
 pub const FIELD: &str = "metrics";
 /// The maximum number of metrics of one worker. With names of 30 bytes, one publication takes about 10 KiB.
@@ -26,8 +26,8 @@ pub const REASONS: [(&str, &str); 3] =
     [("no_metric", "without the metric"), ("stale", "with a stale metric"), ("cutoff", "beyond the cutoff")];
 
 /// A metric of a worker, as one node sees it.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(rename = "WorkerMetric"))]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(rename = "WorkerMetric")]
 pub struct Metric {
     pub value: f64,
     /// The time since the node that answers received the value.
@@ -37,8 +37,8 @@ pub struct Metric {
 }
 
 /// One metric over all workers that have not left. Only fresh values count for the sum, the mean and the extremes.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(rename = "MetricSummary"))]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(rename = "MetricSummary")]
 pub struct Summary {
     /// The number of workers with a fresh value.
     pub fresh: usize,
@@ -53,8 +53,7 @@ pub struct Summary {
 }
 
 /// Ranks workers by a metric.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Ranking {
     /// A metric that the workers publish, or a measurement of their hosts such as `cpu_percent`.
@@ -200,7 +199,7 @@ impl Ranking {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::workers::{Needs, assign};
+    use crate::workers::{Needs, assign};
 
     fn worker(id: &str, load: Option<(f64, u64)>) -> Worker {
         let metric = |(value, age_ms)| ("load".to_owned(), Metric { value, age_ms, stale: age_ms > 15_000 });

@@ -1,5 +1,6 @@
+use folkmoot_core::document::builtin;
+
 use super::*;
-use crate::document::builtin;
 
 fn worker(id: &str, fields: Json) -> Worker {
     Worker::of(id, fields.as_object().unwrap(), true)

@@ -9,19 +9,17 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use folkmoot_contract::{AccessToken, Durability, MemberView, NewToken, RevokedTokens, Role, Scope, TokenState};
+use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX, collection_of};
+use folkmoot_core::document::collections::Property;
+use folkmoot_core::document::{Address, Edit};
+use folkmoot_core::engine::conflicts::TOKENS;
+use folkmoot_fleet::Host;
+use folkmoot_fleet::cache::is_copy;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::{DocumentWrite, Durability, Node, Shown, WriteBody, WriteError};
-use crate::contract::{AccessToken, MemberView, NewToken, RevokedTokens, Role, Scope, TokenState};
-use crate::document::address::collection_of;
-use crate::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
-use crate::document::collections::Property;
-use crate::document::{Address, Edit};
-use crate::domain::Host;
-use crate::domain::cache::is_copy;
-use crate::engine::conflicts::TOKENS;
-use crate::node::Broken;
+use crate::{Broken, DocumentWrite, Node, Shown, WriteBody, WriteError};
 
 const SECRET_PREFIX: &str = "fmt1_";
 /// The field of a token's document that is false until the token is revoked.
@@ -47,12 +45,12 @@ pub fn is_system(collection: &str) -> bool {
 
 /// True for the documents that have their own interface: idempotency keys, messages and the cache. Diffs, restores,
 /// counts and watches of all documents leave them out.
-pub(crate) fn is_internal(name: &str) -> bool {
+pub fn is_internal(name: &str) -> bool {
     Property::Internal.holds_for(collection_of(name)) || is_copy(name)
 }
 
 /// True if this field of a document holds the revocation of a token. An import or a restore must not undo it.
-pub(super) fn is_revocation(address: &Address, field: &str, fields: &Map<String, Value>) -> bool {
+pub(crate) fn is_revocation(address: &Address, field: &str, fields: &Map<String, Value>) -> bool {
     address.collection() == TOKENS && field == REVOKED && fields.get(REVOKED) == Some(&json!(true))
 }
 
@@ -155,7 +153,7 @@ impl AccessTokens<'_> {
 
     /// Lists up to `limit` tokens after the id `after`. Also returns the cursor of the next page.
     pub fn list(self, after: Option<&str>, limit: usize) -> Result<(Vec<AccessToken>, Option<String>), Broken> {
-        self.0.if_intact(|| super::read::page(self.all(after), limit, |token| &token.id))
+        self.0.if_intact(|| crate::data::read::page(self.all(after), limit, |token| &token.id))
     }
 
     /// Returns the token of a secret, if the token is active.
@@ -327,10 +325,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let node = Node::builder().data_dir(dir.path()).start().await.unwrap();
         let tokens = node.access_tokens();
-        let too_early = crate::node::past::tests::now(&node);
+        let too_early = crate::recovery::past::tests::now(&node);
         let Issued { token, secret, .. } = tokens.create(request("ci")).await.unwrap();
         let address = address(&token.id).unwrap();
-        let (exported, at) = (node.fields_here(&address), crate::node::past::tests::now(&node));
+        let (exported, at) = (node.fields_here(&address), crate::recovery::past::tests::now(&node));
         tokens.revoke("ci").await.unwrap();
         assert_eq!(node.import(&address, exported).await.unwrap(), [REVOKED]);
         let request = |at| serde_json::from_value(json!({ "documents": "tokens/", "at": at })).unwrap();

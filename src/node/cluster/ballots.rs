@@ -4,18 +4,18 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::time::{Duration, Instant};
 
+use folkmoot_contract::Voters;
+use folkmoot_core::engine::consensus::ask::GUARD;
+use folkmoot_core::engine::consensus::lock::RequestId;
+use folkmoot_core::engine::consensus::{AskError, AskId, Guard, Outcome};
+use folkmoot_core::engine::timing::Timing;
+use folkmoot_core::engine::{Now, Replica};
 use parking_lot::Mutex;
 use tokio::sync::{broadcast, oneshot};
 
-use super::handle::{Inner, Node};
 use super::lock::LockStatus;
-use super::read::page;
-use crate::contract::Voters;
-use crate::engine::consensus::ask::GUARD;
-use crate::engine::consensus::lock::RequestId;
-use crate::engine::consensus::{AskError, AskId, Guard, Outcome};
-use crate::engine::timing::Timing;
-use crate::engine::{Now, Replica};
+use crate::data::read::page;
+use crate::runtime::handle::{Inner, Node};
 
 /// The capacity of the channel that announces lock grants. If a waiter misses an announcement because the channel
 /// overflowed, it asks the voters for the lock again.
@@ -29,7 +29,7 @@ const APART_US: u64 = 1_000_000;
 
 /// The tasks that wait for answers.
 #[derive(Debug)]
-pub(super) struct Asks {
+pub(crate) struct Asks {
     waiting: Mutex<BTreeMap<AskId, oneshot::Sender<Outcome>>>,
     /// Announces the id of a waiting request when that request gets its lock.
     pub passed: broadcast::Sender<RequestId>,
@@ -92,7 +92,7 @@ impl Node {
     /// The list shows the state that this node accepted as a voter. A node that is not a voter returns an empty list. A
     /// voter that was offline may return outdated locks. To ask a quorum, use [`Lock::read`].
     ///
-    /// [`Lock::read`]: super::Lock::read
+    /// [`Lock::read`]: crate::Lock::read
     pub fn locks_held(
         &self,
         wanted: impl Fn(&str) -> bool,
@@ -108,7 +108,7 @@ impl Node {
     }
 
     /// Returns the state of a lock, as this node last accepted it in a vote.
-    pub(super) fn lock_accepted(&self, replica: &Replica, name: &str) -> Option<LockStatus> {
+    pub(crate) fn lock_accepted(&self, replica: &Replica, name: &str) -> Option<LockStatus> {
         let accepted = replica.ballots().acceptor().get(&format!("{GUARD}{name}"))?.accepted.as_ref()?;
         let lock = Guard::decode(Some(&accepted.value)).ok()?.lock;
         Some(LockStatus::of(name, &lock, replica.lease(name, self.now())))
@@ -116,7 +116,7 @@ impl Node {
 
     /// Returns the earliest time at which another holder can take the lock. Returns `None` if this node does not watch
     /// the lease.
-    pub(super) fn lock_takeable(&self, name: &str) -> Option<Instant> {
+    pub(crate) fn lock_takeable(&self, name: &str) -> Option<Instant> {
         let at_us = self.inner.replica.read().ballots().watch().takeable_us(name)?;
         let now_us = self.now().mono_us;
         Some(Instant::now() + Duration::from_micros(at_us.saturating_sub(now_us)))
@@ -124,7 +124,7 @@ impl Node {
 
     /// Finds the expired locks that this voter should take back now. Searches only `collection`. Returns the id of each
     /// locked document, and the length of its lease in milliseconds.
-    pub(super) fn lapsed(&self, collection: &str) -> Vec<(String, Option<u64>)> {
+    pub(crate) fn lapsed(&self, collection: &str) -> Vec<(String, Option<u64>)> {
         let now_us = self.now().mono_us;
         let replica = self.inner.replica.read();
         let ballots = replica.ballots();
@@ -139,7 +139,7 @@ impl Node {
 }
 
 /// Takes tasks and VMs back from lost workers, so that other workers can get them. Runs until the node stops.
-pub(super) async fn tidy(node: Node) {
+pub(crate) async fn tidy(node: Node) {
     let mut every = tokio::time::interval(EVERY);
     let mut quorum_since = Instant::now();
     while node.tick(&mut every).await {

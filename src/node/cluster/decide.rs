@@ -3,17 +3,16 @@
 
 use std::time::Instant;
 
+use folkmoot_core::document::{Address, Edit};
+pub use folkmoot_core::engine::consensus::{Decision, Take};
+pub use folkmoot_fleet::deciding::DecideError;
+use folkmoot_fleet::{Host, deciding};
 use json_patch::PatchOperation;
 use serde_json::Value as Json;
 
-use super::handle::Node;
-use super::reserved;
-use super::write::{DocumentWrite, WriteBody};
-use crate::document::{Address, Edit};
-use crate::domain::Host;
-use crate::domain::deciding;
-pub use crate::domain::deciding::DecideError;
-pub use crate::engine::consensus::{Decision, Take};
+use crate::data::reserved;
+use crate::data::write::{DocumentWrite, WriteBody};
+use crate::runtime::handle::Node;
 
 /// The result of a decision about a document.
 pub type Decided = deciding::Decided<Instant>;
@@ -97,8 +96,9 @@ fn unfit(what: &str) -> DecideError {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     fn of(patch: Json) -> Result<Decision, DecideError> {
         of_patch(&WriteBody::JsonPatch(serde_json::from_value(patch).unwrap()))

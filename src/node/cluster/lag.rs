@@ -4,13 +4,13 @@ use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use folkmoot_contract::{Lag, MemberLag};
+use folkmoot_core::clock::{Clock, NodeId};
+use folkmoot_core::engine::Replica;
 use parking_lot::Mutex;
 
-use super::handle::Node;
-use super::status::{is_unlinked, state_of};
-use crate::clock::{Clock, NodeId};
-use crate::contract::{Lag, MemberLag};
-use crate::engine::Replica;
+use crate::runtime::handle::Node;
+use crate::runtime::status::{is_unlinked, state_of};
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 /// With this many samples, the oldest is 3 to 4 s old. Members report every 400 ms, so a healthy member has all
@@ -19,7 +19,7 @@ const SAMPLES_MAX: usize = 4;
 
 /// The writes that existed in each of the last seconds, the oldest sample first.
 #[derive(Debug, Default)]
-pub(super) struct Samples(Mutex<VecDeque<Clock>>);
+pub(crate) struct Samples(Mutex<VecDeque<Clock>>);
 
 impl Samples {
     fn push(&self, clock: Clock) {
@@ -38,7 +38,7 @@ impl Samples {
 }
 
 /// Takes the samples until the node stops.
-pub(super) async fn sample(node: Node) {
+pub(crate) async fn sample(node: Node) {
     let mut due = tokio::time::interval(SAMPLE_EVERY);
     while node.tick(&mut due).await {
         let newest = newest(&node.inner.replica.read(), node.id());

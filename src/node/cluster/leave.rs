@@ -3,14 +3,15 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::handle::{Inner, Node, StorageTrouble};
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::consensus::Voter;
+use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_core::engine::{Replica, write};
+use folkmoot_fleet::Host;
+
 use super::membership::names_of;
-use crate::clock::NodeId;
-use crate::domain::Host;
-use crate::engine::consensus::Voter;
-use crate::engine::members::detector::Liveness;
-use crate::engine::{Replica, write};
-use crate::node::Broken;
+use crate::Broken;
+use crate::runtime::handle::{Inner, Node, StorageTrouble};
 
 /// A voter that leaves waits up to this long until it is no longer a voter.
 const HANDOVER_MAX: Duration = Duration::from_secs(10);

@@ -4,19 +4,20 @@
 use std::future::ready;
 use std::time::{Duration, Instant};
 
+pub use folkmoot_contract::Lock as LockStatus;
+use folkmoot_contract::boot_clock;
+use folkmoot_contract::boot_clock::boot_time;
+use folkmoot_core::engine::consensus::AskError;
+use folkmoot_core::engine::consensus::decision::{check_holder, check_lease, check_lock};
+use folkmoot_core::engine::consensus::lock::{LockChange, LockVerdict, RequestId, Waiter};
+use folkmoot_fleet::leases::{LeaseKeeper, NotRenewed, Renewer, held};
+pub use folkmoot_fleet::leases::{LockError, Lost};
+use folkmoot_fleet::{Host, leases};
 use tokio::sync::watch;
 use tokio::time::timeout_at;
 
-use super::boot_clock::{self, boot_time};
-use super::handle::Node;
-use super::reserved;
-pub use crate::contract::Lock as LockStatus;
-use crate::domain::Host;
-use crate::domain::leases::{self, LeaseKeeper, NotRenewed, Renewer, held};
-pub use crate::domain::leases::{LockError, Lost};
-use crate::engine::consensus::AskError;
-use crate::engine::consensus::decision::{check_holder, check_lease, check_lock};
-use crate::engine::consensus::lock::{LockChange, LockVerdict, RequestId, Waiter};
+use crate::data::reserved;
+use crate::runtime::handle::Node;
 
 /// The maximum time to wait for a lock.
 pub const WAIT_MAX: Duration = Duration::from_secs(600);
@@ -73,7 +74,7 @@ impl Lock {
     /// Like [`Lock::acquire_as`], but does not claim the lock for a client that `has_left`. The node must not release
     /// such a grant, because the client may have got it at another node. So the grant would block others for a whole
     /// lease.
-    pub(crate) async fn acquire_for_client<F: Future<Output = bool>>(
+    pub async fn acquire_for_client<F: Future<Output = bool>>(
         &self,
         request: RequestId,
         holder: &str,
@@ -216,7 +217,7 @@ pub struct LockGuard {
 
 /// Renews a lock until the returned guard is dropped. If the lease cannot be renewed, the guard reports the loss before
 /// another holder can get the lock.
-pub(super) fn keep(node: &Node, grant: &Grant, lease: Duration) -> LockGuard {
+pub(crate) fn keep(node: &Node, grant: &Grant, lease: Duration) -> LockGuard {
     let (told, lost) = watch::channel(None);
     let mut keeper = LeaseKeeper::of(Holder::of(node), grant, lease);
     let keeper = tokio::spawn(async move {

@@ -4,18 +4,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use folkmoot_core::clock::{ClusterId, NodeId};
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::consensus::{Voter, Voters};
+use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_core::engine::members::eviction::{NotAgreed, NotLost, departure};
+use folkmoot_core::engine::message::Refusal;
+use folkmoot_fleet::Host;
+
 use super::decide::DecideError;
-use super::handle::Node;
-use super::settings::RunError;
-use super::write::{DocumentWrite, Durability, WriteError};
-use crate::clock::{ClusterId, NodeId};
-use crate::domain::Host;
-use crate::engine::Replica;
-use crate::engine::consensus::{Voter, Voters};
-use crate::engine::members::detector::Liveness;
-use crate::engine::members::eviction::{NotAgreed, NotLost, departure};
-use crate::engine::message::Refusal;
-use crate::node::Broken;
+use crate::Broken;
+use crate::data::write::{DocumentWrite, Durability, WriteError};
+use crate::runtime::handle::Node;
+use crate::runtime::settings::RunError;
 
 /// The number of retries after a peer says that the name of this node is taken. The owner of the name may have died a
 /// moment ago, and the peer needs up to two seconds to notice that.
@@ -56,7 +57,7 @@ pub enum RecoverError {
 
 /// A copy of this node's data directory announces its own name and addresses under this node's id. This task announces
 /// this node again. So the member document is correct soon after the copy has stopped.
-pub(super) async fn correct_announcement(node: Node) {
+pub(crate) async fn correct_announcement(node: Node) {
     /// While both copies run, each of them writes at this interval.
     const EVERY: Duration = Duration::from_secs(2);
     let (name, own) = (format!("members/{}", node.id()), node.replica().to_string());
@@ -74,7 +75,7 @@ pub(super) async fn correct_announcement(node: Node) {
 }
 
 /// If this node was evicted but still runs, it announces itself and becomes a member again.
-pub(super) async fn come_back(node: Node) {
+pub(crate) async fn come_back(node: Node) {
     loop {
         tokio::select! {
             () = node.inner.members_changed.notified() => {}
@@ -96,7 +97,7 @@ pub(super) async fn come_back(node: Node) {
 /// Creates a cluster when several new hosts start with the same `--join` list. A node does so only if every host in the
 /// list has answered that it has no cluster. So a host that lost its disk never creates a second cluster while the
 /// others are unreachable.
-pub(super) async fn found_with_others(node: Node) {
+pub(crate) async fn found_with_others(node: Node) {
     const EVERY: Duration = Duration::from_millis(200);
     // Wait for 2 s first, because a cluster may exist on hosts that are not in the list. Its members dial lost peers
     // every second, so they would reach this node in that time.
@@ -132,19 +133,19 @@ fn have_different_names(replica: &Replica, peers: &[NodeId]) -> bool {
 }
 
 /// The name of a member, or the id of a node that is not a member.
-pub(super) fn name_of(replica: &Replica, node: &NodeId) -> String {
+pub(crate) fn name_of(replica: &Replica, node: &NodeId) -> String {
     replica.members().get(node).map_or_else(|| node.to_string(), |member| member.name.clone())
 }
 
 /// The names of members, sorted.
-pub(super) fn names_of(replica: &Replica, nodes: impl Iterator<Item = NodeId>) -> Vec<String> {
+pub(crate) fn names_of(replica: &Replica, nodes: impl Iterator<Item = NodeId>) -> Vec<String> {
     let mut names: Vec<String> = nodes.map(|node| name_of(replica, &node)).collect();
     names.sort();
     names
 }
 
 /// The names that several live members have, each with these members.
-pub(super) fn shared_names(replica: &Replica) -> BTreeMap<&str, Vec<NodeId>> {
+pub(crate) fn shared_names(replica: &Replica) -> BTreeMap<&str, Vec<NodeId>> {
     let mut names: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
     for (id, member) in replica.members().iter() {
         if !member.left && replica.liveness(id) == Liveness::Alive {
@@ -157,7 +158,7 @@ pub(super) fn shared_names(replica: &Replica) -> BTreeMap<&str, Vec<NodeId>> {
 
 impl Node {
     /// The live member that took over this node's name, if this node was evicted.
-    pub(super) fn replaced_by(&self) -> Option<NodeId> {
+    pub(crate) fn replaced_by(&self) -> Option<NodeId> {
         let replica = self.inner.replica.read();
         if !replica.is_written_off() {
             return None;

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::handle::Node;
+use folkmoot_core::clock::NodeId;
+
 use super::membership::shared_names;
-use crate::clock::NodeId;
+use crate::runtime::handle::Node;
 use crate::store::durable;
 
 /// A file in the data directory. It lists the ids of other members that this node has seen alive under its own name.
@@ -15,7 +16,7 @@ const MET_FILE: &str = "namesakes";
 /// Evicts a dead member with the same name as this node. This node takes its place. The member must be unreachable for
 /// about ten seconds, so that a restart or a short partition evicts nobody. A member that this node has met alive is
 /// another host with the same name, so only an operator may evict it.
-pub(super) async fn replace_namesakes(node: Node, data_dir: Option<PathBuf>) {
+pub(crate) async fn replace_namesakes(node: Node, data_dir: Option<PathBuf>) {
     const EVERY: Duration = Duration::from_secs(2);
     const LOOKS: u32 = 5;
     let mut due = tokio::time::interval(EVERY);

@@ -1,20 +1,20 @@
-//! Lets operators list replicas, and ask a quorum to fence one. See [`fence`](crate::engine::members::fence).
+//! Lets operators list replicas, and ask a quorum to fence one. See [`fence`](folkmoot_core::engine::members::fence).
 
+use folkmoot_contract::{Aside, Replica};
+use folkmoot_core::clock::{Dot, ReplicaId};
+use folkmoot_core::document::{AddressError, Edit};
+use folkmoot_core::engine;
+use folkmoot_core::engine::consensus::FieldsOutcome;
+use folkmoot_core::engine::members::fence::{Fence, FenceState, ReplicaStatus};
+use folkmoot_fleet::Host;
+use folkmoot_fleet::deciding::ask_fields;
 use serde_json::json;
 
 use super::decide::DecideError;
-use super::handle::Node;
-use super::read::page;
-use super::write::{DocumentWrite, Durability, Missing, WriteError};
-use crate::clock::{Dot, ReplicaId};
-use crate::contract::{Aside, Replica};
-use crate::document::{AddressError, Edit};
-use crate::domain::Host;
-use crate::domain::deciding::ask_fields;
-use crate::engine;
-use crate::engine::consensus::FieldsOutcome;
-use crate::engine::members::fence::{Fence, FenceState, ReplicaStatus};
-use crate::node::Broken;
+use crate::Broken;
+use crate::data::read::page;
+use crate::data::write::{DocumentWrite, Durability, Missing, WriteError};
+use crate::runtime::handle::Node;
 
 /// Replicas of this node's cluster.
 #[derive(Clone, Debug)]

@@ -9,18 +9,18 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
+use folkmoot_core::engine::consensus::AskError;
+use folkmoot_core::engine::{Now, Replica};
+use folkmoot_fleet::alerts::Condition;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use tokio::sync::watch;
 
-use super::handle::{Inner, Node};
-use super::settings::RunError;
-use super::supervisor::Ends;
-use crate::domain::alerts::Condition;
-use crate::engine::consensus::AskError;
-use crate::engine::{Now, Replica};
 use crate::net::{self, Claim};
+use crate::runtime::handle::{Inner, Node};
+use crate::runtime::settings::RunError;
+use crate::runtime::supervisor::Ends;
 use crate::store::durable;
 
 /// The interval between two claims for one address. It is also the time limit for sending a claim.
@@ -45,7 +45,7 @@ const ADVICE: &str = "If this host belongs to that cluster, check the setting da
 
 /// The state of a node that receives claims from another cluster.
 #[derive(Debug, Default)]
-pub(super) struct SecondCluster {
+pub(crate) struct SecondCluster {
     decides_from: OnceLock<Instant>,
     /// The sender of the last claim, and its arrival in monotonic time.
     last: Mutex<Option<(IpAddr, u64)>>,
@@ -78,7 +78,7 @@ impl SecondCluster {
 }
 
 /// Fails if a claim has stopped the node of this directory. After a restart, its cluster would no longer count as new.
-pub(super) fn check_marker(data_dir: &Path) -> Result<(), RunError> {
+pub(crate) fn check_marker(data_dir: &Path) -> Result<(), RunError> {
     let marker = data_dir.join(MARKER);
     match std::fs::read_to_string(&marker) {
         Ok(host) => Err(RunError::Denied(reason(&host, Some(&marker)))),
@@ -97,7 +97,7 @@ fn reason(host: &str, marker: Option<&Path>) -> String {
 impl Node {
     /// Starts to send and receive claims. `is_new` is true if this start has created an empty cluster. `store_dir` is
     /// the data directory, unless the store is in memory.
-    pub(super) fn watch_for_second_cluster(&self, is_new: bool, listen: &[String], store_dir: Option<PathBuf>) {
+    pub(crate) fn watch_for_second_cluster(&self, is_new: bool, listen: &[String], store_dir: Option<PathBuf>) {
         let Some(net) = &self.inner.effects.net else { return };
         // Ignore ports that the system chose. Such a port equals the port of a lost member only by chance.
         let fixed = || listen.iter().filter(|address| is_new && net::has_fixed_port(address));
@@ -113,7 +113,7 @@ impl Node {
 
 impl Inner {
     /// Waits until the claims of another cluster had time to arrive. Fails if a claim has stopped this node.
-    pub(super) async fn may_decide(&self) -> Result<(), AskError> {
+    pub(crate) async fn may_decide(&self) -> Result<(), AskError> {
         let SecondCluster { decides_from, reason, .. } = &self.second_cluster;
         if let Some(wait) = decides_from.get().and_then(|from| from.checked_duration_since(Instant::now())) {
             self.wait_until(wait, || reason.get().is_some() || !self.is_alone(&self.replica.read())).await;

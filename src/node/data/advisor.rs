@@ -3,24 +3,24 @@
 //! Training reads all stored decisions. It runs for up to a few seconds on its own thread, and writes the model to the
 //! document `advisor/model`. All nodes use this model; the engine reads it (`engine/schemas.rs`).
 
+use folkmoot_contract::{Advisor, AdvisorExplanation, AdvisorModel, AdvisorRating};
+use folkmoot_core::conflict::advice::{of_conflict, with_habit};
+use folkmoot_core::conflict::advisor::model::{ANSWER_FROM, MODEL_BYTES_MAX};
+use folkmoot_core::conflict::advisor::trained_model::TRAINED_MODEL_BYTES_MAX;
+use folkmoot_core::conflict::advisor::training::{DECISIONS_MAX, DECISIONS_MIN};
+use folkmoot_core::conflict::advisor::{
+    Advice, Evaluation, Habits, TooFew, TrainedModel, evaluate, explain, split_by_time, train,
+};
+use folkmoot_core::conflict::decisions::{Recorded, told};
+use folkmoot_core::conflict::resolver::Prepared;
+use folkmoot_core::document::address::collection_of;
+use folkmoot_core::document::{Address, AddressError};
+use folkmoot_core::engine::schemas::{ADVISOR, ADVISOR_MODEL, DEFINITION};
 use serde_json::{Map, Value as Json, json};
 
 use super::conflicts::{COLLECTION, contested};
-use super::handle::Node;
 use super::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError};
-use crate::conflict::advice::{of_conflict, with_habit};
-use crate::conflict::advisor::model::{ANSWER_FROM, MODEL_BYTES_MAX};
-use crate::conflict::advisor::trained_model::TRAINED_MODEL_BYTES_MAX;
-use crate::conflict::advisor::training::{DECISIONS_MAX, DECISIONS_MIN};
-use crate::conflict::advisor::{
-    Advice, Evaluation, Habits, TooFew, TrainedModel, evaluate, explain, split_by_time, train,
-};
-use crate::conflict::decisions::{Recorded, told};
-use crate::conflict::resolver::Prepared;
-use crate::contract::{Advisor, AdvisorExplanation, AdvisorModel, AdvisorRating};
-use crate::document::address::collection_of;
-use crate::document::{Address, AddressError};
-use crate::engine::schemas::{ADVISOR, ADVISOR_MODEL, DEFINITION};
+use crate::runtime::handle::Node;
 
 /// The maximum number of decision documents to read. Each takes about 20 µs, so all of them take two seconds.
 const DOCUMENTS_MAX: usize = 100_000;

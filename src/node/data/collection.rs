@@ -7,6 +7,10 @@
 use std::fmt;
 use std::marker::PhantomData;
 
+use folkmoot_contract::Group;
+use folkmoot_core::document::address::check_collection;
+use folkmoot_core::document::{Address, AddressError, Edit};
+use folkmoot_fleet::Host;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use serde::Serialize;
@@ -15,16 +19,12 @@ use serde_json::{Map, Value as Json};
 
 use super::filtered::FilterEvent;
 use super::find::{FindError, Paging, Query};
-use super::handle::Node;
 use super::idempotency::{IdempotencyError, IdempotencyKey};
-use super::past::Moment;
 use super::read::Shown;
 use super::watch::WatchError;
 use super::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody, WriteError};
-use crate::contract::Group;
-use crate::document::address::check_collection;
-use crate::document::{Address, AddressError, Edit};
-use crate::domain::Host;
+use crate::recovery::past::Moment;
+use crate::runtime::handle::Node;
 
 /// A collection with documents of the type `T`. `put` removes the
 /// fields that `T` does not have. `update` and `edit` keep them.
@@ -149,7 +149,7 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
     /// # struct Machine { host: String, memory_mb: u64 }
     /// # #[tokio::main]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// use folkmoot::node::{Node, Query};
+    /// use folkmoot_node::{Node, Query};
     ///
     /// let node = Node::builder().start().await?;
     /// let machines = node.collection::<Machine>("machines")?;
@@ -206,7 +206,7 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
 
     /// Streams the documents that match a filter: first all that match now, and then each one that enters the filter,
     /// changes, or leaves. The stream skips nothing, even if the reader is slow. It ends only after an error.
-    pub fn watch_where(&self, filter: crate::query::Filter) -> Result<TypedEvents<T>, WatchError>
+    pub fn watch_where(&self, filter: folkmoot_core::query::Filter) -> Result<TypedEvents<T>, WatchError>
     where
         T: 'static,
     {

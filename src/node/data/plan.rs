@@ -3,24 +3,24 @@
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
+use folkmoot_core::conflict::judge::place;
+use folkmoot_core::document::{DocumentView, Edit, Write};
+use folkmoot_core::engine::{Now, Replica};
+use folkmoot_fleet::vms;
 use json_patch::PatchOperation;
 use serde_json::{Map, Value as Json};
 
 use super::conflicts::COLLECTION;
-use super::handle::Inner;
 use super::patch::apply_patch;
 use super::read::{Copied, Shown, show};
 use super::write::{DocumentWrite, IfMatch, Missing, WriteBody, WriteError};
-use crate::conflict::judge::place;
-use crate::document::{DocumentView, Edit, Write};
-use crate::domain::vms;
-use crate::engine::{Now, Replica};
+use crate::runtime::handle::Inner;
 
 /// The maximum size of a document's JSON text after a JSON Patch. A request has the same limit.
 const PATCHED_BYTES_MAX: usize = 8 << 20;
 
 /// Refuses writes of a frozen field, unless they come with the decision that resolves its conflict.
-pub(super) fn refuse_frozen(
+pub(crate) fn refuse_frozen(
     replica: &Replica,
     index: usize,
     write: &DocumentWrite,
@@ -56,7 +56,7 @@ pub(super) fn refuse_frozen(
 }
 
 /// Gives access to a document as it was before a write.
-pub(super) struct Before<'a> {
+pub(crate) struct Before<'a> {
     pub exists: bool,
     /// The document as readers see it.
     pub shown: Box<dyn Fn() -> Option<Shown> + 'a>,
@@ -86,7 +86,7 @@ impl<'a> Before<'a> {
 
 /// Checks the preconditions of a write, and applies its patch. `body` is a copy of `write.body`. Copy a large body
 /// before you lock the replica.
-pub(super) fn resolve(
+pub(crate) fn resolve(
     before: &Before<'_>,
     index: usize,
     write: &DocumentWrite,

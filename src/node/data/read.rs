@@ -4,20 +4,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use folkmoot_core::clock::ReplicaTable;
+use folkmoot_core::document;
+use folkmoot_core::document::address::collection_of;
+use folkmoot_core::document::cold::{is_cold, load};
+use folkmoot_core::document::{Address, Document, DocumentView, Schema};
+use folkmoot_core::engine::schemas::Origin;
+use folkmoot_core::engine::{Now, Replica};
+use folkmoot_fleet::Host;
 use serde_json::{Map, Value as Json};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::SessionToken;
-use super::handle::{Inner, Node};
-use super::shared::beside_others;
-use crate::clock::ReplicaTable;
-use crate::document::address::collection_of;
-use crate::document::cold::{is_cold, load};
-use crate::document::{self, Address, Document, DocumentView, Schema};
-use crate::domain::Host;
-use crate::engine::schemas::Origin;
-use crate::engine::{Now, Replica};
-use crate::node::Broken;
+use crate::runtime::handle::{Inner, Node};
+use crate::runtime::shared::beside_others;
+use crate::{Broken, SessionToken};
 
 /// The maximum stored size of all documents in one list. The whole list is read into memory.
 const LISTING_BYTES_MAX: usize = 16 << 20;
@@ -66,7 +66,7 @@ const LISTED_AT_ONCE: usize = 256;
 const BYTES_AT_ONCE: usize = 64 << 10;
 
 /// A copy of a document with everything that is needed to read it. The copy shares its pages with the original.
-pub(super) struct Copied {
+pub(crate) struct Copied {
     name: String,
     document: Document,
     schema: Arc<Schema>,
@@ -121,7 +121,7 @@ impl Inner {
     }
 
     /// Reads a copied document without the lock, so that writers do not wait.
-    pub(super) fn show_copied(&self, copied: &Copied, now: Now) -> Option<Shown> {
+    pub(crate) fn show_copied(&self, copied: &Copied, now: Now) -> Option<Shown> {
         let Copied { name, document, schema_hash, replica_table, .. } = copied;
         let read = || Some((copied.merged()?, document::etag(document, replica_table)));
         let (merged, entries) = beside_others(read)?;
@@ -131,7 +131,7 @@ impl Inner {
 }
 
 impl Copied {
-    pub(super) fn new(replica: &Replica, name: &str, document: &Document) -> Self {
+    pub(crate) fn new(replica: &Replica, name: &str, document: &Document) -> Self {
         let collection = collection_of(name);
         Self {
             name: name.to_owned(),
@@ -143,13 +143,13 @@ impl Copied {
     }
 
     /// The fields before their conflicts are resolved. `None` if the document is hidden.
-    pub(super) fn merged(&self) -> Option<DocumentView> {
+    pub(crate) fn merged(&self) -> Option<DocumentView> {
         DocumentView::of(&self.document, &self.schema, &self.replica_table)
     }
 }
 
 /// Copies a document if it is slow to read. Returns `None` for all other documents.
-pub(super) fn copy_if_large(replica: &Replica, name: &str, document: &Document) -> Option<Copied> {
+pub(crate) fn copy_if_large(replica: &Replica, name: &str, document: &Document) -> Option<Copied> {
     let takes_long = document.live_bytes() > BYTES_AT_ONCE || is_cold(document, &replica.state().replica_table);
     takes_long.then(|| Copied::new(replica, name, document))
 }
@@ -161,7 +161,7 @@ impl Node {
 
     /// Passes the result of [`Node::read`] to `then`, without the replica's lock. If the document is large, another
     /// thread takes over the tasks of this thread until `then` returns.
-    pub(crate) fn read_with<R>(&self, address: &Address, then: impl FnOnce(Read) -> R) -> Result<R, Broken> {
+    pub fn read_with<R>(&self, address: &Address, then: impl FnOnce(Read) -> R) -> Result<R, Broken> {
         let (name, now) = (address.as_str(), self.now());
         let replica = self.inner.replica.read_intact()?;
         let stored = replica.state().document(name);
@@ -222,7 +222,7 @@ impl Node {
 
     /// Iterates over the documents of a collection, sorted by id. Starts after the id `after`. The documents are read
     /// page by page, so that writers do not wait long. It ends early if the node breaks: see [`Host::if_intact`].
-    pub(super) fn documents(&self, collection: &str, after: Option<&str>) -> impl Iterator<Item = (String, Shown)> {
+    pub(crate) fn documents(&self, collection: &str, after: Option<&str>) -> impl Iterator<Item = (String, Shown)> {
         const PAGE: usize = 256;
         let (mut after, mut is_over) = (after.map(str::to_owned), false);
         let pages = std::iter::from_fn(move || {
@@ -260,7 +260,7 @@ impl Node {
     }
 
     /// A token for all writes of this node since its start. They count as the session's own writes.
-    pub(crate) fn written_token(&self) -> SessionToken {
+    pub fn written_token(&self) -> SessionToken {
         SessionToken::of_write(&self.inner.id, self.inner.replica.read().own_seq())
     }
 
@@ -291,7 +291,7 @@ impl Node {
 }
 
 /// Returns the first `limit` items. If more items follow, also returns the id of the last returned item.
-pub(super) fn page<T>(
+pub(crate) fn page<T>(
     items: impl IntoIterator<Item = T>,
     limit: usize,
     id: impl Fn(&T) -> &str,
@@ -303,7 +303,7 @@ pub(super) fn page<T>(
 }
 
 /// A document as readers see it. `None` if it is hidden.
-pub(super) fn show(replica: &Replica, name: &str, document: &Document, now: Now) -> Option<Shown> {
+pub(crate) fn show(replica: &Replica, name: &str, document: &Document, now: Now) -> Option<Shown> {
     let merged = replica.merged(name, document)?;
     Some(show_merged(replica, name, document, merged, held(replica, name, document), now))
 }
@@ -334,7 +334,7 @@ fn tag(held: u64, view: &DocumentView) -> String {
 }
 
 /// The value of a field, or of one key of a map.
-pub(super) fn register_of<'f>(fields: &'f Map<String, Json>, name: &str) -> Option<&'f Json> {
+pub(crate) fn register_of<'f>(fields: &'f Map<String, Json>, name: &str) -> Option<&'f Json> {
     let of_key = || name.match_indices('.').find_map(|(at, _)| fields.get(&name[..at])?.get(&name[at + 1..]));
     fields.get(name).or_else(of_key)
 }
@@ -343,8 +343,10 @@ pub(super) fn register_of<'f>(fields: &'f Map<String, Json>, name: &str) -> Opti
 mod tests {
     use std::sync::mpsc;
 
+    use folkmoot_contract::Durability;
+
     use super::*;
-    use crate::node::{DocumentWrite, Durability, WriteBody};
+    use crate::{DocumentWrite, WriteBody};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn other_tasks_run_while_a_large_document_is_processed() {

@@ -1,23 +1,24 @@
-//! Enforces the [table of the built-in collections](crate::document::collections) on plain writes, decisions and locks.
-//! The owners of these collections write with [`Node::write_as_owner`], or through [`Host`](crate::domain::Host).
+//! Enforces the [table of the built-in collections](folkmoot_core::document::collections) on plain writes, decisions and locks.
+//! The owners of these collections write with [`Node::write_as_owner`], or through [`Host`](folkmoot_fleet::Host).
 
+use folkmoot_core::conflict::Policy;
+use folkmoot_core::conflict::advisor::TrainedModel;
+use folkmoot_core::conflict::policies::ENFORCED_MAX;
+use folkmoot_core::document::address::check_collection;
+use folkmoot_core::document::collections::{Property, Writes};
+use folkmoot_core::document::{Address, Schema, collections};
+use folkmoot_core::engine::schemas::{ADVISOR, ADVISOR_MODEL, COLLECTION as SCHEMAS, DEFINITION, POLICIES};
+use folkmoot_fleet::write::DefinitionError::{Form, Invalid, Unusable};
+use folkmoot_fleet::write::{DefinitionError, Reserved};
+use folkmoot_fleet::{cache, messages};
 use serde_json::{Map, Value as Json};
 
-use super::{Node, WriteBody, WriteError, schemas};
-use crate::conflict::Policy;
-use crate::conflict::advisor::TrainedModel;
-use crate::conflict::policies::ENFORCED_MAX;
-use crate::document::address::check_collection;
-use crate::document::collections::{self, Property, Writes};
-use crate::document::{Address, Schema};
-use crate::domain::write::DefinitionError::{self, Form, Invalid, Unusable};
-use crate::domain::write::Reserved;
-use crate::domain::{cache, messages};
-use crate::engine::schemas::{ADVISOR, ADVISOR_MODEL, COLLECTION as SCHEMAS, DEFINITION, POLICIES};
+use super::schemas;
+use crate::{Node, WriteBody, WriteError};
 
 /// The effect of a plain write on its document.
 #[derive(Clone, Copy)]
-pub(super) enum Plain<'a> {
+pub(crate) enum Plain<'a> {
     Whole(&'a Map<String, Json>),
     Part,
     Deletion,
@@ -35,7 +36,7 @@ impl<'a> From<&'a WriteBody> for Plain<'a> {
 
 impl Node {
     /// Refuses a write that would break a document which the nodes read. `index` is its place in the transaction.
-    pub(super) fn check_plain(&self, index: usize, address: &Address, write: Plain<'_>) -> Result<(), WriteError> {
+    pub(crate) fn check_plain(&self, index: usize, address: &Address, write: Plain<'_>) -> Result<(), WriteError> {
         let Some((writes, owner)) = rule_of(address) else { return Ok(()) };
         match (writes, matches!(write, Plain::Deletion)) {
             (Writes::Any, _) | (Writes::OnlyDeletions, true) | (Writes::NoDeletions, false) => Ok(()),
@@ -78,7 +79,7 @@ impl Node {
 }
 
 /// Refuses a plain change of quorum fields that belong to a built-in command.
-pub(super) fn check_decision(address: &Address) -> Result<(), Reserved> {
+pub(crate) fn check_decision(address: &Address) -> Result<(), Reserved> {
     let Some((writes, owner)) = rule_of(address) else { return Ok(()) };
     let takes_edits = matches!(writes, Writes::Any | Writes::NoDeletions);
     if takes_edits && !Property::OwnDecisions.holds_for(address.collection()) {
@@ -88,13 +89,13 @@ pub(super) fn check_decision(address: &Address) -> Result<(), Reserved> {
 }
 
 /// Refuses the direct use of a lock that belongs to a document, such as a VM.
-pub(super) fn check_lock(name: &str) -> Result<(), Reserved> {
+pub(crate) fn check_lock(name: &str) -> Result<(), Reserved> {
     let owned = Address::parse(name).ok().filter(|address| Property::OwnDecisions.holds_for(address.collection()));
     owned.as_ref().map_or(Ok(()), check_decision)
 }
 
 /// The plain writes that a document takes, and its owner. `None` for a document of the user.
-pub(super) fn rule_of(address: &Address) -> Option<(Writes, &'static str)> {
+pub(crate) fn rule_of(address: &Address) -> Option<(Writes, &'static str)> {
     let row = collections::find(address.collection())?;
     match row.name {
         cache::COLLECTION if !cache::is_copy(address.as_str()) => None,
@@ -120,13 +121,14 @@ fn check_name(address: &Address) -> Result<(), DefinitionError> {
 mod tests {
     use std::time::Duration;
 
+    use folkmoot_contract::Durability;
+    use folkmoot_core::document::Edit;
+    use folkmoot_core::document::builtin::builtins;
     use serde_json::json;
 
     use super::*;
-    use crate::document::Edit;
-    use crate::document::builtin::builtins;
-    use crate::node::past::tests::{now, put};
-    use crate::node::{Decision, DocumentWrite, Durability, Missing};
+    use crate::recovery::past::tests::{now, put};
+    use crate::{Decision, DocumentWrite, Missing};
 
     fn write(name: &str, body: WriteBody) -> DocumentWrite {
         DocumentWrite { missing: Missing::Create, ..DocumentWrite::new(name.parse().unwrap(), body) }
@@ -147,7 +149,7 @@ mod tests {
         assert!(builtins().keys().all(|name| collections::find(name).is_some()));
         for row in &collections::ALL {
             let kind = if Property::AdminsOnly.holds_for(row.name) { "| system" } else { "| built-in" };
-            let line = include_str!("../../docs/documents.md").lines().find(|line| line.starts_with(kind)).unwrap();
+            let line = include_str!("../../../docs/documents.md").lines().find(|line| line.starts_with(kind)).unwrap();
             assert!(line.contains(&format!("`{}`", row.name)), "{}", row.name);
         }
     }

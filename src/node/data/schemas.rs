@@ -2,17 +2,16 @@
 
 use std::sync::Arc;
 
+use folkmoot_core::conflict::Judge;
+use folkmoot_core::conflict::detect::within;
+use folkmoot_core::conflict::variables::Spent;
+use folkmoot_core::crdt::FieldKind;
+use folkmoot_core::document::collections::Property;
+use folkmoot_core::document::infer::{expected, fits};
+use folkmoot_core::document::schema::line_of;
+use folkmoot_core::document::{DocumentView, Field, Schema, SchemaError, builtin, collections};
+use folkmoot_core::query::Path;
 use serde_json::{Map, Value as Json};
-
-use crate::conflict::Judge;
-use crate::conflict::detect::within;
-use crate::conflict::variables::Spent;
-use crate::crdt::FieldKind;
-use crate::document::collections::{self, Property};
-use crate::document::infer::{expected, fits};
-use crate::document::schema::line_of;
-use crate::document::{DocumentView, Field, Schema, SchemaError, builtin};
-use crate::query::Path;
 
 /// Checks that a schema works for its collection. `text` is the source of the schema: errors name a line in it.
 pub fn check(collection: &str, schema: &Schema, text: &str) -> Result<(), SchemaError> {
@@ -46,7 +45,7 @@ pub fn check(collection: &str, schema: &Schema, text: &str) -> Result<(), Schema
 }
 
 /// Checks that a timer may delete the documents of this collection.
-pub(super) fn check_ttl_delete(collection: &str, schema: &Schema) -> Result<(), String> {
+pub(crate) fn check_ttl_delete(collection: &str, schema: &Schema) -> Result<(), String> {
     if collections::find(collection).is_some() {
         return Err(format!(
             "`{collection}` cannot have `ttl_delete`, because the built-in commands need its documents: use another \

@@ -10,23 +10,23 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+pub use folkmoot_contract::ConflictNote;
+use folkmoot_core::conflict::Conflict;
+use folkmoot_core::document::Address;
+use folkmoot_fleet::host::FellBehind;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use tokio::sync::watch as signal;
 
-use super::access::is_internal;
 use super::conflicts::DataSources;
 use super::filtered::WATCHED_MAX;
-use super::handle::Node;
 use super::idempotency::is_record;
 use super::read::{Read, Shown};
 use super::watchers::{Wants, Watcher, Watchers};
-use crate::conflict::Conflict;
-pub use crate::contract::ConflictNote;
-use crate::document::Address;
-use crate::domain::host::FellBehind;
-use crate::node::Broken;
+use crate::Broken;
+use crate::cluster::access::is_internal;
+use crate::runtime::handle::Node;
 
 /// The number of changes to keep, so that a watch can resume.
 pub const RING_MAX: usize = 65_536;
@@ -37,8 +37,8 @@ pub const WATCHES_MAX: usize = 65_536;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
     /// Names the run of the node, or one filtered watch.
-    pub(super) run: u32,
-    pub(super) count: u64,
+    pub(crate) run: u32,
+    pub(crate) count: u64,
 }
 
 impl fmt::Display for Position {
@@ -134,7 +134,7 @@ type Entries = (u64, VecDeque<Entry>);
 
 /// The last changes, numbered from 1.
 #[derive(Debug)]
-pub(super) struct Ring {
+pub(crate) struct Ring {
     run: u32,
     entries: Mutex<Entries>,
     moved: signal::Sender<u64>,
@@ -258,7 +258,7 @@ fn note_of(conflict: &Conflict) -> ConflictNote {
 }
 
 /// Removes the watcher from the ring when the watch ends.
-pub(super) struct Open(Node, Arc<Watcher>);
+pub(crate) struct Open(Node, Arc<Watcher>);
 
 impl Open {
     pub fn new(node: &Node, prefix: &str, wants: Wants) -> Result<Self, WatchError> {
@@ -313,7 +313,7 @@ impl Node {
     }
 
     /// Like [`Node::watch_all`], but reads a changed document only if `is_wanted` accepts its name.
-    pub(crate) fn watch_of(
+    pub fn watch_of(
         &self,
         is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
         prefix: &str,
@@ -325,17 +325,13 @@ impl Node {
     }
 
     /// Like [`Node::watch_all`], but reports only the conflicts.
-    pub(crate) fn watch_conflicts(
-        &self,
-        prefix: &str,
-        since: Position,
-    ) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
+    pub fn watch_conflicts(&self, prefix: &str, since: Position) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
         self.watch_ring(|_| true, prefix, Some(since), Wants::Conflicts)
     }
 
     /// Yields after a document under `prefix` has changed, if `is_wanted` accepts its name. One item stands for all
     /// changes so far. The stream reads no document, and ends only if the node is broken.
-    pub(crate) fn watch_any(
+    pub fn watch_any(
         &self,
         prefix: &str,
         is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
@@ -357,7 +353,7 @@ impl Node {
     }
 
     /// The notes of the next `limit` current conflicts whose ids sort after `after`. They have no positions.
-    pub(crate) fn conflict_notes(&self, after: &str, limit: usize) -> Vec<(ConflictNote, DataSources)> {
+    pub fn conflict_notes(&self, after: &str, limit: usize) -> Vec<(ConflictNote, DataSources)> {
         let replica = self.inner.replica.read();
         let conflicts = replica.conflicts().above(Some(after)).take(limit);
         conflicts.map(|conflict| (note_of(conflict), self.inner.over_conflicts.sources(&replica, conflict))).collect()
@@ -406,16 +402,17 @@ impl Node {
     }
 }
 
+impl Node {
+    /// Makes the ring drop all changes so far, for the tests of watches.
+    #[doc(hidden)]
+    pub fn overflow_ring(&self) {
+        self.inner.ring.push(&vec![Arc::from("other/1"); RING_MAX + 1]);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    impl Node {
-        /// Makes the ring drop all changes so far.
-        pub(crate) fn overflow_ring(&self) {
-            self.inner.ring.push(&vec![Arc::from("other/1"); RING_MAX + 1]);
-        }
-    }
 
     #[test]
     fn a_position_round_trips_as_text_and_invalid_text_is_refused() {

@@ -12,7 +12,7 @@ const ASLEEP: u64 = u64::MAX;
 
 /// The entries of the ring that a watch wants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Wants {
+pub(crate) enum Wants {
     Documents,
     /// Like `Documents`. The watch also wakes when a schema or a policy changes, because values can change with them.
     DocumentsAndRules,
@@ -22,7 +22,7 @@ pub(super) enum Wants {
 
 /// An open watch. Call the methods that take a count only while the ring is locked.
 #[derive(Debug)]
-pub(super) struct Watcher {
+pub(crate) struct Watcher {
     pub prefix: String,
     pub wants: Wants,
     pub wake: Notify,
@@ -54,7 +54,7 @@ impl Watcher {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Watchers {
+pub(crate) struct Watchers {
     by_prefix: BTreeMap<Vec<u8>, Vec<Arc<Watcher>>>,
     pub count: usize,
 }

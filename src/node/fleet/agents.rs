@@ -1,20 +1,20 @@
-//! The Rust API for the agents of a task. [`domain::agents`](crate::domain::agents) describes how their documents
+//! The Rust API for the agents of a task. [`domain::agents`](folkmoot_fleet::agents) describes how their documents
 //! merge.
 //! Their messages are [`messages`](super::messages) in the mailboxes of the task.
 
-use serde_json::Value as Json;
-
-use super::handle::Node;
-use super::messages::{MessagesError, Sent};
-use super::read::{Shown, show};
-use super::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody, WriteError};
-use crate::document::{Document, Edit};
-use crate::domain::agents::{
+use folkmoot_core::document::{Document, Edit};
+use folkmoot_core::engine::state::State;
+use folkmoot_fleet::agents::{
     AGENTS_MAX, Agent, AgentChange, AgentError, COLLECTION, OLD_MESSAGES, address, agent_of, join, leave, old_messages,
     prefix,
 };
-use crate::domain::messages::{Inbox, Letter, Recipient, sent_by};
-use crate::engine::state::State;
+use folkmoot_fleet::messages::{Inbox, Letter, Recipient, sent_by};
+use serde_json::Value as Json;
+
+use super::messages::{MessagesError, Sent};
+use crate::data::read::{Shown, show};
+use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody, WriteError};
+use crate::runtime::handle::Node;
 
 /// The maximum number of agents to read for one task. Each side of a partition may have added [`AGENTS_MAX`] agents.
 const READ_MAX: usize = 2 * AGENTS_MAX;

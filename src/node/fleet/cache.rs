@@ -1,15 +1,16 @@
-//! The Rust API for the cache of tool results. [`domain::cache`](crate::domain::cache) explains how it works.
+//! The Rust API for the cache of tool results. [`domain::cache`](folkmoot_fleet::cache) explains how it works.
 
 use std::time::Duration;
 
+use folkmoot_fleet::cache;
+use folkmoot_fleet::cache::{EntryOptions, Key};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::figures::{Figure, counter, gauge, labelled};
-use super::handle::Node;
-use super::sweep::turn;
 use super::workflows::workflows_on_node;
-use crate::domain::cache::{self, EntryOptions, Key};
+use crate::runtime::figures::{Figure, counter, gauge, labelled};
+use crate::runtime::handle::Node;
+use crate::runtime::sweep::turn;
 
 /// The interval of the cleanup. An expired entry is never returned, so this only decides when its memory is freed.
 const EVERY: Duration = Duration::from_secs(2);
@@ -49,7 +50,7 @@ impl Cache {
         Ok(computed)
     }
 
-    pub(super) fn figures(&self) -> Vec<Figure> {
+    pub(crate) fn figures(&self) -> Vec<Figure> {
         let now = self.statistics();
         let lookups = |result, count| {
             labelled(counter("folkmoot_cache_lookups", "Lookups in the cache, by result", count), [("result", result)])
@@ -77,7 +78,7 @@ impl Cache {
 }
 
 /// Removes expired entries and copies until the node stops.
-pub(super) async fn tend(node: Node) {
+pub(crate) async fn tend(node: Node) {
     let mut due = tokio::time::interval(EVERY);
     while node.tick(&mut due).await {
         let delay = 2 * EVERY * turn(&node.inner.replica.read()) as u32;

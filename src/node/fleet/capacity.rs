@@ -1,19 +1,20 @@
-//! The Rust API for the capacity of workers. [`domain::capacity`](crate::domain::capacity) explains how the limits are
+//! The Rust API for the capacity of workers. [`domain::capacity`](folkmoot_fleet::capacity) explains how the limits are
 //! enforced.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use folkmoot_core::document::Address;
+use folkmoot_fleet::capacity;
+use folkmoot_fleet::capacity::{Amounts, COLLECTION, Capacity, Escrow};
+pub use folkmoot_fleet::capacity::{EscrowError, Reclaimed, Released};
 use serde_json::Map;
 
-use super::decide::DecideError;
-use super::figures::{Figure, gauge, labelled};
-use super::handle::Node;
 use super::workflows::workflows_on_node;
-use crate::document::Address;
-use crate::domain::capacity::{self, Amounts, COLLECTION, Capacity, Escrow};
-pub use crate::domain::capacity::{EscrowError, Reclaimed, Released};
-use crate::node::Broken;
+use crate::Broken;
+use crate::cluster::decide::DecideError;
+use crate::runtime::figures::{Figure, gauge, labelled};
+use crate::runtime::handle::Node;
 
 /// The maximum number of workers that the metric `folkmoot_capacity_void` covers. More workers would slow down a
 /// scrape.
@@ -57,7 +58,7 @@ impl Capacities {
         self.limit(worker, limits).await
     }
 
-    pub(super) fn figures(&self) -> Vec<Figure> {
+    pub(crate) fn figures(&self) -> Vec<Figure> {
         let unspent = self.host.inner.accounts.unspent();
         let rights = unspent.iter().map(|(resource, amount)| {
             let help = "The unused part of this node's share of worker capacity";
@@ -71,7 +72,7 @@ impl Capacities {
 }
 
 /// Does the periodic work on all capacities until the node stops.
-pub(super) async fn tend(node: Node) {
+pub(crate) async fn tend(node: Node) {
     let mut due = tokio::time::interval(EVERY);
     let mut after = None;
     // The last error for each worker. An error is logged once, not twice a second.

@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
+use folkmoot_core::document::{Address, Edit};
+use folkmoot_fleet::workers::{COLLECTION, arrive};
 use serde_json::{Value as Json, json};
 use sysinfo::{Disks, System};
 
-use super::handle::Node;
-use super::supervisor::run_blocking;
-use super::write::{DocumentWrite, Durability, Missing};
-use crate::document::{Address, Edit};
-use crate::domain::workers::{COLLECTION, arrive};
+use crate::data::write::{DocumentWrite, Durability, Missing};
+use crate::runtime::handle::Node;
+use crate::runtime::supervisor::run_blocking;
 
 const EVERY: Duration = Duration::from_secs(2);
 
 /// Publishes until the node stops. If a report cannot be written, the next one replaces it.
-pub(super) async fn report(node: Node) {
+pub(crate) async fn report(node: Node) {
     let Ok(address) = Address::new(COLLECTION, node.name()) else {
         tracing::warn!(name = node.name(), "the node's name is not a valid document id, so its host is not reported");
         return;
@@ -76,8 +76,9 @@ fn read_host(system: &mut System) -> Vec<(&'static str, Json)> {
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_fleet::workers::FIGURES;
+
     use super::*;
-    use crate::domain::workers::FIGURES;
 
     #[test]
     fn every_measurement_is_a_known_worker_field() {

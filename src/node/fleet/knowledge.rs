@@ -13,20 +13,20 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
+use folkmoot_contract::{KnowledgeFilter, KnowledgeFound, KnowledgeIndex, KnowledgeListing};
+use folkmoot_core::document::{Address, AddressError};
+use folkmoot_core::engine::Replica;
+use folkmoot_fleet::Host;
+use folkmoot_fleet::knowledge::{Class, Finding, Index, Invalid, Item, Options};
+use folkmoot_fleet::messages::{Letter, Recipient};
 use futures::StreamExt;
 use parking_lot::{Mutex, RwLock};
 use serde_json::{Map, Value as Json};
 
-use super::handle::Node;
 use super::messages::{MessagesError, Sent, of_knowledge};
-use super::supervisor::run_blocking;
-use super::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError};
-use crate::contract::{KnowledgeFilter, KnowledgeFound, KnowledgeIndex, KnowledgeListing};
-use crate::document::{Address, AddressError};
-use crate::domain::Host;
-use crate::domain::knowledge::{Class, Finding, Index, Invalid, Item, Options};
-use crate::domain::messages::{Letter, Recipient};
-use crate::engine::Replica;
+use crate::data::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError};
+use crate::runtime::handle::Node;
+use crate::runtime::supervisor::run_blocking;
 
 pub const COLLECTION: &str = "knowledge";
 
@@ -45,7 +45,7 @@ const CHANGES: usize = 64;
 
 /// The index and the findings of a node.
 #[derive(Debug, Default)]
-pub(super) struct Known {
+pub(crate) struct Known {
     state: RwLock<KnowledgeState>,
     /// A thread holds this lock while it reads a document and updates the index. So an older version never replaces a
     /// newer one.
@@ -136,14 +136,14 @@ impl Node {
     }
 
     /// Completes the answer for an item that was written.
-    pub(crate) async fn added_knowledge(&self, Sent { id, dropped, receipt }: Sent) -> Result<Added, KnowledgeError> {
+    pub async fn added_knowledge(&self, Sent { id, dropped, receipt }: Sent) -> Result<Added, KnowledgeError> {
         let (node, taken) = (self.clone(), id.clone());
         let findings = blocking(move || node.take_in(&taken)).await?;
         Ok(Added { id, receipt, findings, dropped })
     }
 
     /// True if this node has found that two items contradict each other, and neither has changed since.
-    pub(super) fn contradict(&self, one: &str, other: &str) -> bool {
+    pub(crate) fn contradict(&self, one: &str, other: &str) -> bool {
         let is_pair = |found: &KnowledgeFound| {
             let pair = [found.id.as_str(), found.finding.id.as_str()];
             found.finding.class == Class::Contradiction && pair.contains(&one) && pair.contains(&other)
@@ -201,7 +201,7 @@ impl Node {
                 return KnowledgeListing { items, next: last };
             }
             let mut fields = shown.view.fields;
-            if filter.takes(&fields, &words) {
+            if matches(filter, &fields, &words) {
                 fields.insert("id".to_owned(), id.as_str().into());
                 items.push(fields);
             }
@@ -259,7 +259,7 @@ impl Node {
 }
 
 /// Updates the index until the node stops.
-pub(super) async fn follow(node: Node) {
+pub(crate) async fn follow(node: Node) {
     tokio::select! {
         () = node.stopping() => {}
         () = keep_up(&node) => {}
@@ -341,23 +341,21 @@ fn bytes_of(item: &Item) -> usize {
     item.content.len() + item.embedding.as_ref().map_or(0, |embedding| embedding.len() * size_of::<f32>())
 }
 
-impl KnowledgeFilter {
-    fn takes(&self, fields: &Map<String, Json>, words: &[&str]) -> bool {
-        let text = |key: &str| fields.get(key).and_then(Json::as_str).unwrap_or_default();
-        let is = |key: &str, wanted: &Option<String>| wanted.as_deref().is_none_or(|wanted| text(key) == wanted);
-        is("type", &self.kind) && is("source", &self.source) && {
-            let content = if words.is_empty() { String::new() } else { text("content").to_lowercase() };
-            words.iter().all(|word| content.contains(word))
-        }
+fn matches(filter: &KnowledgeFilter, fields: &Map<String, Json>, words: &[&str]) -> bool {
+    let text = |key: &str| fields.get(key).and_then(Json::as_str).unwrap_or_default();
+    let is = |key: &str, wanted: &Option<String>| wanted.as_deref().is_none_or(|wanted| text(key) == wanted);
+    is("type", &filter.kind) && is("source", &filter.source) && {
+        let content = if words.is_empty() { String::new() } else { text("content").to_lowercase() };
+        words.iter().all(|word| content.contains(word))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_fleet::knowledge::Why;
     use serde_json::json;
 
     use super::*;
-    use crate::domain::knowledge::Why;
 
     async fn node() -> Node {
         Node::builder().name("k").store(crate::store::StoreKind::Memory).start().await.unwrap()

@@ -1,24 +1,24 @@
 //! The Rust API for tasks and their queues. A quorum gives each task to one worker at a time. See
-//! [`domain::tasks`](crate::domain::tasks).
+//! [`domain::tasks`](folkmoot_fleet::tasks).
 
 use std::time::Instant;
 
+use folkmoot_core::engine::Replica;
+use folkmoot_fleet::host::locked;
+pub use folkmoot_fleet::tasks::TasksError;
+pub use folkmoot_fleet::tasks::queue_index::Depth;
+use folkmoot_fleet::tasks::queue_index::QueueIndex;
+use folkmoot_fleet::tasks::working::address;
+use folkmoot_fleet::tasks::{COLLECTION, Task, TaskError, TaskSpec, TaskState, is_task};
+use folkmoot_fleet::{Host, tasks};
 use serde_json::Value as Json;
 
-use super::handle::Node;
-use super::lock::{LockGuard, keep};
-use super::read::page;
 use super::workflows::workflows_on_node;
-use super::write::{DocumentWrite, Durability, Receipt};
-use crate::domain::Host;
-use crate::domain::host::locked;
-pub use crate::domain::tasks::TasksError;
-pub use crate::domain::tasks::queue_index::Depth;
-use crate::domain::tasks::queue_index::QueueIndex;
-use crate::domain::tasks::working::address;
-use crate::domain::tasks::{self, COLLECTION, Task, TaskError, TaskSpec, TaskState, is_task};
-use crate::engine::Replica;
-use crate::node::Broken;
+use crate::Broken;
+use crate::cluster::lock::{LockGuard, keep};
+use crate::data::read::page;
+use crate::data::write::{DocumentWrite, Durability, Receipt};
+use crate::runtime::handle::Node;
 
 /// The maximum number of tasks that a voter requeues or cancels in one round.
 const TIDIED_MAX: usize = 64;
@@ -113,7 +113,7 @@ impl Tasks {
 
     /// Requeues a task if this voter saw that its worker's lease ended. Also cancels an unclaimed task if somebody
     /// requested its cancellation.
-    pub(super) async fn tidy(&self) {
+    pub(crate) async fn tidy(&self) {
         for id in
             self.on_queue_index(|queue_index, _| queue_index.unwanted().take(TIDIED_MAX).map(str::to_owned).collect())
         {

@@ -1,16 +1,18 @@
-//! The Rust API for virtual machines. A quorum decides which host runs a VM. See [`domain::vms`](crate::domain::vms).
+//! The Rust API for virtual machines. A quorum decides which host runs a VM. See [`domain::vms`](folkmoot_fleet::vms).
 
 use std::time::{Duration, Instant};
 
-use super::handle::Node;
-use super::lock::{LockGuard, keep};
+use folkmoot_core::document::Edit;
+use folkmoot_fleet::vms;
+use folkmoot_fleet::vms::running::address;
+use folkmoot_fleet::vms::{COLLECTION, Vm, VmSpec};
+pub use folkmoot_fleet::vms::{VmStop, VmsError};
+
 use super::workflows::workflows_on_node;
-use super::write::{DocumentWrite, Durability, Receipt};
-use crate::document::Edit;
-use crate::domain::vms::running::address;
-use crate::domain::vms::{self, COLLECTION, Vm, VmSpec};
-pub use crate::domain::vms::{VmStop, VmsError};
-use crate::node::Broken;
+use crate::Broken;
+use crate::cluster::lock::{LockGuard, keep};
+use crate::data::write::{DocumentWrite, Durability, Receipt};
+use crate::runtime::handle::Node;
 
 /// The maximum number of VMs that a voter takes away from their hosts in one round.
 const TIDIED_MAX: usize = 64;
@@ -47,7 +49,7 @@ impl Vms {
     /// Takes a VM away from its host if this voter saw that the lease ended. `quorum_for` says how long this node has
     /// had a quorum. Without a quorum, no host can renew its lease. So each host gets a full lease period after the
     /// quorum returns.
-    pub(super) async fn tidy(&self, quorum_for: Duration) {
+    pub(crate) async fn tidy(&self, quorum_for: Duration) {
         let is_due = |lease_ms: Option<u64>| lease_ms.is_some_and(|ms| Duration::from_millis(ms) < quorum_for);
         let lapsed = self.host.lapsed(COLLECTION).into_iter().filter(|(_, lease_ms)| is_due(*lease_ms));
         for (id, _) in lapsed.take(TIDIED_MAX) {
@@ -81,8 +83,8 @@ impl Vms {
 
 #[cfg(test)]
 mod tests {
-    use super::super::write::{WriteBody, WriteError};
     use super::*;
+    use crate::data::write::{WriteBody, WriteError};
 
     const LEASE: Duration = Duration::from_millis(400);
 

@@ -1,21 +1,22 @@
-//! The Rust API for workers. [`domain::workers`](crate::domain::workers) describes how their documents merge.
+//! The Rust API for workers. [`domain::workers`](folkmoot_fleet::workers) describes how their documents merge.
 //!
 //! Each host is a worker, and its node reports for it. A program can also be a worker. Such a program registers, and
 //! then sends a heartbeat every few seconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::handle::Node;
-use super::read::Shown;
-use super::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody, WriteError};
-use crate::document::{Address, AddressError, Edit};
-use crate::domain::workers::metrics::{self, Ranking, Summary};
-use crate::domain::workers::{
+use folkmoot_core::document::{Address, AddressError, Edit};
+use folkmoot_fleet::workers::metrics::{Ranking, Summary};
+use folkmoot_fleet::workers::{
     Assignment, COLLECTION, Needs, Resources, STATES, Selector, Status, Worker, WorkerError, WorkerSpec, assign, leave,
-    register, update,
+    metrics, register, update,
 };
-use crate::domain::{Host, vms};
-use crate::node::Broken;
+use folkmoot_fleet::{Host, vms};
+
+use crate::Broken;
+use crate::data::read::Shown;
+use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody, WriteError};
+use crate::runtime::handle::Node;
 
 /// The maximum number of workers or VMs that one request reads. This is ten times the size of the largest cluster so
 /// far.

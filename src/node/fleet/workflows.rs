@@ -1,21 +1,22 @@
-//! Runs the workflows of [`domain`](crate::domain) with the engine of the node.
+//! Runs the workflows of [`domain`](folkmoot_fleet) with the engine of the node.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use super::Broken;
-use super::handle::Node;
-use super::write::WriteError;
-use crate::document::{Address, Edit, Write};
-use crate::domain::Host;
-use crate::domain::capacity::Accounts;
-use crate::domain::host::FellBehind;
-use crate::domain::tasks::queue_index::QueueIndex;
-use crate::engine::consensus::lock::RequestId;
-use crate::engine::consensus::{Ask, Outcome};
-use crate::engine::hooks::Mutant;
-use crate::engine::{Now, Replica};
+use folkmoot_core::document::{Address, Edit, Write};
+use folkmoot_core::engine::consensus::lock::RequestId;
+use folkmoot_core::engine::consensus::{Ask, Outcome};
+use folkmoot_core::engine::hooks::Mutant;
+use folkmoot_core::engine::{Now, Replica};
+use folkmoot_fleet::Host;
+use folkmoot_fleet::capacity::Accounts;
+use folkmoot_fleet::host::FellBehind;
+use folkmoot_fleet::tasks::queue_index::QueueIndex;
+
+use crate::Broken;
+use crate::data::write::WriteError;
+use crate::runtime::handle::Node;
 
 /// Defines a type for workflows that run on a node. The type has all methods of the workflows. This layer can add
 /// methods that need a node.
@@ -34,7 +35,7 @@ macro_rules! workflows_on_node {
         }
     };
 }
-pub(super) use workflows_on_node;
+pub(crate) use workflows_on_node;
 
 impl Host for Node {
     type Time = Instant;

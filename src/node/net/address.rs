@@ -2,12 +2,12 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use folkmoot_core::clock::NodeId;
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
 
 use super::config::Error;
 use super::key;
-use crate::clock::NodeId;
 
 /// The maximum number of addresses to keep for one peer. A host with more addresses is still reachable through the ones
 /// that are kept.

@@ -6,12 +6,12 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
+use folkmoot_core::clock::ClusterId;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use super::address;
-use crate::clock::ClusterId;
 
 /// The first bytes of a claim. A handshake without a key never begins with them. A handshake with a key begins with a
 /// random nonce, which matches once in 2^64 connections.

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
+use folkmoot_core::clock::NodeId;
+
 use super::network_keys::NetworkKeys;
-use crate::clock::NodeId;
 
 /// The settings of one transport.
 #[derive(Clone)]

@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use folkmoot_core::clock::NodeId;
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
 
@@ -17,7 +18,6 @@ use super::address::{ADDRESSES_MAX, with_peer};
 use super::backoff::{Backoff, FIRST_JITTER_MS, URGENT_MS_MAX};
 use super::config::{Limits, PEERS_KNOWN_MAX};
 use super::event::{PeerInfo, PeerState};
-use crate::clock::NodeId;
 
 /// A link that closes within this time counts as a failed attempt. So this node also backs off from a peer that closes
 /// every link at once.

@@ -1,7 +1,7 @@
 //! The events that the transport passes to the node, and the table of peers.
 
-use crate::clock::NodeId;
-pub use crate::engine::LinkId;
+use folkmoot_core::clock::NodeId;
+pub use folkmoot_core::engine::LinkId;
 
 /// An event of the transport. A process never reuses a link id, even after a restart of the transport. Each link
 /// produces one `LinkUp`, then its `Message`s in the order they were sent, then one `LinkDown`. The `LinkUp` of a

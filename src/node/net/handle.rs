@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use folkmoot_core::clock::NodeId;
 use tokio::sync::watch;
 
 use super::address;
@@ -13,7 +14,6 @@ use super::link_sender::{Closing, ask_to_close};
 use super::network_keys::{NetworkKeys, SharedKeys};
 use super::shared::Shared;
 use super::statistics::Statistics;
-use crate::clock::NodeId;
 
 /// A handle is cheap to clone. All its methods except `shutdown` return at once. The transport stops when the receiver
 /// of its events is dropped, not when the handles are dropped.

@@ -73,10 +73,10 @@ impl Inbox {
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_core::clock::NodeId;
     use futures::FutureExt;
 
     use super::*;
-    use crate::clock::NodeId;
     use crate::net::LinkId;
 
     fn message(length: usize) -> Event {

@@ -1,9 +1,8 @@
 //! Converts node ids to and from libp2p's peer ids, and reads the swarm key file of a private network.
 
+use folkmoot_core::clock::NodeId;
 use libp2p::PeerId;
 use libp2p::identity::{Keypair, PublicKey, ed25519};
-
-use crate::clock::NodeId;
 
 /// `None` for a peer whose key is not ed25519.
 pub(super) fn node_id(peer: &PeerId) -> Option<NodeId> {

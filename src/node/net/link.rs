@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use folkmoot_core::clock::NodeId;
 use futures::FutureExt;
 use futures::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, ReadHalf, WriteHalf};
 use libp2p::Stream;
@@ -22,7 +23,6 @@ use super::hello::{GREETING_MAX, Hello};
 use super::inbox::Inbox;
 use super::link_sender::{Closing, LinkSender, Queued};
 use super::shared::Shared;
-use crate::clock::NodeId;
 
 /// The reader takes at most this many bytes from the stream at once.
 const READ_BYTES: usize = 64 << 10;

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use folkmoot_core::clock::NodeId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
 use super::event::LinkId;
 use super::handle::SendError;
 use super::statistics::Counter;
-use crate::clock::NodeId;
 
 /// The overhead of a queued message: its pointer, its reference counts, its prefix on the wire.
 const MESSAGE_BYTES: usize = 64;

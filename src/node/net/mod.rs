@@ -1,4 +1,4 @@
-//! Layer 7: authenticated, encrypted links between nodes, over libp2p.
+//! Authenticated, encrypted links between nodes, over libp2p.
 //!
 //! The transport moves opaque messages. Nothing in `net` knows what a document, a clock or a member is. The transport
 //! does not select neighbours either. The node passes in an address book (the *book*) with the peers to dial, and

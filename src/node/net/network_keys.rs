@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use folkmoot_core::clock::NodeId;
 use parking_lot::Mutex;
-
-use crate::clock::NodeId;
 
 /// A notice that the key is retired counts for this long. That is twice the longest wait between two dials.
 const NOTICE_LIFETIME: Duration = Duration::from_secs(60);

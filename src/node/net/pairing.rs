@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use folkmoot_core::clock::NodeId;
 use futures::AsyncWriteExt;
 use libp2p::core::transport::PortUse;
 use libp2p::core::{Endpoint, Multiaddr};
@@ -31,7 +32,6 @@ use super::link::{self, Ended, Run, Start};
 use super::link_sender::{Closing, LinkSender, ask_to_close};
 use super::network_keys::SharedKeys;
 use super::swarm::chain;
-use crate::clock::NodeId;
 
 /// A connection is closed if it has carried no link for this long.
 const LINKLESS_MAX: Duration = Duration::from_secs(10);

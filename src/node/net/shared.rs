@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Instant;
 
+use folkmoot_core::clock::NodeId;
 use libp2p::Multiaddr;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
@@ -19,7 +20,6 @@ use super::event::LinkId;
 use super::link_sender::{LinkSender, Traffic};
 use super::network_keys::SharedKeys;
 use super::statistics::Counters;
-use crate::clock::NodeId;
 
 /// A peer can report any text as its version. Real versions are much shorter.
 const VERSION_BYTES_MAX: usize = 64;

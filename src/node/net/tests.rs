@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use folkmoot_core::clock::NodeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 use super::{Config, Error, Event, Events, Handle, Limits, LinkId, NetworkKeys, PeerState, SendError, start};
-use crate::clock::NodeId;
 
 /// The time limit for each wait. It is long enough for a busy machine. Each wait ends as soon as its condition holds.
 const PATIENCE: Duration = Duration::from_secs(20);

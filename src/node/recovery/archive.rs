@@ -1,4 +1,4 @@
-//! Runs the [`archive`](crate::history::archive) of a node. A separate thread does the upkeep and talks to peers.
+//! Runs the [`archive`](folkmoot_core::history::archive) of a node. A separate thread does the upkeep and talks to peers.
 
 use std::collections::VecDeque;
 use std::panic::resume_unwind;
@@ -6,23 +6,23 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use folkmoot_core::clock::{HybridTime, NodeId};
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::disk::log::Contents;
+use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_core::engine::past::archive_record;
+use folkmoot_core::history::archive::{
+    Archive, ArchiveError, Damage, Exchange, MemoryFiles, Output, Retention, Selection, Upkeep, View,
+};
+use folkmoot_fleet::alerts::Condition;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::handle::{Inner, Node};
-use super::membership::names_of;
-use super::settings::RunError;
-use super::shared::beside_others;
-use super::watchdog::{Operation, Watchdog};
-use crate::clock::{HybridTime, NodeId};
-use crate::domain::alerts::Condition;
-use crate::engine::Replica;
-use crate::engine::disk::log::Contents;
-use crate::engine::members::detector::Liveness;
-use crate::engine::past::archive_record;
-use crate::history::archive::{
-    Archive, ArchiveError, Damage, Exchange, MemoryFiles, Output, Retention, Selection, Upkeep, View,
-};
+use crate::cluster::membership::names_of;
+use crate::runtime::handle::{Inner, Node};
+use crate::runtime::settings::RunError;
+use crate::runtime::shared::beside_others;
+use crate::runtime::watchdog::{Operation, Watchdog};
 use crate::store::{DataDir, HistoryDir, LogDir};
 
 const TICK: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ const MEMORY_BYTES_MAX: u64 = 64 << 20;
 /// The size of new ops is unknown before they are saved. This estimate gives their write another minute.
 const NEW_BYTES: usize = 16 << 20;
 
-pub(super) enum Request {
+pub(crate) enum Request {
     Message {
         peer: NodeId,
         message: Vec<u8>,
@@ -49,7 +49,7 @@ pub(super) enum Request {
 }
 
 /// The archive, and the channel to its thread.
-pub(super) struct History {
+pub(crate) struct History {
     pub archive: Archive,
     pub requests: mpsc::SyncSender<Request>,
     pub bytes: AtomicUsize,
@@ -65,7 +65,7 @@ struct Health {
     damage: Option<Damage>,
 }
 
-pub(super) struct HistoryThread {
+pub(crate) struct HistoryThread {
     requests: mpsc::Receiver<Request>,
     upkeep: Option<Upkeep>,
 }
@@ -196,7 +196,7 @@ impl HistoryThread {
 
 impl Node {
     /// Starts the history with the present state. After a restore, no peer has the ops that led to this state.
-    pub(super) async fn begin_history(&self) {
+    pub(crate) async fn begin_history(&self) {
         let (inner, archive) = (&self.inner, &self.inner.effects.history.archive);
         let Ok(snapshot) = inner.replica.read_intact().map(|replica| replica.base_snapshot()) else { return };
         let at = snapshot.latest.min(HybridTime::end_of_ms(inner.now().wall_ms));

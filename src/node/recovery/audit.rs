@@ -1,16 +1,17 @@
 //! Reads, verifies, exports and imports audits.
 
-use super::handle::Node;
-use crate::clock::NodeId;
-use crate::clock::id::ParseIdError;
-use crate::contract::{RollbackPoint, Time};
-use crate::engine::Replica;
-use crate::engine::audit::{ChainImportError, Verified};
-use crate::history::audit::export::ExportError;
-use crate::history::audit::mark::ROLLBACK_KINDS;
-use crate::history::audit::survey::Patterns;
-use crate::history::audit::{Anchor, Imported, Page, Query, Window, rollback_points};
-use crate::node::Broken;
+use folkmoot_contract::{RollbackPoint, Time};
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::clock::id::ParseIdError;
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::audit::{ChainImportError, Verified};
+use folkmoot_core::history::audit::export::ExportError;
+use folkmoot_core::history::audit::mark::ROLLBACK_KINDS;
+use folkmoot_core::history::audit::survey::Patterns;
+use folkmoot_core::history::audit::{Anchor, Imported, Page, Query, Window, rollback_points};
+
+use crate::Broken;
+use crate::runtime::handle::Node;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AuditError {

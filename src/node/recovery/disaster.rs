@@ -1,19 +1,20 @@
 //! Starts a node from a checkpoint, as the first member of a new cluster. See [`Builder::restore`].
 //!
-//! [`Builder::restore`]: super::Builder::restore
+//! [`Builder::restore`]: crate::Builder::restore
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use folkmoot_core::engine::checkpoint::{Checkpoint, CheckpointError, Header};
+use folkmoot_core::engine::keys::Keys;
+use folkmoot_core::engine::{Config, Loaded, Now, Replica};
+use folkmoot_fleet::disaster;
+
 use super::checkpoints::CheckpointsError;
-use super::handle::{Node, wall_ms};
-use super::settings::RunError;
-use super::shared::beside_others;
-use crate::domain::disaster;
-use crate::engine::checkpoint::{Checkpoint, CheckpointError, Header};
-use crate::engine::keys::Keys;
-use crate::engine::{Config, Loaded, Now, Replica};
+use crate::runtime::handle::{Node, wall_ms};
+use crate::runtime::settings::RunError;
+use crate::runtime::shared::beside_others;
 use crate::store::{CheckpointKeys, durable};
 
 /// The time limit for writing the restored state to the store.
@@ -22,18 +23,18 @@ const STORE_WAIT: Duration = Duration::from_secs(600);
 const MARKER: &str = "restored";
 
 /// True if a restore into this directory has finished. The node then needs no checkpoint to start.
-pub(crate) fn was_restored(data_dir: &Path) -> bool {
+pub fn was_restored(data_dir: &Path) -> bool {
     data_dir.join(MARKER).exists()
 }
 
-pub(super) fn mark_restored(data_dir: &Path) {
+pub(crate) fn mark_restored(data_dir: &Path) {
     if let Err(error) = durable::write_file(&data_dir.join(MARKER), b"", 0o600) {
         tracing::warn!(%error, "cannot note that the restore is done: leave --restore out at the next start");
     }
 }
 
 /// Lets a restored node start as usual, unless it would create an empty cluster.
-pub(super) fn skip(store: &Loaded, joins: bool) -> Result<(), RunError> {
+pub(crate) fn skip(store: &Loaded, joins: bool) -> Result<(), RunError> {
     if store.cluster.is_none() && !joins {
         let why = "this data directory was restored before, but has lost its data: use an empty --data-dir";
         return Err(RunError::Denied(why.to_owned()));
@@ -43,7 +44,7 @@ pub(super) fn skip(store: &Loaded, joins: bool) -> Result<(), RunError> {
 }
 
 /// Verifies the chain if the store is empty. Returns `None` if an earlier start has done the restore.
-pub(super) fn load(
+pub(crate) fn load(
     chain: Vec<Vec<u8>>,
     checkpoint_keys: &CheckpointKeys,
     store: &Loaded,
@@ -68,7 +69,7 @@ pub(super) fn load(
 
 /// The old history does not record that the writes after the checkpoint were lost. So its answers would be wrong, and
 /// look complete.
-pub(super) fn set_old_history_aside(data_dir: &Path) -> Result<(), RunError> {
+pub(crate) fn set_old_history_aside(data_dir: &Path) -> Result<(), RunError> {
     let failed =
         |error| format!("cannot move the old history in {} ({error}): use an empty --data-dir", data_dir.display());
     if let Some(path) = crate::store::set_history_aside(data_dir).map_err(|error| RunError::Failed(failed(error)))? {
@@ -77,7 +78,7 @@ pub(super) fn set_old_history_aside(data_dir: &Path) -> Result<(), RunError> {
     Ok(())
 }
 
-pub(super) async fn restore(checkpoint: Checkpoint, config: Config, keys: Arc<dyn Keys>) -> Result<Replica, RunError> {
+pub(crate) async fn restore(checkpoint: Checkpoint, config: Config, keys: Arc<dyn Keys>) -> Result<Replica, RunError> {
     let now = Now { wall_ms: wall_ms(), mono_us: 0 };
     // Tokens start at a number that depends on this second. No later restore may begin in the same second.
     let next_second = tokio::time::sleep(Duration::from_millis(1_000 - now.wall_ms % 1_000));
@@ -94,7 +95,7 @@ pub(super) async fn restore(checkpoint: Checkpoint, config: Config, keys: Arc<dy
 
 impl Node {
     /// Waits until the restored cluster is on the disk. Stops the node if the disk fails.
-    pub(super) async fn wait_restored(&self) -> Result<(), RunError> {
+    pub(crate) async fn wait_restored(&self) -> Result<(), RunError> {
         let is_stored = || self.inner.replica.read().cluster().is_some();
         self.inner.wait_until(STORE_WAIT, || is_stored() || self.inner.replica.read().storage_failed()).await;
         if is_stored() {

@@ -6,20 +6,20 @@
 
 use std::collections::BTreeSet;
 
+use folkmoot_core::crdt::FieldKind;
+use folkmoot_core::document::collections::Property;
+use folkmoot_core::document::{Address, PlanError};
+use folkmoot_fleet::capacity::Escrow;
+use folkmoot_fleet::deciding::decide_ahead;
+use folkmoot_fleet::{Host, cache, capacity, runs, tasks, vms, workers};
 use serde_json::{Map, Value as Json};
 
-use super::access::is_revocation;
-use super::capacity::EscrowError;
-use super::decide::{DecideError, Decision};
-use super::handle::Node;
-use super::reserved::Plain;
-use super::write::{DocumentWrite, Durability, IfMatch, Missing, TRIES_MAX, WriteBody, WriteError};
-use crate::crdt::FieldKind;
-use crate::document::collections::Property;
-use crate::document::{Address, PlanError};
-use crate::domain::capacity::{self, Escrow};
-use crate::domain::deciding::decide_ahead;
-use crate::domain::{Host, cache, runs, tasks, vms, workers};
+use crate::cluster::access::is_revocation;
+use crate::cluster::decide::{DecideError, Decision};
+use crate::data::reserved::Plain;
+use crate::data::write::{DocumentWrite, Durability, IfMatch, Missing, TRIES_MAX, WriteBody, WriteError};
+use crate::fleet::capacity::EscrowError;
+use crate::runtime::handle::Node;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ImportError {
@@ -38,7 +38,7 @@ pub enum ImportError {
 
 impl ImportError {
     /// Marks an error that follows a write to the document.
-    pub(super) fn after_write(self, address: &Address) -> Self {
+    pub(crate) fn after_write(self, address: &Address) -> Self {
         match self {
             Self::Partial { .. } => self,
             cause => Self::Partial { address: address.clone(), cause: Some(Box::new(cause)) },
@@ -116,13 +116,13 @@ impl Node {
         Ok(())
     }
 
-    pub(super) fn fields_here(&self, address: &Address) -> Map<String, Json> {
+    pub(crate) fn fields_here(&self, address: &Address) -> Map<String, Json> {
         self.read(address).ok().and_then(|read| read.document).map(|shown| shown.view.fields).unwrap_or_default()
     }
 
     /// Restores the fields that are not in `stays`. If a field does not accept an older value, it is added to `stays`.
     /// If the write would replace a value that differs from `expected`, it fails with [`ImportError::Contended`].
-    pub(super) async fn write_back(
+    pub(crate) async fn write_back(
         &self,
         address: &Address,
         wanted: &Map<String, Json>,
@@ -171,7 +171,7 @@ impl Node {
         wanted
     }
 
-    pub(super) fn decided_fields(&self, address: &Address) -> BTreeSet<String> {
+    pub(crate) fn decided_fields(&self, address: &Address) -> BTreeSet<String> {
         self.fields_of(address, |kind| kind == FieldKind::Quorum)
     }
 
@@ -215,7 +215,7 @@ fn is_protected(address: &Address, field: &str, here: &Map<String, Json>) -> boo
 }
 
 /// True if `old` and `here` differ in a field that [`Node::write_back`] would write.
-pub(super) fn has_changed(
+pub(crate) fn has_changed(
     address: &Address,
     stays: &BTreeSet<String>,
     old: &Map<String, Json>,
@@ -246,7 +246,7 @@ fn not_taken_back(error: &WriteError, here: &Map<String, Json>) -> Option<String
 }
 
 /// The fields whose values differ between `wanted` and `here`, sorted by name.
-pub(super) fn differing(wanted: &Map<String, Json>, here: &Map<String, Json>) -> Vec<String> {
+pub(crate) fn differing(wanted: &Map<String, Json>, here: &Map<String, Json>) -> Vec<String> {
     let names: BTreeSet<&String> = wanted.keys().chain(here.keys()).collect();
     let differs = |field: &&String| match (wanted.get(*field), here.get(*field)) {
         // Ignore the order of the elements. Sets have no order, so a handwritten file may list them in any order.

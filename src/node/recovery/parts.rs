@@ -6,17 +6,17 @@
 
 use std::collections::BTreeSet;
 
+use folkmoot_core::crdt::FieldKind;
+use folkmoot_core::document::collections::Property;
+use folkmoot_core::document::infer::fits;
+use folkmoot_core::document::{Address, CellKey, CellRef, Document, Edit, Schema};
 use serde_json::{Map, Value as Json};
 
-use super::handle::Node;
 use super::import::{ImportError, has_changed};
-use super::patch::text_bytes;
-use super::shared::beside_others;
-use super::write::{TRIES_MAX, WriteError};
-use crate::crdt::FieldKind;
-use crate::document::collections::Property;
-use crate::document::infer::fits;
-use crate::document::{Address, CellKey, CellRef, Document, Edit, Schema};
+use crate::data::patch::text_bytes;
+use crate::data::write::{TRIES_MAX, WriteError};
+use crate::runtime::handle::Node;
+use crate::runtime::shared::beside_others;
 
 /// The approximate size of a part.
 const PART_BYTES: usize = 4 << 20;
@@ -32,7 +32,7 @@ type Fields = Map<String, Json>;
 
 impl Node {
     /// Like [`Node::write_back`], for a document of any size. The fields in `untouched` keep their current values.
-    pub(super) async fn write_whole(
+    pub(crate) async fn write_whole(
         &self,
         address: &Address,
         wanted: &Fields,
@@ -234,8 +234,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::node::import::differing;
-    use crate::node::past::tests::{now, put};
+    use crate::recovery::import::differing;
+    use crate::recovery::past::tests::{now, put};
 
     fn keys(len: usize, value: u8) -> Fields {
         (0..len).map(|n| (format!("k{n}"), json!(value))).collect()

@@ -5,28 +5,28 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use folkmoot_core::clock::{ClusterId, Incarnation, NodeId};
+use folkmoot_core::conflict::{Case, CustomResolvers};
+use folkmoot_core::engine::hooks::Hooks;
+use folkmoot_core::engine::keys::{Ed25519, Keys};
+use folkmoot_core::engine::message::{MESSAGE_BYTES_MAX, Refusal};
+use folkmoot_core::engine::{Config, Limits, Loaded, Now, Replica};
+use folkmoot_core::history::archive::Retention;
+use folkmoot_fleet::cache::{CacheLimits, CacheMemory};
 use rand::random;
 
-use super::archive::History;
-use super::checkpoints::{Schedule, Writer};
-use super::disaster;
 use super::driver::{Effects, run_network};
 use super::handle::{Inner, Node, wall_ms};
-use super::idempotency::KeyRetention;
-use super::keys::{JoinString, Keeper, Sources, Start};
 use super::open::{self, Opened};
-use super::services::CheckSettings;
 use super::settings::{Join, RunError};
 use super::supervisor::Ends;
-use crate::clock::{ClusterId, Incarnation, NodeId};
-use crate::conflict::{Case, CustomResolvers};
-use crate::domain::cache::{CacheLimits, CacheMemory};
-use crate::engine::hooks::Hooks;
-use crate::engine::keys::{Ed25519, Keys};
-use crate::engine::message::{MESSAGE_BYTES_MAX, Refusal};
-use crate::engine::{Config, Limits, Loaded, Now, Replica};
-use crate::history::archive::Retention;
+use crate::cluster::keys::{JoinString, Keeper, Sources, Start};
+use crate::data::idempotency::KeyRetention;
+use crate::fleet::services::CheckSettings;
 use crate::net;
+use crate::recovery::archive::History;
+use crate::recovery::checkpoints::{Schedule, Writer};
+use crate::recovery::disaster;
 use crate::store::{CheckpointKeys, Cipher, DataDir, StoreKind, disk_id};
 
 /// The settings of a node. The defaults are safe on a laptop: a store in memory, and no network.
@@ -52,7 +52,7 @@ pub struct Builder {
     key_retention: KeyRetention,
     cache: CacheLimits,
     checks: CheckSettings,
-    alerts: super::AlertSettings,
+    alerts: crate::AlertSettings,
     custom_resolvers: CustomResolvers,
     restore: Option<Vec<Vec<u8>>>,
 }
@@ -90,7 +90,7 @@ impl Node {
             key_retention: KeyRetention::default(),
             cache: CacheLimits::default(),
             checks: CheckSettings::default(),
-            alerts: super::AlertSettings::default(),
+            alerts: crate::AlertSettings::default(),
             custom_resolvers: CustomResolvers::default(),
             restore: None,
         }
@@ -241,7 +241,7 @@ impl Builder {
     }
 
     /// Sets the rules of the alerts, and their webhook. By default, the node has the built-in alerts and no webhook.
-    pub fn alerts(mut self, settings: super::AlertSettings) -> Self {
+    pub fn alerts(mut self, settings: crate::AlertSettings) -> Self {
         self.alerts = settings;
         self
     }
@@ -283,7 +283,7 @@ impl Builder {
         self.data_dir.as_deref().map_or(Ok(()), super::open::check_format)?;
         let dir = self.data_dir.as_deref().map(|dir| DataDir::lock(dir, self.encryption_key.as_ref())).transpose()?;
         let dir = dir.map(Arc::new);
-        dir.iter().try_for_each(|dir| super::second_cluster::check_marker(dir.path()))?;
+        dir.iter().try_for_each(|dir| crate::cluster::second_cluster::check_marker(dir.path()))?;
         let checkpoint_keys =
             CheckpointKeys::new(self.encryption_key.clone(), dir.as_deref().and_then(DataDir::cipher));
         let seed = match &dir {
@@ -366,13 +366,17 @@ impl Builder {
             writer.start(node.clone(), checkpoint_keys);
         }
         if !known && joins {
-            node.supervisor().spawn("founding", Ends::WhenDone, super::membership::found_with_others(node.clone()));
+            node.supervisor().spawn(
+                "founding",
+                Ends::WhenDone,
+                crate::cluster::membership::found_with_others(node.clone()),
+            );
         }
         if !known && !joins && searches {
             node.found_unless_met().await?;
         }
         if self.host_report {
-            node.supervisor().spawn("host report", Ends::WhenDone, super::host::report(node.clone()));
+            node.supervisor().spawn("host report", Ends::WhenDone, crate::fleet::host::report(node.clone()));
         }
         if founds {
             // The node is ready when the id of the new cluster is on the disk.
@@ -442,25 +446,29 @@ impl Node {
     fn spawn_tasks(&self, dir: Weak<DataDir>) {
         let supervisor = self.supervisor();
         supervisor.spawn("watchdog", Ends::WithNode, super::watchdog::count_ticks(self.clone()));
-        supervisor.spawn("cursors", Ends::WithNode, super::find::forget_idle_cursors(self.clone()));
-        supervisor.spawn("keys", Ends::WhenDone, super::keys::keep(self.clone()));
-        supervisor.spawn("knowledge", Ends::WithNode, super::knowledge::follow(self.clone()));
-        supervisor.spawn("reports", Ends::WithNode, super::messages::send_reports(self.clone()));
-        supervisor.spawn("rejoin", Ends::WithNode, super::membership::come_back(self.clone()));
-        supervisor.spawn("announcement", Ends::WithNode, super::membership::correct_announcement(self.clone()));
+        supervisor.spawn("cursors", Ends::WithNode, crate::data::find::forget_idle_cursors(self.clone()));
+        supervisor.spawn("keys", Ends::WhenDone, crate::cluster::keys::keep(self.clone()));
+        supervisor.spawn("knowledge", Ends::WithNode, crate::fleet::knowledge::follow(self.clone()));
+        supervisor.spawn("reports", Ends::WithNode, crate::fleet::messages::send_reports(self.clone()));
+        supervisor.spawn("rejoin", Ends::WithNode, crate::cluster::membership::come_back(self.clone()));
+        supervisor.spawn(
+            "announcement",
+            Ends::WithNode,
+            crate::cluster::membership::correct_announcement(self.clone()),
+        );
         let path = dir.upgrade().map(|dir| dir.path().to_owned());
-        supervisor.spawn("namesakes", Ends::WithNode, super::namesakes::replace_namesakes(self.clone(), path));
-        supervisor.spawn("leases", Ends::WithNode, super::ballots::tidy(self.clone()));
-        supervisor.spawn("capacity", Ends::WithNode, super::capacity::tend(self.clone()));
-        supervisor.spawn("services", Ends::WithNode, super::services::check(self.clone()));
+        supervisor.spawn("namesakes", Ends::WithNode, crate::cluster::namesakes::replace_namesakes(self.clone(), path));
+        supervisor.spawn("leases", Ends::WithNode, crate::cluster::ballots::tidy(self.clone()));
+        supervisor.spawn("capacity", Ends::WithNode, crate::fleet::capacity::tend(self.clone()));
+        supervisor.spawn("services", Ends::WithNode, crate::fleet::services::check(self.clone()));
         supervisor.spawn("alerts", Ends::WithNode, super::alerts::evaluate_regularly(self.clone()));
         supervisor.spawn("webhook", Ends::WithNode, super::alerts::notify(self.clone()));
-        supervisor.spawn("cache", Ends::WithNode, super::cache::tend(self.clone()));
-        supervisor.spawn("idempotency", Ends::WithNode, super::idempotency::delete_expired(self.clone()));
-        supervisor.spawn("expiry", Ends::WithNode, super::expiry::mark_expired(self.clone(), dir));
-        supervisor.spawn("cleanup", Ends::WithNode, super::expiry::clean_up(self.clone()));
-        supervisor.spawn("watches", Ends::WithNode, super::filtered::forget_idle(self.clone()));
-        supervisor.spawn("lag", Ends::WithNode, super::lag::sample(self.clone()));
+        supervisor.spawn("cache", Ends::WithNode, crate::fleet::cache::tend(self.clone()));
+        supervisor.spawn("idempotency", Ends::WithNode, crate::data::idempotency::delete_expired(self.clone()));
+        supervisor.spawn("expiry", Ends::WithNode, crate::data::expiry::mark_expired(self.clone(), dir));
+        supervisor.spawn("cleanup", Ends::WithNode, crate::data::expiry::clean_up(self.clone()));
+        supervisor.spawn("watches", Ends::WithNode, crate::data::filtered::forget_idle(self.clone()));
+        supervisor.spawn("lag", Ends::WithNode, crate::cluster::lag::sample(self.clone()));
     }
 
     /// Waits for the addresses of the listeners, because other nodes need them. The addresses are known shortly after
@@ -482,7 +490,7 @@ impl Node {
     /// Announces the current addresses. If the node listens on a wildcard address, it learns its real addresses one by
     /// one. A new network interface can add more addresses later. Announces nothing if another node has taken over this
     /// node's name: see [`Node::refused`].
-    pub(super) fn announce_again(&self) {
+    pub(crate) fn announce_again(&self) {
         // Hold this lock until the write is done, so that older addresses cannot replace newer ones.
         let announced = self.inner.announced_api.lock();
         let Some(api) = announced.as_deref().filter(|_| !self.inner.is_stopping()) else { return };

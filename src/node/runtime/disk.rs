@@ -5,19 +5,19 @@ use std::io;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use folkmoot_core::engine::disk::log::Append;
+use folkmoot_core::engine::disk::persist::{DiskWrite, Flush};
+use folkmoot_core::engine::past::archive_record;
+use folkmoot_core::engine::{Input, Ticket};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use super::archive::{HistoryThread, Request};
 use super::front_thread;
 use super::handle::{Inner, StorageTrouble};
 use super::supervisor::Ends;
 use super::watchdog::{self, Operation};
-use crate::engine::disk::log::Append;
-use crate::engine::disk::persist::{DiskWrite, Flush};
-use crate::engine::past::archive_record;
-use crate::engine::{Input, Ticket};
+use crate::recovery::archive::{HistoryThread, Request};
 use crate::store::{DataDir, Durability, Log, LogDir, Store, StoreError};
 
 /// A queue has at most one job, because the replica waits for its result.
@@ -56,7 +56,7 @@ impl Drop for Done {
 }
 
 /// Passes writes to the threads.
-pub(super) struct Disk {
+pub(crate) struct Disk {
     queues: Mutex<Option<Queues>>,
     closed: watch::Receiver<bool>,
 }
@@ -67,7 +67,7 @@ struct Queues {
 }
 
 /// The other ends of the channels in [`Disk`].
-pub(super) struct DiskThreads {
+pub(crate) struct DiskThreads {
     appends: mpsc::Receiver<Job<Append>>,
     flushes: mpsc::Receiver<Job<Flush>>,
     closed: watch::Sender<bool>,

@@ -6,29 +6,29 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use folkmoot_core::conflict::Conflict;
+use folkmoot_core::conflict::policy::To;
+use folkmoot_core::engine::io::Signed;
+use folkmoot_core::engine::keys::Keys;
+use folkmoot_core::engine::{Event, Input, Output, Replica};
+use folkmoot_fleet::vms::ONE_HOST;
 use tokio::sync::watch;
 
-use super::archive::{History, HistoryThread, Request};
 use super::disk::{Disk, DiskThreads};
 use super::handle::{Inner, Node};
-use super::membership::name_of;
 use super::shared::Holder;
 use super::signatures;
 use super::supervisor::{Ends, close_when_broken};
-use crate::conflict::Conflict;
-use crate::conflict::policy::To;
-use crate::domain::vms::ONE_HOST;
-use crate::engine::io::Signed;
-use crate::engine::keys::Keys;
-use crate::engine::{Event, Input, Output, Replica};
+use crate::cluster::membership::name_of;
 use crate::net;
+use crate::recovery::archive::{History, HistoryThread, Request};
 use crate::store::{DataDir, Log, Store};
 
 /// The node refuses writes if the free disk space falls below this size. The store needs this space to finish its work.
 pub const FREE_BYTES_MIN: u64 = 48 << 20;
 
 /// Channels to the network, the disk, the signature thread and the timer.
-pub(super) struct Effects {
+pub(crate) struct Effects {
     pub net: Option<net::Handle>,
     pub history: History,
     disk: Disk,
@@ -40,7 +40,7 @@ pub(super) struct Effects {
 }
 
 /// The other ends of the channels in [`Effects`]. The threads that use them start once the node exists.
-pub(super) struct Engines {
+pub(crate) struct Engines {
     history: HistoryThread,
     disk: DiskThreads,
     signed: mpsc::Receiver<Signed>,
@@ -101,7 +101,7 @@ async fn run_timer(inner: std::sync::Weak<Inner>, mut wake_us: watch::Receiver<u
 }
 
 /// Passes network events to the replica until the transport ends.
-pub(super) async fn run_network(inner: Arc<Inner>, mut events: net::Events) {
+pub(crate) async fn run_network(inner: Arc<Inner>, mut events: net::Events) {
     while let Some(event) = events.recv().await {
         match event {
             net::Event::LinkUp { peer, link, address } => {

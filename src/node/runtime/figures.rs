@@ -2,17 +2,17 @@
 
 use std::sync::atomic::Ordering;
 
+use folkmoot_core::conflict::Class;
+use folkmoot_core::document::rule::Severity;
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::timing::Timing;
+use folkmoot_core::history::audit;
+use folkmoot_fleet::tasks::TaskState;
+
 use super::handle::Node;
 use super::status::state_of;
-use crate::conflict::Class;
-use crate::document::rule::Severity;
-use crate::domain::tasks::TaskState;
-use crate::engine::Replica;
-use crate::engine::timing::Timing;
-use crate::history::audit;
 use crate::net;
-
-pub use crate::telemetry::{Figure, FigureKind};
+pub use crate::runtime::metrics::{Figure, FigureKind};
 
 impl Node {
     /// All metrics in a fixed order. Metrics with the same name are next to each other.
@@ -55,7 +55,7 @@ impl Node {
     fn engine_figures(&self) -> Vec<Figure> {
         let replica = self.inner.replica.read();
         let (counts, state) = (replica.state().counts(), replica.state());
-        let keys = super::idempotency::count(&replica);
+        let keys = crate::data::idempotency::count(&replica);
         let lock_waits = *self.inner.asks.lock_waits.lock();
         let storage_failed = replica.storage_failed() || self.inner.storage_trouble().is_some();
         let members = |state: &str| {
@@ -235,7 +235,7 @@ fn network_figures(net: &net::Statistics) -> Vec<Figure> {
     ]
 }
 
-pub(crate) fn labelled<const N: usize>(figure: Figure, labels: [(&'static str, &str); N]) -> Figure {
+pub fn labelled<const N: usize>(figure: Figure, labels: [(&'static str, &str); N]) -> Figure {
     Figure { labels: labels.map(|(label, value)| (label, value.to_owned())).into(), ..figure }
 }
 
@@ -243,11 +243,11 @@ fn flag(name: &'static str, help: &'static str, is_on: bool) -> Figure {
     gauge(name, help, f64::from(u8::from(is_on)))
 }
 
-pub(crate) fn gauge(name: &'static str, help: &'static str, value: f64) -> Figure {
+pub fn gauge(name: &'static str, help: &'static str, value: f64) -> Figure {
     Figure { name, help, kind: FigureKind::Gauge, labels: Vec::new(), value }
 }
 
-pub(crate) fn counter(name: &'static str, help: &'static str, value: u64) -> Figure {
+pub fn counter(name: &'static str, help: &'static str, value: u64) -> Figure {
     Figure { name, help, kind: FigureKind::Counter, labels: Vec::new(), value: value as f64 }
 }
 

@@ -17,11 +17,11 @@ pub fn mark() {
 }
 
 /// The runtime of the current thread, if this is a front thread.
-pub(super) fn runtime() -> Option<Handle> {
+pub(crate) fn runtime() -> Option<Handle> {
     IS_FRONT.get().then(Handle::try_current)?.ok()
 }
 
 /// Runs `wait`. On a front thread, another thread serves the clients meanwhile.
-pub(super) fn block<R>(wait: impl FnOnce() -> R) -> R {
+pub(crate) fn block<R>(wait: impl FnOnce() -> R) -> R {
     if IS_FRONT.get() { tokio::task::block_in_place(wait) } else { wait() }
 }

@@ -6,37 +6,36 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use folkmoot_contract::{CATCHING_UP, LACKS_DATA, NO_CLUSTER};
+use folkmoot_core::clock::{Clock, NodeId, ReplicaId};
+use folkmoot_core::engine::message::Refusal;
+use folkmoot_core::engine::{Now, Replica};
+use folkmoot_fleet::cache::CacheMemory;
+use folkmoot_fleet::capacity::Accounts;
+use folkmoot_fleet::tasks::queue_index::QueueIndex;
+pub use folkmoot_fleet::write::StorageTrouble;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
 use tokio::time::Interval;
 
-use super::Broken;
-use super::SessionToken;
-use super::ballots::Asks;
-use super::drafting::Drafting;
 use super::driver::{Effects, FREE_BYTES_MIN};
-use super::idempotency::{KeyRetention, KeyedRequest};
-use super::keys::Keeper;
-use super::second_cluster::SecondCluster;
 use super::shared::{Holder, Shared};
 use super::supervisor::Supervisor;
-use super::watch::Ring;
 use super::watchdog::{Operation, Watchdog};
-use crate::clock::{Clock, NodeId, ReplicaId};
-use crate::contract::{CATCHING_UP, LACKS_DATA, NO_CLUSTER};
-use crate::domain::cache::CacheMemory;
-use crate::domain::capacity::Accounts;
-use crate::domain::tasks::queue_index::QueueIndex;
-pub use crate::domain::write::StorageTrouble;
-use crate::engine::message::Refusal;
-use crate::engine::{Now, Replica};
+use crate::cluster::ballots::Asks;
+use crate::cluster::keys::Keeper;
+use crate::cluster::second_cluster::SecondCluster;
+use crate::data::drafting::Drafting;
+use crate::data::idempotency::{KeyRetention, KeyedRequest};
+use crate::data::watch::Ring;
+use crate::{Broken, SessionToken};
 
 /// A running node. Cloning is cheap. The node runs until [`Node::shutdown`], or until the process ends.
 #[derive(Clone)]
 pub struct Node {
-    pub(super) inner: Arc<Inner>,
+    pub(crate) inner: Arc<Inner>,
     /// Set in the handle of one request that has an idempotency key. See [`Node::with_key`].
-    pub(super) keyed: Option<Arc<KeyedRequest>>,
+    pub(crate) keyed: Option<Arc<KeyedRequest>>,
 }
 
 impl fmt::Debug for Node {
@@ -45,7 +44,7 @@ impl fmt::Debug for Node {
     }
 }
 
-pub(super) struct Inner {
+pub(crate) struct Inner {
     pub id: ReplicaId,
     /// The id as text. Every receipt contains it.
     pub id_text: String,
@@ -58,13 +57,13 @@ pub(super) struct Inner {
     pub watchdog: Watchdog,
     pub drafting: Drafting,
     pub key_retention: KeyRetention,
-    pub key_shares: super::idempotency::Shares,
+    pub key_shares: crate::data::idempotency::Shares,
     pub effects: Effects,
     pub keeper: Keeper,
     pub ring: Ring,
-    pub over_conflicts: super::conflicts::OverConflicts,
-    pub filtered: super::filtered::Sessions,
-    pub lag_samples: super::lag::Samples,
+    pub over_conflicts: crate::data::conflicts::OverConflicts,
+    pub filtered: crate::data::filtered::Sessions,
+    pub lag_samples: crate::cluster::lag::Samples,
     /// Requests to the quorum.
     pub asks: Asks,
     /// Changes whenever a waiter should check its condition again. For example, a clock has advanced, a disk write has
@@ -87,20 +86,20 @@ pub(super) struct Inner {
     pub alerts: super::alerts::Alerting,
     /// The address of the API in this node's member document. It is `None` before the first announcement.
     pub announced_api: Mutex<Option<String>>,
-    pub checks: Mutex<Arc<super::CheckSettings>>,
+    pub checks: Mutex<Arc<crate::CheckSettings>>,
     /// Held while the ages of ops are saved. The data directory stays locked for that time.
     pub saving_ages: tokio::sync::Mutex<()>,
     /// A copy of [`Replica::has_data`]. Every request reads this copy, so that it does not need the replica's lock.
     pub has_data: AtomicBool,
-    pub known: super::knowledge::Known,
-    pub reports: super::messages::Reports,
+    pub known: crate::fleet::knowledge::Known,
+    pub reports: crate::fleet::messages::Reports,
     /// The index of waiting tasks.
     pub queue_index: std::sync::Mutex<QueueIndex>,
-    pub searches: super::find::Searches,
+    pub searches: crate::data::find::Searches,
     pub accounts: Accounts<Instant>,
     pub cache: Arc<CacheMemory>,
     /// Empty if the node has no place for checkpoints.
-    pub checkpoints: std::sync::OnceLock<Arc<super::checkpoints::Writer>>,
+    pub checkpoints: std::sync::OnceLock<Arc<crate::recovery::checkpoints::Writer>>,
     /// Counts the VMs that were found running on two hosts at once. The count begins when the node starts.
     pub split_brains: AtomicU64,
     /// Locked while the advisor is trained on this node.
@@ -133,8 +132,8 @@ impl Inner {
             asks: Asks::default(),
             ring: Ring::new(u32::from_le_bytes(*low)),
             over_conflicts: Default::default(),
-            filtered: super::filtered::Sessions::default(),
-            lag_samples: super::lag::Samples::default(),
+            filtered: crate::data::filtered::Sessions::default(),
+            lag_samples: crate::cluster::lag::Samples::default(),
             progress: watch::channel(()).0,
             written: watch::channel(()).0,
             members_changed: Notify::new(),
@@ -149,8 +148,8 @@ impl Inner {
             announced_api: Mutex::default(),
             checks: Mutex::default(),
             saving_ages: tokio::sync::Mutex::default(),
-            known: super::knowledge::Known::default(),
-            reports: super::messages::Reports::default(),
+            known: crate::fleet::knowledge::Known::default(),
+            reports: crate::fleet::messages::Reports::default(),
             queue_index: std::sync::Mutex::default(),
             accounts: Accounts::default(),
             cache: Arc::default(),
@@ -251,7 +250,7 @@ impl Inner {
 }
 
 /// The time of this host's clock, in milliseconds since 1970.
-pub(super) fn wall_ms() -> u64 {
+pub(crate) fn wall_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
@@ -274,7 +273,7 @@ impl Node {
         self.inner.effects.net.as_ref().map(crate::net::Handle::listen_addresses).unwrap_or_default()
     }
 
-    pub(super) fn now(&self) -> Now {
+    pub(crate) fn now(&self) -> Now {
         self.inner.now()
     }
 
@@ -301,7 +300,7 @@ impl Node {
     }
 
     /// Makes the wall clock of this node wrong, for a test. Certificates and the log still use the clock of the host.
-    pub(crate) fn set_clock_offset(&self, offset_ms: i64) {
+    pub fn set_clock_offset(&self, offset_ms: i64) {
         self.inner.clock_offset_ms.store(offset_ms, Ordering::Relaxed);
     }
 
@@ -319,7 +318,7 @@ impl Node {
     }
 
     /// A warning for readers, until a new or rebuilt node has the data of its cluster.
-    pub(crate) fn lacks_data(&self) -> Option<&'static str> {
+    pub fn lacks_data(&self) -> Option<&'static str> {
         (!self.inner.has_data.load(Ordering::Relaxed)).then_some(LACKS_DATA)
     }
 
@@ -331,7 +330,7 @@ impl Node {
         };
         let mut reasons = Vec::new();
         if self.is_locked_out(&replica) {
-            reasons.push(super::KeysError::LockedOut.to_string());
+            reasons.push(crate::KeysError::LockedOut.to_string());
         } else if replica.is_written_off() {
             reasons.push("this node is not a member: it was evicted, or it has left".to_owned());
         } else if replica.cluster().is_none() {
@@ -355,7 +354,7 @@ impl Node {
     }
 
     /// Waits for the next tick. Returns false once the node stops.
-    pub(super) async fn tick(&self, due: &mut Interval) -> bool {
+    pub(crate) async fn tick(&self, due: &mut Interval) -> bool {
         // After a freeze, a burst of missed ticks would make a timer that counts them fire at once.
         due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         tokio::select! {

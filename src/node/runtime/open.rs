@@ -3,14 +3,15 @@
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
+use folkmoot_core::clock::{ClusterId, NodeId, ReplicaId};
+use folkmoot_core::engine::audit::{Loss, ReadBack};
+use folkmoot_core::engine::disk::persist::{Tree, WriteBatch};
+use folkmoot_core::engine::disk::replay::Replay;
+use folkmoot_core::engine::disk::salvage::Salvage;
+use folkmoot_core::engine::hooks::Hooks;
+use folkmoot_core::engine::{LoadError, Loaded, Loader};
+
 use super::settings::RunError;
-use crate::clock::{ClusterId, NodeId, ReplicaId};
-use crate::engine::audit::{Loss, ReadBack};
-use crate::engine::disk::persist::{Tree, WriteBatch};
-use crate::engine::disk::replay::Replay;
-use crate::engine::disk::salvage::Salvage;
-use crate::engine::hooks::Hooks;
-use crate::engine::{LoadError, Loaded, Loader};
 use crate::store::{
     self, Cipher, DataDir, Durability, Log, LogDir, OpenError, Salvaged, Store, StoreError, StoreKind, durable,
 };
@@ -29,7 +30,7 @@ const UNREAD: &str = "UNREAD";
 const DAMAGED_LOGS_MAX: usize = 8;
 
 /// An intact store, or a new one that replaces a damaged store.
-pub(super) struct Opened {
+pub(crate) struct Opened {
     /// `None` if the node keeps everything in memory.
     pub store: Option<(Store, Log)>,
     pub loaded: Loaded,
@@ -49,7 +50,7 @@ enum LoadFailure {
 }
 
 /// Refuses a data directory of another version. Call this before anything writes into the directory.
-pub(super) fn check_format(data_dir: &Path) -> Result<(), RunError> {
+pub(crate) fn check_format(data_dir: &Path) -> Result<(), RunError> {
     match store::format_of(data_dir) {
         Err(error @ (OpenError::NewerFormat { .. } | OpenError::OlderFormat { .. })) => {
             Err(RunError::Denied(error.to_string()))
@@ -60,7 +61,7 @@ pub(super) fn check_format(data_dir: &Path) -> Result<(), RunError> {
 
 /// `can_rebuild` is true if peers can provide the state. Without peers, a damaged store stays in place and the node
 /// does not start. An empty store would make the data look deleted.
-pub(super) fn open(data_dir: &DataDir, kind: StoreKind, node: &NodeId, can_rebuild: bool) -> Result<Opened, RunError> {
+pub(crate) fn open(data_dir: &DataDir, kind: StoreKind, node: &NodeId, can_rebuild: bool) -> Result<Opened, RunError> {
     let (dir, cipher) = (data_dir.path(), data_dir.cipher());
     let (reason, discarded) = match open_and_load(data_dir, kind, &WriteBatch::default()) {
         Ok((store, loaded)) => match loaded.discarded(node) {
@@ -212,7 +213,7 @@ fn damaged(error: LoadError) -> StoreError {
 }
 
 /// Reads and checks all rows. The caller then passes the files of the log to the returned [`Replay`].
-pub(super) fn read_store(store: &Store) -> Result<Replay, StoreError> {
+pub(crate) fn read_store(store: &Store) -> Result<Replay, StoreError> {
     let mut loader = Loader::default();
     for tree in Tree::LOADED {
         let mut taken = Ok(());

@@ -1,6 +1,6 @@
 //! Reads values back from the text of `/metrics`. So a rule of an alert sees the same names as Prometheus does.
 
-/// Metrics in the OpenMetrics text format, as [`Metrics::render`](super::Metrics::render) writes them.
+/// Metrics in the OpenMetrics text format, as [`Metrics::render`](super::metrics::Metrics::render) writes them.
 #[derive(Debug, Clone)]
 pub struct Scrape(pub String);
 

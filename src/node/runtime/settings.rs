@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use folkmoot_core::clock::Millis;
 use serde::Serialize;
 
-use super::keys::{JoinString, JoinStringError};
-use super::services::{CheckTarget, NamedCommand};
-use crate::clock::Millis;
+use crate::cluster::keys::{JoinString, JoinStringError};
+use crate::fleet::services::{CheckTarget, NamedCommand};
 use crate::store::{DataDirError, KeyError};
 
 /// The settings of a node, already validated.
@@ -151,8 +151,8 @@ pub enum RunError {
     Failed(String),
 }
 
-impl From<super::Broken> for RunError {
-    fn from(broken: super::Broken) -> Self {
+impl From<crate::Broken> for RunError {
+    fn from(broken: crate::Broken) -> Self {
         Self::Failed(broken.to_string())
     }
 }

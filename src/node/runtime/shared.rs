@@ -7,13 +7,14 @@ use std::panic::{AssertUnwindSafe, Location, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use folkmoot_core::engine::timing::Timing;
+use folkmoot_core::engine::{Input, Replica};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
+use super::front_thread;
 use super::supervisor::{Supervisor, message_of};
-use super::{Broken, front_thread};
-use crate::engine::timing::Timing;
-use crate::engine::{Input, Replica};
+use crate::Broken;
 
 /// Log when the lock is held for longer than this.
 const LONG: Duration = Duration::from_millis(10);

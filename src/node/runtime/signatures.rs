@@ -7,19 +7,20 @@ use std::collections::BTreeMap;
 use std::sync::{Weak, mpsc};
 use std::time::Duration;
 
+use folkmoot_core::engine::Input;
+use folkmoot_core::engine::io::Signed;
+use folkmoot_core::engine::keys::Keys;
+
 use super::handle::Inner;
-use crate::engine::Input;
-use crate::engine::io::Signed;
-use crate::engine::keys::Keys;
 
 /// The maximum number of signatures that wait for a check. If the queue is full, new signatures are skipped.
-pub(super) const WAITING_MAX: usize = 4_096;
+pub(crate) const WAITING_MAX: usize = 4_096;
 /// The thread collects signatures for this time. So it does not wake up for each batch, and does not compete with the
 /// readers of that batch.
 const COLLECT_TIME: Duration = Duration::from_millis(20);
 
 /// Runs until the node is gone. Blocks its thread.
-pub(super) fn check(node: &Weak<Inner>, waiting: &mpsc::Receiver<Signed>, keys: &dyn Keys) {
+pub(crate) fn check(node: &Weak<Inner>, waiting: &mpsc::Receiver<Signed>, keys: &dyn Keys) {
     while let Ok(first) = waiting.recv() {
         std::thread::sleep(COLLECT_TIME);
         let collected = std::iter::once(first).chain(waiting.try_iter().take(WAITING_MAX));
@@ -41,9 +42,10 @@ fn forged(batches: impl Iterator<Item = Signed>, keys: &dyn Keys) -> impl Iterat
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_core::clock::{Incarnation, ReplicaId};
+    use folkmoot_core::engine::keys::Ed25519;
+
     use super::*;
-    use crate::clock::{Incarnation, ReplicaId};
-    use crate::engine::keys::Ed25519;
 
     #[test]
     fn later_batches_of_other_replicas_do_not_hide_a_wrong_signature() {

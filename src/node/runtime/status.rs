@@ -1,17 +1,18 @@
 //! The cluster, its peers and its finished partitions, as this node sees them.
 
-use super::access::is_internal;
+use folkmoot_contract::{ClusterView, JoiningView, MemberView, PeerView};
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_fleet::partitions::{Partition, partitions};
+
 use super::handle::Node;
-use super::read::page;
-use crate::clock::NodeId;
-use crate::contract::{ClusterView, JoiningView, MemberView, PeerView};
-use crate::domain::partitions::{Partition, partitions};
-use crate::engine::Replica;
-use crate::engine::members::detector::Liveness;
+use crate::cluster::access::is_internal;
+use crate::data::read::page;
 use crate::net;
 
 /// Reports on finished partitions. All nodes return the same report. See
-/// [`domain::partitions`](crate::domain::partitions).
+/// [`domain::partitions`](folkmoot_fleet::partitions).
 #[derive(Clone, Debug)]
 pub struct Partitions {
     node: Node,
@@ -28,7 +29,7 @@ impl Node {
     }
 
     /// Leaves `bytes` at 0, because counting them visits every document.
-    pub(crate) fn cluster_without_size(&self) -> ClusterView {
+    pub fn cluster_without_size(&self) -> ClusterView {
         // The evaluation takes the replica's lock, so it must run before this function takes the lock.
         let alerts = self.alerts().firing();
         let replica = self.inner.replica.read();
@@ -142,12 +143,12 @@ impl Partitions {
 }
 
 /// The state of a member that has not left.
-pub(super) fn state_of(replica: &Replica, id: &NodeId) -> &'static str {
+pub(crate) fn state_of(replica: &Replica, id: &NodeId) -> &'static str {
     if is_unlinked(replica, id) { "unlinked" } else { liveness_name(replica.liveness(id)) }
 }
 
 /// In a large cluster, a node connects only to some members. The others are unlinked, unless they are down.
-pub(super) fn is_unlinked(replica: &Replica, id: &NodeId) -> bool {
+pub(crate) fn is_unlinked(replica: &Replica, id: &NodeId) -> bool {
     replica.link_liveness(id) == Liveness::Down && !replica.wants_link(id) && !replica.unreachable().contains(id)
 }
 

@@ -12,20 +12,20 @@ use futures::FutureExt;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::Broken;
 use super::handle::{Inner, Node};
+use crate::Broken;
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Supervisor {
+pub struct Supervisor {
     /// The first failure. Each request reads it, so it has no lock.
     failure: Arc<OnceLock<Broken>>,
     /// True once the node was told to stop, has left, or is broken.
-    pub(super) stopping: watch::Sender<bool>,
+    pub(crate) stopping: watch::Sender<bool>,
 }
 
 /// When a task or a thread may end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ends {
+pub enum Ends {
     WithNode,
     WhenDone,
 }
@@ -67,7 +67,7 @@ impl Supervisor {
     }
 
     /// Breaks the node, and returns its first failure. The caller may hold the replica's lock.
-    pub(super) fn fail(&self, cause: String) -> Broken {
+    pub(crate) fn fail(&self, cause: String) -> Broken {
         let broken = self.failure.get_or_init(|| {
             tracing::error!(cause, "this node stops because of a bug");
             Broken { cause }
@@ -76,7 +76,7 @@ impl Supervisor {
         broken.clone()
     }
 
-    pub(super) async fn broken(&self) -> Broken {
+    pub(crate) async fn broken(&self) -> Broken {
         let mut stopping = self.stopping.subscribe();
         loop {
             if let Err(broken) = self.check() {
@@ -104,7 +104,7 @@ impl Node {
         self.inner.supervisor.broken().await
     }
 
-    pub(crate) fn supervisor(&self) -> &Supervisor {
+    pub fn supervisor(&self) -> &Supervisor {
         &self.inner.supervisor
     }
 }
@@ -112,7 +112,7 @@ impl Node {
 /// These errors report a broken node in one way, for reads and for writes.
 macro_rules! broken_as_write_error {
     ($($error:ident),*) => {$(
-        impl From<Broken> for super::$error {
+        impl From<Broken> for crate::$error {
             fn from(broken: Broken) -> Self {
                 Self::Write(broken.into())
             }
@@ -124,7 +124,7 @@ broken_as_write_error!(AgentsError, CollectionError, FenceError, ImportError, Kn
 broken_as_write_error!(PastError, ResolveError, ServicesError, WorkersError);
 
 /// When the node breaks, wakes all who wait for it, and closes its links and its store.
-pub(super) fn close_when_broken(inner: &Arc<Inner>) {
+pub(crate) fn close_when_broken(inner: &Arc<Inner>) {
     let (mut stopping, failure) = (inner.stopping.subscribe(), inner.supervisor.failure.clone());
     let inner = Arc::downgrade(inner);
     tokio::spawn(async move {
@@ -139,7 +139,7 @@ pub(super) fn close_when_broken(inner: &Arc<Inner>) {
 }
 
 /// Runs blocking work for a task. A panic continues in that task, so that its supervisor sees it.
-pub(super) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub(crate) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(work).await {
         Ok(done) => done,
         Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
@@ -148,18 +148,18 @@ pub(super) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + S
     }
 }
 
-pub(super) fn message_of(panic: &(dyn Any + Send)) -> &str {
+pub(crate) fn message_of(panic: &(dyn Any + Send)) -> &str {
     let formatted = panic.downcast_ref::<String>().map(String::as_str);
     formatted.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")
 }
 
 /// Panics for the tests of the daemon. A release build does not have this code.
 #[cfg(debug_assertions)]
-pub(super) mod planted {
+pub(crate) mod planted {
     use std::sync::LazyLock;
     use std::time::Duration;
 
-    use crate::engine::Replica;
+    use folkmoot_core::engine::Replica;
 
     /// The name of a task, or of a document.
     static PLACE: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("PLANTED_FOLKMOOT_PANIC").ok());

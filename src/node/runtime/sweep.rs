@@ -3,22 +3,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Node;
-use crate::document::{Address, Document};
-use crate::engine::members::detector::Liveness;
-use crate::engine::write::WriteError;
-use crate::engine::{Now, Replica};
+use folkmoot_core::document::{Address, Document};
+use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_core::engine::write::WriteError;
+use folkmoot_core::engine::{Now, Replica};
+
+use crate::Node;
 
 /// The number of documents that one step reads and may remove. Their removal holds the lock for about a millisecond.
 const DOCUMENTS_AT_ONCE: usize = 128;
 /// A step also ends when it has read this many bytes of documents.
 const BYTES_AT_ONCE: usize = 256 << 10;
 /// The time between two steps. So a sweep reads 6,400 documents in a second, and a million in three minutes.
-pub(super) const STEP_EVERY: Duration = Duration::from_millis(20);
+pub(crate) const STEP_EVERY: Duration = Duration::from_millis(20);
 
 /// The result of reading the documents of one step.
 #[derive(Debug, Default)]
-pub(super) struct Step {
+pub(crate) struct Step {
     pub selected: Vec<Address>,
     /// The next step continues after this name. `None` at the end.
     pub next: Option<String>,
@@ -57,7 +58,7 @@ impl Step {
 impl Node {
     /// Runs one step of a sweep. Returns [`Step::next`]. `select` gets the time up to which this node has the writes of
     /// its peers. So a node that is behind removes nothing that was renewed meanwhile.
-    pub(super) fn sweep(
+    pub(crate) fn sweep(
         &self,
         select: impl Fn(&Replica, Now) -> Step,
         remove: impl FnOnce(&mut Replica, &[Address], Now) -> Result<(), WriteError>,
@@ -81,13 +82,13 @@ impl Node {
 
 /// The number of reachable members that come before this node. Each member waits longer than the previous one. So
 /// usually only the first member removes a document, and the others take over if it cannot.
-pub(super) fn turn(replica: &Replica) -> u64 {
+pub(crate) fn turn(replica: &Replica) -> u64 {
     let earlier = replica.members().present().filter(|member| *member < replica.id().node);
     earlier.filter(|member| replica.liveness(member) != Liveness::Down).count() as u64
 }
 
 /// The time since the newest write of a field arrived in this process. No wall clock can change it. `None` if the field
 /// has no value.
-pub(super) fn held_ms(replica: &Replica, document: &Document, field: &str, now: Now) -> Option<u64> {
+pub(crate) fn held_ms(replica: &Replica, document: &Document, field: &str, now: Now) -> Option<u64> {
     replica.age_ms(document, field, Now { wall_ms: 0, ..now })
 }

@@ -25,7 +25,7 @@ const SYNC_EVERY: Duration = Duration::from_secs(10);
 
 /// The operations on the disk. One thread does all operations of a kind.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Operation {
+pub(crate) enum Operation {
     Commit,
     Flush,
     Probe,
@@ -33,7 +33,7 @@ pub(super) enum Operation {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Watchdog {
+pub(crate) struct Watchdog {
     running: Mutex<[Option<Running>; 4]>,
 }
 
@@ -73,7 +73,7 @@ impl Watchdog {
     }
 }
 
-pub(super) async fn count_ticks(node: Node) {
+pub(crate) async fn count_ticks(node: Node) {
     let mut due = tokio::time::interval(Duration::from_secs(TICK_S));
     due.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while node.tick(&mut due).await {
@@ -82,7 +82,7 @@ pub(super) async fn count_ticks(node: Node) {
 }
 
 /// Probes the disk until the node stops. It needs its own thread, because even the query of the free space can hang.
-pub(super) fn probe(node: &Inner, dir: &Path) {
+pub(crate) fn probe(node: &Inner, dir: &Path) {
     let mut synced = Instant::now();
     while !node.is_stopping() {
         node.watchdog.watch(Operation::Probe, 0, || {

@@ -14,13 +14,14 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::{fmt, io};
 
+use folkmoot_core::engine::disk::persist::{Tree, WriteBatch};
+
 use super::contract::{Changed, Durability, KEY_BYTES_MAX, StoreError, Visit};
 use super::durable::{self, OpenPath};
 use super::encryption::{Cipher, rows};
 use super::record::{NUMBER_KEY, checksum_of, end_of, flat_key, seal, tally_key, tree_of, unseal};
 use super::tally::Tally;
 use super::watermark::Watermark;
-use crate::engine::disk::persist::{Tree, WriteBatch};
 
 /// A flat ordered map on a disk. Its methods may panic. The caller catches these panics.
 pub(super) trait Backend: Send {

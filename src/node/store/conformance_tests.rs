@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
+use folkmoot_core::engine::disk::persist::{StoreWrite, Tree, WriteBatch};
+
 use super::checked::{Backend, FlatWrites, Order};
 use super::contract::Visit;
 use super::encryption::rows;
 use super::open::{backend, store_dir};
 use super::record::flat_key;
 use super::{Changed, Cipher, Durability, KEY_BYTES_MAX, Store, StoreError, StoreKind, open};
-use crate::engine::disk::persist::{StoreWrite, Tree, WriteBatch};
 
 /// A disk that outlives the stores opened on it.
 struct Disk {

@@ -6,9 +6,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use super::conformance::{Random, get};
+use folkmoot_core::engine::disk::persist::{Tree, WriteBatch};
+
+use super::conformance_tests::{Random, get};
 use super::{Durability, Store, StoreKind, open};
-use crate::engine::disk::persist::{Tree, WriteBatch};
 
 #[test]
 fn a_killed_sled_store_keeps_whole_batches() {
@@ -41,7 +42,7 @@ fn kill_often(kind: StoreKind) {
 /// acknowledged batch.
 fn run_and_kill(dir: &Path, kind: StoreKind, batches: usize, delay_us: u64) -> Option<u64> {
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "store::crash::writes_until_killed", "--ignored", "--nocapture"])
+        .args(["--exact", "store::crash_tests::writes_until_killed", "--ignored", "--nocapture"])
         .env(CHILD, dir)
         .env(CHILD_KIND, kind.name())
         .stdout(Stdio::piped())

@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use super::conformance::{Random, cipher, write};
+use folkmoot_core::engine::disk::persist::{Tree, WriteBatch};
+
+use super::conformance_tests::{Random, cipher, write};
 use super::quarantine::copy_files;
 use super::{Cipher, Durability, OpenError, StoreError, StoreKind, open, quarantine, salvage};
-use crate::engine::disk::persist::{Tree, WriteBatch};
 
 const RECORDS: u32 = 3000;
 const BATCH: u32 = 100;

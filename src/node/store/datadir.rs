@@ -6,12 +6,12 @@ use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use folkmoot_core::clock::id::parse_hex;
 use rand::TryRng;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::durable;
 use super::encryption::{Cipher, KeyError, Place, data_key};
-use crate::clock::id::parse_hex;
 
 pub(super) const NODE_KEY: &str = "node.key";
 /// An encrypted secret file begins with these bytes. One message follows.

@@ -9,7 +9,7 @@ use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
 use rustix::io::Errno;
 
 /// Replaces a file. After a power cut, the file has either its complete old content or its complete new content.
-pub(crate) fn write_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+pub fn write_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let mut tmp = path.as_os_str().to_owned();
     tmp.push(".tmp");
@@ -22,12 +22,12 @@ pub(crate) fn write_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()>
     sync_dir(dir)
 }
 
-pub(crate) fn remove_if_present(path: &Path) -> io::Result<()> {
+pub fn remove_if_present(path: &Path) -> io::Result<()> {
     fs::remove_file(path).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
 /// Makes the names in a directory durable. The sync of a file does not cover its name.
-pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
+pub fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all().or_else(|error| match Errno::from_io_error(&error) {
         // Some network file systems have no sync for directories.
         Some(Errno::INVAL | Errno::NOTSUP) => Ok(()),
@@ -36,7 +36,7 @@ pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
 }
 
 /// Creates a directory and makes its name durable. Does not change an existing one.
-pub(crate) fn create_dir(dir: &Path, mode: u32) -> io::Result<()> {
+pub fn create_dir(dir: &Path, mode: u32) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
     }
@@ -55,7 +55,7 @@ pub(crate) fn create_dir(dir: &Path, mode: u32) -> io::Result<()> {
 
 /// The space that an ordinary user can still use on the disk that holds `path`. Some file systems report no size at
 /// all. Their space counts as unlimited.
-pub(crate) fn free_bytes(path: &Path) -> io::Result<u64> {
+pub fn free_bytes(path: &Path) -> io::Result<u64> {
     let disk = rustix::fs::statvfs(path)?;
     Ok(if disk.f_blocks == 0 { u64::MAX } else { disk.f_bavail.saturating_mul(disk.f_frsize) })
 }

@@ -9,9 +9,10 @@
 use std::fs;
 use std::ops::ControlFlow;
 
+use folkmoot_core::engine::disk::persist::{Tree, WriteBatch};
+
 use super::open::backend;
 use super::{Changed, Durability, Store, StoreError, StoreKind};
-use crate::engine::disk::persist::{Tree, WriteBatch};
 
 #[test]
 #[ignore = "needs a small disk of its own"]

@@ -1,4 +1,4 @@
-//! The files of the [`archive`](crate::history::archive) on a real disk: `<data dir>/history/<number>.seg`. They are
+//! The files of the [`archive`](folkmoot_core::history::archive) on a real disk: `<data dir>/history/<number>.seg`. They are
 //! outside the store's directory, so the history survives when a damaged store is rebuilt.
 
 use std::fs::{self, File};
@@ -6,10 +6,11 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use folkmoot_core::history::archive::{ArchiveError, Files};
+
 use super::checked::{RESERVE_BYTES, check_free};
 use super::durable;
 use super::encryption::{Cipher, chunks};
-use crate::history::archive::{ArchiveError, Files};
 
 /// The history leaves this much space free, so that it does not stop writes.
 const FREE_BYTES_MIN: u64 = 4 * RESERVE_BYTES;

@@ -1,4 +1,4 @@
-//! The write-ahead log on a real disk. [`crate::engine::disk::log`] defines the contents of its files.
+//! The write-ahead log on a real disk. [`folkmoot_core::engine::disk::log`] defines the contents of its files.
 //!
 //! ```text
 //! <data dir>/store/log/<number of the first record>.log
@@ -12,13 +12,14 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use folkmoot_core::engine::disk::log::{Append, RecordCipher};
+
 use super::checked::{RESERVE_BYTES, check_free};
 use super::contract::{Changed, StoreError};
 use super::durable::{self, OpenPath};
 use super::encryption::Cipher;
 use super::open::store_dir;
 use super::watermark::{self, Watermark};
-use crate::engine::disk::log::{Append, RecordCipher};
 
 pub(super) const DIR: &str = "log";
 /// A file grows by this many zeros at a time. Most appends then overwrite zeros. Their sync is faster, because the file

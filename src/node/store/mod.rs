@@ -1,6 +1,6 @@
-//! Layer 7: stores on disk.
+//! Stores on disk.
 //!
-//! A store keeps the rows of the engine ([`crate::engine::disk::persist`]): ordered maps, written in atomic batches.
+//! A store keeps the rows of the engine ([`folkmoot_core::engine::disk::persist`]): ordered maps, written in atomic batches.
 //! Start with [`Store`] in `checked.rs`. [`open`](fn@open) opens a store. [`DataDir`] is the directory that contains
 //! the store, the lock file and the node's key.
 //!
@@ -25,7 +25,7 @@
 mod checked;
 mod contract;
 mod datadir;
-pub(crate) mod durable;
+pub mod durable;
 mod encryption;
 mod history;
 mod log;
@@ -38,13 +38,13 @@ mod tally;
 mod watermark;
 
 #[cfg(test)]
-mod conformance;
+mod conformance_tests;
 #[cfg(test)]
-mod crash;
+mod crash_tests;
 #[cfg(test)]
-mod damage;
+mod damage_tests;
 #[cfg(test)]
-mod full;
+mod full_disk_tests;
 
 pub use checked::Store;
 pub use contract::{Changed, Durability, KEY_BYTES_MAX, StoreError, Visit};

@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use folkmoot_core::engine::disk::persist::Tree;
 use jiff::Timestamp;
 use tempfile::TempDir;
 
@@ -14,7 +15,6 @@ use super::contract::{Changed, StoreError};
 use super::durable;
 use super::encryption::{Cipher, rows};
 use super::open::{OpenError, StoreKind, open_files, store_dir};
-use crate::engine::disk::persist::Tree;
 
 const DAMAGED: &str = "store.damaged";
 
@@ -158,8 +158,8 @@ mod tests {
     use std::time::{Duration, UNIX_EPOCH};
 
     use super::*;
-    use crate::store::conformance::{get, write};
-    use crate::store::damage::files;
+    use crate::store::conformance_tests::{get, write};
+    use crate::store::damage_tests::files;
     use crate::store::open;
 
     #[test]

@@ -7,9 +7,8 @@
 //!
 //! The checksum covers the key, so it also finds a record in the wrong place.
 
+use folkmoot_core::engine::disk::persist::Tree;
 use xxhash_rust::xxh3::Xxh3Default;
-
-use crate::engine::disk::persist::Tree;
 
 const CHECKSUM_LEN: usize = 8;
 

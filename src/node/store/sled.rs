@@ -187,9 +187,10 @@ fn sled_error(error: sled::Error) -> StoreError {
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_core::engine::disk::persist::Tree;
+
     use super::*;
-    use crate::engine::disk::persist::Tree;
-    use crate::store::conformance::write;
+    use crate::store::conformance_tests::write;
     use crate::store::{KEY_BYTES_MAX, StoreKind, open};
 
     /// sled never syncs blobs.

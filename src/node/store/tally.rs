@@ -12,8 +12,9 @@
 //!
 //! If a store has lost its last batches completely, its tally still matches. `watermark` detects such a loss.
 
+use folkmoot_core::engine::disk::persist::Tree;
+
 use super::record::seal;
-use crate::engine::disk::persist::Tree;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Tally {

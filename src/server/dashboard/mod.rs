@@ -16,7 +16,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
 macro_rules! embed {
-    ($($name:literal),* $(,)?) => { &[$(File { name: $name, text: include_str!(concat!("dashboard/", $name)) }),*] };
+    ($($name:literal),* $(,)?) => { &[$(File { name: $name, text: include_str!($name) }),*] };
 }
 
 static FILES: &[File] = embed![

@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 
 use axum::body::{Body, BodyDataStream};
 use axum::http::{HeaderMap, header};
+use folkmoot_core::crdt::value::LEVELS_MAX;
+use folkmoot_core::document::json;
 use futures::StreamExt;
 use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -12,19 +14,17 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::depth::{LINE_DEPTH_MAX, check_depth};
 use super::openapi::Shape;
 use super::problem::{Kind, Problem};
-use crate::crdt::value::LEVELS_MAX;
-use crate::document::json;
 
 /// The maximum size of a body, unless the body consists of JSON lines.
-pub(super) const BODY_BYTES_MAX: usize = 8 << 20;
+pub(crate) const BODY_BYTES_MAX: usize = 8 << 20;
 /// The maximum size of a body that consists of JSON lines. A whole audit of 65,536 records has 34 MiB.
-pub(super) const LINES_BYTES_MAX: usize = 48 << 20;
-pub(super) const JSON: &str = "application/json";
+pub(crate) const LINES_BYTES_MAX: usize = 48 << 20;
+pub(crate) const JSON: &str = "application/json";
 /// The media type for one JSON value on each line.
-pub(super) const JSON_LINES: &str = "application/x-ndjson";
+pub(crate) const JSON_LINES: &str = "application/x-ndjson";
 /// The maximum total size of all bodies in memory. It is enough for six JSON bodies of the largest size. Parsed JSON
 /// takes several times the memory of its text, so many large requests at once would fill the memory.
-pub(super) const BODIES_BYTES_MAX: usize = LINES_BYTES_MAX;
+pub(crate) const BODIES_BYTES_MAX: usize = LINES_BYTES_MAX;
 /// A body up to this size needs no permit, so that small requests get through while large ones are slow.
 const SMALL_BODY_BYTES: usize = 16 << 10;
 const BODY_TIME_MAX: Duration = Duration::from_secs(20);
@@ -35,11 +35,11 @@ const DISCARDED_BYTES_MAX: usize = 8 * BODY_BYTES_MAX;
 const DISCARD_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// A media type and the schema of its body.
-pub(super) type Accepted = (&'static str, Shape);
+pub(crate) type Accepted = (&'static str, Shape);
 
 /// A received body. Until it is dropped, its bytes count against [`BODIES_BYTES_MAX`].
 #[derive(Debug)]
-pub(super) struct Received {
+pub(crate) struct Received {
     pub media: &'static str,
     bytes: Vec<u8>,
     _room: Taken,
@@ -97,7 +97,7 @@ impl Received {
 }
 
 /// Receives a whole body, if its headers are acceptable.
-pub(super) async fn receive(
+pub(crate) async fn receive(
     headers: &HeaderMap,
     body: Body,
     accepts: &'static [Accepted],
@@ -128,7 +128,7 @@ pub(super) async fn receive(
 
 /// The memory ("room") that the bodies of all requests share.
 #[derive(Debug, Clone)]
-pub(super) struct BodyRoom {
+pub(crate) struct BodyRoom {
     bytes: Arc<Semaphore>,
     /// An extra permit that lets one body continue when the shared memory is full. Without this permit, half-received
     /// bodies could block each other.
@@ -266,10 +266,10 @@ mod tests {
     /// Parses every prefix of every file in the fuzzer's corpus.
     #[test]
     fn no_body_of_the_corpus_makes_a_reader_panic() {
-        let corpus = concat!(env!("CARGO_MANIFEST_DIR"), "/fuzz/corpus/body");
+        let corpus = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fuzz/corpus/body");
         for file in std::fs::read_dir(corpus).unwrap() {
             let bytes = std::fs::read(file.unwrap().path()).unwrap();
-            (0..=bytes.len()).for_each(|len| super::super::read_any_body(&bytes[..len]));
+            (0..=bytes.len()).for_each(|len| crate::read_any_body(&bytes[..len]));
         }
     }
 

@@ -6,6 +6,9 @@ use std::sync::Arc;
 
 use axum::extract::Request;
 use axum::http::{HeaderMap, header};
+use folkmoot_contract::{AccessToken, ClientString};
+use folkmoot_node::Node;
+use folkmoot_node::cluster::access::{TOKENS_MAX, TokenRefusal};
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use parking_lot::Mutex;
 
@@ -13,12 +16,9 @@ use super::host::{has_local_host, is_browser_without_site};
 use super::problem::{Kind, Problem};
 use super::serve::Api;
 use super::via::Via;
-use crate::contract::{AccessToken, ClientString};
-use crate::node::Node;
-use crate::node::access::{TOKENS_MAX, TokenRefusal};
 
 /// With this prefix, browsers accept the cookie only from this host, and never from a neighbouring domain.
-pub(super) const COOKIE: &str = "__Host-folkmoot";
+pub(crate) const COOKIE: &str = "__Host-folkmoot";
 /// A proxy on this host adds one of these headers to the requests of other hosts.
 const OF_PROXIES: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "via"];
 const HOW_TO_GET_ONE: &str = "On a host of the cluster, run `folkmoot token create NAME --role read` (or `write`). \
@@ -33,7 +33,7 @@ const BROWSER_WITHOUT_SITE: &str = "this request seems to come from a browser, b
 
 /// The sender of a request.
 #[derive(Debug, Clone)]
-pub(super) enum Caller {
+pub(crate) enum Caller {
     /// The request has no token, or only a cookie that the node ignores. It may call only the public operations. The
     /// text is the error for the other operations.
     Anonymous(&'static str),
@@ -95,17 +95,17 @@ impl Caller {
     }
 }
 
-pub(super) fn no_token() -> Problem {
+pub(crate) fn no_token() -> Problem {
     needs_token(NEEDS_TOKEN)
 }
 
 /// `reason` comes from [`Caller::Anonymous`].
-pub(super) fn needs_token(reason: &str) -> Problem {
+pub(crate) fn needs_token(reason: &str) -> Problem {
     Problem::new(Kind::NoToken, format!("{reason}. {HOW_TO_GET_ONE}"))
 }
 
 /// The secret in the header `Authorization`, or else in the cookie of a login.
-pub(super) fn secret(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
+pub(crate) fn secret(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
     let mut values = headers.get_all(header::AUTHORIZATION).iter();
     let Some(value) = values.next() else { return Ok(cookie(headers)) };
     match value.to_str().ok().and_then(|text| text.split_once(' ')) {
@@ -132,7 +132,7 @@ impl From<TokenRefusal> for Problem {
 
 /// The rate limiters of the tokens that have a rate. Only valid tokens get here, so strangers cannot fill the map.
 #[derive(Debug, Default)]
-pub(super) struct Rates(Mutex<HashMap<(String, NonZeroU32), DefaultDirectRateLimiter>>);
+pub(crate) struct Rates(Mutex<HashMap<(String, NonZeroU32), DefaultDirectRateLimiter>>);
 
 impl Rates {
     /// A token may send all requests of one second in one burst.

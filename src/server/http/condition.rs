@@ -1,19 +1,19 @@
 //! Entity tags and conditional requests (RFC 9110, sections 8.8.3 and 13.1).
 
 use axum::http::{HeaderMap, HeaderName, header};
+use folkmoot_node::IfMatch;
 
 use super::problem::{Kind, Problem};
-use crate::node::IfMatch;
 
 /// The maximum number of tags in one condition.
 const TAGS_MAX: usize = 64;
 
-pub(super) fn quoted(etag: &str) -> String {
+pub(crate) fn quoted(etag: &str) -> String {
     format!("\"{etag}\"")
 }
 
 /// Reads `If-Match` or `If-None-Match`. Drops weak tags from `If-Match`, because they never match.
-pub(super) fn of(headers: &HeaderMap, name: &HeaderName) -> Result<Option<IfMatch>, Problem> {
+pub(crate) fn of(headers: &HeaderMap, name: &HeaderName) -> Result<Option<IfMatch>, Problem> {
     let malformed = || {
         let detail = format!("the header {name} is malformed: send `*` or at most {TAGS_MAX} tags like \"abc\"");
         Problem::new(Kind::BadRequest, detail)
@@ -36,7 +36,7 @@ pub(super) fn of(headers: &HeaderMap, name: &HeaderName) -> Result<Option<IfMatc
     Ok(Some(IfMatch::Tags(tags.into_iter().map(|(_, tag)| tag.to_owned()).collect())))
 }
 
-pub(super) fn matches(condition: &IfMatch, etag: &str) -> bool {
+pub(crate) fn matches(condition: &IfMatch, etag: &str) -> bool {
     match condition {
         IfMatch::Any => true,
         IfMatch::Tags(tags) => tags.iter().any(|tag| tag == etag),
@@ -45,7 +45,7 @@ pub(super) fn matches(condition: &IfMatch, etag: &str) -> bool {
 
 /// Reads the conditions of a write. Returns the `If-Match` condition and a flag. The flag is true if the document must
 /// not exist yet.
-pub(super) fn of_write(headers: &HeaderMap) -> Result<(Option<IfMatch>, bool), Problem> {
+pub(crate) fn of_write(headers: &HeaderMap) -> Result<(Option<IfMatch>, bool), Problem> {
     let if_match = of(headers, &header::IF_MATCH)?;
     match of(headers, &header::IF_NONE_MATCH)? {
         None => Ok((if_match, false)),
@@ -58,7 +58,7 @@ pub(super) fn of_write(headers: &HeaderMap) -> Result<(Option<IfMatch>, bool), P
 }
 
 /// Reads the tag of a write in a batch: `*`, or a tag with or without quotes.
-pub(super) fn of_batch(text: &str) -> IfMatch {
+pub(crate) fn of_batch(text: &str) -> IfMatch {
     match text {
         "*" => IfMatch::Any,
         text => IfMatch::Tags(vec![text.trim_matches('"').to_owned()]),

@@ -31,7 +31,7 @@ const IDLE_TIME_MAX: Duration = Duration::from_secs(60);
 const STALL_TIME_MAX: Duration = Duration::from_secs(30);
 /// A client must read an answer within this time. It gets one more second per `ANSWER_BYTES_PER_S` bytes.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(30);
-pub(super) const ANSWER_BYTES_PER_S: u64 = 256 << 10;
+pub(crate) const ANSWER_BYTES_PER_S: u64 = 256 << 10;
 /// The maximum size of a request head. It covers the limits for the URL and the headers in `gate.rs`, plus separators.
 const HEAD_BYTES_MAX: usize = 48 << 10;
 /// Most requests have at most this size.
@@ -57,7 +57,7 @@ const EMPTY_COMMENT: &[u8] = b"2\r\n:\n\r\n";
 const REFUSAL_TIME_MAX: Duration = Duration::from_millis(200);
 
 /// Serves a connection until the client closes it, a deadline passes, or the API stops.
-pub(super) async fn serve<S, B>(
+pub(crate) async fn serve<S, B>(
     stream: Arc<Stream>,
     activity: Arc<Activity>,
     tls: Arc<Tls>,
@@ -113,7 +113,7 @@ pub(super) async fn serve<S, B>(
 }
 
 /// Takes a connection out of HTTP. Also returns the bytes that came after the last request.
-pub(super) fn take_over(upgraded: Upgraded) -> Option<(Arc<Stream>, Vec<u8>)> {
+pub(crate) fn take_over(upgraded: Upgraded) -> Option<(Arc<Stream>, Vec<u8>)> {
     let parts = upgraded.downcast::<TokioIo<Socket>>().ok()?;
     Some((parts.io.into_inner().stream, parts.read_buf.to_vec()))
 }
@@ -161,7 +161,7 @@ async fn linger(mut socket: Socket) {
 
 /// The state of a connection.
 #[derive(Debug)]
-pub(super) struct Activity {
+pub(crate) struct Activity {
     /// The reference is weak, so that the connection closes as soon as nobody serves it.
     stream: Weak<Stream>,
     state: Mutex<State>,
@@ -323,7 +323,7 @@ impl Activity {
 
 /// Represents a request until the last byte of its answer is sent.
 #[derive(Debug)]
-pub(super) struct Exchange(Arc<Activity>);
+pub(crate) struct Exchange(Arc<Activity>);
 
 impl Exchange {
     /// Records that the connection stays open when HTTP ends. See [`take_over`].
@@ -519,9 +519,10 @@ impl AsyncWrite for Socket {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use tokio::io::AsyncWriteExt;
     use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
 
     /// Both ends of a connection: the client's and the server's.
     async fn pair() -> (TcpStream, Arc<Stream>) {

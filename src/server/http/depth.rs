@@ -3,10 +3,10 @@
 //! Many parsers refuse JSON with 128 levels. An answer wraps a stored value in more levels than the request did. So
 //! without a lower limit, one accepted value could make a whole list unreadable.
 
-use crate::crdt::value::LEVELS_MAX;
+use folkmoot_core::crdt::value::LEVELS_MAX;
 
 /// The limit for one line of an import. An export wraps each value, and the import must accept it again.
-pub(super) const LINE_DEPTH_MAX: usize = LEVELS_MAX + 10;
+pub(crate) const LINE_DEPTH_MAX: usize = LEVELS_MAX + 10;
 
 /// The number of levels of arrays and objects in a JSON text.
 pub fn depth_of(text: &[u8]) -> usize {
@@ -27,7 +27,7 @@ pub fn depth_of(text: &[u8]) -> usize {
     deepest
 }
 
-pub(super) fn check_depth(text: &[u8], depth_max: usize) -> Result<(), String> {
+pub(crate) fn check_depth(text: &[u8], depth_max: usize) -> Result<(), String> {
     match depth_of(text) {
         depth if depth <= depth_max => Ok(()),
         depth => Err(format!("the JSON has {depth} levels, but the limit is {depth_max}: send deeper values as text")),

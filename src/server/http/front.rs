@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::{Method, Request, Response, StatusCode};
+use folkmoot_node::runtime::front_thread;
 use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -31,7 +32,6 @@ use tokio::task::{AbortHandle, Id, JoinSet};
 
 use super::connection::{self, Activity, Exchange};
 use super::gate::gate;
-use super::health;
 use super::problem::{Kind, Problem};
 use super::room::{DOCUMENT_ROUTE, Share, is_small_write};
 use super::routes::Route;
@@ -39,7 +39,7 @@ use super::serve::Api;
 use super::shortcut::Shortcut;
 use super::stream::Stream;
 use super::tls::OverTls;
-use crate::node::front_thread;
+use crate::resources::health;
 
 /// At the connection limit, the front closes 1/32 of all connections at once. Closing them one by one would be slow,
 /// because finding the oldest connection needs a full scan.
@@ -63,7 +63,7 @@ const POLLS_BETWEEN_COMMITS: u32 = 64;
 type Detached = (std::net::TcpListener, Option<std::os::unix::net::UnixListener>);
 
 /// Serves until `api.stopping` turns true or its sender is gone. Blocks its thread.
-pub(super) fn run(listeners: Detached, api: Api) -> io::Result<()> {
+pub(crate) fn run(listeners: Detached, api: Api) -> io::Result<()> {
     let workers = runtime::Builder::new_multi_thread().thread_name("api-worker").enable_all().build()?;
     // This kind of runtime can replace its thread when a write has to block.
     let mut front = runtime::Builder::new_multi_thread();
@@ -298,8 +298,8 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::super::room::{AnswerRoom, RequestLimits};
-    use super::super::server::Server;
     use super::*;
+    use crate::test_server::Server;
 
     const CONNECTIONS: usize = 32;
     const WATCH: &str = "GET /v1/watch HTTP/1.1\r\nhost: HOST\r\n\r\n";

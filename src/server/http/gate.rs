@@ -9,16 +9,17 @@ use std::time::Instant;
 use axum::extract::Request;
 use axum::http::{HeaderValue, Method};
 use axum::response::Response;
+use folkmoot_contract::WARNING_HEADER;
 use futures::{FutureExt, TryFutureExt};
 
 use super::caller::{Caller, needs_token};
-use super::dashboard::{self, File};
 use super::host::check_site;
 use super::operation::{Outcome, clock_of, with_clock};
 use super::problem::{Kind, Problem};
 use super::routes::Route;
 use super::serve::Api;
-use crate::contract::WARNING_HEADER;
+use crate::dashboard;
+use crate::dashboard::File;
 
 /// An id has at most 512 bytes. Percent-encoding can triple this size. The rest of the limit is for parameters.
 const URL_BYTES_MAX: usize = 8 << 10;
@@ -26,7 +27,7 @@ const HEADERS_BYTES_MAX: usize = 32 << 10;
 const BUG: &str = "the request failed because of a bug in this node. A write may have been applied. Please report it \
                    with this node's log";
 
-pub(super) async fn gate(api: Arc<Api>, route: Route, request: Request) -> Response {
+pub(crate) async fn gate(api: Arc<Api>, route: Route, request: Request) -> Response {
     let started = Instant::now();
     // A refusal carries the clock, too: a client keeps the clock of its last answer.
     let clock = clock_of(request.headers()).unwrap_or_default();
@@ -94,11 +95,12 @@ fn method_of(method: &Method) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::super::caller::COOKIE;
     use super::super::serve::Options;
-    use super::super::server::Server;
     use super::*;
-    use serde_json::json;
+    use crate::test_server::Server;
 
     #[tokio::test]
     async fn unknown_paths_and_wrong_methods_are_problems() {

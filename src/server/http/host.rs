@@ -27,7 +27,7 @@ const ADDRESS_BAR_PATHS: [&str; 4] = ["/healthz", "/readyz", "/metrics", "/opena
 
 /// The names of this API.
 #[derive(Debug, Default)]
-pub(super) struct Hosts {
+pub(crate) struct Hosts {
     /// True if the API listens on a non-loopback address. Such an API accepts any IP address as `Host`, because DNS
     /// rebinding works only with names.
     pub is_open: bool,
@@ -108,7 +108,7 @@ impl Hosts {
 ///
 /// `none` means that the user has opened a URL. But a foreign server at that URL can redirect to this API.
 /// So `none` is enough only for [`ADDRESS_BAR_PATHS`].
-pub(super) fn check_site(headers: &HeaderMap, path: &str) -> Result<(), Problem> {
+pub(crate) fn check_site(headers: &HeaderMap, path: &str) -> Result<(), Problem> {
     let is_safe = |site: &HeaderValue| site == "same-origin" || site == "none" && ADDRESS_BAR_PATHS.contains(&path);
     let is_own = headers.get_all(&FETCH_SITE).iter().all(is_safe);
     // `Hosts::check` has compared an `Origin` exactly.
@@ -124,7 +124,7 @@ pub(super) fn check_site(headers: &HeaderMap, path: &str) -> Result<(), Problem>
 ///
 /// Other names can lead to this host, too, but an attacker on the LAN can serve a page under them. This also holds with
 /// TLS, because the browser may use plain HTTP to a proxy.
-pub(super) fn has_local_host<B>(request: &Request<B>) -> bool {
+pub(crate) fn has_local_host<B>(request: &Request<B>) -> bool {
     let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
     let host = host.or(request.uri().authority().map(|authority| authority.as_str()));
     host.and_then(name_of).is_some_and(|name| {
@@ -137,7 +137,7 @@ pub(super) fn has_local_host<B>(request: &Request<B>) -> bool {
 /// [`has_local_host`] is not enough: a proxy can replace `Host`, and an old browser never sends `Sec-Fetch-Site`. The
 /// `User-Agent` of every browser starts with `Mozilla/`. A page can change that header only in requests that have an
 /// `Origin`.
-pub(super) fn is_browser_without_site(headers: &HeaderMap) -> bool {
+pub(crate) fn is_browser_without_site(headers: &HeaderMap) -> bool {
     let is_browser = headers.get(header::USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"));
     is_browser && !headers.contains_key(&FETCH_SITE) && !headers.contains_key(header::ORIGIN)
 }

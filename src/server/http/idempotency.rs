@@ -1,31 +1,32 @@
 //! The header `Idempotency-Key` (draft-ietf-httpapi-idempotency-key-header): a client can safely repeat a write.
 //!
 //! Each operation declares what it does with a key. An operation that declares nothing refuses the header, so a client
-//! never relies on a key that has no effect. [`crate::node::idempotency`] stores the keys.
+//! never relies on a key that has no effect. [`folkmoot_node::data::idempotency`] stores the keys.
 
 use std::sync::Arc;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use axum::response::Response;
+use folkmoot_contract::IdempotencyKey;
+use folkmoot_node::IdempotencyError;
+use folkmoot_node::data::idempotency::{KEY_BYTES_MAX, Once, Replay};
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
 
-use super::docs::DURABILITY;
 use super::operation::{Answer, Ask, Asked, CONSISTENCY, Operation, Outcome, Raw, WAIT_MS};
 use super::problem::{Kind, Problem};
-use crate::node::idempotency::{KEY_BYTES_MAX, Once, Replay};
-use crate::node::{IdempotencyError, IdempotencyKey};
+use crate::resources::docs::DURABILITY;
 
-pub(super) const KEY: HeaderName = HeaderName::from_static("idempotency-key");
+pub(crate) const KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// Marks the answer to a repeat. The draft names no such header, so this is the name that Stripe uses.
 const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 
 /// Builds the answer to a repeat from the record of the first request.
-pub(super) type ReplayFn = fn(Ask, Replay) -> BoxFuture<'static, Outcome>;
+pub(crate) type ReplayFn = fn(Ask, Replay) -> BoxFuture<'static, Outcome>;
 
 /// Says what an operation does with a key.
 #[derive(Clone, Copy)]
-pub(super) enum KeyUse {
+pub(crate) enum KeyUse {
     /// The operation cannot store a key together with its changes.
     Refused,
     /// A repeat does no harm, even without a key.

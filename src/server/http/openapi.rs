@@ -10,19 +10,20 @@ use super::operation::{Ask, Operation, Operations, Outcome, answer};
 use super::permission::Permission;
 use super::problem::{Kind, MEDIA_TYPE};
 use super::query::{Parameter, Takes};
-use super::{routes, socket};
+use super::routes;
+use crate::socket;
 
 /// Where the description keeps the schemas of all types.
 const PLACE: &str = "/components/schemas";
 
 /// Gives the schema of a body, or a reference to it. The generator collects the schemas of types.
-pub(super) type Shape = fn(&mut SchemaGenerator) -> Schema;
+pub(crate) type Shape = fn(&mut SchemaGenerator) -> Schema;
 
-pub(super) const TEXT: Shape = |_| named("Text");
-pub(super) const SCHEMA_TEXT: Shape = |_| named("SchemaText");
-pub(super) const OBJECT: Shape = |_| named("Object");
+pub(crate) const TEXT: Shape = |_| named("Text");
+pub(crate) const SCHEMA_TEXT: Shape = |_| named("SchemaText");
+pub(crate) const OBJECT: Shape = |_| named("Object");
 
-pub(super) const fn of<T: JsonSchema>() -> Shape {
+pub(crate) const fn of<T: JsonSchema>() -> Shape {
     SchemaGenerator::subschema_for::<T>
 }
 
@@ -31,7 +32,7 @@ fn named(schema: &str) -> Schema {
     json_schema!({ "$ref": format!("#{PLACE}/{schema}") })
 }
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /openapi.json", "describe", describe).says("This description.");
 }
 
@@ -39,7 +40,7 @@ async fn describe(ask: Ask) -> Outcome {
     Ok(answer(&ask.clock, &description()))
 }
 
-pub(super) fn description() -> Value {
+pub(crate) fn description() -> Value {
     let mut paths: Map<String, Value> = Map::new();
     let settings = SchemaSettings::draft2020_12();
     let settings = settings.with(|settings| (settings.definitions_path, settings.meta_schema) = (PLACE.into(), None));
@@ -144,7 +145,7 @@ fn responses(operation: &Operation, generator: &mut SchemaGenerator) -> Value {
         "schema": { "type": "string" },
     }, "Folkmoot-Clock-Dropped": {
         "description": "Present if the clock was full, and has dropped the oldest reads, or also own writes.",
-        "schema": { "type": "string", "enum": crate::node::Dropped::ALL.map(|dropped| dropped.name()) },
+        "schema": { "type": "string", "enum": folkmoot_node::Dropped::ALL.map(|dropped| dropped.name()) },
     } });
     let (media, shape) = operation.gives;
     let mut good_headers = clock.clone();
@@ -214,8 +215,8 @@ fn schemas() -> Value {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::super::server::Server;
     use super::*;
+    use crate::test_server::Server;
 
     #[tokio::test]
     async fn every_operation_is_described_once_and_answers() {

@@ -10,6 +10,9 @@ use axum::body::{Body, HttpBody};
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use axum::response::Response;
+use folkmoot_contract::{Durability, Role, WAIT_MS_MAX};
+use folkmoot_core::document::Address;
+use folkmoot_node::{Node, Receipt, SessionToken};
 use futures::future::BoxFuture;
 use hyper::upgrade::OnUpgrade;
 use schemars::JsonSchema;
@@ -18,7 +21,6 @@ use serde::de::DeserializeOwned;
 
 use super::body::{self, Accepted, JSON, Received};
 use super::caller::Caller;
-use super::docs::DURABILITY;
 use super::idempotency::{self, KeyUse};
 use super::openapi::{self, OBJECT, SCHEMA_TEXT, Shape};
 use super::permission::Permission;
@@ -26,33 +28,29 @@ use super::problem::{ANY, Kind, OF_BODIES, OF_DURABLE_WRITES, OF_WRITES, Problem
 use super::query::{Parameter, Params, Takes, decoded};
 use super::room::{RequestLimits, RequestPermit, Share, is_small_write};
 use super::serve::Api;
-use super::{health, wire};
-use crate::contract;
-use crate::contract::Role;
-use crate::document::Address;
-use crate::node::{Durability, Node, Receipt, SessionToken};
+use super::wire;
+use crate::resources::docs::DURABILITY;
+use crate::resources::health;
 
 /// The header with the clock of a session, in requests and answers.
-pub(super) const CLOCK: HeaderName = HeaderName::from_static("folkmoot-clock");
+pub(crate) const CLOCK: HeaderName = HeaderName::from_static("folkmoot-clock");
 /// Says what the clock of an answer no longer covers.
 const CLOCK_DROPPED: HeaderName = HeaderName::from_static("folkmoot-clock-dropped");
 const CLOCK_BYTES_MAX: usize = 8 << 10;
 /// The receipt of a write fits into this size.
 const USUAL_ANSWER_BYTES: usize = 256;
 const WAIT_MS_DEFAULT: u64 = 2_000;
-/// The maximum time that a request may wait for its session's clock, for a lock or for a task.
-pub const WAIT_MS_MAX: u64 = 30_000;
 /// The maximum time between the request head and the start of the answer. It covers the waits for the session's clock
 /// (30 s), for the body (20 s), and for a lock, a task or the disk (30 s). The remaining time is for the voters.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(100);
 
-pub(super) static CONSISTENCY: Parameter = Parameter::one_of(
+pub(crate) static CONSISTENCY: Parameter = Parameter::one_of(
     "consistency",
     &["session", "local"],
     "`session` (default): wait until this node has everything that the request's Folkmoot-Clock covers. `local`: \
      answer at once with this node's state.",
 );
-pub(super) static WAIT_MS: Parameter = Parameter {
+pub(crate) static WAIT_MS: Parameter = Parameter {
     name: "wait_ms",
     takes: Takes::Integer { min: 0, max: WAIT_MS_MAX },
     says: "The maximum time to wait for this node to catch up with the session's clock, in milliseconds (default \
@@ -60,10 +58,10 @@ pub(super) static WAIT_MS: Parameter = Parameter {
 };
 
 /// The result of a handler.
-pub(super) type Outcome<T = Raw> = Result<T, Problem>;
+pub(crate) type Outcome<T = Raw> = Result<T, Problem>;
 
 /// An operation as data. The router, the checks and the API's description are made from it.
-pub(super) struct Operation {
+pub(crate) struct Operation {
     pub method: Method,
     /// The path as a template. `{*id}` matches the rest of the path.
     pub path: &'static str,
@@ -87,7 +85,7 @@ pub(super) struct Operation {
 type HandlerFn = Box<dyn Fn(Ask) -> BoxFuture<'static, Result<Response, Problem>> + Send + Sync>;
 
 /// Collects the operations of all resources.
-pub(super) struct Operations {
+pub(crate) struct Operations {
     pub all: Vec<Operation>,
     /// Each new operation gets this value as its [`Operation::session`].
     pub session: bool,
@@ -95,7 +93,7 @@ pub(super) struct Operations {
 
 impl Operations {
     /// Adds an operation, such as `GET /v1/vms`. The handler's signature defines the types of body and answer.
-    pub fn on<B, T: Answer, H: Handler<B, T>>(
+    pub fn on<B, K, T: Answer<K>, H: Handler<B, T, K>>(
         &mut self,
         route: &'static str,
         id: &'static str,
@@ -203,17 +201,17 @@ impl Operation {
 }
 
 /// An `async fn` that takes the request. As a second argument it may take the body, a JSON object.
-pub(super) trait Handler<Body, T>: Copy + Send + Sync + 'static {
+pub(crate) trait Handler<Body, T, K>: Copy + Send + Sync + 'static {
     const BODY: Option<Shape>;
 
     fn handle(self, ask: Ask) -> BoxFuture<'static, Result<Response, Problem>>;
 }
 
-impl<F, R, T> Handler<(), T> for F
+impl<F, R, T, K> Handler<(), T, K> for F
 where
     F: Fn(Ask) -> R + Copy + Send + Sync + 'static,
     R: Future<Output = Outcome<T>> + Send,
-    T: Answer,
+    T: Answer<K>,
 {
     const BODY: Option<Shape> = None;
 
@@ -222,12 +220,12 @@ where
     }
 }
 
-impl<F, R, B, T> Handler<(B,), T> for F
+impl<F, R, B, T, K> Handler<(B,), T, K> for F
 where
     F: Fn(Ask, B) -> R + Copy + Send + Sync + 'static,
     R: Future<Output = Outcome<T>> + Send,
     B: DeserializeOwned + JsonSchema,
-    T: Answer,
+    T: Answer<K>,
 {
     const BODY: Option<Shape> = Some(openapi::of::<B>());
 
@@ -239,8 +237,9 @@ where
     }
 }
 
-/// The answer of a handler that succeeded.
-pub(super) trait Answer {
+/// The answer of a handler that succeeded. `Kind` keeps the implementation for a type of another crate apart from the
+/// one for all JSON types.
+pub(crate) trait Answer<Kind = ()> {
     /// The schema of the answer in the API's description.
     const SHAPE: Shape;
 
@@ -258,8 +257,8 @@ impl<T: Serialize + JsonSchema> Answer for T {
 }
 
 /// The answer to a write.
-impl Answer for Receipt {
-    const SHAPE: Shape = openapi::of::<contract::Receipt>();
+impl Answer<Receipt> for Receipt {
+    const SHAPE: Shape = openapi::of::<folkmoot_contract::Receipt>();
 
     fn respond(self, ask: &Asked) -> Response {
         ask.written_with(self, |receipt| receipt).0
@@ -268,10 +267,10 @@ impl Answer for Receipt {
 
 /// Marks the answer to a `POST` that has changed nothing. If memory is short, the node refuses it like a `GET`.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct OnlyRead;
+pub(crate) struct OnlyRead;
 
 /// An answer that the handler built itself. [`Operation::gives`] declares its type.
-pub(super) struct Raw(pub Response);
+pub(crate) struct Raw(pub Response);
 
 impl Answer for Raw {
     const SHAPE: Shape = OBJECT;
@@ -287,10 +286,10 @@ impl fmt::Debug for Operation {
     }
 }
 
-pub(super) type Ask = Arc<Asked>;
+pub(crate) type Ask = Arc<Asked>;
 
 /// A request that is ready for its handler: its parameters are valid, and its body has arrived.
-pub(super) struct Asked {
+pub(crate) struct Asked {
     operation: &'static Operation,
     pub node: Node,
     pub api: Arc<Api>,
@@ -333,7 +332,11 @@ impl Asked {
     }
 
     /// Builds a custom answer to a write. The function `body` turns the receipt into the body of the answer.
-    pub fn written_with<T: Serialize>(&self, receipt: Receipt, body: impl FnOnce(contract::Receipt) -> T) -> Raw {
+    pub fn written_with<T: Serialize>(
+        &self,
+        receipt: Receipt,
+        body: impl FnOnce(folkmoot_contract::Receipt) -> T,
+    ) -> Raw {
         let clock = self.clock_with(&receipt.token);
         answer(&clock, &body(wire::receipt(receipt, &clock)))
     }
@@ -520,7 +523,7 @@ fn check_replicas(node: &Node, durability: Option<Durability>) -> Result<(), Pro
 }
 
 /// A JSON answer that moves the session's clock to `clock`.
-pub(super) fn answer(clock: &SessionToken, body: &impl Serialize) -> Raw {
+pub(crate) fn answer(clock: &SessionToken, body: &impl Serialize) -> Raw {
     let mut text = Vec::with_capacity(USUAL_ANSWER_BYTES);
     if serde_json::to_writer(&mut text, body).is_err() {
         text.clear();
@@ -531,7 +534,7 @@ pub(super) fn answer(clock: &SessionToken, body: &impl Serialize) -> Raw {
 }
 
 /// Adds the session's clock to an answer, unless the answer has one.
-pub(super) fn with_clock(mut response: Response, clock: &SessionToken) -> Response {
+pub(crate) fn with_clock(mut response: Response, clock: &SessionToken) -> Response {
     if !response.headers().contains_key(&CLOCK) {
         // A token is printable ASCII by construction.
         if let Ok(value) = HeaderValue::from_str(&clock.to_string()) {
@@ -545,7 +548,7 @@ pub(super) fn with_clock(mut response: Response, clock: &SessionToken) -> Respon
 }
 
 /// Reads the clock of the session. Without the header, the session has seen nothing.
-pub(super) fn clock_of(headers: &HeaderMap) -> Result<SessionToken, Problem> {
+pub(crate) fn clock_of(headers: &HeaderMap) -> Result<SessionToken, Problem> {
     let mut values = headers.get_all(&CLOCK).iter();
     let Some(value) = values.next() else { return Ok(SessionToken::default()) };
     let refuse = |what: &str| {

@@ -4,29 +4,30 @@
 //! operation is closed until somebody opens it.
 
 use axum::http::Method;
+use folkmoot_contract::{Role, Scope};
+use folkmoot_core::document::Address;
+use folkmoot_core::history::archive::Selection;
+use folkmoot_fleet::{cache, capacity, services, tasks, vms, workers};
+use folkmoot_node::DataSources;
+use folkmoot_node::cluster::access::is_system;
+use folkmoot_node::fleet::knowledge;
 
 use super::caller::{Caller, needs_token, no_token};
 use super::problem::{Kind, Problem};
-use crate::contract::{Role, Scope};
-use crate::document::Address;
-use crate::domain::{cache, capacity, services, tasks, vms, workers};
-use crate::history::archive::Selection;
-use crate::node::access::is_system;
-use crate::node::{DataSources, knowledge};
 
 /// Tokens name a lock as `locks/NAME`, unless the lock has the name of a document. This name also covers its runs.
-const LOCKS: &str = crate::domain::runs::COLLECTION;
+const LOCKS: &str = folkmoot_fleet::runs::COLLECTION;
 
 /// The condition for calling an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Permission {
+pub(crate) enum Permission {
     Public,
     Needs(Role, Subject),
 }
 
 /// The documents that an operation uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Subject {
+pub(crate) enum Subject {
     Nothing,
     /// The path names a collection and an id.
     Document,
@@ -113,7 +114,7 @@ impl Permission {
 }
 
 /// The lock `things/1` guards the quorum fields of the document `things/1`. So it needs access to that document.
-pub(super) fn document_of_lock(name: &str) -> String {
+pub(crate) fn document_of_lock(name: &str) -> String {
     if Address::parse(name).is_ok() { name.to_owned() } else { format!("{LOCKS}/{name}") }
 }
 

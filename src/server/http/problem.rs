@@ -2,16 +2,16 @@
 
 use axum::body::Body;
 use axum::http::{HeaderValue, Response, StatusCode, header};
+use folkmoot_contract::redact;
+use folkmoot_core::document::{AddressError, PlanError};
+use folkmoot_core::engine::schemas::{ADVISOR, POLICIES};
+use folkmoot_fleet::write::{Broken, DefinitionError};
+use folkmoot_node::{
+    Behind, DecideError, LeaveError, ParsePositionError, ParseTokenError, SessionToken, WatchError, WriteError,
+};
 use serde_json::{Map, Value, json};
 
 use super::operation::with_clock;
-use crate::document::{AddressError, PlanError};
-use crate::domain::write::{Broken, DefinitionError};
-use crate::engine::schemas::{ADVISOR, POLICIES};
-use crate::node::{
-    Behind, DecideError, LeaveError, ParsePositionError, ParseTokenError, SessionToken, WatchError, WriteError,
-};
-use crate::telemetry::redact;
 
 /// The media type of a problem.
 pub const MEDIA_TYPE: &str = "application/problem+json";
@@ -118,7 +118,7 @@ kinds! {
 }
 
 /// Any operation can return these problems.
-pub(super) const ANY: &[Kind] = &[
+pub(crate) const ANY: &[Kind] = &[
     Kind::BadRequest,
     Kind::BadParameter,
     Kind::BadClock,
@@ -138,14 +138,14 @@ pub(super) const ANY: &[Kind] = &[
     Kind::TimedOut,
 ];
 /// Operations that take a body can return these problems.
-pub(super) const OF_BODIES: &[Kind] = &[Kind::BadJson, Kind::BodyTimeout, Kind::BodyTooLarge, Kind::MediaType];
+pub(crate) const OF_BODIES: &[Kind] = &[Kind::BadJson, Kind::BodyTimeout, Kind::BodyTooLarge, Kind::MediaType];
 /// Operations that write can return these problems.
-pub(super) const OF_WRITES: &[Kind] = &[Kind::Storage, Kind::StorageFull, Kind::Fenced, Kind::ShuttingDown];
+pub(crate) const OF_WRITES: &[Kind] = &[Kind::Storage, Kind::StorageFull, Kind::Fenced, Kind::ShuttingDown];
 /// If the client chooses the durability, a write can return these problems in addition to [`OF_WRITES`].
-pub(super) const OF_DURABLE_WRITES: &[Kind] =
+pub(crate) const OF_DURABLE_WRITES: &[Kind] =
     &[Kind::PreconditionFailed, Kind::BodyTooLarge, Kind::Held, Kind::NotReplicated];
 /// Operations that need a quorum can return these problems.
-pub(super) const OF_QUORUMS: &[Kind] = &[Kind::NoQuorum, Kind::Undecided, Kind::TooNew];
+pub(crate) const OF_QUORUMS: &[Kind] = &[Kind::NoQuorum, Kind::Undecided, Kind::TooNew];
 
 impl Kind {
     pub fn urn(self) -> String {
@@ -209,7 +209,7 @@ impl Problem {
         self
     }
 
-    pub(super) fn body(&self, instance: &str) -> String {
+    pub(crate) fn body(&self, instance: &str) -> String {
         let mut body = self.members.clone();
         body.insert("type".into(), self.kind.urn().into());
         body.insert("title".into(), self.kind.title().into());
@@ -221,7 +221,7 @@ impl Problem {
 
     /// The complete HTTP answer to a request that no handler gets. The connection ends after it. It has no clock,
     /// because an empty clock would make the client forget its session.
-    pub(super) fn last_answer(&self) -> String {
+    pub(crate) fn last_answer(&self) -> String {
         let (status, body) = (self.kind.status(), self.body(""));
         let headers = format!("content-type: {MEDIA_TYPE}\r\ncontent-length: {}\r\nconnection: close", body.len());
         let advice = if self.kind == Kind::Busy { "retry-after: 1\r\n" } else { "" };
@@ -229,7 +229,7 @@ impl Problem {
     }
 
     /// Builds the HTTP response. `instance` is the path of the request.
-    pub(super) fn render(&self, instance: &str) -> Response<Body> {
+    pub(crate) fn render(&self, instance: &str) -> Response<Body> {
         let mut response = Response::new(Body::from(self.body(instance)));
         *response.status_mut() = self.kind.status();
         let headers = response.headers_mut();
@@ -273,7 +273,7 @@ impl From<Behind> for Problem {
     }
 }
 
-pub(super) const RESYNC: &str = "to resync without missing a change, first open a watch without `since` and \
+pub(crate) const RESYNC: &str = "to resync without missing a change, first open a watch without `since` and \
                                  `Last-Event-ID`, then list the collections, then apply the changes from the watch";
 
 impl From<WatchError> for Problem {
@@ -433,9 +433,10 @@ impl From<LeaveError> for Problem {
 mod tests {
     use std::collections::BTreeSet;
 
+    use folkmoot_node::StorageTrouble;
+    use folkmoot_node::store::{Changed, StoreError};
+
     use super::*;
-    use crate::node::StorageTrouble;
-    use crate::store::{Changed, StoreError};
 
     #[test]
     fn every_kind_has_its_own_type_and_an_error_status() {

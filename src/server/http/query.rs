@@ -2,23 +2,24 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_contract::Durability;
+use folkmoot_core::engine::consensus::lock::NAME_MAX;
+
 use super::problem::{Kind, Problem};
-use crate::engine::consensus::lock::NAME_MAX;
-use crate::node::Durability;
 
 /// The default number of items on a page.
 const LIMIT_DEFAULT: u64 = 100;
 const LIMIT_MAX: u64 = 1_000;
 
 /// Lock names are the longest names in any list. So this parameter uses their length limit, `NAME_MAX`.
-pub(super) static AFTER: Parameter =
+pub(crate) static AFTER: Parameter =
     Parameter::text("after", NAME_MAX, "Continue after this item: the `next` of the previous page.");
 
 /// The paging parameter for lists of numbered items. These lists start with the newest item.
-pub(super) static BEFORE: Parameter =
+pub(crate) static BEFORE: Parameter =
     Parameter::number("before", "Continue before this number: the `next` of the previous page.");
 
-pub(super) static LIMIT: Parameter = Parameter {
+pub(crate) static LIMIT: Parameter = Parameter {
     name: "limit",
     takes: Takes::Integer { min: 1, max: LIMIT_MAX },
     says: "The maximum number of items on a page (default 100). A page can have fewer items and still have a `next`.",
@@ -26,7 +27,7 @@ pub(super) static LIMIT: Parameter = Parameter {
 
 /// The definition of a query parameter. The API uses it for documentation and validation.
 #[derive(Debug)]
-pub(super) struct Parameter {
+pub(crate) struct Parameter {
     pub name: &'static str,
     pub takes: Takes,
     pub says: &'static str,
@@ -34,7 +35,7 @@ pub(super) struct Parameter {
 
 /// The valid values of a parameter.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Takes {
+pub(crate) enum Takes {
     Text { bytes_max: usize },
     Integer { min: u64, max: u64 },
     Flag,
@@ -44,7 +45,7 @@ pub(super) enum Takes {
 
 /// The validated parameters of one request.
 #[derive(Debug, Default)]
-pub(super) struct Params {
+pub(crate) struct Params {
     values: BTreeMap<&'static str, String>,
 }
 
@@ -151,7 +152,7 @@ fn undecodable(name: &str) -> Problem {
 }
 
 /// Decodes percent-encoded text. Returns `None` if an escape is invalid or the bytes are not UTF-8.
-pub(super) fn decoded(text: &str, plus_is_space: bool) -> Option<String> {
+pub(crate) fn decoded(text: &str, plus_is_space: bool) -> Option<String> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let Some((&first, tail)) = rest.split_first() {

@@ -30,11 +30,11 @@ const OWN_DESCRIPTORS_MIN: usize = 1_024;
 /// The maximum total size of the answers that are being sent. It is enough for four pages of the maximum size.
 const ANSWERS_BYTES_MAX: usize = 64 << 20;
 /// An answer up to this size needs no permit. So slow readers of large answers cannot block small answers.
-pub(super) const SMALL_ANSWER_BYTES: usize = 64 << 10;
+pub(crate) const SMALL_ANSWER_BYTES: usize = 64 << 10;
 /// A write is small if its body has at most this size.
 const SMALL_WRITE_BYTES: u64 = 2 << 10;
 /// The route that reads and writes one document.
-pub(super) const DOCUMENT_ROUTE: &str = "/v1/docs/{collection}/{*id}";
+pub(crate) const DOCUMENT_ROUTE: &str = "/v1/docs/{collection}/{*id}";
 /// The maximum number of small writes that run at once. More would slow reads, which wait for the processor behind
 /// them. This also limits the small writes of one commit: with a sync of 2 ms, it allows 32,000 of them per second.
 const SMALL_WRITES_MAX: usize = 64;
@@ -42,7 +42,7 @@ const SMALL_WRITES_MAX: usize = 64;
 const ENTER_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// True if a request writes one document, and has a small body.
-pub(super) fn is_small_write(method: &Method, route: &str, body: &impl HttpBody) -> bool {
+pub(crate) fn is_small_write(method: &Method, route: &str, body: &impl HttpBody) -> bool {
     route == DOCUMENT_ROUTE
         && matches!(*method, Method::PUT | Method::PATCH | Method::DELETE)
         && body.size_hint().exact().is_some_and(|len| len <= SMALL_WRITE_BYTES)
@@ -50,7 +50,7 @@ pub(super) fn is_small_write(method: &Method, route: &str, body: &impl HttpBody)
 
 /// The resource limits of one API server.
 #[derive(Debug, Clone)]
-pub(super) struct RequestLimits {
+pub(crate) struct RequestLimits {
     pub connections: usize,
     pub sockets: usize,
     /// Limits the `GET` requests that need only this node. They do not wait behind writes.
@@ -125,7 +125,7 @@ impl RequestLimits {
 
 /// Permits for requests of one kind.
 #[derive(Debug, Clone)]
-pub(super) struct RequestLimit {
+pub(crate) struct RequestLimit {
     free: Arc<Semaphore>,
     pub max: usize,
     /// The maximum number of requests of one token. The default is half of the permits, so that one token cannot lock
@@ -139,7 +139,7 @@ pub(super) struct RequestLimit {
 
 /// A place in a pool. It becomes free when this value is dropped.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(crate) struct Place {
     _permit: OwnedSemaphorePermit,
     _of_token: Option<Arc<()>>,
     _of_part: Option<OwnedSemaphorePermit>,
@@ -220,7 +220,7 @@ impl RequestLimit {
 /// The permit that a request holds. The connection records whether it has a permit. When the server must close a
 /// connection to accept a new one, it chooses a connection without a permit.
 #[derive(Debug)]
-pub(super) struct RequestPermit {
+pub(crate) struct RequestPermit {
     activity: Option<Arc<Activity>>,
     client: Option<ClientConnection>,
     /// The id of the request's token.
@@ -231,7 +231,7 @@ pub(super) struct RequestPermit {
 /// The connection on which the client waits for its answer. The request of an MCP tool has no connection of its own, so
 /// it carries the connection of the MCP request as an extension.
 #[derive(Debug, Clone)]
-pub(super) struct ClientConnection(Arc<Activity>);
+pub(crate) struct ClientConnection(Arc<Activity>);
 
 impl RequestPermit {
     pub fn new(activity: Option<Arc<Activity>>, caller: &Caller) -> Self {
@@ -305,7 +305,7 @@ impl Drop for RequestPermit {
 
 /// The memory budget for answers that clients have not read yet.
 #[derive(Debug, Clone)]
-pub(super) struct AnswerRoom {
+pub(crate) struct AnswerRoom {
     free: Arc<Semaphore>,
     bytes: usize,
     /// Every large answer reserves at least this many bytes. This minimum limits the number of large answers.
@@ -341,7 +341,7 @@ impl AnswerRoom {
 
 /// The bytes that are reserved for one answer. They are freed when this value is dropped.
 #[derive(Debug)]
-pub(super) struct Share {
+pub(crate) struct Share {
     /// The maximum size of the answer, in bytes.
     pub len: usize,
     least: usize,

@@ -6,13 +6,15 @@ use std::sync::LazyLock;
 use axum::http::{HeaderValue, Method, header};
 use axum::response::Response;
 
+use super::openapi;
 use super::operation::{Operation, Operations};
 use super::problem::{Kind, Problem};
-use super::{
+use crate::resources::{
     advisor, agents, audit, batch, ca, cache, capacity, checkpoints, cluster, conflicts, docs, health, history, import,
-    keys, knowledge, locks, mcp, messages, nearest, openapi, partitions, policies, replicas, schemas, services, socket,
-    tasks, tokens, vms, watch, workers,
+    keys, knowledge, locks, messages, nearest, partitions, policies, replicas, schemas, services, tasks, tokens, vms,
+    watch, workers,
 };
+use crate::{mcp, socket};
 
 /// Every operation of the API.
 static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
@@ -52,7 +54,7 @@ static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
         mcp::operations,
         locks::operations,
         cluster::operations,
-        super::alerts::operations,
+        crate::resources::alerts::operations,
         keys::operations,
         health::operations,
         openapi::operations,
@@ -63,7 +65,7 @@ static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
     api.all
 });
 
-pub(super) fn operations() -> impl Iterator<Item = &'static Operation> {
+pub(crate) fn operations() -> impl Iterator<Item = &'static Operation> {
     OPERATIONS.iter()
 }
 
@@ -79,7 +81,7 @@ static ROUTER: LazyLock<matchit::Router<Vec<&'static Operation>>> = LazyLock::ne
 
 /// The operations that share a path. Empty if the path is unknown.
 #[derive(Clone, Copy)]
-pub(super) struct Route(&'static [&'static Operation]);
+pub(crate) struct Route(&'static [&'static Operation]);
 
 impl Route {
     pub fn of(path: &str) -> Self {

@@ -4,6 +4,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use folkmoot_node::Node;
+use folkmoot_node::runtime::metrics::Metrics;
+use folkmoot_node::runtime::supervisor::Ends;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{oneshot, watch};
 
@@ -11,12 +14,9 @@ use super::caller::Rates;
 use super::front;
 use super::host::Hosts;
 use super::room::RequestLimits;
-use super::socket::Sockets;
 use super::tls::{CertificateFiles, Tls};
 use super::urls::ApiName;
-use crate::node::Node;
-use crate::node::supervisor::Ends;
-use crate::telemetry::Metrics;
+use crate::socket::Sockets;
 
 /// The settings of an API server.
 #[derive(Debug, Clone, Default)]
@@ -35,7 +35,7 @@ pub struct Options {
 #[derive(Debug)]
 pub struct Listeners {
     pub tcp: TcpListener,
-    /// See [`SocketFile::bind`](super::SocketFile::bind).
+    /// See [`SocketFile::bind`](crate::SocketFile::bind).
     pub unix: Option<UnixListener>,
 }
 
@@ -47,7 +47,7 @@ impl From<TcpListener> for Listeners {
 
 /// The state that all requests share.
 #[derive(Debug)]
-pub(super) struct Api {
+pub(crate) struct Api {
     pub node: Node,
     pub options: Options,
     /// The address of the TCP listener.
@@ -102,7 +102,7 @@ pub async fn serve(
     serve_within(node, listeners.into(), options, RequestLimits::of_this_process(), shutdown).await
 }
 
-pub(super) async fn serve_within(
+pub(crate) async fn serve_within(
     node: Node,
     Listeners { tcp, unix }: Listeners,
     options: Options,

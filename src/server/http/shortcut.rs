@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-pub(super) struct Shortcut {
+pub(crate) struct Shortcut {
     slow: Duration,
     part: u32,
     /// Until this time, the workers take the requests. The front holds this lock while it runs a request.

@@ -20,7 +20,7 @@ use super::via::Via;
 const TLS_HANDSHAKE: u8 = 0x16;
 
 #[derive(Debug)]
-pub(super) struct Stream {
+pub(crate) struct Stream {
     pub transport: Transport,
     pub via: Via,
     /// It is set when the TLS handshake is complete.
@@ -29,7 +29,7 @@ pub(super) struct Stream {
 
 /// The socket below a stream. Its reads and writes never block.
 #[derive(Debug)]
-pub(super) enum Transport {
+pub(crate) enum Transport {
     Tcp(TcpStream),
     Unix(UnixStream),
 }

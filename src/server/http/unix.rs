@@ -5,8 +5,6 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use rustix::io::Errno;
-use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use tokio::net::{UnixListener, UnixSocket};
 
 /// The number of connections that can wait to be accepted.
@@ -32,17 +30,6 @@ impl SocketFile {
         fs::set_permissions(path, Permissions::from_mode(0o600))?;
         Ok((file, socket.listen(BACKLOG)?))
     }
-
-    /// Succeeds if a process listens on `path`, and this process may connect. Never blocks.
-    pub fn probe(path: &Path) -> io::Result<()> {
-        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-        let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
-        match rustix::net::connect(socket, &SocketAddrUnix::new(path)?) {
-            // `AGAIN` means that the backlog of the listener is full.
-            Ok(()) | Err(Errno::AGAIN) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
-    }
 }
 
 impl Drop for SocketFile {
@@ -59,7 +46,7 @@ fn remove_stale(path: &Path) -> io::Result<()> {
     if !file.file_type().is_socket() {
         return Err(io::Error::other("the path exists and is not a socket"));
     }
-    match SocketFile::probe(path) {
+    match folkmoot_contract::unix::probe(path) {
         Ok(()) => Err(io::Error::other("another process listens there")),
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => fs::remove_file(path),
         Err(error) => Err(error),
@@ -79,7 +66,7 @@ mod tests {
         let (file, _listener) = SocketFile::bind(&path).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
         assert!(SocketFile::bind(&path).unwrap_err().to_string().contains("another process"));
-        SocketFile::probe(&path).unwrap();
+        folkmoot_contract::unix::probe(&path).unwrap();
         drop(file);
         assert!(!path.exists());
 

@@ -4,10 +4,10 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
+use folkmoot_contract::{CLIENT_ADDRESSES_MAX, ClientString, MemberView};
 use rustls::pki_types::DnsName;
 
 use super::serve::{Api, Options};
-use crate::contract::{CLIENT_ADDRESSES_MAX, ClientString, MemberView};
 
 /// A client string has at most this many URLs of one node, so that other members fit in as well.
 const OWN_URLS_MAX: usize = CLIENT_ADDRESSES_MAX / 2;
@@ -16,14 +16,14 @@ const OWN_URLS_MAX: usize = CLIENT_ADDRESSES_MAX / 2;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApiName {
     /// A DNS name in lower case, or an IP address without brackets.
-    pub(super) host: String,
+    pub(crate) host: String,
     /// The port that clients use, if it differs from the port of the listener.
     port: Option<u16>,
 }
 
 impl ApiName {
     /// The name of this host, if it is a valid DNS name.
-    pub(super) fn of_host() -> Option<Self> {
+    pub(crate) fn of_host() -> Option<Self> {
         sysinfo::System::host_name().ok()?.parse().ok()
     }
 

@@ -2,7 +2,7 @@
 
 /// How a request reached the API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Via {
+pub(crate) enum Via {
     /// The Unix socket. Its file permissions decide who can connect.
     Socket,
     /// TCP, with a loopback address at both ends.

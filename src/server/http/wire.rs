@@ -1,21 +1,21 @@
 //! Converts between the JSON types of the API and the node's own types.
 
+pub(crate) use folkmoot_contract::Indexed;
+use folkmoot_contract::{Document, Splice, Verb};
+use folkmoot_core::document::{Address, Edit};
+use folkmoot_node::{DocumentWrite, IfMatch, Missing, Receipt, SessionToken, Shown, WriteBody};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::condition::of_batch;
-pub(super) use crate::contract::Indexed;
-use crate::contract::{self, Document, Splice, Verb};
-use crate::document::{Address, Edit};
-use crate::node::{DocumentWrite, IfMatch, Missing, Receipt, SessionToken, Shown, WriteBody};
 
 /// Serializes an answer as JSON, without copying its values first. Serialization never fails for the API's types.
-pub(super) fn text(answer: &impl Serialize) -> String {
+pub(crate) fn text(answer: &impl Serialize) -> String {
     serde_json::to_string(answer).unwrap_or_default()
 }
 
 /// Fills in the parts of a [`Document`] that are the same in reads, lists and watches.
-pub(super) fn document(id: &str, shown: Shown) -> Document {
+pub(crate) fn document(id: &str, shown: Shown) -> Document {
     let Shown { view, expired, stale, .. } = shown;
     Document {
         id: id.to_owned(),
@@ -29,21 +29,21 @@ pub(super) fn document(id: &str, shown: Shown) -> Document {
     }
 }
 
-pub(super) fn receipt(receipt: Receipt, clock: &SessionToken) -> contract::Receipt {
+pub(crate) fn receipt(receipt: Receipt, clock: &SessionToken) -> folkmoot_contract::Receipt {
     let Receipt { dot, durability, version, replayed, .. } = receipt;
-    contract::Receipt { dot, clock: clock.to_string(), durability, version, replayed }
+    folkmoot_contract::Receipt { dot, clock: clock.to_string(), durability, version, replayed }
 }
 
 /// A validated operation of a patch. It contains exactly one edit.
 #[derive(Debug, Deserialize)]
-#[serde(try_from = "contract::Op")]
-pub(super) struct Op(pub Edit);
+#[serde(try_from = "folkmoot_contract::Op")]
+pub(crate) struct Op(pub Edit);
 
-impl TryFrom<contract::Op> for Op {
+impl TryFrom<folkmoot_contract::Op> for Op {
     type Error = String;
 
-    fn try_from(op: contract::Op) -> Result<Self, String> {
-        let contract::Op { field, key, set, unset, incr, add, remove, splice } = op;
+    fn try_from(op: folkmoot_contract::Op) -> Result<Self, String> {
+        let folkmoot_contract::Op { field, key, set, unset, incr, add, remove, splice } = op;
         let verbs = [set.is_some(), unset.is_some(), incr.is_some(), add.is_some(), remove.is_some(), splice.is_some()];
         let refuse =
             |what: &str| Err(format!("the op on field `{}` {what}", field.chars().take(80).collect::<String>()));
@@ -70,18 +70,16 @@ impl TryFrom<contract::Op> for Op {
     }
 }
 
-impl<const MAX: usize> Indexed<Op, MAX> {
-    pub fn edits(self) -> Vec<Edit> {
-        self.0.into_iter().map(|Op(edit)| edit).collect()
-    }
+pub(crate) fn edits<const MAX: usize>(ops: Indexed<Op, MAX>) -> Vec<Edit> {
+    ops.0.into_iter().map(|Op(edit)| edit).collect()
 }
 
-pub(super) type Batch = contract::Batch<BatchWrite>;
+pub(crate) type Batch = folkmoot_contract::Batch<BatchWrite>;
 
 /// A validated write of a batch. If `upsert` is `None`, the request's `upsert` parameter applies.
 #[derive(Debug, Deserialize)]
-#[serde(try_from = "contract::BatchWrite<Op>")]
-pub(super) struct BatchWrite {
+#[serde(try_from = "folkmoot_contract::BatchWrite<Op>")]
+pub(crate) struct BatchWrite {
     address: Address,
     body: WriteBody,
     if_match: Option<IfMatch>,
@@ -96,16 +94,16 @@ impl BatchWrite {
     }
 }
 
-impl TryFrom<contract::BatchWrite<Op>> for BatchWrite {
+impl TryFrom<folkmoot_contract::BatchWrite<Op>> for BatchWrite {
     type Error = String;
 
-    fn try_from(wire: contract::BatchWrite<Op>) -> Result<Self, String> {
+    fn try_from(wire: folkmoot_contract::BatchWrite<Op>) -> Result<Self, String> {
         let address = Address::new(&wire.collection, &wire.id).map_err(|error| error.to_string())?;
         let body = match (wire.op, wire.fields, wire.ops) {
             (Verb::Put, Some(fields), None) => WriteBody::Put(fields),
             (Verb::Put, ..) => return Err(format!("the put of {address} needs `fields` and cannot have `ops`")),
             (Verb::Patch, Some(fields), None) => WriteBody::MergePatch(Value::Object(fields)),
-            (Verb::Patch, None, Some(ops)) => WriteBody::Edits(ops.edits()),
+            (Verb::Patch, None, Some(ops)) => WriteBody::Edits(edits(ops)),
             (Verb::Patch, ..) => return Err(format!("the patch of {address} needs either `fields` or `ops`")),
             (Verb::Delete, None, None) => WriteBody::Delete,
             (Verb::Delete, ..) => return Err(format!("the delete of {address} can have neither `fields` nor `ops`")),
@@ -121,7 +119,7 @@ mod tests {
 
     fn edit(text: &str) -> Result<Edit, String> {
         let ops = serde_json::from_str::<Indexed<Op, 1>>(&format!("[{text}]"));
-        ops.map(|ops| ops.edits().remove(0)).map_err(|error| error.to_string())
+        ops.map(|ops| edits(ops).remove(0)).map_err(|error| error.to_string())
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! The errors of the API advise commands, flags and headers. An agent has only tools, so it gets other advice.
 
 use super::call::Failure;
-use crate::api::locks::HELD_ADVICE;
-use crate::api::problem::RESYNC;
+use crate::http::problem::RESYNC;
+use crate::resources::locks::HELD_ADVICE;
 
 const WATCH_AGAIN: &str = "watch without `since`, and then read the documents again";
 

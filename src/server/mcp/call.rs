@@ -5,17 +5,16 @@ use std::sync::Arc;
 
 use axum::body::Bytes;
 use axum::http::Method;
+use folkmoot_contract::url::{encode, query};
+use folkmoot_core::document::Address;
+use folkmoot_core::document::address::AddressError;
+use folkmoot_node::SessionToken;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-
-use crate::contract::url::{encode, query};
-use crate::document::Address;
-use crate::document::address::AddressError;
-use crate::node::SessionToken;
 
 /// Sends requests to the HTTP API, with the permissions of the MCP client.
 pub trait Gateway: Debug + Send + Sync {

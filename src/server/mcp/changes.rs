@@ -3,6 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use folkmoot_contract::url::query;
+use folkmoot_contract::{DocumentVersion, FieldDiff, History};
+use folkmoot_core::document::Address;
 use futures::StreamExt;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -12,9 +15,6 @@ use tokio::time::{Instant, timeout_at};
 use super::call::{Call, Events, Failure, document_path};
 use super::layout::{OBSERVATIONS, entity_id};
 use super::tool::{Outcome, PAGE_LEN_MAX, page_len, wait_ms};
-use crate::contract::url::query;
-use crate::contract::{DocumentVersion, FieldDiff, History};
-use crate::document::Address;
 
 /// After its first change, a watch collects further changes for this long. It is also the shortest wait.
 const COLLECT_TIME: Duration = Duration::from_millis(100);

@@ -1,6 +1,8 @@
 //! The tools for tasks, locks and messages.
 
 use axum::http::Method;
+use folkmoot_contract::{InboxItem, InboxPage, LockGrant, QueueClaim, Sent, TaskPushed, TaskRenewed};
+use folkmoot_fleet::tasks::{Task, TaskState};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -8,9 +10,7 @@ use serde_json::{Value, json};
 
 use super::call::{Call, Failure, segment};
 use super::tool::{Outcome, PAGE_LEN_DEFAULT, check_writable, wait_ms};
-use crate::api::permission::document_of_lock;
-use crate::contract::{InboxItem, InboxPage, LockGrant, QueueClaim, Sent, TaskPushed, TaskRenewed};
-use crate::domain::tasks::{Task, TaskState};
+use crate::http::permission::document_of_lock;
 
 /// An agent can renew a lease only between two steps of its work, and a step can take minutes.
 const LEASE_SECONDS_DEFAULT: u64 = 300;

@@ -3,6 +3,10 @@
 use std::collections::BTreeMap;
 
 use axum::http::Method;
+use folkmoot_contract::url::query;
+use folkmoot_contract::{Document, Embedding, Listing, NearestQuery, Neighbours};
+use folkmoot_core::document::Address;
+use folkmoot_core::document::address::check_collection;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -10,10 +14,6 @@ use serde_json::{Map, Value, json};
 
 use super::call::{Call, Failure, document_path};
 use super::tool::{Outcome, check_writable, page_len};
-use crate::contract::url::query;
-use crate::contract::{Document, Embedding, Listing, NearestQuery, Neighbours};
-use crate::document::Address;
-use crate::document::address::check_collection;
 
 /// Reads a shared JSON document. `siblings` lists values that were written concurrently.
 #[derive(Deserialize, JsonSchema)]

@@ -7,6 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use axum::body::Body;
 use axum::http::{self, HeaderValue, Method, header};
 use axum::response::Response;
+use folkmoot_contract::Role;
+use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, check_collection};
+use folkmoot_node::SessionToken;
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
@@ -16,16 +19,13 @@ use serde::de::IgnoredAny;
 
 use super::call::{Events, Failure, Gateway, Reply, Request};
 use super::server::{MEMORY_DEFAULT, Server};
-use crate::api::body::{BODY_BYTES_MAX, JSON};
-use crate::api::openapi::OBJECT;
-use crate::api::operation::{Ask, CLOCK, OnlyRead, Operations, Outcome, Raw, clock_of, with_clock};
-use crate::api::permission::Permission;
-use crate::api::problem::{Kind, Problem};
-use crate::api::query::Parameter;
-use crate::api::routes::Route;
-use crate::contract::Role;
-use crate::document::address::{COLLECTION_BYTES_MAX, check_collection};
-use crate::node::SessionToken;
+use crate::http::body::{BODY_BYTES_MAX, JSON};
+use crate::http::openapi::OBJECT;
+use crate::http::operation::{Ask, CLOCK, OnlyRead, Operations, Outcome, Raw, clock_of, with_clock};
+use crate::http::permission::Permission;
+use crate::http::problem::{Kind, Problem};
+use crate::http::query::Parameter;
+use crate::http::routes::Route;
 
 /// The maximum size of the answer to one request of a tool. A page of documents has at most 16 MiB, unless its first
 /// document is larger.
@@ -34,7 +34,7 @@ const REPLY_BYTES_MAX: usize = 64 << 20;
 static MEMORY: Parameter =
     Parameter::text("memory", COLLECTION_BYTES_MAX, "The collection of the knowledge graph (default `memory`).");
 
-pub(in crate::api) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /mcp", "mcp", serve)
         .says(
             "Serves tools for AI agents with the Model Context Protocol. That protocol defines the headers, the bodies \
@@ -145,8 +145,8 @@ fn unreadable(error: axum::Error) -> Failure {
 mod tests {
     use serde_json::{Value, json};
 
-    use crate::api::room::{AnswerRoom, RequestLimits};
-    use crate::api::server::Server;
+    use crate::http::room::{AnswerRoom, RequestLimits};
+    use crate::test_server::Server;
 
     #[tokio::test]
     async fn a_large_result_needs_memory_unless_the_tool_has_written() {

@@ -5,6 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use folkmoot_contract::{BatchWrite, Document, Indexed, Listing, Op, PATCH_OPS_MAX, Verb, WRITES_MAX};
+use folkmoot_core::document::Address;
 use schemars::JsonSchema;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
@@ -13,8 +15,6 @@ use serde_json::{Value, json};
 use super::call::{Call, Failure, document_path};
 use super::layout::{ENTITIES, Ends, RELATIONS, StoredEntity, StoredRelation, entity_id, relation_id};
 use super::tool::{Outcome, check_writable, shown, too_large};
-use crate::contract::{BatchWrite, Document, Indexed, Listing, Op, PATCH_OPS_MAX, Verb, WRITES_MAX};
-use crate::document::Address;
 
 /// The maximum number of entities or relations in one change. They must fit into one batch.
 pub const ITEMS_MAX: usize = WRITES_MAX;

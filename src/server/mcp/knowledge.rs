@@ -1,14 +1,14 @@
 //! The tools for statements that may contradict each other, and for values that conflict.
 
+use folkmoot_contract::{Conflict, Conflicts, Document, KnowledgeAdded, KnowledgeItem, KnowledgeListing, Resolved};
+use folkmoot_core::document::Address;
+use folkmoot_node::fleet::knowledge::COLLECTION;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::call::{Call, document_path, segment};
 use super::tool::{Outcome, PAGE_LEN_DEFAULT, check_writable};
-use crate::contract::{Conflict, Conflicts, Document, KnowledgeAdded, KnowledgeItem, KnowledgeListing, Resolved};
-use crate::document::Address;
-use crate::node::knowledge::COLLECTION;
 
 /// Shares a statement. Returns at once the earlier statements that it contradicts or repeats.
 #[derive(Deserialize, JsonSchema)]

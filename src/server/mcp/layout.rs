@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use folkmoot_contract::Op;
+use folkmoot_core::document::Address;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::graph::{Entity, Relation};
-use crate::contract::Op;
-use crate::document::Address;
 
 pub(super) const ENTITIES: &str = "entities/";
 pub(super) const RELATIONS: &str = "relations/";

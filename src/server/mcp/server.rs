@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use folkmoot_node::SessionToken;
 use rmcp::model::{
     CallToolRequestParams, CallToolResponse, CallToolResult, ContentBlock, Implementation, ListResourceTemplatesResult,
     ListResourcesResult, ListToolsResult, MetaObject, PaginatedRequestParams, ReadResourceRequestParams,
@@ -14,9 +15,8 @@ use serde_json::{Map, Value};
 
 use super::call::{Call, Failure, Gateway, Seen};
 use super::tool::{Answer, TOOLS, Tool, shown};
-use crate::api::body::JSON;
-use crate::api::query::decoded;
-use crate::node::SessionToken;
+use crate::http::body::JSON;
+use crate::http::query::decoded;
 
 /// The collection of the knowledge graph, unless the user names another one.
 pub const MEMORY_DEFAULT: &str = "memory";

@@ -5,6 +5,9 @@
 
 use std::sync::LazyLock;
 
+use folkmoot_contract::WAIT_MS_MAX;
+use folkmoot_core::document::address::collection_of;
+use folkmoot_node::cluster::access::is_system;
 use futures::future::BoxFuture;
 use rmcp::model::{self, ToolAnnotations};
 use schemars::generate::SchemaSettings;
@@ -15,9 +18,6 @@ use serde_json::{Map, Value, json};
 
 use super::call::{Call, Failure};
 use super::{advice, changes, coordination, documents, knowledge, memory};
-use crate::api::WAIT_MS_MAX;
-use crate::document::address::collection_of;
-use crate::node::access::is_system;
 
 /// The maximum size of the result of a read. It has room for the largest value, 1 MiB. A result is sent as text and as
 /// JSON, and the official SDK refuses a message over 10 MiB.

@@ -2,14 +2,15 @@
 //!
 //! The model is the field `definition` of the document `advisor/model`. So it replicates like any document.
 
+use folkmoot_contract::{Advisor, AdvisorExplanation, AdvisorQuestion, AdvisorTrained, By};
+use folkmoot_node::AdvisorError;
+
 use super::conflicts::by;
 use super::docs::DURABILITY;
-use super::operation::{Ask, Operations, Outcome};
-use super::problem::{Kind, Problem};
-use crate::contract::{Advisor, AdvisorExplanation, AdvisorQuestion, AdvisorTrained, By};
-use crate::node::AdvisorError;
+use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::problem::{Kind, Problem};
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/advisor", "readAdvisor", read).says(
         "Shows the advisor's state, model and accuracy. The accuracy is measured on decisions that were not used for \
          training. If the advisor is off, the answer says why.",
@@ -71,7 +72,7 @@ impl From<AdvisorError> for Problem {
 mod tests {
     use serde_json::{Value, json};
 
-    use super::super::server::Server;
+    use crate::test_server::Server;
 
     #[tokio::test]
     async fn a_model_cannot_be_broken_by_writing_its_document() {

@@ -1,19 +1,21 @@
 //! `/v1/tasks/{id}/agents` and `/v1/tasks/{id}/messages`: the agents of a task, and their messages.
 
+use folkmoot_contract::{AgentRole, Letter, Message, Messages, Sent};
+use folkmoot_fleet::agents::{Agent, AgentChange, AgentError};
+use folkmoot_fleet::messages;
+use folkmoot_fleet::messages::{Delivery, MessageError, Page};
+use folkmoot_node::{Agents, AgentsError, MessagesError, Receipt};
+
 use super::messages::{SINCE, check_position_fits, for_caller, sent, since, token_name};
-use super::operation::{Ask, Operations, Outcome};
-use super::problem::{Kind, OF_WRITES, Problem};
-use super::query::{LIMIT, Parameter};
-use crate::contract::{self, AgentRole, Letter, Message, Messages, Sent};
-use crate::domain::agents::{Agent, AgentChange, AgentError};
-use crate::domain::messages::{self, Delivery, MessageError, Page};
-use crate::node::{Agents, AgentsError, MessagesError, Receipt};
+use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::problem::{Kind, OF_WRITES, Problem};
+use crate::http::query::{LIMIT, Parameter};
 
 const WRITES: &[&[Kind]] = &[OF_WRITES, &[Kind::NotFound, Kind::BadAgent, Kind::Frozen, Kind::DoesNotFit]];
 
 static FORGET: Parameter = Parameter::flag("forget", "Also delete the agent and its messages.");
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/tasks/{id}/agents", "listAgents", list)
         .says("Lists the agents of a task, in order of their names. Agents that left are included.");
     api.on("GET /v1/tasks/{id}/agents/{agent}", "readAgent", read)
@@ -63,8 +65,8 @@ fn agents(ask: &Ask) -> Agents {
     ask.node.agents(ask.name())
 }
 
-async fn list(ask: Ask) -> Outcome<contract::Agents> {
-    Ok(contract::Agents { items: agents(&ask).list()? })
+async fn list(ask: Ask) -> Outcome<folkmoot_contract::Agents> {
+    Ok(folkmoot_contract::Agents { items: agents(&ask).list()? })
 }
 
 async fn read(ask: Ask) -> Outcome<Agent> {

@@ -1,10 +1,11 @@
 //! `/v1/alerts`: the alerts of this node. These operations do not wait for a session's clock, because they must answer
 //! while the node is cut off.
 
-use super::operation::{Ask, Operations, Outcome};
-use crate::contract::{AlertList, AlertRules};
+use folkmoot_contract::{AlertList, AlertRules};
 
-pub(super) fn operations(api: &mut Operations) {
+use crate::http::operation::{Ask, Operations, Outcome};
+
+pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/alerts", "listAlerts", list)
         .says("Lists the firing, pending and resolved alerts of this node, and shows its health score.");
     api.on("GET /v1/alerts/rules", "listAlertRules", rules)

@@ -2,17 +2,18 @@
 
 use axum::body::Body;
 use axum::http::{HeaderValue, header};
+use folkmoot_contract::{AuditAnchor, AuditAnchors, AuditImported, AuditPage, AuditReport, RollbackPoints};
+use folkmoot_core::engine::audit::ChainImportError;
+use folkmoot_core::history::audit;
+use folkmoot_core::history::audit::patterns::Patterns;
+use folkmoot_core::history::audit::{ImportError, Imported, Query, RecordLine, Report, Window};
+use folkmoot_node::{AuditError, Node};
 
-use super::body::JSON_LINES;
-use super::openapi::TEXT;
-use super::operation::{Ask, Operations, Outcome, Raw, with_clock};
-use super::problem::{Kind, Problem};
-use super::query::{LIMIT, Parameter};
-use crate::contract::{AuditAnchor, AuditAnchors, AuditImported, AuditPage, AuditReport, RollbackPoints};
-use crate::engine::audit::ChainImportError;
-use crate::history::audit::patterns::Patterns;
-use crate::history::audit::{self, ImportError, Imported, Query, RecordLine, Report, Window};
-use crate::node::{AuditError, Node};
+use crate::http::body::JSON_LINES;
+use crate::http::openapi::TEXT;
+use crate::http::operation::{Ask, Operations, Outcome, Raw, with_clock};
+use crate::http::problem::{Kind, Problem};
+use crate::http::query::{LIMIT, Parameter};
 
 static CONFLICT: Parameter =
     Parameter::text("conflict", 64, "Only records of this conflict: its id of 32 hex digits, or at least the first 4.");
@@ -32,7 +33,7 @@ static NODE: Parameter =
 static QUERY: &[&Parameter] =
     &[&NODE, &CONFLICT, &DOCUMENT, &PREFIX, &FIELD, &KIND, &ACTOR, &SINCE, &UNTIL, &NEWEST, &AFTER, &LIMIT];
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/audit", "readAudit", read)
         .says("Lists audit records, in the order in which this node wrote them.")
         .takes(QUERY)
@@ -139,7 +140,7 @@ fn document(ask: &Ask) -> Result<Option<String>, Problem> {
 async fn query(ask: &Ask) -> Result<Query, Problem> {
     let text = |parameter| ask.params.text(parameter).map(str::to_owned);
     let kinds = ask.params.text(&KIND).unwrap_or_default().split(',').map(str::trim).filter(|name| !name.is_empty());
-    let kinds = kinds.map(str::parse).collect::<Result<_, crate::crdt::UnknownName>>();
+    let kinds = kinds.map(str::parse).collect::<Result<_, folkmoot_core::crdt::UnknownName>>();
     let kinds = kinds.map_err(|error| Problem::new(Kind::BadParameter, error.to_string()).with("parameter", "kind"))?;
     Ok(Query {
         conflict: conflict(ask).await?,
@@ -240,7 +241,7 @@ fn refused_for(error: &ImportError) -> Kind {
 mod tests {
     use serde_json::json;
 
-    use super::super::server::Server;
+    use crate::test_server::Server;
 
     #[tokio::test]
     async fn invalid_filters_and_unknown_nodes_are_refused() {
@@ -256,7 +257,7 @@ mod tests {
             let refused = server.get(&format!("/v1/audit?document={document}")).await.problem("bad-parameter");
             assert!(refused.contains("collection/id"), "{refused}");
         }
-        let other = crate::clock::NodeId([7; 32]);
+        let other = folkmoot_core::clock::NodeId([7; 32]);
         server.get(&format!("/v1/audit/verify?node={other}")).await.problem("not-found");
     }
 }

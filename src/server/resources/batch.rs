@@ -1,13 +1,14 @@
 //! `POST /v1/batch`: writes several documents, all or none.
 
-use super::docs::{DURABILITY, UPSERT};
-use super::operation::{Ask, Operations, Outcome};
-use super::problem::{Kind, Problem};
-use super::wire;
-use crate::contract::Batch;
-use crate::node::{Receipt, WriteError};
+use folkmoot_contract::Batch;
+use folkmoot_node::{Receipt, WriteError};
 
-pub(super) fn operations(api: &mut Operations) {
+use super::docs::{DURABILITY, UPSERT};
+use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::problem::{Kind, Problem};
+use crate::http::wire;
+
+pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/batch", "writeBatch", write)
         .honours_key()
         .says(
@@ -68,8 +69,9 @@ fn index_of(error: &WriteError) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::server::Server;
     use serde_json::{Value, json};
+
+    use crate::test_server::Server;
 
     #[tokio::test]
     async fn a_batch_with_one_bad_write_writes_nothing_and_names_it() {

@@ -4,13 +4,13 @@ use axum::body::Body;
 use axum::http::{HeaderValue, header};
 use axum::response::Response;
 
-use super::openapi::TEXT;
-use super::operation::{Ask, Operations, Outcome, Raw};
-use super::problem::{Kind, Problem};
+use crate::http::openapi::TEXT;
+use crate::http::operation::{Ask, Operations, Outcome, Raw};
+use crate::http::problem::{Kind, Problem};
 
 const PEM: &str = "application/x-pem-file";
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/ca", "readCa", ca)
         .says("Returns the certificate of the cluster's certificate authority (CA), in PEM format. It is not secret.")
         .gives_as(PEM, TEXT)

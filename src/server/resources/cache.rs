@@ -2,23 +2,24 @@
 
 use std::time::Duration;
 
-use super::operation::{Ask, Operations, Outcome, WAIT_MS_MAX};
-use super::problem::{Kind, OF_WRITES, Problem};
-use super::query::{LIMIT, Parameter};
-use crate::contract::{
+use folkmoot_contract::{
     CacheAnswer, CacheEntry, CacheHit, CacheInvalidated, CacheKey, CacheKeys, CacheLease, CacheLeaseState, CacheLookup,
-    CacheSelection, CacheStored,
+    CacheSelection, CacheStored, WAIT_MS_MAX,
 };
-use crate::domain::cache::{
+use folkmoot_fleet::cache::{
     CacheError, CacheStatistics, EntryOptions, Hit, Invalidation, KEY_BYTES_MAX, Key, LEASE_MAX, Lookup, check_tool,
 };
+
+use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::problem::{Kind, OF_WRITES, Problem};
+use crate::http::query::{LIMIT, Parameter};
 
 static KEY: Parameter = Parameter::text("key", KEY_BYTES_MAX, "The key of the entry. It is required.");
 /// A shorter lease could run out before its answer arrives.
 const LEASE_MIN: Duration = Duration::from_millis(100);
 const BAD: &[Kind] = &[Kind::BadEntry];
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/cache", "readCacheStatistics", statistics)
         .says("Shows the size of this node's cache, and counts its hits and misses since the node started.");
     api.on("DELETE /v1/cache", "invalidateCache", invalidate_all)
@@ -186,10 +187,10 @@ impl From<CacheError> for Problem {
 mod tests {
     use std::time::Duration;
 
+    use folkmoot_fleet::cache::{Key, Lookup};
     use serde_json::json;
 
-    use crate::api::server::Server;
-    use crate::domain::cache::{Key, Lookup};
+    use crate::test_server::Server;
 
     #[tokio::test]
     async fn a_lookup_answers_full_if_no_lease_is_left() {

@@ -1,11 +1,12 @@
 //! `/v1/capacity`: the capacity limits of workers, and the reservations on these workers.
 
-use super::operation::{Ask, Operations, Outcome};
-use super::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
-use super::query::{AFTER, LIMIT};
-use crate::contract::{Capacities, Capacity, CapacityReclaim, GivenBack, Reclaimed, Released};
-use crate::domain::capacity::{Amounts, CapacityError, Placed};
-use crate::node::EscrowError;
+use folkmoot_contract::{Capacities, Capacity, CapacityReclaim, GivenBack, Reclaimed, Released};
+use folkmoot_fleet::capacity::{Amounts, CapacityError, Placed};
+use folkmoot_node::EscrowError;
+
+use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
+use crate::http::query::{AFTER, LIMIT};
 
 const PROBLEMS: &[&[Kind]] = &[
     OF_WRITES,
@@ -13,7 +14,7 @@ const PROBLEMS: &[&[Kind]] = &[
     &[Kind::NotFound, Kind::BadCapacity, Kind::NoRoom, Kind::Held, Kind::BodyTooLarge, Kind::DoesNotFit],
 ];
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/capacity", "listCapacity", list)
         .says("Lists the workers that have limits, in order of their names.")
         .takes(&[&AFTER, &LIMIT]);

@@ -5,14 +5,14 @@ use std::convert::Infallible;
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderValue, header};
 use axum::response::Response;
+use folkmoot_contract::{CheckpointPage, CheckpointView, ForgetCheckpoints, ForgottenCheckpoints, NewCheckpoint};
+use folkmoot_node::recovery::checkpoints::CheckpointsError;
 use tokio::sync::Semaphore;
 
-use super::openapi::TEXT;
-use super::operation::{Ask, Operations, Outcome, Raw};
-use super::problem::{Kind, Problem};
-use super::query::{AFTER, LIMIT};
-use crate::contract::{CheckpointPage, CheckpointView, ForgetCheckpoints, ForgottenCheckpoints, NewCheckpoint};
-use crate::node::checkpoints::CheckpointsError;
+use crate::http::openapi::TEXT;
+use crate::http::operation::{Ask, Operations, Outcome, Raw};
+use crate::http::problem::{Kind, Problem};
+use crate::http::query::{AFTER, LIMIT};
 
 const OF_DESTINATIONS: &[Kind] = &[Kind::WrongState, Kind::Storage];
 const OF_CHAINS: &[Kind] = &[Kind::NotFound, Kind::CheckpointUnusable];
@@ -22,7 +22,7 @@ const WAIT_MS_DEFAULT: u64 = 5_000;
 /// Each download keeps its file in memory until the client has read it.
 static DOWNLOADS: Semaphore = Semaphore::const_new(2);
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/checkpoints", "listCheckpoints", list)
         .says("Lists the checkpoints in this node's destination, the newest first.")
         .takes(&[&AFTER, &LIMIT])

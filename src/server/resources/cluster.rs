@@ -3,17 +3,17 @@
 
 use std::collections::BTreeSet;
 
+use folkmoot_contract::{Block, Blocked, CLOCK_OFFSET_MS_MAX, ClockOffset, ClusterView, Evicted, Lag, Left, Peers};
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::members::eviction::NotLost;
+use folkmoot_node::EvictError;
 use serde::Deserialize;
 
 use super::conflicts::{BY, by};
-use super::operation::{Ask, Operations, Outcome};
-use super::problem::{Kind, OF_QUORUMS, Problem};
-use super::query::Parameter;
-use super::wire::Indexed;
-use crate::clock::NodeId;
-use crate::contract::{Block, Blocked, CLOCK_OFFSET_MS_MAX, ClockOffset, ClusterView, Evicted, Lag, Left, Peers};
-use crate::engine::members::eviction::NotLost;
-use crate::node::EvictError;
+use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::problem::{Kind, OF_QUORUMS, Problem};
+use crate::http::query::Parameter;
+use crate::http::wire::Indexed;
 
 /// The maximum number of peers that can be blocked at once.
 const BLOCKED_MAX: usize = 1_000;
@@ -30,7 +30,7 @@ static WRITERS: Parameter = Parameter::number(
      answer of a large cluster small.",
 );
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/cluster", "readCluster", cluster)
         .says("Shows the cluster as this node sees it: members, unreachable members, digests, counts and alerts.");
     api.on("GET /v1/lag", "readLag", lag)
@@ -87,7 +87,7 @@ async fn evict(ask: Ask) -> Outcome<Evicted> {
     let member: NodeId = ask
         .name()
         .parse()
-        .map_err(|error: crate::clock::id::ParseIdError| Problem::new(Kind::BadParameter, error.to_string()))?;
+        .map_err(|error: folkmoot_core::clock::id::ParseIdError| Problem::new(Kind::BadParameter, error.to_string()))?;
     let by = by(ask.params.text(&BY))?.to_owned();
     ask.wait_for_others().await?;
     if ask.params.flag(&FORCE) {
@@ -135,7 +135,7 @@ async fn leave(ask: Ask) -> Outcome<Left> {
 struct Peer(NodeId);
 
 impl TryFrom<String> for Peer {
-    type Error = crate::clock::id::ParseIdError;
+    type Error = folkmoot_core::clock::id::ParseIdError;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
         text.parse().map(Self)
@@ -179,8 +179,8 @@ fn chaos_enabled(ask: &Ask) -> Result<(), Problem> {
 mod tests {
     use serde_json::json;
 
-    use super::super::server::{FOREIGN_CLOCK, Server};
     use super::*;
+    use crate::test_server::{FOREIGN_CLOCK, Server};
 
     const CHAOS: &str = "/v1/chaos/block";
 

@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
+use folkmoot_contract::ConflictFilter;
+use folkmoot_core::conflict::{Conflict, Status};
+use folkmoot_core::crdt::Resolver;
+use folkmoot_core::document::rule::Severity;
+use folkmoot_node::data::conflicts::COLLECTION as NOTES;
+use folkmoot_node::{Resolution, ResolveError, Resolved};
+
 use super::docs::DURABILITY;
-use super::operation::{Ask, Operations, Outcome, Raw, answer};
-use super::problem::{Kind, Problem};
-use super::query::{AFTER, BEFORE, LIMIT, Parameter};
-use super::wire;
-use crate::conflict::{Conflict, Status};
-use crate::contract;
-use crate::crdt::Resolver;
-use crate::document::rule::Severity;
-use crate::node::conflicts::COLLECTION as NOTES;
-use crate::node::{ConflictFilter, Resolution, ResolveError, Resolved};
+use crate::http::operation::{Ask, Operations, Outcome, Raw, answer};
+use crate::http::problem::{Kind, Problem};
+use crate::http::query::{AFTER, BEFORE, LIMIT, Parameter};
+use crate::http::wire;
 
 /// The maximum length of `by`, which names the person or program that sends a request.
 const BY_BYTES_MAX: usize = 128;
@@ -26,16 +27,16 @@ static OLDER: Parameter =
     Parameter::number("older_than_ms", "Only conflicts whose newest sibling is at least this old.");
 static DRY_RUN: Parameter = Parameter::flag("dry_run", "Show what would be written, and write nothing.");
 static DOCUMENT: Parameter = Parameter::text("document", 600, "Only values of this document, `collection/id`.");
-pub(super) static BY: Parameter =
+pub(crate) static BY: Parameter =
     Parameter::text("by", 128, "The name of the person or program that sends the request. The name is recorded.");
 
 /// The maximum time that a request waits for the node to apply a new policy to all conflicts. The node needs only
 /// milliseconds, unless there are hundreds of thousands of conflicts.
-pub(super) const JUDGED_WAIT: Duration = Duration::from_secs(1);
+pub(crate) const JUDGED_WAIT: Duration = Duration::from_secs(1);
 
 const SETTLES: &[Kind] = &[Kind::NoSuchConflict, Kind::NotFound, Kind::NotSettled, Kind::DoesNotFit];
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/conflicts", "listConflicts", list)
         .says("Lists conflicts, in the order of their ids. Nodes with the same state give the same list.")
         .takes(&[&STATUS, &SEVERITY, &COLLECTION, &OLDER, &AFTER, &LIMIT]);
@@ -48,12 +49,12 @@ pub(super) fn operations(api: &mut Operations) {
     api.on("POST /v1/conflicts/{id}/resolve", "resolveConflict", resolve)
         .says("Resolves a conflict: writes one of its siblings, a new value, or the result of a resolver.")
         .takes(&[&DRY_RUN, &DURABILITY])
-        .gives::<contract::Resolved>()
+        .gives::<folkmoot_contract::Resolved>()
         .problems(SETTLES);
     api.on("POST /v1/conflicts/{id}/reopen", "reopenConflict", reopen)
         .says("Undoes a decision, so that the conflict is open again with all its siblings.")
         .takes(&[&DURABILITY])
-        .gives::<contract::Reopened>()
+        .gives::<folkmoot_contract::Reopened>()
         .problems(SETTLES);
     api.on("POST /v1/conflicts/{id}/undo", "undoConflict", undo)
         .says(
@@ -61,16 +62,16 @@ pub(super) fn operations(api: &mut Operations) {
              ledger.",
         )
         .takes(&[&DURABILITY])
-        .gives::<contract::Resolved>()
+        .gives::<folkmoot_contract::Resolved>()
         .problems(SETTLES);
     api.on("GET /v1/ledger", "readLedger", ledger)
         .says("Lists concurrent values that this node saw, and the outcome of each, the newest first.")
         .takes(&[&DOCUMENT, &BEFORE, &LIMIT])
-        .gives::<contract::Ledger>()
+        .gives::<folkmoot_contract::Ledger>()
         .without_session();
 }
 
-async fn list(ask: Ask) -> Outcome<contract::Conflicts> {
+async fn list(ask: Ask) -> Outcome<folkmoot_contract::Conflicts> {
     let filter = ConflictFilter {
         status: ask.params.text(&STATUS).and_then(|name| Status::ALL.into_iter().find(|status| status.name() == name)),
         severity: ask.params.text(&SEVERITY).and_then(|name| Severity::ALL.into_iter().find(|s| s.name() == name)),
@@ -81,13 +82,13 @@ async fn list(ask: Ask) -> Outcome<contract::Conflicts> {
     let limit = ask.params.limit();
     let behind = !ask.node.judged(JUDGED_WAIT).await;
     let (items, next) = ask.node.conflicts_of(|sources| ask.caller.may_see(sources), &filter, limit);
-    let items = items.into_iter().map(contract::Conflict::from).collect();
-    Ok(contract::Conflicts { items, next, behind })
+    let items = items.into_iter().map(folkmoot_contract::Conflict::from).collect();
+    Ok(folkmoot_contract::Conflicts { items, next, behind })
 }
 
-async fn read(ask: Ask) -> Outcome<contract::Conflict> {
+async fn read(ask: Ask) -> Outcome<folkmoot_contract::Conflict> {
     ask.node.judged(JUDGED_WAIT).await;
-    Ok(contract::Conflict::from(named(&ask)?))
+    Ok(folkmoot_contract::Conflict::from(named(&ask)?))
 }
 
 /// The conflict that the path names, if the caller may see it.
@@ -101,7 +102,7 @@ fn named(ask: &Ask) -> Outcome<Conflict> {
     }
 }
 
-fn chosen(resolution: contract::Resolution) -> Result<Resolution, Problem> {
+fn chosen(resolution: folkmoot_contract::Resolution) -> Result<Resolution, Problem> {
     let refuse = |detail: String| Problem::new(Kind::NotSettled, detail);
     match (resolution.choose, resolution.value, resolution.resolver) {
         (Some(dot), None, None) => Ok(Resolution::Choose(dot)),
@@ -114,7 +115,7 @@ fn chosen(resolution: contract::Resolution) -> Result<Resolution, Problem> {
 }
 
 /// Checks the name of the person or program that sends the request. The name is stored with the decision.
-pub(super) fn by(given: Option<&str>) -> Result<&str, Problem> {
+pub(crate) fn by(given: Option<&str>) -> Result<&str, Problem> {
     match given {
         None => Ok("api"),
         Some(by) if by.len() <= BY_BYTES_MAX && !by.chars().any(char::is_control) => Ok(by),
@@ -125,7 +126,7 @@ pub(super) fn by(given: Option<&str>) -> Result<&str, Problem> {
     }
 }
 
-async fn resolve(ask: Ask, body: contract::Resolution) -> Outcome {
+async fn resolve(ask: Ask, body: folkmoot_contract::Resolution) -> Outcome {
     let given = by(body.by.as_deref())?;
     // A client chooses `by` freely. The name of its token says who really decided.
     let who = ask.caller.token().map_or_else(|| given.to_owned(), |token| format!("{given} (token {})", token.name));
@@ -140,15 +141,15 @@ fn tell(ask: &Ask, resolved: Resolved) -> Raw {
     let clock = written.as_ref().map_or_else(|| ask.clock.clone(), |written| ask.clock_with(&written.token));
     let receipt = written.map(|written| wire::receipt(written, &clock));
     let written = receipt.is_some();
-    answer(&clock, &contract::Resolved { conflict: conflict.into(), value, written, receipt })
+    answer(&clock, &folkmoot_contract::Resolved { conflict: conflict.into(), value, written, receipt })
 }
 
-async fn reopen(ask: Ask, body: contract::By) -> Outcome {
+async fn reopen(ask: Ask, body: folkmoot_contract::By) -> Outcome {
     let (written, conflict) = ask.node.reopen(ask.name(), by(body.by.as_deref())?, ask.durability()).await?;
-    Ok(ask.written_with(written, |receipt| contract::Reopened { receipt, conflict }))
+    Ok(ask.written_with(written, |receipt| folkmoot_contract::Reopened { receipt, conflict }))
 }
 
-async fn undo(ask: Ask, body: contract::Undo) -> Outcome {
+async fn undo(ask: Ask, body: folkmoot_contract::Undo) -> Outcome {
     let who = by(body.by.as_deref())?;
     Ok(tell(&ask, ask.node.undo(ask.name(), body.dot.as_deref(), who, ask.durability()).await?))
 }
@@ -160,7 +161,7 @@ async fn ledger(ask: Ask) -> Outcome {
     let mut items = ask.node.ledger_of(wanted, ask.params.integer(&BEFORE), limit + 1);
     let next = (items.len() > limit).then(|| items[limit - 1].number);
     items.truncate(limit);
-    Ok(answer(&ask.clock_now(), &contract::Ledger { items, next }))
+    Ok(answer(&ask.clock_now(), &folkmoot_contract::Ledger { items, next }))
 }
 
 impl From<ResolveError> for Problem {

@@ -5,25 +5,24 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
+use folkmoot_contract::{Coverage, Document, Durability, Findings, Indexed, Listing, Op, PATCH_OPS_MAX};
+use folkmoot_core::document::Address;
+use folkmoot_core::document::address::{ID_BYTES_MAX, check_collection};
+use folkmoot_node::{Decision, DocumentWrite, IfMatch, Missing, Read, Receipt, SessionToken, Shown, WriteBody};
 use json_patch::PatchOperation;
 use serde_json::{Map, Value};
 
-use super::body::JSON;
-use super::condition::{self, quoted};
+use super::find;
 use super::history::{self, AT, OF_THE_PAST};
-use super::operation::{Ask, CONSISTENCY, Operations, Outcome, Raw, answer};
-use super::problem::{Kind, OF_QUORUMS, Problem};
-use super::query::{AFTER, LIMIT, Parameter, Takes};
-use super::room::Share;
-use super::{find, openapi, wire};
-use crate::contract::{Coverage, Document, Findings, Indexed, Listing, Op, PATCH_OPS_MAX};
-use crate::document::Address;
-use crate::document::address::{ID_BYTES_MAX, check_collection};
-use crate::node::{
-    Decision, DocumentWrite, Durability, IfMatch, Missing, Read, Receipt, SessionToken, Shown, WriteBody,
-};
+use crate::http::body::JSON;
+use crate::http::condition::quoted;
+use crate::http::operation::{Ask, CONSISTENCY, Operations, Outcome, Raw, answer};
+use crate::http::problem::{Kind, OF_QUORUMS, Problem};
+use crate::http::query::{AFTER, LIMIT, Parameter, Takes};
+use crate::http::room::Share;
+use crate::http::{condition, openapi, wire};
 
-pub(super) static DURABILITY: Parameter = Parameter {
+pub(crate) static DURABILITY: Parameter = Parameter {
     name: "durability",
     takes: Takes::Durability,
     says: "When the write is acknowledged. `memory`: this node has applied it. `local` (default): it is on this \
@@ -43,9 +42,9 @@ static READ_CONSISTENCY: Parameter = Parameter::one_of(
      answer at once with this node's state. `quorum`: first ask a majority of the voters for the fields of the type \
      `quorum`.",
 );
-pub(super) static UPSERT: Parameter =
+pub(crate) static UPSERT: Parameter =
     Parameter::flag("upsert", "Create the document if it is missing. Without this, the answer is 404.");
-pub(super) static PREFIX: Parameter = Parameter::text("prefix", ID_BYTES_MAX, "Only ids that start with this text.");
+pub(crate) static PREFIX: Parameter = Parameter::text("prefix", ID_BYTES_MAX, "Only ids that start with this text.");
 
 /// The maximum size of one page of a list. A page that reaches this size says where to continue. Pages are smaller
 /// while slow clients hold much of the memory for answers.
@@ -66,7 +65,7 @@ const IF_NONE_MATCH: (&str, &str) =
     ("If-None-Match", "`*`: write only if the document does not exist. Otherwise the answer is 412.");
 const IF_CHANGED: (&str, &str) = ("If-None-Match", "If the document still has one of these tags, the answer is 304.");
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/docs/{collection}/{*id}", "readDocument", read)
         .says(
             "Reads a document from this node. `stale` lists fields of the type `quorum` that may be out of date, \
@@ -181,7 +180,7 @@ async fn put(ask: Ask, fields: Map<String, Value>) -> Outcome<Receipt> {
 async fn patch(ask: Ask) -> Outcome<Receipt> {
     let received = ask.received()?;
     let body = match received.media {
-        OPS => WriteBody::Edits(received.json::<Indexed<wire::Op, PATCH_OPS_MAX>>()?.edits()),
+        OPS => WriteBody::Edits(wire::edits(received.json::<Indexed<wire::Op, PATCH_OPS_MAX>>()?)),
         JSON_PATCH => {
             WriteBody::JsonPatch(json_patch::Patch(received.json::<Indexed<PatchOperation, PATCH_OPS_MAX>>()?.0))
         }
@@ -247,7 +246,7 @@ async fn list(ask: Ask) -> Outcome {
 
 /// The contents of a [`Listing`], before it is cut to its size.
 #[derive(Debug, Default)]
-pub(super) struct Page {
+pub(crate) struct Page {
     pub items: Vec<(String, Shown)>,
     /// For each item, the value of `next` if the page ends with it.
     pub after_items: Vec<String>,

@@ -1,14 +1,15 @@
 //! The parameters of `GET /v1/docs/{collection}` that filter, sort and count documents.
 
+use folkmoot_contract::Findings;
+use folkmoot_core::query::FILTER_BYTES_MAX;
+use folkmoot_node::data::find::{FindError, Found, Paging, Query};
+
 use super::docs::{PREFIX, Page};
 use super::history::{self, AT};
-use super::operation::{Ask, Outcome};
-use super::problem::{Kind, Problem};
-use super::query::{LIMIT, Parameter};
-use super::room::Place;
-use crate::contract::Findings;
-use crate::node::find::{FindError, Found, Paging, Query};
-use crate::query::FILTER_BYTES_MAX;
+use crate::http::operation::{Ask, Outcome};
+use crate::http::problem::{Kind, Problem};
+use crate::http::query::{LIMIT, Parameter};
+use crate::http::room::Place;
 
 static WHERE: Parameter = Parameter::text(
     "where",
@@ -33,16 +34,16 @@ static COUNT_BY: Parameter = Parameter::text(
 static EXPLAIN: Parameter =
     Parameter::flag("explain", "Say in `explain` which indexes were used. Needs access to the whole collection.");
 
-pub(super) static PARAMETERS: [&Parameter; 5] = [&WHERE, &SORT, &SELECT, &COUNT_BY, &EXPLAIN];
-pub(super) const OF_SEARCHES: &[Kind] = &[Kind::BadQuery, Kind::CursorExpired, Kind::QueryTooLarge];
+pub(crate) static PARAMETERS: [&Parameter; 5] = [&WHERE, &SORT, &SELECT, &COUNT_BY, &EXPLAIN];
+pub(crate) const OF_SEARCHES: &[Kind] = &[Kind::BadQuery, Kind::CursorExpired, Kind::QueryTooLarge];
 
 /// Returns true if the request is more than a plain list.
-pub(super) fn is_search(ask: &Ask) -> bool {
+pub(crate) fn is_search(ask: &Ask) -> bool {
     PARAMETERS.iter().any(|parameter| ask.params.text(parameter).is_some())
 }
 
 /// Finds one page. The caller has checked that the client may read all documents with the prefix.
-pub(super) async fn search(ask: &Ask, bytes_max: usize) -> Outcome<Page> {
+pub(crate) async fn search(ask: &Ask, bytes_max: usize) -> Outcome<Page> {
     // An index has all documents of the collection. So `explain` reveals facts about documents outside the prefix.
     if ask.params.flag(&EXPLAIN) {
         ask.caller.check_all(&format!("{}/", ask.name()))?;
@@ -58,7 +59,7 @@ pub(super) async fn search(ask: &Ask, bytes_max: usize) -> Outcome<Page> {
 }
 
 /// Takes the permit for a search. A search can take long, so it gives back the permit that writes need.
-pub(super) async fn enter(ask: &Ask) -> Outcome<Place> {
+pub(crate) async fn enter(ask: &Ask) -> Outcome<Place> {
     ask.wait_for_others().await?;
     ask.api.rooms.searches.enter_as(ask.caller.token().map(|token| token.id.as_str())).await
 }

@@ -3,23 +3,23 @@
 use axum::body::Body;
 use axum::http::{HeaderValue, header};
 use axum::response::Response;
+use folkmoot_contract::{Health, Ready};
+use folkmoot_node::runtime::metrics::Metrics;
 
-use super::caller::Caller;
-use super::openapi::TEXT;
-use super::operation::{Ask, Operations, Outcome, Raw};
-use super::problem::{Kind, Problem};
-use crate::contract::{Health, Ready};
-use crate::telemetry::Metrics;
+use crate::http::caller::Caller;
+use crate::http::openapi::TEXT;
+use crate::http::operation::{Ask, Operations, Outcome, Raw};
+use crate::http::problem::{Kind, Problem};
 
 /// The thread that accepts connections answers this path itself, even if the node is busy. See `front.rs`.
-pub(super) const ALIVE: &str = "/healthz";
+pub(crate) const ALIVE: &str = "/healthz";
 
 /// True for the paths of health checks and metrics. Requests for these paths need no permit.
-pub(super) fn is_check(path: &str) -> bool {
+pub(crate) fn is_check(path: &str) -> bool {
     [ALIVE, "/readyz", "/metrics"].contains(&path)
 }
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /healthz", "health", healthy).says("Checks that the process is alive. Restart it if this fails.");
     api.on("GET /readyz", "readiness", ready)
         .says("Checks that the node is ready for requests. If it is not, the answer is 503 with the `reasons`.")
@@ -64,8 +64,8 @@ async fn metrics(ask: Ask) -> Outcome {
 mod tests {
     use serde_json::json;
 
-    use super::super::server::Server;
     use super::*;
+    use crate::test_server::Server;
 
     #[tokio::test]
     async fn readiness_gives_its_reasons() {

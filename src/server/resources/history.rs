@@ -1,21 +1,21 @@
 //! `/v1/history`, `/v1/diff`, `/v1/restore` and the parameter `at`: past states of documents.
 
+use folkmoot_contract::{Diff, Document, Findings, History, Listing, RestoreReport, RestoreRequest, Time};
+use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
+use folkmoot_core::history::archive::Selection;
+use folkmoot_node::recovery::past::{Moment, PastError, PastPage, selection};
 use serde_json::json;
 
-use super::operation::{Ask, Operations, Outcome, answer};
-use super::problem::{Kind, OF_WRITES, Problem};
-use super::query::{LIMIT, Parameter};
-use super::wire;
-use crate::contract::{Diff, Document, Findings, History, Listing, RestoreReport, RestoreRequest, Time};
-use crate::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
-use crate::history::archive::Selection;
-use crate::node::past::{Moment, PastError, PastPage, selection};
+use crate::http::operation::{Ask, Operations, Outcome, answer};
+use crate::http::problem::{Kind, OF_WRITES, Problem};
+use crate::http::query::{LIMIT, Parameter};
+use crate::http::wire;
 
 /// A clock token is the longest way to name a time.
-pub(super) const TIME_BYTES_MAX: usize = 4 << 10;
+pub(crate) const TIME_BYTES_MAX: usize = 4 << 10;
 const NAME_BYTES_MAX: usize = COLLECTION_BYTES_MAX + 2 + ID_BYTES_MAX;
 
-pub(super) static AT: Parameter = Parameter::text(
+pub(crate) static AT: Parameter = Parameter::text(
     "at",
     TIME_BYTES_MAX,
     "Read the state at this time: an ISO time with a zone, an age such as `-2h`, `now`, a checkpoint id, the `dot` of \
@@ -34,9 +34,9 @@ static DOCUMENTS: Parameter = Parameter::text(
 );
 
 /// Operations that take a time can return these problems.
-pub(super) const OF_THE_PAST: &[Kind] = &[Kind::BadName, Kind::BadTime, Kind::NoHistory];
+pub(crate) const OF_THE_PAST: &[Kind] = &[Kind::BadName, Kind::BadTime, Kind::NoHistory];
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/history/{collection}/{*id}", "listVersions", history)
         .says("Lists the versions of a document, the newest first. It also works for a deleted document.")
         .takes(&[&BEFORE, &LIMIT])
@@ -55,11 +55,11 @@ pub(super) fn operations(api: &mut Operations) {
         .problems_of(&[OF_THE_PAST, OF_WRITES, &[Kind::UnreliableTime, Kind::NotFound]]);
 }
 
-pub(super) fn moment(ask: &Ask, parameter: &Parameter) -> Outcome<Option<Moment>> {
+pub(crate) fn moment(ask: &Ask, parameter: &Parameter) -> Outcome<Option<Moment>> {
     Ok(ask.params.text(parameter).map(str::parse::<Moment>).transpose().map_err(PastError::from)?)
 }
 
-pub(super) async fn read(ask: &Ask, at: &Moment) -> Outcome {
+pub(crate) async fn read(ask: &Ask, at: &Moment) -> Outcome {
     let address = ask.address()?;
     ask.wait_for_others().await?;
     let (shown, coverage) = ask.node.read_at(&address, at).await?;
@@ -75,7 +75,7 @@ pub(super) async fn read(ask: &Ask, at: &Moment) -> Outcome {
     Ok(answer(&clock, &Document { collection, clock: Some(clock.to_string()), coverage, ..document }))
 }
 
-pub(super) async fn list(ask: &Ask, prefix: &str, at: &Moment) -> Outcome {
+pub(crate) async fn list(ask: &Ask, prefix: &str, at: &Moment) -> Outcome {
     ask.wait_for_others().await?;
     let PastPage { items, next, coverage } =
         ask.node.list_at(ask.name(), prefix, ask.params.after(), ask.params.limit(), at).await?;

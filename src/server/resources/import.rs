@@ -1,24 +1,25 @@
 //! `POST /v1/import`: restores documents from a backup. Each document is restored independently.
 
+use folkmoot_contract::{Durability, Exported, Import, Imported, KeptFields, RefusedDocument, WRITES_MAX};
+use folkmoot_core::document::Address;
+use folkmoot_node::ImportError;
 use futures::{StreamExt, stream};
 
-use super::body::{JSON, JSON_LINES, Received};
 use super::docs::DURABILITY;
-use super::openapi::{self, TEXT};
-use super::operation::{Ask, Operations, Outcome, answer};
-use super::problem::{Kind, Problem};
-use crate::contract::{Exported, Import, Imported, KeptFields, RefusedDocument, WRITES_MAX};
-use crate::document::Address;
-use crate::node::{Durability, ImportError};
+use crate::http::body::{JSON, JSON_LINES, Received};
+use crate::http::openapi;
+use crate::http::openapi::TEXT;
+use crate::http::operation::{Ask, Operations, Outcome, answer};
+use crate::http::problem::{Kind, Problem};
 
 /// The maximum number of documents that wait for a quorum at the same time.
 const AT_ONCE: usize = 128;
 /// These problems affect the whole node, so they make the whole import fail.
 const OF_THE_NODE: [Kind; 5] = [Kind::Internal, Kind::Storage, Kind::StorageFull, Kind::Fenced, Kind::ShuttingDown];
 /// A problem has this JSON member if a part of the document was written.
-pub(super) const PARTIAL: &str = "partial";
+pub(crate) const PARTIAL: &str = "partial";
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/import", "importDocuments", import)
         .says(
             "Restores up to 1,000 documents from a backup. Each document succeeds or fails separately. `refused` \
@@ -104,9 +105,10 @@ impl From<ImportError> for Problem {
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_core::engine::consensus::AskError;
+    use folkmoot_node::{DecideError, WriteError};
+
     use super::*;
-    use crate::engine::consensus::AskError;
-    use crate::node::{DecideError, WriteError};
 
     #[test]
     fn a_partial_import_has_the_kind_of_its_cause() {

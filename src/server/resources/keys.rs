@@ -1,15 +1,16 @@
 //! `/v1/invite` and `/v1/keys`: the join string, and the rotation of the cluster key.
 
-use super::operation::{Ask, Operations, Outcome};
-use super::problem::{Kind, OF_QUORUMS, Problem};
-use super::query::Parameter;
-use crate::contract::{ClusterKey, Invitation, Rotation};
-use crate::node::{KeysError, Rotate};
+use folkmoot_contract::{ClusterKey, Invitation, Rotation};
+use folkmoot_node::{KeysError, Rotate};
+
+use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::problem::{Kind, OF_QUORUMS, Problem};
+use crate::http::query::Parameter;
 
 static CA: Parameter =
     Parameter::flag("ca", "Also replace the certificate authority of the API. All clients then need the new one.");
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/invite", "invite", invite)
         .says("Returns the join string for a new host. The string contains the cluster key.")
         .problems(&[Kind::WrongState, Kind::NotReady]);

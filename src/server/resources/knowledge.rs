@@ -1,22 +1,22 @@
 //! `/v1/knowledge`: items that agents share. A new item is added even if it repeats or contradicts other items. The
 //! answer lists the repeated or contradicted items.
 
+use folkmoot_contract::{
+    KnowledgeAdded, KnowledgeFilter, KnowledgeFindings, KnowledgeItem, KnowledgeListing, KnowledgeQuestion,
+    KnowledgeSimilar,
+};
+use folkmoot_fleet::knowledge::item::NAME_BYTES_MAX;
+use folkmoot_fleet::knowledge::{Item, Options};
+use folkmoot_fleet::messages::Recipient;
+use folkmoot_node::data::idempotency::Replay;
+use folkmoot_node::{Added, KnowledgeError};
 use serde_json::{Map, Value, json};
 
 use super::docs::DURABILITY;
 use super::messages::{check_sender, token_name};
-use super::operation::{Ask, Operations, Outcome, Raw};
-use super::problem::{Kind, Problem};
-use super::query::{AFTER, BEFORE, LIMIT, Parameter};
-use crate::contract::{
-    KnowledgeAdded, KnowledgeFilter, KnowledgeFindings, KnowledgeItem, KnowledgeListing, KnowledgeQuestion,
-    KnowledgeSimilar,
-};
-use crate::domain::knowledge::item::NAME_BYTES_MAX;
-use crate::domain::knowledge::{Item, Options};
-use crate::domain::messages::Recipient;
-use crate::node::idempotency::Replay;
-use crate::node::{Added, KnowledgeError};
+use crate::http::operation::{Ask, Operations, Outcome, Raw};
+use crate::http::problem::{Kind, Problem};
+use crate::http::query::{AFTER, BEFORE, LIMIT, Parameter};
 
 static TYPE: Parameter = Parameter::text("type", NAME_BYTES_MAX, "Only items of this type.");
 static SOURCE: Parameter = Parameter::text("source", NAME_BYTES_MAX, "Only items of this source.");
@@ -24,7 +24,7 @@ static TEXT: Parameter = Parameter::text("text", 1_024, "Only items that contain
 static CLASS: Parameter =
     Parameter::one_of("class", &["contradiction", "duplicate", "overlap"], "Only findings of this class.");
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/knowledge", "addKnowledge", add)
         .honours_key_with(|ask, first| Box::pin(add_again(ask, first)))
         .says("Adds an item, and reports the items that it repeats or contradicts. The item is added anyway.")
@@ -96,26 +96,24 @@ async fn list(ask: Ask) -> Outcome<KnowledgeListing> {
     Ok(ask.node.knowledge(filter, limit).await?)
 }
 
-impl KnowledgeQuestion {
-    fn options(&self) -> Result<Options, Problem> {
-        let by_default = Options::default();
-        let share = |name: &str, given: Option<f64>, default: f64| match given {
-            None => Ok(default),
-            Some(share) if (0.0..=1.0).contains(&share) => Ok(share),
-            Some(_) => Err(Problem::new(Kind::BadJson, format!("`{name}` must be a number from 0 to 1"))),
-        };
-        Ok(Options {
-            duplicate: share("duplicate", self.duplicate, by_default.duplicate)?,
-            overlap: share("overlap", self.overlap, by_default.overlap)?,
-            cosine: share("cosine", self.cosine, by_default.cosine)?,
-            window_ms: self.window_ms.unwrap_or(by_default.window_ms),
-            ..by_default
-        })
-    }
+fn options(question: &KnowledgeQuestion) -> Result<Options, Problem> {
+    let by_default = Options::default();
+    let share = |name: &str, given: Option<f64>, default: f64| match given {
+        None => Ok(default),
+        Some(share) if (0.0..=1.0).contains(&share) => Ok(share),
+        Some(_) => Err(Problem::new(Kind::BadJson, format!("`{name}` must be a number from 0 to 1"))),
+    };
+    Ok(Options {
+        duplicate: share("duplicate", question.duplicate, by_default.duplicate)?,
+        overlap: share("overlap", question.overlap, by_default.overlap)?,
+        cosine: share("cosine", question.cosine, by_default.cosine)?,
+        window_ms: question.window_ms.unwrap_or(by_default.window_ms),
+        ..by_default
+    })
 }
 
 async fn similar(ask: Ask, question: KnowledgeQuestion) -> Outcome<KnowledgeSimilar> {
-    let (node, options) = (&ask.node, question.options()?);
+    let (node, options) = (&ask.node, options(&question)?);
     let item = match question {
         KnowledgeQuestion { id: Some(id), kind: None, content: None, embedding: None, .. } => {
             node.knowledge_item(&id)?
@@ -157,8 +155,8 @@ impl From<KnowledgeError> for Problem {
 
 #[cfg(test)]
 mod tests {
-    use super::super::server::Server;
     use super::*;
+    use crate::test_server::Server;
 
     #[tokio::test]
     async fn an_invalid_item_is_refused_with_the_reason() {

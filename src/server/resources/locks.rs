@@ -2,18 +2,19 @@
 
 use std::time::{Duration, Instant};
 
-use super::operation::{Ask, Operations, Outcome};
-use super::permission::document_of_lock;
-use super::problem::{Kind, OF_QUORUMS, Problem};
-use super::query::{AFTER, LIMIT};
-use crate::contract::{self, LockGrant, LockReleased, LockRequest, Locks, Token, Voters, VotersVersion};
-use crate::engine::consensus::AskError;
-use crate::engine::consensus::lock::RequestId;
-use crate::node::{Grant, LockError};
+use folkmoot_contract::{LockGrant, LockReleased, LockRequest, Locks, Token, Voters, VotersVersion};
+use folkmoot_core::engine::consensus::AskError;
+use folkmoot_core::engine::consensus::lock::RequestId;
+use folkmoot_node::{Grant, LockError};
 
-pub(super) const HELD_ADVICE: &str = "to wait for it, use `--wait` (`wait_ms`). To tell holders apart, use `--holder`";
+use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::permission::document_of_lock;
+use crate::http::problem::{Kind, OF_QUORUMS, Problem};
+use crate::http::query::{AFTER, LIMIT};
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) const HELD_ADVICE: &str = "to wait for it, use `--wait` (`wait_ms`). To tell holders apart, use `--holder`";
+
+pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/locks/{*id}", "acquireLock", acquire)
         .says(
             "Acquires a lock for a lease. If another holder has it, the request waits in the queue, for at most \
@@ -76,7 +77,7 @@ fn granted(grant: Grant) -> LockGrant {
 }
 
 /// Milliseconds until a lease ends.
-pub(super) fn left_ms(expires: Instant) -> u64 {
+pub(crate) fn left_ms(expires: Instant) -> u64 {
     expires.saturating_duration_since(Instant::now()).as_millis() as u64
 }
 
@@ -89,7 +90,7 @@ async fn release(ask: Ask, Token { token }: Token) -> Outcome<LockReleased> {
     Ok(LockReleased { released: true, name: ask.name().to_owned() })
 }
 
-async fn read(ask: Ask) -> Outcome<contract::Lock> {
+async fn read(ask: Ask) -> Outcome<folkmoot_contract::Lock> {
     Ok(ask.node.lock(ask.name()).read().await?)
 }
 

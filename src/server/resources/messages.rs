@@ -1,23 +1,24 @@
 //! `/v1/messages` and `/v1/inboxes`: messages between workers and agents.
 
-use super::caller::Caller;
+use folkmoot_contract::{Acknowledgement, InboxItem, InboxPage, NewMessage};
+use folkmoot_core::document::address::ID_BYTES_MAX;
+use folkmoot_fleet::messages::{GROUPS_MAX, Inbox, Letter, MessageError, Page, Position, Recipient};
+use folkmoot_fleet::name::NAME_MAX;
+use folkmoot_fleet::tasks;
+use folkmoot_node::{Messages, MessagesError, Node, Receipt, Sent};
+
 use super::docs::DURABILITY;
-use super::operation::{Ask, Operations, Outcome, Raw};
-use super::problem::{Kind, Problem};
-use super::query::{LIMIT, Parameter};
-use crate::contract::{self, Acknowledgement, InboxItem, InboxPage, NewMessage};
-use crate::document::address::ID_BYTES_MAX;
-use crate::domain::messages::{GROUPS_MAX, Inbox, Letter, MessageError, Page, Position, Recipient};
-use crate::domain::name::NAME_MAX;
-use crate::domain::tasks;
-use crate::node::{Messages, MessagesError, Node, Receipt, Sent};
+use crate::http::caller::Caller;
+use crate::http::operation::{Ask, Operations, Outcome, Raw};
+use crate::http::problem::{Kind, Problem};
+use crate::http::query::{LIMIT, Parameter};
 
 /// A token needs `messages/TO` to send, and `inboxes/NAME` to receive.
 const SENDS: &str = "messages";
 const RECEIVES: &str = "inboxes";
 const ANONYMOUS: &str = "anonymous";
 
-pub(super) static SINCE: Parameter = Parameter::text(
+pub(crate) static SINCE: Parameter = Parameter::text(
     "since",
     8 << 10,
     "Continue after the messages that you have read: the `next` of an earlier answer, from any node. Messages that \
@@ -30,7 +31,7 @@ static GROUPS: Parameter = Parameter::text(
 );
 static TASK: Parameter = Parameter::text("task", ID_BYTES_MAX, "Read the messages among the agents of this task.");
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/messages", "postMessage", send)
         .honours_key_with(|ask, first| Box::pin(async move { Ok(sent(&ask, first.into())) }))
         .says(
@@ -38,7 +39,7 @@ pub(super) fn operations(api: &mut Operations) {
              If it is full, it drops its oldest message, and `dropped` names it.",
         )
         .takes(&[&DURABILITY])
-        .gives::<contract::Sent>()
+        .gives::<folkmoot_contract::Sent>()
         .problems(&[Kind::BadMessage, Kind::DoesNotFit]);
     api.on("GET /v1/inboxes/{name}", "listInbox", read)
         .says(
@@ -63,11 +64,11 @@ async fn send(ask: Ask, message: NewMessage) -> Outcome {
     Ok(sent(&ask, ask.node.messages().send(&letter, ask.durability()).await?))
 }
 
-pub(super) fn sent(ask: &Ask, Sent { id, dropped, receipt }: Sent) -> Raw {
-    ask.written_with(receipt, |receipt| contract::Sent { id, dropped, receipt })
+pub(crate) fn sent(ask: &Ask, Sent { id, dropped, receipt }: Sent) -> Raw {
+    ask.written_with(receipt, |receipt| folkmoot_contract::Sent { id, dropped, receipt })
 }
 
-pub(super) fn token_name(ask: &Ask) -> Option<String> {
+pub(crate) fn token_name(ask: &Ask) -> Option<String> {
     ask.caller.token().map(|token| token.name.clone())
 }
 
@@ -90,7 +91,7 @@ async fn acknowledge(ask: Ask, Acknowledgement { position, task }: Acknowledgeme
 }
 
 /// Without this check, a reader that never acknowledges would get the same messages again and again.
-pub(super) fn check_position_fits(page: &Page) -> Outcome<()> {
+pub(crate) fn check_position_fits(page: &Page) -> Outcome<()> {
     if !page.overflows() {
         return Ok(());
     }
@@ -99,11 +100,11 @@ pub(super) fn check_position_fits(page: &Page) -> Outcome<()> {
     Err(Problem::new(Kind::BadParameter, detail).with("parameter", SINCE.name))
 }
 
-pub(super) fn since(ask: &Ask) -> Outcome<Position> {
+pub(crate) fn since(ask: &Ask) -> Outcome<Position> {
     position(ask.params.text(&SINCE))
 }
 
-pub(super) fn position(since: Option<&str>) -> Outcome<Position> {
+pub(crate) fn position(since: Option<&str>) -> Outcome<Position> {
     since.unwrap_or_default().parse().map_err(|_| {
         let detail = "`since` is not a valid position: send the `next` of an earlier answer unchanged, or leave it out";
         Problem::new(Kind::BadParameter, detail).with("parameter", SINCE.name)
@@ -111,16 +112,16 @@ pub(super) fn position(since: Option<&str>) -> Outcome<Position> {
 }
 
 /// Skips the messages that quote a conflict or knowledge that the caller may not see.
-pub(super) fn for_caller(node: &Node, caller: &Caller) -> Messages {
+pub(crate) fn for_caller(node: &Node, caller: &Caller) -> Messages {
     let caller = caller.clone();
     node.messages().limited_to(move |sources| caller.may_see(sources))
 }
 
-pub(super) fn check_sender(caller: &Caller, task: Option<&str>, to: &Recipient) -> Outcome<()> {
+pub(crate) fn check_sender(caller: &Caller, task: Option<&str>, to: &Recipient) -> Outcome<()> {
     caller.check_document(&task.map_or_else(|| format!("{SENDS}/{to}"), document_of_task))
 }
 
-pub(super) fn check_receiver(caller: &Caller, inbox: &Inbox) -> Outcome<()> {
+pub(crate) fn check_receiver(caller: &Caller, inbox: &Inbox) -> Outcome<()> {
     if let Some(task) = &inbox.task {
         return caller.check_document(&document_of_task(task));
     }

@@ -3,17 +3,18 @@
 use std::sync::Arc;
 
 use axum::body::HttpBody;
+use folkmoot_contract::{Document, NearestQuery, Neighbour, Neighbours};
+use folkmoot_core::document::address::check_collection;
+use folkmoot_node::Shown;
+use folkmoot_node::data::find::Nearest;
 use serde_json::{Map, Value};
 
-use super::operation::{Ask, Operations, Outcome, answer};
-use super::problem::{Kind, Problem};
-use super::{condition, find, wire};
-use crate::contract::{Document, NearestQuery, Neighbour, Neighbours};
-use crate::document::address::check_collection;
-use crate::node::Shown;
-use crate::node::find::Nearest;
+use super::find;
+use crate::http::operation::{Ask, Operations, Outcome, answer};
+use crate::http::problem::{Kind, Problem};
+use crate::http::{condition, wire};
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/nearest/{collection}", "findNearest", nearest)
         .needs_no_key()
         .says(

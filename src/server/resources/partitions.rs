@@ -1,16 +1,17 @@
 //! `/v1/partitions`: what happened while members could not reach each other.
 
+use folkmoot_contract::{Page, PartitionResolution, Partitions, ResolvedClash};
+use folkmoot_fleet::partitions::Partition;
+use folkmoot_node::PartitionError;
+
 use super::conflicts::{JUDGED_WAIT, by};
-use super::operation::{Ask, Operations, Outcome};
-use super::problem::{Kind, OF_WRITES, Problem};
-use super::query::{LIMIT, Parameter};
-use crate::contract::{Page, PartitionResolution, Partitions, ResolvedClash};
-use crate::domain::partitions::Partition;
-use crate::node::PartitionError;
+use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::problem::{Kind, OF_WRITES, Problem};
+use crate::http::query::{LIMIT, Parameter};
 
 static BEFORE: Parameter = Parameter::text("before", 64, "Continue before this id: the `next` of the previous page.");
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/partitions", "listPartitions", list)
         .says(
             "Lists finished partitions, the newest first: the time, the members on each side, and how many documents \

@@ -2,24 +2,24 @@
 //!
 //! A policy is the field `definition` of the document `policies/<name>`. So it replicates like any document.
 
+use folkmoot_contract::{NamedPolicy, Policies, PolicyPreview, PolicyTest, PolicyTested};
+use folkmoot_core::conflict::Policy;
+use folkmoot_core::document::{Address, SchemaError};
+use folkmoot_core::engine::schemas::POLICIES;
+use folkmoot_node::Receipt;
 use serde_json::json;
 
-use super::body::{JSON, Received};
 use super::definition;
 use super::docs::DURABILITY;
-use super::operation::{Ask, Operations, Outcome, answer};
-use super::problem::{Kind, Problem};
-use super::query::{AFTER, LIMIT};
-use crate::conflict::Policy;
-use crate::contract::{NamedPolicy, Policies, PolicyPreview, PolicyTest, PolicyTested};
-use crate::document::{Address, SchemaError};
-use crate::engine::schemas::POLICIES;
-use crate::node::Receipt;
+use crate::http::body::{JSON, Received};
+use crate::http::operation::{Ask, Operations, Outcome, answer};
+use crate::http::problem::{Kind, Problem};
+use crate::http::query::{AFTER, LIMIT};
 
 /// The maximum number of policies in one list.
 const LIST_MAX: usize = 1_000;
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/policies", "listPolicies", list).says("Lists the policies, in the order in which they apply.");
     api.on("GET /v1/policies/{name}", "readPolicy", read)
         .says("Shows a policy and its version. The version changes with every change of the policy.")

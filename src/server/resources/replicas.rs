@@ -1,11 +1,12 @@
 //! `/v1/replicas`: lists and fences replicas.
 
+use folkmoot_contract::{FenceReason, NewFence, Replica, Replicas};
+use folkmoot_node::FenceError;
+
 use super::conflicts::{BY, by};
-use super::operation::{Ask, Operations, Outcome};
-use super::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
-use super::query::{AFTER, LIMIT, Parameter};
-use crate::contract::{FenceReason, NewFence, Replica, Replicas};
-use crate::node::FenceError;
+use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
+use crate::http::query::{AFTER, LIMIT, Parameter};
 
 const DECIDES: &[&[Kind]] = &[OF_WRITES, OF_QUORUMS, &[Kind::NotFound, Kind::BadFence, Kind::WrongState, Kind::Held]];
 
@@ -13,7 +14,7 @@ static OF: Parameter = Parameter::text("of", 256, "Only replicas of this member,
 /// The maximum length of the reason for a fence.
 const REASON_BYTES_MAX: usize = 1_024;
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/replicas", "listReplicas", list)
         .says("Lists all replicas that this node knows, in order of their ids. Each start of a node creates a replica.")
         .takes(&[&OF, &AFTER, &LIMIT]);
@@ -105,8 +106,8 @@ impl From<FenceError> for Problem {
 mod tests {
     use serde_json::json;
 
-    use super::super::server::Server;
     use super::*;
+    use crate::test_server::Server;
 
     #[tokio::test]
     async fn replicas_are_listed_and_no_node_fences_itself() {

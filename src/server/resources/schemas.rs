@@ -4,22 +4,24 @@
 
 use std::collections::BTreeSet;
 
-use super::body::{JSON, Received};
+use folkmoot_contract::{CollectionSchema, CollectionSchemas, SchemaDefinition};
+use folkmoot_core::document::address::check_collection;
+use folkmoot_core::document::builtin::builtins;
+use folkmoot_core::document::{Address, Schema, SchemaError};
+use folkmoot_core::engine::schemas::{COLLECTION, Origin};
+use folkmoot_node::Receipt;
+use folkmoot_node::data::schemas;
+
 use super::definition;
 use super::docs::DURABILITY;
-use super::operation::{Ask, Operations, Outcome, answer};
-use super::problem::{Kind, Problem};
-use crate::contract::{CollectionSchema, CollectionSchemas, SchemaDefinition};
-use crate::document::address::check_collection;
-use crate::document::builtin::builtins;
-use crate::document::{Address, Schema, SchemaError};
-use crate::engine::schemas::{COLLECTION, Origin};
-use crate::node::{Receipt, schemas};
+use crate::http::body::{JSON, Received};
+use crate::http::operation::{Ask, Operations, Outcome, answer};
+use crate::http::problem::{Kind, Problem};
 
 /// The maximum number of declared schemas in one list.
 const LIST_MAX: usize = 1_000;
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/schemas", "listSchemas", list)
         .says(
             "Lists the declared schemas, at most 1,000, and the built-in ones. In other collections, the types of \
@@ -103,8 +105,8 @@ fn refused(error: &SchemaError) -> Problem {
 mod tests {
     use serde_json::{Value, json};
 
-    use super::super::server::Server;
     use super::*;
+    use crate::test_server::Server;
 
     const TOML: [(&str, &str); 1] = [("content-type", "application/toml")];
 

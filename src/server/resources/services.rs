@@ -1,15 +1,16 @@
 //! `/v1/services`: defines the health checks of services, and shows their results.
 
-use super::operation::{Ask, Operations, Outcome};
-use super::problem::{Kind, OF_WRITES, Problem};
-use super::query::{AFTER, LIMIT};
-use crate::contract::{ServiceEvents, ServiceStatus, Services};
-use crate::domain::services::{ServiceError, ServiceSpec};
-use crate::node::{Receipt, ServicesError};
+use folkmoot_contract::{ServiceEvents, ServiceStatus, Services};
+use folkmoot_fleet::services::{ServiceError, ServiceSpec};
+use folkmoot_node::{Receipt, ServicesError};
+
+use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::problem::{Kind, OF_WRITES, Problem};
+use crate::http::query::{AFTER, LIMIT};
 
 const WRITES: &[&[Kind]] = &[OF_WRITES, &[Kind::NotFound, Kind::BadService, Kind::Frozen, Kind::DoesNotFit]];
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/services", "listServices", list)
         .says("Lists the services with their health and their circuit breakers, in the order of their names.")
         .takes(&[&AFTER, &LIMIT]);

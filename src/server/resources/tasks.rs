@@ -2,18 +2,19 @@
 
 use std::time::Duration;
 
-use super::locks::left_ms;
-use super::operation::{Ask, Operations, Outcome, Raw};
-use super::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
-use super::query::{AFTER, LIMIT, Parameter};
-use crate::contract::{
+use folkmoot_contract::{
     Queue, QueueClaim, QueueClaimRequest, Queues, TaskClaim, TaskClaimRequest, TaskFailure, TaskGivenBack,
     TaskProgress, TaskPushed, TaskRenewed, TaskResult, Tasks, Token,
 };
-use crate::domain::leases::LockError;
-use crate::domain::tasks::working::address;
-use crate::domain::tasks::{Ended, NAME_MAX, QUEUE_DEFAULT, Task, TaskError, TaskSpec, TaskState};
-use crate::node::{Claim, DecideError, Depth, Receipt, TasksError};
+use folkmoot_fleet::leases::LockError;
+use folkmoot_fleet::tasks::working::address;
+use folkmoot_fleet::tasks::{Ended, NAME_MAX, QUEUE_DEFAULT, Task, TaskError, TaskSpec, TaskState};
+use folkmoot_node::{Claim, DecideError, Depth, Receipt, TasksError};
+
+use super::locks::left_ms;
+use crate::http::operation::{Ask, Operations, Outcome, Raw};
+use crate::http::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
+use crate::http::query::{AFTER, LIMIT, Parameter};
 
 const WRITES: &[&[Kind]] =
     &[OF_WRITES, &[Kind::NotFound, Kind::BadTask, Kind::PreconditionFailed, Kind::Frozen, Kind::DoesNotFit]];
@@ -30,7 +31,7 @@ static STATE: Parameter = Parameter::one_of(
     "Only tasks in this state.",
 );
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/tasks", "listTasks", list)
         .says("Lists tasks, in the order of their ids.")
         .takes(&[&QUEUE, &STATE, &AFTER, &LIMIT]);

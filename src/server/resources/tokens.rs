@@ -1,18 +1,18 @@
 //! `/v1/tokens` and `/v1/login`: access tokens, and the cookie in which a browser keeps one.
 
 use axum::http::{HeaderValue, header};
+use folkmoot_contract::{AccessToken, CreatedToken, Login, NewToken, Page, RevokedTokens};
+use folkmoot_node::cluster::access::{Issued, TokenRefusal, TokensError};
 
-use super::caller::{COOKIE, no_token, secret};
-use super::operation::{Ask, Operations, Outcome, Raw, answer};
-use super::problem::{Kind, OF_WRITES, Problem};
-use super::query::{AFTER, LIMIT};
-use crate::contract::{AccessToken, CreatedToken, Login, NewToken, Page, RevokedTokens};
-use crate::node::access::{Issued, TokenRefusal, TokensError};
+use crate::http::caller::{COOKIE, no_token, secret};
+use crate::http::operation::{Ask, Operations, Outcome, Raw, answer};
+use crate::http::problem::{Kind, OF_WRITES, Problem};
+use crate::http::query::{AFTER, LIMIT};
 
 /// Scripts cannot read the cookie, and browsers send it neither without TLS nor from pages of other sites.
 const COOKIE_TERMS: &str = "Path=/; HttpOnly; Secure; SameSite=Strict";
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/tokens", "createToken", create)
         .says("Creates a token. Only this answer contains the secret. This needs no quorum.")
         .problems_of(&[OF_WRITES, &[Kind::BadGrant, Kind::WrongState]]);

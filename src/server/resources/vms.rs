@@ -2,19 +2,22 @@
 
 use std::time::Duration;
 
+use folkmoot_contract::{
+    Token, Vm, VmDisk, VmMigration, VmRun, VmRunRequest, VmSnapshot, VmStopRequest, VmStopped, Vms,
+};
+use folkmoot_fleet::vms::{Migration, VmSpec};
+use folkmoot_node::{Grant, Receipt, VmsError};
+
 use super::locks::left_ms;
-use super::operation::{Ask, Operations, Outcome};
-use super::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
-use super::query::{AFTER, LIMIT};
-use crate::contract::{Token, Vm, VmDisk, VmMigration, VmRun, VmRunRequest, VmSnapshot, VmStopRequest, VmStopped, Vms};
-use crate::domain::vms::{Migration, VmSpec};
-use crate::node::{Grant, Receipt, VmsError};
+use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
+use crate::http::query::{AFTER, LIMIT};
 
 const WRITES: &[&[Kind]] = &[OF_WRITES, &[Kind::NotFound, Kind::BadVm, Kind::Frozen, Kind::DoesNotFit]];
 const DECIDES: &[&[Kind]] =
     &[OF_WRITES, OF_QUORUMS, &[Kind::NotFound, Kind::BadVm, Kind::Held, Kind::NotHolder, Kind::Frozen]];
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/vms", "listVms", list).says("Lists the VMs, in the order of their ids.").takes(&[&AFTER, &LIMIT]);
     api.on("GET /v1/vms/{id}", "readVm", read)
         .says(

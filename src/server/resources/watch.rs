@@ -10,6 +10,14 @@ use std::time::Duration;
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderName, HeaderValue, header};
 use axum::response::Response;
+use folkmoot_contract::{DocumentDeleted, DocumentLeft, DocumentPut, Event, Replay, Synced, Time};
+use folkmoot_core::document::Address;
+use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX, collection_of};
+use folkmoot_core::query::{FILTER_BYTES_MAX, Filter};
+use folkmoot_node::data::filtered::Interest;
+use folkmoot_node::data::find::FindError;
+use folkmoot_node::recovery::past::PastChange;
+use folkmoot_node::{Change, FilterEvent, Moment, Node, Position, Shown, WatchError, WatchEvent};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt};
 use serde::Serialize;
@@ -17,24 +25,15 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::sync::watch::Receiver;
 
-use super::caller::Caller;
 use super::history::{OF_THE_PAST, TIME_BYTES_MAX, moment};
-use super::operation::{Ask, Operations, Outcome, Raw};
-use super::problem::{Kind, Problem, RESYNC};
-use super::query::Parameter;
-use super::room::{AnswerRoom, Share};
-use super::{openapi, wire};
-use crate::contract::{DocumentDeleted, DocumentLeft, DocumentPut, Event, Replay, Synced, Time};
-use crate::document::Address;
-use crate::document::address::collection_of;
-use crate::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
-use crate::node::filtered::Interest;
-use crate::node::find::FindError;
-use crate::node::past::PastChange;
-use crate::node::{Change, FilterEvent, Moment, Node, Position, Shown, WatchError, WatchEvent};
-use crate::query::{FILTER_BYTES_MAX, Filter};
+use crate::http::caller::Caller;
+use crate::http::operation::{Ask, Operations, Outcome, Raw};
+use crate::http::problem::{Kind, Problem, RESYNC};
+use crate::http::query::Parameter;
+use crate::http::room::{AnswerRoom, Share};
+use crate::http::{openapi, wire};
 
-pub(super) const PREFIX_BYTES_MAX: usize = COLLECTION_BYTES_MAX + 1 + ID_BYTES_MAX;
+pub(crate) const PREFIX_BYTES_MAX: usize = COLLECTION_BYTES_MAX + 1 + ID_BYTES_MAX;
 
 static PREFIX: Parameter = Parameter::text(
     "prefix",
@@ -77,7 +76,7 @@ const TOKEN_CHECK_PAUSE: Duration = Duration::from_secs(5);
 /// If no memory is free for a large event, the stream waits this long and then tries again.
 const ROOM_PAUSE: Duration = Duration::from_millis(250);
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/watch", "watch", watch)
         .says(
             "Sends changes as server-sent events: first `ready`, then a `put` or `delete` for each change that \
@@ -244,7 +243,7 @@ fn interest(ask: &Ask, prefix: &str, filter: &str) -> Result<Interest, Problem> 
 }
 
 /// The documents under `prefix` that match `filter`, and that the caller may read.
-pub(super) fn interest_of(caller: &Caller, prefix: &str, filter: &str) -> Result<Interest, Problem> {
+pub(crate) fn interest_of(caller: &Caller, prefix: &str, filter: &str) -> Result<Interest, Problem> {
     let filter = Filter::parse(filter).map_err(|error| FindError::Query { part: WHERE.name, error })?;
     let caller = caller.clone();
     let reader = format!("{:?}", caller.token().map(|token| (&token.id, token.role, &token.collections)));
@@ -253,7 +252,7 @@ pub(super) fn interest_of(caller: &Caller, prefix: &str, filter: &str) -> Result
 
 /// Refuses a filter that names an unknown field. The error lists the fields of the documents, so only a caller with
 /// access to all of them gets this check.
-pub(super) async fn check_typos(node: &Node, caller: &Caller, interest: &Interest) -> Result<(), Problem> {
+pub(crate) async fn check_typos(node: &Node, caller: &Caller, interest: &Interest) -> Result<(), Problem> {
     if caller.check_all(&interest.prefix).is_err() {
         return Ok(());
     }
@@ -358,9 +357,10 @@ fn named(name: &str, position: Option<Position>, data: &impl Serialize) -> Strin
 
 #[cfg(test)]
 mod tests {
-    use super::super::room::RequestLimits;
-    use super::super::server::{self, Server};
     use super::*;
+    use crate::http::room::RequestLimits;
+    use crate::test_server;
+    use crate::test_server::Server;
 
     fn subject(node: Node) -> Subject {
         Subject { node, caller: Caller::Trusted, prefix: "vms/".to_owned(), conflicts: false, interest: None }
@@ -437,7 +437,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_watch_that_lost_changes_ends_with_a_gap() {
-        let subject = subject(server::node(false).await);
+        let subject = subject(test_server::node(false).await);
         let (start, lost) = subject.follow(None).unwrap();
         let (_running, stopping) = tokio::sync::watch::channel(false);
         subject.node.overflow_ring();

@@ -1,12 +1,13 @@
 //! `/v1/workers` and `/v1/assign`: manages workers, and finds suitable workers for a piece of work.
 
-use super::operation::{Ask, Operations, Outcome};
-use super::problem::{Kind, OF_WRITES, Problem};
-use super::query::{AFTER, LIMIT, Parameter};
-use crate::contract::{PublishedMetrics, WorkNeeds, Worker, WorkerHeartbeat, WorkerMetrics, Workers};
-use crate::domain::name::NAME_MAX;
-use crate::domain::workers::{Assignment, Needs, Status, WorkerSpec};
-use crate::node::{Receipt, WorkerFilter, WorkersError};
+use folkmoot_contract::{PublishedMetrics, WorkNeeds, Worker, WorkerHeartbeat, WorkerMetrics, Workers};
+use folkmoot_fleet::name::NAME_MAX;
+use folkmoot_fleet::workers::{Assignment, Needs, Status, WorkerSpec};
+use folkmoot_node::{Receipt, WorkerFilter, WorkersError};
+
+use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::problem::{Kind, OF_WRITES, Problem};
+use crate::http::query::{AFTER, LIMIT, Parameter};
 
 const WRITES: &[&[Kind]] = &[OF_WRITES, &[Kind::NotFound, Kind::BadWorker, Kind::Frozen, Kind::DoesNotFit]];
 
@@ -22,7 +23,7 @@ static NAME: Parameter = Parameter::text("name", NAME_MAX, "Only the metric with
 /// The maximum number of workers in one answer of `/v1/assign`.
 const CANDIDATES_MAX: usize = 1_000;
 
-pub(super) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/workers", "listWorkers", list)
         .says("Lists workers, in the order of their ids. A page can be short, or empty, and still have a `next`.")
         .takes(&[&STATUS, &ACTIVE, &LABELS, &AFTER, &LIMIT])

@@ -5,26 +5,26 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use folkmoot_contract::{
+    AlertView, ConflictNote, DocumentLeft, DocumentPut, InboxItem, Role, Subscribe, SubscriptionEvent,
+};
+use folkmoot_core::document::address::collection_of;
+use folkmoot_fleet::messages::Inbox;
+use folkmoot_node::data::filtered::Interest;
+use folkmoot_node::{DataSources, FilterEvent, InboxEvent, Node, Position, WatchError, WatchEvent};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::api::caller::Caller;
-use crate::api::messages::{check_receiver, for_caller, position};
-use crate::api::permission::{Permission, Subject};
-use crate::api::problem::{Kind, Problem};
-use crate::api::serve::Api;
-use crate::api::watch::{PREFIX_BYTES_MAX, check_typos, interest_of};
-use crate::api::wire;
-use crate::contract::{
-    AlertView, ConflictNote, DocumentLeft, DocumentPut, InboxItem, Role, Subscribe, SubscriptionEvent,
-};
-use crate::document::address::collection_of;
-use crate::domain::messages::Inbox;
-use crate::node::filtered::Interest;
-use crate::node::{DataSources, FilterEvent, InboxEvent, Node, Position, WatchError, WatchEvent};
+use crate::http::caller::Caller;
+use crate::http::permission::{Permission, Subject};
+use crate::http::problem::{Kind, Problem};
+use crate::http::serve::Api;
+use crate::http::wire;
+use crate::resources::messages::{check_receiver, for_caller, position};
+use crate::resources::watch::{PREFIX_BYTES_MAX, check_typos, interest_of};
 
 /// Matches all documents. The filter `true` would need the CEL interpreter, and a thread switch for each event.
 const EVERYTHING: &str = r#"id != """#;

@@ -8,20 +8,21 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::body::Bytes;
+use folkmoot_contract::{CLOSE_BAD_FRAME, CLOSE_BAD_TOKEN, CLOSE_TIMEOUT, ServerFrame};
 use futures::{SinkExt, StreamExt};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::time::{Instant, timeout};
 use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::error::ProtocolError;
 use tokio_tungstenite::tungstenite::protocol::frame::Frame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
-use tokio_tungstenite::tungstenite::{Error, Message, error::ProtocolError};
+use tokio_tungstenite::tungstenite::{Error, Message};
 
-use crate::api::connection::ANSWER_BYTES_PER_S;
-use crate::api::problem::{Kind, Problem};
-use crate::api::stream::Stream;
-use crate::api::wire;
-use crate::contract::{CLOSE_BAD_FRAME, CLOSE_BAD_TOKEN, CLOSE_TIMEOUT, ServerFrame};
+use crate::http::connection::ANSWER_BYTES_PER_S;
+use crate::http::problem::{Kind, Problem};
+use crate::http::stream::Stream;
+use crate::http::wire;
 
 /// The largest frame of a client has a filter of 1 KiB, a prefix, a position and a clock.
 const MESSAGE_BYTES_MAX: usize = 8 << 10;

@@ -3,10 +3,9 @@
 
 use std::time::Duration;
 
+use folkmoot_contract::SubscriptionEvent;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-
-use crate::contract::SubscriptionEvent;
 
 /// The first events of a state have no rate limit, so a small subscription never waits for a large one.
 const FREE_EVENTS: u64 = 1_000;

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use folkmoot_contract::{ClientFrame, ServerFrame, Subscribe};
+use folkmoot_core::document::json;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -13,12 +15,10 @@ use tokio_tungstenite::tungstenite::Message;
 use super::link::{End, Link, error_frame};
 use super::memory::Memory;
 use super::subscription::{Outgoing, Subscriber, Subscription};
-use crate::api::caller::Caller;
-use crate::api::problem::{Kind, Problem};
-use crate::api::room::Place;
-use crate::api::serve::Api;
-use crate::contract::{ClientFrame, ServerFrame, Subscribe};
-use crate::document::json;
+use crate::http::caller::Caller;
+use crate::http::problem::{Kind, Problem};
+use crate::http::room::Place;
+use crate::http::serve::Api;
 
 /// The node sends no further event while this many bytes are unacknowledged. With a round trip of 10 ms, a client can
 /// get 6 MB per second.

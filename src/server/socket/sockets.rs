@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use folkmoot_contract::{SocketSummary, SocketToken};
+use folkmoot_node::Figure;
+use folkmoot_node::data::watch::WATCHES_MAX;
+use folkmoot_node::runtime::figures::{counter, gauge, labelled};
 use parking_lot::Mutex;
 
 use super::feed::Alerts;
 use super::memory::Pools;
 use super::pace::Pace;
-use crate::api::room::RequestLimit;
-use crate::contract::{SocketSummary, SocketToken};
-use crate::node::Figure;
-use crate::node::figures::{counter, gauge, labelled};
-use crate::node::watch::WATCHES_MAX;
+use crate::http::room::RequestLimit;
 
 /// A subscription needs at least one of the node's watches.
 const SUBSCRIPTIONS_MAX: usize = WATCHES_MAX / 2;
@@ -24,7 +24,7 @@ const SUBSCRIBED_WATCHES_MAX: usize = WATCHES_MAX / 4 * 3;
 const FILTER_CHECKS_MAX: usize = 32;
 
 #[derive(Debug)]
-pub(in crate::api) struct Sockets {
+pub(crate) struct Sockets {
     pub connections: RequestLimit,
     pub(super) subscriptions: RequestLimit,
     pub(super) watches: RequestLimit,

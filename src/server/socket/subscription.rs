@@ -6,6 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use folkmoot_contract::{EVENT_BYTES_MAX, ServerFrame, Subscribe, SubscriptionEvent, event_too_large};
+use folkmoot_node::SessionToken;
 use futures::StreamExt;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -13,13 +15,11 @@ use tokio::time::Instant;
 use super::feed::{Events, Feed};
 use super::memory::{Memory, Reservation};
 use super::pace::StateEvents;
-use crate::api::caller::Caller;
-use crate::api::problem::{Kind, Problem};
-use crate::api::room::Place;
-use crate::api::serve::Api;
-use crate::api::wire;
-use crate::contract::{EVENT_BYTES_MAX, ServerFrame, Subscribe, SubscriptionEvent, event_too_large};
-use crate::node::SessionToken;
+use crate::http::caller::Caller;
+use crate::http::problem::{Kind, Problem};
+use crate::http::room::Place;
+use crate::http::serve::Api;
+use crate::http::wire;
 
 /// How long a new subscription waits for its `clock`. The wait delays the other subscriptions of the connection.
 const CLOCK_WAIT: Duration = Duration::from_millis(250);

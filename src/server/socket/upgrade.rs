@@ -4,18 +4,18 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::Request;
+use folkmoot_contract::SocketSummary;
 use tokio_tungstenite::tungstenite::handshake::server::create_response;
 
 use super::link::Link;
 use super::session::Session;
-use crate::api::connection::take_over;
-use crate::api::operation::{Ask, Operations, Outcome, Raw};
-use crate::api::problem::{Kind, Problem};
-use crate::api::query::{Parameter, Takes};
-use crate::contract::SocketSummary;
+use crate::http::connection::take_over;
+use crate::http::operation::{Ask, Operations, Outcome, Raw};
+use crate::http::problem::{Kind, Problem};
+use crate::http::query::{Parameter, Takes};
 
 /// The id of the operation that opens a WebSocket.
-pub(in crate::api) const OPEN: &str = "openSocket";
+pub(crate) const OPEN: &str = "openSocket";
 const TIMEOUT_MS_MAX: u64 = 60_000;
 
 static TIMEOUT_MS: Parameter = Parameter {
@@ -25,7 +25,7 @@ static TIMEOUT_MS: Parameter = Parameter {
            (default 60000).",
 };
 
-pub(in crate::api) fn operations(api: &mut Operations) {
+pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/ws", OPEN, open)
         .says("Opens a WebSocket with subscriptions to documents, conflicts and alerts. See docs/websocket.md.")
         .takes(&[&TIMEOUT_MS]);
@@ -64,8 +64,8 @@ async fn summary(ask: Ask) -> Outcome<SocketSummary> {
 mod tests {
     use tokio::io::AsyncReadExt;
 
-    use crate::api::room::RequestLimits;
-    use crate::api::server::Server;
+    use crate::http::room::RequestLimits;
+    use crate::test_server::Server;
 
     const HANDSHAKE: &str = "GET /v1/ws HTTP/1.1\r\nhost: HOST\r\nconnection: upgrade\r\nupgrade: websocket\r\n\
                              sec-websocket-version: 13\r\nsec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";

@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| folkmoot_core::fuzz::scenario(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| folkmoot_sim::fuzz::scenario(bytes));

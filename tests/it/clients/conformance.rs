@@ -6,11 +6,11 @@ use std::io::{ErrorKind, Write};
 use std::process::Command;
 use std::time::Duration;
 
-use folkmoot::client::address::Address;
-use folkmoot::client::{
+use folkmoot_client::address::Address;
+use folkmoot_client::{
     Backoff, Body, Change, Client, Pending, Session, SessionError, SessionOptions, Target, Terms, Trust, WriteOptions,
 };
-use folkmoot::contract::{NewMessage, Search};
+use folkmoot_contract::{NewMessage, Search};
 use futures::future::{BoxFuture, ready};
 use futures::{FutureExt, TryFutureExt, TryStreamExt};
 use serde::de::DeserializeOwned;
@@ -26,7 +26,8 @@ async fn all_clients_lose_and_repeat_nothing_while_connections_and_nodes_fail() 
     if has_python.map_or_else(|error| error.kind() == ErrorKind::NotFound, |status| !status.success()) {
         return report("skipped all clients: the script needs python3, in version 3.11 or newer\n");
     }
-    let adapter = format!("'{}' --ignored --exact clients::adapter", std::env::current_exe().unwrap().display());
+    let adapter =
+        format!("'{}' --ignored --exact clients::conformance::adapter", std::env::current_exe().unwrap().display());
     let mut script = Command::new("python3");
     script.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/clients/conformance/run.py"));
     script.args([env!("CARGO_BIN_EXE_folkmoot"), "--may-skip", "--rust", &adapter]);

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::doctor::{TIME_MAX, settings};
+use crate::commands::doctor::{TIME_MAX, settings};
 use crate::harness::{Cluster, Ended, Launch, eventually, program, run_with_input};
 
 /// Makes a bundle for a node.

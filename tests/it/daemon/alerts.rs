@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 
 use axum::Router;
 use axum::http::{HeaderMap, StatusCode};
-use folkmoot::domain::alerts::BUILT_INS;
+use folkmoot_fleet::alerts::BUILT_INS;
 use rustix::process::Signal;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use serde_json::{Value, json};

@@ -103,8 +103,8 @@ async fn an_address_that_the_host_does_not_have_yet_is_not_a_wrong_setting() {
 
 #[tokio::test]
 async fn a_node_announces_a_limited_number_of_addresses() {
-    let listen = |builder: folkmoot::node::Builder, _| builder.listen("/ip4/127.0.0.1/tcp/0");
-    let node = (0..64).fold(folkmoot::node::Node::builder(), listen).start().await.unwrap();
+    let listen = |builder: folkmoot_node::Builder, _| builder.listen("/ip4/127.0.0.1/tcp/0");
+    let node = (0..64).fold(folkmoot_node::Node::builder(), listen).start().await.unwrap();
     let addresses = async || Some(node.listen_addresses().len()).filter(|count| *count >= 32).ok_or_else(String::new);
     assert_eq!(until("the addresses", LIMIT, addresses).await, 32);
     node.shutdown().await;

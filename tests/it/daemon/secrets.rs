@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 
-use crate::bundle::{bundle, unpack};
+use crate::commands::bundle::{bundle, unpack};
 use crate::harness::files::below;
 use crate::harness::{Cluster, LIMIT, Launch, Node, run_with_input};
 

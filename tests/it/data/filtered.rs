@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use folkmoot::client::watch::{Message, Parser};
-use folkmoot::client::{Client, Watch, WatchOptions};
-use folkmoot::contract::Event;
-use folkmoot::document::Edit;
-use folkmoot::node::{DocumentWrite, Durability, Node, WriteBody};
-use folkmoot::sim::rng::Rng;
+use folkmoot_client::watch::{Message, Parser};
+use folkmoot_client::{Client, Watch, WatchOptions};
+use folkmoot_contract::{Durability, Event};
+use folkmoot_core::document::Edit;
+use folkmoot_node::{DocumentWrite, Node, WriteBody};
+use folkmoot_sim::rng::Rng;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::time::timeout;
@@ -195,7 +195,7 @@ async fn a_filtered_watch_misses_and_invents_nothing_in_random_runs_with_disconn
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (http, stopping) = (Http::new(&format!("http://{}", listener.local_addr().unwrap())), node.clone());
         let stopping = async move { stopping.stopping().await };
-        let api = tokio::spawn(folkmoot::api::serve(node.clone(), listener, Default::default(), stopping));
+        let api = tokio::spawn(folkmoot_server::serve(node.clone(), listener, Default::default(), stopping));
         for seed in first..first + 100 {
             let (stream, abandoned, received, last_id, mirror, matching, states) = Default::default();
             let (collection, rng, trace) = (format!("seed-{seed}"), Rng::new(seed), vec![format!("seed {seed}")]);

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use folkmoot::client::{Client, SessionOptions};
-use folkmoot::contract::{Embedding, NearestQuery};
-use folkmoot::node::{DocumentWrite, Durability, WriteBody};
+use folkmoot_client::{Client, SessionOptions};
+use folkmoot_contract::{Durability, Embedding, NearestQuery};
+use folkmoot_node::{DocumentWrite, WriteBody};
 use serde_json::{Value, json};
 
 use crate::harness::{Cluster, Node, eventually, run};
@@ -31,7 +31,7 @@ fn cosine(a: &[f32], b: &[f32]) -> f64 {
 
 #[tokio::test]
 async fn the_results_equal_those_of_brute_force_while_documents_change() {
-    let node = folkmoot::node::Node::builder().history(None).start().await.unwrap();
+    let node = folkmoot_node::Node::builder().history(None).start().await.unwrap();
     let (id, mut stored) = (|n: usize| format!("{}/{n}", n % 3), BTreeMap::new());
     // The first round writes more documents than a search reads in the order of their bounds.
     for (round, step) in [(0, 1), (1, 47), (2, 61)] {

@@ -88,7 +88,7 @@ async fn each_side_of_a_partition_deletes_and_a_renewed_document_comes_back_whol
     schema(&cluster[0], "put", "sessions", text).await.ok();
     cluster.agree().await;
     // The member that would delete is the one that gets cut off and renews. So another member must take over.
-    let first = (0..3).min_by_key(|n| cluster[*n].id().parse::<folkmoot::clock::NodeId>().unwrap()).unwrap();
+    let first = (0..3).min_by_key(|n| cluster[*n].id().parse::<folkmoot_core::clock::NodeId>().unwrap()).unwrap();
     let others: Vec<usize> = (0..3).filter(|n| *n != first).collect();
     let mut events = Events::open(&cluster[first].http, "/v1/watch?prefix=sessions&where=true", None).await;
     while events.next().await.name != "synced" {}

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use folkmoot::clock::ReplicaId;
-use folkmoot::node::SessionToken;
+use folkmoot_core::clock::ReplicaId;
+use folkmoot_node::SessionToken;
 use serde_json::{Value, json};
 
 use crate::harness::{Cluster, Events, Http};

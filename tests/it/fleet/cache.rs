@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use folkmoot::domain::cache::{EntryOptions, Invalidation, Key};
+use folkmoot_fleet::cache::{EntryOptions, Invalidation, Key};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -32,7 +32,7 @@ async fn invalidate(http: &Http, path: &str, selection: Value) -> Reply {
 
 #[tokio::test]
 async fn concurrent_calls_compute_once_and_take_over_from_a_cancelled_or_invalidated_call() {
-    let node = folkmoot::node::Node::builder().start().await.unwrap();
+    let node = folkmoot_node::Node::builder().start().await.unwrap();
     let (cache, key, options) = (node.cache(), Key::new("search", "a").unwrap(), EntryOptions::default());
     let runs = &AtomicU32::new(0);
     let compute = move || async move {
@@ -68,7 +68,7 @@ async fn concurrent_calls_compute_once_and_take_over_from_a_cancelled_or_invalid
 
 #[tokio::test]
 async fn the_copies_stay_near_their_limit_and_the_newest_ones_stay() {
-    let node = folkmoot::node::Node::builder().start().await.unwrap();
+    let node = folkmoot_node::Node::builder().start().await.unwrap();
     let (cache, options) = (node.cache(), EntryOptions::default().replicate(true));
     // This loop does not yield, so the periodic cleanup cannot help.
     for n in 0..1_130 {
@@ -77,7 +77,7 @@ async fn the_copies_stay_near_their_limit_and_the_newest_ones_stay() {
     assert!((1_000..1_064).contains(&cache.statistics().copies), "{:?}", cache.statistics());
     cache.tend(Duration::ZERO).unwrap();
     assert_eq!(cache.statistics().copies, 1_000);
-    let copy = folkmoot::document::Address::parse(&Key::new("search", "1129").unwrap().document()).unwrap();
+    let copy = folkmoot_core::document::Address::parse(&Key::new("search", "1129").unwrap().document()).unwrap();
     assert!(node.read(&copy).unwrap().document.is_some());
     node.shutdown().await;
 }

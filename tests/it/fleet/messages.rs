@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::harness::dispute::{DisputeCluster, EAST, WEST};
 use crate::harness::{Cluster, Http, eventually, stays};
-use crate::socket::peer::{Peer, since};
+use crate::server::socket::peer::{Peer, since};
 
 async fn send(http: &Http, to: &str, body: impl Into<Value>) -> Value {
     http.post("/v1/messages", json!({ "to": to, "body": body.into() })).await.ok()

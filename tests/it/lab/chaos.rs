@@ -89,7 +89,7 @@ async fn a_scenario_passes_on_real_processes() {
 
 /// Runs one of the lab's contests once. `None` if the lab cannot run here.
 async fn contest(name: &str) -> Option<serde_json::Value> {
-    let scenario = format!("{}/simulations/lab/{name}.toml", env!("CARGO_MANIFEST_DIR"));
+    let scenario = format!("{}/simulations/chaos/{name}.toml", env!("CARGO_MANIFEST_DIR"));
     let ended = run(&["chaos", "--json", &scenario], Duration::from_secs(180)).await;
     if skipped(&ended) {
         return None;

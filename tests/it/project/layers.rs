@@ -1,43 +1,24 @@
 //! Checks the layers by reading the source: the layers that each may import, and the names that the core must not use.
 //!
-//! The compiler checks the border between the crate `folkmoot-core` and the rest. This test checks the layers within
-//! each crate. It only searches the text, like `grep`: every `crate::layer` counts as an import. Comments do not count.
+//! Cargo checks the borders between the crates. This test checks the layers within the crates `core` and `node`. It only
+//! searches the text, like `grep`: every `crate::layer` counts as an import. Comments do not count.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The layers, lowest first. Layers with the same number must not import each other.
-const LAYERS: [(&str, u8); 22] = [
-    ("clock", 0),
-    ("crdt", 1),
-    ("document", 2),
-    ("conflict", 3),
-    ("history", 4),
-    ("query", 4),
-    ("engine", 5),
-    ("domain", 6),
-    ("contract", 7),
-    ("store", 7),
-    ("net", 7),
-    ("sim", 7),
-    ("telemetry", 7),
-    ("node", 8),
-    ("api", 9),
-    ("client", 10),
-    ("terminal", 11),
-    ("lab", 12),
-    ("cli", 13),
-    ("fuzz", 13),
-    ("main", 14),
-    ("lib", 14),
+/// The folders that may import only lower folders of their crate, with their heights.
+const LAYERS: [(&str, u8); 9] = [
+    ("core/clock/", 0),
+    ("core/crdt/", 1),
+    ("core/document/", 2),
+    ("core/conflict/", 3),
+    ("core/history/", 4),
+    ("core/query/", 4),
+    ("core/engine/", 5),
+    ("node/net/", 0),
+    ("node/store/", 0),
 ];
-
-/// The highest layer that does no I/O.
-const CORE: u8 = 6;
-
-/// The only layer of the core that may use `async fn`. Workflows wait, but only for their host.
-const WORKFLOWS: &str = "domain";
 
 /// Names that the core must not use, and the alternatives.
 const FORBIDDEN: [(&str, &str); 9] = [
@@ -52,35 +33,22 @@ const FORBIDDEN: [(&str, &str); 9] = [
     ("thread_rng", "take randomness as an argument"),
 ];
 
-/// Imports of higher layers that are allowed, each with its reason. Remove an entry if its import is gone.
-const EXCEPTIONS: [(&str, &str, &str); 3] = [
-    ("domain/alerts/tests.rs", "sim", "a test draws noise from the seeded generator"),
-    ("lab/processes.rs", "cli", "a test parses the command line that it builds"),
-    ("lab/bench/locks/command.rs", "cli", "a test parses the command line"),
-];
-
 /// Commands print with `terminal::output::Output`, which escapes the text of others.
 const PAST_OUTPUT: [&str; 5] = ["println!", "print!", "io::stdout()", "io::stderr()", "comfy_table"];
 
 struct Source {
     /// The path below `src/`, with `/` as the separator.
     path: String,
-    layer: &'static str,
-    height: u8,
     /// The source without comments.
     code: String,
 }
 
 fn sources() -> Vec<Source> {
-    let mut sources = Vec::new();
-    for src in ["core/src", "src"] {
-        let src = Path::new(env!("CARGO_MANIFEST_DIR")).join(src);
-        let mut paths = Vec::new();
-        collect(&src, &mut paths);
-        paths.sort();
-        sources.extend(paths.iter().filter_map(|path| Source::read(&src, path)));
-    }
-    sources
+    let (src, mut paths) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), Vec::new());
+    collect(&src, &mut paths);
+    paths.sort();
+    let sources = paths.iter().filter_map(|path| Source::read(&src, path));
+    sources.filter(|source| source.path.split('/').nth(1) != Some("tests")).collect()
 }
 
 fn collect(dir: &Path, into: &mut Vec<PathBuf>) {
@@ -103,37 +71,28 @@ impl Source {
     }
 
     fn of(path: &str, text: &str) -> Self {
-        let top = path.split(['/', '.']).next().unwrap_or_default();
-        let known = LAYERS.iter().find(|(name, _)| *name == top);
-        let (layer, height) = *known.unwrap_or_else(|| panic!("src/{path} has no layer: add it to LAYERS"));
-        Self { path: path.to_owned(), layer, height, code: without_comments(text) }
-    }
-
-    /// The layers that this file names, except its own.
-    fn imports(&self) -> BTreeSet<&'static str> {
-        let named: BTreeSet<&str> = self.code.split("crate::").skip(1).flat_map(names_after).collect();
-        LAYERS.iter().map(|(layer, _)| *layer).filter(|layer| *layer != self.layer && named.contains(layer)).collect()
+        Self { path: path.to_owned(), code: without_comments(text) }
     }
 
     fn complaints(&self) -> Vec<String> {
         let mut complaints = Vec::new();
-        for import in self.imports() {
-            let height = height(import);
-            // The simulator may import only the core.
-            let allowed = if self.layer == "sim" { height <= CORE } else { height < self.height };
-            let excepted = EXCEPTIONS.iter().any(|(path, layer, _)| *path == self.path && *layer == import);
-            if !allowed && !excepted && self.height < height_of_facade() {
-                complaints.push(format!("src/{}: `{}` may not import `{import}`", self.path, self.layer));
+        let package = self.path.split(['/', '.']).next().unwrap_or_default();
+        if let Some((own, height)) = LAYERS.iter().find(|(folder, _)| self.path.starts_with(folder)) {
+            for import in self.code.split("crate::").skip(1).flat_map(names_after) {
+                let folder = format!("{package}/{import}/");
+                if folder != *own && !LAYERS.iter().any(|other| other.0 == folder && other.1 < *height) {
+                    complaints.push(format!("src/{}: `{own}` may not import `{import}`", self.path));
+                }
             }
         }
-        if matches!(self.layer, "cli" | "main") {
+        if matches!(package, "cli" | "main") {
             let code = self.code.split("#[cfg(test)]").next().unwrap_or_default();
             for word in PAST_OUTPUT.iter().filter(|word| code.contains(**word)) {
                 complaints.push(format!("src/{} has `{word}`: print with `Output`", self.path));
             }
         }
         let code = self.code.split("#[cfg(test)]").next().unwrap_or_default();
-        if self.height <= height("api") && !self.path.ends_with("tests.rs") {
+        if !matches!(package, "client" | "terminal" | "cli") && !self.path.ends_with("tests.rs") {
             for method in ["GET", "PUT", "POST", "PATCH", "DELETE"] {
                 let (calls, routes) = (format!("{method} /v1"), format!(".on(\"{method} /v1"));
                 if code.matches(&calls).count() > code.matches(&routes).count() {
@@ -141,8 +100,9 @@ impl Source {
                 }
             }
         }
-        if self.height <= CORE {
-            let allowed = |word: &str| self.layer == WORKFLOWS && word == "async fn";
+        if matches!(package, "core" | "fleet") {
+            // Workflows wait, but only for their host.
+            let allowed = |word: &str| package == "fleet" && word == "async fn";
             for (word, instead) in FORBIDDEN.iter().filter(|(word, _)| self.code.contains(word) && !allowed(word)) {
                 complaints.push(format!("src/{}: the core names `{word}`: {instead}", self.path));
             }
@@ -153,15 +113,6 @@ impl Source {
         }
         complaints
     }
-}
-
-fn height(layer: &str) -> u8 {
-    LAYERS.iter().find(|(name, _)| *name == layer).map_or(u8::MAX, |(_, height)| *height)
-}
-
-/// `lib.rs` and `main.rs` may import every layer.
-fn height_of_facade() -> u8 {
-    height("lib")
 }
 
 /// The modules that a path may start with: `a` for `a::b`, and `a` and `c` for `{a::b, c}`.
@@ -218,48 +169,33 @@ fn each_layer_imports_only_what_is_below_it_and_the_core_does_no_io() {
     assert!(complaints.is_empty(), "{}", complaints.join("\n"));
 }
 
-#[test]
-fn every_exception_is_still_needed() {
-    let imports: BTreeMap<String, _> = sources().into_iter().map(|s| (s.path.clone(), s.imports())).collect();
-    for (path, layer, reason) in EXCEPTIONS {
-        let needed = imports.get(path).is_some_and(|imports| imports.contains(layer));
-        assert!(needed, "src/{path} no longer imports `{layer}` ({reason}): take it off the list");
-    }
-}
-
 /// Plants violations, to prove that the check finds them.
 #[test]
 fn a_planted_violation_is_seen() {
     let seen = |path: &str, text: &str| !Source::of(path, text).complaints().is_empty();
     for (path, text) in [
-        ("clock/dot.rs", "use crate::engine::Replica;"),
-        ("document/cell.rs", "use crate::{clock::Dot, engine::{Now, Replica}};"),
-        ("store/open.rs", "fn f() { crate::net::start(); }"),
-        ("net/link.rs", "use crate::telemetry::Metrics;"),
-        ("sim/world.rs", "use crate::store::Store;"),
-        ("node/read.rs", "use crate::api::Problem;"),
-        ("api/docs.rs", "use crate::cli::Error;"),
-        ("engine/gossip/live.rs", "let now = std::time::SystemTime::now();"),
-        ("engine/gossip/live.rs", "use std::time::{Duration, SystemTime};"),
-        ("engine/queue.rs", "async fn claim() {}"),
-        ("domain/queue.rs", "tokio::time::sleep(LOOK).await"),
-        ("crdt/set.rs", "let n = rand::random();"),
+        ("core/clock/dot.rs", "use crate::engine::Replica;"),
+        ("core/document/cell.rs", "use crate::{clock::Dot, engine::{Now, Replica}};"),
+        ("node/store/open.rs", "fn f() { crate::net::start(); }"),
+        ("node/net/link.rs", "use crate::runtime::Metrics;"),
+        ("core/engine/gossip/live.rs", "let now = std::time::SystemTime::now();"),
+        ("core/engine/gossip/live.rs", "use std::time::{Duration, SystemTime};"),
+        ("core/engine/queue.rs", "async fn claim() {}"),
+        ("fleet/queue.rs", "tokio::time::sleep(LOOK).await"),
+        ("core/crdt/set.rs", "let n = rand::random();"),
         ("cli/status.rs", "println!(\"{name}\");"),
         (
-            "engine/members/peer.rs",
+            "core/engine/members/peer.rs",
             "struct P { peers: FxHashMap<u64, u64> }\nfn f(p: &P) { for x in &p.peers {} p.peers.iter(); }",
         ),
-        ("engine/members/peer.rs", "let seen: HashSet<u64> = all();\nfor x in &seen {\n}"),
+        ("core/engine/members/peer.rs", "let seen: HashSet<u64> = all();\nfor x in &seen {\n}"),
     ] {
         assert!(seen(path, text), "not seen in {path}: {text}");
     }
     for (path, text) in [
-        ("engine/gossip/live.rs", "use crate::document::Batch; // not crate::net, not tokio"),
-        ("sim/world.rs", "use crate::engine::Replica;"),
-        ("api/docs.rs", "use crate::node::Node; use crate::telemetry::Metrics; use std::time::SystemTime;"),
-        ("engine/members/peer.rs", "peers: FxHashMap<u64, u64>,\nself.peers.get(&1); self.names.iter();"),
-        ("domain/queue.rs", "async fn claim() {}"),
-        ("main.rs", "use crate::cli::run;"),
+        ("core/engine/gossip/live.rs", "use crate::document::Batch; // not crate::net, not tokio"),
+        ("core/engine/members/peer.rs", "peers: FxHashMap<u64, u64>,\nself.peers.get(&1); self.names.iter();"),
+        ("fleet/queue.rs", "async fn claim() {}"),
     ] {
         assert!(!seen(path, text), "wrongly seen in {path}: {text}");
     }

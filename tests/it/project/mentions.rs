@@ -5,11 +5,11 @@ use std::fs;
 use std::path::Path;
 
 use clap::{Command, CommandFactory};
-use folkmoot::cli::Cli;
+use folkmoot_cli::Cli;
 
 use crate::harness::files::below;
 
-const FOLDERS: [&str; 4] = ["src", "core/src", "packaging", "docs"];
+const FOLDERS: [&str; 5] = ["src", "simulations", "benches", "docs", "packaging"];
 /// These words continue a string or a comment on the next line, or they can stand before a subcommand.
 const IGNORED: [&str; 7] = ["", "//", "///", "//!", "#", "*", "--json"];
 

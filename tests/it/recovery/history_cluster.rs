@@ -5,9 +5,9 @@
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
-use folkmoot::clock::HybridTime;
-use folkmoot::contract::Time;
-use folkmoot::sim::rng::Rng;
+use folkmoot_contract::Time;
+use folkmoot_core::clock::HybridTime;
+use folkmoot_sim::rng::Rng;
 use serde_json::{Value, json};
 
 use crate::harness::{Cluster, LIMIT, Node, eventually, run, until};

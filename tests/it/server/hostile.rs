@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use folkmoot::clock::{ClusterId, Incarnation, NodeId, ReplicaId};
-use folkmoot::engine::consensus::StoreId;
-use folkmoot::engine::message::{Founding, Hello, Message};
-use folkmoot::net;
+use folkmoot_core::clock::{ClusterId, Incarnation, NodeId, ReplicaId};
+use folkmoot_core::engine::consensus::StoreId;
+use folkmoot_core::engine::message::{Founding, Hello, Message};
+use folkmoot_node::net;
 use futures::future::join_all;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::durability::Workload;
 use crate::harness::{Cluster, Http, Launch, until};
+use crate::storage::durability::Workload;
 
 /// The number of power cuts for each store. `just crash` makes more.
 fn rounds() -> usize {

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
+use folkmoot_client::Client;
+use folkmoot_contract::{AlertList, AlertState};
 use tokio::time::{Instant, sleep};
 
 use super::faults::{Fault, Kind, RECOVERY};
-use crate::client::Client;
-use crate::contract::{AlertList, AlertState};
-use crate::lab::bench::load::nodes::{NODES, name};
-use crate::lab::bench::load::report::Criterion;
+use crate::load::nodes::{NODES, name};
+use crate::load::report::Criterion;
 
 /// A node checks its rules at this interval, too.
 const POLL: Duration = Duration::from_secs(1);

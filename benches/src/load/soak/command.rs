@@ -3,22 +3,22 @@
 use std::time::Duration;
 
 use clap::Args;
+use folkmoot_lab::processes::until_signal;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
 use tokio::time::Instant;
 
 use super::alerts::{FAULT_MIN, Seen};
 use super::faults::{self, RECOVERY};
 use super::watches::Watches;
 use super::workload::Workload;
-use crate::lab::bench::command::profile;
-use crate::lab::bench::figure::Figure;
-use crate::lab::bench::load::command::minutes;
-use crate::lab::bench::load::ledger::Ledger;
-use crate::lab::bench::load::nodes::{Nodes, NodesArgs};
-use crate::lab::bench::load::report::Report;
-use crate::lab::bench::load::sampler::{DESCRIPTORS, DISK, MEMORY, P50, P99, Sampler};
-use crate::lab::processes::until_signal;
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use crate::command::profile;
+use crate::figure::Figure;
+use crate::load::command::minutes;
+use crate::load::ledger::Ledger;
+use crate::load::nodes::{Nodes, NodesArgs};
+use crate::load::report::Report;
+use crate::load::sampler::{DESCRIPTORS, DISK, MEMORY, P50, P99, Sampler};
 
 /// Run three nodes for hours, under a light load and with faults.
 ///

@@ -4,11 +4,11 @@ use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::lab::bench::load::nodes::{NODES, Nodes, name};
-use crate::terminal::exit::Error;
-use crate::terminal::output::Output;
+use crate::load::nodes::{NODES, Nodes, name};
 
 /// After a fault, the cluster must work again and its alerts must end within this time.
 pub const RECOVERY: Duration = Duration::from_secs(30);

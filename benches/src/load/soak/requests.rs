@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::faults::{Fault, Kind, RECOVERY};
-use crate::lab::bench::load::report::Criterion;
+use crate::load::report::Criterion;
 
 /// A fault explains a failed request that began at most this long before the fault. An older request was already stuck.
 const RUNNING_MAX: Duration = Duration::from_secs(5);

@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
+use folkmoot_client::{Client, WatchOptions};
+use folkmoot_contract::Event;
+use folkmoot_lab::documents;
+use folkmoot_lab::processes::until;
 use futures::future::select_all;
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use crate::client::{Client, WatchOptions};
-use crate::contract::Event;
-use crate::lab::bench::load::ledger::{COLLECTION, COUNTER};
-use crate::lab::bench::load::nodes::NODES;
-use crate::lab::bench::load::report::Criterion;
-use crate::lab::documents;
-use crate::lab::processes::until;
+use crate::load::ledger::{COLLECTION, COUNTER};
+use crate::load::nodes::NODES;
+use crate::load::report::Criterion;
 
 /// The pause before a new watch, after a watch has given up on a node that is down.
 const REOPEN_PAUSE: Duration = Duration::from_millis(500);

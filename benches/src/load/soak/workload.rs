@@ -3,6 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use folkmoot_client::{Body, Client, Terms};
+use folkmoot_contract::{
+    Acknowledgement, InboxItem, LockRequest, NewMessage, QueueClaim, QueueClaimRequest, TaskResult,
+};
+use folkmoot_fleet::tasks::TaskSpec;
 use parking_lot::Mutex;
 use reqwest::Method;
 use serde_json::json;
@@ -10,12 +15,9 @@ use tokio::time::{Instant, sleep};
 
 use super::faults::RECOVERY;
 use super::requests::Requests;
-use crate::client::{self, Body, Client, Terms};
-use crate::contract::{Acknowledgement, InboxItem, LockRequest, NewMessage, QueueClaim, QueueClaimRequest, TaskResult};
-use crate::domain::tasks::TaskSpec;
-use crate::lab::bench::load::latency::Recent;
-use crate::lab::bench::load::ledger::{COLLECTION, COUNTER, Ledger};
-use crate::lab::bench::load::report::Criterion;
+use crate::load::latency::Recent;
+use crate::load::ledger::{COLLECTION, COUNTER, Ledger};
+use crate::load::report::Criterion;
 
 /// A node and a filtered watch each keep their last 65,536 events. At about 40 writes per second, these buffers are
 /// full after half an hour. If they filled later, their growth would look like a leak.
@@ -177,13 +179,16 @@ impl Workload<'_> {
         &self,
         kind: &'static str,
         node: Option<usize>,
-        request: impl Future<Output = Result<T, client::Error>>,
-    ) -> Result<T, client::Error> {
+        request: impl Future<Output = Result<T, folkmoot_client::Error>>,
+    ) -> Result<T, folkmoot_client::Error> {
         let before = Instant::now();
         self.counted_at(node, request).await.inspect(|_| self.recent.lock().add(kind, before.elapsed()))
     }
 
-    async fn counted<T>(&self, request: impl Future<Output = Result<T, client::Error>>) -> Result<T, client::Error> {
+    async fn counted<T>(
+        &self,
+        request: impl Future<Output = Result<T, folkmoot_client::Error>>,
+    ) -> Result<T, folkmoot_client::Error> {
         self.counted_at(None, request).await
     }
 
@@ -191,10 +196,14 @@ impl Workload<'_> {
     async fn counted_at<T>(
         &self,
         node: Option<usize>,
-        request: impl Future<Output = Result<T, client::Error>>,
-    ) -> Result<T, client::Error> {
+        request: impl Future<Output = Result<T, folkmoot_client::Error>>,
+    ) -> Result<T, folkmoot_client::Error> {
         let (before, result) = (self.start.elapsed(), request.await);
-        self.requests.lock().add(node, before..self.start.elapsed(), result.as_ref().err().map(client::Error::cause));
+        self.requests.lock().add(
+            node,
+            before..self.start.elapsed(),
+            result.as_ref().err().map(folkmoot_client::Error::cause),
+        );
         result
     }
 }

@@ -1,5 +1,10 @@
 //! All facts about a host and its node, and the order in which the doctor reads them.
 
+use folkmoot_client::Client;
+use folkmoot_node::NodeSettings;
+use folkmoot_server::CertificateFiles;
+use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::local::{socket_path, variable};
 use futures::future::join;
 
 use super::bounded::{Probe, bounded, late};
@@ -9,16 +14,11 @@ use super::live::{Live, Silence};
 use super::ports::{Port, PortState, Seed};
 use super::process::{Presence, Process};
 use super::service;
-use crate::api::{CertificateFiles, SocketFile};
-use crate::cli::config::Config;
-use crate::cli::encryption::node_key;
-use crate::cli::run::SettingArgs;
-use crate::cli::secrets::read_swarm_key;
-use crate::cli::settings::socket;
-use crate::client::Client;
-use crate::node::NodeSettings;
-use crate::terminal::api::ApiArg;
-use crate::terminal::local::{socket_path, variable};
+use crate::config::Config;
+use crate::encryption::node_key;
+use crate::run::SettingArgs;
+use crate::secrets::read_swarm_key;
+use crate::settings::socket;
 
 #[derive(Debug)]
 pub struct Facts {
@@ -132,7 +132,7 @@ fn named_client(url: Option<String>, settings: &NodeSettings) -> Probe<Client> {
     match url {
         Some(_) => {
             // Do not pass `FOLKMOOT_API` as a flag. `ApiArg` refuses a relative path only in the variable.
-            let url = url.filter(|url| crate::terminal::local::variable("FOLKMOOT_API").as_ref() != Some(url));
+            let url = url.filter(|url| folkmoot_terminal::local::variable("FOLKMOOT_API").as_ref() != Some(url));
             ApiArg { url, ..ApiArg::default() }.client().map_err(|error| error.to_string())
         }
         None => Client::new(&tcp_address(settings)).map_err(|error| error.to_string()),
@@ -165,7 +165,7 @@ async fn with<T: Send + 'static>(settings: &NodeSettings, step: fn(&NodeSettings
 /// this returns no address if this node is known to be stopped.
 fn locate(settings: &NodeSettings) -> (Presence, Option<String>) {
     let socket = socket_path(settings.socket.as_deref(), &settings.data_dir);
-    let listens = socket.as_deref().map(|path| SocketFile::probe(path).is_ok());
+    let listens = socket.as_deref().map(|path| folkmoot_contract::unix::probe(path).is_ok());
     let presence = Presence::read(&settings.data_dir, listens);
     let api = match (&presence, socket.filter(|_| listens == Some(true))) {
         (Presence::New | Presence::Stopped, _) => None,

@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
+use folkmoot_client::Client;
+use folkmoot_client::address::path;
+use folkmoot_client::view::ClusterView;
+use folkmoot_contract::{ClusterKey, Document, MemberView, PeerView, Voters};
+use folkmoot_core::document::Address;
+use folkmoot_fleet::workers::COLLECTION;
 use futures::future::join_all;
 use jiff::Timestamp;
 use tokio::time::{sleep, timeout};
 
 use super::bounded::{Probe, STEP_TIME_MAX, answer, late};
-use crate::client::address::path;
-use crate::client::view::ClusterView;
-use crate::client::{self, Client};
-use crate::contract::{ClusterKey, Document, MemberView, PeerView, Voters};
-use crate::document::Address;
-use crate::domain::workers::COLLECTION;
 
 /// The doctor compares the clocks of at most this many members, to keep the load on the node low.
 const CLOCKS_MAX: usize = 32;
@@ -54,7 +54,7 @@ pub struct Offset {
 impl Live {
     pub(super) async fn read(client: Option<&Client>) -> Result<Self, Silence> {
         let client = client.ok_or(Silence::NotRunning)?;
-        let view = match timeout(STEP_TIME_MAX, ClusterView::read(client)).await {
+        let view = match timeout(STEP_TIME_MAX, client.cluster_view()).await {
             Ok(Ok(view)) => view,
             Ok(Err(error)) if matches!(error.status(), Some(401 | 403)) => return Err(Silence::Denied),
             Ok(Err(error)) => return Err(Silence::NoAnswer(error.to_string())),
@@ -85,9 +85,9 @@ impl Live {
     }
 }
 
-async fn not_ready(client: &Client) -> Result<Option<String>, client::Error> {
+async fn not_ready(client: &Client) -> Result<Option<String>, folkmoot_client::Error> {
     match client.get("/readyz").await {
-        Err(client::Error::Refused(problem)) if problem.status == 503 => Ok(Some(problem.detail)),
+        Err(folkmoot_client::Error::Refused(problem)) if problem.status == 503 => Ok(Some(problem.detail)),
         answer => answer.map(|_| None),
     }
 }

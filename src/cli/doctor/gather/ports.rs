@@ -4,6 +4,7 @@ use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
+use folkmoot_node::{Join, NodeSettings};
 use futures::future::join_all;
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
@@ -11,7 +12,6 @@ use tokio::net::TcpSocket;
 
 use super::bounded::{Probe, bounded};
 use super::process::{Presence, Process};
-use crate::node::{Join, NodeSettings};
 
 /// Each address needs a thread. A join string has fewer addresses.
 const SEEDS_MAX: usize = 64;

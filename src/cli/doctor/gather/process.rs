@@ -5,10 +5,10 @@ use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use folkmoot_terminal::listeners::{Listener, listeners};
 use serde::Serialize;
 
 use super::bounded::Probe;
-use crate::terminal::listeners::{Listener, listeners};
 
 /// A process id has at most 10 digits.
 const PID_BYTES_MAX: u64 = 32;

@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
+use folkmoot_terminal::local::SERVICE_CONFIG_FILE;
 use rustix::fs::StatVfsMountFlags;
 
 use super::bounded::{bounded, output_of};
 use super::process::Presence;
-use crate::cli::config::Config;
-use crate::terminal::local::SERVICE_CONFIG_FILE;
+use crate::config::Config;
 
 /// The status of a node has at most 4,000 bytes.
 const ANSWER_BYTES_MAX: u64 = 8 << 10;

@@ -1,8 +1,8 @@
 //! Runs all checks.
 
 use super::{clock, disk, limits, node, owners, ports, versions};
-use crate::cli::doctor::finding::{Check, Finding, Report};
-use crate::cli::doctor::gather::{Facts, Live, NodeFacts, Silence};
+use crate::doctor::finding::{Check, Finding, Report};
+use crate::doctor::gather::{Facts, Live, NodeFacts, Silence};
 
 pub fn judge(facts: &Facts) -> Report {
     let synchronized = clock::synchronized(&facts.host.is_synchronized);

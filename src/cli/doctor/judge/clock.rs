@@ -1,8 +1,9 @@
 //! Checks the clocks. Where concurrent writes cannot merge, the latest one wins. So a wrong clock picks wrong winners.
 
-use crate::cli::doctor::finding::{Check, Finding};
-use crate::cli::doctor::gather::{Offset, Probe};
-use crate::terminal::output::many;
+use folkmoot_terminal::output::many;
+
+use crate::doctor::finding::{Check, Finding};
+use crate::doctor::gather::{Offset, Probe};
 
 pub fn synchronized(is_synchronized: &Probe<bool>) -> Finding {
     let check = Check("clock.sync");
@@ -50,7 +51,7 @@ pub fn skew(offsets: &[Offset], skew_ms_max: u64) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::doctor::finding::Level;
+    use crate::doctor::finding::Level;
 
     #[test]
     fn a_clock_that_cannot_be_checked_is_not_ok() {

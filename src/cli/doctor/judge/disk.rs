@@ -1,9 +1,10 @@
 //! Checks the file system of the data directory, and the place of the checkpoints.
 
+use folkmoot_node::{FREE_BYTES_MIN, NodeSettings};
+
 use super::AS_NODE_USER;
-use crate::cli::doctor::finding::{Check, Finding, Level, size};
-use crate::cli::doctor::gather::{Entry, Files, Mount, Probe};
-use crate::node::{FREE_BYTES_MIN, NodeSettings};
+use crate::doctor::finding::{Check, Finding, Level, size};
+use crate::doctor::gather::{Entry, Files, Mount, Probe};
 
 /// The history and the checkpoints stop at less than 200 MiB. This limit leaves some time to act.
 const FREE_BYTES_LOW: u64 = 1 << 30;

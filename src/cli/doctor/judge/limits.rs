@@ -1,8 +1,8 @@
 //! Checks the limits of open files and of memory.
 
 use super::AS_NODE_USER;
-use crate::cli::doctor::finding::{Check, Finding, size};
-use crate::cli::doctor::gather::{Presence, Probe, Process};
+use crate::doctor::finding::{Check, Finding, size};
+use crate::doctor::gather::{Presence, Probe, Process};
 
 /// A node accepts 2,048 connections of clients and 512 of peers. It also needs files for its store.
 const OPEN_FILES_MIN: u64 = 4_096;
@@ -63,7 +63,7 @@ pub fn memory(process: &Probe<Process>, presence: &Presence, state_bytes: Option
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::doctor::finding::Level;
+    use crate::doctor::finding::Level;
 
     #[test]
     fn a_low_limit_of_files_is_a_warning_until_it_is_reached() {

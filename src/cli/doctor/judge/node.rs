@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_contract::{AlertView, ClusterKey, Voters};
+use folkmoot_node::Join;
+
 use super::{AS_NODE_USER, NEW_JOIN_STRING};
-use crate::cli::config::Config;
-use crate::cli::doctor::finding::{Check, Finding, Level};
-use crate::cli::doctor::gather::{Live, Presence, Probe, Process, Silence};
-use crate::contract::{AlertView, ClusterKey, Voters};
-use crate::node::Join;
+use crate::config::Config;
+use crate::doctor::finding::{Check, Finding, Level};
+use crate::doctor::gather::{Live, Presence, Probe, Process, Silence};
 
 const ASK_AGAIN: &str = "Run the doctor again";
 
@@ -180,13 +181,13 @@ fn advice(kind: &str) -> (Level, &'static str) {
 pub(super) mod tests {
     use std::path::Path;
 
+    use folkmoot_node::JoinString;
     use serde_json::{Value, from_value, json};
 
     use super::super::ports::members;
     use super::*;
-    use crate::cli::config::{defaults, from_file, resolve};
-    use crate::cli::settings::Layer;
-    use crate::node::JoinString;
+    use crate::config::{defaults, from_file, resolve};
+    use crate::settings::Layer;
 
     pub fn config(file: &str) -> Config {
         let file = from_file(Path::new("f.toml"), file).unwrap();
@@ -299,7 +300,7 @@ pub(super) mod tests {
 
     #[test]
     fn each_built_in_alert_has_its_own_fix() {
-        for built_in in &crate::domain::alerts::BUILT_INS {
+        for built_in in &folkmoot_fleet::alerts::BUILT_INS {
             assert_ne!(advice(built_in.kind), advice(""), "{}", built_in.kind);
         }
     }

@@ -1,9 +1,10 @@
 //! Checks the owners and the permissions of files. The owner of the data directory counts as the user of the node.
 
+use folkmoot_terminal::output::many;
+
 use super::AS_NODE_USER;
-use crate::cli::doctor::finding::{Check, Finding};
-use crate::cli::doctor::gather::{Entry, Files};
-use crate::terminal::output::many;
+use crate::doctor::finding::{Check, Finding};
+use crate::doctor::gather::{Entry, Files};
 
 const CHECK: Check = Check("disk.permissions");
 /// A node does not start if other users can read these files.
@@ -91,8 +92,8 @@ fn unreadable(input: &Entry, files: &Files) -> Option<Finding> {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::cli::doctor::finding::Level;
-    use crate::cli::doctor::gather::{Listing, Mount, Owner};
+    use crate::doctor::finding::Level;
+    use crate::doctor::gather::{Listing, Mount, Owner};
 
     fn owner(uid: u32) -> Owner {
         Owner { uid, name: format!("u{uid}") }

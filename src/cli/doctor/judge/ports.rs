@@ -1,12 +1,13 @@
 //! Checks the ports of this host, and the connections to other hosts.
 
+use folkmoot_contract::{ClusterView, MemberView};
+use folkmoot_node::net::is_open;
+use folkmoot_node::{LISTEN_FOR_OTHER_HOSTS, NodeSettings};
+use folkmoot_terminal::output::many;
+
 use super::{AS_NODE_USER, NEW_JOIN_STRING};
-use crate::cli::doctor::finding::{Check, Finding};
-use crate::cli::doctor::gather::{Live, Port, PortState, Presence, Seed};
-use crate::contract::{ClusterView, MemberView};
-use crate::net::is_open;
-use crate::node::{LISTEN_FOR_OTHER_HOSTS, NodeSettings};
-use crate::terminal::output::many;
+use crate::doctor::finding::{Check, Finding};
+use crate::doctor::gather::{Live, Port, PortState, Presence, Seed};
 
 const OPEN_THE_PORT: &str =
     "Start the node on that host, with the same version. Check its setting listen, and open its port in the firewalls";
@@ -102,7 +103,7 @@ mod tests {
 
     use super::super::node::tests::{config, key, live};
     use super::*;
-    use crate::cli::doctor::finding::Level;
+    use crate::doctor::finding::Level;
 
     #[test]
     fn a_port_must_be_free_before_a_start_and_served_after_it() {

@@ -1,10 +1,11 @@
 //! Compares the versions of this command, the node, the members and the store.
 
+use folkmoot_contract::PeerView;
+use folkmoot_node::store::{OpenError, StoreFormat};
+
 use super::AS_NODE_USER;
-use crate::cli::doctor::finding::{Check, Finding};
-use crate::cli::doctor::gather::{Live, Presence, Probe, Process};
-use crate::contract::PeerView;
-use crate::store::{OpenError, StoreFormat};
+use crate::doctor::finding::{Check, Finding};
+use crate::doctor::gather::{Live, Presence, Probe, Process};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const RESTART: &str = "Restart the node, for example with `sudo systemctl restart folkmoot`";
@@ -100,7 +101,7 @@ mod tests {
 
     use super::super::node::tests::live;
     use super::*;
-    use crate::cli::doctor::finding::Level;
+    use crate::doctor::finding::Level;
 
     #[test]
     fn a_node_with_another_version_or_an_old_file_needs_a_restart() {
@@ -128,7 +129,7 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             std::fs::create_dir(dir.path().join("store")).unwrap();
             std::fs::write(dir.path().join("store/FORMAT"), format!("folkmoot-store {line}\n")).unwrap();
-            store(&crate::store::format_of(dir.path()), kind, &Ok(has_key), &Presence::Stopped)
+            store(&folkmoot_node::store::format_of(dir.path()), kind, &Ok(has_key), &Presence::Stopped)
         };
         judge("5 sled", "sled", false).assert(Level::Ok, &["format 5"]);
         judge("4 sled", "sled", false).assert(Level::Failure, &["format 4", "folkmoot export"]);

@@ -47,7 +47,7 @@
 mod account;
 mod bounds;
 #[cfg(test)]
-mod laws;
+mod law_tests;
 mod members;
 mod path;
 mod pattern;
@@ -58,18 +58,16 @@ mod tests;
 mod verify;
 mod walk;
 
-use serde_json::Value as Json;
-use smallvec::SmallVec;
-
+use account::{Account, Sides};
 pub use account::{Change, Overruled, Settled, Why};
 pub use bounds::{DEPTH_MAX, ENTRIES_MAX, NODES_MAX, SIDES_MAX};
+use bounds::{Excess, measure};
+use path::Trail;
 pub use path::{Path, Step};
 pub use pattern::Pattern;
 pub use rules::{ListRule, PATTERNS_MAX, Removal, Rules, RulesError, Strategy};
-
-use account::{Account, Sides};
-use bounds::{Excess, measure};
-use path::Trail;
+use serde_json::Value as Json;
+use smallvec::SmallVec;
 use verify::{Case, missing, verify};
 use walk::{View, Views, Walk};
 

@@ -13,8 +13,7 @@ use crate::history::audit::{
 };
 
 /// The result of verifying a chain.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
 pub struct Verified {
     pub node: String,
     /// True if neither the check at startup nor the current check found damage.

@@ -41,7 +41,7 @@ pub struct Header {
 }
 
 impl Header {
-    pub(crate) fn encode(&self) -> Vec<u8> {
+    pub fn encode(&self) -> Vec<u8> {
         let mut writer = Writer::new();
         writer.raw(&self.store);
         writer.raw(&self.acceptor);
@@ -50,7 +50,7 @@ impl Header {
         writer.bytes
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
         let (store, acceptor, first) = (reader.array()?, reader.array()?, reader.u64()?);
         let cluster = if reader.is_empty() { None } else { Some(ClusterId(reader.array()?)) };

@@ -260,9 +260,9 @@ pub struct Loaded {
     pub(in crate::engine) ledger: Ledger,
     /// The rows of the audit. The replica reads them when it starts. They fit into memory, because a replica removes
     /// the oldest ones.
-    pub(crate) audit: BTreeMap<Vec<u8>, Vec<u8>>,
+    pub audit: BTreeMap<Vec<u8>, Vec<u8>>,
     /// The rows of the acceptor. If the store was damaged, this map is empty, and the node starts with a new acceptor.
-    pub(crate) ballots: BTreeMap<Vec<u8>, Vec<u8>>,
+    pub ballots: BTreeMap<Vec<u8>, Vec<u8>>,
     /// The batches that a fenced replica wrote after its fence.
     pub(in crate::engine) quarantine: BTreeMap<(Slot, u64), Vec<u8>>,
     /// The incarnations of this node that wrote into this store.

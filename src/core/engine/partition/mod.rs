@@ -10,7 +10,7 @@
 //!
 //! An observation is the report of one node, in a document that only this node writes. Every node combines all
 //! observations of a partition into one report, which is the same on every node; see
-//! [`domain`](crate::domain::partitions).
+//! `folkmoot_fleet::partitions`.
 //!
 //! If a process ends during a partition, its observation is lost.
 

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 pub const FINDINGS_MAX: usize = 1_000;
 
 /// A fault in a chain, with the index where it was found.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(inline))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error, schemars::JsonSchema)]
+#[schemars(inline)]
 #[serde(tag = "cause", rename_all = "snake_case")]
 pub enum Finding {
     #[error("records {first} to {last} were deleted")]
@@ -75,16 +75,16 @@ fn explained(started: &Option<u64>) -> String {
 }
 
 /// A range of record indexes. Both ends are included.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(inline))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(inline)]
 pub struct Span {
     pub first: u64,
     pub last: u64,
 }
 
 /// The result of checking a chain.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(rename = "AuditChain"))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(rename = "AuditChain")]
 pub struct Report {
     /// The number of records that were checked.
     pub records: u64,

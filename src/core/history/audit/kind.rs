@@ -6,7 +6,8 @@ named! {
     /// The kind of an event. Its code is stored on disk and included in hashes. Never change a code, only add new ones.
     /// The code 4 is unused.
     #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-    #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(inline, rename_all = "snake_case"))]
+    #[derive(schemars::JsonSchema)]
+#[schemars(inline, rename_all = "snake_case")]
     pub enum Kind as "kind" {
         /// A process started. The record names the new incarnation. If the previous process had not stored its last
         /// records, they are lost.

@@ -38,13 +38,13 @@ pub(super) struct Header {
 }
 
 /// A record in an export and in the API.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(rename = "AuditRecord"))]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(rename = "AuditRecord")]
 #[serde(deny_unknown_fields)]
 pub struct RecordLine {
     pub index: u64,
     pub at_ms: u64,
-    #[cfg_attr(feature = "schemars", schemars(with = "Kind"))]
+    #[schemars(with = "Kind")]
     pub kind: String,
     pub actor: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]

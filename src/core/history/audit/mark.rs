@@ -56,8 +56,7 @@ pub struct RollbackPoint {
 }
 
 /// A rollback point without the details of its record.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Summary {
     pub index: u64,
     pub at_ms: u64,

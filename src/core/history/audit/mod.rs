@@ -33,7 +33,7 @@ pub mod kind;
 mod line;
 pub mod mark;
 #[cfg(test)]
-mod mutations;
+mod mutation_tests;
 pub mod patterns;
 pub mod query;
 mod reader;

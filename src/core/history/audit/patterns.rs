@@ -25,16 +25,16 @@ impl Window {
 }
 
 /// A name, and how often it occurs.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(inline))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(inline)]
 pub struct Count {
     pub name: String,
     pub count: u64,
 }
 
 /// A field, and the number of its conflicts in the document or collection `of`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(inline))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(inline)]
 pub struct FieldCount {
     pub of: String,
     pub field: String,
@@ -42,16 +42,16 @@ pub struct FieldCount {
 }
 
 /// Two nodes, and the number of conflicts between their writes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(inline))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(inline)]
 pub struct PairCount {
     pub nodes: [String; 2],
     pub count: u64,
 }
 
 /// A field whose resolved value keeps changing between two values.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(inline))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(inline)]
 pub struct Flapping {
     pub document: String,
     pub field: String,
@@ -61,8 +61,8 @@ pub struct Flapping {
 }
 
 /// The patterns that were found in a time range. Lists are sorted by count, then by name.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema), schemars(rename = "AuditPatterns"))]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(rename = "AuditPatterns")]
 pub struct Patterns {
     pub records: u64,
     pub detected: u64,

@@ -1,7 +1,7 @@
 //! Random runs of a model that has too many states to check them all.
 
-use folkmoot_core::sim::rng::Rng;
 use stateright::{Expectation, Model};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Makes a random run of at most `steps` steps. Returns the last state, and true if all properties that must always
 /// hold did so.
@@ -9,16 +9,15 @@ pub fn walk<M: Model>(model: &M, seed: u64, steps: usize) -> (bool, M::State)
 where
     M::Action: Clone,
 {
-    let mut draw = Rng::new(seed);
     let mut state = model.init_states().remove(0);
-    for _ in 0..steps {
+    for step in 0..steps {
         let mut actions = Vec::new();
         model.actions(&state, &mut actions);
         if actions.is_empty() {
             break;
         }
         let after = |at: usize| model.next_state(&state, actions[at].clone());
-        let at = draw.index(actions.len());
+        let at = xxh3_64_with_seed(&step.to_le_bytes(), seed) as usize % actions.len();
         let Some(next) = (at..actions.len()).chain(0..at).find_map(after) else { break };
         state = next;
         let mut always = model.properties().into_iter().filter(|property| property.expectation == Expectation::Always);

@@ -12,9 +12,8 @@ use std::path::Path;
 use std::process::Command;
 use std::{env, fs};
 
-use serde::{Deserialize, Serialize};
-
 use cases::{CASES, REPEATS};
+use serde::{Deserialize, Serialize};
 
 /// A case fails if it needs more than this share of additional instructions.
 const GROWTH_PERCENT_MAX: u64 = 5;
@@ -127,8 +126,7 @@ fn build() -> String {
     // Cargo builds the profile `dev` incrementally, unless this variable turns that off.
     let is_incremental = option_env!("CARGO_INCREMENTAL").map_or(cfg!(debug_assertions), |value| value != "0");
     let incremental = if is_incremental { ", incremental" } else { "" };
-    let mutants = if cfg!(feature = "mutants") { ", mutants" } else { "" };
-    format!("{}, {compiler}, {libc}, {profile}{incremental}{mutants}", env::consts::ARCH)
+    format!("{}, {compiler}, {libc}, {profile}{incremental}", env::consts::ARCH)
 }
 
 fn output_of(program: &str, argument: &str) -> Option<String> {

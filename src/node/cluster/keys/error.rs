@@ -1,6 +1,6 @@
 //! The errors of operations on the cluster key.
 
-use crate::node::lock::LockError;
+use crate::cluster::lock::LockError;
 
 /// The message for a node that missed a rotation, and for a new host with an old join string.
 pub(super) const ROTATED: &str = "the cluster key was rotated, and this node has an old key. Run `folkmoot invite` on \

@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::document::codec::{decode_serde, encode_serde};
 use serde::{Deserialize, Serialize};
 
 use super::key::{Key, KeyId};
 use super::keyring::{Keyring, NEXT_MAX};
-use crate::clock::NodeId;
-use crate::document::codec::{decode_serde, encode_serde};
 use crate::net::LinkId;
 
 /// The first byte of a message about keys. A message of the engine begins with its format version.

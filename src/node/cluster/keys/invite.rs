@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
+use folkmoot_contract::{ClusterKey, Invitation, MemberKey};
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_fleet::alerts::Condition;
+
 use super::join::{ADDRESSES_MAX, JoinString, Target};
 use super::key::Key;
 use super::{KeysError, ROTATED};
-use crate::contract::{ClusterKey, Invitation, MemberKey};
-use crate::domain::alerts::Condition;
-use crate::engine::Replica;
-use crate::engine::members::detector::Liveness;
 use crate::net;
-use crate::node::handle::Node;
+use crate::runtime::handle::Node;
 
 /// A string names at most this many members. With more, it would only get longer.
 const MEMBERS_MAX: usize = 5;
@@ -57,7 +58,7 @@ impl Node {
         Ok(ClusterKey { number: own.number, fingerprint: own.fingerprint(), members: members.collect() })
     }
 
-    pub(in crate::node) fn key_condition(&self, replica: &Replica) -> Option<Condition> {
+    pub(crate) fn key_condition(&self, replica: &Replica) -> Option<Condition> {
         self.is_locked_out(replica).then(|| Condition::new("key_rotated", ROTATED))
     }
 }

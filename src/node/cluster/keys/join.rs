@@ -8,12 +8,12 @@ use std::str::FromStr;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use folkmoot_core::clock::ClusterId;
+use folkmoot_core::document::codec::{Reader, Writer};
 use libp2p::Multiaddr;
 use serde::{Deserialize, Serialize};
 
 use super::key::Key;
-use crate::clock::ClusterId;
-use crate::document::codec::{Reader, Writer};
 use crate::net;
 
 const PREFIX: &str = "fm1";
@@ -31,7 +31,7 @@ pub struct JoinString {
 
 /// The public part of a join string.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::node) struct Target {
+pub(crate) struct Target {
     pub cluster: ClusterId,
     /// True if the string was made before its cluster existed. The hosts at `addresses` may then create the cluster.
     pub is_new: bool,

@@ -3,6 +3,9 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::message::Message as EngineMessage;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
@@ -11,18 +14,15 @@ use super::join::Target;
 use super::keyring::Keyring;
 use super::start::Start;
 use super::{KeysError, ROTATED};
-use crate::clock::NodeId;
-use crate::engine::Replica;
-use crate::engine::message::Message as EngineMessage;
 use crate::net::LinkId;
-use crate::node::handle::{Inner, Node, wall_ms};
-use crate::node::supervisor::run_blocking;
+use crate::runtime::handle::{Inner, Node, wall_ms};
+use crate::runtime::supervisor::run_blocking;
 use crate::store::DataDir;
 
 /// The interval for finding new links, and for retrying a failed write.
 const EVERY: Duration = Duration::from_millis(250);
 
-pub(in crate::node) struct Keeper {
+pub(crate) struct Keeper {
     /// The keys as they are on the disk.
     pub(super) ring: RwLock<Keyring>,
     /// Locked during a change of `ring`, so that readers of `ring` never wait for the disk.
@@ -49,7 +49,7 @@ impl Keeper {
 }
 
 /// Exchanges keys with the neighbours until the node stops.
-pub(in crate::node) async fn keep(node: Node) {
+pub(crate) async fn keep(node: Node) {
     let (mut was_failing, mut was_locked_out) = (false, false);
     while node.has_cluster_key() {
         let stored = node.store_received_keys().await;
@@ -121,7 +121,7 @@ impl Node {
 
     /// True if this node missed a rotation. Anybody with an old key can forge the notice. So this node believes the
     /// notice only while it cannot reach some members.
-    pub(in crate::node) fn is_locked_out(&self, replica: &Replica) -> bool {
+    pub(crate) fn is_locked_out(&self, replica: &Replica) -> bool {
         let misses_members = replica.cluster().is_none() || !replica.unreachable().is_empty();
         misses_members && self.inner.effects.net.as_ref().is_some_and(|net| net.is_key_retired())
     }
@@ -152,7 +152,7 @@ impl Inner {
     }
 
     /// Handles a message that the engine must not get. Returns false for all other messages.
-    pub(in crate::node) fn intercept(&self, peer: NodeId, link: LinkId, bytes: &[u8]) -> bool {
+    pub(crate) fn intercept(&self, peer: NodeId, link: LinkId, bytes: &[u8]) -> bool {
         let is_about_keys = Message::is_about_keys(bytes);
         let refusal = if is_about_keys { self.on_key_message(peer, bytes).err() } else { self.check_hello(bytes) };
         if let (Some(reason), Some(net)) = (refusal, &self.effects.net) {

@@ -2,9 +2,9 @@
 
 use std::fmt;
 
+use folkmoot_core::clock::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::clock::NodeId;
 use crate::net::Secret;
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,11 +1,11 @@
 //! All that a node stores in `cluster.keys`.
 
+use folkmoot_core::clock::ClusterId;
+use folkmoot_core::document::codec::{decode_serde, encode_serde};
 use serde::{Deserialize, Serialize};
 
 use super::join::Target;
 use super::key::{Key, KeyId};
-use crate::clock::ClusterId;
-use crate::document::codec::{decode_serde, encode_serde};
 use crate::net::{NetworkKeys, Secret};
 use crate::store::{DataDir, DataDirError};
 

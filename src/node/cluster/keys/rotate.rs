@@ -10,18 +10,19 @@
 
 use std::time::Duration;
 
+use folkmoot_contract::Rotation;
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::consensus::Voter;
+use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_core::engine::members::eviction::NotLost;
+use folkmoot_fleet::Host;
+
 use super::KeysError;
 use super::gossip::Holding;
 use super::key::{Key, KeyId};
-use crate::clock::NodeId;
-use crate::contract::Rotation;
-use crate::domain::Host;
-use crate::engine::consensus::Voter;
-use crate::engine::members::detector::Liveness;
-use crate::engine::members::eviction::NotLost;
-use crate::node::handle::Node;
-use crate::node::lock::LockError;
-use crate::node::membership::{EvictError, names_of};
+use crate::cluster::lock::LockError;
+use crate::cluster::membership::{EvictError, names_of};
+use crate::runtime::handle::Node;
 
 const LOCK: &str = "members/cluster-key";
 /// If a node crashes during its rotation, the next rotation waits this long.

@@ -2,26 +2,27 @@
 
 use std::path::Path;
 
+use folkmoot_core::clock::ClusterId;
+
 use super::join::{JoinString, Target};
 use super::key::Key;
 use super::keyring::Keyring;
-use crate::clock::ClusterId;
 use crate::net::{NetworkKeys, Secret, is_open};
-use crate::node::settings::RunError;
+use crate::runtime::settings::RunError;
 use crate::store::{DataDir, durable};
 
 /// The default of `listen` for a node that has peers on other hosts.
-pub(crate) const LISTEN_FOR_OTHER_HOSTS: &str = "/ip4/0.0.0.0/tcp/7118";
+pub const LISTEN_FOR_OTHER_HOSTS: &str = "/ip4/0.0.0.0/tcp/7118";
 /// An empty file in the data directory. It exists if [`has_remote_peers`] is true.
 const REMOTE_MARKER: &str = "remote";
 
 /// True if the node in this directory has joined other hosts, or has listened on [`LISTEN_FOR_OTHER_HOSTS`] with a key.
-pub(crate) fn has_remote_peers(data_dir: &Path) -> bool {
+pub fn has_remote_peers(data_dir: &Path) -> bool {
     data_dir.join(REMOTE_MARKER).exists()
 }
 
 /// The settings that decide which key a node uses.
-pub(in crate::node) struct Sources {
+pub(crate) struct Sources {
     pub string: Option<JoinString>,
     pub swarm_key: Option<Secret>,
     /// A listen address that strangers can reach. It is set only if the node needs a key to keep them out.
@@ -31,7 +32,7 @@ pub(in crate::node) struct Sources {
 }
 
 /// The keys of a node that is starting. Nothing is stored before [`Start::save`].
-pub(in crate::node) struct Start {
+pub(crate) struct Start {
     sources: Sources,
     stored: Option<Keyring>,
     pub(super) ring: Keyring,

@@ -1,9 +1,10 @@
 //! The errors of resolving, reopening and undoing conflicts.
 
+use folkmoot_core::conflict::merge::SIDES_MAX;
+use folkmoot_core::crdt::Resolver;
+use folkmoot_core::document::AddressError;
+
 use super::super::write::WriteError;
-use crate::conflict::merge::SIDES_MAX;
-use crate::crdt::Resolver;
-use crate::document::AddressError;
 
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum ResolveError {

@@ -3,42 +3,20 @@
 
 use std::time::Duration;
 
-use super::super::handle::Node;
+use folkmoot_contract::{ConflictFilter, LedgerItem, NamedPolicy, PolicyChange, PolicyPreview};
+use folkmoot_core::conflict::policies::PREVIEWED;
+use folkmoot_core::conflict::{Conflict, Policy};
+use folkmoot_core::document::Address;
+use folkmoot_core::document::address::collection_of;
+use folkmoot_core::document::collections::Property;
+use folkmoot_core::history::ledger::{Entry, Outcome};
+use folkmoot_fleet::Host;
+
 use super::super::read::{page, register_of};
 use super::note::ended;
 use super::{COLLECTION, DataSources, ResolveError};
-use crate::conflict::policies::PREVIEWED;
-use crate::conflict::{Conflict, Policy, Status};
-use crate::contract::{LedgerItem, NamedPolicy, PolicyChange, PolicyPreview};
-use crate::document::Address;
-use crate::document::address::collection_of;
-use crate::document::collections::Property;
-use crate::document::rule::Severity;
-use crate::domain::Host;
-use crate::history::ledger::{Entry, Outcome};
-use crate::node::Broken;
-
-/// Selects conflicts. The default filter selects all conflicts.
-#[derive(Debug, Clone, Default)]
-pub struct ConflictFilter {
-    pub status: Option<Status>,
-    pub severity: Option<Severity>,
-    pub collection: Option<String>,
-    /// The newest sibling must be at least this old, by this host's clock.
-    pub older_than_ms: Option<u64>,
-    /// Selects only conflicts whose id sorts after this id.
-    pub after: Option<String>,
-}
-
-impl ConflictFilter {
-    fn takes(&self, conflict: &Conflict, now_ms: u64) -> bool {
-        let age_ms = || conflict.siblings.first().map_or(0, |newest| now_ms.saturating_sub(newest.at));
-        self.status.is_none_or(|status| conflict.status == status)
-            && self.severity.is_none_or(|severity| conflict.severity == severity)
-            && self.collection.as_deref().is_none_or(|collection| collection_of(&conflict.document) == collection)
-            && self.older_than_ms.is_none_or(|ms| age_ms() >= ms)
-    }
-}
+use crate::Broken;
+use crate::runtime::handle::Node;
 
 impl Node {
     /// Waits until the list of conflicts reflects the current rules. Returns false if that takes longer than `wait`. A
@@ -54,7 +32,7 @@ impl Node {
     }
 
     /// Like [`Node::conflicts`], only for the conflicts whose sources `wanted` accepts.
-    pub(crate) fn conflicts_of(
+    pub fn conflicts_of(
         &self,
         wanted: impl Fn(&DataSources) -> bool,
         filter: &ConflictFilter,
@@ -76,7 +54,7 @@ impl Node {
         self.if_intact(|| self.conflict_with_sources(id).map(|(conflict, _)| conflict))
     }
 
-    pub(crate) fn conflict_with_sources(&self, id: &str) -> Option<(Conflict, DataSources)> {
+    pub fn conflict_with_sources(&self, id: &str) -> Option<(Conflict, DataSources)> {
         let replica = self.inner.replica.read();
         let conflict = replica.conflicts().get(id)?;
         Some((conflict.clone(), self.inner.over_conflicts.sources(&replica, conflict)))
@@ -88,12 +66,7 @@ impl Node {
     }
 
     /// Like [`Node::ledger`], for the documents whose names `wanted` accepts.
-    pub(crate) fn ledger_of(
-        &self,
-        wanted: impl Fn(&str) -> bool,
-        before: Option<u64>,
-        limit: usize,
-    ) -> Vec<LedgerItem> {
+    pub fn ledger_of(&self, wanted: impl Fn(&str) -> bool, before: Option<u64>, limit: usize) -> Vec<LedgerItem> {
         let replica = self.inner.replica.read();
         let ledger = replica.conflicts().ledger();
         let asked = ledger

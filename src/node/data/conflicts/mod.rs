@@ -15,12 +15,10 @@ pub mod resolve;
 mod sources;
 
 pub use error::ResolveError;
-pub use list::ConflictFilter;
+pub use folkmoot_contract::ConflictFilter;
+pub use folkmoot_core::engine::conflicts::escalation::COLLECTION;
 pub use partition::PartitionError;
+pub(crate) use resolve::contested;
 pub use resolve::{Resolution, Resolved};
 pub use sources::DataSources;
-
-pub(super) use resolve::contested;
-pub(super) use sources::OverConflicts;
-
-pub use crate::engine::conflicts::escalation::COLLECTION;
+pub(crate) use sources::OverConflicts;

@@ -1,12 +1,12 @@
 //! The document `conflicts/<id>`, which records how a person resolved a conflict. Any client can write such a document.
 //! So the node checks the content, and shortens any value that it quotes in an error.
 
+use folkmoot_core::document::{Address, AddressError, Sibling};
 use serde::Deserialize;
 use serde_json::{Map, Value as Json};
 
 use super::super::write::{DocumentWrite, WriteBody};
 use super::COLLECTION;
-use crate::document::{Address, AddressError, Sibling};
 
 /// The record of how a person resolved a conflict.
 #[derive(Deserialize)]

@@ -1,21 +1,21 @@
-//! Resolves all [clashes](crate::domain::partitions::clash) of a partition by one rule.
+//! Resolves all [clashes](folkmoot_fleet::partitions::clash) of a partition by one rule.
 
+use folkmoot_contract::{ClashOutcome, Page, PartitionResolution, ResolvedClash};
+use folkmoot_core::clock::{Dot, HybridTime};
+use folkmoot_core::crdt::FieldKind;
+use folkmoot_core::document::collections::Property;
+use folkmoot_core::document::view::print_dot;
+use folkmoot_core::document::{Address, Document, Edit};
+use folkmoot_core::history::archive::{ArchiveError, Past, Selection, View};
+use folkmoot_fleet::partitions::clash::{Clash, Register, Split};
+use folkmoot_fleet::partitions::{Dispute, Partition};
 use serde_json::Value as Json;
 
-use super::super::handle::Node;
 use super::super::read::{Copied, register_of};
-use super::super::shared::beside_others;
 use super::super::write::{DocumentWrite, Durability, IfMatch, Missing, WriteBody, WriteError};
 use super::{Resolution, ResolveError};
-use crate::clock::{Dot, HybridTime};
-use crate::contract::{ClashOutcome, Page, PartitionResolution, ResolvedClash};
-use crate::crdt::FieldKind;
-use crate::document::collections::Property;
-use crate::document::view::print_dot;
-use crate::document::{Address, Document, Edit};
-use crate::domain::partitions::clash::{Clash, Register, Split};
-use crate::domain::partitions::{Dispute, Partition};
-use crate::history::archive::{ArchiveError, Past, Selection, View};
+use crate::runtime::handle::Node;
+use crate::runtime::shared::beside_others;
 
 /// A page ends with the document that reaches this number of clashes, or this stored size.
 const PAGE_LEN: usize = 256;
@@ -281,7 +281,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::node::past::tests::{jump, put};
+    use crate::recovery::past::tests::{jump, put};
 
     async fn until(what: &str, holds: impl Fn() -> bool) {
         let poll = async {
@@ -297,8 +297,9 @@ mod tests {
         let start = |name: &str| Node::builder().name(name).listen("/ip4/127.0.0.1/tcp/0");
         let a = start("a").start().await.unwrap();
         let b = start("b").join(&a.listen_addresses()[0]).start().await.unwrap();
-        let both =
-            |holds: fn(&crate::engine::Replica) -> bool| [&a, &b].iter().all(|it| holds(&it.inner.replica.read()));
+        let both = |holds: fn(&folkmoot_core::engine::Replica) -> bool| {
+            [&a, &b].iter().all(|it| holds(&it.inner.replica.read()))
+        };
         until("the join", || both(|replica| replica.has_caught_up() && replica.members().present().count() == 2)).await;
         a.set_blocked([b.id()]);
         b.set_blocked([a.id()]);
@@ -311,7 +312,7 @@ mod tests {
         a.set_blocked([]);
         b.set_blocked([]);
         let report = || {
-            crate::domain::partitions::partitions(&a.inner.replica.read())
+            folkmoot_fleet::partitions::partitions(&a.inner.replica.read())
                 .into_iter()
                 .find(|it| it.complete && it.conflict_count == 2)
         };

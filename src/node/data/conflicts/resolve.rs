@@ -3,21 +3,21 @@
 
 use std::sync::Arc;
 
+use folkmoot_core::conflict::judge::{InForce, place};
+use folkmoot_core::conflict::merge::SIDES_MAX;
+use folkmoot_core::conflict::{Conflict, Judge, Verdict};
+use folkmoot_core::crdt::Resolver;
+use folkmoot_core::document::address::collection_of;
+use folkmoot_core::document::collections::Property;
+use folkmoot_core::document::{Address, Edit, Sibling};
+use folkmoot_core::engine::{Now, Replica};
 use serde_json::{Map, Value as Json, json};
 
-use super::super::handle::Node;
 use super::super::read::{register_of, show};
 use super::super::write::{DocumentWrite, Durability, IfMatch, Receipt};
 use super::note::{Decision, decided, object, shortened};
 use super::{COLLECTION, ResolveError};
-use crate::conflict::judge::{InForce, place};
-use crate::conflict::merge::SIDES_MAX;
-use crate::conflict::{Conflict, Judge, Verdict};
-use crate::crdt::Resolver;
-use crate::document::address::collection_of;
-use crate::document::collections::Property;
-use crate::document::{Address, Edit, Sibling};
-use crate::engine::{Now, Replica};
+use crate::runtime::handle::Node;
 
 /// The way in which a person resolves a conflict.
 #[derive(Debug, Clone, PartialEq)]
@@ -212,7 +212,7 @@ fn etag_of(replica: &Replica, name: &str) -> Option<String> {
 }
 
 /// Counts how many of the document's registers have siblings.
-pub(in super::super) fn contested(replica: &Replica, document: &str) -> usize {
+pub(crate) fn contested(replica: &Replica, document: &str) -> usize {
     replica.conflicts().of(document).iter().filter(|conflict| !conflict.siblings.is_empty()).count()
 }
 

@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use folkmoot_core::conflict::Conflict;
+use folkmoot_core::document::address::collection_of;
+use folkmoot_core::engine::Replica;
 use parking_lot::Mutex;
-
-use crate::conflict::Conflict;
-use crate::document::address::collection_of;
-use crate::engine::Replica;
 
 /// The origin of the data in a conflict, or in a message that quotes a document.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,7 +44,7 @@ impl From<&str> for DataSources {
 /// The `over` collection of each current conflict that has one, by the conflict's id. A conflict ends a moment after
 /// its rule is removed. In that moment, the schema no longer names the collection.
 #[derive(Debug, Default)]
-pub(in crate::node) struct OverConflicts(Mutex<BTreeMap<String, String>>);
+pub(crate) struct OverConflicts(Mutex<BTreeMap<String, String>>);
 
 impl OverConflicts {
     pub fn sources(&self, replica: &Replica, conflict: &Conflict) -> DataSources {

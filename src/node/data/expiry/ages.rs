@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use folkmoot_core::document::{Document, EntryRef};
+use folkmoot_core::engine::{Now, Replica};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::document::{Document, EntryRef};
-use crate::engine::{Now, Replica};
-use crate::node::Node;
-use crate::node::supervisor::run_blocking;
+use crate::Node;
+use crate::runtime::supervisor::run_blocking;
 use crate::store::DataDir;
 
 /// The time between two notes. After a restart, an op can look younger by up to twice this time.

@@ -4,19 +4,20 @@
 //! clocks. A mark must be older than two rounds. The first round shows that no member is cut off. The second round
 //! gives each member time to get the mark, and delivers the renewals that the member made before that.
 //!
-//! If a member stays silent for [`Limits::away_ms`](crate::engine::Limits::away_ms), the rounds go on without it. The
+//! If a member stays silent for [`Limits::away_ms`](folkmoot_core::engine::Limits::away_ms), the rounds go on without it. The
 //! member may still renew the documents that it knows. So these stay until it returns, and only newer ones are freed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::time::Duration;
 
-use crate::clock::{Clock, HybridTime, NodeId};
-use crate::document::Document;
-use crate::document::expiry::marks;
-use crate::engine::{Now, Replica};
-use crate::node::Node;
-use crate::node::sweep::{STEP_EVERY, Step, turn};
+use folkmoot_core::clock::{Clock, HybridTime, NodeId};
+use folkmoot_core::document::Document;
+use folkmoot_core::document::expiry::marks;
+use folkmoot_core::engine::{Now, Replica};
+
+use crate::Node;
+use crate::runtime::sweep::{STEP_EVERY, Step, turn};
 
 /// A round takes at least this long. With other members, it takes about 5 s, because they send their clocks at this
 /// interval.
@@ -28,7 +29,7 @@ const ROUNDS_PER_TURN: usize = 4;
 const ROUNDS_MAX: usize = 32;
 
 /// Runs until the node stops.
-pub(in crate::node) async fn clean_up(node: Node) {
+pub(crate) async fn clean_up(node: Node) {
     let mut cleanup = Cleanup::default();
     loop {
         tokio::select! {

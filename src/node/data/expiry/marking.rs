@@ -8,18 +8,18 @@ use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::Duration;
 
+use folkmoot_core::document::decided::decided_cells;
+use folkmoot_core::document::{Document, Schema};
+use folkmoot_core::engine::conflicts::MAILBOXES;
+use folkmoot_core::engine::schemas::COLLECTION;
+use folkmoot_core::engine::{Now, Replica};
 use tokio::time::Instant;
 
 use super::ages::{Ages, note_pause};
 use super::messages;
-use crate::document::decided::decided_cells;
-use crate::document::{Document, Schema};
-use crate::engine::conflicts::MAILBOXES;
-use crate::engine::schemas::COLLECTION;
-use crate::engine::{Now, Replica};
-use crate::node::Node;
-use crate::node::schemas::check_ttl_delete;
-use crate::node::sweep::{STEP_EVERY, Step, held_ms, turn};
+use crate::Node;
+use crate::data::schemas::check_ttl_delete;
+use crate::runtime::sweep::{STEP_EVERY, Step, held_ms, turn};
 use crate::store::DataDir;
 
 /// The pause between two sweeps of a collection is a quarter of its shortest time to live, within these limits.
@@ -43,7 +43,7 @@ struct Sweep {
 }
 
 /// Runs until the node stops. `dir` is weak, because the directory must be unlocked when the node has stopped.
-pub(in crate::node) async fn mark_expired(node: Node, dir: Weak<DataDir>) {
+pub(crate) async fn mark_expired(node: Node, dir: Weak<DataDir>) {
     let (mut sweeps, mut rule_changes) = (BTreeMap::<String, Sweep>::new(), None);
     let started = Instant::now();
     let (mut ages, mut noted, mut wake) = (Ages::load(&dir), started, started);

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use folkmoot_core::document::{Address, Write};
+use folkmoot_core::engine::write::WriteError;
+use folkmoot_core::engine::{Awaited, Now, Replica};
+use folkmoot_fleet::messages::{COLLECTION, is_over};
+
 use super::ages::Ages;
-use crate::document::{Address, Write};
-use crate::domain::messages::{COLLECTION, is_over};
-use crate::engine::write::WriteError;
-use crate::engine::{Awaited, Now, Replica};
-use crate::node::sweep::{Step, held_ms};
+use crate::runtime::sweep::{Step, held_ms};
 
 /// The pause between two sweeps of the mailboxes.
 pub(super) const PAUSE: Duration = Duration::from_secs(2);

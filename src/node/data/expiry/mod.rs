@@ -1,7 +1,7 @@
 //! Deletes documents after their time to live, in the collections whose schema has `ttl_delete`.
 //!
 //! A deletion has two stages. First a mark hides the document, and a concurrent renewal makes the mark invalid. Later a
-//! cleanup frees the memory. [`document::expiry`](crate::document::expiry) explains the mark.
+//! cleanup frees the memory. [`document::expiry`](folkmoot_core::document::expiry) explains the mark.
 //!
 //! | file | purpose |
 //! |---|---|
@@ -17,5 +17,5 @@ mod messages;
 #[cfg(test)]
 mod tests;
 
-pub(super) use cleanup::clean_up;
-pub(super) use marking::mark_expired;
+pub(crate) use cleanup::clean_up;
+pub(crate) use marking::mark_expired;

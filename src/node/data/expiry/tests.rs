@@ -3,17 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use folkmoot_contract::Durability;
+use folkmoot_core::document::expiry::marks;
+use folkmoot_core::document::{Address, Edit};
+use folkmoot_core::engine::{Now, Replica};
 use futures::StreamExt;
 use serde_json::{Value as Json, json};
 
 use super::ages::Ages;
 use super::cleanup::Cleanup;
 use super::marking::next_expired;
-use crate::document::expiry::marks;
-use crate::document::{Address, Edit};
-use crate::engine::{Now, Replica};
-use crate::node::{DocumentWrite, Durability, Node, WriteBody};
 use crate::store::DataDir;
+use crate::{DocumentWrite, Node, WriteBody};
 
 const HOUR_MS: u64 = 3_600_000;
 const LIMIT: Duration = Duration::from_secs(20);

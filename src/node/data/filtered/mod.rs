@@ -18,7 +18,7 @@ mod stream;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use session::Interest;
+pub use session::Interest;
 pub use sessions::WATCHED_MAX;
-pub(super) use sessions::{Sessions, forget_idle};
+pub(crate) use sessions::{Sessions, forget_idle};
 pub use stream::{FilterEvent, FilterEvents};

@@ -9,16 +9,16 @@ use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use folkmoot_core::conflict::variables::{STEPS_MAX, Spent};
+use folkmoot_core::document::Address;
+use folkmoot_core::query::Filter;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::mirror::{Mirror, Weight};
 use super::stream::FilterEvent;
-use crate::conflict::variables::{STEPS_MAX, Spent};
-use crate::document::Address;
-use crate::node::find::WithDefaults;
-use crate::node::watch::Open;
-use crate::node::{Node, Shown, WatchError};
-use crate::query::Filter;
+use crate::data::find::WithDefaults;
+use crate::data::watch::Open;
+use crate::{Node, Shown, WatchError};
 
 /// A scan takes this many names at once.
 pub(super) const NAMES_AT_ONCE: usize = 1_024;
@@ -30,7 +30,7 @@ const CHEAP_STEPS_MAX: u64 = STEPS_MAX / 50;
 
 /// The documents that a reader wants to watch.
 #[derive(Clone)]
-pub(crate) struct Interest {
+pub struct Interest {
     /// Starts with a collection and a slash.
     pub prefix: String,
     pub filter: Arc<Filter>,
@@ -56,7 +56,7 @@ pub(super) struct Session {
     scan: Scan,
     /// The position in the ring.
     count: u64,
-    /// See [`Replica::rule_changes`](crate::engine::Replica::rule_changes). `None` if a scan must start.
+    /// See [`Replica::rule_changes`](folkmoot_core::engine::Replica::rule_changes). `None` if a scan must start.
     rule_changes: Option<u64>,
     /// Counts how often the watch was resumed. Only the last stream may continue.
     pub resumes: u64,

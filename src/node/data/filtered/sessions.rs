@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use folkmoot_core::query::Filter;
 use parking_lot::Mutex;
 
 use super::mirror::{Usage, Weight};
 use super::session::Session;
-use crate::node::watch::WATCHES_MAX;
-use crate::node::{Node, WatchError};
-use crate::query::Filter;
+use crate::data::watch::WATCHES_MAX;
+use crate::{Node, WatchError};
 
 /// All filtered watches of a node can hold this many documents together. Each takes about 50 bytes and a name.
 pub const WATCHED_MAX: usize = 4_000_000;
@@ -27,7 +27,7 @@ const IDLE_TIME_MAX: Duration = Duration::from_secs(300);
 const IDLE_MAX: usize = WATCHES_MAX / 2;
 
 #[derive(Debug, Default)]
-pub(in crate::node) struct Sessions {
+pub(crate) struct Sessions {
     /// Nobody locks a session while holding this lock.
     all: Mutex<Table>,
     pub(super) usage: Arc<Usage>,
@@ -133,7 +133,7 @@ impl Sessions {
 }
 
 /// Runs until the node stops.
-pub(in crate::node) async fn forget_idle(node: Node) {
+pub(crate) async fn forget_idle(node: Node) {
     let mut due = tokio::time::interval(IDLE_TIME_MAX / 10);
     while node.tick(&mut due).await {
         while node.inner.filtered.forget_oldest(|_, idle| idle > IDLE_TIME_MAX) {}

@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
+use folkmoot_core::document::address::check_collection;
+use folkmoot_core::query::Filter;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
 
 use super::session::{Interest, NAMES_AT_ONCE, Progress, Session};
 use super::sessions::Reader;
-use crate::document::address::check_collection;
-use crate::node::watch::Open;
-use crate::node::watchers::Wants;
-use crate::node::{Node, Position, Shown, WatchError};
-use crate::query::Filter;
+use crate::data::watch::Open;
+use crate::data::watchers::Wants;
+use crate::{Node, Position, Shown, WatchError};
 
 /// An event of a filtered watch. The events of one document are `Enter`, any number of `Update`, and `Leave`. Then it
 /// can enter again. A slow reader gets fewer events, but newer states.
@@ -66,7 +66,7 @@ impl Node {
     }
 
     /// Like [`Node::watch_where`]. Also returns the position before the first event.
-    pub(crate) fn watch_interest(
+    pub fn watch_interest(
         &self,
         interest: &Interest,
         since: Option<Position>,

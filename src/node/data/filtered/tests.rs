@@ -1,14 +1,15 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use folkmoot_contract::Durability;
+use folkmoot_core::document::Edit;
+use folkmoot_core::query::Filter;
 use futures::{FutureExt, Stream, StreamExt};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 
 use super::*;
-use crate::document::Edit;
-use crate::node::{DocumentWrite, Durability, Node, Position, Query, WatchError, WriteBody};
-use crate::query::Filter;
+use crate::{DocumentWrite, Node, Position, Query, WatchError, WriteBody};
 
 async fn write(node: &Node, name: &str, body: WriteBody) {
     node.write(vec![DocumentWrite::new(name.parse().unwrap(), body)], Durability::Memory).await.unwrap();

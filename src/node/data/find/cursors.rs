@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::node::Node;
+use crate::Node;
 
 /// A cursor expires when nobody has used it for this long.
 const IDLE_MAX: Duration = Duration::from_secs(600);
@@ -119,7 +119,7 @@ fn make_room(open: &mut VecDeque<Cursor>) {
 }
 
 /// Drops expired cursors for as long as the node exists.
-pub(in crate::node) async fn forget_idle_cursors(node: Node) {
+pub(crate) async fn forget_idle_cursors(node: Node) {
     let mut due = tokio::time::interval(IDLE_MAX / 10);
     while node.tick(&mut due).await {
         node.inner.searches.cursors.open.lock().retain(|cursor| cursor.used.elapsed() < IDLE_MAX);

@@ -5,13 +5,13 @@
 
 use std::borrow::Cow;
 
+use folkmoot_core::query::{Fields, Path};
+use folkmoot_fleet::tasks;
+use folkmoot_fleet::tasks::{TaskState, is_task};
 use serde_json::{Value as Json, json};
 
-use crate::domain::tasks::{self, TaskState, is_task};
-use crate::query::{Fields, Path};
-
 /// A document in which a missing field has its default.
-pub(in crate::node) struct WithDefaults<'a>(pub &'a dyn Fields);
+pub(crate) struct WithDefaults<'a>(pub &'a dyn Fields);
 
 impl Fields for WithDefaults<'_> {
     fn collection(&self) -> &str {

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 
+use folkmoot_core::query::{Fields, Reader};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -14,7 +15,6 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::FindError;
 use super::vector::{Compressed, Probe, Unit, VectorError};
 use super::walk::{Copied, Slices, Walk};
-use crate::query::{Fields, Reader};
 
 /// A node keeps the matrices of this many fields. A matrix takes one byte for each dimension, and about 150 bytes for
 /// each document. So it needs less memory than its documents.
@@ -76,7 +76,7 @@ pub(super) struct Matrix {
 struct Progress {
     /// The rows include all changes up to this position in the ring.
     count: u64,
-    /// See [`Replica::rule_changes`](crate::engine::Replica::rule_changes). `None` before the first update.
+    /// See [`Replica::rule_changes`](folkmoot_core::engine::Replica::rule_changes). `None` before the first update.
     rule_changes: Option<u64>,
     /// Counts the updates that were started.
     round: u64,
@@ -206,11 +206,11 @@ fn changed(walk: &Walk<'_>, mut count: u64, end: u64) -> Option<BTreeSet<Arc<str
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_contract::{Durability, Embedding, NearestQuery};
     use serde_json::json;
 
     use super::*;
-    use crate::contract::{Embedding, NearestQuery};
-    use crate::node::{DocumentWrite, Durability, Node, WriteBody};
+    use crate::{DocumentWrite, Node, WriteBody};
 
     #[test]
     fn empty_fields_never_push_out_a_matrix_and_small_ones_do_so_late() {

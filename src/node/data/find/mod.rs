@@ -1,6 +1,6 @@
 //! Finds documents by their values: filters, sorts and counts them.
 //!
-//! `request` has [`Query`] and [`Node::find`](super::Node::find). `walk` visits the documents that match, with an index
+//! `request` has [`Query`] and [`Node::find`](crate::Node::find). `walk` visits the documents that match, with an index
 //! if there is one. `search` makes a page from them, and `sorted` makes a page in the order of field values.
 //! `cursors` keeps that order between pages. `names` detects typos and wrong types. `turns` shares the threads.
 //! `defaults` supplies the values that a task does not store.
@@ -24,9 +24,9 @@ mod turns;
 mod vector;
 mod walk;
 
-pub(super) use cursors::forget_idle_cursors;
-pub(super) use defaults::WithDefaults;
+pub(crate) use cursors::forget_idle_cursors;
+pub(crate) use defaults::WithDefaults;
 pub use nearest::Nearest;
 pub use request::{FindError, Found, Paging, Query};
-pub(super) use turns::Searches;
+pub(crate) use turns::Searches;
 pub use vector::VectorError;

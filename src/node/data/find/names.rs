@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+use folkmoot_core::document::view::field_names;
+use folkmoot_core::query::{Column, Filter, Mention, Path, QueryError, shorthands};
+
 use super::walk::Walk;
 use super::{FindError, Query};
-use crate::document::view::field_names;
-use crate::query::{Column, Filter, Mention, Path, QueryError, shorthands};
 
 /// An error lists the fields of this many documents.
 const SAMPLE_DOCUMENTS: usize = 256;

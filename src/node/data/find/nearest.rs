@@ -9,16 +9,17 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use folkmoot_contract::{NEAREST_MAX, NearestQuery};
+use folkmoot_core::document::address::ID_BYTES_MAX;
+use folkmoot_core::document::cell::FIELD_BYTES_MAX;
+use folkmoot_core::query::{Column, FILTER_BYTES_MAX, Fields, Reader};
+
 use super::matrix::{Matrix, Ranking};
 use super::search::select;
 use super::vector::{Probe, Unit};
 use super::walk::{Copied, Walk};
 use super::{FindError, Query};
-use crate::contract::{NEAREST_MAX, NearestQuery};
-use crate::document::address::ID_BYTES_MAX;
-use crate::document::cell::FIELD_BYTES_MAX;
-use crate::node::{Node, Shown};
-use crate::query::{Column, FILTER_BYTES_MAX, Fields, Reader};
+use crate::{Node, Shown};
 
 /// Besides four candidates for each result, the search reads at most this many in the order of their bounds.
 const SPARE_CANDIDATES_MAX: usize = 2_048;

@@ -4,19 +4,19 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use folkmoot_contract::{Coverage, Explanation, Group};
+use folkmoot_core::history::archive::Selection;
+use folkmoot_core::query::{KEY_TEXT_BYTES_MAX, QueryError};
+
 use super::defaults::WithDefaults;
 use super::nearest::RESULT_BYTES_MAX;
 use super::search::{GROUPS_MAX, search};
 use super::sorted::SORT_BYTES_MAX;
 use super::vector::VectorError;
 use super::walk::Walk;
-use crate::contract::{Coverage, Explanation, Group};
-use crate::history::archive::Selection;
-use crate::node::Broken;
-use crate::node::filtered::Interest;
-use crate::node::past::{Moment, PastError};
-use crate::node::{Node, Shown};
-use crate::query::{KEY_TEXT_BYTES_MAX, QueryError};
+use crate::data::filtered::Interest;
+use crate::recovery::past::{Moment, PastError};
+use crate::{Broken, Node, Shown};
 
 /// One step of a watch's scan ends after this time, so that other watches get their turns.
 const SCAN_STEP_MAX: Duration = Duration::from_millis(20);
@@ -28,7 +28,7 @@ const SCAN_STEP_MAX: Duration = Duration::from_millis(20);
 pub struct Query {
     /// Only ids that start with this text.
     pub prefix: String,
-    /// A [`Filter`](crate::query::Filter), such as `host == "ash" && memory_mb > 1024`.
+    /// A [`Filter`](folkmoot_core::query::Filter), such as `host == "ash" && memory_mb > 1024`.
     pub filter: Option<String>,
     /// The fields to sort by, such as `host,-memory_mb`. A minus puts the largest value first.
     pub sort: Option<String>,
@@ -157,7 +157,7 @@ impl Node {
 
     /// One step of a watch's scan: the names of up to `limit` matching documents after the name `after`. Also returns
     /// the name after which the scan continues, or `None` at its end.
-    pub(in crate::node) async fn matching_names(
+    pub(crate) async fn matching_names(
         &self,
         Interest { prefix, filter, may_read, .. }: Interest,
         after: Option<Arc<str>>,

@@ -4,15 +4,16 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::time::Instant;
 
+use folkmoot_contract::Group;
+use folkmoot_core::conflict::judge::id_of;
+use folkmoot_core::query::{Column, Index, Key, Path};
+
 use super::defaults::WithDefaults;
 use super::turns::Turn;
 use super::walk::{Copied, Walk};
 use super::{FindError, Found, Paging, Query};
-use crate::conflict::judge::id_of;
-use crate::contract::Group;
-use crate::node::past::State;
-use crate::node::{Node, Shown};
-use crate::query::{Column, Index, Key, Path};
+use crate::recovery::past::State;
+use crate::{Node, Shown};
 
 /// The default and the maximum number of documents on a page.
 const PAGE_LEN_MAX: usize = 1_000;

@@ -11,12 +11,13 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use folkmoot_core::query::{Column, Key, Reader};
+
 use super::cursors::{Order, Position};
 use super::defaults::WithDefaults;
 use super::search::Page;
 use super::walk::{Copied, Restriction, Walk};
 use super::{FindError, Query};
-use crate::query::{Column, Key, Reader};
 
 /// The memory for the keys and names of one sort. A document takes about 60 bytes if its key is a number or a short
 /// text, so this is enough for 2 million documents.

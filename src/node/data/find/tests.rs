@@ -3,12 +3,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use folkmoot_contract::Durability;
+use folkmoot_core::document::Edit;
+use folkmoot_core::query::Filter;
 use serde_json::{Value as Json, json};
 
 use super::*;
-use crate::document::Edit;
-use crate::node::{DocumentWrite, Durability, Moment, Node, WriteBody};
-use crate::query::Filter;
+use crate::{DocumentWrite, Moment, Node, WriteBody};
 
 /// Too many documents for one lookup, and for one slice.
 const MANY: u64 = 6_000;

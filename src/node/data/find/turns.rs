@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use folkmoot_fleet::Host;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
@@ -15,8 +16,7 @@ use tokio::task::JoinHandle;
 use super::FindError;
 use super::cursors::Cursors;
 use super::matrix::Matrices;
-use crate::domain::Host;
-use crate::node::Node;
+use crate::Node;
 
 /// The number of turns of each kind. Each turn may use a processor.
 const TURNS_MAX: usize = 4;
@@ -30,7 +30,7 @@ const LARGE_SORTS_MAX: usize = 4;
 
 /// The state that all searches of a node share.
 #[derive(Debug)]
-pub(in crate::node) struct Searches {
+pub(crate) struct Searches {
     pub(super) threads: Arc<Semaphore>,
     quick: Arc<Semaphore>,
     pub(super) slow: Arc<Semaphore>,
@@ -61,7 +61,7 @@ impl Default for Searches {
 
 /// The right of a search to use a processor. Its thread also owns this value. So a stopped search keeps its turn until
 /// the thread has really ended.
-pub(in crate::node) struct Turn {
+pub(crate) struct Turn {
     permit: Mutex<Option<OwnedSemaphorePermit>>,
     /// The queue for the next turn.
     slow: Arc<Semaphore>,
@@ -163,7 +163,7 @@ impl Node {
     }
 
     /// Runs one short step of a filtered watch on a thread that may block.
-    pub(in crate::node) async fn on_watch_thread<R: Send + 'static>(
+    pub(crate) async fn on_watch_thread<R: Send + 'static>(
         &self,
         is_slow: bool,
         step: impl FnOnce(&Node, &Turn) -> Result<R, FindError> + Send + 'static,

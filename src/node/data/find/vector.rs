@@ -5,9 +5,8 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use folkmoot_contract::{DIMENSIONS_MAX, Embedding};
 use serde_json::Value;
-
-use crate::contract::{DIMENSIONS_MAX, Embedding};
 
 /// The numbers of a query are multiples of 1 / 32,767. A dot product is then below 127 × √8,192 × 32,900 < 2^31.
 const QUERY_STEPS: f64 = i16::MAX as f64;

@@ -10,18 +10,20 @@ use std::cell::{Cell, RefCell};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use folkmoot_contract::Explanation;
+use folkmoot_core::conflict::judge::id_of;
+use folkmoot_core::document::{Document, exists};
+use folkmoot_core::engine::Replica;
+use folkmoot_core::history::archive::Selection;
+use folkmoot_core::query::{Filter, Index, Path, Ranges, Reader, Source, Undecided};
+
 use super::FindError;
 use super::defaults::{WithDefaults, has_default};
 use super::turns::Turn;
-use crate::conflict::judge::id_of;
-use crate::contract::Explanation;
-use crate::document::{Document, exists};
-use crate::engine::Replica;
-use crate::history::archive::Selection;
-use crate::node::past::{self, PastError};
-use crate::node::shared::Reading;
-use crate::node::{Node, Shown};
-use crate::query::{Filter, Index, Path, Ranges, Reader, Source, Undecided};
+use crate::recovery::past;
+use crate::recovery::past::PastError;
+use crate::runtime::shared::Reading;
+use crate::{Node, Shown};
 
 /// A lookup copies at most this many documents. That takes about 1 ms.
 const LOOKUP_MAX: usize = 4_096;
@@ -97,7 +99,7 @@ impl<'a> Walk<'a> {
     /// Visits all documents of `slices`.
     pub fn read(&self, slices: Slices<'_>, visit: Visit<'_>) -> Result<(), FindError> {
         let resolve = |name: &str, document: &Document| Some(self.node.show_copy(name, document)?.view);
-        let mut replica_table = crate::clock::ReplicaTable::default();
+        let mut replica_table = folkmoot_core::clock::ReplicaTable::default();
         for slice in slices {
             let (slice, replica) = (slice?, self.node.inner.replica.read());
             // The table only grows. It is copied after the documents, so it has all of their replicas.

@@ -9,14 +9,15 @@
 
 use std::time::Duration;
 
+use folkmoot_core::clock::HybridTime;
+use folkmoot_core::document::{Document, Write};
+use folkmoot_core::engine::conflicts::IDEMPOTENCY;
+use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_core::engine::{Awaited, Now, Replica};
+
 use super::record::{AT_MS, REQUEST};
-use crate::clock::HybridTime;
-use crate::document::{Document, Write};
-use crate::engine::conflicts::IDEMPOTENCY;
-use crate::engine::members::detector::Liveness;
-use crate::engine::{Awaited, Now, Replica};
-use crate::node::Node;
-use crate::node::sweep::{STEP_EVERY, Step, held_ms, turn};
+use crate::Node;
+use crate::runtime::sweep::{STEP_EVERY, Step, held_ms, turn};
 
 /// The longest pause after the node has read all records.
 const PAUSE_MAX: Duration = Duration::from_secs(300);
@@ -43,7 +44,7 @@ impl Default for KeyRetention {
 }
 
 /// Runs until the node stops.
-pub(in crate::node) async fn delete_expired(node: Node) {
+pub(crate) async fn delete_expired(node: Node) {
     let age = node.inner.key_retention.age;
     let pause = (age / 4).clamp(STEP_EVERY, PAUSE_MAX);
     let mut after: Option<String> = None;

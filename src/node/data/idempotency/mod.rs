@@ -21,10 +21,9 @@ mod share;
 mod tests;
 
 pub use expiry::KeyRetention;
-pub(super) use expiry::delete_expired;
-pub use key::{IdempotencyKey, KEY_BYTES_MAX, ParseKeyError};
-pub use once::IdempotencyError;
-pub(crate) use once::Once;
-pub(super) use record::{KeyedRequest, count};
-pub(crate) use record::{Replay, is_record};
-pub(super) use share::Shares;
+pub(crate) use expiry::delete_expired;
+pub use folkmoot_contract::{IdempotencyKey, KEY_BYTES_MAX, ParseKeyError};
+pub use once::{IdempotencyError, Once};
+pub(crate) use record::{KeyedRequest, count};
+pub use record::{Replay, is_record};
+pub(crate) use share::Shares;

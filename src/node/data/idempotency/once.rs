@@ -3,13 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use folkmoot_core::clock::Clock;
+use folkmoot_core::document::AddressError;
+
+use super::IdempotencyKey;
 use super::expiry::KeyRetention;
-use super::key::{IdempotencyKey, describe};
+use super::key::describe;
 use super::record::{KeyedRequest, Replay, count};
-use crate::clock::Clock;
-use crate::document::AddressError;
-use crate::node::Node;
-use crate::node::write::{DocumentWrite, Durability, Receipt, WriteError};
+use crate::Node;
+use crate::data::write::{DocumentWrite, Durability, Receipt, WriteError};
 
 /// For this long after its start, a node waits for a member before it treats a key as new. The members may have a write
 /// that this node sent to them, and then lost in a crash. A node that is cut off must accept writes, so the wait ends.
@@ -48,7 +50,8 @@ pub enum IdempotencyError {
 }
 
 /// The outcome of a request with a key.
-pub(crate) enum Once<T> {
+#[derive(Debug)]
+pub enum Once<T> {
     First(T),
     Repeat(Replay),
 }
@@ -91,13 +94,13 @@ impl Node {
 
     /// Returns a handle for one request. [`Node::write`] on this handle adds the request's record to the transaction.
     /// Each `scope` has its own keys. `request` has all parts of the request that a repeat must not change.
-    pub(crate) fn with_key(&self, scope: &str, key: &IdempotencyKey, request: &[&[u8]]) -> Result<Node, AddressError> {
+    pub fn with_key(&self, scope: &str, key: &IdempotencyKey, request: &[&[u8]]) -> Result<Node, AddressError> {
         Ok(Node { inner: self.inner.clone(), keyed: Some(Arc::new(KeyedRequest::new(scope, key, request)?)) })
     }
 
     /// Runs `request`, unless the key of this handle was used before. `request` must make all its changes in one call
     /// of [`Node::write`] on this handle.
-    pub(crate) async fn once<T, E: From<IdempotencyError>>(
+    pub async fn once<T, E: From<IdempotencyError>>(
         &self,
         durability: Durability,
         request: impl Future<Output = Result<T, E>>,
@@ -136,7 +139,7 @@ impl Node {
 
     /// Stores the id of the item that this request creates, so that a repeat gets the same id. Call this before the
     /// write. Does nothing if the request has no key.
-    pub(in crate::node) fn remember_id(&self, id: &str) {
+    pub(crate) fn remember_id(&self, id: &str) {
         self.keyed.iter().for_each(|keyed| keyed.set_created_id(id));
     }
 

@@ -6,16 +6,16 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use folkmoot_core::clock::Dot;
+use folkmoot_core::document::{Address, AddressError};
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::conflicts::IDEMPOTENCY;
 use parking_lot::Mutex;
 use serde_json::{Map, Value as Json};
 
-use super::key::IdempotencyKey;
-use crate::clock::Dot;
-use crate::document::{Address, AddressError};
-use crate::engine::Replica;
-use crate::engine::conflicts::IDEMPOTENCY;
-use crate::node::SessionToken;
-use crate::node::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError};
+use super::IdempotencyKey;
+use crate::SessionToken;
+use crate::data::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError};
 
 pub(super) const REQUEST: &str = "request";
 pub(super) const AT_MS: &str = "at_ms";
@@ -25,18 +25,18 @@ const ANSWER: &str = "answer";
 const HASH_DIGITS: usize = 32;
 
 /// True if the document with this name is a record. No watch reports such a document.
-pub(crate) fn is_record(name: &str) -> bool {
+pub fn is_record(name: &str) -> bool {
     name.strip_prefix(IDEMPOTENCY).is_some_and(|rest| rest.starts_with('/'))
 }
 
 /// The number of records that this node has.
-pub(in crate::node) fn count(replica: &Replica) -> usize {
+pub(crate) fn count(replica: &Replica) -> usize {
     replica.state().collections().find(|(name, _)| *name == IDEMPOTENCY).map_or(0, |(_, count)| count)
 }
 
 /// A request with a key, while it runs.
 #[derive(Debug)]
-pub(in crate::node) struct KeyedRequest {
+pub(crate) struct KeyedRequest {
     pub(super) scope: String,
     address: Address,
     fingerprint: String,
@@ -46,7 +46,7 @@ pub(in crate::node) struct KeyedRequest {
 
 /// The outcome of an earlier request with the same key.
 #[derive(Debug)]
-pub(crate) struct Replay {
+pub struct Replay {
     pub receipt: Receipt,
     /// The id of the task, message or item that the request created. Empty for other requests.
     pub created_id: String,

@@ -13,7 +13,7 @@ const PERIODS: u32 = 64;
 
 /// For each name of a token, the numbers of new keys in recent periods. Only admins create names.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Shares(Mutex<BTreeMap<String, VecDeque<Period>>>);
+pub(crate) struct Shares(Mutex<BTreeMap<String, VecDeque<Period>>>);
 
 #[derive(Debug)]
 struct Period {

@@ -1,13 +1,14 @@
 use std::time::Duration;
 
+use folkmoot_contract::Durability;
+use folkmoot_core::document::{Address, Edit};
+use folkmoot_core::engine::Now;
 use futures::StreamExt;
 use serde_json::{Value as Json, json};
 
 use super::expiry::next_expired;
 use super::*;
-use crate::document::{Address, Edit};
-use crate::engine::Now;
-use crate::node::{DocumentWrite, Durability, Missing, Node, Receipt, WriteBody};
+use crate::{DocumentWrite, Missing, Node, Receipt, WriteBody};
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 const DAY_MS: u64 = DAY.as_millis() as u64;

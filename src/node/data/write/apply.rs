@@ -4,18 +4,19 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
+use folkmoot_core::clock::Clock;
+use folkmoot_core::crdt::FieldKind;
+use folkmoot_core::document::draft::Drafts;
+use folkmoot_core::document::{Address, Document, Edit, Field, PlanError, Write};
+use folkmoot_core::engine::consensus::LeaseState;
+use folkmoot_core::engine::write::{Planned, Written};
+use folkmoot_core::engine::{Awaited, Now, Replica};
+
 use super::{DocumentWrite, Durability, WriteBody, WriteError};
-use crate::clock::Clock;
-use crate::crdt::FieldKind;
-use crate::document::draft::Drafts;
-use crate::document::{Address, Document, Edit, Field, PlanError, Write};
-use crate::engine::consensus::LeaseState;
-use crate::engine::write::{Planned, Written};
-use crate::engine::{Awaited, Now, Replica};
-use crate::node::Node;
-use crate::node::plan::{Before, refuse_frozen, resolve};
-use crate::node::read::Copied;
-use crate::node::shared::beside_others;
+use crate::Node;
+use crate::data::plan::{Before, refuse_frozen, resolve};
+use crate::data::read::Copied;
+use crate::runtime::shared::beside_others;
 
 /// Writes above this size are planned without the replica's lock. The size includes everything that the write reads or
 /// replaces. Planning takes 1 to 5 ms for each 64 KiB.
@@ -28,7 +29,7 @@ const DRAFTS_MAX: usize = 8;
 
 /// The result of applying a transaction. It names the ops that must become durable.
 #[derive(Debug)]
-pub(in crate::node) enum Applied {
+pub(crate) enum Applied {
     /// The seq of the last op.
     UpTo(u64),
     /// The documents already had these values at this clock.
@@ -44,11 +45,7 @@ impl Applied {
 impl Node {
     /// Checks, plans and applies the writes as one transaction. They are visible when this returns. Writes that take
     /// long to plan are planned without the replica's lock, so that other requests do not wait for them.
-    pub(in crate::node) async fn apply(
-        &self,
-        writes: &[DocumentWrite],
-        durability: Durability,
-    ) -> Result<Applied, WriteError> {
+    pub(crate) async fn apply(&self, writes: &[DocumentWrite], durability: Durability) -> Result<Applied, WriteError> {
         self.check_writable()?;
         for write in writes.iter().filter(|write| write.reads_the_document()) {
             self.inner.warm(write.address.as_str());
@@ -104,7 +101,7 @@ impl Node {
             let write = || {
                 self.refuse_if_stopping()?;
                 refuse_all_frozen(replica, writes)?;
-                let written = replica.write_planned(&plain, planned, durability.awaited(), now);
+                let written = replica.write_planned(&plain, planned, super::durability::awaited(durability), now);
                 Ok(Applied::of(replica, written.map_err(|error| WriteError::of(&plain, error))?))
             };
             Some(write())
@@ -120,7 +117,7 @@ impl Node {
 
     /// Applies many edits if the document has not changed since `copy`, and creates it if needed. Returns a copy of the
     /// result, or `None` if the document has changed. Unlike a check of the ETag, this does not read the document.
-    pub(in crate::node) async fn edit_if_same(
+    pub(crate) async fn edit_if_same(
         &self,
         address: &Address,
         copy: &Document,
@@ -149,7 +146,7 @@ impl Node {
 
     /// Computes edits from the current state of a document, and applies them in the same step. The edits must not
     /// change fields of the type `text` or `json`.
-    pub(in crate::node) fn edit_now(
+    pub(crate) fn edit_now(
         &self,
         address: &Address,
         edits: impl FnOnce(&Replica) -> Vec<Edit>,
@@ -167,10 +164,7 @@ impl Node {
     }
 
     /// Computes writes from the current state, and applies them in the same step. It checks no preconditions.
-    pub(in crate::node) fn write_now(
-        &self,
-        writes: impl FnOnce(&Replica) -> Vec<(Address, Write)>,
-    ) -> Result<(), WriteError> {
+    pub(crate) fn write_now(&self, writes: impl FnOnce(&Replica) -> Vec<(Address, Write)>) -> Result<(), WriteError> {
         self.check_writable()?;
         self.inner.with_replica(|replica, now| {
             self.refuse_if_stopping()?;
@@ -191,11 +185,11 @@ impl Node {
         refuse_all_frozen(replica, writes)?;
         let before = |n: usize| Before::here(replica, writes[n].address.as_str(), now);
         let plain = resolve_all(writes, copies_of(writes), before)?;
-        let written = replica.write(&plain, durability.awaited(), now);
+        let written = replica.write(&plain, super::durability::awaited(durability), now);
         Ok(Applied::of(replica, written.map_err(|error| WriteError::of(&plain, error))?))
     }
 
-    pub(in crate::node) fn check_writable(&self) -> Result<(), WriteError> {
+    pub(crate) fn check_writable(&self) -> Result<(), WriteError> {
         self.refuse_if_stopping()?;
         self.inner.storage_trouble().map_or(Ok(()), |trouble| Err(WriteError::Storage(trouble)))
     }
@@ -259,7 +253,7 @@ impl Node {
             refuse_all_frozen(replica, writes)?;
             let before = |n: usize| Before::here(replica, writes[n].address.as_str(), now);
             let plain = resolve_all(writes, bodies, before)?;
-            let written = replica.write_drafted(&plain, drafts, durability.awaited(), now);
+            let written = replica.write_drafted(&plain, drafts, super::durability::awaited(durability), now);
             Ok(Applied::of(replica, written.map_err(|error| WriteError::of(&plain, error))?))
         })?
     }
@@ -299,7 +293,7 @@ mod tests {
     use serde_json::{Map, Value as Json, json};
 
     use super::*;
-    use crate::node::Missing;
+    use crate::Missing;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn checking_a_large_write_holds_the_lock_briefly() {

@@ -2,7 +2,7 @@
 //!
 //! | file | purpose |
 //! |---|---|
-//! | `transaction` | [`Node::write`](super::Node::write) and its receipt. Start reading here |
+//! | `transaction` | [`Node::write`](crate::Node::write) and its receipt. Start reading here |
 //! | `request` | the write of one document, and its size |
 //! | `apply` | plans the write with or without the lock, and applies it |
 //! | `durability` | waits for the disks |
@@ -12,9 +12,8 @@ mod durability;
 mod request;
 mod transaction;
 
-pub use durability::{Durability, ParseDurabilityError};
+pub use folkmoot_contract::{Durability, ParseDurabilityError};
+pub use folkmoot_fleet::write::WriteError;
 pub use request::{DocumentWrite, IfMatch, Missing, WriteBody};
 pub use transaction::Receipt;
-pub(super) use transaction::TRIES_MAX;
-
-pub use crate::domain::write::WriteError;
+pub(crate) use transaction::TRIES_MAX;

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use folkmoot_core::document::{Address, Document, Edit};
+use folkmoot_fleet::vms;
 use json_patch::PatchOperation;
 use serde_json::{Map, Value as Json};
 
-use crate::document::{Address, Document, Edit};
-use crate::domain::vms;
-use crate::node::patch::text_bytes;
+use crate::data::patch::text_bytes;
 
 #[derive(Debug, Clone)]
 pub struct DocumentWrite {
@@ -61,7 +61,7 @@ pub enum WriteBody {
     Put(Map<String, Json>),
     /// Replaces the fields. Only differences are written, and a concurrent deletion wins.
     Replace(Map<String, Json>),
-    /// Restores the document from a backup. See [`Write::Restore`](crate::document::Write::Restore).
+    /// Restores the document from a backup. See [`Write::Restore`](folkmoot_core::document::Write::Restore).
     Restore(Map<String, Json>),
     Edits(Vec<Edit>),
     JsonPatch(json_patch::Patch),

@@ -1,15 +1,15 @@
 //! [`Node::write`], its receipt, and the two shortcuts that build on it.
 
+use folkmoot_core::document::Address;
+use folkmoot_core::engine::{Now, Replica};
 use serde_json::{Map, Value as Json};
 
 use super::apply::Applied;
 use super::{DocumentWrite, Durability, IfMatch, Missing, WriteBody, WriteError};
-use crate::document::Address;
-use crate::engine::{Now, Replica};
-use crate::node::{DecideError, Decided, Node, SessionToken, Shown};
+use crate::{DecideError, Decided, Node, SessionToken, Shown};
 
 /// The maximum number of attempts to change a document that other writers on this node keep changing.
-pub(in crate::node) const TRIES_MAX: usize = 16;
+pub(crate) const TRIES_MAX: usize = 16;
 
 /// The result of a write.
 #[derive(Debug, Clone)]
@@ -27,7 +27,7 @@ pub struct Receipt {
 
 impl Node {
     /// Writes all documents or none. Returns when `durability` is reached. Refuses writes that the
-    /// [table of the built-in collections](crate::document::collections) does not allow.
+    /// [table of the built-in collections](folkmoot_core::document::collections) does not allow.
     pub async fn write(&self, writes: Vec<DocumentWrite>, durability: Durability) -> Result<Receipt, WriteError> {
         for (index, write) in writes.iter().enumerate() {
             self.check_plain(index, &write.address, (&write.body).into())?;
@@ -43,7 +43,7 @@ impl Node {
     }
 
     /// Like [`Node::write`], for the code that owns a built-in collection. It asks no quorum.
-    pub(in crate::node) async fn write_as_owner(
+    pub(crate) async fn write_as_owner(
         &self,
         mut writes: Vec<DocumentWrite>,
         durability: Durability,
@@ -55,7 +55,7 @@ impl Node {
 
     /// Like [`Node::write_as_owner`], for small writes that depend on the state. `plan` runs under the replica's lock,
     /// so nothing changes until its writes are applied.
-    pub(in crate::node) async fn write_planned<T, E: From<WriteError>>(
+    pub(crate) async fn write_planned<T, E: From<WriteError>>(
         &self,
         durability: Durability,
         plan: impl FnOnce(&Replica, Now) -> Result<(Vec<DocumentWrite>, T), E>,
@@ -122,7 +122,7 @@ impl Node {
     }
 
     /// Creates a document as its owner. Returns `None` if it exists already.
-    pub(in crate::node) async fn create(
+    pub(crate) async fn create(
         &self,
         address: Address,
         fields: Map<String, Json>,
@@ -136,7 +136,7 @@ impl Node {
 
     /// Reads a document, and writes the result of `change`. If another writer on this node changes the document first,
     /// `change` runs again. It runs at most [`TRIES_MAX`] times.
-    pub(in crate::node) async fn change<E: From<WriteError>>(
+    pub(crate) async fn change<E: From<WriteError>>(
         &self,
         address: &Address,
         missing: Missing,

@@ -3,20 +3,20 @@
 use std::fmt;
 use std::sync::Arc;
 
+use folkmoot_contract::Durability;
+use folkmoot_core::document::{Address, Write};
+use folkmoot_fleet::Host;
+use folkmoot_fleet::messages::{
+    Delivery, Inbox, KEPT_MAX, Letter, MessageError, Page, Position, Recipient, plan_send, read_task,
+};
+use folkmoot_fleet::name::shortened;
 use futures::future::select_all;
 use futures::stream::BoxStream;
 
-use crate::document::{Address, Write};
-use crate::domain::Host;
-use crate::domain::messages::{
-    Delivery, Inbox, KEPT_MAX, Letter, MessageError, Page, Position, Recipient, plan_send, read_task,
-};
-use crate::domain::name::shortened;
-use crate::node::Broken;
-use crate::node::idempotency::Replay;
-use crate::node::watch::Open;
-use crate::node::watchers::Wants;
-use crate::node::{DataSources, DocumentWrite, Durability, Node, Receipt, WatchError, WriteBody, WriteError};
+use crate::data::idempotency::Replay;
+use crate::data::watch::Open;
+use crate::data::watchers::Wants;
+use crate::{Broken, DataSources, DocumentWrite, Node, Receipt, WatchError, WriteBody, WriteError};
 
 #[derive(Clone)]
 pub struct Messages {
@@ -74,7 +74,7 @@ impl Messages {
     }
 
     /// Sends a message in one transaction with `writes`. The result has `id`, or else the id of the message.
-    pub(in crate::node) async fn send_with(
+    pub(crate) async fn send_with(
         &self,
         letter: &Letter,
         mut writes: Vec<DocumentWrite>,

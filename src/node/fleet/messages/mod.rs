@@ -1,4 +1,4 @@
-//! Messages between workers and agents. [`domain::messages`](crate::domain::messages) explains how they are stored, and
+//! Messages between workers and agents. [`domain::messages`](folkmoot_fleet::messages) explains how they are stored, and
 //! why none is lost.
 //!
 //! | file | purpose |
@@ -14,5 +14,5 @@ mod quoting;
 mod reports;
 
 pub use handle::{InboxEvent, Messages, MessagesError, Sent};
-pub(super) use quoting::of_knowledge;
-pub(super) use reports::{Reports, send_reports};
+pub(crate) use quoting::of_knowledge;
+pub(crate) use reports::{Reports, send_reports};

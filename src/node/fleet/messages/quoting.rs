@@ -2,15 +2,16 @@
 
 use std::collections::BTreeSet;
 
+use folkmoot_core::conflict::Conflict;
+use folkmoot_core::document::DocumentView;
+use folkmoot_core::document::rule::Severity;
+use folkmoot_fleet::knowledge::{Finding, Item};
+use folkmoot_fleet::messages::{BODY_BYTES_MAX, Letter, Priority, Recipient};
+use folkmoot_fleet::{agents, tasks, vms, workers};
 use serde_json::{Value as Json, json};
 
-use crate::conflict::Conflict;
-use crate::document::DocumentView;
-use crate::document::rule::Severity;
-use crate::domain::knowledge::{Finding, Item};
-use crate::domain::messages::{BODY_BYTES_MAX, Letter, Priority, Recipient};
-use crate::domain::{agents, tasks, vms, workers};
-use crate::node::{DataSources, knowledge};
+use crate::DataSources;
+use crate::fleet::knowledge;
 
 /// The sender of the messages that the nodes send themselves.
 const NODES: &str = "folkmoot";
@@ -23,7 +24,7 @@ const VALUES_MAX: usize = 7;
 const OPPOSED_MAX: usize = 8;
 
 /// The message that broadcasts an item of knowledge.
-pub(in crate::node) fn of_knowledge(item: &Item, to: Recipient) -> Letter {
+pub(crate) fn of_knowledge(item: &Item, to: Recipient) -> Letter {
     let from = if is_name(&item.source) { &item.source } else { NODES };
     Letter {
         from: from.to_owned(),
@@ -111,7 +112,7 @@ fn concerned(document: &str, view: &DocumentView) -> BTreeSet<(Option<String>, R
 }
 
 fn is_name(name: &str) -> bool {
-    crate::domain::name::check_name("a receiver", name).is_ok()
+    folkmoot_fleet::name::check_name("a receiver", name).is_ok()
 }
 
 fn quote(item: &Item, bytes_max: usize) -> Json {

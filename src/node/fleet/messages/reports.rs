@@ -10,16 +10,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use folkmoot_contract::Durability;
+use folkmoot_fleet::knowledge::Finding;
+use folkmoot_fleet::messages::{KEPT_MAX, Letter, TTL_MS_DEFAULT, may_have_dropped};
 use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::quoting::{of_conflict, of_contradiction};
-use crate::domain::knowledge::Finding;
-use crate::domain::messages::{KEPT_MAX, Letter, TTL_MS_DEFAULT, may_have_dropped};
-use crate::node::sweep::turn;
-use crate::node::{Durability, Node, WatchEvent};
+use crate::runtime::sweep::turn;
+use crate::{Node, WatchEvent};
 
 /// The first member waits this long. So a conflict that the next write ends at once is not reported.
 const FIRST_WAIT: Duration = Duration::from_secs(1);
@@ -52,13 +53,13 @@ struct Waiting {
 
 /// The reports that wait for this node's turn.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Reports {
+pub(crate) struct Reports {
     waiting: Mutex<Waiting>,
     added: Notify,
 }
 
 /// Runs until the node stops.
-pub(in crate::node) async fn send_reports(node: Node) {
+pub(crate) async fn send_reports(node: Node) {
     tokio::select! {
         () = node.stopping() => {}
         () = follow_conflicts(&node) => {}
@@ -115,7 +116,7 @@ async fn send_when_due(node: &Node) {
 
 impl Node {
     /// Reports that the item of knowledge `item` contradicts the item of `finding`.
-    pub(in crate::node) fn report_contradiction(&self, item: &str, finding: &Finding) {
+    pub(crate) fn report_contradiction(&self, item: &str, finding: &Finding) {
         self.queue_report(Subject::Contradiction { item: item.to_owned(), finding: finding.clone() }, true);
     }
 

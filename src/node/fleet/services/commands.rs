@@ -6,13 +6,13 @@ use std::process::Stdio;
 use std::str::FromStr;
 use std::time::Duration;
 
+use folkmoot_fleet::name::check_name;
+use folkmoot_fleet::services::{Answer, Outcome};
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process_group, waitpgid};
 use serde::{Serialize, Serializer};
 use tokio::process::Command;
 
-use crate::domain::name::check_name;
-use crate::domain::services::{Answer, Outcome};
-use crate::node::huge_pages;
+use crate::runtime::huge_pages;
 
 /// A command gets only these variables of the node. Other variables can hold secret keys.
 const INHERITED: [&str; 4] = ["PATH", "HOME", "LANG", "TZ"];

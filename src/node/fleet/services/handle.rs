@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
-use super::commands::NamedCommand;
-use super::targets::CheckTarget;
-use crate::domain::Host;
-use crate::domain::services::{
+use folkmoot_contract::Durability;
+use folkmoot_fleet::Host;
+use folkmoot_fleet::services::{
     BreakerState, COLLECTION, Health, SERVICES_MAX, Service, ServiceError, ServiceEvent, ServiceSpec, address, define,
     events, is_service, names,
 };
-use crate::node::Broken;
-use crate::node::figures::{Figure, gauge, labelled};
-use crate::node::{DocumentWrite, Durability, Missing, Node, Receipt, WriteBody, WriteError};
+
+use super::commands::NamedCommand;
+use super::targets::CheckTarget;
+use crate::runtime::figures::{Figure, gauge, labelled};
+use crate::{Broken, DocumentWrite, Missing, Node, Receipt, WriteBody, WriteError};
 
 /// The checks that a node may run. Documents cannot change these settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -104,7 +105,7 @@ impl Services {
         Arc::unwrap_or_clone(std::mem::replace(&mut *self.node.inner.checks.lock(), Arc::new(settings)))
     }
 
-    pub(in crate::node) fn figures(&self) -> Vec<Figure> {
+    pub(crate) fn figures(&self) -> Vec<Figure> {
         let (services, mut figures) = (self.list(None, SERVICES_MAX).unwrap_or_default().0, Vec::new());
         for health in Health::ALL {
             let count = services.iter().filter(|service| service.health == health).count();

@@ -9,10 +9,9 @@ use std::net::{IpAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use folkmoot_fleet::services::{CHECKS_AT_ONCE_MAX, Outcome};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-
-use crate::domain::services::{CHECKS_AT_ONCE_MAX, Outcome};
 
 /// The maximum number of names that a node looks up at once.
 const LOOKUPS_MAX: usize = CHECKS_AT_ONCE_MAX;

@@ -9,6 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use folkmoot_fleet::services::{Answer, Check, Outcome, Prober, monitor, split_host};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
@@ -21,8 +22,7 @@ use tokio::sync::OnceCell;
 use super::commands::{self, Leftovers};
 use super::handle::CheckSettings;
 use super::lookups::Lookups;
-use crate::domain::services::{Answer, Check, Outcome, Prober, monitor, split_host};
-use crate::node::Node;
+use crate::Node;
 
 /// The maximum number of addresses of one name that a check tries.
 const ADDRESSES_MAX: usize = 4;
@@ -44,7 +44,7 @@ const OWN_ERRORS: [Errno; 9] = [
 const VIA_CHECK: &str = "1.1 folkmoot-check";
 
 /// Checks services until the node stops. Commands that still run are then killed.
-pub(in crate::node) async fn check(node: Node) {
+pub(crate) async fn check(node: Node) {
     let prober = NodeProber { node: node.clone(), lookups: Lookups::default(), clients: Arc::default() };
     tokio::select! {
         () = monitor(node.clone(), prober) => {}

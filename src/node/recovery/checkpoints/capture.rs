@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::checkpoint::{Mark, Snapshot};
+use folkmoot_core::engine::consensus::{AskError, AskReply, Registers};
+
 use super::CheckpointsError;
-use crate::engine::Replica;
-use crate::engine::checkpoint::{Mark, Snapshot};
-use crate::engine::consensus::{AskError, AskReply, Registers};
-use crate::node::Node;
-use crate::node::shared::beside_others;
+use crate::Node;
+use crate::runtime::shared::beside_others;
 
 impl Node {
     /// Reads the registers from a majority of the voters, waits up to `wait` for the writes of the members, and then

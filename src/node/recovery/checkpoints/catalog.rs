@@ -3,15 +3,15 @@
 //! An id is `cp-<milliseconds>-<series>`. A *series* is the checkpoints of one node in one cluster, so nodes that share
 //! a destination never use the same name. A *chain* is a full checkpoint and the incremental ones that build on it.
 
+use folkmoot_contract::CheckpointView;
+use folkmoot_core::clock::{ClusterId, NodeId};
+use folkmoot_core::engine::checkpoint::{Checkpoint, HEADER_BYTES_MAX, Header};
 use futures::future::join_all;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::destination::Destination;
 use super::error::{CheckpointsError, Result};
-use crate::clock::{ClusterId, NodeId};
-use crate::contract::CheckpointView;
-use crate::engine::checkpoint::{Checkpoint, HEADER_BYTES_MAX, Header};
-use crate::node::shared::beside_others;
+use crate::runtime::shared::beside_others;
 use crate::store::{CheckpointKeys, EnvelopeError};
 
 /// The end of the name of a verified file.

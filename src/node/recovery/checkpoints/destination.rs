@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use super::error::{CheckpointsError, Result};
 use super::threads::{LONG, SHORT, Threads};
-use crate::node::driver::FREE_BYTES_MIN;
+use crate::runtime::driver::FREE_BYTES_MIN;
 use crate::store::{CheckpointKeys, durable};
 
 /// A checkpoint leaves this much of its disk free, because the store may be on the same disk.

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::num::NonZero;
 use std::thread;
 
+use folkmoot_core::engine::checkpoint::{Blocks, FileWriter, Snapshot};
 use parking_lot::Mutex;
-
-use crate::engine::checkpoint::{Blocks, FileWriter, Snapshot};
 
 /// Four threads compress about 2 GB per second. More would only wait for the disk, and take cores from requests.
 const THREADS_MAX: usize = 4;
@@ -59,12 +58,13 @@ impl InOrder {
 mod tests {
     use std::time::Duration;
 
+    use folkmoot_contract::Durability;
+    use folkmoot_core::document::Address;
+    use folkmoot_core::engine::checkpoint::Checkpoint;
     use serde_json::{Map, json};
 
     use super::*;
-    use crate::document::Address;
-    use crate::engine::checkpoint::Checkpoint;
-    use crate::node::{DocumentWrite, Durability, Node, WriteBody};
+    use crate::{DocumentWrite, Node, WriteBody};
 
     #[tokio::test]
     async fn parts_that_finish_in_any_order_give_the_same_file() {

@@ -1,9 +1,9 @@
 //! The errors of operations on checkpoints.
 
-use crate::engine::checkpoint::CheckpointError;
-use crate::node::Broken;
-use crate::node::RunError;
+use folkmoot_core::engine::checkpoint::CheckpointError;
+
 use crate::store::{EnvelopeError, READ_ONLY_ADVICE};
+use crate::{Broken, RunError};
 
 /// The reason why an operation on checkpoints failed. No error leaves a broken chain behind.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -39,7 +39,7 @@ pub enum CheckpointsError {
 pub(super) type Result<T> = std::result::Result<T, CheckpointsError>;
 
 impl CheckpointsError {
-    pub(in crate::node) fn undecrypted(file: &str, error: EnvelopeError) -> Self {
+    pub(crate) fn undecrypted(file: &str, error: EnvelopeError) -> Self {
         match error {
             EnvelopeError::Damaged => Self::Unusable(format!("{file} cannot be restored: {error}")),
             EnvelopeError::NoKey | EnvelopeError::WrongKey => Self::NeedsKey(format!("{file}: {error}")),

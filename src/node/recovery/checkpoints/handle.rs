@@ -4,17 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use folkmoot_contract::{CheckpointPage, CheckpointStatus, CheckpointView, ForgetCheckpoints, ForgottenCheckpoints};
+use folkmoot_fleet::Host;
+use folkmoot_fleet::alerts::{CheckpointAge, Condition};
+
 use super::catalog::{file_name, series_of, unknown};
 use super::error::{CheckpointsError, Result};
 use super::retention::expired;
 use super::writer::Writer;
-use crate::contract::{CheckpointPage, CheckpointStatus, CheckpointView, ForgetCheckpoints, ForgottenCheckpoints};
-use crate::domain::Host;
-use crate::domain::alerts::{CheckpointAge, Condition};
-use crate::node::figures::{counter, gauge};
-use crate::node::read::page;
-use crate::node::shared::beside_others;
-use crate::node::{Figure, Node};
+use crate::data::read::page;
+use crate::runtime::figures::{counter, gauge};
+use crate::runtime::shared::beside_others;
+use crate::{Figure, Node};
 
 /// The checkpoints in a node's destination, including those of other nodes.
 #[derive(Debug, Clone)]
@@ -117,19 +118,19 @@ impl Checkpoints {
         self.writer().ok()?.health.lock().write_time
     }
 
-    pub(in crate::node) fn condition(&self) -> Option<Condition> {
+    pub(crate) fn condition(&self) -> Option<Condition> {
         let error = self.writer().ok()?.health.lock().failure.clone()?;
         Some(Condition::new("checkpoint_failed", format!("checkpoints fail: {error}")))
     }
 
     /// `None` if the node has no schedule.
-    pub(in crate::node) fn age(&self) -> Option<CheckpointAge> {
+    pub(crate) fn age(&self) -> Option<CheckpointAge> {
         let (writer, now) = (self.node.inner.checkpoints.get()?, self.node.now());
         let age_ms = writer.health.lock().age().map_or(now.mono_ms(), |age| age.as_millis() as u64);
         Some(CheckpointAge { age_ms, every_ms: writer.every?.as_millis() as u64 })
     }
 
-    pub(in crate::node) fn figures(&self) -> Vec<Figure> {
+    pub(crate) fn figures(&self) -> Vec<Figure> {
         let Ok(writer) = self.writer() else { return Vec::new() };
         let health = writer.health.lock();
         let help = "Failed attempts to write, verify, list or delete this node's checkpoints";

@@ -36,4 +36,4 @@ pub use handle::Checkpoints;
 pub use rescue::{Rescued, rescue};
 pub use source::Source;
 pub use writer::Schedule;
-pub(super) use writer::Writer;
+pub(crate) use writer::Writer;

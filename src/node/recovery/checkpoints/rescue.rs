@@ -5,12 +5,13 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::engine::checkpoint::Snapshot;
-use crate::engine::disk::log::intact_start;
-use crate::engine::disk::replay::Replay;
-use crate::node::RunError;
-use crate::node::handle::wall_ms;
-use crate::node::open::read_store;
+use folkmoot_core::engine::checkpoint::Snapshot;
+use folkmoot_core::engine::disk::log::intact_start;
+use folkmoot_core::engine::disk::replay::Replay;
+
+use crate::RunError;
+use crate::runtime::handle::wall_ms;
+use crate::runtime::open::read_store;
 use crate::store::{self, Cipher, DataDir, LogDir, OpenError};
 
 /// The readable data of a store.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::contract::{CheckpointView, KeepCheckpoints};
+use folkmoot_contract::{CheckpointView, KeepCheckpoints};
 
 const HOUR_MS: u64 = 3_600_000;
 pub(super) const DAY_MS: u64 = 24 * HOUR_MS;

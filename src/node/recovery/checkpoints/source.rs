@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use folkmoot_contract::CheckpointView;
+use folkmoot_core::engine::checkpoint::Checkpoint;
+
 use super::catalog::{CHAIN_FILES_MAX, VERIFIED, Verified, file_name, series_of};
 use super::destination::Destination;
 use super::error::{CheckpointsError, Result};
-use crate::contract::CheckpointView;
-use crate::engine::checkpoint::Checkpoint;
 use crate::store::{CheckpointKeys, Cipher};
 
 /// A checkpoint file, or a directory or S3 prefix that stands for its newest checkpoint.
@@ -66,7 +67,7 @@ impl Source {
         self.verify().await.map(|verified| (verified.view, verified.checkpoint))
     }
 
-    /// Verifies the checkpoint, and returns its files for [`Builder::restore`](crate::node::Builder::restore).
+    /// Verifies the checkpoint, and returns its files for [`Builder::restore`](crate::Builder::restore).
     pub async fn chain(&self) -> Result<(CheckpointView, Vec<Vec<u8>>)> {
         self.verify().await.map(|verified| (verified.view, verified.chain))
     }

@@ -4,6 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use folkmoot_contract::{CheckpointView, KeepCheckpoints};
+use folkmoot_core::engine::checkpoint::Mark;
 use parking_lot::Mutex;
 
 use super::catalog::{CHAIN_FILES_MAX, PARTIAL, VERIFIED, file_name, ids_in, new_id, new_series, parse_id, series_of};
@@ -11,11 +13,9 @@ use super::destination::Destination;
 use super::encode::encode;
 use super::error::{CheckpointsError, Result};
 use super::retention::{DAY_MS, expired};
-use crate::contract::{CheckpointView, KeepCheckpoints};
-use crate::engine::checkpoint::Mark;
-use crate::node::Node;
-use crate::node::shared::beside_others;
-use crate::node::supervisor::Ends;
+use crate::Node;
+use crate::runtime::shared::beside_others;
+use crate::runtime::supervisor::Ends;
 use crate::store::CheckpointKeys;
 
 /// A chain ends when its incremental files are larger than its full file, and larger than this.
@@ -47,7 +47,7 @@ impl Default for Schedule {
 }
 
 #[derive(Debug)]
-pub(in crate::node) struct Writer {
+pub(crate) struct Writer {
     pub(super) destination: Destination,
     pub(super) every: Option<Duration>,
     keep: KeepCheckpoints,

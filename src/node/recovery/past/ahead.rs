@@ -3,12 +3,13 @@
 //! Such a stamp does not tell when the write was made. The state at a past time lacks the write, although the write may
 //! be older. Once the host's clock has passed the stamp, nothing can detect this.
 
+use folkmoot_contract::Coverage;
+use folkmoot_core::clock::HybridTime;
+use folkmoot_core::history::archive::{Selection, View};
+
 use super::PastError;
-use crate::clock::HybridTime;
-use crate::contract::Coverage;
-use crate::history::archive::{Selection, View};
-use crate::node::Node;
-use crate::node::shared::beside_others;
+use crate::Node;
+use crate::runtime::shared::beside_others;
 
 impl Node {
     /// Returns the latest stamp that can be trusted. A write with a later stamp may really have been made before `at`.

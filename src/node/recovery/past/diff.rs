@@ -2,16 +2,17 @@
 
 use std::cmp::Ordering;
 
+use folkmoot_contract::{Diff, DocumentDiff};
+use folkmoot_core::clock::Dot;
+use folkmoot_core::document::Document;
+use folkmoot_core::document::address::collection_of;
+use folkmoot_core::history::archive::{ArchiveError, Selection};
+
 use super::state::Documents;
 use super::{Moment, PAGE_BYTES_MAX, PastError};
-use crate::clock::Dot;
-use crate::contract::{Diff, DocumentDiff};
-use crate::document::Document;
-use crate::document::address::collection_of;
-use crate::history::archive::{ArchiveError, Selection};
-use crate::node::Node;
-use crate::node::access::is_internal;
-use crate::node::shared::beside_others;
+use crate::Node;
+use crate::cluster::access::is_internal;
+use crate::runtime::shared::beside_others;
 
 /// The name of a document, and the document in two states. It is empty in a state that does not have it.
 type Pair = (String, [Document; 2]);

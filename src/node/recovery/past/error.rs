@@ -1,10 +1,11 @@
 //! The errors of requests about the past.
 
+use folkmoot_contract::{Coverage, Time};
+use folkmoot_core::document::AddressError;
+use folkmoot_core::history::archive::ArchiveError;
+
 use super::ParseMomentError;
-use crate::contract::{Coverage, Time};
-use crate::document::AddressError;
-use crate::history::archive::ArchiveError;
-use crate::node::{ImportError, WriteError};
+use crate::{ImportError, WriteError};
 
 /// Only `Interrupted` can follow a write. After all other errors, nothing was written.
 #[derive(Debug, thiserror::Error)]

@@ -14,13 +14,13 @@ mod restore;
 mod state;
 mod target;
 #[cfg(test)]
-pub(super) mod tests;
+pub(crate) mod tests;
 mod versions;
 
 pub use error::PastError;
 pub use moment::{Moment, ParseMomentError};
 pub use state::{PastPage, selection};
-pub(super) use state::{Reader, State};
+pub(crate) use state::{Reader, State};
 pub use versions::PastChange;
 
 /// A page or a batch ends when its values have this size.

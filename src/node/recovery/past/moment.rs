@@ -2,13 +2,13 @@
 
 use std::str::FromStr;
 
+use folkmoot_contract::{NOW, Time};
+use folkmoot_core::clock::{Clock, HybridTime, Millis};
+use folkmoot_core::history::archive::Selection;
+
 use super::PastError;
-use crate::clock::{Clock, HybridTime, Millis};
-use crate::contract::{NOW, Time};
-use crate::history::archive::Selection;
-use crate::node::Broken;
-use crate::node::shared::beside_others;
-use crate::node::{Node, SessionToken};
+use crate::runtime::shared::beside_others;
+use crate::{Broken, Node, SessionToken};
 
 /// A point in the history of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]

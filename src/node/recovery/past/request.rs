@@ -1,16 +1,17 @@
 //! Checks a request for a restore, and starts the restore.
 
+use folkmoot_contract::{RestoreReport, RestoreRequest};
+use folkmoot_core::clock::HybridTime;
+use folkmoot_core::document::view::exists;
+use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_core::history::archive::Selection;
+
 use super::PastError;
 use super::restore::Restore;
 use super::state::{Documents, MEMBERS_WAIT, State, selection};
-use crate::clock::HybridTime;
-use crate::contract::{RestoreReport, RestoreRequest};
-use crate::document::view::exists;
-use crate::engine::members::detector::Liveness;
-use crate::history::archive::Selection;
-use crate::node::membership::names_of;
-use crate::node::shared::beside_others;
-use crate::node::{Node, WriteError};
+use crate::cluster::membership::names_of;
+use crate::runtime::shared::beside_others;
+use crate::{Node, WriteError};
 
 /// The members that a restore does not reach. They may run the same restore.
 #[derive(Default)]

@@ -5,6 +5,12 @@
 
 use std::collections::BTreeSet;
 
+use folkmoot_contract::{DiffKind, DocumentDiff, Durability, LeftAlone, RestoreReport, Time};
+use folkmoot_core::crdt::FieldKind;
+use folkmoot_core::document::collections::Writes;
+use folkmoot_core::document::{Address, CellKey, CellRef, Document, Edit};
+use folkmoot_core::history::archive::Selection;
+use folkmoot_fleet::partitions::clash::Register;
 use serde_json::{Map, Value as Json};
 use tokio::runtime::Handle;
 
@@ -13,15 +19,10 @@ use super::request::Unreached;
 use super::state::{Reader, State};
 use super::target::{Comparison, Target};
 use super::{PAGE_BYTES_MAX, PastError};
-use crate::contract::{DiffKind, DocumentDiff, LeftAlone, RestoreReport, Time};
-use crate::crdt::FieldKind;
-use crate::document::collections::Writes;
-use crate::document::{Address, CellKey, CellRef, Document, Edit};
-use crate::domain::partitions::clash::Register;
-use crate::history::archive::Selection;
-use crate::node::read::register_of;
-use crate::node::reserved::{Plain, rule_of};
-use crate::node::{DocumentWrite, Durability, IfMatch, ImportError, Missing, Node, WriteBody, WriteError, import};
+use crate::data::read::register_of;
+use crate::data::reserved::{Plain, rule_of};
+use crate::recovery::import;
+use crate::{DocumentWrite, IfMatch, ImportError, Missing, Node, WriteBody, WriteError};
 
 /// The documents of one transaction. Other writers wait while it is applied.
 const BATCH_DOCUMENTS: usize = 128;

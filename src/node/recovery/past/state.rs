@@ -3,15 +3,16 @@
 use std::ops::Bound;
 use std::time::Duration;
 
+use folkmoot_contract::{Coverage, Scope, Time};
+use folkmoot_core::clock::HybridTime;
+use folkmoot_core::document::view::exists;
+use folkmoot_core::document::{Address, AddressError, Document};
+use folkmoot_core::history::archive::{ArchiveError, Past, Selection, View};
+
 use super::{Moment, PAGE_BYTES_MAX, PastError};
-use crate::clock::HybridTime;
-use crate::contract::{Coverage, Scope, Time};
-use crate::document::view::exists;
-use crate::document::{Address, AddressError, Document};
-use crate::history::archive::{ArchiveError, Past, Selection, View};
-use crate::node::read::{copy_if_large, show};
-use crate::node::shared::beside_others;
-use crate::node::{Node, Shown};
+use crate::data::read::{copy_if_large, show};
+use crate::runtime::shared::beside_others;
+use crate::{Node, Shown};
 
 /// The maximum time to wait until the reachable members have confirmed their writes.
 pub(super) const MEMBERS_WAIT: Duration = Duration::from_secs(1);
@@ -19,7 +20,7 @@ pub(super) const MEMBERS_WAIT: Duration = Duration::from_secs(1);
 const COPIED_AT_ONCE: usize = 256;
 
 /// Documents in the order of their names, including deleted ones.
-pub(in crate::node) type Documents<'a> = Box<dyn Iterator<Item = Result<(String, Document), ArchiveError>> + 'a>;
+pub(crate) type Documents<'a> = Box<dyn Iterator<Item = Result<(String, Document), ArchiveError>> + 'a>;
 
 /// Parses the name of a document (`vms/vm-1`), of a collection (`vms` or `vms/`), or a prefix (`tasks/run-7/`,
 /// `vms/eu-*`, `*`). A plain name is never a prefix, so a restore of `vms/1` does not change `vms/10`.
@@ -45,7 +46,7 @@ pub struct PastPage {
 }
 
 /// The state at a moment.
-pub(in crate::node) struct State {
+pub(crate) struct State {
     node: Node,
     /// `None` for the live state.
     view: Option<View>,
@@ -67,7 +68,7 @@ impl State {
 }
 
 /// Reads a [`State`].
-pub(in crate::node) struct Reader<'a> {
+pub(crate) struct Reader<'a> {
     node: &'a Node,
     past: Option<Past<'a>>,
 }
@@ -135,7 +136,7 @@ impl Node {
         Ok(PastPage { items, next, coverage: state.coverage })
     }
 
-    pub(in crate::node) async fn state_at(&self, selection: &Selection, moment: &Moment) -> Result<State, PastError> {
+    pub(crate) async fn state_at(&self, selection: &Selection, moment: &Moment) -> Result<State, PastError> {
         let at = Time(self.time_of(moment).await?);
         if *moment == Moment::Now {
             let coverage = Coverage { at, complete: true, complete_from: Some(at), ..Coverage::default() };
@@ -184,7 +185,7 @@ impl Node {
     }
 
     /// Reads a document that is not part of the replica. Returns `None` if it is deleted.
-    pub(in crate::node) fn show_copy(&self, name: &str, document: &Document) -> Option<Shown> {
+    pub(crate) fn show_copy(&self, name: &str, document: &Document) -> Option<Shown> {
         let (now, replica) = (self.now(), self.inner.replica.read());
         let Some(copied) = copy_if_large(&replica, name, document) else { return show(&replica, name, document, now) };
         drop(replica);

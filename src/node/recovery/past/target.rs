@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use folkmoot_core::crdt::{FieldKind, Value};
+use folkmoot_core::document::{Address, DocumentView, Field, Schema};
+use folkmoot_fleet::{tasks, vms, workers};
 use serde_json::{Map, Value as Json};
 
-use crate::crdt::{FieldKind, Value};
-use crate::document::{Address, DocumentView, Field, Schema};
-use crate::domain::{tasks, vms, workers};
-use crate::node::access::{is_revocation, is_system};
+use crate::cluster::access::{is_revocation, is_system};
 
 /// A document in the past and now. A state is `None` if the document does not exist in it.
 pub(super) struct Comparison<'a> {

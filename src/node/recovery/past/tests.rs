@@ -2,16 +2,16 @@
 
 use std::path::Path;
 
+use folkmoot_contract::{Coverage, Durability, RestoreReport, RestoreRequest, Time};
+use folkmoot_core::clock::HybridTime;
+use folkmoot_core::document::Address;
+use folkmoot_core::engine::Now;
 use futures::{FutureExt, StreamExt};
 use serde_json::{Value, json};
 
 use super::{Moment, PastError};
-use crate::clock::HybridTime;
-use crate::contract::{Coverage, RestoreReport, RestoreRequest, Time};
-use crate::document::Address;
-use crate::engine::Now;
-use crate::node::{DocumentWrite, Durability, Node, WriteBody};
 use crate::store::StoreKind;
+use crate::{DocumentWrite, Node, WriteBody};
 
 async fn write(node: &Node, name: &str, body: WriteBody) {
     node.write(vec![DocumentWrite::new(name.parse().unwrap(), body)], Durability::Local).await.unwrap();

@@ -2,23 +2,23 @@
 
 use std::collections::HashMap;
 
+use folkmoot_contract::{Coverage, DocumentDiff, DocumentVersion, History, Time};
+use folkmoot_core::clock::HybridTime;
+use folkmoot_core::document::expiry::MARK_KEY;
+use folkmoot_core::document::view::EXISTENCE_KEY;
+use folkmoot_core::document::{Address, Document, EntryRef};
+use folkmoot_core::history::archive::{Changed, Selection, Timeline, View};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use serde_json::{Map, Value};
 
 use super::ahead::note_base_ahead;
 use super::{Moment, PAGE_BYTES_MAX, PastError};
-use crate::clock::HybridTime;
-use crate::contract::{Coverage, DocumentDiff, DocumentVersion, History, Time};
-use crate::document::expiry::MARK_KEY;
-use crate::document::view::EXISTENCE_KEY;
-use crate::document::{Address, Document, EntryRef};
-use crate::history::archive::{Changed, Selection, Timeline, View};
-use crate::node::access::is_internal;
-use crate::node::membership::name_of;
-use crate::node::patch::text_bytes;
-use crate::node::shared::beside_others;
-use crate::node::{Node, Shown};
+use crate::cluster::access::is_internal;
+use crate::cluster::membership::name_of;
+use crate::data::patch::text_bytes;
+use crate::runtime::shared::beside_others;
+use crate::{Node, Shown};
 
 /// The end of a range that includes the writes of hosts whose clocks are ahead.
 const LAST: HybridTime = HybridTime(u64::MAX);
@@ -103,7 +103,7 @@ impl Node {
     }
 
     /// Like [`Node::replay`], but reads a document only if `is_wanted` accepts its name.
-    pub(crate) async fn replay_of(
+    pub async fn replay_of(
         &self,
         is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
         prefix: &str,

@@ -2,20 +2,21 @@
 
 use std::time::{Duration, Instant};
 
+use folkmoot_contract::{AlertList, AlertNotification, AlertRules, AlertState, AlertView};
+use folkmoot_core::clock::ClusterId;
+use folkmoot_core::engine::Replica;
+use folkmoot_fleet::alerts::{Alert, Condition, Evaluator, HostFacts, MetricRule, Sample, Sampler};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::settings::AlertSettings;
 use super::views::{health, rule_view, view};
 use super::webhook::Outbox;
-use crate::clock::ClusterId;
-use crate::contract::{AlertList, AlertNotification, AlertRules, AlertState, AlertView};
-use crate::domain::alerts::{Alert, Condition, Evaluator, HostFacts, MetricRule, Sample, Sampler};
-use crate::engine::Replica;
-use crate::node::figures::{counter, gauge, labelled};
-use crate::node::membership::shared_names;
-use crate::node::shared::beside_others;
-use crate::node::{Figure, Node};
-use crate::telemetry::{Metrics, MetricsReader, Scrape};
+use crate::cluster::membership::shared_names;
+use crate::runtime::figures::{counter, gauge, labelled};
+use crate::runtime::metrics::{Metrics, MetricsReader};
+use crate::runtime::scrape::Scrape;
+use crate::runtime::shared::beside_others;
+use crate::{Figure, Node};
 
 const EVALUATE_EVERY: Duration = Duration::from_secs(1);
 
@@ -27,7 +28,7 @@ pub struct Alerts {
 
 /// The state of a node's alerts.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Alerting {
+pub(crate) struct Alerting {
     /// Lock it before the replica, and never while you hold the replica's lock.
     state: Mutex<State>,
     /// The metrics of the API. They include those of the node.
@@ -90,12 +91,12 @@ impl Alerts {
     }
 
     /// Lets the rules use the metrics of an API, for as long as this API runs.
-    pub(crate) fn use_metrics(&self, metrics: &Metrics) {
+    pub fn use_metrics(&self, metrics: &Metrics) {
         *self.alerting().metrics.lock() = metrics.reader();
     }
 
     /// Reports the last evaluation.
-    pub(in crate::node) fn figures(&self) -> Vec<Figure> {
+    pub(crate) fn figures(&self) -> Vec<Figure> {
         let state = self.alerting().state.lock();
         let active = state.evaluator.active();
         let health = health(&active);
@@ -201,7 +202,7 @@ impl Alerts {
 }
 
 /// Evaluates the rules until the node stops.
-pub(in crate::node) async fn evaluate_regularly(node: Node) {
+pub(crate) async fn evaluate_regularly(node: Node) {
     let (alerts, mut sampled) = (node.alerts(), None::<Instant>);
     loop {
         let every = alerts.sample_every();

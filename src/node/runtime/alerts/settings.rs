@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use folkmoot_core::clock::Millis;
+use folkmoot_fleet::alerts::{AlertSeverity, RuleSpec, Rules};
 use reqwest::Url;
 use reqwest::header::HeaderValue;
 use serde::Deserialize;
-
-use crate::clock::Millis;
-use crate::domain::alerts::{AlertSeverity, RuleSpec, Rules};
 
 /// The default has the built-in alerts, and no webhook.
 #[derive(Debug, Clone, Default)]

@@ -1,8 +1,8 @@
 //! Converts alerts and rules to the types of the API.
 
-use crate::clock::Millis;
-use crate::contract::{AlertRuleView, AlertView, HealthScore, HealthScorePart};
-use crate::domain::alerts::{Alert, Area, Check, MetricRule, Part, Reading, Rule, Rules, parts};
+use folkmoot_contract::{AlertRuleView, AlertView, HealthScore, HealthScorePart};
+use folkmoot_core::clock::Millis;
+use folkmoot_fleet::alerts::{Alert, Area, Check, MetricRule, Part, Reading, Rule, Rules, parts};
 
 pub(super) fn view(alert: &Alert, rules: &Rules) -> AlertView {
     let condition = alert.condition.clone();

@@ -7,15 +7,15 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::error::Error;
 use std::time::Duration;
 
+use folkmoot_contract::{AlertNotification, AlertSeverity, AlertState, WebhookStatus};
+use folkmoot_fleet::alerts::Alert;
 use parking_lot::Mutex;
 use reqwest::header::AUTHORIZATION;
 use reqwest::{Client, StatusCode, redirect};
 use tokio::sync::Notify;
 
 use super::settings::Webhook;
-use crate::contract::{AlertNotification, AlertSeverity, AlertState, WebhookStatus};
-use crate::domain::alerts::Alert;
-use crate::node::Node;
+use crate::Node;
 
 /// A notification has about 1 KB. If the queue is full, a notification is dropped.
 const QUEUE_MAX: usize = 256;
@@ -169,7 +169,7 @@ impl Queue {
 }
 
 /// Sends notifications until the node stops.
-pub(in crate::node) async fn notify(node: Node) {
+pub(crate) async fn notify(node: Node) {
     let outbox = &node.inner.alerts.outbox;
     let send_all = async {
         loop {
@@ -219,11 +219,12 @@ impl From<reqwest::Error> for Failure {
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_contract::AlertView;
+    use folkmoot_core::engine::Now;
+    use folkmoot_fleet::alerts::{Condition, Evaluator};
+
     use super::*;
-    use crate::contract::AlertView;
-    use crate::domain::alerts::{Condition, Evaluator};
-    use crate::engine::Now;
-    use crate::node::AlertSettings;
+    use crate::AlertSettings;
 
     #[test]
     fn the_queue_drops_its_oldest_notification_and_skips_low_severities() {

@@ -1,15 +1,16 @@
 use std::time::Duration;
 
+use folkmoot_contract::Durability;
+use folkmoot_core::clock::{Incarnation, ReplicaId};
+use folkmoot_core::document::Write;
+use folkmoot_core::engine::Awaited;
+use folkmoot_core::query::Filter;
 use futures::StreamExt;
 use serde_json::{Map, Value as Json, json};
 
 use super::*;
-use crate::clock::{Incarnation, ReplicaId};
-use crate::document::Write;
-use crate::engine::Awaited;
-use crate::node::past::tests::put;
-use crate::node::{Durability, SessionToken};
-use crate::query::Filter;
+use crate::SessionToken;
+use crate::recovery::past::tests::put;
 
 const LONG: Duration = Duration::from_secs(500);
 
@@ -77,7 +78,7 @@ async fn a_panic_of_a_thread_breaks_the_node() {
 
 #[tokio::test]
 async fn a_change_that_ends_in_a_panic_is_neither_read_nor_stored() {
-    let step = |replica: &mut crate::engine::Replica, now| {
+    let step = |replica: &mut folkmoot_core::engine::Replica, now| {
         replica.write(&[("notes/half".parse().unwrap(), Write::Put(Map::new()))], Awaited::Here, now).unwrap();
         panic!("planted")
     };

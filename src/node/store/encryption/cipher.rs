@@ -9,11 +9,10 @@
 
 use std::fmt;
 
+use folkmoot_core::engine::disk::log::RecordCipher;
+use folkmoot_core::engine::disk::persist::Tree;
 use rand::TryRng;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
-
-use crate::engine::disk::log::RecordCipher;
-use crate::engine::disk::persist::Tree;
 
 const SALT_BYTES: usize = 24;
 const TAG_BYTES: usize = 16;
@@ -135,8 +134,9 @@ fn random<const N: usize>() -> [u8; N] {
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_core::engine::disk::log::{Append, Contents, Header, SECTOR_BYTES};
+
     use super::*;
-    use crate::engine::disk::log::{Append, Contents, Header, SECTOR_BYTES};
 
     fn cipher() -> Cipher {
         Cipher::new(&[7; 32])

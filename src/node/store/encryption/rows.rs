@@ -7,8 +7,9 @@
 //!
 //! The stored keys have no useful order. So a scan reads the whole tree, and sorts it in memory.
 
+use folkmoot_core::engine::disk::persist::{StoreWrite, Tree};
+
 use super::cipher::{Cipher, Place};
-use crate::engine::disk::persist::{StoreWrite, Tree};
 
 /// Two of 2^40 rows have the same hash with a probability of 2^-113.
 const KEY_BYTES: usize = 24;

@@ -1,8 +1,8 @@
 use std::collections::BTreeSet;
 
 use super::super::routes;
-use super::super::server::{Answer, Server};
 use super::*;
+use crate::test_server::{Answer, Server};
 
 async fn send(server: &Server, key: &str, route: &str, body: Value) -> Answer {
     let (method, path) = route.split_once(' ').unwrap();

@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
+use folkmoot_contract::{Durability, NewToken, Role};
+use folkmoot_core::document::{Address, Edit, Write};
+use folkmoot_fleet::Host;
+use folkmoot_fleet::messages::Inbox;
+use folkmoot_node::{DocumentWrite, InboxEvent, WriteBody};
 use futures::StreamExt;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::super::operation::Operation;
 use super::super::routes::operations;
-use super::super::server::{Answer, Events, Server};
-use crate::contract::{NewToken, Role};
-use crate::document::{Address, Edit, Write};
-use crate::domain::Host;
-use crate::domain::messages::Inbox;
-use crate::node::{DocumentWrite, Durability, InboxEvent, WriteBody};
+use crate::test_server::{Answer, Events, Server};
 
 const PUBLIC: &str = "health readiness readCa logOut";
 const READ: &str = "listServices readService listServiceEvents \

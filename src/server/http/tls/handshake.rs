@@ -7,6 +7,8 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
+use folkmoot_node::Node;
+use folkmoot_node::runtime::metrics::{Figure, FigureKind};
 use rustls::pki_types::UnixTime;
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -17,9 +19,7 @@ use tokio::sync::Semaphore;
 use super::authority::{Authority, Certificate, IssueError};
 use super::files::CertificateFiles;
 use super::issuer::Issuer;
-use crate::api::stream::Transport;
-use crate::node::Node;
-use crate::telemetry::{Figure, FigureKind};
+use crate::http::stream::Transport;
 
 /// The node computes one handshake at a time for every this many processors, and always at least one.
 const PROCESSORS_PER_HANDSHAKE: usize = 4;
@@ -73,7 +73,7 @@ impl Tls {
     }
 
     /// Runs the handshake with a client that connected to `address`. The caller sets the deadline.
-    pub(in crate::api) async fn accept(
+    pub(crate) async fn accept(
         self: &Arc<Self>,
         mut transport: &Transport,
         address: IpAddr,

@@ -10,8 +10,8 @@ use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::{Value, json};
 
-use crate::api::room::RequestLimits;
-use crate::api::server::Server;
+use crate::http::room::RequestLimits;
+use crate::test_server::Server;
 
 /// A blocking client. `read_to_string` fails unless the server ends the connection with `close_notify`.
 type Client = StreamOwned<ClientConnection, TcpStream>;

@@ -1,6 +1,6 @@
 use serde_json::json;
 
-use super::super::server::Server;
+use crate::test_server::Server;
 
 #[tokio::test]
 async fn a_field_that_expired_is_named_in_documents_and_lists() {

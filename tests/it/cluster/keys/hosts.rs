@@ -4,8 +4,8 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use folkmoot::lab::chaos::{Hosts, obstacle};
-use folkmoot::sim::scenario::Network;
+use folkmoot_lab::chaos::{Hosts, obstacle};
+use folkmoot_sim::scenario::Network;
 
 use super::secret_part;
 use crate::harness::{Cluster, LIMIT, Reaped, eventually, until};

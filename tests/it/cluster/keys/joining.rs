@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use folkmoot::node::{JoinString, Node as Embedded, Rotate};
+use folkmoot_node::{JoinString, Node as Embedded, Rotate};
 use serde_json::{Value, json};
 
 use super::{invite, key_number, keyed, open, restart, secret_part};

@@ -5,9 +5,9 @@ use std::pin::pin;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use folkmoot::contract::ClientString;
-use folkmoot::engine::consensus::lock::RequestId;
-use folkmoot::node::LockError;
+use folkmoot_contract::ClientString;
+use folkmoot_core::engine::consensus::lock::RequestId;
+use folkmoot_node::LockError;
 use futures::future::join_all;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -195,7 +195,7 @@ async fn the_guard_has_one_thread_and_a_search_for_the_command_does_not_find_it(
 
 #[tokio::test]
 async fn a_slow_request_that_gives_up_does_not_release_the_grant_of_its_repetition() {
-    let node = folkmoot::node::Node::builder().start().await.unwrap();
+    let node = folkmoot_node::Node::builder().start().await.unwrap();
     let (lock, lease, wait) = (node.lock("l"), Duration::from_secs(60), Duration::from_millis(500));
     let first = lock.acquire("ada", lease, Duration::ZERO).await.unwrap();
     let ask = || lock.acquire_as(RequestId(7), "bob", lease, wait);

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Stdio;
 
-use folkmoot::contract::ClientString;
+use folkmoot_contract::ClientString;
 use futures::future::join_all;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
@@ -145,7 +145,7 @@ async fn a_restart_after_an_upgrade_keeps_the_log_and_limits_its_size() {
     let install = || fs::hard_link(program().get_program(), &installed).unwrap();
     install();
     let mut command = Command::new(&installed);
-    command.env_clear().env("FOLKMOOT_LOG", "folkmoot::api=debug");
+    command.env_clear().env("FOLKMOOT_LOG", "folkmoot_server=debug");
     let mut agent = Agent::start_with(command, "FOLKMOOT_CONFIG", user.config.to_str().unwrap()).await;
     fs::remove_file(&installed).unwrap();
     install();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use folkmoot::client::{Change, Client};
+use folkmoot_client::{Change, Client};
 use futures::StreamExt;
 use serde_json::{Value, json};
 

@@ -1,0 +1,20 @@
+//! Documents: reads, searches, writes, watches, schemas, expiry and conflicts.
+//!
+//! Start with [`read`] and [`write`](mod@write).
+
+pub mod advisor;
+pub mod collection;
+pub mod conflicts;
+pub mod drafting;
+pub(crate) mod expiry;
+pub mod filtered;
+pub mod find;
+pub mod idempotency;
+pub(crate) mod patch;
+pub(crate) mod plan;
+pub mod read;
+pub(crate) mod reserved;
+pub mod schemas;
+pub mod watch;
+pub(crate) mod watchers;
+pub mod write;

@@ -1,0 +1,22 @@
+//! Starts a node and keeps it running: its settings, threads, lock, supervision, metrics and alerts.
+//!
+//! Start with [`builder`], then [`handle`].
+
+pub mod alerts;
+pub mod builder;
+pub(crate) mod disk;
+pub(crate) mod driver;
+pub mod figures;
+pub mod front_thread;
+pub mod handle;
+pub mod huge_pages;
+pub mod metrics;
+pub mod open;
+pub mod scrape;
+pub mod settings;
+pub(crate) mod shared;
+pub(crate) mod signatures;
+pub mod status;
+pub mod supervisor;
+pub(crate) mod sweep;
+pub(crate) mod watchdog;

@@ -1,0 +1,34 @@
+//! The operations of the API, one file for each resource. Read [`docs`] first.
+
+pub(crate) mod advisor;
+pub(crate) mod agents;
+pub(crate) mod alerts;
+pub(crate) mod audit;
+pub(crate) mod batch;
+pub(crate) mod ca;
+pub(crate) mod cache;
+pub(crate) mod capacity;
+pub(crate) mod checkpoints;
+pub(crate) mod cluster;
+pub(crate) mod conflicts;
+pub(crate) mod definition;
+pub(crate) mod docs;
+pub(crate) mod find;
+pub(crate) mod health;
+pub(crate) mod history;
+pub(crate) mod import;
+pub(crate) mod keys;
+pub(crate) mod knowledge;
+pub(crate) mod locks;
+pub(crate) mod messages;
+pub(crate) mod nearest;
+pub(crate) mod partitions;
+pub(crate) mod policies;
+pub(crate) mod replicas;
+pub(crate) mod schemas;
+pub(crate) mod services;
+pub(crate) mod tasks;
+pub(crate) mod tokens;
+pub(crate) mod vms;
+pub(crate) mod watch;
+pub(crate) mod workers;

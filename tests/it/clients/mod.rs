@@ -1,0 +1,4 @@
+//! The clients in Rust, Python and TypeScript.
+
+pub mod conformance;
+pub mod two_agents;

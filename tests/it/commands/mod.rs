@@ -1,0 +1,6 @@
+//! The command line.
+
+pub mod bundle;
+pub mod doctor;
+pub mod program;
+pub mod top;

@@ -1,0 +1,8 @@
+//! Conflicts, and the ways to resolve them.
+
+pub mod advisor_knowledge;
+pub mod overruled;
+pub mod partition_reports;
+pub mod policies;
+pub mod resolvers;
+pub mod surfaces;

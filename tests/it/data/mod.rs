@@ -1,0 +1,10 @@
+//! Reads, writes, searches and watches of documents.
+
+pub mod filtered;
+pub mod find;
+pub mod idempotency;
+pub mod json;
+pub mod nearest;
+pub mod schemas;
+pub mod session;
+pub mod texts;

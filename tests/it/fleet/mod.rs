@@ -1,0 +1,10 @@
+//! VMs, tasks, workers and the other applications.
+
+pub mod cache;
+pub mod capacity;
+pub mod jobs;
+pub mod messages;
+pub mod services;
+pub mod tasks;
+pub mod vms;
+pub mod workers;

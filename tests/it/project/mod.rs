@@ -1,0 +1,5 @@
+//! The source and the manual keep their own rules.
+
+pub mod layers;
+pub mod mentions;
+pub mod pages;

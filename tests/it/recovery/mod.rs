@@ -1,0 +1,8 @@
+//! History, audit, checkpoints and backups.
+
+pub mod audit;
+pub mod backup;
+pub mod checkpoints;
+pub mod disaster;
+pub mod history;
+pub mod history_cluster;

@@ -1,0 +1,9 @@
+//! The HTTP API, and the other ways in: WebSocket, MCP and the dashboard.
+
+pub mod contract;
+pub mod dashboard;
+pub mod hostile;
+pub mod mcp;
+pub mod socket;
+pub mod tls;
+pub mod tokens;

@@ -1,0 +1,8 @@
+//! Disks that crash, fill up, flip bits or come back from a backup.
+
+pub mod crash;
+pub mod damage;
+pub mod durability;
+pub mod encryption;
+pub mod log;
+pub mod restored;
