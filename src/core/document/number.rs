@@ -83,7 +83,9 @@ fn is_exact(number: &[u8]) -> bool {
     let Ok(double) = text.parse::<f64>() else { return true };
     // Print the double with as many digits as the input has. The digits must match the input.
     let kept = format!("{:.*e}", digits.len().clamp(1, DIGITS_MAX) - 1, double.abs());
-    double.is_finite() && significant(&kept) == Some((digits, exponent))
+    // At a power of two, the shortest form can end in another digit than the rounded one.
+    let (given, shortest) = (Some((digits, exponent)), || format!("{double:e}"));
+    double.is_finite() && (significant(&kept) == given || significant(&shortest()) == given)
 }
 
 /// Returns the significant digits of a number, and the exponent of the first digit. Leading and trailing zeros are
@@ -145,8 +147,9 @@ fn find(json: &Json, mark: &Json, path: &mut String) -> Option<Option<String>> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn a_number_that_would_be_rounded_is_named_with_its_field() {
@@ -187,6 +190,13 @@ mod tests {
             "{not json 1",
         ] {
             assert_eq!(check_numbers(text.as_bytes()), Ok(()), "{text}");
+        }
+    }
+
+    #[test]
+    fn every_power_of_two_passes_as_a_node_prints_it() {
+        for float in std::iter::successors(Some(f64::from_bits(1)), |float| Some(float * 2.0)).take(2_098) {
+            assert_eq!(check_numbers(serde_json::json!(float).to_string().as_bytes()), Ok(()));
         }
     }
 
