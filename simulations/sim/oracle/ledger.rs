@@ -44,6 +44,8 @@ pub struct Version {
     pub has_ancestry: bool,
     /// True if the write created the document. Its writer did not see the values that a deletion left behind.
     pub creates: bool,
+    /// True if the field had a value of another type. The ledger does not know how such a value reads.
+    pub converts: bool,
 }
 
 impl Version {
@@ -152,7 +154,10 @@ impl Ledger {
             let is_contested = CellKey::decode(key).is_some_and(|key| key.tag == FieldKind::Contested.tag());
             op.version = value.filter(|_| is_contested).and_then(|bytes| {
                 let (has_ancestry, creates) = (based::has_ancestry(bytes), !copies.get(*document).is_some_and(exists));
-                Some(Box::new(Version { value: Value::decode(bytes).ok()?, has_ancestry, creates }))
+                let field = CellKey::decode(key)?.field;
+                let mut cells = copies.get(*document).into_iter().flat_map(|copy| copy.cells_of(field));
+                let converts = !creates && cells.any(|cell| cell.key != *key && cell.has_value());
+                Some(Box::new(Version { value: Value::decode(bytes).ok()?, has_ancestry, creates, converts }))
             });
             op.content = xxh3_64_with_seed(value.unwrap_or(b"-"), at.0 ^ cell ^ u64::from(value.is_some()));
         }

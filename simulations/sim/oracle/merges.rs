@@ -31,6 +31,9 @@ pub fn check(name: &str, replica: &Replica, shadow: &Shadow, ledger: &Ledger, pr
         let Some(view) = view.get_or_insert_with(|| replica.view(name)) else { return Ok(()) };
         let Some(siblings) = view.siblings.get(key.field) else { continue };
         let history = History { ledger, ancestors: dots.iter().map(|dot| ancestors(ledger, *dot)).collect() };
+        if history.ancestors.iter().flatten().any(|dot| version(ledger, *dot).is_some_and(|it| it.converts)) {
+            continue;
+        }
         let (found, values) = (siblings[0].base(), Vec::from_iter(siblings.iter().map(|sibling| &sibling.value)));
         let mut checked = history.check_base(found, probes);
         if name.starts_with(COLLECTION) && replica.schema(COLLECTION).0.field(key.field).is_some() {

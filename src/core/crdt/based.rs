@@ -155,6 +155,16 @@ impl Versioning<'_> {
         ancestors.truncate(ANCESTORS_MAX);
         Ancestry { own: Version { chain, depth, value }, origin, merged, dropped, ancestors }.encode()
     }
+
+    /// Like [`Versioning::entry`], if the field had another type until now. The entries `replaced` showed the value `old`
+    /// together. They count as one version, which is the same for all writers that saw the same entries.
+    pub fn converted(&self, me: ReplicaId, cell: &[u8], replaced: &[Live<'_>], old: &[u8], value: &[u8]) -> Vec<u8> {
+        let ids = replaced.iter().map(|entry| chain_id(entry.replica, entry.dot.seq(), &[]));
+        let origin = xxh3_64_with_seed(old, ids.fold(0, u64::wrapping_add));
+        let own = Version { chain: chain_id(me, self.next_seq, &[self.document.as_bytes(), cell]), depth: 2, value };
+        let ancestors = vec![Version { chain: origin, depth: 1, value: old }];
+        Ancestry { own, origin, merged: 0, dropped: 0, ancestors }.encode()
+    }
 }
 
 /// For the planted bug `StableBase`: rewrites an entry so that its base is the last value that every member has.

@@ -343,7 +343,8 @@ impl FieldPlan<'_> {
             // nothing.
             FieldKind::Mv if reading::read(seen, field).as_ref() == Some(value) => None,
             FieldKind::Contested if field.keeps_base => {
-                let versioned = |value: Vec<u8>| self.version(&state.live, &value);
+                let versioned =
+                    |value: Vec<u8>| self.converted(seen, &value).unwrap_or_else(|| self.version(&state.live, &value));
                 register::set(&state, Value::encode_json(value))
                     .map(|change| Change { value: change.value.map(versioned), ..change })
             }
@@ -355,6 +356,14 @@ impl FieldPlan<'_> {
     /// Adds the ancestry to a value that replaces entries of the contested register.
     fn version(&self, replaced: &[Live<'_>], value: &[u8]) -> Vec<u8> {
         self.planner.versioning.entry(self.planner.id(), &self.cell_key(FieldKind::Contested), replaced, value)
+    }
+
+    /// Like `version`, for a value that replaces one of another type, such as a map from before the schema.
+    fn converted(&self, seen: &[Seen<'_>], value: &[u8]) -> Option<Vec<u8>> {
+        let used = in_use(seen, self.declared.as_ref()).filter(|used| used.kind != FieldKind::Contested)?;
+        let (old, cell) = (Value::encode_json(&reading::read(seen, &used)?), self.cell_key(FieldKind::Contested));
+        let replaced: Vec<Live<'_>> = seen.iter().flat_map(|cell| &cell.state.live).copied().collect();
+        Some(self.planner.versioning.converted(self.planner.id(), &cell, &replaced, &old, value))
     }
 
     /// Writes a marker to show that the set or the map exists. Without the marker, the field would disappear with its

@@ -131,7 +131,7 @@ pub(crate) fn resolve(
             if !shown.siblings.is_empty() {
                 let merged = (before.merged)().map(|merged| merged.fields).unwrap_or_default();
                 repeated.extend(hidden_changes(&fields, &shown, &merged));
-                keep_merged(&mut fields, &shown.fields, &merged);
+                keep_merged(&mut fields, &shown, &merged);
             }
             Ok(match patch {
                 WriteBody::Restore(_) => Write::Restore(fields),
@@ -188,8 +188,8 @@ fn repeated(patch: &WriteBody, patched: &Map<String, Json>, shown: &DocumentView
 fn hidden_changes(patched: &Map<String, Json>, shown: &DocumentView, merged: &Map<String, Json>) -> Vec<Edit> {
     let edit = |register: &String| {
         let (field, key) = place(&shown.fields, register);
-        let [new, old, stored] = [patched, &shown.fields, merged]
-            .map(|fields| fields.get(&field).and_then(|value| key.as_ref().map_or(Some(value), |key| value.get(key))));
+        let [new, old, stored] =
+            [patched, &shown.fields, merged].map(|fields| register_in(fields, &field, key.as_deref()));
         let value = new.filter(|_| new != old && new == stored)?.clone();
         Some(match key {
             Some(key) => Edit::SetKey { field, key, value },
@@ -226,18 +226,23 @@ fn named(patch: &WriteBody) -> BTreeSet<(String, Option<String>)> {
 }
 
 /// `shown` has the values after conflict resolution, and `merged` has the values before it. If the patch did not change
-/// a value, this function replaces it with the value from `merged`. Without this step, the write would store a
-/// resolver's choice as if the client had written it.
-fn keep_merged(patched: &mut Map<String, Json>, shown: &Map<String, Json>, merged: &Map<String, Json>) {
-    for (name, value) in patched {
-        match (shown.get(name), merged.get(name)) {
-            (Some(shown), Some(merged)) if value == shown => *value = merged.clone(),
-            (Some(Json::Object(shown)), Some(Json::Object(merged))) => {
-                if let Json::Object(value) = value {
-                    keep_merged(value, shown, merged);
-                }
-            }
-            _ => {}
+/// a register, this function replaces it with the value from `merged`. Without this step, the write would store a
+/// resolver's choice as if the client had written it. A register that has changed in any part is written as a whole.
+fn keep_merged(patched: &mut Map<String, Json>, shown: &DocumentView, merged: &Map<String, Json>) {
+    for register in shown.siblings.keys() {
+        let (field, key) = place(&shown.fields, register);
+        let [old, stored] = [&shown.fields, merged].map(|fields| register_in(fields, &field, key.as_deref()));
+        let new = patched.get_mut(&field).and_then(|value| match &key {
+            Some(key) => value.get_mut(key),
+            None => Some(value),
+        });
+        if let (Some(new), Some(stored)) = (new.filter(|new| Some(&**new) == old), stored) {
+            new.clone_from(stored);
         }
     }
+}
+
+/// The value of a field, or of one key of a map.
+fn register_in<'a>(fields: &'a Map<String, Json>, field: &str, key: Option<&str>) -> Option<&'a Json> {
+    fields.get(field).and_then(|value| key.map_or(Some(value), |key| value.get(key)))
 }

@@ -227,3 +227,24 @@ async fn a_patch_can_change_a_merged_value_to_that_of_the_newest_sibling() {
     merge(world.http(WEST), "apps/1", json!({ "f": 98 })).await;
     assert_eq!(world.http(WEST).fields("apps/1").await["f"], 98);
 }
+
+const STOCK: &str = "[fields.f]\ntype = 'contested'\nresolver = 'three_way'\nmerge.default = 'sum_of_changes'";
+
+#[tokio::test]
+async fn a_patch_of_one_key_keeps_the_rest_of_a_merged_value() {
+    let world = DisputeCluster::start().await;
+    world.schema("apps", STOCK).await;
+    world.http(WEST).put("apps/1", json!({ "f": { "n": 100, "note": "old" } })).await.ok();
+    world.both(&[("apps/1", json!({ "f": { "n": 99 } }), json!({ "f": { "n": 98 } }))]).await;
+    merge(world.http(WEST), "apps/1", json!({ "f": { "note": "new" } })).await;
+    assert_eq!(world.http(WEST).fields("apps/1").await["f"], json!({ "n": 97, "note": "new" }));
+}
+
+#[tokio::test]
+async fn a_value_from_before_the_schema_is_the_base_of_a_merge() {
+    let world = DisputeCluster::start().await;
+    world.http(WEST).put("apps/1", json!({ "f": { "n": 100 } })).await.ok();
+    world.schema("apps", STOCK).await;
+    world.both(&[("apps/1", json!({ "f": { "n": 99 } }), json!({ "f": { "n": 99 } }))]).await;
+    assert_eq!(world.reads("apps/1", "f").await, json!({ "n": 98 }));
+}
