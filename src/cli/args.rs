@@ -187,7 +187,10 @@ fn run(cli: Cli) -> Result<(), Error> {
     };
     let runtime = runtime.map_err(|error| Error::Failed(format!("cannot start the runtime: {error}")))?;
     runtime.spawn(huge_pages::resume_when_large());
-    runtime.block_on(dispatch(cli.command, Output { json: cli.json }))
+    let outcome = runtime.block_on(dispatch(cli.command, Output { json: cli.json }));
+    // A thread that waits for a hung disk must not keep the process alive.
+    runtime.shutdown_timeout(std::time::Duration::from_secs(2));
+    outcome
 }
 
 async fn dispatch(command: Command, output: Output) -> Result<(), Error> {

@@ -77,6 +77,25 @@ async fn a_hung_disk_is_reported_until_it_answers_and_a_freeze_is_not() {
     }
 }
 
+#[tokio::test]
+async fn a_hung_disk_does_not_keep_a_stopped_node_alive() {
+    let dir = tempfile::tempdir().unwrap();
+    let (library, stall) = (build_library(dir.path()), dir.path().join("stall"));
+    let variables = [("LD_PRELOAD", &library), ("STALL", &stall), ("STALLED", &PathBuf::from("/"))];
+    let variables = variables.map(|(name, path)| (name, path.display().to_string())).to_vec();
+    let mut node = Launch { variables, ..Launch::new(dir.path(), "a", "sled") }.start().await;
+    // With this schema, a background task saves the ages of the writes.
+    let schema = json!({ "ttl_delete": true, "fields": { "beat": { "type": "lww", "ttl_ms": 4_000 } } });
+    node.http.ask("PUT", "/v1/schemas/sessions", &[], schema).await.ok();
+    std::fs::write(&stall, "").unwrap();
+    stays(Duration::from_secs(3), async || {
+        node.http.put("sessions/a?durability=memory", json!({ "beat": 1 })).await.ok();
+    })
+    .await;
+    node.signal(rustix::process::Signal::TERM);
+    assert!(node.ended(Duration::from_secs(30)).await.is_some());
+}
+
 /// Starts a node that panics in this task, or in the step that creates this document.
 async fn add_with_panic(cluster: &mut Cluster, place: &str) {
     let variables = vec![("PLANTED_FOLKMOOT_PANIC", place.to_owned())];
