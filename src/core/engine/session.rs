@@ -154,12 +154,35 @@ impl Replica {
         if !stable.covers_all(&self.state.floor) {
             seen.join(&self.state.floor);
         }
-        SessionToken::of_read(&seen, &self.state.replica_table, stable)
+        self.token_of_clock(&seen, stable)
+    }
+
+    /// The ops that a write to these documents relies on. A write makes no op for a value that is already there, but its
+    /// client must find that value on the next node too.
+    pub fn relied_on<'a>(&self, names: impl Iterator<Item = &'a str>, stable: &Clock) -> Clock {
+        let mut seen = Clock::new();
+        for name in names {
+            match self.state.document(name) {
+                // The edit of one element must not visit a whole large set.
+                Some(document) if document.pages().len() > 1 => return self.state.clock.clone(),
+                Some(document) => seen.join(&unstable_in(document, stable)),
+                None => {}
+            }
+        }
+        if !stable.covers_all(&self.state.floor) {
+            seen.join(&self.state.floor);
+        }
+        seen
+    }
+
+    /// The token of a client that has seen the ops in `seen`.
+    pub fn token_of_clock(&self, seen: &Clock, stable: &Clock) -> SessionToken {
+        SessionToken::of_read(seen, &self.state.replica_table, stable)
     }
 
     /// The token of a read that depends on all writes at this node.
     pub fn token_of_all(&self, stable: &Clock) -> SessionToken {
-        SessionToken::of_read(&self.state.clock, &self.state.replica_table, stable)
+        self.token_of_clock(&self.state.clock, stable)
     }
 
     /// Removes what every member has from a token. Then cuts the token to `Limits::token_replicas`.

@@ -480,11 +480,21 @@ impl Operation {
         // A client can delay its body or wait for a clock, to act after its token was revoked.
         caller.check_current(&api.node)?;
         let (node, headers, upgrade) = (api.node.clone(), parts.headers, parts.extensions.get().cloned());
+        let (node_after, mut seen) = (node.clone(), clock.clone());
         let asked = Asked { operation: self, node, api, caller, params, headers, clock, body, turn, upgrade, path };
-        match asked.headers.contains_key(idempotency::KEY) {
+        let outcome = match asked.headers.contains_key(idempotency::KEY) {
             true => Box::pin(self.handle_with_key(asked)).await,
             false => (self.handler)(Arc::new(asked)).await,
-        }
+        };
+        // "Not found" and "precondition failed" show the state too. The next node must not show an older one.
+        outcome.map_err(|problem| {
+            if !(self.session && problem.shows_unseen_state()) {
+                return problem;
+            }
+            seen.merge(&node_after.token());
+            node_after.compact(&mut seen);
+            problem.seen(seen)
+        })
     }
 
     /// Reserves memory for a large answer until the client has read it. Health checks and answers to writes are sent

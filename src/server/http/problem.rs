@@ -209,6 +209,11 @@ impl Problem {
         self
     }
 
+    /// True if the problem tells the client something about the data, and has no clock that covers this.
+    pub(crate) fn shows_unseen_state(&self) -> bool {
+        self.seen.is_none() && matches!(self.kind.status(), StatusCode::NOT_FOUND | StatusCode::PRECONDITION_FAILED)
+    }
+
     pub(crate) fn body(&self, instance: &str) -> String {
         let mut body = self.members.clone();
         body.insert("type".into(), self.kind.urn().into());

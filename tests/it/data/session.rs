@@ -8,7 +8,8 @@ use folkmoot_core::clock::ReplicaId;
 use folkmoot_node::SessionToken;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Events, Http};
+use crate::harness::dispute::merge;
+use crate::harness::{Cluster, Events, Http, eventually};
 
 #[tokio::test]
 async fn a_session_reads_its_own_writes_at_another_node() {
@@ -169,4 +170,29 @@ async fn the_clock_of_a_write_that_changed_nothing_covers_the_value() {
     let clock = [("folkmoot-clock", again.header("folkmoot-clock"))];
     let read = cluster[1].http.ask("GET", "/v1/docs/notes/a?wait_ms=0", &clock, Value::Null).await;
     assert!(read.refused(503, "behind").contains("of 1 replicas"));
+}
+
+#[tokio::test]
+async fn a_session_covers_the_part_of_a_write_that_another_writer_has_made_already() {
+    let cluster = Cluster::start(3).await;
+    for name in ["a/put", "a/deleted"] {
+        cluster[0].http.put(name, json!({ "x": 0 })).await.ok();
+    }
+    cluster.agree().await;
+    // The third node gets the writes of the second at once, and those of the first a second later.
+    cluster[2].http.ask("POST", "/v1/chaos/block", &[], json!({ "peers": [cluster[0].id()] })).await.ok();
+    let read = async |name: &str, clock: &str| {
+        let path = format!("/v1/docs/{name}?wait_ms=20000");
+        cluster[2].http.ask("GET", &path, &[("folkmoot-clock", clock)], Value::Null).await
+    };
+    merge(&cluster[0].http, "a/put", json!({ "x": 1 })).await;
+    eventually("the patch arrives", async || cluster[1].http.fields("a/put").await, |fields| fields["x"] == 1).await;
+    let wrote = cluster[1].http.put("a/put", json!({ "x": 1, "y": 2 })).await;
+    assert_eq!(read("a/put", wrote.header("folkmoot-clock")).await.ok()["fields"], json!({ "x": 1, "y": 2 }));
+
+    let path = "/v1/docs/a/deleted";
+    cluster[0].http.ask("DELETE", path, &[], Value::Null).await.ok();
+    eventually("the deletion arrives", async || cluster[1].http.get(path).await.status, |status| *status == 404).await;
+    let again = cluster[1].http.ask("DELETE", path, &[], Value::Null).await;
+    read("a/deleted", again.header("folkmoot-clock")).await.refused(404, "not-found");
 }

@@ -40,6 +40,12 @@ impl DocumentWrite {
         reads || self.create_only || matches!(self.if_match, Some(IfMatch::Tags(_)))
     }
 
+    /// True if the write has only increments. It then relies on no value of another writer.
+    pub(super) fn only_counts(&self) -> bool {
+        let counts = |edit: &Edit| matches!(edit, Edit::Incr { .. } | Edit::IncrKey { .. });
+        matches!(&self.body, WriteBody::Edits(edits) if edits.iter().all(counts))
+    }
+
     pub(super) fn deletes_vm(&self) -> bool {
         self.address.collection() == vms::COLLECTION && matches!(self.body, WriteBody::Delete)
     }

@@ -81,25 +81,28 @@ impl Node {
         outcome: Result<Applied, WriteError>,
         durability: Durability,
     ) -> Result<Receipt, WriteError> {
-        let mut token = SessionToken::default();
         let applied = match &self.keyed {
             Some(keyed) => keyed.on_outcome(outcome)?,
             None => outcome?,
         };
+        let (mut ops, mut token) = {
+            let (replica, stable) = (self.inner.replica.read(), self.inner.stable.read());
+            let names = writes.iter().filter(|write| !write.only_counts()).map(|write| write.address.as_str());
+            let ops = replica.relied_on(names, &stable);
+            let token = replica.token_of_clock(&ops, &stable);
+            (ops, token)
+        };
         let written = match applied {
             Applied::UpTo(seq) => {
-                token = SessionToken::of_write(&self.inner.id, seq);
-                self.reach(durability, || self.inner.is_durable(seq), |engine| engine.own_ops(seq)).await?;
+                token.merge(&SessionToken::of_write(&self.inner.id, seq));
+                let with_own = |replica: &Replica| {
+                    ops.join(&replica.own_ops(seq));
+                    ops
+                };
+                self.reach(durability, || self.inner.is_durable(seq), with_own).await?;
                 Some(seq)
             }
             Applied::Unchanged(clock) => {
-                // Other writers have set these values. The session must still find them on the next node.
-                for write in writes {
-                    let replica = self.inner.replica.read();
-                    token.merge(
-                        &replica.token_of(replica.state().document(write.address.as_str()), &self.inner.stable.read()),
-                    );
-                }
                 self.reach_clock(&clock, durability).await?;
                 None
             }
