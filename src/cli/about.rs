@@ -113,7 +113,7 @@ pub fn version(output: Output) -> Result<(), Error> {
 /// Describes this program.
 pub fn build() -> Value {
     json!({
-        "name": env!("CARGO_PKG_NAME"),
+        "name": "folkmoot",
         "version": env!("CARGO_PKG_VERSION"),
         "profile": PROFILE,
         "quic": cfg!(feature = "quic"),

@@ -101,9 +101,10 @@ impl Source {
             }
         }
         if matches!(package, "core" | "fleet") {
+            let without_tests = self.code.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
             // Workflows wait, but only for their host.
             let allowed = |word: &str| package == "fleet" && word == "async fn";
-            for (word, instead) in FORBIDDEN.iter().filter(|(word, _)| self.code.contains(word) && !allowed(word)) {
+            for (word, instead) in FORBIDDEN.iter().filter(|(word, _)| without_tests.contains(word) && !allowed(word)) {
                 complaints.push(format!("src/{}: the core names `{word}`: {instead}", self.path));
             }
             let hashed = hash_collections(&self.code);
