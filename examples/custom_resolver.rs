@@ -57,34 +57,34 @@ async fn main() -> Result<(), Box<dyn Error>> {
     back.wait_for(&stocked.token, PATIENCE).await?;
 
     // Cut the network. Both sides sell apples.
-    front.set_blocked(BTreeSet::from([back.id()]));
-    back.set_blocked(BTreeSet::from([front.id()]));
+    front.chaos().set_blocked(BTreeSet::from([back.id()]));
+    back.chaos().set_blocked(BTreeSet::from([front.id()]));
     let sold = |left: i64| vec![Edit::Set { field: "left".into(), value: json!(left) }];
     let first = here.edit("apples", sold(7)).await?;
     let second = there.edit("apples", sold(6)).await?;
     println!("front has {:?}, back has {:?}", here.get("apples")?, there.get("apples")?);
 
-    front.set_blocked(BTreeSet::new());
-    back.set_blocked(BTreeSet::new());
+    front.chaos().set_blocked(BTreeSet::new());
+    back.chaos().set_blocked(BTreeSet::new());
     front.wait_for(&second.token, PATIENCE).await?;
     back.wait_for(&first.token, PATIENCE).await?;
     // This side sold 3 of 10, and the other side sold 4.
     assert_eq!(here.get("apples")?, Some(Shelf { left: 3 }));
     assert_eq!(there.get("apples")?, Some(Shelf { left: 3 }));
 
-    let (conflicts, _) = front.conflicts(&ConflictFilter::default(), 10)?;
+    let (conflicts, _) = front.conflicts().list(&ConflictFilter::default(), 10)?;
     let [conflict] = &conflicts[..] else { return Err(format!("one conflict, not {conflicts:?}").into()) };
     let value = conflict.value.as_ref().ok_or("the conflict has no value")?;
     println!("{} has {value} left, after the sales of both sides", conflict.document);
-    assert_eq!(back.conflict(&conflict.id)?.as_ref(), Some(conflict), "both nodes show the same conflict");
+    assert_eq!(back.conflicts().get(&conflict.id)?.as_ref(), Some(conflict), "both nodes show the same conflict");
 
     // Somebody counts the apples, and resolves the conflict.
     let counted = Resolution::Value(json!(2));
-    let resolved = front.resolve(&conflict.id, &counted, "ada", false, Durability::Local).await?;
+    let resolved = front.conflicts().resolve(&conflict.id, &counted, "ada", false, Durability::Local).await?;
     let receipt = resolved.receipt.ok_or("the decision was not written")?;
     back.wait_for(&receipt.token, PATIENCE).await?;
     assert_eq!(there.get("apples")?, Some(Shelf { left: 2 }));
-    assert!(back.conflict(&conflict.id)?.is_none());
+    assert!(back.conflicts().get(&conflict.id)?.is_none());
     println!("ada counted 2, and both nodes say so");
 
     back.shutdown().await;

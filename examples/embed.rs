@@ -78,7 +78,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
     assert_eq!(chores.len(), CHORES);
     assert_eq!(chores, remote_board.list()?);
-    assert_eq!(hall.cluster().state_digest, field.cluster().state_digest);
+    assert_eq!(hall.cluster().status().state_digest, field.cluster().status().state_digest);
     println!("both boards are equal");
 
     field.shutdown().await;

@@ -12,6 +12,7 @@ use folkmoot_core::history::archive::Retention;
 use folkmoot_fleet::cache::CacheLimits;
 use folkmoot_node::net::is_open;
 use folkmoot_node::recovery::checkpoints::Schedule;
+use folkmoot_node::runtime::supervisor::Supervisor;
 use folkmoot_node::{AlertSettings, Builder, CheckSettings, Join, KeyRetention, Node, NodeSettings, Ready, RunError};
 use folkmoot_terminal::local::socket_path;
 use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
@@ -72,14 +73,14 @@ pub async fn run(
     if encryption_key.is_some() {
         tracing::info!("the data directory and the checkpoints are encrypted");
     }
-    if node.has_cluster_key() && settings.trust_loopback && !settings.listen.iter().any(|address| is_open(address)) {
+    if node.keys().has_key() && settings.trust_loopback && !settings.listen.iter().any(|address| is_open(address)) {
         tracing::warn!(
             "this node has a cluster key, but other hosts cannot connect to it. If they should, set --listen"
         );
     }
     let api = options.url(address);
-    node.announce(&api);
-    if let Some(error) = node.admission(REFUSAL_WAIT).await {
+    node.cluster().announce(&api);
+    if let Some(error) = node.cluster().admission(REFUSAL_WAIT).await {
         node.shutdown().await;
         return Err(error);
     }
@@ -113,7 +114,7 @@ pub async fn run(
                 }
             }
             () = node.stopping() => break Ok(()),
-            error = node.refused() => break Err(error),
+            error = node.cluster().refused() => break Err(error),
             ended = &mut serving => {
                 let error = ended.unwrap_or_else(|panic| Err(panic.into())).err();
                 let cause = error.map(|error| format!(": {error}")).unwrap_or_default();
@@ -129,7 +130,7 @@ pub async fn run(
         let _ = tokio::time::timeout(Duration::from_secs(2), serving).await;
     }
     node.shutdown().await;
-    node.supervisor().check()?;
+    Supervisor::of(&node).check()?;
     outcome
 }
 
@@ -198,7 +199,7 @@ fn reload(node: &Node, started: &NodeSettings, new: &NodeSettings) {
         Err(error) => return tracing::error!(%error, "reload failed: allow was not changed"),
     };
     let (mut taken, mut waiting) = (vec!["log"], changed(started, new));
-    match allowed.map(|nodes| node.set_allowed(nodes)) {
+    match allowed.map(|nodes| node.cluster().set_allowed(nodes)) {
         Some(true) => taken.push("allow"),
         None if started.allow.is_empty() => {}
         _ => waiting.push("allow".to_owned()),

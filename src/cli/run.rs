@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Arg, Args};
-use folkmoot_node::runtime::supervisor::Ends;
+use folkmoot_node::cluster::keys::wait_for_open_address;
+use folkmoot_node::runtime::supervisor::{Ends, Supervisor};
 use folkmoot_node::{Node, Ready, was_restored};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::log::{LogError, LogFilter};
@@ -345,7 +346,7 @@ async fn run_node(args: RunArgs, output: Output) -> Result<(), Error> {
     let signals = tokio::spawn(handle_signals(Signals::listen()?, args.settings, filter, orders));
     let on_ready = move |ready: &Ready, node: &Node| {
         // This task is older than the node, because a signal can arrive during the start.
-        node.supervisor().spawn("signals", Ends::WithNode, async { _ = signals.await });
+        Supervisor::of(&node).spawn("signals", Ends::WithNode, async { _ = signals.await });
         announce(ready, node, output);
     };
     let ended = daemon::run(config, key, restore, on_ready, told).await;
@@ -367,7 +368,7 @@ fn announce(ready: &Ready, running: &Node, output: Output) {
     if api.starts_with("https://") && !output.json {
         let _ = output.line("To connect a client from another host, run here: folkmoot token create NAME --role read");
     }
-    if !output.json && running.has_cluster_key() {
+    if !output.json && running.keys().has_key() {
         tokio::spawn(tell_how_to_join(running.clone(), output));
     }
 }
@@ -377,8 +378,8 @@ async fn tell_how_to_join(node: Node, output: Output) {
     if !output.stdout_is_terminal() {
         return output.say("To add a host, run `folkmoot invite` on a member. It prints the string for --join.");
     }
-    node.wait_for_open_address(Duration::from_secs(1)).await;
-    let Ok(string) = node.invite() else { return };
+    wait_for_open_address(&node, Duration::from_secs(1)).await;
+    let Ok(string) = node.keys().invite() else { return };
     let intro = "To add a host, run this command there. Keep it secret, because it contains the cluster key:";
     let _ = output.line(Block(format!("{intro}\n  folkmoot run --join {}", string.reveal())));
 }

@@ -29,6 +29,8 @@
 //! The replica has one lock. A write holds it for about a microsecond, and reads share it. No thread waits for a disk,
 //! a peer or a client while it holds the lock.
 
+#![warn(missing_docs)]
+
 pub mod cluster;
 pub mod data;
 pub mod fleet;
@@ -38,27 +40,32 @@ pub mod runtime;
 pub mod store;
 
 pub use cluster::access::{AccessTokens, TokenRefusal, TokensError};
+pub use cluster::ballots::Quorum;
 pub use cluster::decide::{DecideError, Decided, Decision, Take};
-pub use cluster::keys::{JoinString, JoinStringError, KeysError, LISTEN_FOR_OTHER_HOSTS, Rotate, has_remote_peers};
+pub use cluster::handle::Cluster;
+pub use cluster::keys::{
+    JoinString, JoinStringError, Keys, KeysError, LISTEN_FOR_OTHER_HOSTS, Rotate, has_remote_peers,
+};
 pub use cluster::leave::LeaveError;
 pub use cluster::lock::{Grant, Lock, LockError, LockGuard, LockStatus, Lost};
 pub use cluster::membership::{EvictError, RecoverError};
 pub use cluster::replicas::{FenceError, Replicas};
-pub use data::advisor::AdvisorError;
+pub use data::advisor::{Advisor, AdvisorError};
 pub use data::collection::{Collection, CollectionError};
-pub use data::conflicts::{ConflictFilter, DataSources, PartitionError, Resolution, ResolveError, Resolved};
+pub use data::conflicts::{ConflictFilter, Conflicts, DataSources, PartitionError, Resolution, ResolveError, Resolved};
 pub use data::filtered::{FilterEvent, FilterEvents};
 pub use data::find::{FindError, Query};
 pub use data::idempotency::{IdempotencyError, IdempotencyKey, KeyRetention};
 pub use data::read::{Behind, Read, Shown};
+pub use data::schemas::Schemas;
 pub use data::watch::{Change, ConflictNote, ParsePositionError, Position, WatchError, WatchEvent};
 pub use data::write::{
-    DocumentWrite, Durability, IfMatch, Missing, ParseDurabilityError, Receipt, WriteBody, WriteError,
+    DocumentWrite, Durability, IfMatch, Missing, ParseDurabilityError, Receipt, WriteBody, WriteError, WriteId,
 };
 pub use fleet::agents::{Agents, AgentsError};
 pub use fleet::cache::Cache;
 pub use fleet::capacity::{Capacities, EscrowError, Reclaimed, Released};
-pub use fleet::knowledge::{Added, KnowledgeError};
+pub use fleet::knowledge::{Added, Knowledge, KnowledgeError};
 pub use fleet::messages::{InboxEvent, Messages, MessagesError, Sent};
 pub use fleet::services::{CheckSettings, CheckTarget, NamedCommand, Services, ServicesError};
 pub use fleet::tasks::{Claim, Depth, Queue, Renewed, Tasks, TasksError};
@@ -67,13 +74,14 @@ pub use fleet::workers::{WorkerFilter, Workers, WorkersError};
 pub use folkmoot_core::engine::schemas::Origin as SchemaOrigin;
 pub use folkmoot_core::engine::session::{Dropped, ParseTokenError, SessionToken};
 pub use folkmoot_fleet::write::{Broken, DefinitionError, Reserved};
-pub use recovery::audit::AuditError;
+pub use recovery::audit::{Audit, AuditError};
 pub use recovery::checkpoints::{Checkpoints, CheckpointsError};
 pub use recovery::disaster::was_restored;
 pub use recovery::import::ImportError;
-pub use recovery::past::{Moment, PastError};
+pub use recovery::past::{History, Moment, PastError};
 pub use runtime::alerts::{AlertSettings, AlertSettingsError, Alerts};
 pub use runtime::builder::Builder;
+pub use runtime::chaos::Chaos;
 pub use runtime::driver::FREE_BYTES_MIN;
 pub use runtime::figures::{Figure, FigureKind};
 pub use runtime::handle::{Node, StorageTrouble};

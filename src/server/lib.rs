@@ -14,6 +14,8 @@
 //!
 //! The API does not decide what a write means. The node does. To learn this layer, read [`docs`] first.
 
+#![warn(missing_docs)]
+
 mod dashboard;
 mod http;
 pub mod mcp;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use folkmoot_contract::{CheckpointView, Durability};
 use folkmoot_core::document::Address;
 use folkmoot_lab::documents::address;
-use folkmoot_node::recovery::checkpoints::Schedule;
+use folkmoot_node::recovery::checkpoints::{Schedule, capture};
 use folkmoot_node::{DocumentWrite, Moment, Node, WriteBody};
 use serde_json::{Map, json};
 
@@ -56,7 +56,7 @@ async fn with_history(dir: &Path, documents: u64) -> Measured<(Node, Moment, Fig
     let (node, mut moments) = (start().await?, Vec::new());
     for version in 0..VERSIONS {
         write(&node, documents, version).await?;
-        moments.push(Moment::At(node.time_of(&Moment::Now).await?));
+        moments.push(Moment::At(node.history().time_of(&Moment::Now).await?));
     }
     // After a restart, all reads of the past come from the files of the archive.
     node.shutdown().await;
@@ -88,14 +88,14 @@ async fn reads(node: &Node, rounds: u64, documents: u64, state: (&str, &Moment, 
     let (mut one, mut all, mut right) = (Vec::new(), Vec::new(), 0);
     for _ in 0..BATCH {
         let (address, start) = (document(rand::random::<u64>() % documents), Instant::now());
-        let (shown, _) = node.read_at(&address, at).await?;
+        let (shown, _) = node.history().read(&address, at).await?;
         one.push(start.elapsed());
         right += shown.iter().filter(|shown| shown.view.fields.get("version") == Some(&json!(version))).count();
     }
     for _ in 0..rounds {
         let (mut next, start) = (Some(String::new()), Instant::now());
         while let Some(after) = next {
-            let page = node.list_at(COLLECTION, "", Some(&after), BATCH as usize, at).await?;
+            let page = node.history().list(COLLECTION, "", Some(&after), BATCH as usize, at).await?;
             right += page.items.iter().filter(|(_, it)| it.view.fields.get("version") == Some(&json!(version))).count();
             next = page.next;
         }
@@ -110,7 +110,7 @@ async fn reads(node: &Node, rounds: u64, documents: u64, state: (&str, &Moment, 
 
 async fn checkpoints(node: &Node, dir: &Path, rounds: u64, changed: u64) -> Measured<Vec<Figure>> {
     let (mut samples, mut bytes) = (Vec::new(), 0);
-    let raw_bytes = node.capture(None, Duration::ZERO).await?.raw_bytes();
+    let raw_bytes = capture(node, None, Duration::ZERO).await?.raw_bytes();
     for round in 0..rounds {
         let (view, full, full_verified) = checkpoint(node, true).await?;
         let raw: Vec<u8> = std::fs::read(&view.file)?.into_iter().cycle().take(raw_bytes).collect();

@@ -56,6 +56,7 @@ pub(crate) fn is_revocation(address: &Address, field: &str, fields: &Map<String,
 
 /// The reason why a token was not created or revoked.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum TokensError {
     #[error("{0}; no token was created")]
     Invalid(String),
@@ -69,6 +70,7 @@ pub enum TokensError {
 
 /// The reason why a secret gives no access.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum TokenRefusal {
     #[error("this node does not know the token")]
     Unknown,
@@ -220,7 +222,7 @@ impl AccessTokens<'_> {
         let seq = self.0.inner.replica.read().own_seq();
         let lacking = || {
             let lacks = move |member: &MemberView| !member.is_self && member.state != "left" && member.has_of_us < seq;
-            self.0.cluster_without_size().members.into_iter().filter(lacks)
+            self.0.cluster().status_without_size().members.into_iter().filter(lacks)
         };
         self.0.inner.wait_until(MEMBERS_WAIT, || lacking().all(|member| member.state != "alive")).await;
         lacking().map(|member| member.name).collect()
@@ -285,6 +287,7 @@ fn validate(NewToken { name, role, collections, ttl_ms, .. }: &NewToken) -> Resu
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::recovery::import::fields_here;
 
     fn request(name: &str) -> NewToken {
         NewToken { name: name.to_owned(), role: Role::Read, collections: None, ttl_ms: None, rate: None }
@@ -328,12 +331,12 @@ mod tests {
         let too_early = crate::recovery::past::tests::now(&node);
         let Issued { token, secret, .. } = tokens.create(request("ci")).await.unwrap();
         let address = address(&token.id).unwrap();
-        let (exported, at) = (node.fields_here(&address), crate::recovery::past::tests::now(&node));
+        let (exported, at) = (fields_here(&node, &address), crate::recovery::past::tests::now(&node));
         tokens.revoke("ci").await.unwrap();
         assert_eq!(node.import(&address, exported).await.unwrap(), [REVOKED]);
         let request = |at| serde_json::from_value(json!({ "documents": "tokens/", "at": at })).unwrap();
-        assert_eq!(node.restore_at(&request(too_early)).await.unwrap().deleted, 0);
-        assert_eq!(node.restore_at(&request(at)).await.unwrap().left_alone[0].fields, [REVOKED]);
+        assert_eq!(node.history().restore(&request(too_early)).await.unwrap().deleted, 0);
+        assert_eq!(node.history().restore(&request(at)).await.unwrap().left_alone[0].fields, [REVOKED]);
         assert_eq!(tokens.check(&secret), Err(TokenRefusal::Revoked(token.id)));
         node.shutdown().await;
     }

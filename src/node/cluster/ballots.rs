@@ -32,9 +32,9 @@ const APART_US: u64 = 1_000_000;
 pub(crate) struct Asks {
     waiting: Mutex<BTreeMap<AskId, oneshot::Sender<Outcome>>>,
     /// Announces the id of a waiting request when that request gets its lock.
-    pub passed: broadcast::Sender<RequestId>,
+    pub(super) passed: broadcast::Sender<RequestId>,
     /// The time from the request of a lock to its grant, in microseconds.
-    pub lock_waits: Mutex<Timing>,
+    pub(super) lock_waits: Mutex<Timing>,
 }
 
 impl Default for Asks {
@@ -44,6 +44,15 @@ impl Default for Asks {
 }
 
 impl Asks {
+    pub fn on_lock_passed(&self, request: RequestId) {
+        // There may be no waiter.
+        let _ = self.passed.send(request);
+    }
+
+    pub fn lock_waits(&self) -> Timing {
+        *self.lock_waits.lock()
+    }
+
     pub fn told(&self, id: AskId, outcome: Outcome) {
         if let Some(waiter) = self.waiting.lock().remove(&id) {
             // The waiter may be gone.
@@ -61,7 +70,7 @@ impl Inner {
         // arrives.
         let asked = self.with_replica(|replica, now| {
             let id = ask(replica, now);
-            self.asks.waiting.lock().insert(id, told);
+            self.apps.asks.waiting.lock().insert(id, told);
         });
         asked.map_err(|_| AskError::Broken)?;
         tokio::select! {
@@ -71,10 +80,23 @@ impl Inner {
     }
 }
 
+/// The voters of the cluster. A majority of them grants locks, and changes the fields of the type `quorum`.
+#[derive(Clone, Debug)]
+pub struct Quorum {
+    pub(super) node: Node,
+}
+
 impl Node {
+    /// The voters, and the fields that only a majority of them can change.
+    pub fn quorum(&self) -> Quorum {
+        Quorum { node: self.clone() }
+    }
+}
+
+impl Quorum {
     /// The voters, and the role of this node.
     pub fn voters(&self) -> Voters {
-        let replica = self.inner.replica.read();
+        let replica = self.node.inner.replica.read();
         let voters = replica.ballots().voters();
         let name = |node| Some((node, replica.members().get(&node)?.name.clone()));
         let names = voters.iter().flat_map(|voters| &voters.set).filter_map(|voter| name(voter.node));
@@ -83,7 +105,7 @@ impl Node {
             version: voters.map_or(0, |voters| voters.version),
             changing: voters.is_some_and(|voters| voters.next.is_some()),
             voters: voters.iter().flat_map(|voters| &voters.set).map(|voter| voter.node.to_string()).collect(),
-            is_voter: replica.ballots().is_voter(&self.inner.id.node),
+            is_voter: replica.ballots().is_voter(&self.node.inner.id.node),
             quorum: replica.has_quorum(),
         }
     }
@@ -99,7 +121,7 @@ impl Node {
         after: Option<&str>,
         limit: usize,
     ) -> (Vec<LockStatus>, Option<String>) {
-        let replica = self.inner.replica.read();
+        let replica = self.node.inner.replica.read();
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let held = replica.ballots().locks_held().range::<str, _>((from, Bound::Unbounded));
         page(held.filter(|name| wanted(name)).filter_map(|name| self.lock_accepted(&replica, name)), limit, |lock| {
@@ -111,24 +133,24 @@ impl Node {
     pub(crate) fn lock_accepted(&self, replica: &Replica, name: &str) -> Option<LockStatus> {
         let accepted = replica.ballots().acceptor().get(&format!("{GUARD}{name}"))?.accepted.as_ref()?;
         let lock = Guard::decode(Some(&accepted.value)).ok()?.lock;
-        Some(LockStatus::of(name, &lock, replica.lease(name, self.now())))
+        Some(LockStatus::of(name, &lock, replica.lease(name, self.node.now())))
     }
 
     /// Returns the earliest time at which another holder can take the lock. Returns `None` if this node does not watch
     /// the lease.
     pub(crate) fn lock_takeable(&self, name: &str) -> Option<Instant> {
-        let at_us = self.inner.replica.read().ballots().watch().takeable_us(name)?;
-        let now_us = self.now().mono_us;
+        let at_us = self.node.inner.replica.read().ballots().watch().takeable_us(name)?;
+        let now_us = self.node.now().mono_us;
         Some(Instant::now() + Duration::from_micros(at_us.saturating_sub(now_us)))
     }
 
     /// Finds the expired locks that this voter should take back now. Searches only `collection`. Returns the id of each
     /// locked document, and the length of its lease in milliseconds.
     pub(crate) fn lapsed(&self, collection: &str) -> Vec<(String, Option<u64>)> {
-        let now_us = self.now().mono_us;
-        let replica = self.inner.replica.read();
+        let now_us = self.node.now().mono_us;
+        let replica = self.node.inner.replica.read();
         let ballots = replica.ballots();
-        let Some(place) = ballots.place(&self.id()) else { return Vec::new() };
+        let Some(place) = ballots.place(&self.node.id()) else { return Vec::new() };
         let (prefix, until_us) = (format!("{collection}/"), now_us.saturating_sub(APART_US * place as u64));
         let lapsed = |name: &str| {
             let lock = self.lock_accepted(&replica, name)?;

@@ -10,6 +10,7 @@ use folkmoot_fleet::{Host, deciding};
 use json_patch::PatchOperation;
 use serde_json::Value as Json;
 
+use crate::Quorum;
 use crate::data::reserved;
 use crate::data::write::{DocumentWrite, WriteBody};
 use crate::runtime::handle::Node;
@@ -17,18 +18,18 @@ use crate::runtime::handle::Node;
 /// The result of a decision about a document.
 pub type Decided = deciding::Decided<Instant>;
 
-impl Node {
+impl Quorum {
     /// Asks a quorum to decide. The document must exist on this node, and the fields must have the type `quorum`. After
     /// this returns, reads at this node show the decision. Other nodes receive it like any write.
     pub async fn decide(&self, address: &Address, decision: &Decision) -> Result<Decided, DecideError> {
         reserved::check_decision(address)?;
-        deciding::decide(self, self.draw(), address, decision).await
+        deciding::decide(&self.node, self.node.draw(), address, decision).await
     }
 
     /// Asks a quorum for the decided fields of a document. Later reads at this node show the returned state or a newer
     /// one.
-    pub async fn read_decided(&self, address: &Address) -> Result<Decided, DecideError> {
-        deciding::read_decided(self, address).await
+    pub async fn read(&self, address: &Address) -> Result<Decided, DecideError> {
+        deciding::read_decided(&self.node, address).await
     }
 }
 

@@ -9,6 +9,7 @@ use folkmoot_core::clock::{Clock, NodeId};
 use folkmoot_core::engine::Replica;
 use parking_lot::Mutex;
 
+use crate::Cluster;
 use crate::runtime::handle::Node;
 use crate::runtime::status::{is_unlinked, state_of};
 
@@ -42,17 +43,17 @@ pub(crate) async fn sample(node: Node) {
     let mut due = tokio::time::interval(SAMPLE_EVERY);
     while node.tick(&mut due).await {
         let newest = newest(&node.inner.replica.read(), node.id());
-        node.inner.lag_samples.push(newest);
+        node.inner.apps.lag_samples.push(newest);
     }
 }
 
-impl Node {
+impl Cluster {
     /// The cost depends on the number of members and replicas, and not on the number of documents.
     pub fn lag(&self) -> Lag {
-        let (old_writes, not_ready) = (self.inner.lag_samples.old_writes(), self.readiness());
-        let replica = self.inner.replica.read();
+        let (old_writes, not_ready) = (self.node.inner.apps.lag_samples.old_writes(), self.node.readiness());
+        let replica = self.node.inner.replica.read();
         let members: Vec<_> = replica.members().iter().filter(|(_, member)| !member.left).collect();
-        let newest = newest(&replica, self.id());
+        let newest = newest(&replica, self.node.id());
         // Each start of a node creates a replica. So several replicas can share the column of one member.
         let table = &replica.state().replica_table;
         let column_of = |slot| members.binary_search_by_key(&table.id(slot).node, |&(id, _)| *id).ok();
@@ -68,7 +69,7 @@ impl Node {
         };
         let (written, _) = after(&Clock::new());
         let rows = members.iter().zip(written).map(|(&(id, member), written)| {
-            let mut clock = clock_of(&replica, self.id(), id).cloned();
+            let mut clock = clock_of(&replica, self.node.id(), id).cloned();
             // A member's writes can arrive before its next report. But it has everything that its process wrote.
             let own = replica.peer(id).and_then(|peer| table.slot(peer.replica.as_ref()?));
             if let (Some(clock), Some(own)) = (&mut clock, own) {
@@ -83,7 +84,7 @@ impl Node {
                 node: id.to_string(),
                 name: member.name.clone(),
                 state: state_of(&replica, id).to_owned(),
-                is_self: *id == self.id(),
+                is_self: *id == self.node.id(),
                 written,
                 missing: lacks.as_ref().map(|lacks| lacks.iter().copied().fold(lacks_of_former, u64::saturating_add)),
                 behind: clock.is_some_and(is_behind),
@@ -95,7 +96,7 @@ impl Node {
         Lag { writes, writers: (0..members.len()).collect(), members: rows.collect(), not_ready }
     }
 
-    /// Like [`Node::lag`], with at most `writers_max` columns. It keeps the writers with the most missing writes.
+    /// Like [`Cluster::lag`], with at most `writers_max` columns. It keeps the writers with the most missing writes.
     pub fn lag_of_writers(&self, writers_max: usize) -> Lag {
         let mut lag = self.lag();
         // The choice ignores writes in transit. Otherwise the columns would change all the time.

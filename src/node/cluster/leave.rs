@@ -10,8 +10,8 @@ use folkmoot_core::engine::{Replica, write};
 use folkmoot_fleet::Host;
 
 use super::membership::names_of;
-use crate::Broken;
 use crate::runtime::handle::{Inner, Node, StorageTrouble};
+use crate::{Broken, Cluster};
 
 /// A voter that leaves waits up to this long until it is no longer a voter.
 const HANDOVER_MAX: Duration = Duration::from_secs(10);
@@ -20,6 +20,7 @@ const CONFIRM_MAX: Duration = Duration::from_secs(5);
 
 /// The reason why a node cannot leave its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum LeaveError {
     #[error("this node is shutting down")]
     ShuttingDown,
@@ -55,53 +56,54 @@ pub enum LeaveError {
     Broken(#[from] Broken),
 }
 
-impl Node {
+impl Cluster {
     /// Leaves the cluster permanently. The node informs the members, and a voter hands its vote over. The node stops
     /// only after a remaining member has saved all its writes. If no member remains, it stops at once.
     pub async fn leave(&self) -> Result<(), LeaveError> {
-        if self.inner.is_stopping() {
+        if self.node.inner.is_stopping() {
             return Err(LeaveError::ShuttingDown);
         }
         let storage = |detail: String| LeaveError::Storage { detail };
         // After a call that failed halfway, the node is no longer a member. So skip the errors that say it is.
-        let has_begun = self.inner.replica.read().is_written_off();
-        if let Some(trouble) = self.inner.storage_trouble() {
+        let has_begun = self.node.inner.replica.read().is_written_off();
+        if let Some(trouble) = self.node.inner.storage_trouble() {
             return Err(if has_begun { LeaveError::NotDurable(trouble) } else { storage(trouble.to_string()) });
         }
         if !has_begun {
-            check_handover(&self.inner.replica.read())?;
+            check_handover(&self.node.inner.replica.read())?;
         }
         // Do not announce this node again: that would cancel the departure.
-        let announced = self.inner.announced_api.lock().take();
-        let farewell = self.inner.with_replica(|replica, now| replica.announce_leaving(now))?.map_err(|error| {
-            *self.inner.announced_api.lock() = announced;
+        let announced = self.node.inner.apps.membership.announced_api.lock().take();
+        let farewell = self.node.inner.with_replica(|replica, now| replica.announce_leaving(now))?.map_err(|error| {
+            *self.node.inner.apps.membership.announced_api.lock() = announced;
             match error {
                 write::WriteError::Fenced { .. } => LeaveError::Fenced(error.to_string()),
                 error => storage(error.to_string()),
             }
         });
-        let (farewell, inner) = (farewell?, self.inner.clone());
+        let (farewell, inner) = (farewell?, self.node.inner.clone());
         // The departure cannot be taken back. So it must continue even if the client disconnects.
-        self.to_end(async move {
-            if let Some(seq) = farewell {
-                let durable = inner.wait_durable(|| inner.is_durable(seq), Duration::from_secs(5)).await;
-                durable.map_err(LeaveError::NotDurable)?;
-            }
-            // Wait even if the others have a majority now, because one of them may be leaving too.
-            inner.wait_until(HANDOVER_MAX, || !has_vote_to_hand_over(&inner.replica.read())).await;
-            if is_vote_needed(&inner.replica.read()) {
-                return Err(LeaveError::StillNeeded);
-            }
-            stop_when_confirmed(&inner).await
-        })
-        .await
+        self.node
+            .to_end(async move {
+                if let Some(seq) = farewell {
+                    let durable = inner.wait_durable(|| inner.is_durable(seq), Duration::from_secs(5)).await;
+                    durable.map_err(LeaveError::NotDurable)?;
+                }
+                // Wait even if the others have a majority now, because one of them may be leaving too.
+                inner.wait_until(HANDOVER_MAX, || !has_vote_to_hand_over(&inner.replica.read())).await;
+                if is_vote_needed(&inner.replica.read()) {
+                    return Err(LeaveError::StillNeeded);
+                }
+                stop_when_confirmed(&inner).await
+            })
+            .await
     }
 }
 
 /// Refuses new writes, and stops the node when a remaining member has all earlier ones. If no member confirms them in
 /// time, the node accepts writes again.
 async fn stop_when_confirmed(inner: &Inner) -> Result<(), LeaveError> {
-    inner.leave_calls.fetch_add(1, Ordering::SeqCst);
+    inner.apps.membership.leave_calls.fetch_add(1, Ordering::SeqCst);
     // A write checks `leave_calls` under the replica's lock. So this clock covers each write that was not refused.
     let last = inner.replica.read().state().clock.clone();
     let is_confirmed = || {
@@ -110,7 +112,7 @@ async fn stop_when_confirmed(inner: &Inner) -> Result<(), LeaveError> {
         others(&replica).next().is_none() || others(&replica).any(has_all)
     };
     if !inner.wait_until(CONFIRM_MAX, is_confirmed).await {
-        inner.leave_calls.fetch_sub(1, Ordering::SeqCst);
+        inner.apps.membership.leave_calls.fetch_sub(1, Ordering::SeqCst);
         return Err(LeaveError::Unconfirmed);
     }
     inner.stopping.send_replace(true);

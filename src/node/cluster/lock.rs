@@ -68,21 +68,7 @@ impl Lock {
         lease: Duration,
         wait: Duration,
     ) -> Result<Grant, LockError> {
-        self.acquire_for_client(request, holder, lease, wait, || ready(false)).await
-    }
-
-    /// Like [`Lock::acquire_as`], but does not claim the lock for a client that `has_left`. The node must not release
-    /// such a grant, because the client may have got it at another node. So the grant would block others for a whole
-    /// lease.
-    pub async fn acquire_for_client<F: Future<Output = bool>>(
-        &self,
-        request: RequestId,
-        holder: &str,
-        lease: Duration,
-        wait: Duration,
-        has_left: impl Fn() -> F,
-    ) -> Result<Grant, LockError> {
-        self.acquire_in(Place { lock: self, request, taken: false, returns: true }, holder, lease, wait, has_left).await
+        acquire_for_client(self, request, holder, lease, wait, || ready(false)).await
     }
 
     async fn acquire_in<F: Future<Output = bool>>(
@@ -100,7 +86,7 @@ impl Lock {
         let begun = Instant::now();
         let deadline = begun + wait.min(WAIT_MAX);
         let waiter = Waiter { holder: holder.to_owned(), request: place.request, lease_ms };
-        let asks = &self.node.inner.asks;
+        let asks = &self.node.inner.apps.asks;
         let mut passed = asks.passed.subscribe();
         loop {
             let asked = Instant::now();
@@ -123,7 +109,7 @@ impl Lock {
                 LockVerdict::Waits { lock, .. } if waits => lock,
                 verdict => return Err(held(verdict.lock())),
             };
-            let takeable = self.node.lock_takeable(&self.name).unwrap_or(deadline);
+            let takeable = self.node.quorum().lock_takeable(&self.name).unwrap_or(deadline);
             let look = (Instant::now() + LOOK).min(deadline).min(takeable.max(Instant::now()));
             let given = async { while passed.recv().await.is_ok_and(|request| request != place.request) {} };
             let woken = timeout_at(look.into(), given).await;
@@ -168,6 +154,20 @@ impl Lock {
     async fn ask(&self, change: LockChange) -> Result<LockVerdict, AskError> {
         leases::ask_lock(&self.node, &self.name, change).await
     }
+}
+
+/// Like [`Lock::acquire_as`], but does not claim the lock for a client that `has_left`. The node must not release
+/// such a grant, because the client may have got it at another node. So the grant would block others for a whole
+/// lease.
+pub async fn acquire_for_client<F: Future<Output = bool>>(
+    lock: &Lock,
+    request: RequestId,
+    holder: &str,
+    lease: Duration,
+    wait: Duration,
+    has_left: impl Fn() -> F,
+) -> Result<Grant, LockError> {
+    lock.acquire_in(Place { lock, request, taken: false, returns: true }, holder, lease, wait, has_left).await
 }
 
 /// A place in the queue. A caller that stops waiting gives up its place. If the caller may repeat the request, the

@@ -2,6 +2,7 @@
 //! of the voters.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use folkmoot_core::clock::{ClusterId, NodeId};
@@ -11,12 +12,14 @@ use folkmoot_core::engine::members::detector::Liveness;
 use folkmoot_core::engine::members::eviction::{NotAgreed, NotLost, departure};
 use folkmoot_core::engine::message::Refusal;
 use folkmoot_fleet::Host;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
 
 use super::decide::DecideError;
-use crate::Broken;
 use crate::data::write::{DocumentWrite, Durability, WriteError};
 use crate::runtime::handle::Node;
 use crate::runtime::settings::RunError;
+use crate::{Broken, Cluster, Quorum};
 
 /// The number of retries after a peer says that the name of this node is taken. The owner of the name may have died a
 /// moment ago, and the peer needs up to two seconds to notice that.
@@ -24,6 +27,7 @@ const NAME_RETRIES: u32 = 5;
 const NAME_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum EvictError {
     #[error(transparent)]
     NotLost(#[from] NotLost),
@@ -34,6 +38,7 @@ pub enum EvictError {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum RecoverError {
     #[error("the majority is not lost: this node reaches {reached} of the {voters} voters")]
     NotLost { reached: usize, voters: usize },
@@ -55,6 +60,32 @@ pub enum RecoverError {
     Broken(#[from] Broken),
 }
 
+/// The state of this node's own membership.
+#[derive(Debug, Default)]
+pub(crate) struct Membership {
+    members_changed: Notify,
+    refused: watch::Sender<Option<Refusal>>,
+    /// The address of the API in this node's member document. It is `None` before the first announcement.
+    pub(super) announced_api: Mutex<Option<String>>,
+    /// The number of calls of [`Cluster::leave`] that are in their last step.
+    pub(super) leave_calls: AtomicUsize,
+}
+
+impl Membership {
+    pub fn on_members_changed(&self) {
+        self.members_changed.notify_one();
+    }
+
+    pub fn on_refused(&self, refusal: Refusal) {
+        self.refused.send_replace(Some(refusal));
+    }
+
+    /// The node refuses writes while this is true.
+    pub fn is_leaving(&self) -> bool {
+        self.leave_calls.load(Ordering::SeqCst) > 0
+    }
+}
+
 /// A copy of this node's data directory announces its own name and addresses under this node's id. This task announces
 /// this node again. So the member document is correct soon after the copy has stopped.
 pub(crate) async fn correct_announcement(node: Node) {
@@ -69,7 +100,7 @@ pub(crate) async fn correct_announcement(node: Node) {
             may_announce && announcer.is_some_and(|announcer| announcer != own)
         };
         if is_foreign(&node.inner.replica.read()) {
-            node.announce_again();
+            node.cluster().announce_again();
         }
     }
 }
@@ -78,19 +109,19 @@ pub(crate) async fn correct_announcement(node: Node) {
 pub(crate) async fn come_back(node: Node) {
     loop {
         tokio::select! {
-            () = node.inner.members_changed.notified() => {}
+            () = node.inner.apps.membership.members_changed.notified() => {}
             // Try again if the announcement failed.
             () = tokio::time::sleep(Duration::from_secs(1)) => {}
             () = node.stopping() => return,
         }
         // A node that leaves must not announce itself.
-        if !node.inner.replica.read().is_written_off() || node.inner.announced_api.lock().is_none() {
+        if !node.inner.replica.read().is_written_off() || node.inner.apps.membership.announced_api.lock().is_none() {
             continue;
         }
-        if node.replaced_by().is_none() {
+        if node.cluster().replaced_by().is_none() {
             tracing::warn!("this node was evicted while it could not be reached; it joins again");
         }
-        node.announce_again();
+        node.cluster().announce_again();
     }
 }
 
@@ -103,7 +134,7 @@ pub(crate) async fn found_with_others(node: Node) {
     // every second, so they would reach this node in that time.
     const LOOKS: u32 = 10;
     let Some(net) = &node.inner.effects.net else { return };
-    let target = node.inner.keeper.target.as_ref();
+    let target = node.inner.apps.keeper.target.as_ref();
     if target.is_some_and(|target| !target.is_new) {
         // The join string names a cluster that exists.
         return;
@@ -111,7 +142,7 @@ pub(crate) async fn found_with_others(node: Node) {
     let mut due = tokio::time::interval(EVERY);
     let mut looks = 0;
     while node.tick(&mut due).await && node.inner.replica.read().cluster().is_none() {
-        node.yield_name();
+        node.cluster().yield_name();
         // A new cluster has no members yet, so it would admit two hosts with the same name at once.
         let listed = net.seed_peers().filter(|listed| have_different_names(&node.inner.replica.read(), listed));
         let _ = node.inner.with_replica(|replica, now| {
@@ -156,39 +187,45 @@ pub(crate) fn shared_names(replica: &Replica) -> BTreeMap<&str, Vec<NodeId>> {
     names
 }
 
-impl Node {
+impl Cluster {
     /// The live member that took over this node's name, if this node was evicted.
     pub(crate) fn replaced_by(&self) -> Option<NodeId> {
-        let replica = self.inner.replica.read();
+        let replica = self.node.inner.replica.read();
         if !replica.is_written_off() {
             return None;
         }
         let mut others =
-            replica.members().present().filter(|id| *id != self.id() && !replica.unreachable().contains(id));
-        others.find(|id| replica.members().get(id).is_some_and(|member| *member.name == *self.inner.name))
+            replica.members().present().filter(|id| *id != self.node.id() && !replica.unreachable().contains(id));
+        others.find(|id| replica.members().get(id).is_some_and(|member| *member.name == *self.node.inner.name))
     }
 
     /// If two hosts without a cluster have the same name, the one with the lower id keeps it. The other one is refused.
     fn yield_name(&self) {
-        let peers = self.inner.effects.net.as_ref().map(|net| net.peers()).unwrap_or_default();
-        let replica = self.inner.replica.read();
-        let has_name = |id: &NodeId| replica.peer(id).is_some_and(|it| it.link.is_some() && it.name == self.inner.name);
-        if let Some(by) = peers.iter().map(|info| info.peer).filter(|id| *id < self.id()).find(has_name) {
-            self.inner.refused.send_replace(Some(Refusal::NameTaken { name: self.inner.name.clone(), by }));
+        let peers = self.node.inner.effects.net.as_ref().map(|net| net.peers()).unwrap_or_default();
+        let replica = self.node.inner.replica.read();
+        let has_name =
+            |id: &NodeId| replica.peer(id).is_some_and(|it| it.link.is_some() && it.name == self.node.inner.name);
+        if let Some(by) = peers.iter().map(|info| info.peer).filter(|id| *id < self.node.id()).find(has_name) {
+            self.node
+                .inner
+                .apps
+                .membership
+                .refused
+                .send_replace(Some(Refusal::NameTaken { name: self.node.inner.name.clone(), by }));
         }
     }
 
     /// Waits up to `wait` to learn whether the cluster refuses this new node. Returns `None` if the node was admitted
     /// or was already a member. Also returns `None` if no peer has answered yet.
     pub async fn admission(&self, wait: Duration) -> Option<RunError> {
-        let known = || self.inner.replica.read().cluster().is_some();
-        let is_refused = || self.inner.refused.borrow().is_some();
-        if !self.inner.wait_until(wait, || known() || is_refused()).await || known() {
+        let known = || self.node.inner.replica.read().cluster().is_some();
+        let is_refused = || self.node.inner.apps.membership.refused.borrow().is_some();
+        if !self.node.inner.wait_until(wait, || known() || is_refused()).await || known() {
             return None;
         }
         tokio::select! {
             error = self.refused() => Some(error),
-            _ = self.inner.wait_until(wait + NAME_RETRY_PAUSE * NAME_RETRIES, known) => None,
+            _ = self.node.inner.wait_until(wait + NAME_RETRY_PAUSE * NAME_RETRIES, known) => None,
         }
     }
 
@@ -196,13 +233,13 @@ impl Node {
     /// the name is not connected.
     async fn stays_refused(&self, owner: NodeId) -> bool {
         for _ in 0..NAME_RETRIES {
-            let refusals = self.inner.refused.subscribe();
-            let _ = self.inner.with_replica(|replica, _| replica.greet_all());
+            let refusals = self.node.inner.apps.membership.refused.subscribe();
+            let _ = self.node.inner.with_replica(|replica, _| replica.greet_all());
             tokio::time::sleep(NAME_RETRY_PAUSE).await;
             // A peer that is cut off from the owner may have admitted this node.
-            let is_connected = self.inner.replica.read().peer(&owner).is_some_and(|peer| peer.link.is_some());
+            let is_connected = self.node.inner.replica.read().peer(&owner).is_some_and(|peer| peer.link.is_some());
             if !is_connected && !refusals.has_changed().unwrap_or_default() {
-                self.inner.refused.send_replace(None);
+                self.node.inner.apps.membership.refused.send_replace(None);
                 return false;
             }
         }
@@ -214,12 +251,12 @@ impl Node {
     pub async fn refused(&self) -> RunError {
         tokio::select! {
             error = self.refused_by_peer() => error,
-            error = self.inner.second_cluster.stopped() => error,
+            error = self.node.inner.apps.second_cluster.stopped() => error,
         }
     }
 
     async fn refused_by_peer(&self) -> RunError {
-        let mut refused = self.inner.refused.subscribe();
+        let mut refused = self.node.inner.apps.membership.refused.subscribe();
         loop {
             let refusal = refused.borrow_and_update().clone();
             match refusal {
@@ -248,8 +285,8 @@ impl Node {
     }
 
     fn is_alone_and_joins(&self) -> bool {
-        let replica = self.inner.replica.read();
-        let is_alone = replica.neighbour_count() == 0 && replica.members().present().all(|id| id == self.id());
+        let replica = self.node.inner.replica.read();
+        let is_alone = replica.neighbour_count() == 0 && replica.members().present().all(|id| id == self.node.id());
         is_alone && replica.config().joins
     }
 
@@ -257,37 +294,40 @@ impl Node {
     /// records for it. A quorum must agree, so that the two sides of a partition cannot evict each other. If the member
     /// returns, it is treated like a new one.
     pub async fn evict(&self, member: NodeId, by: &str) -> Result<(), EvictError> {
-        let (request, now) = (self.draw(), self.now());
-        let (address, change) = self.inner.replica.read().plan_eviction(&member, by, request, now)?;
-        if self.inner.is_stopping() {
+        let (request, now) = (self.node.draw(), self.node.now());
+        let (address, change) = self.node.inner.replica.read().plan_eviction(&member, by, request, now)?;
+        if self.node.inner.is_stopping() {
             return Err(DecideError::ShuttingDown.into());
         }
-        let node = self.clone();
+        let node = self.node.clone();
         // If the client disconnects after the decision, the departure is still written.
-        self.to_end(async move {
-            let outcome = node.inner.ask(|replica, now| replica.ask_fields(address.as_str(), change, now)).await;
-            let agreed = node.inner.replica.read().agreed_to_evict(&outcome);
-            agreed.map_err(|error| match error {
-                NotAgreed::Ask(error) => DecideError::Ask(error),
-                NotAgreed::Held { holder, token } => DecideError::Held { address: address.clone(), holder, token },
-            })?;
-            node.write_as_owner(vec![DocumentWrite::edit(address, vec![departure()])], Durability::Local).await?;
-            Ok(())
-        })
-        .await
+        self.node
+            .to_end(async move {
+                let outcome = node.inner.ask(|replica, now| replica.ask_fields(address.as_str(), change, now)).await;
+                let agreed = node.inner.replica.read().agreed_to_evict(&outcome);
+                agreed.map_err(|error| match error {
+                    NotAgreed::Ask(error) => DecideError::Ask(error),
+                    NotAgreed::Held { holder, token } => DecideError::Held { address: address.clone(), holder, token },
+                })?;
+                node.write_as_owner(vec![DocumentWrite::edit(address, vec![departure()])], Durability::Local).await?;
+                Ok(())
+            })
+            .await
     }
+}
 
+impl Quorum {
     /// Replaces a lost majority of the voters. From now on this node decides alone, until others become voters.
     /// `version` is the version of the voters that the operator saw. Decisions that only the lost voters knew are
     /// forgotten. New tokens are higher than all earlier ones. **If the other voters still run, both sides decide.**
     pub fn recover_voters(&self, version: u64) -> Result<Voters, RecoverError> {
-        self.inner.with_replica(|replica, now| {
+        self.node.inner.with_replica(|replica, now| {
             let known = replica.ballots().voters().cloned();
             let now_at = known.as_ref().map_or(0, |voters| voters.version);
             if replica.cluster().is_none() {
                 return Err(RecoverError::NoCluster);
             }
-            if self.lacks_data().is_some() {
+            if self.node.lacks_data().is_some() {
                 return Err(RecoverError::NoData);
             }
             if now_at != version {
@@ -297,11 +337,56 @@ impl Node {
             if replica.has_quorum() {
                 return Err(RecoverError::NotLost { reached, voters });
             }
-            let own = Voter { node: self.id(), store: replica.ballots().store() };
+            let own = Voter { node: self.node.id(), store: replica.ballots().store() };
             if reached > 0 && !known.is_some_and(|known| known.has(&own)) {
                 return Err(RecoverError::NotVoter);
             }
             Ok(replica.recover_voters(now))
         })?
+    }
+}
+
+impl Cluster {
+    /// Announces the addresses of this node and of its API to the cluster.
+    pub fn announce(&self, api: &str) {
+        *self.node.inner.apps.membership.announced_api.lock() = Some(api.to_owned());
+        self.announce_again();
+    }
+
+    /// Announces the current addresses. If the node listens on a wildcard address, it learns its real addresses one by
+    /// one. A new network interface can add more addresses later. Announces nothing if another node has taken over this
+    /// node's name: see [`Cluster::refused`].
+    pub(crate) fn announce_again(&self) {
+        // Hold this lock until the write is done, so that older addresses cannot replace newer ones.
+        let announced = self.node.inner.apps.membership.announced_api.lock();
+        let Some(api) = announced.as_deref().filter(|_| !self.node.inner.is_stopping()) else { return };
+        if let Some(by) = self.replaced_by() {
+            let name = self.node.inner.name.clone();
+            self.node.inner.apps.membership.refused.send_replace(Some(Refusal::NameTaken { name, by }));
+            return;
+        }
+        let listen = self.node.listen_addresses();
+        let written = self.node.inner.with_replica(|replica, now| replica.announce_self(&listen, api, now));
+        if let Ok(Err(error)) = written {
+            tracing::error!(%error, "this node's member document could not be written");
+        }
+    }
+
+    /// Searches for a cluster on the LAN for a short time. Fails if it finds a cluster, and creates a new cluster if it
+    /// finds none.
+    pub(crate) async fn found_unless_met(&self) -> Result<(), RunError> {
+        const LOOK: Duration = Duration::from_millis(1_500);
+        let mut refused = self.node.inner.apps.membership.refused.subscribe();
+        let met = tokio::time::timeout(LOOK, refused.wait_for(Option::is_some)).await.is_ok();
+        if met {
+            self.node.shutdown().await;
+            return Err(RunError::Denied(
+                "a cluster is already on this network: start with --join and the address of one of its nodes, or with \
+                 --mdns off to create another cluster"
+                    .to_owned(),
+            ));
+        }
+        self.node.inner.with_replica(|replica, now| replica.found(ClusterId(rand::random()), now))?;
+        Ok(())
     }
 }

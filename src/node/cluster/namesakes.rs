@@ -7,6 +7,7 @@ use std::time::Duration;
 use folkmoot_core::clock::NodeId;
 
 use super::membership::shared_names;
+use crate::Cluster;
 use crate::runtime::handle::Node;
 use crate::store::durable;
 
@@ -25,7 +26,7 @@ pub(crate) async fn replace_namesakes(node: Node, data_dir: Option<PathBuf>) {
     let stored = path.as_ref().and_then(|path| std::fs::read_to_string(path).ok()).unwrap_or_default();
     let mut met: BTreeSet<NodeId> = stored.lines().filter_map(|line| line.parse().ok()).collect();
     while node.tick(&mut due).await {
-        for other in node.live_namesakes() {
+        for other in node.cluster().live_namesakes() {
             if !met.insert(other) {
                 continue;
             }
@@ -34,7 +35,7 @@ pub(crate) async fn replace_namesakes(node: Node, data_dir: Option<PathBuf>) {
             }
             tracing::warn!(%other, "another live member has the name of this node: give one of them another name");
         }
-        let dead = node.unreachable_namesakes();
+        let dead = node.cluster().unreachable_namesakes();
         seen.retain(|member, _| dead.contains(member));
         for old in dead {
             let looks = seen.entry(old).or_default();
@@ -45,7 +46,7 @@ pub(crate) async fn replace_namesakes(node: Node, data_dir: Option<PathBuf>) {
             if *looks < LOOKS || met.contains(&old) {
                 continue;
             }
-            match node.evict(old, &node.inner.name).await {
+            match node.cluster().evict(old, &node.inner.name).await {
                 Ok(()) => tracing::warn!(%old, "this node replaces a lost member of the same name"),
                 Err(error) => tracing::debug!(%old, %error, "cannot evict the lost member of the same name yet"),
             }
@@ -61,21 +62,21 @@ async fn save(path: &Path, met: &BTreeSet<NodeId>) {
     }
 }
 
-impl Node {
+impl Cluster {
     fn live_namesakes(&self) -> Vec<NodeId> {
-        let replica = self.inner.replica.read();
-        let mut all = shared_names(&replica).remove(self.inner.name.as_str()).unwrap_or_default();
-        all.retain(|id| *id != self.id());
+        let replica = self.node.inner.replica.read();
+        let mut all = shared_names(&replica).remove(self.node.inner.name.as_str()).unwrap_or_default();
+        all.retain(|id| *id != self.node.id());
         all
     }
 
     fn unreachable_namesakes(&self) -> Vec<NodeId> {
-        let replica = self.inner.replica.read();
-        if !replica.is_up_to_date(self.now()) {
+        let replica = self.node.inner.replica.read();
+        if !replica.is_up_to_date(self.node.now()) {
             return Vec::new();
         }
         let is_namesake =
-            |id: &&NodeId| replica.members().get(id).is_some_and(|member| *member.name == *self.inner.name);
+            |id: &&NodeId| replica.members().get(id).is_some_and(|member| *member.name == *self.node.inner.name);
         replica.unreachable().iter().filter(is_namesake).copied().collect()
     }
 }

@@ -23,6 +23,7 @@ pub struct Replicas {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum FenceError {
     #[error("no replica has an id that begins with `{0}`")]
     NoSuchReplica(String),

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use tokio::sync::watch;
 
+use crate::Cluster;
 use crate::net::{self, Claim};
 use crate::runtime::handle::{Inner, Node};
 use crate::runtime::settings::RunError;
@@ -94,27 +95,27 @@ fn reason(host: &str, marker: Option<&Path>) -> String {
     )
 }
 
-impl Node {
+impl Cluster {
     /// Starts to send and receive claims. `is_new` is true if this start has created an empty cluster. `store_dir` is
     /// the data directory, unless the store is in memory.
     pub(crate) fn watch_for_second_cluster(&self, is_new: bool, listen: &[String], store_dir: Option<PathBuf>) {
-        let Some(net) = &self.inner.effects.net else { return };
+        let Some(net) = &self.node.inner.effects.net else { return };
         // Ignore ports that the system chose. Such a port equals the port of a lost member only by chance.
         let fixed = || listen.iter().filter(|address| is_new && net::has_fixed_port(address));
         if fixed().any(|address| net::is_open(address)) {
-            self.inner.second_cluster.decides_from.get_or_init(|| Instant::now() + UNDECIDED);
+            self.node.inner.apps.second_cluster.decides_from.get_or_init(|| Instant::now() + UNDECIDED);
         }
         let young_until = Instant::now() + if fixed().next().is_some() { YOUNG } else { Duration::ZERO };
-        let receive = receive_claims(self.clone(), net.claims(), young_until, store_dir);
-        self.supervisor().spawn("incoming claims", Ends::WhenDone, receive);
-        self.supervisor().spawn("outgoing claims", Ends::WithNode, send_claims(self.clone()));
+        let receive = receive_claims(self.node.clone(), net.claims(), young_until, store_dir);
+        self.node.supervisor().spawn("incoming claims", Ends::WhenDone, receive);
+        self.node.supervisor().spawn("outgoing claims", Ends::WithNode, send_claims(self.node.clone()));
     }
 }
 
 impl Inner {
     /// Waits until the claims of another cluster had time to arrive. Fails if a claim has stopped this node.
     pub(crate) async fn may_decide(&self) -> Result<(), AskError> {
-        let SecondCluster { decides_from, reason, .. } = &self.second_cluster;
+        let SecondCluster { decides_from, reason, .. } = &self.apps.second_cluster;
         if let Some(wait) = decides_from.get().and_then(|from| from.checked_duration_since(Instant::now())) {
             self.wait_until(wait, || reason.get().is_some() || !self.is_alone(&self.replica.read())).await;
         }
@@ -164,7 +165,7 @@ async fn receive_claims(
         };
         let newest = *claims.borrow_and_update();
         if let Some((claim, host)) = newest.filter(is_foreign) {
-            *inner.second_cluster.last.lock() = Some((host, inner.now().mono_ms()));
+            *inner.apps.second_cluster.last.lock() = Some((host, inner.now().mono_ms()));
             if claim.is_for(&inner.name) && Instant::now() < young_until {
                 return stop(inner, host.to_string(), store_dir.map(|dir| dir.join(MARKER))).await;
             }
@@ -177,7 +178,7 @@ async fn receive_claims(
 }
 
 async fn stop(inner: &Inner, host: String, marker: Option<PathBuf>) {
-    inner.second_cluster.reason.get_or_init(|| reason(&host, marker.as_deref()));
+    inner.apps.second_cluster.reason.get_or_init(|| reason(&host, marker.as_deref()));
     inner.moved();
     if let Some(marker) = marker {
         let written = tokio::task::spawn_blocking(move || durable::write_file(&marker, host.as_bytes(), 0o600)).await;
@@ -185,7 +186,7 @@ async fn stop(inner: &Inner, host: String, marker: Option<PathBuf>) {
             tracing::error!(%error, "cannot write `{MARKER}`: after a restart, this node serves its second cluster");
         }
     }
-    inner.second_cluster.may_exit.send_replace(true);
+    inner.apps.second_cluster.may_exit.send_replace(true);
 }
 
 #[cfg(test)]
@@ -195,7 +196,7 @@ mod tests {
     /// A new node that other hosts can reach, as if its port were fixed.
     async fn new_node() -> (Node, SocketAddr) {
         let node = Node::builder().name("ash").listen("/ip4/127.0.0.1/tcp/0").start().await.unwrap();
-        node.watch_for_second_cluster(true, &["/ip4/0.0.0.0/tcp/7118".to_owned()], None);
+        node.cluster().watch_for_second_cluster(true, &["/ip4/0.0.0.0/tcp/7118".to_owned()], None);
         let socket = Claim::sockets(&node.listen_addresses())[0];
         (node, socket)
     }
@@ -213,7 +214,7 @@ mod tests {
 
         let (node, socket) = new_node().await;
         Claim::new(own, "ash").send(socket).await.unwrap();
-        let error = tokio::time::timeout(YOUNG, node.refused()).await.unwrap();
+        let error = tokio::time::timeout(YOUNG, node.cluster().refused()).await.unwrap();
         assert_eq!(node.readiness(), [error.to_string()]);
         assert!(lock(&node).await.unwrap_err().to_string().contains("no quorum"));
         node.shutdown().await;

@@ -3,7 +3,7 @@
 //! Training reads all stored decisions. It runs for up to a few seconds on its own thread, and writes the model to the
 //! document `advisor/model`. All nodes use this model; the engine reads it (`engine/schemas.rs`).
 
-use folkmoot_contract::{Advisor, AdvisorExplanation, AdvisorModel, AdvisorRating};
+use folkmoot_contract::{AdvisorExplanation, AdvisorModel, AdvisorRating};
 use folkmoot_core::conflict::advice::{of_conflict, with_habit};
 use folkmoot_core::conflict::advisor::model::{ANSWER_FROM, MODEL_BYTES_MAX};
 use folkmoot_core::conflict::advisor::trained_model::TRAINED_MODEL_BYTES_MAX;
@@ -29,6 +29,7 @@ const DOCUMENTS_MAX: usize = 100_000;
 const LATER: f64 = 0.3;
 
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum AdvisorError {
     #[error("{0}; nothing was changed")]
     TooFew(#[from] TooFew),
@@ -50,31 +51,45 @@ pub enum AdvisorError {
     Write(#[from] WriteError),
 }
 
+/// Learns from the conflicts that people have resolved, and recommends resolvers.
+#[derive(Clone, Debug)]
+pub struct Advisor {
+    node: Node,
+}
+
 impl Node {
-    pub async fn advisor(&self) -> Result<Advisor, AdvisorError> {
-        let node = self.clone();
-        tokio::task::spawn_blocking(move || node.status_of_advisor()).await.map_err(|_| AdvisorError::Lost)
+    /// The advisor, which recommends resolvers for conflicts.
+    pub fn advisor(&self) -> Advisor {
+        Advisor { node: self.clone() }
+    }
+}
+
+/// Locked while the advisor is trained on this node.
+#[derive(Debug, Default)]
+pub(crate) struct Training(tokio::sync::Mutex<()>);
+
+impl Advisor {
+    pub async fn status(&self) -> Result<folkmoot_contract::Advisor, AdvisorError> {
+        let node = self.node.clone();
+        tokio::task::spawn_blocking(move || node.advisor().read_status()).await.map_err(|_| AdvisorError::Lost)
     }
 
     /// Trains a model on all stored decisions, and activates it on all nodes.
-    pub async fn train_advisor(
-        &self,
-        by: &str,
-        durability: Durability,
-    ) -> Result<(AdvisorModel, Receipt), AdvisorError> {
-        let _alone = self.inner.training.try_lock().map_err(|_| AdvisorError::Busy)?;
-        let (node, by) = (self.clone(), by.to_owned());
-        let trained = tokio::task::spawn_blocking(move || node.trained(&by)).await.map_err(|_| AdvisorError::Lost)?;
+    pub async fn train(&self, by: &str, durability: Durability) -> Result<(AdvisorModel, Receipt), AdvisorError> {
+        let _alone = self.node.inner.apps.training.0.try_lock().map_err(|_| AdvisorError::Busy)?;
+        let (node, by) = (self.node.clone(), by.to_owned());
+        let trained =
+            tokio::task::spawn_blocking(move || node.advisor().trained(&by)).await.map_err(|_| AdvisorError::Lost)?;
         let trained_model = trained?;
         let fields = Map::from_iter([(DEFINITION.to_owned(), json!(trained_model))]);
         let write = DocumentWrite::new(Address::new(ADVISOR, ADVISOR_MODEL)?, WriteBody::Put(fields));
-        let receipt = self.write(vec![write], durability).await?;
+        let receipt = self.node.write(vec![write], durability).await?;
         Ok(((&trained_model).into(), receipt))
     }
 
     /// Asks the advisor about a current conflict. The advisor does not have to be the resolver of that conflict.
-    pub fn explain_conflict(&self, id: &str) -> Result<AdvisorExplanation, AdvisorError> {
-        let replica = self.inner.replica.read();
+    pub fn explain(&self, id: &str) -> Result<AdvisorExplanation, AdvisorError> {
+        let replica = self.node.inner.replica.read();
         let trained_model = replica.advisor().ok_or(AdvisorError::Off)?;
         let conflict = replica.conflicts().get(id).ok_or_else(|| AdvisorError::NoConflict(id.to_owned()))?;
         let register = of_conflict(conflict, contested(&replica, &conflict.document));
@@ -90,8 +105,8 @@ impl Node {
         Ok(AdvisorExplanation { advice, confidence, abstains, version, explanation, case })
     }
 
-    fn status_of_advisor(&self) -> Advisor {
-        let trained_model = self.inner.replica.read().advisor().cloned();
+    fn read_status(&self) -> folkmoot_contract::Advisor {
+        let trained_model = self.node.inner.replica.read().advisor().cloned();
         let (decisions, mut recorded) = self.decisions();
         let (since, why) = match &trained_model {
             Some(trained_model) => {
@@ -105,7 +120,7 @@ impl Node {
                 (None, Some(format!("there is no model yet, but {decisions} decisions are available to train one")))
             }
         };
-        Advisor {
+        folkmoot_contract::Advisor {
             on: trained_model.is_some(),
             why,
             decisions,
@@ -120,13 +135,13 @@ impl Node {
     }
 
     fn trained(&self, by: &str) -> Result<TrainedModel, AdvisorError> {
-        let version = self.inner.replica.read().advisor().map_or(0, |trained_model| trained_model.version) + 1;
+        let version = self.node.inner.replica.read().advisor().map_or(0, |trained_model| trained_model.version) + 1;
         let (_, mut recorded) = self.decisions();
         let (decisions, habits) = told(&mut recorded, usize::MAX);
         let model = train(&decisions)?;
         let evaluation = evaluation(&mut recorded);
         let places = recorded.iter().map(Recorded::place);
-        let mut trained_model = TrainedModel::new(version, self.now().wall_ms, by, model, &habits, places);
+        let mut trained_model = TrainedModel::new(version, self.node.now().wall_ms, by, model, &habits, places);
         trained_model.evaluation = evaluation;
         // Refuse a model that other nodes could not read.
         let bytes = (trained_model.model.to_json().len(), json!(trained_model).to_string().len());
@@ -139,7 +154,7 @@ impl Node {
     /// Returns the number of stored decisions, and a list of the latest [`DECISIONS_MAX`] decisions.
     fn decisions(&self) -> (usize, Vec<Recorded>) {
         let (mut count, mut kept) = (0, Vec::new());
-        let documents = self.documents(COLLECTION, None).take(DOCUMENTS_MAX);
+        let documents = self.node.documents(COLLECTION, None).take(DOCUMENTS_MAX);
         for recorded in documents.filter_map(|(_, shown)| self.recorded(&shown.view.fields)) {
             count += 1;
             kept.push(recorded);
@@ -154,7 +169,7 @@ impl Node {
     fn recorded(&self, fields: &Map<String, Json>) -> Option<Recorded> {
         let (document, field) = (fields.get("document")?.as_str()?, fields.get("field")?.as_str()?);
         let collection = collection_of(document);
-        let judge = self.inner.replica.read().judge(collection);
+        let judge = self.node.inner.replica.read().judge(collection);
         let unprepared = Prepared::default();
         Recorded::read(fields, judge.prepared(field).unwrap_or(&unprepared))
     }

@@ -40,6 +40,7 @@ pub type TypedEvents<T> = BoxStream<'static, Result<FilterEvent<Result<T, Collec
 
 /// The reason why a typed call failed. Nothing was written, unless the [`WriteError`] says that the write was applied.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum CollectionError {
     #[error(transparent)]
     Address(#[from] AddressError),

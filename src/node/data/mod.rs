@@ -2,10 +2,10 @@
 //!
 //! Start with [`read`] and [`write`](mod@write).
 
-pub mod advisor;
-pub mod collection;
+pub(crate) mod advisor;
+pub(crate) mod collection;
 pub mod conflicts;
-pub mod drafting;
+pub(crate) mod drafting;
 pub(crate) mod expiry;
 pub mod filtered;
 pub mod find;

@@ -55,6 +55,7 @@ pub type Listed = (Vec<(String, Shown)>, Option<String>);
 /// This node lacks writes that the session has seen.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
+#[non_exhaustive]
 pub struct Behind {
     pub reason: String,
 }
@@ -156,68 +157,14 @@ pub(crate) fn copy_if_large(replica: &Replica, name: &str, document: &Document) 
 
 impl Node {
     pub fn read(&self, address: &Address) -> Result<Read, Broken> {
-        self.read_with(address, |read| read)
-    }
-
-    /// Passes the result of [`Node::read`] to `then`, without the replica's lock. If the document is large, another
-    /// thread takes over the tasks of this thread until `then` returns.
-    pub fn read_with<R>(&self, address: &Address, then: impl FnOnce(Read) -> R) -> Result<R, Broken> {
-        let (name, now) = (address.as_str(), self.now());
-        let replica = self.inner.replica.read_intact()?;
-        let stored = replica.state().document(name);
-        if let Some(copied) = stored.and_then(|document| copy_if_large(&replica, name, document)) {
-            let (has_removed_pages, stable) = (copied.document.has_removed_pages(), self.inner.stable.read().clone());
-            let mut token = replica.token_of(stored.filter(|_| has_removed_pages), &stable);
-            drop(replica);
-            return beside_others(|| {
-                if !has_removed_pages {
-                    token.see_document(&copied.document, &copied.replica_table, &stable);
-                }
-                let document = self.if_intact(|| self.inner.show_copied(&copied, now))?;
-                Ok(then(Read { document, token }))
-            });
-        }
-        let token = replica.token_of(stored, &self.inner.stable.read());
-        let document = stored.and_then(|document| show(&replica, name, document, now));
-        drop(replica);
-        Ok(then(Read { document, token }))
+        read_with(self, address, |read| read)
     }
 
     /// Lists the documents of a collection whose ids start with `prefix`. The list is sorted by id and starts after the
     /// id `after`. It has at most `limit` documents, and fewer if they are large. If there may be more documents, the
     /// second result is the value of `after` for the next page.
     pub fn list(&self, collection: &str, prefix: &str, after: Option<&str>, limit: usize) -> Result<Listed, Broken> {
-        self.list_within(collection, prefix, after, limit, LISTING_BYTES_MAX)
-    }
-
-    /// Like [`Node::list`], but stops once the stored size of the listed documents reaches `bytes_max`.
-    pub fn list_within(
-        &self,
-        collection: &str,
-        prefix: &str,
-        after: Option<&str>,
-        limit: usize,
-        bytes_max: usize,
-    ) -> Result<Listed, Broken> {
-        let wanted = format!("{collection}/{prefix}");
-        let mut after = after.map(|after| format!("{collection}/{after}")).filter(|after| *after >= wanted);
-        let mut page = Page { shown: Vec::new(), limit, bytes: 0, bytes_max };
-        let has_more = loop {
-            match self.if_intact(|| self.list_some(&wanted, after.as_deref(), &mut page))? {
-                Stop::End => break false,
-                Stop::Full => break true,
-                Stop::Pause(last) => after = Some(last),
-                Stop::Large(copied) => {
-                    let large = self.inner.show_copied(&copied, self.now());
-                    page.push(&copied.name, &copied.document, large);
-                    after = Some(copied.name);
-                }
-            }
-        };
-        let id = |name: String| name[collection.len() + 1..].to_owned();
-        let items: Vec<_> = page.shown.into_iter().map(|(name, shown)| (id(name), shown)).collect();
-        let next = items.last().filter(|_| has_more).map(|(id, _)| id.clone());
-        Ok((items, next))
+        list_within(self, collection, prefix, after, limit, LISTING_BYTES_MAX)
     }
 
     /// Iterates over the documents of a collection, sorted by id. Starts after the id `after`. The documents are read
@@ -281,13 +228,60 @@ impl Node {
         };
         Err(Behind { reason })
     }
+}
 
-    /// The active schema of a collection, and its origin.
-    pub fn schema(&self, collection: &str) -> (Schema, Origin) {
-        let replica = self.inner.replica.read();
-        let (schema, origin) = replica.schema(collection);
-        (Schema::clone(schema), origin)
+/// Passes the result of [`Node::read`] to `then`, without the replica's lock. If the document is large, another
+/// thread takes over the tasks of this thread until `then` returns.
+pub fn read_with<R>(node: &Node, address: &Address, then: impl FnOnce(Read) -> R) -> Result<R, Broken> {
+    let (name, now) = (address.as_str(), node.now());
+    let replica = node.inner.replica.read_intact()?;
+    let stored = replica.state().document(name);
+    if let Some(copied) = stored.and_then(|document| copy_if_large(&replica, name, document)) {
+        let (has_removed_pages, stable) = (copied.document.has_removed_pages(), node.inner.stable.read().clone());
+        let mut token = replica.token_of(stored.filter(|_| has_removed_pages), &stable);
+        drop(replica);
+        return beside_others(|| {
+            if !has_removed_pages {
+                token.see_document(&copied.document, &copied.replica_table, &stable);
+            }
+            let document = node.if_intact(|| node.inner.show_copied(&copied, now))?;
+            Ok(then(Read { document, token }))
+        });
     }
+    let token = replica.token_of(stored, &node.inner.stable.read());
+    let document = stored.and_then(|document| show(&replica, name, document, now));
+    drop(replica);
+    Ok(then(Read { document, token }))
+}
+
+/// Like [`Node::list`], but stops once the stored size of the listed documents reaches `bytes_max`.
+pub fn list_within(
+    node: &Node,
+    collection: &str,
+    prefix: &str,
+    after: Option<&str>,
+    limit: usize,
+    bytes_max: usize,
+) -> Result<Listed, Broken> {
+    let wanted = format!("{collection}/{prefix}");
+    let mut after = after.map(|after| format!("{collection}/{after}")).filter(|after| *after >= wanted);
+    let mut page = Page { shown: Vec::new(), limit, bytes: 0, bytes_max };
+    let has_more = loop {
+        match node.if_intact(|| node.list_some(&wanted, after.as_deref(), &mut page))? {
+            Stop::End => break false,
+            Stop::Full => break true,
+            Stop::Pause(last) => after = Some(last),
+            Stop::Large(copied) => {
+                let large = node.inner.show_copied(&copied, node.now());
+                page.push(&copied.name, &copied.document, large);
+                after = Some(copied.name);
+            }
+        }
+    };
+    let id = |name: String| name[collection.len() + 1..].to_owned();
+    let items: Vec<_> = page.shown.into_iter().map(|(name, shown)| (id(name), shown)).collect();
+    let next = items.last().filter(|_| has_more).map(|(id, _)| id.clone());
+    Ok((items, next))
 }
 
 /// Returns the first `limit` items. If more items follow, also returns the id of the last returned item.
@@ -360,6 +354,6 @@ mod tests {
             tokio::spawn(async move { sender.send(()) });
             read.document.is_some() && receiver.recv_timeout(Duration::from_secs(20)).is_ok()
         };
-        assert!(tokio::spawn(async move { node.read_with(&address, wait_for_a_task).unwrap() }).await.unwrap());
+        assert!(tokio::spawn(async move { read_with(&node, &address, wait_for_a_task).unwrap() }).await.unwrap());
     }
 }

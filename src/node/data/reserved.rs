@@ -34,48 +34,44 @@ impl<'a> From<&'a WriteBody> for Plain<'a> {
     }
 }
 
-impl Node {
-    /// Refuses a write that would break a document which the nodes read. `index` is its place in the transaction.
-    pub(crate) fn check_plain(&self, index: usize, address: &Address, write: Plain<'_>) -> Result<(), WriteError> {
-        let Some((writes, owner)) = rule_of(address) else { return Ok(()) };
-        match (writes, matches!(write, Plain::Deletion)) {
-            (Writes::Any, _) | (Writes::OnlyDeletions, true) | (Writes::NoDeletions, false) => Ok(()),
-            (Writes::Definitions, _) => {
-                let checked = self.check_definition(address, write, owner);
-                checked.map_err(|error| WriteError::Definition { index, address: address.clone(), error })
-            }
-            _ => Err(WriteError::Reserved { index, error: Reserved { address: address.clone(), owner } }),
+/// Refuses a write that would break a document which the nodes read. `index` is its place in the transaction.
+pub(crate) fn check_plain(node: &Node, index: usize, address: &Address, write: Plain<'_>) -> Result<(), WriteError> {
+    let Some((writes, owner)) = rule_of(address) else { return Ok(()) };
+    match (writes, matches!(write, Plain::Deletion)) {
+        (Writes::Any, _) | (Writes::OnlyDeletions, true) | (Writes::NoDeletions, false) => Ok(()),
+        (Writes::Definitions, _) => {
+            let checked = check_definition(node, address, write, owner);
+            checked.map_err(|error| WriteError::Definition { index, address: address.clone(), error })
         }
+        _ => Err(WriteError::Reserved { index, error: Reserved { address: address.clone(), owner } }),
     }
+}
 
-    fn check_definition(&self, address: &Address, write: Plain<'_>, owner: &str) -> Result<(), DefinitionError> {
-        check_name(address)?;
-        let text = match write {
-            Plain::Deletion => return Ok(()),
-            Plain::Part => return Err(Form(format!("can only be replaced as a whole: use {owner}"))),
-            Plain::Whole(fields) => fields.get(DEFINITION).filter(|_| fields.len() == 1).map(Json::to_string),
-        };
-        let text = text.ok_or_else(|| Form(format!("must have exactly one field, `{DEFINITION}`: use {owner}")))?;
-        match address.collection() {
-            SCHEMAS => {
-                Schema::from_json(&text).and_then(|it| schemas::check(address.id(), &it, &text)).map_err(Invalid)
-            }
-            POLICIES => self.check_rule_count(address.id(), &Policy::parse(&text).map_err(Invalid)?),
-            _ => TrainedModel::parse(&text).map(drop).map_err(|why| Unusable(format!("has no valid model: {why}"))),
-        }
+fn check_definition(node: &Node, address: &Address, write: Plain<'_>, owner: &str) -> Result<(), DefinitionError> {
+    check_name(address)?;
+    let text = match write {
+        Plain::Deletion => return Ok(()),
+        Plain::Part => return Err(Form(format!("can only be replaced as a whole: use {owner}"))),
+        Plain::Whole(fields) => fields.get(DEFINITION).filter(|_| fields.len() == 1).map(Json::to_string),
+    };
+    let text = text.ok_or_else(|| Form(format!("must have exactly one field, `{DEFINITION}`: use {owner}")))?;
+    match address.collection() {
+        SCHEMAS => Schema::from_json(&text).and_then(|it| schemas::check(address.id(), &it, &text)).map_err(Invalid),
+        POLICIES => check_rule_count(node, address.id(), &Policy::parse(&text).map_err(Invalid)?),
+        _ => TrainedModel::parse(&text).map(drop).map_err(|why| Unusable(format!("has no valid model: {why}"))),
     }
+}
 
-    /// Limits the number of rules, because a node may have to check all of them for each conflict.
-    fn check_rule_count(&self, name: &str, policy: &Policy) -> Result<(), DefinitionError> {
-        let (rules, beside) = (policy.rules.len(), self.rules_beside(name));
-        if rules + beside <= ENFORCED_MAX {
-            return Ok(());
-        }
-        Err(Unusable(format!(
-            "does not fit. {rules} rules are too many: the other policies have {beside}, and all policies together \
-             can have {ENFORCED_MAX}. Combine rules, or remove a policy"
-        )))
+/// Limits the number of rules, because a node may have to check all of them for each conflict.
+fn check_rule_count(node: &Node, name: &str, policy: &Policy) -> Result<(), DefinitionError> {
+    let (rules, beside) = (policy.rules.len(), node.conflicts().rules_beside(name));
+    if rules + beside <= ENFORCED_MAX {
+        return Ok(());
     }
+    Err(Unusable(format!(
+        "does not fit. {rules} rules are too many: the other policies have {beside}, and all policies together \
+         can have {ENFORCED_MAX}. Combine rules, or remove a policy"
+    )))
 }
 
 /// Refuses a plain change of quorum fields that belong to a built-in command.
@@ -173,7 +169,7 @@ mod tests {
                 assert_reserved(node.write(writes, Durability::Local).await);
             }
             assert_reserved(node.collection(address.collection()).unwrap().put(address.id(), &fields(1)).await);
-            assert_reserved(node.decide(&address, &Decision::default()).await);
+            assert_reserved(node.quorum().decide(&address, &Decision::default()).await);
             // An import takes only the limits of a capacity, and skips a copy.
             let imported = node.import(&address, fields(1)).await;
             assert_eq!(imported.is_ok(), ["capacity/a", &copy].contains(&name), "{name}");
@@ -206,9 +202,9 @@ mod tests {
             let note =
                 json!({ "status": "resolved", "document": name, "field": "v", "value": 2, "siblings": siblings });
             put(&node, "conflicts/forged", note).await;
-            assert_reserved(node.undo("forged", None, "ada", Durability::Local).await);
+            assert_reserved(node.conflicts().undo("forged", None, "ada", Durability::Local).await);
             let request = serde_json::from_value(json!({ "documents": name, "at": at })).unwrap();
-            assert_eq!(node.restore_at(&request).await.unwrap().left_alone_count, 1);
+            assert_eq!(node.history().restore(&request).await.unwrap().left_alone_count, 1);
             assert_eq!(typed.get("a").unwrap().unwrap()["v"], 2);
         }
     }

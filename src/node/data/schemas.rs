@@ -1,4 +1,4 @@
-//! Checks a schema before somebody declares it. The checks need no running node.
+//! Reads, checks and declares schemas. The checks need no running node.
 
 use std::sync::Arc;
 
@@ -9,9 +9,41 @@ use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::collections::Property;
 use folkmoot_core::document::infer::{expected, fits};
 use folkmoot_core::document::schema::line_of;
-use folkmoot_core::document::{DocumentView, Field, Schema, SchemaError, builtin, collections};
+use folkmoot_core::document::{Address, DocumentView, Field, Schema, SchemaError, builtin, collections};
+use folkmoot_core::engine::schemas::{COLLECTION as SCHEMAS, DEFINITION, Origin};
 use folkmoot_core::query::Path;
 use serde_json::{Map, Value as Json};
+
+use crate::{CollectionError, DocumentWrite, Durability, Node, Receipt, WriteBody};
+
+/// The schemas of the collections. A schema gives each field a type, which decides how concurrent writes merge.
+#[derive(Clone, Debug)]
+pub struct Schemas {
+    node: Node,
+}
+
+impl Node {
+    /// Reads and declares the schemas of collections.
+    pub fn schemas(&self) -> Schemas {
+        Schemas { node: self.clone() }
+    }
+}
+
+impl Schemas {
+    /// The active schema of a collection, and its origin.
+    pub fn get(&self, collection: &str) -> (Schema, Origin) {
+        let replica = self.node.inner.replica.read();
+        let (schema, origin) = replica.schema(collection);
+        (Schema::clone(schema), origin)
+    }
+
+    /// Declares the schema of a collection for the whole cluster, or replaces it. Waits for the local disk.
+    pub async fn set(&self, collection: &str, schema: &Schema) -> Result<Receipt, CollectionError> {
+        let fields = Map::from_iter([(DEFINITION.to_owned(), schema.to_json())]);
+        let write = DocumentWrite::new(Address::new(SCHEMAS, collection)?, WriteBody::Put(fields));
+        Ok(self.node.write(vec![write], Durability::Local).await?)
+    }
+}
 
 /// Checks that a schema works for its collection. `text` is the source of the schema: errors name a line in it.
 pub fn check(collection: &str, schema: &Schema, text: &str) -> Result<(), SchemaError> {

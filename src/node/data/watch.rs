@@ -72,6 +72,7 @@ pub struct Change {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum WatchError {
     #[error(
         "this node no longer has the changes after this position, or the position is from another node or an \
@@ -309,92 +310,7 @@ impl Node {
         since: Option<Position>,
         conflicts: bool,
     ) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
-        self.watch_of(|_| true, prefix, since, conflicts)
-    }
-
-    /// Like [`Node::watch_all`], but reads a changed document only if `is_wanted` accepts its name.
-    pub fn watch_of(
-        &self,
-        is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
-        prefix: &str,
-        since: Option<Position>,
-        conflicts: bool,
-    ) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
-        let wants = if conflicts { Wants::DocumentsAndConflicts } else { Wants::Documents };
-        self.watch_ring(is_wanted, prefix, since, wants)
-    }
-
-    /// Like [`Node::watch_all`], but reports only the conflicts.
-    pub fn watch_conflicts(&self, prefix: &str, since: Position) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
-        self.watch_ring(|_| true, prefix, Some(since), Wants::Conflicts)
-    }
-
-    /// Yields after a document under `prefix` has changed, if `is_wanted` accepts its name. One item stands for all
-    /// changes so far. The stream reads no document, and ends only if the node is broken.
-    pub fn watch_any(
-        &self,
-        prefix: &str,
-        is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
-    ) -> Result<BoxStream<'static, ()>, WatchError> {
-        let (open, mut count) = (Open::new(self, prefix, Wants::Documents)?, self.inner.ring.count());
-        let changes = async_stream::stream! {
-            while open.0.supervisor().check().is_ok() {
-                match open.next_document(&mut count) {
-                    Ok(None) => open.changed().await,
-                    Ok(Some(name)) if !is_wanted(&name) => tokio::task::coop::consume_budget().await,
-                    Ok(Some(_)) | Err(FellBehind) => {
-                        count = open.0.inner.ring.count();
-                        yield;
-                    }
-                }
-            }
-        };
-        Ok(changes.boxed())
-    }
-
-    /// The notes of the next `limit` current conflicts whose ids sort after `after`. They have no positions.
-    pub fn conflict_notes(&self, after: &str, limit: usize) -> Vec<(ConflictNote, DataSources)> {
-        let replica = self.inner.replica.read();
-        let conflicts = replica.conflicts().above(Some(after)).take(limit);
-        conflicts.map(|conflict| (note_of(conflict), self.inner.over_conflicts.sources(&replica, conflict))).collect()
-    }
-
-    fn watch_ring(
-        &self,
-        is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
-        prefix: &str,
-        since: Option<Position>,
-        wants: Wants,
-    ) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
-        let ring = &self.inner.ring;
-        let (oldest, newest) = ring.bounds();
-        let mut count = match since {
-            None => newest,
-            Some(at) if at.run == ring.run && (oldest..=newest).contains(&at.count) => at.count,
-            Some(_) => return Err(WatchError::Expired { oldest: Some(Position { run: ring.run, count: oldest }) }),
-        };
-        let open = Open::new(self, prefix, wants)?;
-        let told = async_stream::stream! {
-            let ring = &open.0.inner.ring;
-            while let (Ok(entry), Ok(())) = (ring.next(&mut count, &open.1), open.0.supervisor().check()) {
-                let position = Position { run: ring.run, count };
-                match entry {
-                    Some(Entry::Document(name)) if !is_wanted(&name) => {}
-                    Some(Entry::Document(name)) => {
-                        let Ok(address) = Address::parse(&name) else { continue };
-                        let Ok(Read { document, .. }) = open.0.read(&address) else { break };
-                        yield WatchEvent::Change(Change { position, address, document });
-                    }
-                    Some(Entry::Conflict { note, ended }) => {
-                        let (note, sources) = Arc::unwrap_or_clone(note);
-                        let note = ConflictNote { position: position.to_string(), ..note };
-                        yield WatchEvent::Conflict { position, note, sources, ended };
-                    }
-                    None => open.changed().await,
-                }
-            }
-        };
-        Ok(told.boxed())
+        watch_of(self, |_| true, prefix, since, conflicts)
     }
 
     pub fn newest_position(&self) -> Position {
@@ -402,12 +318,98 @@ impl Node {
     }
 }
 
-impl Node {
-    /// Makes the ring drop all changes so far, for the tests of watches.
-    #[doc(hidden)]
-    pub fn overflow_ring(&self) {
-        self.inner.ring.push(&vec![Arc::from("other/1"); RING_MAX + 1]);
-    }
+/// Like [`Node::watch_all`], but reads a changed document only if `is_wanted` accepts its name.
+pub fn watch_of(
+    node: &Node,
+    is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
+    prefix: &str,
+    since: Option<Position>,
+    conflicts: bool,
+) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
+    let wants = if conflicts { Wants::DocumentsAndConflicts } else { Wants::Documents };
+    watch_ring(node, is_wanted, prefix, since, wants)
+}
+
+/// Like [`Node::watch_all`], but reports only the conflicts.
+pub fn watch_conflicts(
+    node: &Node,
+    prefix: &str,
+    since: Position,
+) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
+    watch_ring(node, |_| true, prefix, Some(since), Wants::Conflicts)
+}
+
+/// Yields after a document under `prefix` has changed, if `is_wanted` accepts its name. One item stands for all
+/// changes so far. The stream reads no document, and ends only if the node is broken.
+pub fn watch_any(
+    node: &Node,
+    prefix: &str,
+    is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
+) -> Result<BoxStream<'static, ()>, WatchError> {
+    let (open, mut count) = (Open::new(node, prefix, Wants::Documents)?, node.inner.ring.count());
+    let changes = async_stream::stream! {
+        while open.0.supervisor().check().is_ok() {
+            match open.next_document(&mut count) {
+                Ok(None) => open.changed().await,
+                Ok(Some(name)) if !is_wanted(&name) => tokio::task::coop::consume_budget().await,
+                Ok(Some(_)) | Err(FellBehind) => {
+                    count = open.0.inner.ring.count();
+                    yield;
+                }
+            }
+        }
+    };
+    Ok(changes.boxed())
+}
+
+/// The notes of the next `limit` current conflicts whose ids sort after `after`. They have no positions.
+pub fn conflict_notes(node: &Node, after: &str, limit: usize) -> Vec<(ConflictNote, DataSources)> {
+    let replica = node.inner.replica.read();
+    let conflicts = replica.conflicts().above(Some(after)).take(limit);
+    conflicts.map(|conflict| (note_of(conflict), node.inner.apps.conflicts.sources(&replica, conflict))).collect()
+}
+
+fn watch_ring(
+    node: &Node,
+    is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
+    prefix: &str,
+    since: Option<Position>,
+    wants: Wants,
+) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
+    let ring = &node.inner.ring;
+    let (oldest, newest) = ring.bounds();
+    let mut count = match since {
+        None => newest,
+        Some(at) if at.run == ring.run && (oldest..=newest).contains(&at.count) => at.count,
+        Some(_) => return Err(WatchError::Expired { oldest: Some(Position { run: ring.run, count: oldest }) }),
+    };
+    let open = Open::new(node, prefix, wants)?;
+    let told = async_stream::stream! {
+        let ring = &open.0.inner.ring;
+        while let (Ok(entry), Ok(())) = (ring.next(&mut count, &open.1), open.0.supervisor().check()) {
+            let position = Position { run: ring.run, count };
+            match entry {
+                Some(Entry::Document(name)) if !is_wanted(&name) => {}
+                Some(Entry::Document(name)) => {
+                    let Ok(address) = Address::parse(&name) else { continue };
+                    let Ok(Read { document, .. }) = open.0.read(&address) else { break };
+                    yield WatchEvent::Change(Change { position, address, document });
+                }
+                Some(Entry::Conflict { note, ended }) => {
+                    let (note, sources) = Arc::unwrap_or_clone(note);
+                    let note = ConflictNote { position: position.to_string(), ..note };
+                    yield WatchEvent::Conflict { position, note, sources, ended };
+                }
+                None => open.changed().await,
+            }
+        }
+    };
+    Ok(told.boxed())
+}
+
+/// Makes the ring drop all changes so far, for the tests of watches.
+pub fn overflow_ring(node: &Node) {
+    node.inner.ring.push(&vec![Arc::from("other/1"); RING_MAX + 1]);
 }
 
 #[cfg(test)]

@@ -26,6 +26,7 @@ pub struct Agents {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum AgentsError {
     #[error("task `{task}` has no agent `{agent}` on this node")]
     NotFound { task: String, agent: String },

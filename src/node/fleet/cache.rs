@@ -22,7 +22,7 @@ workflows_on_node! {
 
 impl Node {
     pub fn cache(&self) -> Cache {
-        Cache(cache::Cache::on(self.clone(), self.inner.cache.clone()))
+        Cache(cache::Cache::on(self.clone(), self.inner.apps.cache.clone()))
     }
 }
 

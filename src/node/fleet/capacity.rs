@@ -59,7 +59,7 @@ impl Capacities {
     }
 
     pub(crate) fn figures(&self) -> Vec<Figure> {
-        let unspent = self.host.inner.accounts.unspent();
+        let unspent = self.host.inner.apps.accounts.unspent();
         let rights = unspent.iter().map(|(resource, amount)| {
             let help = "The unused part of this node's share of worker capacity";
             labelled(gauge("folkmoot_capacity_escrow", help, amount as f64), [("resource", resource)])

@@ -25,6 +25,7 @@ use serde_json::{Map, Value as Json};
 
 use super::messages::{MessagesError, Sent, of_knowledge};
 use crate::data::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError};
+use crate::fleet::messages::report_contradiction;
 use crate::runtime::handle::Node;
 use crate::runtime::supervisor::run_blocking;
 
@@ -80,6 +81,7 @@ pub struct Added {
 }
 
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum KnowledgeError {
     #[error("{0}; nothing was written")]
     Invalid(#[from] Invalid),
@@ -95,24 +97,37 @@ pub enum KnowledgeError {
     Broadcast(#[from] MessagesError),
 }
 
+/// The shared knowledge of agents. The node finds duplicates and contradictions among the items.
+#[derive(Clone, Debug)]
+pub struct Knowledge {
+    node: Node,
+}
+
 impl Node {
+    /// The shared knowledge of agents.
+    pub fn knowledge(&self) -> Knowledge {
+        Knowledge { node: self.clone() }
+    }
+}
+
+impl Knowledge {
     /// Adds an item and returns the findings. Duplicates and contradictions are also accepted. If `id` is `None`, the
     /// node generates an id. Generated ids sort by creation time.
-    pub async fn add_knowledge(
+    pub async fn add(
         &self,
         id: Option<String>,
         fields: &Json,
         durability: Durability,
     ) -> Result<Added, KnowledgeError> {
         let (item, write) = self.new_knowledge(id, fields)?;
-        self.remember_id(&item.id);
-        let receipt = self.write(vec![write], durability).await?;
-        self.added_knowledge(Sent { id: item.id, dropped: Vec::new(), receipt }).await
+        self.node.remember_id(&item.id);
+        let receipt = self.node.write(vec![write], durability).await?;
+        added_knowledge(&self.node, Sent { id: item.id, dropped: Vec::new(), receipt }).await
     }
 
-    /// Like [`Node::add_knowledge`]. The same transaction sends the item as a message, with a priority that follows
+    /// Like [`Knowledge::add`]. The same transaction sends the item as a message, with a priority that follows
     /// from its urgency. `token` is the name of the sender's access token.
-    pub async fn broadcast_knowledge(
+    pub async fn broadcast(
         &self,
         id: Option<String>,
         fields: &Json,
@@ -122,24 +137,17 @@ impl Node {
     ) -> Result<Added, KnowledgeError> {
         let (item, write) = self.new_knowledge(id, fields)?;
         let letter = Letter { token, ..of_knowledge(&item, to) };
-        let sent = self.messages().send_with(&letter, vec![write], Some(&item.id), durability).await?;
-        self.added_knowledge(sent).await
+        let sent = self.node.messages().send_with(&letter, vec![write], Some(&item.id), durability).await?;
+        added_knowledge(&self.node, sent).await
     }
 
     fn new_knowledge(&self, id: Option<String>, fields: &Json) -> Result<(Item, DocumentWrite), KnowledgeError> {
-        let now_ms = self.now().wall_ms;
+        let now_ms = self.node.now().wall_ms;
         let id = id.unwrap_or_else(|| format!("{now_ms:012x}-{:08x}", rand::random::<u32>()));
         let item = Item::from_json(&id, now_ms, fields)?;
         let Json::Object(fields) = item.to_json() else { return Err(Invalid::NotAnObject.into()) };
         let write = DocumentWrite::new(Address::new(COLLECTION, &id)?, WriteBody::Put(fields));
         Ok((item, DocumentWrite { create_only: true, ..write }))
-    }
-
-    /// Completes the answer for an item that was written.
-    pub async fn added_knowledge(&self, Sent { id, dropped, receipt }: Sent) -> Result<Added, KnowledgeError> {
-        let (node, taken) = (self.clone(), id.clone());
-        let findings = blocking(move || node.take_in(&taken)).await?;
-        Ok(Added { id, receipt, findings, dropped })
     }
 
     /// True if this node has found that two items contradict each other, and neither has changed since.
@@ -148,22 +156,23 @@ impl Node {
             let pair = [found.id.as_str(), found.finding.id.as_str()];
             found.finding.class == Class::Contradiction && pair.contains(&one) && pair.contains(&other)
         };
-        self.inner.known.state.read().findings.iter().any(is_pair)
+        self.node.inner.apps.known.state.read().findings.iter().any(is_pair)
     }
 
     /// Compares an item with others of its type. The closest match comes first. You can also pass an item that is not
     /// stored.
-    pub async fn similar_knowledge(&self, item: Item, options: Options) -> Result<Vec<Finding>, KnowledgeError> {
+    pub async fn similar(&self, item: Item, options: Options) -> Result<Vec<Finding>, KnowledgeError> {
         item.check()?;
-        let node = self.clone();
-        Ok(blocking(move || node.if_intact(|| node.inner.known.state.read().index.similar(&item, &options))).await??)
+        let node = self.node.clone();
+        Ok(blocking(move || node.if_intact(|| node.inner.apps.known.state.read().index.similar(&item, &options)))
+            .await??)
     }
 
-    /// Reads a stored item in the form that [`Node::similar_knowledge`] accepts.
-    pub fn knowledge_item(&self, id: &str) -> Result<Item, KnowledgeError> {
+    /// Reads a stored item in the form that [`Knowledge::similar`] accepts.
+    pub fn get(&self, id: &str) -> Result<Item, KnowledgeError> {
         let name = format!("{COLLECTION}/{id}");
         let (view, at_ms) = {
-            let replica = self.inner.replica.read_intact()?;
+            let replica = self.node.inner.replica.read_intact()?;
             (replica.view(&name), written_ms(&replica, &name))
         };
         let fields = view.ok_or_else(|| KnowledgeError::NotFound(id.to_owned()))?.fields;
@@ -172,14 +181,14 @@ impl Node {
 
     /// Returns a page of items. Each call reads at most [`LOOKED_AT_MAX`] documents. So a page can have fewer than
     /// `limit` items even if it is not the last page.
-    pub async fn knowledge(&self, filter: KnowledgeFilter, limit: usize) -> Result<KnowledgeListing, KnowledgeError> {
-        let node = self.clone();
-        Ok(blocking(move || node.if_intact(|| node.page_of_knowledge(&filter, limit))).await??)
+    pub async fn list(&self, filter: KnowledgeFilter, limit: usize) -> Result<KnowledgeListing, KnowledgeError> {
+        let node = self.node.clone();
+        Ok(blocking(move || node.if_intact(|| node.knowledge().page_of_knowledge(&filter, limit))).await??)
     }
 
     /// The findings since the start of the node, the newest first. Returns only findings with a number below `before`.
-    pub fn knowledge_findings(&self, class: Option<&str>, before: Option<u64>, limit: usize) -> Vec<KnowledgeFound> {
-        let state = self.inner.known.state.read();
+    pub fn findings(&self, class: Option<&str>, before: Option<u64>, limit: usize) -> Vec<KnowledgeFound> {
+        let state = self.node.inner.apps.known.state.read();
         let asked = |found: &&KnowledgeFound| {
             before.is_none_or(|before| found.number < before)
                 && class.is_none_or(|class| found.finding.class.name() == class)
@@ -187,8 +196,8 @@ impl Node {
         state.findings.iter().filter(asked).take(limit).cloned().collect()
     }
 
-    pub fn knowledge_indexed(&self) -> KnowledgeIndex {
-        let state = self.inner.known.state.read();
+    pub fn index_status(&self) -> KnowledgeIndex {
+        let state = self.node.inner.apps.known.state.read();
         KnowledgeIndex { items: state.index.len(), left_out: state.left_out.len(), whole: state.whole }
     }
 
@@ -196,7 +205,7 @@ impl Node {
         let words = filter.text.as_deref().unwrap_or_default().to_lowercase();
         let words: Vec<&str> = words.split_whitespace().collect();
         let (mut items, mut last) = (Vec::new(), None);
-        for (looked, (id, shown)) in self.documents(COLLECTION, filter.after.as_deref()).enumerate() {
+        for (looked, (id, shown)) in self.node.documents(COLLECTION, filter.after.as_deref()).enumerate() {
             if looked == LOOKED_AT_MAX || items.len() == limit {
                 return KnowledgeListing { items, next: last };
             }
@@ -212,9 +221,9 @@ impl Node {
 
     /// Updates one item in the index, and returns the findings about it.
     fn take_in(&self, id: &str) -> Vec<Finding> {
-        let known = &self.inner.known;
+        let known = &self.node.inner.apps.known;
         let _taking = known.taking.lock();
-        let Ok(item) = self.knowledge_item(id) else {
+        let Ok(item) = self.get(id) else {
             let mut state = known.state.write();
             state.remove(id);
             state.forget(id);
@@ -231,31 +240,38 @@ impl Node {
         state.compared.insert(id.to_owned());
         state.forget(id);
         // The most similar item gets the highest number.
-        similar.iter().rev().for_each(|similar| state.find(id, similar.clone(), self.now().wall_ms));
+        similar.iter().rev().for_each(|similar| state.find(id, similar.clone(), self.node.now().wall_ms));
         drop(state);
         let contradictions = similar.iter().filter(|finding| finding.class == Class::Contradiction);
-        contradictions.for_each(|finding| self.report_contradiction(id, finding));
+        contradictions.for_each(|finding| report_contradiction(&self.node, id, finding));
         similar
     }
 
     /// Reads the whole collection into the index. This function runs when the node starts, and after the watch has
     /// missed changes. It does not compare the items with each other, because that would take minutes.
     fn take_in_all(&self) {
-        let known = &self.inner.known;
+        let known = &self.node.inner.apps.known;
         let mut state = known.state.write();
         if state.whole {
             // The watch missed changes, so any item may be outdated. Start with an empty index.
             *state = KnowledgeState { found: state.found, ..KnowledgeState::default() };
         }
         drop(state);
-        for (id, _) in self.documents(COLLECTION, None).take_while(|_| !self.inner.is_stopping()) {
+        for (id, _) in self.node.documents(COLLECTION, None).take_while(|_| !self.node.inner.is_stopping()) {
             let _taking = known.taking.lock();
-            if let Ok(item) = self.knowledge_item(&id) {
+            if let Ok(item) = self.get(&id) {
                 known.state.write().put(item);
             }
         }
         known.state.write().whole = true;
     }
+}
+
+/// Completes the answer for an item that was written.
+pub async fn added_knowledge(node: &Node, Sent { id, dropped, receipt }: Sent) -> Result<Added, KnowledgeError> {
+    let (node, taken) = (node.clone(), id.clone());
+    let findings = blocking(move || node.knowledge().take_in(&taken)).await?;
+    Ok(Added { id, receipt, findings, dropped })
 }
 
 /// Updates the index until the node stops.
@@ -272,12 +288,12 @@ async fn keep_up(node: &Node) {
         // Start the watch first, so that changes during the read are processed afterwards.
         if let Ok(watch) = node.watch(&format!("{COLLECTION}/"), None) {
             let all = node.clone();
-            run_blocking(move || all.take_in_all()).await;
+            run_blocking(move || all.knowledge().take_in_all()).await;
             let mut changes = watch.ready_chunks(CHANGES);
             while let Some(changed) = changes.next().await {
                 let node = node.clone();
                 let ids: BTreeSet<String> = changed.into_iter().map(|change| change.address.id().to_owned()).collect();
-                let taken = move || ids.iter().for_each(|id| drop(node.take_in(id)));
+                let taken = move || ids.iter().for_each(|id| drop(node.knowledge().take_in(id)));
                 run_blocking(taken).await;
             }
             tracing::warn!("the knowledge items changed faster than they could be compared; reading all of them again");
@@ -366,7 +382,7 @@ mod tests {
     }
 
     async fn add(node: &Node, id: &str, content: &str) {
-        node.add_knowledge(Some(id.to_owned()), &fact(content), Durability::Local).await.unwrap();
+        node.knowledge().add(Some(id.to_owned()), &fact(content), Durability::Local).await.unwrap();
     }
 
     async fn until(holds: impl Fn() -> bool) {
@@ -386,14 +402,14 @@ mod tests {
         let write = |body| DocumentWrite::new(Address::new(COLLECTION, "2").unwrap(), body);
         let put = |content: &str| write(WriteBody::Put(fact(content).as_object().cloned().unwrap()));
         node.write(vec![put("The port is 9090")], Durability::Local).await.unwrap();
-        until(|| node.knowledge_findings(None, None, 9).iter().any(|found| found.id == "2")).await;
+        until(|| node.knowledge().findings(None, None, 9).iter().any(|found| found.id == "2")).await;
         // After the correction, the old finding is gone.
         node.write(vec![put("The port is 8080")], Durability::Local).await.unwrap();
-        until(|| node.knowledge_findings(Some("duplicate"), None, 9).len() == 1).await;
-        assert_eq!(node.knowledge_findings(None, None, 9).len(), 1);
+        until(|| node.knowledge().findings(Some("duplicate"), None, 9).len() == 1).await;
+        assert_eq!(node.knowledge().findings(None, None, 9).len(), 1);
         node.write(vec![write(WriteBody::Delete)], Durability::Local).await.unwrap();
-        until(|| node.knowledge_indexed().items == 1).await;
-        assert_eq!(node.knowledge_findings(None, None, 9), []);
+        until(|| node.knowledge().index_status().items == 1).await;
+        assert_eq!(node.knowledge().findings(None, None, 9), []);
         node.shutdown().await;
     }
 
@@ -402,8 +418,8 @@ mod tests {
         let node = node().await;
         add(&node, "1", "The port is 8080").await;
         add(&node, "2", "The port is 9090").await;
-        node.take_in_all();
-        assert_eq!(node.take_in("2").len(), 1);
+        node.knowledge().take_in_all();
+        assert_eq!(node.knowledge().take_in("2").len(), 1);
         node.shutdown().await;
     }
 
@@ -414,7 +430,7 @@ mod tests {
             add(&node, id, content).await;
         }
         let page = async |filter: KnowledgeFilter, limit: usize| {
-            let page = node.knowledge(filter, limit).await.unwrap();
+            let page = node.knowledge().list(filter, limit).await.unwrap();
             (page.items.iter().map(|item| item["id"].as_str().unwrap().to_owned()).collect::<Vec<_>>(), page.next)
         };
         let text = |text: &str| KnowledgeFilter { text: Some(text.into()), ..KnowledgeFilter::default() };

@@ -1,13 +1,13 @@
 //! The applications on top of documents. [`folkmoot_fleet`] has their rules, and this folder gives them a real host.
 
-pub mod agents;
-pub mod cache;
-pub mod capacity;
-pub mod host;
+pub(crate) mod agents;
+pub(crate) mod cache;
+pub(crate) mod capacity;
+pub(crate) mod host;
 pub mod knowledge;
-pub mod messages;
-pub mod services;
-pub mod tasks;
-pub mod vms;
-pub mod workers;
+pub(crate) mod messages;
+pub(crate) mod services;
+pub(crate) mod tasks;
+pub(crate) mod vms;
+pub(crate) mod workers;
 pub(crate) mod workflows;

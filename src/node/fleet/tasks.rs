@@ -42,15 +42,6 @@ impl Node {
     pub fn queue(&self, name: &str) -> Queue {
         Queue(tasks::Queue::on(self.clone(), name))
     }
-
-    /// The queues with tasks, and the number of tasks in each state, as this node knows them.
-    pub fn queues(&self) -> Result<Vec<(String, Depth)>, Broken> {
-        self.if_intact(|| {
-            let mut queue_index = locked(&self.inner.queue_index);
-            queue_index.look(self);
-            queue_index.depths().map(|(queue, depth)| (queue.to_owned(), depth.clone())).collect()
-        })
-    }
 }
 
 impl Queue {
@@ -65,7 +56,7 @@ impl Queue {
 
     /// The number of tasks of this queue in each state, as this node knows them.
     pub fn depth(&self) -> Result<Depth, Broken> {
-        let depth = self.host.queues()?.into_iter().find(|(queue, _)| *queue == self.name);
+        let depth = self.host.tasks().queues()?.into_iter().find(|(queue, _)| *queue == self.name);
         Ok(depth.map(|(_, depth)| depth).unwrap_or_default())
     }
 }
@@ -99,6 +90,15 @@ impl Tasks {
         })
     }
 
+    /// The queues with tasks, and the number of tasks in each state, as this node knows them.
+    pub fn queues(&self) -> Result<Vec<(String, Depth)>, Broken> {
+        self.host.if_intact(|| {
+            let mut queue_index = locked(&self.host.inner.apps.queue_index);
+            queue_index.look(&self.host);
+            queue_index.depths().map(|(queue, depth)| (queue.to_owned(), depth.clone())).collect()
+        })
+    }
+
     /// Renews the lease until the returned guard is dropped. The guard reports when the work must stop.
     pub fn keep(&self, claim: &Claim) -> LockGuard {
         keep(&self.host, &claim.grant, claim.lease)
@@ -121,7 +121,7 @@ impl Tasks {
                 tracing::debug!(task = id, %error, "not cancelled yet");
             }
         }
-        let mut lapsed: Vec<_> = self.host.lapsed(COLLECTION).into_iter().map(|(id, _)| id).collect();
+        let mut lapsed: Vec<_> = self.host.quorum().lapsed(COLLECTION).into_iter().map(|(id, _)| id).collect();
         // A worker that released the lock no longer has the task, even if the document still names the worker.
         lapsed.extend(self.on_queue_index(|queue_index, replica| {
             let has_worker = |id: &&str| replica.ballots().is_lock_held(&format!("{COLLECTION}/{id}"));
@@ -140,7 +140,7 @@ impl Tasks {
 
     /// Runs `select` if this node is the first voter. Other nodes get an empty list, so only one node does the work.
     fn on_queue_index(&self, select: impl FnOnce(&QueueIndex, &Replica) -> Vec<String>) -> Vec<String> {
-        let mut queue_index = locked(&self.host.inner.queue_index);
+        let mut queue_index = locked(&self.host.inner.apps.queue_index);
         queue_index.look(&self.host);
         let replica = self.host.inner.replica.read();
         let is_first = replica.ballots().place(&self.host.id()) == Some(0);

@@ -51,7 +51,7 @@ impl Vms {
     /// quorum returns.
     pub(crate) async fn tidy(&self, quorum_for: Duration) {
         let is_due = |lease_ms: Option<u64>| lease_ms.is_some_and(|ms| Duration::from_millis(ms) < quorum_for);
-        let lapsed = self.host.lapsed(COLLECTION).into_iter().filter(|(_, lease_ms)| is_due(*lease_ms));
+        let lapsed = self.host.quorum().lapsed(COLLECTION).into_iter().filter(|(_, lease_ms)| is_due(*lease_ms));
         for (id, _) in lapsed.take(TIDIED_MAX) {
             match self.take_back(&id).await {
                 Ok(true) => {

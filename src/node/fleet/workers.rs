@@ -36,6 +36,7 @@ pub struct WorkerFilter {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum WorkersError {
     #[error("there is no worker `{0}` on this node")]
     NotFound(String),

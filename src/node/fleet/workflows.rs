@@ -37,6 +37,8 @@ macro_rules! workflows_on_node {
 }
 pub(crate) use workflows_on_node;
 
+// The trait exposes the engine, so it is no part of the public API.
+#[doc(hidden)]
 impl Host for Node {
     type Time = Instant;
 
@@ -91,11 +93,11 @@ impl Host for Node {
     }
 
     fn queue_index(&self) -> &Mutex<QueueIndex> {
-        &self.inner.queue_index
+        &self.inner.apps.queue_index
     }
 
     fn accounts(&self) -> &Accounts<Instant> {
-        &self.inner.accounts
+        &self.inner.apps.accounts
     }
 
     async fn to_end<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> T {

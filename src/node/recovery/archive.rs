@@ -18,6 +18,7 @@ use folkmoot_fleet::alerts::Condition;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use crate::History;
 use crate::cluster::membership::names_of;
 use crate::runtime::handle::{Inner, Node};
 use crate::runtime::settings::RunError;
@@ -49,7 +50,7 @@ pub(crate) enum Request {
 }
 
 /// The archive, and the channel to its thread.
-pub(crate) struct History {
+pub(crate) struct Archiver {
     pub archive: Archive,
     pub requests: mpsc::SyncSender<Request>,
     pub bytes: AtomicUsize,
@@ -70,7 +71,7 @@ pub(crate) struct HistoryThread {
     upkeep: Option<Upkeep>,
 }
 
-impl History {
+impl Archiver {
     /// Without a directory, the history is in memory. Without a retention, the node keeps no history.
     pub fn open(
         data_dir: Option<&DataDir>,
@@ -151,7 +152,7 @@ impl History {
 impl HistoryThread {
     /// Runs until [`Request::Stop`], or until the node breaks.
     pub fn run(mut self, node: &Inner) {
-        let History { archive, bytes, .. } = &node.effects.history;
+        let Archiver { archive, bytes, .. } = &node.effects.history;
         let mut exchange = Exchange::new(PATIENCE_MS, rand::random());
         let (mut queries, mut readers, mut due) = (VecDeque::new(), Vec::new(), Instant::now() + TICK);
         loop {
@@ -194,10 +195,10 @@ impl HistoryThread {
     }
 }
 
-impl Node {
+impl History {
     /// Starts the history with the present state. After a restore, no peer has the ops that led to this state.
-    pub(crate) async fn begin_history(&self) {
-        let (inner, archive) = (&self.inner, &self.inner.effects.history.archive);
+    pub(crate) async fn begin(&self) {
+        let (inner, archive) = (&self.node.inner, &self.node.inner.effects.history.archive);
         let Ok(snapshot) = inner.replica.read_intact().map(|replica| replica.base_snapshot()) else { return };
         let at = snapshot.latest.min(HybridTime::end_of_ms(inner.now().wall_ms));
         let is_committed = || inner.replica.read().durable().covers_all(&snapshot.live.clock);
@@ -210,8 +211,8 @@ impl Node {
 
     /// A view of the history that includes all writes so far. Read only the selected documents from it. A node without
     /// history looks for a peer whose history reaches back to `from`.
-    pub async fn history_view(&self, selection: &Selection, from: HybridTime) -> Result<View, ArchiveError> {
-        let (inner, History { archive, requests, .. }) = (&self.inner, &self.inner.effects.history);
+    pub(crate) async fn view(&self, selection: &Selection, from: HybridTime) -> Result<View, ArchiveError> {
+        let (inner, Archiver { archive, requests, .. }) = (&self.node.inner, &self.node.inner.effects.history);
         let clock = inner.replica.read().state().clock.clone();
         let _ = inner.with_replica(Replica::commit_now);
         let _ = inner.wait_durable(|| inner.replica.read().durable().covers_all(&clock), READ_WAIT).await;
@@ -235,8 +236,8 @@ impl Node {
 
     /// Waits up to `wait` until this node has all ops of the reachable members with stamps up to `at`. Returns the
     /// names of the members that may have more such ops. If there are none, the past up to `at` is final.
-    pub async fn hear_members(&self, at: HybridTime, wait: Duration) -> Vec<String> {
-        let inner = &self.inner;
+    pub(crate) async fn hear_members(&self, at: HybridTime, wait: Duration) -> Vec<String> {
+        let inner = &self.node.inner;
         let is_done = || {
             let replica = inner.replica.read();
             let can_answer =

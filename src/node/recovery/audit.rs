@@ -14,6 +14,7 @@ use crate::Broken;
 use crate::runtime::handle::Node;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum AuditError {
     #[error(transparent)]
     Node(#[from] ParseIdError),
@@ -27,30 +28,43 @@ pub enum AuditError {
     Broken(#[from] Broken),
 }
 
+/// The signed log of conflicts and decisions. A `node` argument selects the imported audit of another node.
+#[derive(Clone, Debug)]
+pub struct Audit {
+    node: Node,
+}
+
 impl Node {
+    /// The signed log of conflicts and decisions.
+    pub fn audit(&self) -> Audit {
+        Audit { node: self.clone() }
+    }
+}
+
+impl Audit {
     /// Reads the audit of a node. The default is this node.
     fn audited<R>(
         &self,
         node: Option<&str>,
         read: impl FnOnce(&Replica, &NodeId) -> Option<R>,
     ) -> Result<R, AuditError> {
-        let id = node.map(str::parse).transpose()?.unwrap_or(self.inner.id.node);
-        read(&*self.inner.replica.read_intact()?, &id).ok_or_else(|| AuditError::NotHeld(id.to_string()))
+        let id = node.map(str::parse).transpose()?.unwrap_or(self.node.inner.id.node);
+        read(&*self.node.inner.replica.read_intact()?, &id).ok_or_else(|| AuditError::NotHeld(id.to_string()))
     }
 
     /// Records of this node's audit, or of an imported one.
-    pub fn audit(&self, node: Option<&str>, query: &Query) -> Result<Page, AuditError> {
+    pub fn list(&self, node: Option<&str>, query: &Query) -> Result<Page, AuditError> {
         self.audited(node, |replica, id| replica.audit().page(id, query))
     }
 
     /// Checks an audit against its anchors. Uses all anchors that this node knows.
-    pub fn verify_audit(&self, node: Option<&str>) -> Result<Verified, AuditError> {
+    pub fn verify(&self, node: Option<&str>) -> Result<Verified, AuditError> {
         self.audited(node, Replica::verify_audit)
     }
 
     /// The most frequent conflicts, and the conflicts that occur repeatedly.
-    pub fn audit_patterns(&self, window: Window) -> Patterns {
-        self.inner.replica.read().audit().patterns(window)
+    pub fn patterns(&self, window: Window) -> Patterns {
+        self.node.inner.replica.read().audit().patterns(window)
     }
 
     /// Lists the rollback points, newest first, and returns the cursor of the next page. A rollback point is an audit
@@ -61,26 +75,26 @@ impl Node {
         cursor: Option<u64>,
     ) -> Result<(Vec<RollbackPoint>, Option<u64>), AuditError> {
         let query = Query { kinds: ROLLBACK_KINDS.to_vec(), newest_first: true, limit, cursor, ..Query::default() };
-        let page = self.audit(None, &query)?;
+        let page = self.list(None, &query)?;
         let points = rollback_points(page.records);
         let points = points.map(|point| RollbackPoint { summary: point.summary(), restore_at: Time(point.mark.at) });
         Ok((points.collect(), page.next))
     }
 
     /// An audit as JSON lines, with its known anchors.
-    pub fn export_audit(&self, node: Option<&str>) -> Result<Vec<String>, AuditError> {
+    pub fn export(&self, node: Option<&str>) -> Result<Vec<String>, AuditError> {
         Ok(self.audited(node, |replica, id| replica.audit().export(id))??)
     }
 
     /// Imports the exported audit of another node, if it is intact.
-    pub fn import_audit(&self, text: &str) -> Result<Imported, AuditError> {
-        Ok(self.inner.with_replica(|replica, now| replica.import_audit(text, now))??)
+    pub fn import(&self, text: &str) -> Result<Imported, AuditError> {
+        Ok(self.node.inner.with_replica(|replica, now| replica.import_audit(text, now))??)
     }
 
     /// Returns the known anchors of `node`. If `node` is `None`, returns the anchors of all nodes.
-    pub fn audit_anchors(&self, node: Option<&str>) -> Result<Vec<Anchor>, AuditError> {
+    pub fn anchors(&self, node: Option<&str>) -> Result<Vec<Anchor>, AuditError> {
         let id = node.map(str::parse::<NodeId>).transpose()?;
-        let replica = self.inner.replica.read();
+        let replica = self.node.inner.replica.read();
         let anchors = replica.audit().anchors();
         Ok(match id {
             Some(id) => anchors.of(&id).copied().collect(),

@@ -93,19 +93,17 @@ pub(crate) async fn restore(checkpoint: Checkpoint, config: Config, keys: Arc<dy
     restored.map_err(|error| RunError::Failed(format!("the restore failed ({error}): try an earlier checkpoint")))
 }
 
-impl Node {
-    /// Waits until the restored cluster is on the disk. Stops the node if the disk fails.
-    pub(crate) async fn wait_restored(&self) -> Result<(), RunError> {
-        let is_stored = || self.inner.replica.read().cluster().is_some();
-        self.inner.wait_until(STORE_WAIT, || is_stored() || self.inner.replica.read().storage_failed()).await;
-        if is_stored() {
-            self.begin_history().await;
-            return Ok(());
-        }
-        let cause = self.inner.storage_trouble().map_or("the disk does not answer".to_owned(), |trouble| trouble.cause);
-        self.shutdown().await;
-        Err(RunError::Failed(format!("the restored data cannot be stored ({cause}): check the disk, and start again")))
+/// Waits until the restored cluster is on the disk. Stops the node if the disk fails.
+pub(crate) async fn wait_restored(node: &Node) -> Result<(), RunError> {
+    let is_stored = || node.inner.replica.read().cluster().is_some();
+    node.inner.wait_until(STORE_WAIT, || is_stored() || node.inner.replica.read().storage_failed()).await;
+    if is_stored() {
+        node.history().begin().await;
+        return Ok(());
     }
+    let cause = node.inner.storage_trouble().map_or("the disk does not answer".to_owned(), |trouble| trouble.cause);
+    node.shutdown().await;
+    Err(RunError::Failed(format!("the restored data cannot be stored ({cause}): check the disk, and start again")))
 }
 
 fn unusable(error: &CheckpointError) -> RunError {

@@ -16,12 +16,14 @@ use serde_json::{Map, Value as Json};
 
 use crate::cluster::access::is_revocation;
 use crate::cluster::decide::{DecideError, Decision};
-use crate::data::reserved::Plain;
+use crate::data::reserved::{Plain, check_plain};
 use crate::data::write::{DocumentWrite, Durability, IfMatch, Missing, TRIES_MAX, WriteBody, WriteError};
 use crate::fleet::capacity::EscrowError;
+use crate::recovery::parts::write_whole;
 use crate::runtime::handle::Node;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ImportError {
     #[error(transparent)]
     Write(#[from] WriteError),
@@ -66,23 +68,23 @@ impl Node {
     pub async fn import(&self, address: &Address, exported: Map<String, Json>) -> Result<Vec<String>, ImportError> {
         self.check_intact()?;
         if address.collection() == capacity::COLLECTION {
-            return self.restore_limits(address, &exported).await.map(|()| Vec::new());
+            return restore_limits(self, address, &exported).await.map(|()| Vec::new());
         }
         // The value of a cache entry would look new, and could replace a newer one.
         if cache::is_copy(address.as_str()) {
             return Ok(Vec::new());
         }
-        self.check_plain(0, address, Plain::Whole(&exported))?;
+        check_plain(self, 0, address, Plain::Whole(&exported))?;
         // An older invalidation would make invalid cache entries valid again.
         if address.collection() == cache::INVALIDATIONS {
-            return Ok(differing(&exported, &self.fields_here(address)));
+            return Ok(differing(&exported, &fields_here(self, address)));
         }
         let wanted = match address.collection() {
             vms::COLLECTION => vms::restored(exported),
             tasks::COLLECTION if tasks::is_task(address.id()) => tasks::restored(exported, self.wall_ms()),
             _ => exported,
         };
-        let decision = self.decision_of_backup(address, &wanted, &self.fields_here(address));
+        let decision = decision_of_backup(self, address, &wanted, &fields_here(self, address));
         let request = self.draw();
         let decide = || async {
             if decision.set.is_empty() {
@@ -96,109 +98,114 @@ impl Node {
         };
         // Decide first and write the document later. Otherwise a worker could see a completed task as pending.
         decide().await?;
-        let wanted = self.with_grown(address, wanted);
-        self.write_whole(address, &wanted, &BTreeSet::new(), None).await?;
+        let wanted = with_grown(self, address, wanted);
+        write_whole(self, address, &wanted, &BTreeSet::new(), None).await?;
         // Repeat the decision now that the document exists. This writes the decided fields into the document, even if
         // the voters have already deleted the first decision.
         decide().await.map_err(|error| ImportError::from(error).after_write(address))?;
-        let mut kept = differing(&wanted, &self.if_intact(|| self.fields_here(address))?);
+        let mut kept = differing(&wanted, &self.if_intact(|| fields_here(self, address))?);
         kept.retain(|field| address.collection() != workers::COLLECTION || !workers::is_own(field));
         Ok(kept)
     }
+}
 
-    /// Restores the limits of a worker's capacity. The nodes request new rights within these limits.
-    async fn restore_limits(&self, address: &Address, exported: &Map<String, Json>) -> Result<(), ImportError> {
-        let limits = Escrow::of(exported.get(capacity::ESCROW)).map_err(EscrowError::from)?.limits;
-        let here = self.capacity().read(address.id()).map(|capacity| capacity.escrow.limits);
-        if !limits.is_nothing() && here.ok().as_ref() != Some(&limits) {
-            self.capacity().set_limits(address.id(), &limits).await?;
+/// Restores the limits of a worker's capacity. The nodes request new rights within these limits.
+async fn restore_limits(node: &Node, address: &Address, exported: &Map<String, Json>) -> Result<(), ImportError> {
+    let limits = Escrow::of(exported.get(capacity::ESCROW)).map_err(EscrowError::from)?.limits;
+    let here = node.capacity().read(address.id()).map(|capacity| capacity.escrow.limits);
+    if !limits.is_nothing() && here.ok().as_ref() != Some(&limits) {
+        node.capacity().set_limits(address.id(), &limits).await?;
+    }
+    Ok(())
+}
+
+pub(crate) fn fields_here(node: &Node, address: &Address) -> Map<String, Json> {
+    node.read(address).ok().and_then(|read| read.document).map(|shown| shown.view.fields).unwrap_or_default()
+}
+
+/// Restores the fields that are not in `stays`. If a field does not accept an older value, it is added to `stays`.
+/// If the write would replace a value that differs from `expected`, it fails with [`ImportError::Contended`].
+pub(crate) async fn write_back(
+    node: &Node,
+    address: &Address,
+    wanted: &Map<String, Json>,
+    stays: &mut BTreeSet<String>,
+    expected: Option<&Map<String, Json>>,
+) -> Result<(), ImportError> {
+    let mut tries = 0;
+    while tries < TRIES_MAX {
+        let here = node.read(address)?.document;
+        let (etag, here) = here.map_or_else(Default::default, |shown| (Some(shown.etag), shown.view.fields));
+        if expected.is_some_and(|expected| has_changed(address, stays, expected, &here)) {
+            break;
         }
-        Ok(())
-    }
-
-    pub(crate) fn fields_here(&self, address: &Address) -> Map<String, Json> {
-        self.read(address).ok().and_then(|read| read.document).map(|shown| shown.view.fields).unwrap_or_default()
-    }
-
-    /// Restores the fields that are not in `stays`. If a field does not accept an older value, it is added to `stays`.
-    /// If the write would replace a value that differs from `expected`, it fails with [`ImportError::Contended`].
-    pub(crate) async fn write_back(
-        &self,
-        address: &Address,
-        wanted: &Map<String, Json>,
-        stays: &mut BTreeSet<String>,
-        expected: Option<&Map<String, Json>>,
-    ) -> Result<(), ImportError> {
-        let mut tries = 0;
-        while tries < TRIES_MAX {
-            let here = self.read(address)?.document;
-            let (etag, here) = here.map_or_else(Default::default, |shown| (Some(shown.etag), shown.view.fields));
-            if expected.is_some_and(|expected| has_changed(address, stays, expected, &here)) {
-                break;
-            }
-            let stay = |field: &str| stays.contains(field) || is_protected(address, field, &here);
-            let given = wanted.iter().filter(|(field, _)| !stay(field));
-            let kept = here.iter().filter(|(field, _)| stay(field));
-            let fields = given.chain(kept).map(|(field, value)| (field.clone(), value.clone())).collect();
-            let write = DocumentWrite {
-                address: address.clone(),
-                body: WriteBody::Restore(fields),
-                create_only: etag.is_none(),
-                if_match: etag.map(|etag| IfMatch::Tags(vec![etag])),
-                missing: Missing::Create,
-            };
-            match self.apply(&[write], Durability::Memory).await {
-                Ok(_) => return Ok(()),
-                Err(WriteError::Precondition { .. }) => tries += 1,
-                Err(error) => match not_taken_back(&error, &here) {
-                    Some(field) if stays.insert(field.clone()) => {}
-                    _ => return Err(error.into()),
-                },
-            }
+        let stay = |field: &str| stays.contains(field) || is_protected(address, field, &here);
+        let given = wanted.iter().filter(|(field, _)| !stay(field));
+        let kept = here.iter().filter(|(field, _)| stay(field));
+        let fields = given.chain(kept).map(|(field, value)| (field.clone(), value.clone())).collect();
+        let write = DocumentWrite {
+            address: address.clone(),
+            body: WriteBody::Restore(fields),
+            create_only: etag.is_none(),
+            if_match: etag.map(|etag| IfMatch::Tags(vec![etag])),
+            missing: Missing::Create,
+        };
+        match node.apply(&[write], Durability::Memory).await {
+            Ok(_) => return Ok(()),
+            Err(WriteError::Precondition { .. }) => tries += 1,
+            Err(error) => match not_taken_back(&error, &here) {
+                Some(field) if stays.insert(field.clone()) => {}
+                _ => return Err(error.into()),
+            },
         }
-        Err(ImportError::Contended(address.clone()))
     }
+    Err(ImportError::Contended(address.clone()))
+}
 
-    /// Adds the present elements of grow-only sets to `wanted`, because no write can remove them.
-    fn with_grown(&self, address: &Address, mut wanted: Map<String, Json>) -> Map<String, Json> {
-        let here = self.fields_here(address);
-        for field in self.fields_of(address, |kind| kind == FieldKind::GSet) {
-            if let (Some(Json::Array(wanted)), Some(Json::Array(here))) = (wanted.get_mut(&field), here.get(&field)) {
-                let known: BTreeSet<String> = wanted.iter().map(Json::to_string).collect();
-                wanted.extend(here.iter().filter(|element| !known.contains(&element.to_string())).cloned());
-            }
+/// Adds the present elements of grow-only sets to `wanted`, because no write can remove them.
+fn with_grown(node: &Node, address: &Address, mut wanted: Map<String, Json>) -> Map<String, Json> {
+    let here = fields_here(node, address);
+    for field in fields_of(node, address, |kind| kind == FieldKind::GSet) {
+        if let (Some(Json::Array(wanted)), Some(Json::Array(here))) = (wanted.get_mut(&field), here.get(&field)) {
+            let known: BTreeSet<String> = wanted.iter().map(Json::to_string).collect();
+            wanted.extend(here.iter().filter(|element| !known.contains(&element.to_string())).cloned());
         }
-        wanted
     }
+    wanted
+}
 
-    pub(crate) fn decided_fields(&self, address: &Address) -> BTreeSet<String> {
-        self.fields_of(address, |kind| kind == FieldKind::Quorum)
-    }
+pub(crate) fn decided_fields(node: &Node, address: &Address) -> BTreeSet<String> {
+    fields_of(node, address, |kind| kind == FieldKind::Quorum)
+}
 
-    /// The names of the declared fields whose type matches the predicate `wanted`.
-    fn fields_of(&self, address: &Address, wanted: impl Fn(FieldKind) -> bool) -> BTreeSet<String> {
-        let replica = self.inner.replica.read();
-        let fields = replica.schema(address.collection()).0.fields.iter();
-        fields.filter(|(_, field)| wanted(field.kind)).map(|(name, _)| name.clone()).collect()
-    }
+/// The names of the declared fields whose type matches the predicate `wanted`.
+fn fields_of(node: &Node, address: &Address, wanted: impl Fn(FieldKind) -> bool) -> BTreeSet<String> {
+    let replica = node.inner.replica.read();
+    let fields = replica.schema(address.collection()).0.fields.iter();
+    fields.filter(|(_, field)| wanted(field.kind)).map(|(name, _)| name.clone()).collect()
+}
 
-    /// The decision that a quorum must make to restore the document.
-    fn decision_of_backup(&self, address: &Address, wanted: &Map<String, Json>, here: &Map<String, Json>) -> Decision {
-        let differs = |field: &String| wanted.get(field) != here.get(field);
-        let fields = self.decided_fields(address).into_iter().filter(differs);
-        let mut set: Vec<_> = fields.map(|field| (field.clone(), wanted.get(&field).cloned())).collect();
-        match address.collection() {
-            // A backup never decides which host runs a VM.
-            vms::COLLECTION => Decision::default(),
-            tasks::COLLECTION => tasks::decision_of_backup(set, here),
-            // With an older record, a job could run twice in one period. So restore only a missing record.
-            runs::COLLECTION => {
-                set.retain(|(field, _)| field != runs::FIELD || !here.contains_key(field));
-                let record = set.iter().filter(|(field, _)| field == runs::FIELD);
-                Decision { tests: record.map(|(field, _)| (field.clone(), None)).collect(), set, ..Decision::default() }
-            }
-            _ => Decision { set, ..Decision::default() },
+/// The decision that a quorum must make to restore the document.
+fn decision_of_backup(
+    node: &Node,
+    address: &Address,
+    wanted: &Map<String, Json>,
+    here: &Map<String, Json>,
+) -> Decision {
+    let differs = |field: &String| wanted.get(field) != here.get(field);
+    let fields = decided_fields(node, address).into_iter().filter(differs);
+    let mut set: Vec<_> = fields.map(|field| (field.clone(), wanted.get(&field).cloned())).collect();
+    match address.collection() {
+        // A backup never decides which host runs a VM.
+        vms::COLLECTION => Decision::default(),
+        tasks::COLLECTION => tasks::decision_of_backup(set, here),
+        // With an older record, a job could run twice in one period. So restore only a missing record.
+        runs::COLLECTION => {
+            set.retain(|(field, _)| field != runs::FIELD || !here.contains_key(field));
+            let record = set.iter().filter(|(field, _)| field == runs::FIELD);
+            Decision { tests: record.map(|(field, _)| (field.clone(), None)).collect(), set, ..Decision::default() }
         }
+        _ => Decision { set, ..Decision::default() },
     }
 }
 
@@ -214,7 +221,7 @@ fn is_protected(address: &Address, field: &str, here: &Map<String, Json>) -> boo
     }
 }
 
-/// True if `old` and `here` differ in a field that [`Node::write_back`] would write.
+/// True if `old` and `here` differ in a field that [`write_back`] would write.
 pub(crate) fn has_changed(
     address: &Address,
     stays: &BTreeSet<String>,

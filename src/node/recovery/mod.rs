@@ -1,9 +1,9 @@
 //! Ways to go back: the history, the audit, checkpoints and imports.
 
 pub(crate) mod archive;
-pub mod audit;
+pub(crate) mod audit;
 pub mod checkpoints;
 pub(crate) mod disaster;
-pub mod import;
+pub(crate) mod import;
 pub(crate) mod parts;
 pub mod past;

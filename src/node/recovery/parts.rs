@@ -15,6 +15,8 @@ use serde_json::{Map, Value as Json};
 use super::import::{ImportError, has_changed};
 use crate::data::patch::text_bytes;
 use crate::data::write::{TRIES_MAX, WriteError};
+use crate::recovery::import::{decided_fields, fields_here, write_back};
+use crate::recovery::past::show_copy;
 use crate::runtime::handle::Node;
 use crate::runtime::shared::beside_others;
 
@@ -30,49 +32,46 @@ const OTHER_TYPES_BYTES_MAX: usize = 1 << 10;
 
 type Fields = Map<String, Json>;
 
-impl Node {
-    /// Like [`Node::write_back`], for a document of any size. The fields in `untouched` keep their current values.
-    pub(crate) async fn write_whole(
-        &self,
-        address: &Address,
-        wanted: &Fields,
-        untouched: &BTreeSet<String>,
-        expected: Option<&Fields>,
-    ) -> Result<(), ImportError> {
-        let mut stays = self.decided_fields(address);
-        stays.extend(untouched.iter().cloned());
-        match self.write_back(address, wanted, &mut stays, expected).await {
-            Err(ImportError::Write(WriteError::TooLarge { .. })) => {
-                self.write_in_parts(address, wanted, stays, expected, PART_BYTES).await
-            }
-            written => written,
+/// Like [`write_back`], for a document of any size. The fields in `untouched` keep their current values.
+pub(crate) async fn write_whole(
+    node: &Node,
+    address: &Address,
+    wanted: &Fields,
+    untouched: &BTreeSet<String>,
+    expected: Option<&Fields>,
+) -> Result<(), ImportError> {
+    let mut stays = decided_fields(node, address);
+    stays.extend(untouched.iter().cloned());
+    match write_back(node, address, wanted, &mut stays, expected).await {
+        Err(ImportError::Write(WriteError::TooLarge { .. })) => {
+            write_in_parts(node, address, wanted, stays, expected, PART_BYTES).await
         }
+        written => written,
     }
+}
 
-    /// After the first part, each error is an [`ImportError::Partial`].
-    async fn write_in_parts(
-        &self,
-        address: &Address,
-        wanted: &Fields,
-        stays: BTreeSet<String>,
-        expected: Option<&Fields>,
-        part_bytes: usize,
-    ) -> Result<(), ImportError> {
-        let known = self.copy_of(address);
-        let mut writer =
-            Writer { node: self, address, stays, known, is_guarded: expected.is_some(), has_written: false };
-        let here = writer.fields_of(&writer.known);
-        if expected.is_some_and(|expected| has_changed(address, &writer.stays, expected, &here)) {
-            return Err(ImportError::Contended(address.clone()));
-        }
-        let written = writer.write_all(&here, wanted, part_bytes).await;
-        written.map_err(|error| if writer.has_written { error.after_write(address) } else { error })
+/// After the first part, each error is an [`ImportError::Partial`].
+async fn write_in_parts(
+    node: &Node,
+    address: &Address,
+    wanted: &Fields,
+    stays: BTreeSet<String>,
+    expected: Option<&Fields>,
+    part_bytes: usize,
+) -> Result<(), ImportError> {
+    let known = copy_of(node, address);
+    let mut writer = Writer { node: node, address, stays, known, is_guarded: expected.is_some(), has_written: false };
+    let here = writer.fields_of(&writer.known);
+    if expected.is_some_and(|expected| has_changed(address, &writer.stays, expected, &here)) {
+        return Err(ImportError::Contended(address.clone()));
     }
+    let written = writer.write_all(&here, wanted, part_bytes).await;
+    written.map_err(|error| if writer.has_written { error.after_write(address) } else { error })
+}
 
-    /// The copy shares its pages with the original. It is empty if the document does not exist.
-    fn copy_of(&self, address: &Address) -> Document {
-        self.inner.replica.read().state().document(address.as_str()).cloned().unwrap_or_default()
-    }
+/// The copy shares its pages with the original. It is empty if the document does not exist.
+fn copy_of(node: &Node, address: &Address) -> Document {
+    node.inner.replica.read().state().document(address.as_str()).cloned().unwrap_or_default()
 }
 
 /// Writes the parts of one document.
@@ -91,7 +90,7 @@ struct Writer<'a> {
 impl Writer<'_> {
     async fn write_all(&mut self, here: &Fields, wanted: &Fields, part_bytes: usize) -> Result<(), ImportError> {
         let (node, address) = (self.node, self.address);
-        let schema = node.schema(address.collection()).0;
+        let schema = node.schemas().get(address.collection()).0;
         let slow = beside_others(|| slow_fields(&schema, &self.known, wanted));
         // Only `write_back` protects the fields of a running VM, of a worker and of a revoked token.
         let is_protected = Property::OwnFields.holds_for(address.collection());
@@ -106,7 +105,7 @@ impl Writer<'_> {
             if whole_writes > WHOLE_WRITES_MAX {
                 return Err(ImportError::Partial { address: address.clone(), cause: None });
             }
-            self.write(&edited(node.fields_here(address), part)).await?;
+            self.write(&edited(fields_here(&node, address), part)).await?;
         }
         self.write(wanted).await
     }
@@ -114,7 +113,7 @@ impl Writer<'_> {
     /// Returns false if a field refuses its edit. Then nothing was written.
     async fn edit(&mut self, part: &[Edit]) -> Result<bool, ImportError> {
         for _ in 0..TRIES_MAX {
-            let now = self.node.copy_of(self.address);
+            let now = copy_of(self.node, self.address);
             if self.is_guarded
                 && !now.is_same(&self.known)
                 && has_changed(self.address, &self.stays, &self.fields_of(&self.known), &self.fields_of(&now))
@@ -138,14 +137,14 @@ impl Writer<'_> {
     /// Writes the whole document.
     async fn write(&mut self, fields: &Fields) -> Result<(), ImportError> {
         let expected = self.is_guarded.then(|| self.fields_of(&self.known));
-        self.node.write_back(self.address, fields, &mut self.stays, expected.as_ref()).await?;
-        self.known = self.node.copy_of(self.address);
+        write_back(self.node, self.address, fields, &mut self.stays, expected.as_ref()).await?;
+        self.known = copy_of(self.node, self.address);
         self.has_written = true;
         Ok(())
     }
 
     fn fields_of(&self, copy: &Document) -> Fields {
-        self.node.show_copy(self.address.as_str(), copy).map(|shown| shown.view.fields).unwrap_or_default()
+        show_copy(self.node, self.address.as_str(), copy).map(|shown| shown.view.fields).unwrap_or_default()
     }
 }
 
@@ -257,10 +256,10 @@ mod tests {
         put(&node, "c/big", json!({ "aging": keys(9, 3), "map": keys(40_000, 3), "set": Vec::from_iter(0..15_000) }))
             .await;
         let request = serde_json::from_value(json!({ "documents": "c/big", "at": at })).unwrap();
-        assert_eq!(node.restore_at(&request).await.unwrap().left_alone_count, 0);
-        assert!(differing(wanted, &node.fields_here(&address)).is_empty());
+        assert_eq!(node.history().restore(&request).await.unwrap().left_alone_count, 0);
+        assert!(differing(wanted, &fields_here(&node, &address)).is_empty());
 
-        let (mut versions, mut count) = (node.replay("c/", &from.parse().unwrap()).await.unwrap().0, 0);
+        let (mut versions, mut count) = (node.history().replay("c/", &from.parse().unwrap()).await.unwrap().0, 0);
         while let Some(version) = versions.next().await {
             let fields = version.unwrap().document.unwrap().view.fields;
             assert!(fields["map"].as_object().unwrap().len() >= 40_000);
@@ -279,15 +278,15 @@ mod tests {
 
         // With parts of one byte, each edit is a part.
         let slow = Map::from_iter([("aging".to_owned(), Json::Object(keys(WHOLE_WRITES_MAX + 1, 1)))]);
-        let stopped = node.write_in_parts(&address, &slow, BTreeSet::new(), None, 1).await;
+        let stopped = write_in_parts(&node, &address, &slow, BTreeSet::new(), None, 1).await;
         assert_eq!(stopped, Err(ImportError::Partial { address: address.clone(), cause: None }));
-        assert_eq!(node.write_in_parts(&address, &slow, BTreeSet::new(), None, 1).await, Ok(()));
-        assert!(differing(&slow, &node.fields_here(&address)).is_empty());
+        assert_eq!(write_in_parts(&node, &address, &slow, BTreeSet::new(), None, 1).await, Ok(()));
+        assert!(differing(&slow, &fields_here(&node, &address)).is_empty());
 
         // No write can set `b`. The second attempt fails in its first part, because `a` is already written.
         let huge = Map::from_iter([("a".to_owned(), json!(1)), ("b".to_owned(), json!("x".repeat(17 << 20)))]);
         for is_partial in [true, false] {
-            let error = node.write_in_parts(&address, &huge, BTreeSet::new(), None, 1).await.unwrap_err();
+            let error = write_in_parts(&node, &address, &huge, BTreeSet::new(), None, 1).await.unwrap_err();
             let said = error.to_string();
             assert_eq!(said.starts_with("c/a is only partly written"), is_partial, "{said}");
             assert_eq!(said.contains("nothing was written"), !is_partial, "{said}");

@@ -15,6 +15,7 @@ use folkmoot_core::history::archive::Retention;
 use folkmoot_fleet::cache::{CacheLimits, CacheMemory};
 use rand::random;
 
+use super::applications::Applications;
 use super::driver::{Effects, run_network};
 use super::handle::{Inner, Node, wall_ms};
 use super::open::{self, Opened};
@@ -24,9 +25,10 @@ use crate::cluster::keys::{JoinString, Keeper, Sources, Start};
 use crate::data::idempotency::KeyRetention;
 use crate::fleet::services::CheckSettings;
 use crate::net;
-use crate::recovery::archive::History;
+use crate::recovery::archive::Archiver;
 use crate::recovery::checkpoints::{Schedule, Writer};
 use crate::recovery::disaster;
+use crate::recovery::disaster::wait_restored;
 use crate::store::{CheckpointKeys, Cipher, DataDir, StoreKind, disk_id};
 
 /// The settings of a node. The defaults are safe on a laptop: a store in memory, and no network.
@@ -133,13 +135,13 @@ impl Builder {
 
     /// Adds a multiaddr to listen on. If you call neither `listen` nor `join`, the node has no network.
     ///
-    /// If other hosts can reach the address, a node without a cluster key creates one. See [`Node::invite`].
+    /// If other hosts can reach the address, a node without a cluster key creates one. See [`Keys::invite`](crate::Keys::invite).
     pub fn listen(mut self, address: impl Into<String>) -> Self {
         self.network.listen.push(address.into());
         self
     }
 
-    /// Joins a cluster with a join string from [`Node::invite`], or through the node at a multiaddr. If all nodes are
+    /// Joins a cluster with a join string from [`Keys::invite`](crate::Keys::invite), or through the node at a multiaddr. If all nodes are
     /// new and have the same list of multiaddrs, they create one cluster.
     pub fn join(mut self, string_or_address: impl Into<String>) -> Self {
         self.join.push(string_or_address.into().parse());
@@ -179,7 +181,7 @@ impl Builder {
         self
     }
 
-    /// Allows [`Node::set_blocked`] over the API.
+    /// Allows [`Chaos::set_blocked`](crate::Chaos::set_blocked) over the API.
     pub fn chaos(mut self, on: bool) -> Self {
         self.chaos = on;
         self
@@ -311,7 +313,7 @@ impl Builder {
         if let Some(dir) = self.data_dir.as_deref().filter(|_| restores && store.is_some()) {
             disaster::set_old_history_aside(dir)?;
         }
-        let history = History::open(store.as_ref().and(dir.as_deref()), self.history)?;
+        let history = Archiver::open(store.as_ref().and(dir.as_deref()), self.history)?;
         store.iter().for_each(|(_, log)| history.0.recover(log.dir()));
         let known = loaded.cluster.is_some() || restores;
         let config = net::Config { secret_key: seed, keys: start.for_network(), ..self.network.clone() };
@@ -334,9 +336,8 @@ impl Builder {
             None => Replica::new(config, keys.clone(), loaded, Now { wall_ms: wall_ms(), mono_us: 0 }),
         };
         let keeper = Keeper::new(start, dir.as_ref());
-        let mut inner = Inner::new(replica, effects, keeper, self.chaos, self.key_retention);
-        inner.cache = Arc::new(CacheMemory::new(self.cache));
-        let inner = Arc::new(inner);
+        let apps = Applications::new(keeper, self.chaos, self.key_retention, self.cache);
+        let inner = Arc::new(Inner::new(replica, effects, apps));
         let data_dir = dir.as_ref().map(|dir| dir.path().to_owned());
         let ages_dir = dir.as_ref().map(Arc::downgrade).unwrap_or_default();
         let started = engines.start(&inner, store, dir, keys);
@@ -354,7 +355,7 @@ impl Builder {
         }
         let node = Node { inner, keyed: None };
         if restores {
-            node.wait_restored().await?;
+            wait_restored(&node).await?;
         }
         if let Some(dir) = data_dir.filter(|_| needs_marker) {
             disaster::mark_restored(&dir);
@@ -373,7 +374,7 @@ impl Builder {
             );
         }
         if !known && !joins && searches {
-            node.found_unless_met().await?;
+            node.cluster().found_unless_met().await?;
         }
         if self.host_report {
             node.supervisor().spawn("host report", Ends::WhenDone, crate::fleet::host::report(node.clone()));
@@ -385,8 +386,8 @@ impl Builder {
         }
         node.wait_listening(self.network.listen.len().min(net::OWN_ADDRESSES_MAX)).await;
         let store_dir = self.data_dir.filter(|_| self.store != StoreKind::Memory);
-        node.watch_for_second_cluster(!known && !joins, &self.network.listen, store_dir);
-        node.announce("");
+        node.cluster().watch_for_second_cluster(!known && !joins, &self.network.listen, store_dir);
+        node.cluster().announce("");
         node.supervisor().check()?;
         Ok(node)
     }
@@ -479,48 +480,5 @@ impl Node {
         if !self.inner.wait_until(WAIT, || net.listen_addresses().len() >= wanted).await {
             tracing::warn!("a listener has no address yet; this node announces it later");
         }
-    }
-
-    /// Announces the addresses of this node and of its API to the cluster.
-    pub fn announce(&self, api: &str) {
-        *self.inner.announced_api.lock() = Some(api.to_owned());
-        self.announce_again();
-    }
-
-    /// Announces the current addresses. If the node listens on a wildcard address, it learns its real addresses one by
-    /// one. A new network interface can add more addresses later. Announces nothing if another node has taken over this
-    /// node's name: see [`Node::refused`].
-    pub(crate) fn announce_again(&self) {
-        // Hold this lock until the write is done, so that older addresses cannot replace newer ones.
-        let announced = self.inner.announced_api.lock();
-        let Some(api) = announced.as_deref().filter(|_| !self.inner.is_stopping()) else { return };
-        if let Some(by) = self.replaced_by() {
-            let name = self.inner.name.clone();
-            self.inner.refused.send_replace(Some(Refusal::NameTaken { name, by }));
-            return;
-        }
-        let listen = self.listen_addresses();
-        let written = self.inner.with_replica(|replica, now| replica.announce_self(&listen, api, now));
-        if let Ok(Err(error)) = written {
-            tracing::error!(%error, "this node's member document could not be written");
-        }
-    }
-
-    /// Searches for a cluster on the LAN for a short time. Fails if it finds a cluster, and creates a new cluster if it
-    /// finds none.
-    async fn found_unless_met(&self) -> Result<(), RunError> {
-        const LOOK: Duration = Duration::from_millis(1_500);
-        let mut refused = self.inner.refused.subscribe();
-        let met = tokio::time::timeout(LOOK, refused.wait_for(Option::is_some)).await.is_ok();
-        if met {
-            self.shutdown().await;
-            return Err(RunError::Denied(
-                "a cluster is already on this network: start with --join and the address of one of its nodes, or with \
-                 --mdns off to create another cluster"
-                    .to_owned(),
-            ));
-        }
-        self.inner.with_replica(|replica, now| replica.found(ClusterId(random()), now))?;
-        Ok(())
     }
 }

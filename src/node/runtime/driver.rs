@@ -21,7 +21,7 @@ use super::signatures;
 use super::supervisor::{Ends, close_when_broken};
 use crate::cluster::membership::name_of;
 use crate::net;
-use crate::recovery::archive::{History, HistoryThread, Request};
+use crate::recovery::archive::{Archiver, HistoryThread, Request};
 use crate::store::{DataDir, Log, Store};
 
 /// The node refuses writes if the free disk space falls below this size. The store needs this space to finish its work.
@@ -30,7 +30,7 @@ pub const FREE_BYTES_MIN: u64 = 48 << 20;
 /// Channels to the network, the disk, the signature thread and the timer.
 pub(crate) struct Effects {
     pub net: Option<net::Handle>,
-    pub history: History,
+    pub history: Archiver,
     disk: Disk,
     signed: mpsc::SyncSender<Signed>,
     /// The time of the next tick.
@@ -48,7 +48,7 @@ pub(crate) struct Engines {
 }
 
 impl Effects {
-    pub fn new(net: Option<net::Handle>, history: (History, HistoryThread)) -> (Self, Engines) {
+    pub fn new(net: Option<net::Handle>, history: (Archiver, HistoryThread)) -> (Self, Engines) {
         let (disk, threads) = Disk::new();
         let (signed, unchecked) = mpsc::sync_channel(signatures::WAITING_MAX);
         let (wake_us, woken) = watch::channel(0);
@@ -170,7 +170,7 @@ impl Inner {
             Event::Changed(names) => {
                 if names.iter().any(|name| name.starts_with("members/")) {
                     self.write_book(replica);
-                    self.members_changed.notify_one();
+                    self.apps.membership.on_members_changed();
                 }
                 self.ring.push(&names);
                 self.ring.set_rule_changes(replica.rule_changes());
@@ -199,7 +199,7 @@ impl Inner {
             Event::ClusterKnown(cluster) => tracing::info!(%cluster, "this node is a member of the cluster"),
             Event::Refused { peer, refusal } => {
                 tracing::warn!(peer = %peer.short(), ?refusal, "refused by a peer");
-                self.refused.send_replace(Some(refusal));
+                self.apps.membership.on_refused(refusal);
             }
             Event::CaughtUp { peer, cells, bytes, complete, took_ms } => {
                 tracing::info!(peer = %peer.short(), cells, bytes, complete, took_ms, "caught up");
@@ -211,9 +211,8 @@ impl Inner {
                 tracing::warn!(id = conflict.id, document = conflict.document, to, "a conflict waited for too long");
             }
             Event::ConflictDetected(conflict) => self.on_conflict(&conflict, replica),
-            Event::Asked { id, outcome } => self.asks.told(id, outcome),
-            // There may be no waiter.
-            Event::LockPassed(request) => drop(self.asks.passed.send(request)),
+            Event::Asked { id, outcome } => self.apps.asks.told(id, outcome),
+            Event::LockPassed(request) => self.apps.asks.on_lock_passed(request),
             Event::VotersChanged(voters) => {
                 let changing = voters.next.is_some();
                 tracing::info!(version = voters.version, voters = voters.set.len(), changing, "the voters changed");
@@ -228,16 +227,14 @@ impl Inner {
     }
 
     fn announce_conflict(&self, conflict: &Conflict, ended: bool, replica: &Replica) {
-        self.ring.push_conflict(conflict, self.over_conflicts.update(replica, conflict, ended), ended);
+        self.ring.push_conflict(conflict, self.apps.conflicts.update(replica, conflict, ended), ended);
     }
 
     /// Logs a conflict as a warning if it waits for a person. A conflict that was resolved automatically is logged at
     /// the debug level.
     fn on_conflict(&self, conflict: &Conflict, replica: &Replica) {
         self.announce_conflict(conflict, false, replica);
-        if conflict.rule.as_deref() == Some(ONE_HOST) {
-            self.split_brains.fetch_add(1, Ordering::Relaxed);
-        }
+        self.apps.conflicts.on_detected(conflict);
         let Conflict { id, document, class, .. } = conflict;
         let field = conflict.field.as_deref().or(conflict.rule.as_deref()).unwrap_or_default();
         match conflict.status.waits() {

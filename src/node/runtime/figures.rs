@@ -17,8 +17,8 @@ pub use crate::runtime::metrics::{Figure, FigureKind};
 impl Node {
     /// All metrics in a fixed order. Metrics with the same name are next to each other.
     pub fn figures(&self) -> Vec<Figure> {
-        let mut figures = self.engine_figures();
-        let splits = self.inner.split_brains.load(Ordering::Relaxed);
+        let mut figures = engine_figures(self);
+        let splits = self.inner.apps.conflicts.split_brains();
         figures.push(counter("folkmoot_split_brain_total", "VMs that two hosts ran at the same time", splits));
         figures.extend(self.inner.replica.held().into_iter().map(|(mode, held)| {
             let help = "Time that one reader or writer held the replica's lock";
@@ -27,7 +27,7 @@ impl Node {
         let longest = self.inner.replica.longest().as_secs_f64();
         let help = "The longest time that the replica's lock was held since the start";
         figures.push(gauge("folkmoot_replica_lock_longest_seconds", help, longest));
-        figures.extend(self.queue_figures());
+        figures.extend(queue_figures(self));
         figures.extend(self.workers().counts().unwrap_or_default().into_iter().map(|(state, count)| {
             let help = "Workers by their state, as this node knows them";
             labelled(gauge("folkmoot_workers", help, count as f64), [("state", state)])
@@ -42,58 +42,58 @@ impl Node {
         }
         figures
     }
+}
 
-    fn queue_figures(&self) -> impl Iterator<Item = Figure> {
-        let queues = self.queues().unwrap_or_default();
-        TaskState::ALL.into_iter().map(move |state| {
-            let count: u64 = queues.iter().filter_map(|(_, depth)| depth.get(&state)).sum();
-            let help = "Tasks in all queues, by state";
-            labelled(gauge("folkmoot_queue_depth", help, count as f64), [("state", state.name())])
-        })
-    }
+fn queue_figures(node: &Node) -> impl Iterator<Item = Figure> {
+    let queues = node.tasks().queues().unwrap_or_default();
+    TaskState::ALL.into_iter().map(move |state| {
+        let count: u64 = queues.iter().filter_map(|(_, depth)| depth.get(&state)).sum();
+        let help = "Tasks in all queues, by state";
+        labelled(gauge("folkmoot_queue_depth", help, count as f64), [("state", state.name())])
+    })
+}
 
-    fn engine_figures(&self) -> Vec<Figure> {
-        let replica = self.inner.replica.read();
-        let (counts, state) = (replica.state().counts(), replica.state());
-        let keys = crate::data::idempotency::count(&replica);
-        let lock_waits = *self.inner.asks.lock_waits.lock();
-        let storage_failed = replica.storage_failed() || self.inner.storage_trouble().is_some();
-        let members = |state: &str| {
-            let count = replica.members().present().filter(|id| state_of(&replica, id) == state).count();
-            let help = "Members by state, as this node sees them";
-            labelled(gauge("folkmoot_members", help, count as f64), [("state", state)])
-        };
-        vec![
-            gauge("folkmoot_documents", "Visible documents", (counts.documents - keys) as f64),
-            gauge("folkmoot_idempotency_keys", "Idempotency keys that this node remembers", keys as f64),
-            gauge("folkmoot_cells", "Cells in the state", counts.cells as f64),
-            gauge("folkmoot_entries", "Live entries and removal records in the state", counts.entries as f64),
-            gauge("folkmoot_removal_records", "Removal records that a member may lack", counts.removal_records as f64),
-            gauge("folkmoot_state_bytes", "Estimated memory of the state", state.bytes() as f64),
-            gauge("folkmoot_replicas", "Replicas in the clock", state.clock.iter().count() as f64),
-            gauge("folkmoot_parked_batches", "Batches that wait for an earlier one", replica.parked().len() as f64),
-            flag("folkmoot_partitioned", "1 if a member cannot be reached", !replica.unreachable().is_empty()),
-            members("alive"),
-            members("suspect"),
-            members("down"),
-            members("unlinked"),
-            gauge("folkmoot_log_bytes", "Size of the write-ahead log", replica.log_bytes() as f64),
-            gauge(
-                "folkmoot_history_bytes",
-                "Size of the history",
-                self.inner.effects.history.bytes.load(Ordering::Relaxed) as f64,
-            ),
-            counter("folkmoot_commits", "Commits; each one syncs a group of writes", replica.tally().commits),
-            counter("folkmoot_flushes", "Flushes of committed writes to the store", replica.tally().flushes),
-            flag("folkmoot_storage_failed", "1 if the store refuses writes", storage_failed),
-        ]
-        .into_iter()
-        .chain(traffic_figures(&replica))
-        .chain(conflict_figures(&replica))
-        .chain(ballot_figures(&replica))
-        .chain([timing("folkmoot_lock_wait_seconds", "Time from the request of a lock to its grant", &lock_waits)])
-        .collect()
-    }
+fn engine_figures(node: &Node) -> Vec<Figure> {
+    let replica = node.inner.replica.read();
+    let (counts, state) = (replica.state().counts(), replica.state());
+    let keys = crate::data::idempotency::count(&replica);
+    let lock_waits = node.inner.apps.asks.lock_waits();
+    let storage_failed = replica.storage_failed() || node.inner.storage_trouble().is_some();
+    let members = |state: &str| {
+        let count = replica.members().present().filter(|id| state_of(&replica, id) == state).count();
+        let help = "Members by state, as this node sees them";
+        labelled(gauge("folkmoot_members", help, count as f64), [("state", state)])
+    };
+    vec![
+        gauge("folkmoot_documents", "Visible documents", (counts.documents - keys) as f64),
+        gauge("folkmoot_idempotency_keys", "Idempotency keys that this node remembers", keys as f64),
+        gauge("folkmoot_cells", "Cells in the state", counts.cells as f64),
+        gauge("folkmoot_entries", "Live entries and removal records in the state", counts.entries as f64),
+        gauge("folkmoot_removal_records", "Removal records that a member may lack", counts.removal_records as f64),
+        gauge("folkmoot_state_bytes", "Estimated memory of the state", state.bytes() as f64),
+        gauge("folkmoot_replicas", "Replicas in the clock", state.clock.iter().count() as f64),
+        gauge("folkmoot_parked_batches", "Batches that wait for an earlier one", replica.parked().len() as f64),
+        flag("folkmoot_partitioned", "1 if a member cannot be reached", !replica.unreachable().is_empty()),
+        members("alive"),
+        members("suspect"),
+        members("down"),
+        members("unlinked"),
+        gauge("folkmoot_log_bytes", "Size of the write-ahead log", replica.log_bytes() as f64),
+        gauge(
+            "folkmoot_history_bytes",
+            "Size of the history",
+            node.inner.effects.history.bytes.load(Ordering::Relaxed) as f64,
+        ),
+        counter("folkmoot_commits", "Commits; each one syncs a group of writes", replica.tally().commits),
+        counter("folkmoot_flushes", "Flushes of committed writes to the store", replica.tally().flushes),
+        flag("folkmoot_storage_failed", "1 if the store refuses writes", storage_failed),
+    ]
+    .into_iter()
+    .chain(traffic_figures(&replica))
+    .chain(conflict_figures(&replica))
+    .chain(ballot_figures(&replica))
+    .chain([timing("folkmoot_lock_wait_seconds", "Time from the request of a lock to its grant", &lock_waits)])
+    .collect()
 }
 
 /// The counters for writes, gossip and catch-up since the node started.

@@ -18,6 +18,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
 use tokio::time::Interval;
 
+use super::applications::Applications;
 use super::driver::{Effects, FREE_BYTES_MIN};
 use super::shared::{Holder, Shared};
 use super::supervisor::Supervisor;
@@ -34,7 +35,7 @@ use crate::{Broken, SessionToken};
 #[derive(Clone)]
 pub struct Node {
     pub(crate) inner: Arc<Inner>,
-    /// Set in the handle of one request that has an idempotency key. See [`Node::with_key`].
+    /// Set in the handle of one request that has an idempotency key. See [`crate::data::idempotency::with_key`].
     pub(crate) keyed: Option<Arc<KeyedRequest>>,
 }
 
@@ -44,128 +45,66 @@ impl fmt::Debug for Node {
     }
 }
 
+/// The runtime: the replica, its disk and network, and the signals for those who wait.
 pub(crate) struct Inner {
     pub id: ReplicaId,
     /// The id as text. Every receipt contains it.
-    pub id_text: String,
+    pub id_text: Arc<str>,
     pub name: String,
-    pub chaos: bool,
-    /// Tests add this to the wall clock.
-    clock_offset_ms: AtomicI64,
     pub replica: Shared,
     pub supervisor: Supervisor,
     pub watchdog: Watchdog,
     pub drafting: Drafting,
-    pub key_retention: KeyRetention,
-    pub key_shares: crate::data::idempotency::Shares,
     pub effects: Effects,
-    pub keeper: Keeper,
     pub ring: Ring,
-    pub over_conflicts: crate::data::conflicts::OverConflicts,
-    pub filtered: crate::data::filtered::Sessions,
-    pub lag_samples: crate::cluster::lag::Samples,
-    /// Requests to the quorum.
-    pub asks: Asks,
     /// Changes whenever a waiter should check its condition again. For example, a clock has advanced, a disk write has
     /// finished, a peer has sent a report, or something has failed.
     pub progress: watch::Sender<()>,
     /// Changes when a write to the disk ends. Writers wait for this, because `progress` changes with every write.
     pub written: watch::Sender<()>,
-    pub members_changed: Notify,
-    /// True if some documents were not checked under the current rules yet. The list of conflicts is then slightly
-    /// outdated.
-    pub judging: watch::Sender<bool>,
     /// This replica's ops up to this seq are on the local disk.
     pub durable: AtomicU64,
     /// A recent copy of the stable clock. It covers the ops that every member has on its disk.
     pub stable: RwLock<Clock>,
     pub trouble: Mutex<Option<StorageTrouble>>,
     pub disk_is_full: AtomicBool,
-    pub refused: watch::Sender<Option<Refusal>>,
-    pub second_cluster: SecondCluster,
-    pub alerts: super::alerts::Alerting,
-    /// The address of the API in this node's member document. It is `None` before the first announcement.
-    pub announced_api: Mutex<Option<String>>,
-    pub checks: Mutex<Arc<crate::CheckSettings>>,
-    /// Held while the ages of ops are saved. The data directory stays locked for that time.
-    pub saving_ages: tokio::sync::Mutex<()>,
     /// A copy of [`Replica::has_data`]. Every request reads this copy, so that it does not need the replica's lock.
     pub has_data: AtomicBool,
-    pub known: crate::fleet::knowledge::Known,
-    pub reports: crate::fleet::messages::Reports,
-    /// The index of waiting tasks.
-    pub queue_index: std::sync::Mutex<QueueIndex>,
-    pub searches: crate::data::find::Searches,
-    pub accounts: Accounts<Instant>,
-    pub cache: Arc<CacheMemory>,
-    /// Empty if the node has no place for checkpoints.
-    pub checkpoints: std::sync::OnceLock<Arc<crate::recovery::checkpoints::Writer>>,
-    /// Counts the VMs that were found running on two hosts at once. The count begins when the node starts.
-    pub split_brains: AtomicU64,
-    /// Locked while the advisor is trained on this node.
-    pub training: tokio::sync::Mutex<()>,
     pub stopping: watch::Sender<bool>,
-    /// The number of calls of [`Node::leave`] that are in their last step. The node refuses writes unless this is 0.
-    pub leave_calls: AtomicUsize,
     pub started: Instant,
+    pub apps: Applications,
 }
 
 impl Inner {
-    pub fn new(replica: Replica, effects: Effects, keeper: Keeper, chaos: bool, key_retention: KeyRetention) -> Self {
+    pub fn new(replica: Replica, effects: Effects, apps: Applications) -> Self {
         let id = replica.id();
         let (low, _) = id.incarnation.0.split_first_chunk().unwrap_or((&[0; 4], &[]));
         let supervisor = Supervisor::default();
         Self {
             id,
-            id_text: id.to_string(),
+            id_text: id.to_string().into(),
             name: replica.config().name.clone(),
-            chaos,
-            clock_offset_ms: AtomicI64::new(0),
             has_data: AtomicBool::new(replica.has_data()),
             replica: Shared::new(replica, supervisor.clone()),
             watchdog: Watchdog::default(),
             drafting: Drafting::default(),
-            key_retention,
-            key_shares: Default::default(),
             effects,
-            keeper,
-            asks: Asks::default(),
             ring: Ring::new(u32::from_le_bytes(*low)),
-            over_conflicts: Default::default(),
-            filtered: crate::data::filtered::Sessions::default(),
-            lag_samples: crate::cluster::lag::Samples::default(),
             progress: watch::channel(()).0,
             written: watch::channel(()).0,
-            members_changed: Notify::new(),
-            judging: watch::channel(false).0,
             durable: AtomicU64::new(0),
             stable: RwLock::default(),
             trouble: Mutex::default(),
             disk_is_full: AtomicBool::new(false),
-            refused: watch::channel(None).0,
-            second_cluster: SecondCluster::default(),
-            alerts: Default::default(),
-            announced_api: Mutex::default(),
-            checks: Mutex::default(),
-            saving_ages: tokio::sync::Mutex::default(),
-            known: crate::fleet::knowledge::Known::default(),
-            reports: crate::fleet::messages::Reports::default(),
-            queue_index: std::sync::Mutex::default(),
-            accounts: Accounts::default(),
-            cache: Arc::default(),
-            checkpoints: std::sync::OnceLock::new(),
-            split_brains: AtomicU64::new(0),
-            searches: Default::default(),
-            training: tokio::sync::Mutex::default(),
             stopping: supervisor.stopping.clone(),
             supervisor,
-            leave_calls: AtomicUsize::new(0),
             started: Instant::now(),
+            apps,
         }
     }
 
     pub fn now(&self) -> Now {
-        let wall_ms = wall_ms().saturating_add_signed(self.clock_offset_ms.load(Ordering::Relaxed));
+        let wall_ms = wall_ms().saturating_add_signed(self.apps.faults.clock_offset_ms());
         Now { wall_ms, mono_us: self.started.elapsed().as_micros() as u64 }
     }
 
@@ -196,8 +135,7 @@ impl Inner {
         for output in outputs {
             self.carry_out(output, replica);
         }
-        let is_behind = replica.conflicts().is_behind();
-        self.judging.send_if_modified(|judging| std::mem::replace(judging, is_behind) != is_behind);
+        self.apps.conflicts.on_step(replica);
     }
 
     pub fn is_stopping(&self) -> bool {
@@ -282,39 +220,10 @@ impl Node {
         self.now().wall_ms
     }
 
-    pub fn chaos_enabled(&self) -> bool {
-        self.inner.chaos
-    }
-
-    /// Replaces the list of nodes that may connect. Returns false and changes nothing if the node was started without
-    /// such a list.
-    pub fn set_allowed(&self, nodes: impl IntoIterator<Item = NodeId>) -> bool {
-        self.inner.effects.net.as_ref().is_some_and(|net| net.set_allowed(nodes.into_iter().collect()))
-    }
-
-    /// Replaces the set of peers whose connections are closed and refused.
-    pub fn set_blocked(&self, peers: impl IntoIterator<Item = NodeId>) {
-        if let Some(net) = &self.inner.effects.net {
-            net.set_blocked(peers.into_iter().collect());
-        }
-    }
-
-    /// Makes the wall clock of this node wrong, for a test. Certificates and the log still use the clock of the host.
-    pub fn set_clock_offset(&self, offset_ms: i64) {
-        self.inner.clock_offset_ms.store(offset_ms, Ordering::Relaxed);
-    }
-
     /// Shortens a token. An entry is removed if every member already has the writes that it covers. If the token is
     /// still too long, it drops the oldest writes: see [`SessionToken::dropped`].
     pub fn compact(&self, token: &mut SessionToken) {
         self.inner.replica.read().shorten_token(token, &self.inner.stable.read());
-    }
-
-    /// The number of members, including this node. `None` until this node has caught up with its cluster.
-    pub fn member_count(&self) -> Option<usize> {
-        let replica = self.inner.replica.read();
-        let others = replica.members().present().filter(|member| *member != self.inner.id.node);
-        replica.has_caught_up().then(|| 1 + others.count())
     }
 
     /// A warning for readers, until a new or rebuilt node has the data of its cluster.
@@ -329,7 +238,7 @@ impl Node {
             Err(broken) => return vec![broken.to_string()],
         };
         let mut reasons = Vec::new();
-        if self.is_locked_out(&replica) {
+        if self.keys().is_locked_out(&replica) {
             reasons.push(crate::KeysError::LockedOut.to_string());
         } else if replica.is_written_off() {
             reasons.push("this node is not a member: it was evicted, or it has left".to_owned());
@@ -338,7 +247,7 @@ impl Node {
         } else if !replica.has_data() {
             reasons.push(CATCHING_UP.to_owned());
         }
-        reasons.extend(self.inner.second_cluster.reason().cloned());
+        reasons.extend(self.inner.apps.second_cluster.reason().cloned());
         if let Some(trouble) = self.inner.storage_trouble() {
             reasons.push(trouble.to_string());
         }
@@ -368,8 +277,10 @@ impl Node {
     pub async fn shutdown(&self) {
         self.inner.stopping.send_replace(true);
         let limit = Duration::from_secs(5);
-        let _ =
-            tokio::join!(self.inner.flush_to_disk(limit), tokio::time::timeout(limit, self.inner.saving_ages.lock()));
+        let _ = tokio::join!(
+            self.inner.flush_to_disk(limit),
+            tokio::time::timeout(limit, self.inner.apps.saving_ages.finished())
+        );
         self.inner.effects.stop().await;
     }
 }

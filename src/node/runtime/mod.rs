@@ -3,20 +3,22 @@
 //! Start with [`builder`], then [`handle`].
 
 pub mod alerts;
-pub mod builder;
+pub(crate) mod applications;
+pub(crate) mod builder;
+pub(crate) mod chaos;
 pub(crate) mod disk;
 pub(crate) mod driver;
 pub mod figures;
 pub mod front_thread;
-pub mod handle;
+pub(crate) mod handle;
 pub mod huge_pages;
 pub mod metrics;
-pub mod open;
+pub(crate) mod open;
 pub mod scrape;
 pub mod settings;
 pub(crate) mod shared;
 pub(crate) mod signatures;
-pub mod status;
+pub(crate) mod status;
 pub mod supervisor;
 pub(crate) mod sweep;
 pub(crate) mod watchdog;

@@ -136,6 +136,7 @@ pub struct Ready {
 
 /// The reason why a node failed to start, or why it stopped by itself. Each message says how to solve the problem.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum RunError {
     /// A setting cannot be used. For example, an address is in use, or it is open to other hosts without `insecure`.
     #[error("{0}")]

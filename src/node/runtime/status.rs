@@ -9,34 +9,36 @@ use folkmoot_fleet::partitions::{Partition, partitions};
 use super::handle::Node;
 use crate::cluster::access::is_internal;
 use crate::data::read::page;
-use crate::net;
+use crate::{Cluster, net};
 
 /// Reports on finished partitions. All nodes return the same report. See
 /// [`domain::partitions`](folkmoot_fleet::partitions).
 #[derive(Clone, Debug)]
 pub struct Partitions {
-    node: Node,
+    pub(crate) node: Node,
 }
 
 impl Node {
     pub fn partitions(&self) -> Partitions {
         Partitions { node: self.clone() }
     }
+}
 
-    pub fn cluster(&self) -> ClusterView {
-        let bytes = self.inner.replica.read().state().bytes() as u64;
-        ClusterView { bytes, ..self.cluster_without_size() }
+impl Cluster {
+    pub fn status(&self) -> ClusterView {
+        let bytes = self.node.inner.replica.read().state().bytes() as u64;
+        ClusterView { bytes, ..self.status_without_size() }
     }
 
     /// Leaves `bytes` at 0, because counting them visits every document.
-    pub fn cluster_without_size(&self) -> ClusterView {
+    pub fn status_without_size(&self) -> ClusterView {
         // The evaluation takes the replica's lock, so it must run before this function takes the lock.
-        let alerts = self.alerts().firing();
-        let replica = self.inner.replica.read();
+        let alerts = self.node.alerts().firing();
+        let replica = self.node.inner.replica.read();
         let (state, digests, counts) = (replica.state(), replica.digests(), replica.state().counts());
-        let (own, now) = (replica.own_seq(), self.now());
+        let (own, now) = (replica.own_seq(), self.node.now());
         let members = replica.members().iter().map(|(id, member)| {
-            let is_self = *id == self.id();
+            let is_self = *id == self.node.id();
             let has = if is_self { own } else { replica.reported_of_us(id) };
             MemberView {
                 node: id.to_string(),
@@ -50,9 +52,9 @@ impl Node {
             }
         });
         ClusterView {
-            node: self.id().to_string(),
-            replica: self.inner.id.to_string(),
-            name: self.inner.name.clone(),
+            node: self.node.id().to_string(),
+            replica: self.node.inner.id.to_string(),
+            name: self.node.inner.name.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             cluster_id: replica.cluster().map(|id| id.to_string()),
             joining: if replica.cluster().is_some() { Vec::new() } else { self.joining() },
@@ -73,25 +75,25 @@ impl Node {
             bytes: 0,
             parked_batches: replica.parked().len() as u64,
             replicas: state.clock.iter().count() as u64,
-            lacks_data: self.lacks_data().is_some(),
+            lacks_data: self.node.lacks_data().is_some(),
             pulling: replica.puller().current().is_some(),
             serving: replica.server().len() as u64,
-            storage_failed: replica.storage_failed() || self.inner.storage_trouble().is_some(),
-            checkpoints: self.checkpoints().status(),
+            storage_failed: replica.storage_failed() || self.node.inner.storage_trouble().is_some(),
+            checkpoints: self.node.checkpoints().status(),
             alerts,
             uptime_ms: now.mono_ms(),
         }
     }
 
     fn joining(&self) -> Vec<JoiningView> {
-        let seeds = self.inner.effects.net.as_ref().map(net::Handle::seeds).unwrap_or_default();
+        let seeds = self.node.inner.effects.net.as_ref().map(net::Handle::seeds).unwrap_or_default();
         seeds.into_iter().map(|(address, last_error)| JoiningView { address, last_error }).collect()
     }
 
     /// All peers that the transport knows, in the order of their ids.
     pub fn peers(&self) -> Vec<PeerView> {
-        let known = self.inner.effects.net.as_ref().map(net::Handle::peers).unwrap_or_default();
-        let replica = self.inner.replica.read();
+        let known = self.node.inner.effects.net.as_ref().map(net::Handle::peers).unwrap_or_default();
+        let replica = self.node.inner.replica.read();
         let row = |info: net::PeerInfo| {
             let peer = replica.peer(&info.peer);
             let link = peer.and_then(|peer| peer.link.as_ref());

@@ -31,6 +31,11 @@ pub enum Ends {
 }
 
 impl Supervisor {
+    /// The supervisor of a node.
+    pub fn of(node: &Node) -> &Self {
+        node.supervisor()
+    }
+
     /// Starts a task. It is cancelled when the node breaks.
     pub fn spawn(
         &self,
@@ -104,7 +109,7 @@ impl Node {
         self.inner.supervisor.broken().await
     }
 
-    pub fn supervisor(&self) -> &Supervisor {
+    pub(crate) fn supervisor(&self) -> &Supervisor {
         &self.inner.supervisor
     }
 }

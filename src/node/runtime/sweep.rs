@@ -55,29 +55,27 @@ impl Step {
     }
 }
 
-impl Node {
-    /// Runs one step of a sweep. Returns [`Step::next`]. `select` gets the time up to which this node has the writes of
-    /// its peers. So a node that is behind removes nothing that was renewed meanwhile.
-    pub(crate) fn sweep(
-        &self,
-        select: impl Fn(&Replica, Now) -> Step,
-        remove: impl FnOnce(&mut Replica, &[Address], Now) -> Result<(), WriteError>,
-    ) -> Option<String> {
-        let select = |replica: &Replica, now| replica.synced(now).map(|then| select(replica, then)).unwrap_or_default();
-        let step = select(&self.inner.replica.read(), self.now());
-        if step.selected.is_empty() || self.check_writable().is_err() {
-            return step.next;
-        }
-        let next = self.inner.with_replica(|replica, now| {
-            // Select again under the write lock, because somebody may have written a document since the read.
-            let step = select(replica, now);
-            if let Err(error) = remove(replica, &step.selected, now) {
-                tracing::debug!(%error, "expired documents stay for now");
-            }
-            step.next
-        });
-        next.ok()?
+/// Runs one step of a sweep. Returns [`Step::next`]. `select` gets the time up to which this node has the writes of
+/// its peers. So a node that is behind removes nothing that was renewed meanwhile.
+pub(crate) fn sweep(
+    node: &Node,
+    select: impl Fn(&Replica, Now) -> Step,
+    remove: impl FnOnce(&mut Replica, &[Address], Now) -> Result<(), WriteError>,
+) -> Option<String> {
+    let select = |replica: &Replica, now| replica.synced(now).map(|then| select(replica, then)).unwrap_or_default();
+    let step = select(&node.inner.replica.read(), node.now());
+    if step.selected.is_empty() || node.check_writable().is_err() {
+        return step.next;
     }
+    let next = node.inner.with_replica(|replica, now| {
+        // Select again under the write lock, because somebody may have written a document since the read.
+        let step = select(replica, now);
+        if let Err(error) = remove(replica, &step.selected, now) {
+            tracing::debug!(%error, "expired documents stay for now");
+        }
+        step.next
+    });
+    next.ok()?
 }
 
 /// The number of reachable members that come before this node. Each member waits longer than the previous one. So

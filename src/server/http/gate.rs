@@ -10,6 +10,7 @@ use axum::extract::Request;
 use axum::http::{HeaderValue, Method};
 use axum::response::Response;
 use folkmoot_contract::WARNING_HEADER;
+use folkmoot_node::runtime::supervisor::Supervisor;
 use futures::{FutureExt, TryFutureExt};
 
 use super::caller::{Caller, needs_token};
@@ -45,7 +46,7 @@ pub(crate) async fn gate(api: Arc<Api>, route: Route, request: Request) -> Respo
                 (Some(operation), caller) => {
                     let outcome = without_panic(operation.serve(api.clone(), caller, request)).await;
                     // The handler may have read the state that a panic left behind.
-                    api.node.supervisor().check().map_err(|_| Problem::new(Kind::Internal, BUG)).and(outcome)
+                    Supervisor::of(&api.node).check().map_err(|_| Problem::new(Kind::Internal, BUG)).and(outcome)
                 }
                 (None, Caller::Anonymous(reason)) => Err(needs_token(reason)),
                 (None, _) => Ok(route.refuse(request.method(), instance)),
@@ -78,7 +79,7 @@ fn admit(api: &Api, request: &Request) -> Result<(), Problem> {
     api.hosts.check(request)?;
     // The caller is not known yet, and the cause can quote data.
     let detail = "this node has stopped because of a bug, and its log says why: ask another node";
-    api.node.supervisor().check().map_err(|_| Problem::new(Kind::NotReady, detail))
+    Supervisor::of(&api.node).check().map_err(|_| Problem::new(Kind::NotReady, detail))
 }
 
 fn without_panic(handler: impl Future<Output = Outcome<Response>>) -> impl Future<Output = Outcome<Response>> {

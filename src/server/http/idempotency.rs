@@ -9,7 +9,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use axum::response::Response;
 use folkmoot_contract::IdempotencyKey;
 use folkmoot_node::IdempotencyError;
-use folkmoot_node::data::idempotency::{KEY_BYTES_MAX, Once, Replay};
+use folkmoot_node::data::idempotency::{KEY_BYTES_MAX, Once, Replay, run_once, with_key};
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
 
@@ -102,9 +102,9 @@ impl Operation {
         };
         let (key, head) = (key_of(&asked.headers)?, self.head_of(&asked));
         let body = asked.received().map_or(&[][..], |received| received.bytes());
-        asked.node = asked.node.with_key(scope(&asked), &key, &[head.as_bytes(), body])?;
+        asked.node = with_key(&asked.node, scope(&asked), &key, &[head.as_bytes(), body])?;
         let ask = Arc::new(asked);
-        match ask.node.once(ask.durability(), (self.handler)(ask.clone())).await? {
+        match run_once(&ask.node, ask.durability(), (self.handler)(ask.clone())).await? {
             Once::First(response) => Ok(response),
             Once::Repeat(first) => {
                 let Raw(mut response) = replay(ask.clone(), first).await?;
@@ -149,6 +149,7 @@ impl From<IdempotencyError> for Problem {
             IdempotencyError::Reused => Kind::IdempotencyKeyReused,
             IdempotencyError::Full(_) | IdempotencyError::ShareUsed(_) => Kind::Busy,
             IdempotencyError::Quorum => Kind::IdempotencyKeyUnsupported,
+            _ => Kind::Internal,
         };
         Self::new(kind, error.to_string())
     }

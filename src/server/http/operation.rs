@@ -514,7 +514,9 @@ impl Operation {
 /// Refuses a durability that the cluster is too small for. The write would be applied, and then fail after a long wait.
 fn check_replicas(node: &Node, durability: Option<Durability>) -> Result<(), Problem> {
     let Some(Durability::Replicas(wanted @ 2..)) = durability else { return Ok(()) };
-    let Some(members) = node.member_count().filter(|members| *members < usize::from(wanted)) else { return Ok(()) };
+    let Some(members) = node.cluster().member_count().filter(|members| *members < usize::from(wanted)) else {
+        return Ok(());
+    };
     let detail = format!(
         "`replicas:{wanted}` needs {wanted} members, but the cluster has {members}; nothing was written. Choose a \
          lower number"

@@ -294,6 +294,7 @@ impl From<WatchError> for Problem {
             WatchError::NoCollection => Self::new(Kind::BadParameter, error.to_string()).with("parameter", "prefix"),
             WatchError::Broken(_) => Self::new(Kind::NotReady, error.to_string()),
             WatchError::TooLarge => Self::new(Kind::Busy, error.to_string()),
+            _ => Self::new(Kind::Internal, error.to_string()),
         }
     }
 }
@@ -424,6 +425,7 @@ impl From<LeaveError> for Problem {
             LeaveError::MembersDown(_) | LeaveError::StillNeeded | LeaveError::CutOff | LeaveError::Unconfirmed => {
                 Kind::NoQuorum
             }
+            _ => Kind::Internal,
         };
         Self::new(kind, error.to_string())
     }

@@ -5,8 +5,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use folkmoot_node::Node;
+use folkmoot_node::runtime::alerts::use_metrics;
 use folkmoot_node::runtime::metrics::Metrics;
-use folkmoot_node::runtime::supervisor::Ends;
+use folkmoot_node::runtime::supervisor::{Ends, Supervisor};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{oneshot, watch};
 
@@ -84,7 +85,7 @@ impl Api {
             let (node, tls, sockets) = &measured;
             node.figures().into_iter().chain(tls.expiry()).chain(sockets.figures()).collect()
         });
-        node.alerts().use_metrics(&metrics);
+        use_metrics(&node, &metrics);
         Self { node, options, bound, hosts, tls, metrics, rooms, rates: Rates::default(), sockets, stopping }
     }
 }
@@ -114,7 +115,7 @@ pub(crate) async fn serve_within(
     let api = Api::new(node, tcp.local_addr()?, options, rooms, stopping);
     let listeners = (tcp.into_std()?, unix.map(UnixListener::into_std).transpose()?);
     let (end, mut ended) = oneshot::channel();
-    api.node.supervisor().clone().spawn_thread("api", Ends::WhenDone, move || {
+    Supervisor::of(&api.node).clone().spawn_thread("api", Ends::WhenDone, move || {
         let _ = end.send(front::run(listeners, api));
     })?;
     let lost = |_| Err(io::Error::other("the API's thread panicked: this is a bug"));

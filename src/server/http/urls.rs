@@ -87,7 +87,8 @@ impl Api {
     pub fn client_string(&self, token: String) -> ClientString {
         let ca = self.tls.authority().and_then(Result::ok).map(|authority| authority.key_hash);
         // Without a cluster key, each member has its own CA, and the client could not verify the others.
-        let members = if ca.is_none() || self.node.has_cluster_key() { self.node.cluster().members } else { vec![] };
+        let members =
+            if ca.is_none() || self.node.keys().has_key() { self.node.cluster().status().members } else { vec![] };
         let mut addresses = cluster_urls(self.options.public(self.bound), &members);
         if addresses.is_empty() {
             // The certificate of an operator rarely names the loopback address.

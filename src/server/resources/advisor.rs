@@ -33,18 +33,18 @@ pub(crate) fn operations(api: &mut Operations) {
 }
 
 async fn read(ask: Ask) -> Outcome<Advisor> {
-    Ok(ask.node.advisor().await?)
+    Ok(ask.node.advisor().status().await?)
 }
 
 async fn train(ask: Ask, body: By) -> Outcome {
-    let (model, receipt) = ask.node.train_advisor(by(body.by.as_deref())?, ask.durability()).await?;
+    let (model, receipt) = ask.node.advisor().train(by(body.by.as_deref())?, ask.durability()).await?;
     Ok(ask.written_with(receipt, |receipt| AdvisorTrained { model, receipt }))
 }
 
 async fn explain(ask: Ask, AdvisorQuestion { conflict }: AdvisorQuestion) -> Outcome<AdvisorExplanation> {
-    match ask.node.explain_conflict(&conflict) {
+    match ask.node.advisor().explain(&conflict) {
         // Report a missing conflict first, even if the advisor is off.
-        Err(AdvisorError::Off) if ask.node.conflict(&conflict)?.is_none() => {
+        Err(AdvisorError::Off) if ask.node.conflicts().get(&conflict)?.is_none() => {
             Err(AdvisorError::NoConflict(conflict).into())
         }
         explained => Ok(explained?),
@@ -63,6 +63,7 @@ impl From<AdvisorError> for Problem {
             AdvisorError::Large(_) => Kind::BodyTooLarge,
             AdvisorError::Busy => Kind::Busy,
             AdvisorError::Lost => Kind::Internal,
+            _ => Kind::Internal,
         };
         Problem::new(kind, error.to_string())
     }

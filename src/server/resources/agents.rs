@@ -129,6 +129,7 @@ impl From<AgentsError> for Problem {
             }
             AgentsError::Message(error) => error.into(),
             AgentsError::Write(error) => error.into(),
+            _ => Self::new(Kind::Internal, said),
         }
     }
 }

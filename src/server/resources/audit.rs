@@ -114,7 +114,7 @@ fn conflicts_with_prefix(node: &Node, of: Option<&str>, prefix: &str) -> Result<
     let mut found = std::collections::BTreeSet::new();
     let mut query = Query { newest_first: true, ..Query::default() };
     for _ in 0..PAGES_MAX {
-        let page = node.audit(of, &query)?;
+        let page = node.audit().list(of, &query)?;
         let ids = page.records.into_iter().filter_map(|record| record.conflict);
         found.extend(ids.filter(|id| id.starts_with(prefix)));
         query.cursor = page.next;
@@ -159,43 +159,43 @@ async fn query(ask: &Ask) -> Result<Query, Problem> {
 
 async fn read(ask: Ask) -> Outcome<AuditPage> {
     let query = query(&ask).await?;
-    let audit::Page { records, next, unreadable } = ask.node.audit(ask.params.text(&NODE), &query)?;
+    let audit::Page { records, next, unreadable } = ask.node.audit().list(ask.params.text(&NODE), &query)?;
     let items = records.into_iter().map(RecordLine::of).collect();
     Ok(AuditPage { items, next, conflict: query.conflict, unreadable })
 }
 
 async fn verify(ask: Ask) -> Outcome<AuditReport> {
-    let verified = ask.node.verify_audit(ask.params.text(&NODE))?;
+    let verified = ask.node.audit().verify(ask.params.text(&NODE))?;
     let reports = verified.at_start.iter().chain([&verified.now]);
     let says = reports.flat_map(|report| &report.findings).map(ToString::to_string).collect();
     Ok(AuditReport { verified, says })
 }
 
 async fn anchors(ask: Ask) -> Outcome<AuditAnchors> {
-    let anchors = ask.node.audit_anchors(ask.params.text(&NODE))?;
+    let anchors = ask.node.audit().anchors(ask.params.text(&NODE))?;
     Ok(AuditAnchors { items: anchors.into_iter().map(AuditAnchor::from).collect() })
 }
 
 async fn patterns(ask: Ask) -> Outcome<Patterns> {
     let (from, until) = (ask.params.integer(&SINCE).unwrap_or(0), ask.params.integer(&UNTIL).unwrap_or(u64::MAX));
-    Ok(ask.node.audit_patterns(Window::new(from, until)))
+    Ok(ask.node.audit().patterns(Window::new(from, until)))
 }
 
 async fn points(ask: Ask) -> Outcome<RollbackPoints> {
     let limit = ask.params.limit();
-    let (items, next) = ask.node.rollback_points(limit, ask.params.integer(&AFTER))?;
+    let (items, next) = ask.node.audit().rollback_points(limit, ask.params.integer(&AFTER))?;
     Ok(RollbackPoints { items, next })
 }
 
 async fn export(ask: Ask) -> Outcome {
-    let lines = ask.node.export_audit(ask.params.text(&NODE))?;
+    let lines = ask.node.audit().export(ask.params.text(&NODE))?;
     let mut response = axum::response::Response::new(Body::from(lines.join("\n") + "\n"));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(JSON_LINES));
     Ok(Raw(with_clock(response, &ask.clock)))
 }
 
 async fn import(ask: Ask) -> Outcome<AuditImported> {
-    let Imported { node, anchors, report, .. } = ask.node.import_audit(ask.received()?.text()?)?;
+    let Imported { node, anchors, report, .. } = ask.node.audit().import(ask.received()?.text()?)?;
     let Report { records, proven, later, .. } = report;
     let (node, anchors) = (node.to_string(), anchors.len());
     Ok(AuditImported { node, records, anchors, proven, later })
@@ -212,6 +212,7 @@ impl From<AuditError> for Problem {
             AuditError::Import(ChainImportError::Import(error)) => refused_for(error),
             AuditError::Import(ChainImportError::Full { .. }) => Kind::BodyTooLarge,
             AuditError::Export(_) => Kind::BadAudit,
+            _ => Kind::Internal,
         };
         match kind {
             Kind::AuditTampered => Problem::new(kind, format!("somebody changed the audit records: {error}")),

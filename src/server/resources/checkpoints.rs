@@ -105,6 +105,7 @@ impl From<CheckpointsError> for Problem {
             CheckpointsError::Io { .. } | CheckpointsError::ReadOnly(_) | CheckpointsError::NoAnswer(_) => {
                 Kind::Storage
             }
+            _ => Kind::Internal,
         };
         Self::new(kind, error.to_string())
     }

@@ -69,18 +69,18 @@ pub(crate) fn operations(api: &mut Operations) {
 }
 
 async fn cluster(ask: Ask) -> Outcome<ClusterView> {
-    Ok(ask.node.cluster())
+    Ok(ask.node.cluster().status())
 }
 
 async fn lag(ask: Ask) -> Outcome<Lag> {
     Ok(match ask.params.integer(&WRITERS) {
-        Some(writers) => ask.node.lag_of_writers(usize::try_from(writers).unwrap_or(usize::MAX)),
-        None => ask.node.lag(),
+        Some(writers) => ask.node.cluster().lag_of_writers(usize::try_from(writers).unwrap_or(usize::MAX)),
+        None => ask.node.cluster().lag(),
     })
 }
 
 async fn peers(ask: Ask) -> Outcome<Peers> {
-    Ok(Peers { peers: ask.node.peers() })
+    Ok(Peers { peers: ask.node.cluster().peers() })
 }
 
 async fn evict(ask: Ask) -> Outcome<Evicted> {
@@ -94,15 +94,15 @@ async fn evict(ask: Ask) -> Outcome<Evicted> {
         if ask.params.flag(&KEEP_KEY) {
             return Err(Problem::new(Kind::BadParameter, "`force` rotates the key, so leave out `keep_key`"));
         }
-        let rotation = Some(ask.node.expel(member, &by).await??);
+        let rotation = Some(ask.node.cluster().expel(member, &by).await??);
         return Ok(Evicted { evicted: member.to_string(), rotation, rotation_error: None });
     }
-    if ask.node.has_cluster_key() && !ask.params.flag(&KEEP_KEY) {
-        let rotated = ask.node.evict_and_rotate(member, &by).await?;
+    if ask.node.keys().has_key() && !ask.params.flag(&KEEP_KEY) {
+        let rotated = ask.node.cluster().evict_and_rotate(member, &by).await?;
         let rotation_error = rotated.as_ref().err().map(ToString::to_string);
         return Ok(Evicted { evicted: member.to_string(), rotation: rotated.ok(), rotation_error });
     }
-    ask.node.evict(member, &by).await?;
+    ask.node.cluster().evict(member, &by).await?;
     Ok(Evicted { evicted: member.to_string(), rotation: None, rotation_error: None })
 }
 
@@ -120,12 +120,13 @@ impl From<EvictError> for Problem {
             EvictError::NotLost(NotLost::Itself | NotLost::Gone(_)) => Self::new(Kind::NotLost, said),
             EvictError::Decide(error) => error.into(),
             EvictError::Write(error) => error.into(),
+            _ => Self::new(Kind::Internal, said),
         }
     }
 }
 
 async fn leave(ask: Ask) -> Outcome<Left> {
-    ask.node.leave().await?;
+    ask.node.cluster().leave().await?;
     Ok(Left { left: true, node: ask.node.id().to_string() })
 }
 
@@ -158,18 +159,18 @@ async fn shift_clock(ask: Ask, offset: ClockOffset) -> Outcome<ClockOffset> {
     if !(-CLOCK_OFFSET_MS_MAX..=CLOCK_OFFSET_MS_MAX).contains(&offset.offset_ms) {
         return Err(Problem::new(Kind::BadJson, "`offset_ms` is more than a year: choose a smaller offset"));
     }
-    ask.node.set_clock_offset(offset.offset_ms);
+    ask.node.chaos().set_clock_offset(offset.offset_ms);
     Ok(offset)
 }
 
 fn set_blocked(ask: &Ask, peers: BTreeSet<NodeId>) -> Blocked {
     let blocked = peers.iter().map(NodeId::to_string).collect();
-    ask.node.set_blocked(peers);
+    ask.node.chaos().set_blocked(peers);
     Blocked { blocked }
 }
 
 fn chaos_enabled(ask: &Ask) -> Result<(), Problem> {
-    if ask.node.chaos_enabled() {
+    if ask.node.chaos().is_enabled() {
         return Ok(());
     }
     Err(Problem::new(Kind::ChaosDisabled, "this node does not allow tests to cause faults: start it with --chaos"))

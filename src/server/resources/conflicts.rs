@@ -6,7 +6,9 @@ use folkmoot_contract::ConflictFilter;
 use folkmoot_core::conflict::{Conflict, Status};
 use folkmoot_core::crdt::Resolver;
 use folkmoot_core::document::rule::Severity;
-use folkmoot_node::data::conflicts::COLLECTION as NOTES;
+use folkmoot_node::data::conflicts::{
+    COLLECTION as NOTES, conflict_with_sources, conflicts_of, ledger_of, missing_conflict,
+};
 use folkmoot_node::{Resolution, ResolveError, Resolved};
 
 use super::docs::DURABILITY;
@@ -80,24 +82,24 @@ async fn list(ask: Ask) -> Outcome<folkmoot_contract::Conflicts> {
         after: ask.params.after().map(str::to_owned),
     };
     let limit = ask.params.limit();
-    let behind = !ask.node.judged(JUDGED_WAIT).await;
-    let (items, next) = ask.node.conflicts_of(|sources| ask.caller.may_see(sources), &filter, limit);
+    let behind = !ask.node.conflicts().wait_until_current(JUDGED_WAIT).await;
+    let (items, next) = conflicts_of(&ask.node, |sources| ask.caller.may_see(sources), &filter, limit);
     let items = items.into_iter().map(folkmoot_contract::Conflict::from).collect();
     Ok(folkmoot_contract::Conflicts { items, next, behind })
 }
 
 async fn read(ask: Ask) -> Outcome<folkmoot_contract::Conflict> {
-    ask.node.judged(JUDGED_WAIT).await;
+    ask.node.conflicts().wait_until_current(JUDGED_WAIT).await;
     Ok(folkmoot_contract::Conflict::from(named(&ask)?))
 }
 
 /// The conflict that the path names, if the caller may see it.
 fn named(ask: &Ask) -> Outcome<Conflict> {
     let id = ask.name();
-    match ask.node.conflict_with_sources(id) {
+    match conflict_with_sources(&ask.node, id) {
         Some((conflict, sources)) if ask.caller.may_see(&sources) => Ok(conflict),
         // This error quotes the document `conflicts/<id>`.
-        None if ask.caller.has_collection(NOTES) => Err(ask.node.missing_conflict(id).into()),
+        None if ask.caller.has_collection(NOTES) => Err(missing_conflict(&ask.node, id).into()),
         _ => Err(ResolveError::NotFound(id.to_owned()).into()),
     }
 }
@@ -133,7 +135,7 @@ async fn resolve(ask: Ask, body: folkmoot_contract::Resolution) -> Outcome {
     let resolution = chosen(body)?;
     named(&ask)?;
     let dry_run = ask.params.flag(&DRY_RUN);
-    Ok(tell(&ask, ask.node.resolve(ask.name(), &resolution, &who, dry_run, ask.durability()).await?))
+    Ok(tell(&ask, ask.node.conflicts().resolve(ask.name(), &resolution, &who, dry_run, ask.durability()).await?))
 }
 
 fn tell(ask: &Ask, resolved: Resolved) -> Raw {
@@ -145,20 +147,21 @@ fn tell(ask: &Ask, resolved: Resolved) -> Raw {
 }
 
 async fn reopen(ask: Ask, body: folkmoot_contract::By) -> Outcome {
-    let (written, conflict) = ask.node.reopen(ask.name(), by(body.by.as_deref())?, ask.durability()).await?;
+    let (written, conflict) =
+        ask.node.conflicts().reopen(ask.name(), by(body.by.as_deref())?, ask.durability()).await?;
     Ok(ask.written_with(written, |receipt| folkmoot_contract::Reopened { receipt, conflict }))
 }
 
 async fn undo(ask: Ask, body: folkmoot_contract::Undo) -> Outcome {
     let who = by(body.by.as_deref())?;
-    Ok(tell(&ask, ask.node.undo(ask.name(), body.dot.as_deref(), who, ask.durability()).await?))
+    Ok(tell(&ask, ask.node.conflicts().undo(ask.name(), body.dot.as_deref(), who, ask.durability()).await?))
 }
 
 async fn ledger(ask: Ask) -> Outcome {
     let (document, limit) = (ask.params.text(&DOCUMENT), ask.params.limit());
     document.map_or(Ok(()), |document| ask.caller.check_document(document))?;
     let wanted = |name: &str| document.map_or_else(|| ask.caller.has_document(name), |document| name == document);
-    let mut items = ask.node.ledger_of(wanted, ask.params.integer(&BEFORE), limit + 1);
+    let mut items = ledger_of(&ask.node, wanted, ask.params.integer(&BEFORE), limit + 1);
     let next = (items.len() > limit).then(|| items[limit - 1].number);
     items.truncate(limit);
     Ok(answer(&ask.clock_now(), &folkmoot_contract::Ledger { items, next }))

@@ -8,6 +8,8 @@ use axum::response::Response;
 use folkmoot_contract::{Coverage, Document, Durability, Findings, Indexed, Listing, Op, PATCH_OPS_MAX};
 use folkmoot_core::document::Address;
 use folkmoot_core::document::address::{ID_BYTES_MAX, check_collection};
+use folkmoot_node::data::read::{list_within, read_with};
+use folkmoot_node::data::write::decided_receipt;
 use folkmoot_node::{Decision, DocumentWrite, IfMatch, Missing, Read, Receipt, SessionToken, Shown, WriteBody};
 use json_patch::PatchOperation;
 use serde_json::{Map, Value};
@@ -124,11 +126,11 @@ async fn read(ask: Ask) -> Outcome {
     let conditions = (condition_of(header::IF_MATCH)?, condition_of(header::IF_NONE_MATCH)?);
     if ask.params.text(&READ_CONSISTENCY) == Some("quorum") {
         ask.wait_for_others().await?;
-        ask.node.read_decided(&address).await?;
+        ask.node.quorum().read(&address).await?;
     }
     let lacks_data = ask.node.lacks_data().is_some();
     // Encoding a large document as JSON takes milliseconds, and this request may run on the front thread.
-    ask.node.read_with(&address, |read| answer_read(&ask, &address, read, conditions, lacks_data))?
+    read_with(&ask.node, &address, |read| answer_read(&ask, &address, read, conditions, lacks_data))?
 }
 
 /// The headers `If-Match` and `If-None-Match`.
@@ -219,8 +221,8 @@ async fn write(ask: Ask, body: WriteBody) -> Outcome<Receipt> {
 async fn decide(ask: &Ask, write: &DocumentWrite, token: Option<u64>) -> Outcome<Receipt> {
     ask.wait_for_others().await?;
     let decision = Decision { token, ..write.decision()? };
-    let decided = ask.node.decide(&write.address, &decision).await?;
-    Ok(ask.node.decided_receipt(&decided))
+    let decided = ask.node.quorum().decide(&write.address, &decision).await?;
+    Ok(decided_receipt(&ask.node, &decided))
 }
 
 async fn list(ask: Ask) -> Outcome {
@@ -238,7 +240,7 @@ async fn list(ask: Ask) -> Outcome {
     }
     let limit = ask.params.limit();
     let share = ask.api.rooms.answers.take_page(PAGE_BYTES_MAX);
-    let (items, next) = ask.node.list_within(ask.name(), prefix, after, limit, share.len)?;
+    let (items, next) = list_within(&ask.node, ask.name(), prefix, after, limit, share.len)?;
     let after_items = items.iter().map(|(id, _)| id.clone()).collect();
     let findings = Findings { warning, ..Findings::default() };
     Ok(Raw(page(Page { items, after_items, next, coverage: None, findings }, &ask.clock_now(), share)))

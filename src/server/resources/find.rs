@@ -96,6 +96,7 @@ impl From<FindError> for Problem {
             | FindError::ResultTooLarge => Self::new(Kind::QueryTooLarge, said),
             FindError::Stopped => Self::new(Kind::Internal, said),
             FindError::Past(error) => error.into(),
+            _ => Self::new(Kind::Internal, said),
         }
     }
 }

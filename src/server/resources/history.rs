@@ -62,7 +62,7 @@ pub(crate) fn moment(ask: &Ask, parameter: &Parameter) -> Outcome<Option<Moment>
 pub(crate) async fn read(ask: &Ask, at: &Moment) -> Outcome {
     let address = ask.address()?;
     ask.wait_for_others().await?;
-    let (shown, coverage) = ask.node.read_at(&address, at).await?;
+    let (shown, coverage) = ask.node.history().read(&address, at).await?;
     let clock = ask.clock_now();
     let Some(shown) = shown else {
         let mut detail = vec![format!("{address} was not found at {}", coverage.at)];
@@ -78,7 +78,7 @@ pub(crate) async fn read(ask: &Ask, at: &Moment) -> Outcome {
 pub(crate) async fn list(ask: &Ask, prefix: &str, at: &Moment) -> Outcome {
     ask.wait_for_others().await?;
     let PastPage { items, next, coverage } =
-        ask.node.list_at(ask.name(), prefix, ask.params.after(), ask.params.limit(), at).await?;
+        ask.node.history().list(ask.name(), prefix, ask.params.after(), ask.params.limit(), at).await?;
     let items = items.into_iter().map(|(id, shown)| wire::document(&id, shown)).collect();
     let clock = ask.clock_now();
     let (coverage, findings) = (Some(coverage), Findings::default());
@@ -88,10 +88,10 @@ pub(crate) async fn list(ask: &Ask, prefix: &str, at: &Moment) -> Outcome {
 async fn history(ask: Ask) -> Outcome<History> {
     ask.wait_for_others().await?;
     let before = match moment(&ask, &BEFORE)? {
-        Some(before) => Some(Time(ask.node.time_of(&before).await?)),
+        Some(before) => Some(Time(ask.node.history().time_of(&before).await?)),
         None => None,
     };
-    Ok(ask.node.history(&ask.address()?, before, ask.params.limit()).await?)
+    Ok(ask.node.history().versions(&ask.address()?, before, ask.params.limit()).await?)
 }
 
 async fn diff(ask: Ask) -> Outcome<Diff> {
@@ -101,14 +101,14 @@ async fn diff(ask: Ask) -> Outcome<Diff> {
     let selection = Selection { after, ..selection(ask.params.text(&DOCUMENTS).unwrap_or("*"))? };
     ask.caller.check_selection(&selection)?;
     ask.wait_for_others().await?;
-    Ok(ask.node.diff(&selection, &from, &to, ask.params.limit()).await?)
+    Ok(ask.node.history().diff(&selection, &from, &to, ask.params.limit()).await?)
 }
 
 async fn restore(ask: Ask, request: RestoreRequest) -> Outcome<RestoreReport> {
     ask.caller.check_selection(&selection(&request.documents)?)?;
     ask.wait_for_others().await?;
     // The task keeps the request's permit, so clients that hang up cannot start an unlimited number of restores.
-    let restored = tokio::spawn(async move { ask.node.restore_at(&request).await }).await;
+    let restored = tokio::spawn(async move { ask.node.history().restore(&request).await }).await;
     Ok(restored.map_err(|_| Problem::new(Kind::Internal, "the restore failed: see this node's log"))??)
 }
 
@@ -132,6 +132,7 @@ impl From<PastError> for Problem {
                 let problem = problem.with("undo_at", undo_at.to_string());
                 if is_partial { problem.with(super::import::PARTIAL, true) } else { problem }
             }
+            _ => Self::new(Kind::Internal, said),
         }
     }
 }

@@ -99,6 +99,7 @@ impl From<ImportError> for Problem {
                 let kind = cause.map_or(Kind::Busy, |cause| Self::from(*cause).kind());
                 Self::new(kind, said).with(PARTIAL, true)
             }
+            _ => Self::new(Kind::Internal, said),
         }
     }
 }

@@ -28,17 +28,17 @@ pub(crate) fn operations(api: &mut Operations) {
 }
 
 async fn invite(ask: Ask) -> Outcome<Invitation> {
-    Ok(Invitation::from(&ask.node.invite()?))
+    Ok(Invitation::from(&ask.node.keys().invite()?))
 }
 
 async fn show(ask: Ask) -> Outcome<ClusterKey> {
-    Ok(ask.node.cluster_key()?)
+    Ok(ask.node.keys().status()?)
 }
 
 async fn rotate(ask: Ask) -> Outcome<Rotation> {
     let kind = if ask.params.flag(&CA) { Rotate::KeyAndCa } else { Rotate::Key };
     ask.wait_for_others().await?;
-    Ok(ask.node.rotate_key(kind).await?)
+    Ok(ask.node.keys().rotate(kind).await?)
 }
 
 impl From<KeysError> for Problem {
@@ -51,6 +51,7 @@ impl From<KeysError> for Problem {
             KeysError::WouldMiss(_) => Kind::NoQuorum,
             KeysError::Storage(_) => Kind::Storage,
             KeysError::ShuttingDown => Kind::ShuttingDown,
+            _ => Kind::Internal,
         };
         Self::new(kind, error.to_string())
     }

@@ -9,6 +9,7 @@ use folkmoot_fleet::knowledge::item::NAME_BYTES_MAX;
 use folkmoot_fleet::knowledge::{Item, Options};
 use folkmoot_fleet::messages::Recipient;
 use folkmoot_node::data::idempotency::Replay;
+use folkmoot_node::fleet::knowledge::added_knowledge;
 use folkmoot_node::{Added, KnowledgeError};
 use serde_json::{Map, Value, json};
 
@@ -71,16 +72,16 @@ async fn add(ask: Ask) -> Outcome {
     let added = match broadcast.as_deref().map(Recipient::from) {
         Some(to) => {
             check_sender(&ask.caller, None, &to)?;
-            ask.node.broadcast_knowledge(id, &fields, to, token_name(&ask), ask.durability()).await?
+            ask.node.knowledge().broadcast(id, &fields, to, token_name(&ask), ask.durability()).await?
         }
-        None => ask.node.add_knowledge(id, &fields, ask.durability()).await?,
+        None => ask.node.knowledge().add(id, &fields, ask.durability()).await?,
     };
     Ok(shown(&ask, added))
 }
 
 /// Answers a repeat. The record has no findings, so the answer shows the current ones.
 async fn add_again(ask: Ask, first: Replay) -> Outcome {
-    Ok(shown(&ask, ask.node.added_knowledge(first.into()).await?))
+    Ok(shown(&ask, added_knowledge(&ask.node, first.into()).await?))
 }
 
 fn shown(ask: &Ask, Added { id, receipt: written, findings, dropped }: Added) -> Raw {
@@ -93,7 +94,7 @@ async fn list(ask: Ask) -> Outcome<KnowledgeListing> {
     let text = |parameter| ask.params.text(parameter).map(str::to_owned);
     let filter = KnowledgeFilter { kind: text(&TYPE), source: text(&SOURCE), text: text(&TEXT), after: text(&AFTER) };
     let limit = ask.params.limit();
-    Ok(ask.node.knowledge(filter, limit).await?)
+    Ok(ask.node.knowledge().list(filter, limit).await?)
 }
 
 fn options(question: &KnowledgeQuestion) -> Result<Options, Problem> {
@@ -116,7 +117,7 @@ async fn similar(ask: Ask, question: KnowledgeQuestion) -> Outcome<KnowledgeSimi
     let (node, options) = (&ask.node, options(&question)?);
     let item = match question {
         KnowledgeQuestion { id: Some(id), kind: None, content: None, embedding: None, .. } => {
-            node.knowledge_item(&id)?
+            node.knowledge().get(&id)?
         }
         KnowledgeQuestion { id: None, kind: Some(kind), content: Some(content), embedding, .. } => {
             let fields = json!({ "type": kind, "content": content, "embedding": embedding });
@@ -125,18 +126,18 @@ async fn similar(ask: Ask, question: KnowledgeQuestion) -> Outcome<KnowledgeSimi
         }
         _ => return Err(Problem::new(Kind::BadJson, "give `id`, or `type` and `content`")),
     };
-    let findings = node.similar_knowledge(item, options).await?;
-    Ok(KnowledgeSimilar { findings, index: node.knowledge_indexed() })
+    let findings = node.knowledge().similar(item, options).await?;
+    Ok(KnowledgeSimilar { findings, index: node.knowledge().index_status() })
 }
 
 async fn findings(ask: Ask) -> Outcome<KnowledgeFindings> {
     let limit = ask.params.limit();
     let (class, before) = (ask.params.text(&CLASS), ask.params.integer(&BEFORE));
-    let mut items = ask.node.knowledge_findings(class, before, limit + 1);
+    let mut items = ask.node.knowledge().findings(class, before, limit + 1);
     let more = items.len() > limit;
     items.truncate(limit);
     let next = items.last().filter(|_| more).map(|last| last.number);
-    Ok(KnowledgeFindings { items, next, index: ask.node.knowledge_indexed() })
+    Ok(KnowledgeFindings { items, next, index: ask.node.knowledge().index_status() })
 }
 
 impl From<KnowledgeError> for Problem {
@@ -148,6 +149,7 @@ impl From<KnowledgeError> for Problem {
             KnowledgeError::NotFound(_) => Kind::NotFound,
             KnowledgeError::Invalid(_) => Kind::BadItem,
             KnowledgeError::Lost => Kind::Internal,
+            _ => Kind::Internal,
         };
         Problem::new(kind, error.to_string())
     }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use folkmoot_contract::{LockGrant, LockReleased, LockRequest, Locks, Token, Voters, VotersVersion};
 use folkmoot_core::engine::consensus::AskError;
 use folkmoot_core::engine::consensus::lock::RequestId;
+use folkmoot_node::cluster::lock::acquire_for_client;
 use folkmoot_node::{Grant, LockError};
 
 use crate::http::operation::{Ask, Operations, Outcome};
@@ -56,7 +57,7 @@ async fn acquire(ask: Ask, LockRequest { holder, lease_ms, wait_ms, request }: L
     let lock = ask.node.lock(ask.name());
     let grant = match &request {
         None => lock.acquire(&holder, lease, wait).await?,
-        Some(text) => lock.acquire_for_client(request_id(text)?, &holder, lease, wait, || ask.client_left()).await?,
+        Some(text) => acquire_for_client(&lock, request_id(text)?, &holder, lease, wait, || ask.client_left()).await?,
     };
     // With a request id, keep the grant if the client disconnects: it can repeat the request at any node.
     if request.is_none() || ask.caller.check_current(&ask.node).is_err() {
@@ -96,19 +97,19 @@ async fn read(ask: Ask) -> Outcome<folkmoot_contract::Lock> {
 
 async fn list(ask: Ask) -> Outcome<Locks> {
     let is_visible = |name: &str| ask.caller.has_document(&document_of_lock(name));
-    let (items, next) = ask.node.locks_held(is_visible, ask.params.after(), ask.params.limit());
-    let voters = ask.node.voters();
+    let (items, next) = ask.node.quorum().locks_held(is_visible, ask.params.after(), ask.params.limit());
+    let voters = ask.node.quorum().voters();
     Ok(Locks { items, next, is_voter: voters.is_voter, stale: !voters.quorum })
 }
 
 async fn recover(ask: Ask, VotersVersion { version }: VotersVersion) -> Outcome<Voters> {
-    let recovered = ask.node.recover_voters(version);
+    let recovered = ask.node.quorum().recover_voters(version);
     recovered.map_err(|error| Problem::new(Kind::NotLost, format!("{error}; nothing was changed")))?;
     voters(ask).await
 }
 
 async fn voters(ask: Ask) -> Outcome<Voters> {
-    Ok(ask.node.voters())
+    Ok(ask.node.quorum().voters())
 }
 
 impl From<LockError> for Problem {

@@ -141,6 +141,7 @@ impl From<MessagesError> for Problem {
             MessagesError::Watch(error) => return error.into(),
             MessagesError::Message(MessageError::Full) => Kind::Busy,
             MessagesError::Message(_) | MessagesError::GroupPrefix(_) => Kind::BadMessage,
+            _ => Kind::Internal,
         };
         Self::new(kind, error.to_string())
     }

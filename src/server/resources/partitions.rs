@@ -39,15 +39,15 @@ async fn list(ask: Ask) -> Outcome<Partitions> {
 
 async fn read(ask: Ask) -> Outcome<Partition> {
     let (node, id) = (&ask.node, ask.name());
-    node.judged(JUDGED_WAIT).await;
+    node.conflicts().wait_until_current(JUDGED_WAIT).await;
     node.partitions().get(id).ok_or_else(|| PartitionError::NotFound(id.to_owned()).into())
 }
 
 async fn resolve(ask: Ask, body: PartitionResolution) -> Outcome<Page<ResolvedClash>> {
     by(body.by.as_deref())?;
     ask.wait_for_others().await?;
-    ask.node.judged(JUDGED_WAIT).await;
-    Ok(ask.node.resolve_partition(ask.name(), &body).await?)
+    ask.node.conflicts().wait_until_current(JUDGED_WAIT).await;
+    Ok(ask.node.partitions().resolve(ask.name(), &body).await?)
 }
 
 impl From<PartitionError> for Problem {
@@ -58,6 +58,7 @@ impl From<PartitionError> for Problem {
             PartitionError::NotFound(_) => Kind::NotFound,
             PartitionError::NoSuchSide(_) => Kind::BadJson,
             PartitionError::OneSide | PartitionError::NoMajority => Kind::NotSettled,
+            _ => Kind::Internal,
         };
         Problem::new(kind, error.to_string())
     }

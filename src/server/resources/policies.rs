@@ -48,12 +48,12 @@ pub(crate) fn operations(api: &mut Operations) {
 }
 
 async fn list(ask: Ask) -> Outcome<Policies> {
-    Ok(Policies { items: ask.node.policies().into_iter().take(LIST_MAX).collect() })
+    Ok(Policies { items: ask.node.conflicts().policies().into_iter().take(LIST_MAX).collect() })
 }
 
 async fn read(ask: Ask) -> Outcome<NamedPolicy> {
     let name = ask.name();
-    let found = ask.node.policies().into_iter().find(|policy| policy.name == name);
+    let found = ask.node.conflicts().policies().into_iter().find(|policy| policy.name == name);
     let missing =
         || Problem::new(Kind::NotFound, format!("there is no policy `{name}`: `folkmoot policy ls` lists them"));
     found.ok_or_else(missing)
@@ -86,5 +86,5 @@ async fn test(ask: Ask, PolicyTest { policy, cases }: PolicyTest) -> Outcome {
 
 async fn preview(ask: Ask) -> Outcome<PolicyPreview> {
     let policy = parse(ask.received()?)?;
-    Ok(ask.node.preview(policy, ask.params.after(), ask.params.limit()))
+    Ok(ask.node.conflicts().preview(policy, ask.params.after(), ask.params.limit()))
 }

@@ -98,6 +98,7 @@ impl From<FenceError> for Problem {
             FenceError::Address(error) => error.into(),
             FenceError::Decide(error) => error.into(),
             FenceError::Write(error) => error.into(),
+            _ => Self::new(Kind::Internal, said),
         }
     }
 }

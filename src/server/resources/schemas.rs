@@ -61,7 +61,7 @@ async fn read(ask: Ask) -> Outcome {
 }
 
 fn described(ask: &Ask, collection: &str) -> CollectionSchema {
-    let (schema, origin) = ask.node.schema(collection);
+    let (schema, origin) = ask.node.schemas().get(collection);
     let origin = match origin {
         Origin::Declared => "declared",
         Origin::Builtin => "builtin",

@@ -64,6 +64,7 @@ impl From<ServicesError> for Problem {
             ServicesError::Service(ServiceError::Address(error)) => error.into(),
             ServicesError::Service(_) => Self::new(Kind::BadService, format!("{said}; nothing was changed")),
             ServicesError::Write(error) => error.into(),
+            _ => Self::new(Kind::Internal, said),
         }
     }
 }

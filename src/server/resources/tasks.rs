@@ -192,8 +192,8 @@ fn counted(queue: &str, depth: &Depth) -> Queue {
 }
 
 async fn queues(ask: Ask) -> Outcome<Queues> {
-    let items = ask.node.queues()?.iter().map(|(queue, depth)| counted(queue, depth)).collect();
-    Ok(Queues { items, stale: !ask.node.voters().quorum })
+    let items = ask.node.tasks().queues()?.iter().map(|(queue, depth)| counted(queue, depth)).collect();
+    Ok(Queues { items, stale: !ask.node.quorum().voters().quorum })
 }
 
 async fn queue(ask: Ask) -> Outcome<Queue> {

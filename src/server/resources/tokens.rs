@@ -73,6 +73,7 @@ impl From<TokensError> for Problem {
             TokensError::Invalid(_) => Kind::BadGrant,
             TokensError::TooMany => Kind::WrongState,
             TokensError::NotFound => Kind::NotFound,
+            _ => Kind::Internal,
         };
         Self::new(kind, error.to_string())
     }

@@ -153,6 +153,7 @@ impl From<WorkersError> for Problem {
             WorkersError::Worker(_) => Self::new(Kind::BadWorker, format!("{said}; nothing was changed")),
             WorkersError::Address(error) => error.into(),
             WorkersError::Write(error) => error.into(),
+            _ => Self::new(Kind::Internal, said),
         }
     }
 }

@@ -10,7 +10,8 @@ use folkmoot_contract::{
 };
 use folkmoot_core::document::address::collection_of;
 use folkmoot_fleet::messages::Inbox;
-use folkmoot_node::data::filtered::Interest;
+use folkmoot_node::data::filtered::{Interest, watch_interest};
+use folkmoot_node::data::watch::{conflict_notes, watch_any, watch_conflicts};
 use folkmoot_node::{DataSources, FilterEvent, InboxEvent, Node, Position, WatchError, WatchEvent};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
@@ -125,7 +126,7 @@ fn parse(position: &str) -> Result<Position, WatchError> {
 }
 
 fn docs(node: &Node, interest: &Interest, since: Option<&str>) -> Result<(String, Events), Problem> {
-    let (start, events) = node.watch_interest(interest, since.map(parse).transpose()?)?;
+    let (start, events) = watch_interest(node, interest, since.map(parse).transpose()?)?;
     let collection = collection_of(&interest.prefix).to_owned();
     let convert = move |(position, event): (Position, FilterEvent)| {
         let (collection, position) = (collection.clone(), position.to_string());
@@ -148,7 +149,7 @@ fn docs(node: &Node, interest: &Interest, since: Option<&str>) -> Result<(String
 /// There is only one position. A resume begins with `changed`, because a document may have changed meanwhile.
 fn changes(node: &Node, caller: Caller, prefix: &str, since: Option<&str>) -> Result<(String, Events), Problem> {
     let position = || "now".to_owned();
-    let changes = node.watch_any(prefix, move |name| caller.has_document(name))?;
+    let changes = watch_any(node, prefix, move |name| caller.has_document(name))?;
     let is_new = since.is_none();
     let events = async_stream::stream! {
         yield match is_new {
@@ -171,11 +172,11 @@ fn conflicts(node: Node, caller: Caller, prefix: String, since: Option<&str>) ->
         Some((start, after)) => (parse(start)?, Some(after.to_owned())),
         None => (parse(&first)?, None),
     };
-    let changes = node.watch_conflicts(&prefix, start)?;
+    let changes = watch_conflicts(&node, &prefix, start)?;
     let is_wanted = move |sources: &DataSources| sources.document.starts_with(&prefix) && caller.may_see(sources);
     let events = async_stream::stream! {
         while let Some(last) = after {
-            let notes = node.conflict_notes(&last, CONFLICTS_AT_ONCE);
+            let notes = conflict_notes(&node, &last, CONFLICTS_AT_ONCE);
             after = notes.last().map(|(note, _)| note.id.clone());
             for (note, _) in notes.into_iter().filter(|(_, sources)| is_wanted(sources)) {
                 let position = format!("{start}/{}", note.id);

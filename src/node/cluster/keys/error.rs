@@ -9,6 +9,7 @@ pub(super) const ROTATED: &str = "the cluster key was rotated, and this node has
 
 /// After any of these errors, the cluster still uses the same key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum KeysError {
     #[error(
         "this node has no cluster key, so other nodes join with its address. To create a key, restart it with --listen \

@@ -16,12 +16,25 @@ use crate::runtime::handle::Node;
 /// A string names at most this many members. With more, it would only get longer.
 const MEMBERS_MAX: usize = 5;
 
+/// The cluster key. Only nodes with this key can connect.
+#[derive(Clone, Debug)]
+pub struct Keys {
+    pub(super) node: Node,
+}
+
 impl Node {
+    /// The cluster key, and the join strings that contain it.
+    pub fn keys(&self) -> Keys {
+        Keys { node: self.clone() }
+    }
+}
+
+impl Keys {
     /// The string with which another host joins this cluster. It has the addresses of this node and of other live
     /// members.
     pub fn invite(&self) -> Result<JoinString, KeysError> {
-        let key = self.inner.keeper.ring.read().current.clone().ok_or(KeysError::NoKey)?;
-        let replica = self.inner.replica.read();
+        let key = self.node.inner.apps.keeper.ring.read().current.clone().ok_or(KeysError::NoKey)?;
+        let replica = self.node.inner.replica.read();
         if self.is_locked_out(&replica) {
             return Err(KeysError::LockedOut);
         }
@@ -29,8 +42,8 @@ impl Node {
         let live = replica
             .members()
             .iter()
-            .filter(|(id, member)| **id != self.id() && !member.left && replica.liveness(id) == Liveness::Alive);
-        let hosts = [self.listen_addresses()].into_iter().chain(live.map(|(_, member)| member.addresses.clone()));
+            .filter(|(id, member)| **id != self.node.id() && !member.left && replica.liveness(id) == Liveness::Alive);
+        let hosts = [self.node.listen_addresses()].into_iter().chain(live.map(|(_, member)| member.addresses.clone()));
         let addresses = choose_addresses(hosts.collect());
         if addresses.is_empty() {
             return Err(KeysError::NoAddress);
@@ -39,28 +52,28 @@ impl Node {
         Ok(JoinString { target, key: Key { recipients: Vec::new(), ..key } })
     }
 
-    /// Waits for an address that other hosts can reach. A listener on 0.0.0.0 learns its addresses one by one.
-    pub async fn wait_for_open_address(&self, wait: Duration) {
-        self.inner.wait_until(wait, || self.listen_addresses().iter().any(|address| net::is_open(address))).await;
-    }
-
     /// Describes the cluster key, and the keys that the members have reported. Contains no secret.
-    pub fn cluster_key(&self) -> Result<ClusterKey, KeysError> {
-        let own = self.inner.keeper.ring.read().current.as_ref().map(Key::id).ok_or(KeysError::NoKey)?;
-        let replica = self.inner.replica.read();
-        let gossip = self.inner.keeper.gossip.lock();
+    pub fn status(&self) -> Result<ClusterKey, KeysError> {
+        let own = self.node.inner.apps.keeper.ring.read().current.as_ref().map(Key::id).ok_or(KeysError::NoKey)?;
+        let replica = self.node.inner.replica.read();
+        let gossip = self.node.inner.apps.keeper.gossip.lock();
         let members = replica.members().iter().filter(|(_, member)| !member.left).map(|(id, member)| {
             let holding = gossip.holding(id);
             let next = holding.filter(|holding| holding.newest != holding.current).map(|holding| holding.newest.number);
-            let number = if *id == self.id() { Some(own.number) } else { holding.map(|held| held.current.number) };
+            let number = if *id == self.node.id() { Some(own.number) } else { holding.map(|held| held.current.number) };
             MemberKey { node: id.to_string(), name: member.name.clone(), number, next }
         });
         Ok(ClusterKey { number: own.number, fingerprint: own.fingerprint(), members: members.collect() })
     }
 
-    pub(crate) fn key_condition(&self, replica: &Replica) -> Option<Condition> {
+    pub(crate) fn condition(&self, replica: &Replica) -> Option<Condition> {
         self.is_locked_out(replica).then(|| Condition::new("key_rotated", ROTATED))
     }
+}
+
+/// Waits for an address that other hosts can reach. A listener on 0.0.0.0 learns its addresses one by one.
+pub async fn wait_for_open_address(node: &Node, wait: Duration) {
+    node.inner.wait_until(wait, || node.listen_addresses().iter().any(|address| net::is_open(address))).await;
 }
 
 impl From<&JoinString> for Invitation {

@@ -40,6 +40,7 @@ pub(crate) struct Target {
 
 /// No message contains any part of the string.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum JoinStringError {
     #[error("this is not a join string. A join string begins with `fm1`, and `folkmoot invite` prints it")]
     Prefix,

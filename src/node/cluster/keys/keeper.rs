@@ -14,6 +14,7 @@ use super::join::Target;
 use super::keyring::Keyring;
 use super::start::Start;
 use super::{KeysError, ROTATED};
+use crate::Keys;
 use crate::net::LinkId;
 use crate::runtime::handle::{Inner, Node, wall_ms};
 use crate::runtime::supervisor::run_blocking;
@@ -32,7 +33,7 @@ pub(crate) struct Keeper {
     pub(super) gossip: Mutex<Gossip>,
     wake: Notify,
     /// The cluster that this node may join. `None` allows any cluster.
-    pub target: Option<Target>,
+    pub(in crate::cluster) target: Option<Target>,
 }
 
 impl Keeper {
@@ -51,68 +52,62 @@ impl Keeper {
 /// Exchanges keys with the neighbours until the node stops.
 pub(crate) async fn keep(node: Node) {
     let (mut was_failing, mut was_locked_out) = (false, false);
-    while node.has_cluster_key() {
-        let stored = node.store_received_keys().await;
+    while node.keys().has_key() {
+        let stored = node.keys().store_received_keys().await;
         if let (Err(error), false) = (&stored, was_failing) {
             tracing::error!(%error, "this node tries again. Until then, it can miss a rotation of the cluster key");
         }
-        node.send_keys();
-        let is_locked_out = node.is_locked_out(&node.inner.replica.read());
+        node.keys().send_keys();
+        let is_locked_out = node.keys().is_locked_out(&node.inner.replica.read());
         if is_locked_out && !was_locked_out {
             tracing::error!("{ROTATED}");
         }
         (was_failing, was_locked_out) = (stored.is_err(), is_locked_out);
         tokio::select! {
-            () = node.inner.keeper.wake.notified() => {}
+            () = node.inner.apps.keeper.wake.notified() => {}
             () = tokio::time::sleep(EVERY) => {}
             () = node.stopping() => return,
         }
     }
 }
 
-impl Node {
-    /// The secret from which the API derives its certificate authority. All members of a cluster with a key have the
-    /// same seed. A node without a key has its own. This call is cheap.
-    pub fn ca_seed(&self) -> [u8; 32] {
-        self.inner.keeper.ring.read().ca_seed()
-    }
-
-    pub fn has_cluster_key(&self) -> bool {
-        self.inner.keeper.ring.read().current.is_some()
+impl Keys {
+    pub fn has_key(&self) -> bool {
+        self.node.inner.apps.keeper.ring.read().current.is_some()
     }
 
     /// Changes the keys. After an error, nothing has changed.
     pub(super) async fn change_keys(&self, edit: impl FnOnce(&mut Keyring) + Send + 'static) -> Result<(), KeysError> {
         // A broken node does not wait for the members, so its rotation must not continue.
-        self.supervisor().check().map_err(|_| KeysError::ShuttingDown)?;
-        let inner = self.inner.clone();
-        run_blocking(move || inner.change_keys(edit)).await
+        self.node.supervisor().check().map_err(|_| KeysError::ShuttingDown)?;
+        let inner = self.node.inner.clone();
+        run_blocking(move || inner.keys().change_keys(edit)).await
     }
 
     async fn store_received_keys(&self) -> Result<(), KeysError> {
-        let (inner, cluster) = (self.inner.clone(), self.inner.replica.read().cluster());
+        let (inner, cluster) = (self.node.inner.clone(), self.node.inner.replica.read().cluster());
         let edit = move |ring: &mut Keyring| {
             ring.cluster = cluster.or(ring.cluster);
-            inner.keeper.gossip.lock().apply(ring);
+            inner.apps.keeper.gossip.lock().apply(ring);
         };
-        let mut ring = self.inner.keeper.ring.read().clone();
+        let mut ring = self.node.inner.apps.keeper.ring.read().clone();
         edit(&mut ring);
-        let is_stored = ring == *self.inner.keeper.ring.read();
+        let is_stored = ring == *self.node.inner.apps.keeper.ring.read();
         if is_stored { Ok(()) } else { self.change_keys(edit).await }
     }
 
     fn send_keys(&self) {
-        let ring = self.inner.keeper.ring.read().clone();
-        let replica = self.inner.replica.read();
+        let ring = self.node.inner.apps.keeper.ring.read().clone();
+        let replica = self.node.inner.replica.read();
         let peers = replica.peers().filter(|(id, _)| !has_left(&replica, id));
         let links: Vec<_> = peers.filter_map(|(id, peer)| Some((*id, peer.established()?.id))).collect();
-        let mut gossip = self.inner.keeper.gossip.lock();
+        let mut gossip = self.node.inner.apps.keeper.gossip.lock();
         gossip.make_room(|id| replica.members().get(id).is_some_and(|member| !member.left));
         drop(replica);
-        Holding::of(&ring).into_iter().for_each(|own| gossip.note(self.id(), own));
+        Holding::of(&ring).into_iter().for_each(|own| gossip.note(self.node.id(), own));
         let due = gossip.due(&ring, &links);
         drop(gossip);
-        let Some(net) = &self.inner.effects.net else { return };
+        let Some(net) = &self.node.inner.effects.net else { return };
         for (peer, link, message) in due {
             // A send fails only if the link ends. The next link starts from the beginning.
             let _ = net.send(peer, link, message.encode());
@@ -123,8 +118,14 @@ impl Node {
     /// notice only while it cannot reach some members.
     pub(crate) fn is_locked_out(&self, replica: &Replica) -> bool {
         let misses_members = replica.cluster().is_none() || !replica.unreachable().is_empty();
-        misses_members && self.inner.effects.net.as_ref().is_some_and(|net| net.is_key_retired())
+        misses_members && self.node.inner.effects.net.as_ref().is_some_and(|net| net.is_key_retired())
     }
+}
+
+/// The secret from which the API derives its certificate authority. All members of a cluster with a key have the
+/// same seed. A node without a key has its own. This call is cheap.
+pub fn ca_seed(node: &Node) -> [u8; 32] {
+    node.inner.apps.keeper.ring.read().ca_seed()
 }
 
 fn has_left(replica: &Replica, node: &NodeId) -> bool {
@@ -133,21 +134,21 @@ fn has_left(replica: &Replica, node: &NodeId) -> bool {
 
 impl Inner {
     fn change_keys(&self, edit: impl FnOnce(&mut Keyring)) -> Result<(), KeysError> {
-        let _changing = self.keeper.changing.lock();
-        let mut ring = self.keeper.ring.read().clone();
+        let _changing = self.apps.keeper.changing.lock();
+        let mut ring = self.apps.keeper.ring.read().clone();
         edit(&mut ring);
-        if let Some(dir) = &self.keeper.dir {
+        if let Some(dir) = &self.apps.keeper.dir {
             let dir = dir.upgrade().ok_or(KeysError::ShuttingDown)?;
             ring.save(&dir).map_err(|error| KeysError::Storage(error.to_string()))?;
         }
         if let (Some(net), Some(keys), Some(key)) = (&self.effects.net, ring.for_network(), &ring.current) {
             net.set_keys(keys, key.recipients.iter().copied().collect());
         }
-        let (current, old) = (ring.current.clone(), std::mem::replace(&mut *self.keeper.ring.write(), ring));
+        let (current, old) = (ring.current.clone(), std::mem::replace(&mut *self.apps.keeper.ring.write(), ring));
         if let Some(key) = current.filter(|key| old.current.as_ref() != Some(key)) {
             tracing::info!(number = key.number, "this node uses a new cluster key");
         }
-        self.keeper.wake.notify_one();
+        self.apps.keeper.wake.notify_one();
         Ok(())
     }
 
@@ -170,8 +171,8 @@ impl Inner {
         };
         // The holdings can arrive before this node has joined, and they are sent only once.
         if is_in_cluster || matches!(message, Message::Holdings(_)) {
-            self.keeper.gossip.lock().on_message(message, wall_ms());
-            self.keeper.wake.notify_one();
+            self.apps.keeper.gossip.lock().on_message(message, wall_ms());
+            self.apps.keeper.wake.notify_one();
             self.moved();
         }
         Ok(())
@@ -179,7 +180,7 @@ impl Inner {
 
     /// Refuses the hello of another cluster, as long as this node has not joined the cluster of its join string.
     fn check_hello(&self, bytes: &[u8]) -> Option<&'static str> {
-        let target = self.keeper.target.as_ref().filter(|_| EngineMessage::kind(bytes) == "hello")?;
+        let target = self.apps.keeper.target.as_ref().filter(|_| EngineMessage::kind(bytes) == "hello")?;
         let Ok(EngineMessage::Hello(hello)) = EngineMessage::decode(bytes, &[]) else { return None };
         let is_foreign = !target.admits(hello.cluster?) && self.replica.read().cluster().is_none();
         is_foreign.then_some("the node belongs to another cluster than the join string. Run `folkmoot invite` again")

@@ -15,7 +15,9 @@ mod start;
 
 pub use error::KeysError;
 use error::ROTATED;
+pub use invite::{Keys, wait_for_open_address};
 pub use join::{JoinString, JoinStringError};
+pub use keeper::ca_seed;
 pub(crate) use keeper::{Keeper, keep};
 pub use rotate::Rotate;
 pub use start::{LISTEN_FOR_OTHER_HOSTS, has_remote_peers};

@@ -19,10 +19,12 @@ use folkmoot_fleet::Host;
 
 use super::KeysError;
 use super::gossip::Holding;
+use super::keeper::ca_seed;
 use super::key::{Key, KeyId};
 use crate::cluster::lock::LockError;
 use crate::cluster::membership::{EvictError, names_of};
 use crate::runtime::handle::Node;
+use crate::{Cluster, Keys};
 
 const LOCK: &str = "members/cluster-key";
 /// If a node crashes during its rotation, the next rotation waits this long.
@@ -45,61 +47,69 @@ pub enum Rotate {
     Without(NodeId),
 }
 
-impl Node {
+impl Cluster {
     /// Evicts a member, and then rotates the key so that the member cannot come back. The inner result is that of the
     /// rotation.
     pub async fn evict_and_rotate(&self, member: NodeId, by: &str) -> Result<Result<Rotation, KeysError>, EvictError> {
-        let (node, by) = (self.clone(), by.to_owned());
-        self.to_end(async move {
-            node.evict(member, &by).await?;
-            let rotated = node.rotate_key(Rotate::Without(member)).await;
-            if rotated.is_ok() {
-                // A member that still runs may have announced itself again before it lost its links. Usually it has
-                // not, and this call fails because the member is gone already.
-                let _ = node.evict(member, &by).await;
-            }
-            Ok(rotated)
-        })
-        .await
+        let (node, by) = (self.node.clone(), by.to_owned());
+        self.node
+            .to_end(async move {
+                node.cluster().evict(member, &by).await?;
+                let rotated = node.keys().rotate(Rotate::Without(member)).await;
+                if rotated.is_ok() {
+                    // A member that still runs may have announced itself again before it lost its links. Usually it has
+                    // not, and this call fails because the member is gone already.
+                    let _ = node.cluster().evict(member, &by).await;
+                }
+                Ok(rotated)
+            })
+            .await
     }
 
     /// Evicts a member that may still run. The key is rotated first, so that the member loses its links.
     pub async fn expel(&self, member: NodeId, by: &str) -> Result<Result<Rotation, EvictError>, KeysError> {
-        let (node, by) = (self.clone(), by.to_owned());
-        self.to_end(async move {
-            let planned = node.inner.replica.read().plan_eviction(&member, &by, node.draw(), node.now());
-            if let Some(refusal) = planned.err().filter(|refusal| !matches!(refusal, NotLost::Alive(_))) {
-                return Ok(Err(refusal.into()));
-            }
-            let rotation = node.rotate_key(Rotate::Without(member)).await?;
-            node.inner.wait_until(ANSWER_WAIT, || node.inner.replica.read().liveness(&member) != Liveness::Alive).await;
-            Ok(node.evict(member, &by).await.map(|()| rotation))
-        })
-        .await
+        let (node, by) = (self.node.clone(), by.to_owned());
+        self.node
+            .to_end(async move {
+                let planned = node.inner.replica.read().plan_eviction(&member, &by, node.draw(), node.now());
+                if let Some(refusal) = planned.err().filter(|refusal| !matches!(refusal, NotLost::Alive(_))) {
+                    return Ok(Err(refusal.into()));
+                }
+                let rotation = node.keys().rotate(Rotate::Without(member)).await?;
+                node.inner
+                    .wait_until(ANSWER_WAIT, || node.inner.replica.read().liveness(&member) != Liveness::Alive)
+                    .await;
+                Ok(node.cluster().evict(member, &by).await.map(|()| rotation))
+            })
+            .await
     }
+}
 
+impl Keys {
     /// Replaces the cluster key on all members. Links between members stay open, and all other connections are closed.
     /// Earlier join strings stop working. A member that misses the rotation needs a new join string.
-    pub async fn rotate_key(&self, kind: Rotate) -> Result<Rotation, KeysError> {
-        if !self.has_cluster_key() {
+    pub async fn rotate(&self, kind: Rotate) -> Result<Rotation, KeysError> {
+        if !self.has_key() {
             return Err(KeysError::NoKey);
         }
-        let node = self.clone();
-        self.to_end(async move {
-            let lock = node.lock(LOCK);
-            let grant = lock.acquire(&node.id().to_string(), LEASE, LOCK_WAIT).await.map_err(|error| match error {
-                LockError::Held { .. } | LockError::Full => KeysError::Busy,
-                error => KeysError::Lock(error),
-            })?;
-            // If the lock is lost and two rotations overlap, the order of keys still gives all nodes the same key.
-            let renewing = lock.keep(&grant, LEASE);
-            let rotated = node.rotate_under_lock(kind).await;
-            drop(renewing);
-            // If this fails, the lease frees the lock.
-            let _ = lock.release(grant.token).await;
-            rotated
-        })
-        .await
+        let node = self.node.clone();
+        self.node
+            .to_end(async move {
+                let lock = node.lock(LOCK);
+                let grant =
+                    lock.acquire(&node.id().to_string(), LEASE, LOCK_WAIT).await.map_err(|error| match error {
+                        LockError::Held { .. } | LockError::Full => KeysError::Busy,
+                        error => KeysError::Lock(error),
+                    })?;
+                // If the lock is lost and two rotations overlap, the order of keys still gives all nodes the same key.
+                let renewing = lock.keep(&grant, LEASE);
+                let rotated = node.keys().rotate_under_lock(kind).await;
+                drop(renewing);
+                // If this fails, the lease frees the lock.
+                let _ = lock.release(grant.token).await;
+                rotated
+            })
+            .await
     }
 
     async fn rotate_under_lock(&self, kind: Rotate) -> Result<Rotation, KeysError> {
@@ -124,7 +134,7 @@ impl Node {
         }
         self.change_keys(move |ring| ring.switch_to(id)).await?;
         // Never report a rotation that did not happen. An overlapping rotation may have won, with the old CA seed.
-        if self.inner.keeper.ring.read().current.as_ref().map(Key::id) != Some(id) {
+        if self.node.inner.apps.keeper.ring.read().current.as_ref().map(Key::id) != Some(id) {
             return Err(KeysError::Busy);
         }
         let holders: Vec<NodeId> = members.into_iter().filter(|node| !lacking.contains(node)).collect();
@@ -133,9 +143,9 @@ impl Node {
     }
 
     fn next_key(&self, kind: Rotate, recipients: Vec<NodeId>) -> Key {
-        let own = self.inner.keeper.ring.read().keys().last().map_or(0, |key| key.number);
-        let number = own.max(self.inner.keeper.gossip.lock().number_max()).saturating_add(1);
-        let ca_seed = if kind == Rotate::KeyAndCa { rand::random() } else { self.ca_seed() };
+        let own = self.node.inner.apps.keeper.ring.read().keys().last().map_or(0, |key| key.number);
+        let number = own.max(self.node.inner.apps.keeper.gossip.lock().number_max()).saturating_add(1);
+        let ca_seed = if kind == Rotate::KeyAndCa { rand::random() } else { ca_seed(&self.node) };
         Key { number, recipients, ..Key::generate(ca_seed) }
     }
 
@@ -148,26 +158,26 @@ impl Node {
     }
 
     fn members_and_unreachable(&self, kind: Rotate) -> (Vec<NodeId>, Vec<NodeId>) {
-        let replica = self.inner.replica.read();
+        let replica = self.node.inner.replica.read();
         let members: Vec<NodeId> = replica.members().present().filter(|node| kind != Rotate::Without(*node)).collect();
         let unreachable = replica.unreachable().iter().filter(|node| members.contains(node)).copied().collect();
         (members, unreachable)
     }
 
     async fn wait_for_members(&self, members: &[NodeId], wait: Duration, is_done: impl Fn(Holding) -> bool) {
-        self.inner.wait_until(wait, || self.lacking(members, &is_done).is_empty()).await;
+        self.node.inner.wait_until(wait, || self.lacking(members, &is_done).is_empty()).await;
     }
 
     /// The other members for which `is_done` is not known to be true.
     fn lacking(&self, members: &[NodeId], is_done: impl Fn(Holding) -> bool) -> Vec<NodeId> {
-        let gossip = self.inner.keeper.gossip.lock();
-        let lacks = |node: &&NodeId| **node != self.id() && !gossip.holding(node).is_some_and(&is_done);
+        let gossip = self.node.inner.apps.keeper.gossip.lock();
+        let lacks = |node: &&NodeId| **node != self.node.id() && !gossip.holding(node).is_some_and(&is_done);
         members.iter().filter(lacks).copied().collect()
     }
 
     /// True if the cluster would lose its quorum without these nodes.
     fn includes_half_of_the_voters(&self, nodes: &[NodeId]) -> bool {
-        let replica = self.inner.replica.read();
+        let replica = self.node.inner.replica.read();
         let is_lost = |voter: &&Voter| {
             nodes.contains(&voter.node) || replica.members().get(&voter.node).is_some_and(|member| member.left)
         };
@@ -177,6 +187,6 @@ impl Node {
     }
 
     fn names(&self, nodes: &[NodeId]) -> Vec<String> {
-        names_of(&self.inner.replica.read(), nodes.iter().copied())
+        names_of(&self.node.inner.replica.read(), nodes.iter().copied())
     }
 }

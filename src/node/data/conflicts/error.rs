@@ -7,6 +7,7 @@ use folkmoot_core::document::AddressError;
 use super::super::write::WriteError;
 
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ResolveError {
     #[error("there is no conflict {0}: it may have been resolved, or its documents have changed")]
     NotFound(String),

@@ -18,104 +18,43 @@ use super::{COLLECTION, DataSources, ResolveError};
 use crate::Broken;
 use crate::runtime::handle::Node;
 
+/// The conflicts that one node sees, and the policies that resolve them.
+#[derive(Clone, Debug)]
+pub struct Conflicts {
+    pub(super) node: Node,
+}
+
 impl Node {
+    /// Lists and resolves conflicts.
+    pub fn conflicts(&self) -> Conflicts {
+        Conflicts { node: self.clone() }
+    }
+}
+
+impl Conflicts {
     /// Waits until the list of conflicts reflects the current rules. Returns false if that takes longer than `wait`. A
     /// new policy applies to reads at once, but the list is updated step by step.
-    pub async fn judged(&self, wait: Duration) -> bool {
-        let mut judging = self.inner.judging.subscribe();
-        tokio::time::timeout(wait, judging.wait_for(|judging| !judging)).await.is_ok()
+    pub async fn wait_until_current(&self, wait: Duration) -> bool {
+        self.node.inner.apps.conflicts.wait_until_current(wait).await
     }
 
     /// Returns at most `limit` conflicts, sorted by id. Also returns the cursor of the next page.
-    pub fn conflicts(&self, filter: &ConflictFilter, limit: usize) -> Result<(Vec<Conflict>, Option<String>), Broken> {
-        self.if_intact(|| self.conflicts_of(|_| true, filter, limit))
+    pub fn list(&self, filter: &ConflictFilter, limit: usize) -> Result<(Vec<Conflict>, Option<String>), Broken> {
+        self.node.if_intact(|| conflicts_of(&self.node, |_| true, filter, limit))
     }
 
-    /// Like [`Node::conflicts`], only for the conflicts whose sources `wanted` accepts.
-    pub fn conflicts_of(
-        &self,
-        wanted: impl Fn(&DataSources) -> bool,
-        filter: &ConflictFilter,
-        limit: usize,
-    ) -> (Vec<Conflict>, Option<String>) {
-        let now_ms = self.now().wall_ms;
-        let replica = self.inner.replica.read();
-        let (all, after) = (replica.conflicts(), filter.after.as_deref());
-        let listed: Box<dyn Iterator<Item = &Conflict>> = match filter.status {
-            Some(status) => Box::new(all.with_status(status, after)),
-            None => Box::new(all.above(after)),
-        };
-        let is_wanted = |conflict: &Conflict| wanted(&self.inner.over_conflicts.sources(&replica, conflict));
-        let listed = listed.filter(|conflict| filter.takes(conflict, now_ms) && is_wanted(conflict));
-        page(listed.cloned(), limit, |conflict| &conflict.id)
-    }
-
-    pub fn conflict(&self, id: &str) -> Result<Option<Conflict>, Broken> {
-        self.if_intact(|| self.conflict_with_sources(id).map(|(conflict, _)| conflict))
-    }
-
-    pub fn conflict_with_sources(&self, id: &str) -> Option<(Conflict, DataSources)> {
-        let replica = self.inner.replica.read();
-        let conflict = replica.conflicts().get(id)?;
-        Some((conflict.clone(), self.inner.over_conflicts.sources(&replica, conflict)))
+    pub fn get(&self, id: &str) -> Result<Option<Conflict>, Broken> {
+        self.node.if_intact(|| conflict_with_sources(&self.node, id).map(|(conflict, _)| conflict))
     }
 
     /// The concurrent values that this node saw, the newest first.
     pub fn ledger(&self, document: Option<&str>, before: Option<u64>, limit: usize) -> Vec<LedgerItem> {
-        self.ledger_of(|name| document.is_none_or(|document| name == document), before, limit)
-    }
-
-    /// Like [`Node::ledger`], for the documents whose names `wanted` accepts.
-    pub fn ledger_of(&self, wanted: impl Fn(&str) -> bool, before: Option<u64>, limit: usize) -> Vec<LedgerItem> {
-        let replica = self.inner.replica.read();
-        let ledger = replica.conflicts().ledger();
-        let asked = ledger
-            .iter()
-            .filter(|(number, entry)| before.is_none_or(|before| *number < before) && wanted(&entry.document));
-        let waits = |entry: &Entry| {
-            let mut within = replica.conflicts().of(&entry.document).iter().filter(|conflict| conflict.status.waits());
-            within.any(|conflict| conflict.siblings.iter().any(|sibling| sibling.dot == entry.dot))
-        };
-        let item = |(number, entry): (u64, &Entry)| {
-            let (outcome, told) = match waits(entry) {
-                true => (Outcome::Waits, "is one of several concurrent values, and waits for a decision".to_owned()),
-                false => ledger.outcome(entry),
-            };
-            let now = replica.view(&entry.document).and_then(|view| register_of(&view.fields, &entry.field).cloned());
-            let entry = entry.clone();
-            LedgerItem {
-                number,
-                document: entry.document,
-                field: entry.field,
-                dot: entry.dot,
-                value: serde_json::from_str(&entry.value).unwrap_or_default(),
-                at: entry.at_ms,
-                seen_ms: entry.seen_ms,
-                winner: entry.winner,
-                outcome: outcome.name().to_owned(),
-                says: told,
-                now: now.unwrap_or_default(),
-                overruled: outcome == Outcome::Overruled,
-                rule: entry.rule,
-                policy: entry.policy,
-            }
-        };
-        asked.take(limit).map(item).collect()
-    }
-
-    /// Explains why a conflict is not listed. If the document `conflicts/<id>` exists, the error says how the conflict
-    /// ended. Without that document, the error says that the conflict is unknown.
-    pub fn missing_conflict(&self, id: &str) -> ResolveError {
-        let note = Address::new(COLLECTION, id).ok().and_then(|address| self.read(&address).ok()?.document);
-        match note.and_then(|shown| ended(&shown.view.fields)) {
-            Some(told) => ResolveError::Over { id: id.to_owned(), told },
-            None => ResolveError::NotFound(id.to_owned()),
-        }
+        ledger_of(&self.node, |name| document.is_none_or(|document| name == document), before, limit)
     }
 
     /// The active policies in the order in which they apply.
     pub fn policies(&self) -> Vec<NamedPolicy> {
-        let replica = self.inner.replica.read();
+        let replica = self.node.inner.replica.read();
         let named = |(name, version, policy): (&str, &str, &Policy)| NamedPolicy {
             name: name.to_owned(),
             version: version.to_owned(),
@@ -125,14 +64,14 @@ impl Node {
     }
 
     /// The number of rules in all policies except `policy`.
-    pub fn rules_beside(&self, policy: &str) -> usize {
-        self.inner.replica.read().policies().rules_beside(policy)
+    pub(crate) fn rules_beside(&self, policy: &str) -> usize {
+        self.node.inner.replica.read().policies().rules_beside(policy)
     }
 
     /// Shows what would change if `policy` had the highest priority. Lists the current conflicts that would get a
     /// different rule, resolver, value or status. `after` and `limit` select the page.
     pub fn preview(&self, policy: Policy, after: Option<&str>, limit: usize) -> PolicyPreview {
-        let replica = self.inner.replica.read();
+        let replica = self.node.inner.replica.read();
         let may_settle = |conflict: &&Conflict| {
             !conflict.siblings.is_empty() && !Property::System.holds_for(collection_of(&conflict.document))
         };
@@ -161,6 +100,78 @@ impl Node {
             PolicyChange { now: now.into(), then: then.into() }
         };
         PolicyPreview { changed: changed.into_iter().map(change).collect(), count, of: of as u64, next }
+    }
+}
+
+/// Like [`Conflicts::list`], only for the conflicts whose sources `wanted` accepts.
+pub fn conflicts_of(
+    node: &Node,
+    wanted: impl Fn(&DataSources) -> bool,
+    filter: &ConflictFilter,
+    limit: usize,
+) -> (Vec<Conflict>, Option<String>) {
+    let now_ms = node.now().wall_ms;
+    let replica = node.inner.replica.read();
+    let (all, after) = (replica.conflicts(), filter.after.as_deref());
+    let listed: Box<dyn Iterator<Item = &Conflict>> = match filter.status {
+        Some(status) => Box::new(all.with_status(status, after)),
+        None => Box::new(all.above(after)),
+    };
+    let is_wanted = |conflict: &Conflict| wanted(&node.inner.apps.conflicts.sources(&replica, conflict));
+    let listed = listed.filter(|conflict| filter.takes(conflict, now_ms) && is_wanted(conflict));
+    page(listed.cloned(), limit, |conflict| &conflict.id)
+}
+
+pub fn conflict_with_sources(node: &Node, id: &str) -> Option<(Conflict, DataSources)> {
+    let replica = node.inner.replica.read();
+    let conflict = replica.conflicts().get(id)?;
+    Some((conflict.clone(), node.inner.apps.conflicts.sources(&replica, conflict)))
+}
+
+/// Like [`Conflicts::ledger`], for the documents whose names `wanted` accepts.
+pub fn ledger_of(node: &Node, wanted: impl Fn(&str) -> bool, before: Option<u64>, limit: usize) -> Vec<LedgerItem> {
+    let replica = node.inner.replica.read();
+    let ledger = replica.conflicts().ledger();
+    let asked =
+        ledger.iter().filter(|(number, entry)| before.is_none_or(|before| *number < before) && wanted(&entry.document));
+    let waits = |entry: &Entry| {
+        let mut within = replica.conflicts().of(&entry.document).iter().filter(|conflict| conflict.status.waits());
+        within.any(|conflict| conflict.siblings.iter().any(|sibling| sibling.dot == entry.dot))
+    };
+    let item = |(number, entry): (u64, &Entry)| {
+        let (outcome, told) = match waits(entry) {
+            true => (Outcome::Waits, "is one of several concurrent values, and waits for a decision".to_owned()),
+            false => ledger.outcome(entry),
+        };
+        let now = replica.view(&entry.document).and_then(|view| register_of(&view.fields, &entry.field).cloned());
+        let entry = entry.clone();
+        LedgerItem {
+            number,
+            document: entry.document,
+            field: entry.field,
+            dot: entry.dot,
+            value: serde_json::from_str(&entry.value).unwrap_or_default(),
+            at: entry.at_ms,
+            seen_ms: entry.seen_ms,
+            winner: entry.winner,
+            outcome: outcome.name().to_owned(),
+            says: told,
+            now: now.unwrap_or_default(),
+            overruled: outcome == Outcome::Overruled,
+            rule: entry.rule,
+            policy: entry.policy,
+        }
+    };
+    asked.take(limit).map(item).collect()
+}
+
+/// Explains why a conflict is not listed. If the document `conflicts/<id>` exists, the error says how the conflict
+/// ended. Without that document, the error says that the conflict is unknown.
+pub fn missing_conflict(node: &Node, id: &str) -> ResolveError {
+    let note = Address::new(COLLECTION, id).ok().and_then(|address| node.read(&address).ok()?.document);
+    match note.and_then(|shown| ended(&shown.view.fields)) {
+        Some(told) => ResolveError::Over { id: id.to_owned(), told },
+        None => ResolveError::NotFound(id.to_owned()),
     }
 }
 

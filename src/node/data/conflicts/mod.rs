@@ -7,18 +7,20 @@
 //! [`partition`] resolves all conflicts of a partition by one rule. `sources` finds the collections whose data a
 //! conflict shows.
 
-pub mod error;
-pub mod list;
+mod error;
+mod list;
 mod note;
-pub mod partition;
-pub mod resolve;
+mod partition;
+mod resolve;
 mod sources;
+mod tracker;
 
 pub use error::ResolveError;
 pub use folkmoot_contract::ConflictFilter;
 pub use folkmoot_core::engine::conflicts::escalation::COLLECTION;
+pub use list::{Conflicts, conflict_with_sources, conflicts_of, ledger_of, missing_conflict};
 pub use partition::PartitionError;
 pub(crate) use resolve::contested;
 pub use resolve::{Resolution, Resolved};
 pub use sources::DataSources;
-pub(crate) use sources::OverConflicts;
+pub(crate) use tracker::Tracker;

@@ -14,6 +14,7 @@ use serde_json::Value as Json;
 use super::super::read::{Copied, register_of};
 use super::super::write::{DocumentWrite, Durability, IfMatch, Missing, WriteBody, WriteError};
 use super::{Resolution, ResolveError};
+use crate::Partitions;
 use crate::runtime::handle::Node;
 use crate::runtime::shared::beside_others;
 
@@ -23,6 +24,7 @@ const PAGE_BYTES: usize = 4 << 20;
 
 /// After `Write`, some clashes may be resolved. After any other error, nothing was written.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum PartitionError {
     #[error("there is no finished partition `{0}`: `folkmoot partition ls` lists them")]
     NotFound(String),
@@ -55,18 +57,18 @@ enum Action {
     Write(DocumentWrite),
 }
 
-impl Node {
+impl Partitions {
     /// Resolves one page of the conflicting writes of the sides of a partition. Call it again with
     /// `after` set to the page's `next`, until that is `None`. The writes are on this node's disk when it returns.
-    pub async fn resolve_partition(
+    pub async fn resolve(
         &self,
         id: &str,
         request: &PartitionResolution,
     ) -> Result<Page<ResolvedClash>, PartitionError> {
-        let partition = self.partitions().get(id).ok_or_else(|| PartitionError::NotFound(id.to_owned()))?;
+        let partition = self.get(id).ok_or_else(|| PartitionError::NotFound(id.to_owned()))?;
         let side = kept_side(&partition, &request.keep)?;
         let selection = Selection { after: request.after.clone(), ..Selection::prefix("") };
-        let view = self.history_view(&selection, HybridTime::from_ms(partition.from_ms)).await?;
+        let view = self.node.history().view(&selection, HybridTime::from_ms(partition.from_ms)).await?;
         let Page { items: mut found, next } = beside_others(|| self.find_clashes(&partition, &view, &selection))?;
         let late = self.late_conflicts(&partition);
         found.retain(|found| !late.iter().any(|late| found.is_about(late)));
@@ -83,7 +85,7 @@ impl Node {
         items.extend(late.into_iter().filter(|_| next.is_none()));
         if !request.dry_run {
             // An empty write waits until all earlier writes are durable.
-            self.write(Vec::new(), Durability::Local).await?;
+            self.node.write(Vec::new(), Durability::Local).await?;
         }
         Ok(Page { items, next })
     }
@@ -99,7 +101,7 @@ impl Node {
             let is_wanted =
                 |address: &Address| !Property::NoClashes.holds_for(address.collection()) && split.touches(&document);
             let Some(address) = Address::parse(&name).ok().filter(is_wanted) else { continue };
-            let schema = self.inner.replica.read().schema(address.collection()).0.clone();
+            let schema = self.node.inner.replica.read().schema(address.collection()).0.clone();
             let clashes = split.clashes(&document, &schema, |time| {
                 let read = at(time)?.documents(&Selection::document(&name)).next().transpose()?;
                 let earlier = read.map(|(_, document)| document).unwrap_or_default();
@@ -122,7 +124,7 @@ impl Node {
     /// Refuses a conflict of the report if one of its values is stamped after the partition. The state at the end of
     /// the partition lacks this value, so that state does not show the clash.
     fn late_conflicts(&self, of: &Partition) -> Vec<ResolvedClash> {
-        let (replica, end) = (self.inner.replica.read(), HybridTime::end_of_ms(of.until_ms));
+        let (replica, end) = (self.node.inner.replica.read(), HybridTime::end_of_ms(of.until_ms));
         let refusal = |dispute: &Dispute| {
             // The id depends on the values. So if the conflict is still listed, nobody has written the field since.
             let conflict = replica.conflicts().get(&dispute.id).filter(|conflict| conflict.field.is_some())?;
@@ -149,13 +151,14 @@ impl Node {
         let (name, Clash { register, writes }) = (found.address.as_str(), &found.clash);
         let field = register.as_ref().map(Register::name);
         let kept = writes.iter().find(|write| side.is_none_or(|side| write.side == side));
-        let replica = self.inner.replica.read();
+        let replica = self.node.inner.replica.read();
         let present = replica.state().document(name).cloned().unwrap_or_default();
         let copied = Copied::new(&replica, name, &present);
         let listed = replica.conflicts().of(name).iter().find(|it| field.is_some() && it.field == field).cloned();
         let dot = kept.map(|kept| print_dot(kept.dot, &replica.state().replica_table));
         drop(replica);
-        let (fields, etag) = self.inner.show_copied(&copied, self.now()).map(|it| (it.view.fields, it.etag)).unzip();
+        let (fields, etag) =
+            self.node.inner.show_copied(&copied, self.node.now()).map(|it| (it.view.fields, it.etag)).unzip();
         let mut after = kept.and_then(|kept| kept.value.clone());
         if let (None, Some(Json::Object(after)), Some(fields)) = (register, &mut after, &fields) {
             after.extend(found.omitted.iter().filter_map(|name| Some((name.clone(), fields.get(name)?.clone()))));
@@ -178,9 +181,12 @@ impl Node {
         let body = match (found.clash.register.clone(), value) {
             (None, Some(Json::Object(fields))) => WriteBody::Restore(fields),
             (None, _) => WriteBody::Delete,
-            (Some(Register { field, key }), Some(value)) => {
-                WriteBody::Edits(Edit::overrule(&self.schema(found.address.collection()).0, field, key, value))
-            }
+            (Some(Register { field, key }), Some(value)) => WriteBody::Edits(Edit::overrule(
+                &self.node.schemas().get(found.address.collection()).0,
+                field,
+                key,
+                value,
+            )),
             (Some(Register { field, key: Some(key) }), None) => WriteBody::Edits(vec![Edit::UnsetKey { field, key }]),
             (Some(Register { field, key: None }), None) => WriteBody::Edits(vec![Edit::Unset { field }]),
         };
@@ -194,9 +200,11 @@ impl Node {
         use WriteError::{Broken, Fenced, Precondition, ShuttingDown, Storage};
         let error = match action {
             Action::Resolve(id, resolution) => {
-                self.resolve(&id, &resolution, by, false, Durability::Memory).await.err()
+                self.node.conflicts().resolve(&id, &resolution, by, false, Durability::Memory).await.err()
             }
-            Action::Write(write) => self.write(vec![write], Durability::Memory).await.err().map(ResolveError::Write),
+            Action::Write(write) => {
+                self.node.write(vec![write], Durability::Memory).await.err().map(ResolveError::Write)
+            }
         };
         match error {
             Some(ResolveError::Write(error @ (Storage(_) | Fenced(_) | ShuttingDown | Broken(_)))) => Err(error),
@@ -301,16 +309,16 @@ mod tests {
             [&a, &b].iter().all(|it| holds(&it.inner.replica.read()))
         };
         until("the join", || both(|replica| replica.has_caught_up() && replica.members().present().count() == 2)).await;
-        a.set_blocked([b.id()]);
-        b.set_blocked([a.id()]);
+        a.chaos().set_blocked([b.id()]);
+        b.chaos().set_blocked([a.id()]);
         until("the partition", || both(|replica| !replica.unreachable().is_empty())).await;
         put(&a, "c/plain", json!({ "v": "a" })).await;
         put(&b, "c/plain", json!({ "v": "b" })).await;
         jump(&b);
         put(&a, "c/ahead", json!({ "v": "a" })).await;
         put(&b, "c/ahead", json!({ "v": "b" })).await;
-        a.set_blocked([]);
-        b.set_blocked([]);
+        a.chaos().set_blocked([]);
+        b.chaos().set_blocked([]);
         let report = || {
             folkmoot_fleet::partitions::partitions(&a.inner.replica.read())
                 .into_iter()
@@ -318,7 +326,7 @@ mod tests {
         };
         until("the report", || report().is_some()).await;
         let request = PartitionResolution { keep: "a".to_owned(), dry_run: false, after: None, by: None };
-        let items = a.resolve_partition(&report().unwrap().id, &request).await.unwrap().items;
+        let items = a.partitions().resolve(&report().unwrap().id, &request).await.unwrap().items;
         let outcomes = Vec::from_iter(items.iter().map(|item| (item.document.as_str(), item.outcome)));
         assert_eq!(outcomes, [("c/plain", ClashOutcome::Resolved), ("c/ahead", ClashOutcome::Refused)]);
     }

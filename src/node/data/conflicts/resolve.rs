@@ -15,8 +15,10 @@ use serde_json::{Map, Value as Json, json};
 
 use super::super::read::{register_of, show};
 use super::super::write::{DocumentWrite, Durability, IfMatch, Receipt};
+use super::list::missing_conflict;
 use super::note::{Decision, decided, object, shortened};
 use super::{COLLECTION, ResolveError};
+use crate::Conflicts;
 use crate::runtime::handle::Node;
 
 /// The way in which a person resolves a conflict.
@@ -53,7 +55,7 @@ struct Overruled {
     note: Map<String, Json>,
 }
 
-impl Node {
+impl Conflicts {
     /// Resolves a conflict. A dry run writes nothing.
     pub async fn resolve(
         &self,
@@ -65,14 +67,14 @@ impl Node {
     ) -> Result<Resolved, ResolveError> {
         // Read everything under one lock. The etag and the siblings must come from the same version of the document.
         let found = {
-            let replica = self.inner.replica.read_intact()?;
+            let replica = self.node.inner.replica.read_intact()?;
             replica.conflicts().get(id).cloned().map(|conflict| {
                 let (document, value) = (&conflict.document, chosen(&replica, &conflict, resolution)?);
                 let (etag, contested) = (etag_of(&replica, document), contested(&replica, document));
                 Ok::<_, ResolveError>((conflict, value, etag, contested))
             })
         };
-        let (conflict, value, etag, contested) = found.ok_or_else(|| self.missing_conflict(id))??;
+        let (conflict, value, etag, contested) = found.ok_or_else(|| missing_conflict(&self.node, id))??;
         if dry_run {
             return Ok(Resolved { conflict, value, receipt: None });
         }
@@ -80,10 +82,10 @@ impl Node {
         let decision = json!({
             "status": "resolved", "document": conflict.document, "field": field, "class": conflict.class,
             "siblings": conflict.siblings, "value": value, "shown": conflict.value, "by": by,
-            "how": described(resolution), "at_ms": self.now().wall_ms, "contested": contested, "score": conflict.score,
+            "how": described(resolution), "at_ms": self.node.now().wall_ms, "contested": contested, "score": conflict.score,
         });
         let settle = self.edit(&conflict.document, &field, Change::Set(value.clone()), etag)?;
-        let receipt = self.write(vec![settle, decided(id, object(decision))?], durability).await?;
+        let receipt = self.node.write(vec![settle, decided(id, object(decision))?], durability).await?;
         Ok(Resolved { conflict, value, receipt: Some(receipt) })
     }
 
@@ -104,7 +106,7 @@ impl Node {
             return Err(ResolveError::Unlikely { id: id.to_owned(), siblings: decision.siblings.len() });
         }
         let etag = {
-            let replica = self.inner.replica.read();
+            let replica = self.node.inner.replica.read();
             let shown = replica.view(&decision.document);
             let stands = shown.as_ref().and_then(|view| register_of(&view.fields, &decision.field));
             let contested = shown.as_ref().is_some_and(|view| view.siblings.contains_key(&decision.field));
@@ -120,8 +122,8 @@ impl Node {
         let mut reopened = decision.fields;
         reopened.insert("status".into(), "reopened".into());
         reopened.insert("reopened_by".into(), by.into());
-        let receipt = self.write(vec![open, decided(id, reopened)?], durability).await?;
-        let replica = self.inner.replica.read();
+        let receipt = self.node.write(vec![open, decided(id, reopened)?], durability).await?;
+        let replica = self.node.inner.replica.read();
         let of_field = |conflict: &&Arc<Conflict>| conflict.field.as_deref() == Some(&field);
         let conflict = replica.conflicts().of(&document).iter().find(of_field).map(|conflict| conflict.id.clone());
         Ok((receipt, conflict))
@@ -142,16 +144,16 @@ impl Node {
         let back = self.edit(&conflict.document, &field, Change::Set(value.clone()), None)?;
         let undone = json!({
             "status": "undone", "document": conflict.document, "field": field, "value": value, "dot": dot,
-            "undone_by": by, "undone_ms": self.now().wall_ms,
+            "undone_by": by, "undone_ms": self.node.now().wall_ms,
         });
         fields.extend(object(undone));
-        let receipt = self.write(vec![back, decided(&conflict.id, fields)?], durability).await?;
+        let receipt = self.node.write(vec![back, decided(&conflict.id, fields)?], durability).await?;
         Ok(Resolved { conflict, value, receipt: Some(receipt) })
     }
 
     /// Finds the value to restore: in a current conflict, in a decision, or in the ledger.
     fn overruled(&self, id: &str, dot: Option<&str>) -> Result<Overruled, ResolveError> {
-        if let Some(conflict) = self.conflict(id)? {
+        if let Some(conflict) = self.get(id)? {
             of_values(&conflict)?;
             let Sibling { dot, value, .. } = lost(&conflict.siblings, conflict.value.as_ref(), dot)?.clone();
             let note = json!({ "class": conflict.class, "siblings": conflict.siblings, "shown": conflict.value });
@@ -164,7 +166,7 @@ impl Node {
             return Ok(Overruled { conflict: Conflict::past(id, &document, &field), dot, value, note });
         }
         let dot = dot.unwrap_or(id);
-        let replica = self.inner.replica.read();
+        let replica = self.node.inner.replica.read();
         let entry = replica.conflicts().ledger().iter().map(|(_, entry)| entry).find(|entry| entry.dot == dot);
         let entry = entry.ok_or_else(|| ResolveError::NotInLedger(dot.to_owned()))?;
         // The ledger has no conflict ids, so derive an id for the document `conflicts/<id>`.
@@ -177,7 +179,7 @@ impl Node {
     fn decision(&self, id: &str) -> Result<Decision, ResolveError> {
         let none = || ResolveError::NotDecided(id.to_owned());
         let address = Address::new(COLLECTION, id).map_err(|_| none())?;
-        let fields = self.read(&address)?.document.map(|shown| shown.view.fields).ok_or_else(none)?;
+        let fields = self.node.read(&address)?.document.map(|shown| shown.view.fields).ok_or_else(none)?;
         // Parsing fails if the document records no decision. For example, the undo of a ledger value leaves a document
         // without siblings.
         let decision: Decision = serde_json::from_value(Json::Object(fields.clone())).map_err(|_| none())?;
@@ -196,10 +198,10 @@ impl Node {
         if Property::System.holds_for(address.collection()) {
             return Err(ResolveError::System(document.to_owned()));
         }
-        let fields = self.read(&address)?.document.map(|shown| shown.view.fields).unwrap_or_default();
+        let fields = self.node.read(&address)?.document.map(|shown| shown.view.fields).unwrap_or_default();
         let (field, key) = place(&fields, register);
         let edits = match change {
-            Change::Set(value) => Edit::overrule(&self.schema(address.collection()).0, field, key, value),
+            Change::Set(value) => Edit::overrule(&self.node.schemas().get(address.collection()).0, field, key, value),
             Change::Siblings(values) => vec![Edit::Siblings { field, key, values }],
         };
         let if_match = etag.map(|tag| IfMatch::Tags(vec![tag]));

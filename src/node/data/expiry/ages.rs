@@ -34,6 +34,17 @@ pub(super) struct Ages {
     notes: BTreeMap<String, Vec<(u64, u64)>>,
 }
 
+/// Locked while the ages are saved. The data directory stays locked for that time.
+#[derive(Debug, Default)]
+pub(crate) struct SavingAges(tokio::sync::Mutex<()>);
+
+impl SavingAges {
+    /// Waits for a save that has begun.
+    pub async fn finished(&self) {
+        drop(self.0.lock().await);
+    }
+}
+
 /// The time from one note to the next. It doubles after a start, so that a short run counts too.
 pub(super) fn note_pause(running: Duration) -> Duration {
     (running / 2).clamp(NOTE_FIRST, NOTE_EVERY)
@@ -52,7 +63,7 @@ impl Ages {
     pub async fn note_and_save(&mut self, node: &Node, dir: &Weak<DataDir>) {
         // The time is read under the lock, so that no op is newer than its note.
         self.note(&node.inner.replica.read(), node.now());
-        let _saving = node.inner.saving_ages.lock().await;
+        let _saving = node.inner.apps.saving_ages.0.lock().await;
         if let Some(dir) = dir.upgrade().filter(|_| !node.inner.is_stopping()) {
             self.save(dir, node.now()).await;
         }

@@ -17,5 +17,6 @@ mod messages;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use ages::SavingAges;
 pub(crate) use cleanup::clean_up;
 pub(crate) use marking::mark_expired;

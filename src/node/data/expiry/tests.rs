@@ -108,7 +108,7 @@ async fn a_document_expires_with_its_last_timed_field_and_ignores_wall_clocks() 
     let node = Node::builder().data_dir(dir.path()).start().await.unwrap();
     assert!(expired(&node, 99 * HOUR_MS, 0).is_empty(), "after a restart, old stamps do not count");
     assert_eq!(expired(&node, 0, 6 * HOUR_MS), ["two"]);
-    assert_eq!((fields(&node, "c/one"), node.cluster().collections["c"]), (None, 2));
+    assert_eq!((fields(&node, "c/one"), node.cluster().status().collections["c"]), (None, 2));
     clean_up(&node).await;
     assert!(!has_marks(&node));
     node.shutdown().await;
@@ -171,7 +171,7 @@ async fn watches_and_the_history_show_one_deletion_and_a_new_document_starts_emp
     let ids: Vec<_> = changes.map(|change| change.address.id().to_owned()).take(4).collect().await;
     assert_eq!(ids, ["a", "b", "b", "last"]);
     assert_eq!(fields(&node, "c/b"), Some(json!({ "beat": 1 })));
-    let versions = node.history(&address("c/a"), None, 10).await.unwrap().items;
+    let versions = node.history().versions(&address("c/a"), None, 10).await.unwrap().items;
     assert_eq!(Vec::from_iter(versions.iter().map(|it| json!(it.fields))), [Json::Null, json!({ "owner": "ada" })]);
     let has_values = |replica: &Replica| {
         replica.state().document("c/a").is_some_and(|it| it.cells().any(|cell| cell.valued().next().is_some()))
@@ -194,7 +194,7 @@ async fn a_renewal_beats_an_expiry_but_not_a_deletion_and_the_cleanup_waits_for_
     wait(&elm, |replica| replica.state().is_visible("c/permanent") && replica.members().len() == 2).await;
     wait(&oak, |replica| replica.members().len() == 2 && replica.has_caught_up()).await;
     assert!(expired(&elm, 99 * HOUR_MS, 0).is_empty(), "after a catch-up, old stamps do not count");
-    oak.set_blocked([elm.id()]);
+    oak.chaos().set_blocked([elm.id()]);
     for node in [&oak, &elm] {
         wait(node, |replica| !replica.unreachable().is_empty()).await;
     }
@@ -215,7 +215,7 @@ async fn a_renewal_beats_an_expiry_but_not_a_deletion_and_the_cleanup_waits_for_
     write(&elm, "c/edited", WriteBody::MergePatch(json!({ "owner": "bob" }))).await;
     write(&elm, "c/permanent", WriteBody::Edits(vec![Edit::Unset { field: "beat".into() }])).await;
 
-    oak.set_blocked([]);
+    oak.chaos().set_blocked([]);
     wait(&oak, |replica| replica.state().is_visible("c/permanent") && replica.unreachable().is_empty()).await;
     wait(&elm, |replica| !replica.state().is_visible("c/edited") && replica.unreachable().is_empty()).await;
     let wanted = [Some(whole), None, None, Some(json!({ "owner": "ada", "env": { "zone": "eu" } }))];

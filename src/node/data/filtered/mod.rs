@@ -21,4 +21,4 @@ mod tests;
 pub use session::Interest;
 pub use sessions::WATCHED_MAX;
 pub(crate) use sessions::{Sessions, forget_idle};
-pub use stream::{FilterEvent, FilterEvents};
+pub use stream::{FilterEvent, FilterEvents, watch_interest};

@@ -87,7 +87,7 @@ pub(super) enum Progress {
 
 impl Session {
     pub fn new(node: &Node, interest: Interest, _weight: Arc<Weight>) -> Self {
-        let mirror = Mirror::new(node.inner.filtered.usage.clone());
+        let mirror = Mirror::new(node.inner.apps.filtered.usage.clone());
         let due = VecDeque::new();
         Self { interest, _weight, mirror, due, scan: Scan::Done, count: 0, rule_changes: None, resumes: 0, steps: 0 }
     }
@@ -166,7 +166,9 @@ impl Session {
             _ if before == hash => return Ok(None),
             None => FilterEvent::Leave { id, deleted },
             Some(document) if before.is_some() => FilterEvent::Update { id, document },
-            Some(document) if node.inner.filtered.make_room(self.mirror.len()) => FilterEvent::Enter { id, document },
+            Some(document) if node.inner.apps.filtered.make_room(self.mirror.len()) => {
+                FilterEvent::Enter { id, document }
+            }
             Some(_) => return Err(WatchError::TooLarge),
         };
         Ok(Some((self.mirror.set(name, hash), event)))

@@ -58,7 +58,7 @@ pub(super) struct Reader {
 
 impl Reader {
     pub fn of_new(node: &Node, session: Session) -> Self {
-        let (session, mut all) = (Arc::new(Mutex::new(session)), node.inner.filtered.all.lock());
+        let (session, mut all) = (Arc::new(Mutex::new(session)), node.inner.apps.filtered.all.lock());
         // The id is random, so that a position of another node or run finds no session. No session has the id 0.
         let id = loop {
             let id = rand::random_range(1..=u32::MAX);
@@ -71,7 +71,7 @@ impl Reader {
     }
 
     pub fn of_kept(node: &Node, id: u32) -> Option<Self> {
-        let all = &mut *node.inner.filtered.all.lock();
+        let all = &mut *node.inner.apps.filtered.all.lock();
         let kept = all.by_id.get_mut(&id)?;
         all.idle.remove(&(kept.idle_since, id));
         kept.readers += 1;
@@ -81,7 +81,7 @@ impl Reader {
 
 impl Drop for Reader {
     fn drop(&mut self) {
-        let sessions = &self.node.inner.filtered;
+        let sessions = &self.node.inner.apps.filtered;
         sessions.all.lock().release(self.id);
         sessions.forget_oldest(|idle, _| idle > IDLE_MAX);
     }
@@ -136,6 +136,6 @@ impl Sessions {
 pub(crate) async fn forget_idle(node: Node) {
     let mut due = tokio::time::interval(IDLE_TIME_MAX / 10);
     while node.tick(&mut due).await {
-        while node.inner.filtered.forget_oldest(|_, idle| idle > IDLE_TIME_MAX) {}
+        while node.inner.apps.filtered.forget_oldest(|_, idle| idle > IDLE_TIME_MAX) {}
     }
 }

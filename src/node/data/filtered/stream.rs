@@ -62,52 +62,52 @@ impl Node {
         filter: Filter,
         since: Option<Position>,
     ) -> Result<FilterEvents, WatchError> {
-        self.watch_interest(&Interest::new(prefix, filter)?, since).map(|(_, events)| events)
+        watch_interest(self, &Interest::new(prefix, filter)?, since).map(|(_, events)| events)
     }
+}
 
-    /// Like [`Node::watch_where`]. Also returns the position before the first event.
-    pub fn watch_interest(
-        &self,
-        interest: &Interest,
-        since: Option<Position>,
-    ) -> Result<(Position, FilterEvents), WatchError> {
-        let open = Arc::new(Open::new(self, &interest.prefix, Wants::DocumentsAndRules)?);
-        let weight = self.inner.filtered.weigh(&interest.filter)?;
-        let (reader, resumes) = match since {
-            None => (Reader::of_new(self, Session::new(self, interest.clone(), weight.clone())), 0),
-            Some(since) => self.resume(interest, since).ok_or(WatchError::Forgotten)?,
-        };
-        let start = since.unwrap_or(Position { run: reader.id, count: 0 });
-        let interest = interest.clone();
-        let events = async_stream::try_stream! {
-            // A resumed stream has its own copy of the filter.
-            let _weight = weight;
-            while let Some(progress) = advance(&reader, &open, resumes, &interest.filter).await {
-                reader.node.supervisor().check()?;
-                match progress? {
-                    Progress::Event(count, event) => yield (Position { run: reader.id, count }, event),
-                    Progress::Search(after) => {
-                        // The filter is valid. So a search fails only if the runtime shuts down.
-                        let search = reader.node.matching_names(interest.clone(), after, NAMES_AT_ONCE);
-                        let Ok((names, next)) = search.await else { break };
-                        with_session(&reader.session, resumes, |session| session.found(names, next));
-                    }
-                    Progress::Busy => tokio::task::yield_now().await,
-                    Progress::Idle => open.changed().await,
-                }
-            }
+/// Like [`Node::watch_where`]. Also returns the position before the first event.
+pub fn watch_interest(
+    node: &Node,
+    interest: &Interest,
+    since: Option<Position>,
+) -> Result<(Position, FilterEvents), WatchError> {
+    let open = Arc::new(Open::new(node, &interest.prefix, Wants::DocumentsAndRules)?);
+    let weight = node.inner.apps.filtered.weigh(&interest.filter)?;
+    let (reader, resumes) = match since {
+        None => (Reader::of_new(node, Session::new(node, interest.clone(), weight.clone())), 0),
+        Some(since) => resume(node, interest, since).ok_or(WatchError::Forgotten)?,
+    };
+    let start = since.unwrap_or(Position { run: reader.id, count: 0 });
+    let interest = interest.clone();
+    let events = async_stream::try_stream! {
+        // A resumed stream has its own copy of the filter.
+        let _weight = weight;
+        while let Some(progress) = advance(&reader, &open, resumes, &interest.filter).await {
             reader.node.supervisor().check()?;
-        };
-        Ok((start, events.boxed()))
-    }
+            match progress? {
+                Progress::Event(count, event) => yield (Position { run: reader.id, count }, event),
+                Progress::Search(after) => {
+                    // The filter is valid. So a search fails only if the runtime shuts down.
+                    let search = reader.node.matching_names(interest.clone(), after, NAMES_AT_ONCE);
+                    let Ok((names, next)) = search.await else { break };
+                    with_session(&reader.session, resumes, |session| session.found(names, next));
+                }
+                Progress::Busy => tokio::task::yield_now().await,
+                Progress::Idle => open.changed().await,
+            }
+        }
+        reader.node.supervisor().check()?;
+    };
+    Ok((start, events.boxed()))
+}
 
-    fn resume(&self, interest: &Interest, since: Position) -> Option<(Reader, u64)> {
-        let reader = Reader::of_kept(self, since.run)?;
-        let mut session = reader.session.lock();
-        let resumes = session.resume(interest, since.count).then_some(session.resumes);
-        drop(session);
-        Some((reader, resumes?))
-    }
+fn resume(node: &Node, interest: &Interest, since: Position) -> Option<(Reader, u64)> {
+    let reader = Reader::of_kept(node, since.run)?;
+    let mut session = reader.session.lock();
+    let resumes = session.resume(interest, since.count).then_some(session.resumes);
+    drop(session);
+    Some((reader, resumes?))
 }
 
 /// Returns `None` if another stream has resumed the watch.

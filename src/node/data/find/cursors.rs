@@ -122,7 +122,7 @@ fn make_room(open: &mut VecDeque<Cursor>) {
 pub(crate) async fn forget_idle_cursors(node: Node) {
     let mut due = tokio::time::interval(IDLE_MAX / 10);
     while node.tick(&mut due).await {
-        node.inner.searches.cursors.open.lock().retain(|cursor| cursor.used.elapsed() < IDLE_MAX);
+        node.inner.apps.searches.cursors.open.lock().retain(|cursor| cursor.used.elapsed() < IDLE_MAX);
     }
 }
 

@@ -210,6 +210,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::data::watch::overflow_ring;
     use crate::{DocumentWrite, Node, WriteBody};
 
     #[test]
@@ -242,7 +243,7 @@ mod tests {
         assert!(node.nearest("notes", query.clone()).await.unwrap().warning.is_some());
         write("notes/zero", WriteBody::Delete).await;
         write("notes/new", put(json!([1, 0]))).await;
-        node.overflow_ring();
+        overflow_ring(&node);
         let found = node.nearest("notes", query).await.unwrap();
         assert_eq!(found.items.iter().map(|item| item.1.as_str()).collect::<Vec<_>>(), ["new", "good"]);
         assert_eq!(found.warning, None);

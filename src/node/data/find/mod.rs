@@ -27,6 +27,6 @@ mod walk;
 pub(crate) use cursors::forget_idle_cursors;
 pub(crate) use defaults::WithDefaults;
 pub use nearest::Nearest;
-pub use request::{FindError, Found, Paging, Query};
+pub use request::{FindError, Found, Paging, Query, check_filter};
 pub(crate) use turns::Searches;
 pub use vector::VectorError;

@@ -70,7 +70,7 @@ fn search(mut walk: Walk<'_>, query: NearestQuery, probe: Probe) -> Result<Neare
     let texts = Query { filter, select, ..Query::default() };
     let columns = walk.parse(&texts)?;
     walk.check_names(&texts, &columns)?;
-    let matrix = walk.node.inner.searches.matrices.of(walk.collection, &field);
+    let matrix = walk.node.inner.apps.searches.matrices.of(walk.collection, &field);
     matrix.update(&walk)?;
     let ranking = matrix.rank(&walk.scope, &probe, 4 * limit + SPARE_CANDIDATES_MAX);
     let warning = explain(&ranking, &field, &probe)?;

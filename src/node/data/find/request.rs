@@ -97,6 +97,7 @@ pub struct Found {
 
 /// The reason why a search failed. A search changes nothing.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum FindError {
     /// `part` is `where`, `sort`, `select` or `count_by`.
     #[error("error in `{part}`, {error}")]
@@ -137,22 +138,13 @@ impl Node {
     /// The returned values of each document match the filter.
     pub async fn find(&self, collection: &str, query: &Query, paging: Paging) -> Result<Found, FindError> {
         let past = match &query.at {
-            Some(at) => Some(self.state_at(&Selection::prefix(&format!("{collection}/{}", query.prefix)), at).await?),
+            Some(at) => {
+                Some(self.history().state_at(&Selection::prefix(&format!("{collection}/{}", query.prefix)), at).await?)
+            }
             None => None,
         };
         let (collection, query) = (collection.to_owned(), query.clone());
         self.on_thread(move |node, turn| search(node, &collection, &query, &paging, past.as_ref(), turn)).await
-    }
-
-    /// Parses a filter, and checks its field names against the documents whose ids start with `prefix`.
-    pub async fn check_filter(&self, collection: &str, prefix: &str, filter: &str) -> Result<(), FindError> {
-        let (collection, query) = (collection.to_owned(), Query { prefix: prefix.to_owned(), ..Query::filter(filter) });
-        self.on_thread(move |node, turn| {
-            let mut walk = Walk::new(node, &collection, &query.prefix, None, turn);
-            let columns = walk.parse(&query)?;
-            walk.check_names(&query, &columns)
-        })
-        .await
     }
 
     /// One step of a watch's scan: the names of up to `limit` matching documents after the name `after`. Also returns
@@ -179,4 +171,15 @@ impl Node {
         })
         .await
     }
+}
+
+/// Parses a filter, and checks its field names against the documents whose ids start with `prefix`.
+pub async fn check_filter(node: &Node, collection: &str, prefix: &str, filter: &str) -> Result<(), FindError> {
+    let (collection, query) = (collection.to_owned(), Query { prefix: prefix.to_owned(), ..Query::filter(filter) });
+    node.on_thread(move |node, turn| {
+        let mut walk = Walk::new(node, &collection, &query.prefix, None, turn);
+        let columns = walk.parse(&query)?;
+        walk.check_names(&query, &columns)
+    })
+    .await
 }

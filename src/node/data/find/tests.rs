@@ -8,6 +8,7 @@ use folkmoot_core::document::Edit;
 use folkmoot_core::query::Filter;
 use serde_json::{Value as Json, json};
 
+use super::request::check_filter;
 use super::*;
 use crate::{DocumentWrite, Moment, Node, WriteBody};
 
@@ -235,7 +236,9 @@ async fn a_typo_is_refused_but_a_rare_or_future_field_is_not() {
         "{error}"
     );
     assert!(node.find("c", &Query::default().sort("-szie"), Paging::default()).await.is_err());
-    assert!(node.check_filter("c", "", "hots == 1").await.is_err() && node.check_filter("c", "", "on").await.is_ok());
+    assert!(
+        check_filter(&node, "c", "", "hots == 1").await.is_err() && check_filter(&node, "c", "", "on").await.is_ok()
+    );
     assert_eq!(ids(&node, &"rare == 1".into()).await, ["last"]);
     assert!(ids(&node, &"doc.future == 1".into()).await.is_empty());
     let warning = first_page(&node, &"size > 998".into()).await.warning.unwrap();
@@ -263,7 +266,7 @@ async fn only_a_large_sort_needs_one_of_the_few_places() {
         write(&node, (first..first + 500).map(|n| put(&format!("c/{n}"), json!({"a": text, "n": n}))).collect()).await;
     }
     // A search that asks for a place now fails, and does not wait.
-    node.inner.searches.large_sorts.close();
+    node.inner.apps.searches.large_sorts.close();
     assert_eq!(ids(&node, &Query::default().sort("n")).await.len(), 1_500);
     let large = Query::default().sort("a,a,a,a,a,a,a,a,a,a,a,a");
     let after = first_page(&node, &large).await.next;
@@ -277,8 +280,8 @@ async fn a_search_stops_when_nobody_waits_for_it() {
         write(&node, (first..first + 1_000).map(|n| put(&format!("c/{n}"), json!({"l": vec![0; 200]}))).collect())
             .await;
     }
-    let (running, searcher) = (node.inner.searches.slow.clone(), node.clone());
-    let (free, threads) = (running.available_permits(), node.inner.searches.threads.available_permits());
+    let (running, searcher) = (node.inner.apps.searches.slow.clone(), node.clone());
+    let (free, threads) = (running.available_permits(), node.inner.apps.searches.threads.available_permits());
     // Each document takes about 10 ms, so the whole search would take far longer than this test waits.
     let slow = Query::filter("l.exists(a, l.exists(b, a != b))");
     let search = tokio::spawn(async move { searcher.find("c", &slow, Paging::default()).await });
@@ -286,7 +289,7 @@ async fn a_search_stops_when_nobody_waits_for_it() {
     write(&node, vec![put("c/other", json!({}))]).await;
     search.abort();
     assert!(search.await.unwrap_err().is_cancelled());
-    let ended = until("the search ends", || node.inner.searches.threads.available_permits() == threads);
+    let ended = until("the search ends", || node.inner.apps.searches.threads.available_permits() == threads);
     tokio::time::timeout(Duration::from_secs(10), ended).await.unwrap();
 }
 
@@ -303,7 +306,7 @@ async fn a_typed_search_reads_the_past_and_indexes_return_after_a_restart() {
     for (id, size) in [("a", 1), ("b", 3), ("c", 2)] {
         vms.put(id, &Vm { size }).await.unwrap();
     }
-    let at = Some(Moment::At(node.time_of(&Moment::Now).await.unwrap()));
+    let at = Some(Moment::At(node.history().time_of(&Moment::Now).await.unwrap()));
     vms.put("b", &Vm { size: 0 }).await.unwrap();
     let query = Query::filter("size > 0").sort("-size");
     assert_eq!(ids(&node, &Query { at, ..query.clone().limit(1) }).await, ["b", "c", "a"]);

@@ -124,7 +124,7 @@ impl<R: Send + 'static> Run<R> {
         work: impl FnOnce(&Node, &Turn) -> Result<R, FindError> + Send + 'static,
     ) -> Result<Self, FindError> {
         let permit = Mutex::new(Some(take(turns).await?));
-        let (slow, is_over, is_stopped) = (node.inner.searches.slow.clone(), false.into(), false.into());
+        let (slow, is_over, is_stopped) = (node.inner.apps.searches.slow.clone(), false.into(), false.into());
         let turn = Arc::new(Turn { permit, slow, is_over, is_stopped, stop: Notify::new() });
         let (node, shared) = (node.clone(), turn.clone());
         Ok(Self { turn, thread: tokio::task::spawn_blocking(move || node.if_intact(|| work(&node, &shared))?) })
@@ -148,12 +148,12 @@ impl Node {
         &self,
         work: impl FnOnce(&Node, &Turn) -> Result<R, FindError> + Send + 'static,
     ) -> Result<R, FindError> {
-        let thread = take(&self.inner.searches.threads).await?;
+        let thread = take(&self.inner.apps.searches.threads).await?;
         let work = move |node: &Node, turn: &Turn| {
             let _thread = thread;
             work(node, turn)
         };
-        let mut run = Run::start(self, &self.inner.searches.quick, work).await?;
+        let mut run = Run::start(self, &self.inner.apps.searches.quick, work).await?;
         loop {
             match tokio::time::timeout(TURN_TIME_MAX, run.result()).await {
                 Ok(result) => return result,
@@ -168,7 +168,7 @@ impl Node {
         is_slow: bool,
         step: impl FnOnce(&Node, &Turn) -> Result<R, FindError> + Send + 'static,
     ) -> Result<R, FindError> {
-        let Searches { watches, slow_watches, .. } = &self.inner.searches;
+        let Searches { watches, slow_watches, .. } = &self.inner.apps.searches;
         Run::start(self, if is_slow { slow_watches } else { watches }, step).await?.result().await
     }
 }
@@ -188,7 +188,7 @@ mod tests {
         };
         let endless = (0..2 * TURNS_MAX).map(|_| node.on_thread(forever));
         let slow = async {
-            while node.inner.searches.slow.available_permits() > 0 {
+            while node.inner.apps.searches.slow.available_permits() > 0 {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
             let three_turns = move |_: &Node, turn: &Turn| {
@@ -206,7 +206,7 @@ mod tests {
             result = tokio::time::timeout(Duration::from_secs(20), slow) => result.unwrap().unwrap(),
         }
         // The searches that wait for a turn stop too.
-        let all_threads = node.inner.searches.threads.acquire_many(THREADS_MAX as u32);
+        let all_threads = node.inner.apps.searches.threads.acquire_many(THREADS_MAX as u32);
         drop(tokio::time::timeout(Duration::from_secs(20), all_threads).await.unwrap());
     }
 }

@@ -15,6 +15,7 @@ const SLACK: f64 = 1e-9;
 
 /// The reason why a value is not an embedding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum VectorError {
     #[error("is not an embedding: write an array of numbers, or little-endian 32-bit floats in Base64")]
     Malformed,

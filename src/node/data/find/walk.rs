@@ -21,7 +21,7 @@ use super::FindError;
 use super::defaults::{WithDefaults, has_default};
 use super::turns::Turn;
 use crate::recovery::past;
-use crate::recovery::past::PastError;
+use crate::recovery::past::{PastError, show_copy};
 use crate::runtime::shared::Reading;
 use crate::{Node, Shown};
 
@@ -98,7 +98,7 @@ impl<'a> Walk<'a> {
 
     /// Visits all documents of `slices`.
     pub fn read(&self, slices: Slices<'_>, visit: Visit<'_>) -> Result<(), FindError> {
-        let resolve = |name: &str, document: &Document| Some(self.node.show_copy(name, document)?.view);
+        let resolve = |name: &str, document: &Document| Some(show_copy(self.node, name, document)?.view);
         let mut replica_table = folkmoot_core::clock::ReplicaTable::default();
         for slice in slices {
             let (slice, replica) = (slice?, self.node.inner.replica.read());
@@ -174,7 +174,7 @@ impl<'a> Walk<'a> {
     pub fn show(&self, (name, document): &Copied) -> Option<(String, Shown)> {
         let shown = match &self.past {
             Some(past) => past.show(name, document),
-            None => self.node.show_copy(name, document),
+            None => show_copy(self.node, name, document),
         };
         Some((id_of(name).to_owned(), shown?))
     }

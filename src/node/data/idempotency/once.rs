@@ -10,6 +10,7 @@ use super::IdempotencyKey;
 use super::expiry::KeyRetention;
 use super::key::describe;
 use super::record::{KeyedRequest, Replay, count};
+use super::share::Shares;
 use crate::Node;
 use crate::data::write::{DocumentWrite, Durability, Receipt, WriteError};
 
@@ -21,6 +22,7 @@ const EMBEDDED: &str = "embedded node";
 
 /// The reason why a write with a key failed. Nothing was written, unless the [`WriteError`] says otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum IdempotencyError {
     #[error(
         "this idempotency key was already used for a different request; nothing was written. Use a new key for a new \
@@ -56,6 +58,19 @@ pub enum Once<T> {
     Repeat(Replay),
 }
 
+/// The limits on the idempotency keys of a node, and their use by each token.
+#[derive(Debug, Default)]
+pub(crate) struct KeyBudget {
+    pub(super) retention: KeyRetention,
+    shares: Shares,
+}
+
+impl KeyBudget {
+    pub fn new(retention: KeyRetention) -> Self {
+        Self { retention, shares: Shares::default() }
+    }
+}
+
 /// Adds a written key to the share of its token. It does so when it is dropped, because a client can disconnect while
 /// its request waits for the disk.
 struct Counted<'a> {
@@ -68,7 +83,7 @@ impl Drop for Counted<'_> {
         let (inner, scope) = (&self.node.inner, self.keyed.scope.as_str());
         // Callers without a token are admins, and may use all keys.
         if self.keyed.is_applied() && !["", EMBEDDED].contains(&scope) {
-            inner.key_shares.add(scope, inner.started.elapsed(), inner.key_retention.age);
+            inner.apps.idempotency.shares.add(scope, inner.started.elapsed(), inner.apps.idempotency.retention.age);
         }
     }
 }
@@ -85,56 +100,11 @@ impl Node {
         writes: Vec<DocumentWrite>,
         durability: Durability,
     ) -> Result<Receipt, IdempotencyError> {
-        let node = self.with_key(EMBEDDED, key, &[describe(&writes).as_bytes()])?;
+        let node = with_key(self, EMBEDDED, key, &[describe(&writes).as_bytes()])?;
         let write = async { Ok::<_, IdempotencyError>(node.write(writes, durability).await?) };
-        Ok(match node.once(durability, write).await? {
+        Ok(match run_once(&node, durability, write).await? {
             Once::First(receipt) | Once::Repeat(Replay { receipt, .. }) => receipt,
         })
-    }
-
-    /// Returns a handle for one request. [`Node::write`] on this handle adds the request's record to the transaction.
-    /// Each `scope` has its own keys. `request` has all parts of the request that a repeat must not change.
-    pub fn with_key(&self, scope: &str, key: &IdempotencyKey, request: &[&[u8]]) -> Result<Node, AddressError> {
-        Ok(Node { inner: self.inner.clone(), keyed: Some(Arc::new(KeyedRequest::new(scope, key, request)?)) })
-    }
-
-    /// Runs `request`, unless the key of this handle was used before. `request` must make all its changes in one call
-    /// of [`Node::write`] on this handle.
-    pub async fn once<T, E: From<IdempotencyError>>(
-        &self,
-        durability: Durability,
-        request: impl Future<Output = Result<T, E>>,
-    ) -> Result<Once<T>, E> {
-        let Some(keyed) = &self.keyed else { return request.await.map(Once::First) };
-        if durability == Durability::Quorum {
-            return Err(IdempotencyError::Quorum.into());
-        }
-        self.catch_up_after_start().await;
-        // Count first. If the count includes the record of a concurrent repeat, the next step finds that record.
-        let room = self.check_room(keyed);
-        if let Some(replay) = self.replay_answer(keyed, durability).await? {
-            return Ok(Once::Repeat(replay));
-        }
-        room?;
-        let _counted = Counted { node: self, keyed };
-        match request.await {
-            Ok(answer) => Ok(Once::First(answer)),
-            Err(error) if keyed.is_applied() => Err(error),
-            // A concurrent repeat may have come first. Then any error is possible: a deletion finds no document, for
-            // example. The error counts only if the key is still unused.
-            Err(error) => self.replay_answer(keyed, durability).await?.map(Once::Repeat).ok_or(error),
-        }
-    }
-
-    /// Fails if the node or the caller has too many keys.
-    fn check_room(&self, keyed: &KeyedRequest) -> Result<(), IdempotencyError> {
-        let KeyRetention { age, keys_max } = self.inner.key_retention;
-        let free = keys_max.saturating_sub(count(&self.inner.replica.read()));
-        match self.inner.key_shares.held(&keyed.scope, self.inner.started.elapsed(), age) {
-            _ if free == 0 => Err(IdempotencyError::Full(keys_max)),
-            held if held >= free => Err(IdempotencyError::ShareUsed(held)),
-            _ => Ok(()),
-        }
     }
 
     /// Stores the id of the item that this request creates, so that a repeat gets the same id. Call this before the
@@ -142,25 +112,70 @@ impl Node {
     pub(crate) fn remember_id(&self, id: &str) {
         self.keyed.iter().for_each(|keyed| keyed.set_created_id(id));
     }
+}
 
-    async fn catch_up_after_start(&self) {
-        let Some(wait) = CATCH_UP_WAIT.checked_sub(self.inner.started.elapsed()) else { return };
-        self.inner.wait_until(wait, || self.inner.replica.read().has_caught_up()).await;
-    }
+/// Returns a handle for one request. [`Node::write`] on this handle adds the request's record to the transaction.
+/// Each `scope` has its own keys. `request` has all parts of the request that a repeat must not change.
+pub fn with_key(node: &Node, scope: &str, key: &IdempotencyKey, request: &[&[u8]]) -> Result<Node, AddressError> {
+    Ok(Node { inner: node.inner.clone(), keyed: Some(Arc::new(KeyedRequest::new(scope, key, request)?)) })
+}
 
-    /// Returns the first answer when the first write has reached `durability`. Returns `None` if the key is unused.
-    async fn replay_answer(
-        &self,
-        keyed: &KeyedRequest,
-        durability: Durability,
-    ) -> Result<Option<Replay>, IdempotencyError> {
-        let found = keyed.find(&self.inner.replica.read(), durability);
-        let Some(found) = found else { return Ok(None) };
-        if !found.is_same_request {
-            return Err(IdempotencyError::Reused);
-        }
-        let first_write: Clock = [(found.dot.slot(), found.dot.seq())].into_iter().collect();
-        self.reach_clock(&first_write, durability).await?;
-        Ok(Some(found.replay))
+/// Runs `request`, unless the key of this handle was used before. `request` must make all its changes in one call
+/// of [`Node::write`] on this handle.
+pub async fn run_once<T, E: From<IdempotencyError>>(
+    node: &Node,
+    durability: Durability,
+    request: impl Future<Output = Result<T, E>>,
+) -> Result<Once<T>, E> {
+    let Some(keyed) = &node.keyed else { return request.await.map(Once::First) };
+    if durability == Durability::Quorum {
+        return Err(IdempotencyError::Quorum.into());
     }
+    catch_up_after_start(node).await;
+    // Count first. If the count includes the record of a concurrent repeat, the next step finds that record.
+    let room = check_room(node, keyed);
+    if let Some(replay) = replay_answer(node, keyed, durability).await? {
+        return Ok(Once::Repeat(replay));
+    }
+    room?;
+    let _counted = Counted { node: node, keyed };
+    match request.await {
+        Ok(answer) => Ok(Once::First(answer)),
+        Err(error) if keyed.is_applied() => Err(error),
+        // A concurrent repeat may have come first. Then any error is possible: a deletion finds no document, for
+        // example. The error counts only if the key is still unused.
+        Err(error) => replay_answer(node, keyed, durability).await?.map(Once::Repeat).ok_or(error),
+    }
+}
+
+/// Fails if the node or the caller has too many keys.
+fn check_room(node: &Node, keyed: &KeyedRequest) -> Result<(), IdempotencyError> {
+    let KeyRetention { age, keys_max } = node.inner.apps.idempotency.retention;
+    let free = keys_max.saturating_sub(count(&node.inner.replica.read()));
+    match node.inner.apps.idempotency.shares.held(&keyed.scope, node.inner.started.elapsed(), age) {
+        _ if free == 0 => Err(IdempotencyError::Full(keys_max)),
+        held if held >= free => Err(IdempotencyError::ShareUsed(held)),
+        _ => Ok(()),
+    }
+}
+
+async fn catch_up_after_start(node: &Node) {
+    let Some(wait) = CATCH_UP_WAIT.checked_sub(node.inner.started.elapsed()) else { return };
+    node.inner.wait_until(wait, || node.inner.replica.read().has_caught_up()).await;
+}
+
+/// Returns the first answer when the first write has reached `durability`. Returns `None` if the key is unused.
+async fn replay_answer(
+    node: &Node,
+    keyed: &KeyedRequest,
+    durability: Durability,
+) -> Result<Option<Replay>, IdempotencyError> {
+    let found = keyed.find(&node.inner.replica.read(), durability);
+    let Some(found) = found else { return Ok(None) };
+    if !found.is_same_request {
+        return Err(IdempotencyError::Reused);
+    }
+    let first_write: Clock = [(found.dot.slot(), found.dot.seq())].into_iter().collect();
+    node.reach_clock(&first_write, durability).await?;
+    Ok(Some(found.replay))
 }

@@ -15,7 +15,7 @@ use serde_json::{Map, Value as Json};
 
 use super::IdempotencyKey;
 use crate::SessionToken;
-use crate::data::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError};
+use crate::data::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError, WriteId};
 
 pub(super) const REQUEST: &str = "request";
 pub(super) const AT_MS: &str = "at_ms";
@@ -115,13 +115,8 @@ impl KeyedRequest {
         let dot = entries.max_by_key(|entry| (entry.at, entry.dot))?.dot;
         let writer = replica.state().replica_table.id(dot.slot());
         let token = SessionToken::of_write(writer, dot.seq());
-        let receipt = Receipt {
-            dot: Some(format!("{writer}:{}", dot.seq())),
-            token,
-            durability: durability.to_string(),
-            version: None,
-            replayed: true,
-        };
+        let receipt =
+            Receipt { dot: Some(WriteId::new(*writer, dot.seq())), token, durability, version: None, replayed: true };
         let replay = Replay { receipt, created_id: text(ANSWER).to_owned() };
         Some(Found { is_same_request: text(REQUEST) == self.fingerprint, dot, replay })
     }

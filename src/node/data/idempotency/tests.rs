@@ -7,6 +7,7 @@ use futures::StreamExt;
 use serde_json::{Value as Json, json};
 
 use super::expiry::next_expired;
+use super::once::with_key;
 use super::*;
 use crate::{DocumentWrite, Missing, Node, Receipt, WriteBody};
 
@@ -56,9 +57,9 @@ async fn a_repeat_changes_nothing_and_gets_the_first_receipt() {
 async fn each_scope_has_its_own_keys() {
     let node = Node::builder().start().await.unwrap();
     for (scope, key) in [("ci", "x1"), ("cix", "1"), ("", "x1"), ("ci", "x1")] {
-        let keyed = node.with_key(scope, &key.parse().unwrap(), &[]).unwrap();
+        let keyed = with_key(&node, scope, &key.parse().unwrap(), &[]).unwrap();
         let write = async { Ok::<_, IdempotencyError>(keyed.write(vec![increment(1)], Durability::Local).await?) };
-        keyed.once(Durability::Local, write).await.unwrap();
+        run_once(&keyed, Durability::Local, write).await.unwrap();
     }
     assert_eq!(counter(&node), json!(3));
 }
@@ -68,12 +69,12 @@ async fn each_scope_has_its_own_keys() {
 async fn a_request_that_loses_the_race_gets_the_answer_of_the_winner() {
     let node = Node::builder().start().await.unwrap();
     for (key, write) in [("incr", increment(1)), ("delete", DocumentWrite::new(address(), WriteBody::Delete))] {
-        let [slow, fast] = [(); 2].map(|()| node.with_key("", &key.parse().unwrap(), &[]).unwrap());
+        let [slow, fast] = [(); 2].map(|()| with_key(&node, "", &key.parse().unwrap(), &[]).unwrap());
         let overtaken = async {
             fast.write(vec![write.clone()], Durability::Local).await?;
             Ok::<_, IdempotencyError>(slow.write(vec![write.clone()], Durability::Local).await?)
         };
-        assert!(matches!(slow.once(Durability::Local, overtaken).await, Ok(Once::Repeat(_))), "{key}");
+        assert!(matches!(run_once(&slow, Durability::Local, overtaken).await, Ok(Once::Repeat(_))), "{key}");
     }
 }
 
@@ -104,15 +105,15 @@ async fn at_the_limit_new_keys_are_refused_and_old_keys_still_work() {
 #[tokio::test]
 async fn a_watch_and_the_counts_leave_out_records() {
     let node = Node::builder().start().await.unwrap();
-    let (before, mut changes) = (node.cluster().documents, node.watch("", None).unwrap());
+    let (before, mut changes) = (node.cluster().status().documents, node.watch("", None).unwrap());
     incr(&node, "a", 1).await.unwrap();
     let last = DocumentWrite { address: Address::new("stats", "last").unwrap(), ..increment(1) };
     node.write(vec![last], Durability::Local).await.unwrap();
     while let Some(change) = changes.next().await.filter(|change| change.address.id() != "last") {
         assert_ne!(change.address.collection(), "idempotency");
     }
-    assert_eq!(node.cluster().documents, before + 2);
-    assert!(!node.cluster().collections.contains_key("idempotency"));
+    assert_eq!(node.cluster().status().documents, before + 2);
+    assert!(!node.cluster().status().collections.contains_key("idempotency"));
 }
 
 #[tokio::test]

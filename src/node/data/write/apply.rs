@@ -197,7 +197,7 @@ impl Node {
     /// Writes check this again under the replica's lock. Otherwise a write could come after the last flush.
     fn refuse_if_stopping(&self) -> Result<(), WriteError> {
         self.inner.supervisor.check()?;
-        let is_leaving = self.inner.leave_calls.load(Ordering::SeqCst) > 0;
+        let is_leaving = self.inner.apps.membership.is_leaving();
         if is_leaving || self.inner.is_stopping() { Err(WriteError::ShuttingDown) } else { Ok(()) }
     }
 

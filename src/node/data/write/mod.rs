@@ -15,5 +15,5 @@ mod transaction;
 pub use folkmoot_contract::{Durability, ParseDurabilityError};
 pub use folkmoot_fleet::write::WriteError;
 pub use request::{DocumentWrite, IfMatch, Missing, WriteBody};
-pub use transaction::Receipt;
 pub(crate) use transaction::TRIES_MAX;
+pub use transaction::{Receipt, WriteId, decided_receipt};

@@ -1,11 +1,16 @@
 //! [`Node::write`], its receipt, and the two shortcuts that build on it.
 
+use std::fmt;
+use std::sync::Arc;
+
+use folkmoot_core::clock::ReplicaId;
 use folkmoot_core::document::Address;
 use folkmoot_core::engine::{Now, Replica};
 use serde_json::{Map, Value as Json};
 
 use super::apply::Applied;
 use super::{DocumentWrite, Durability, IfMatch, Missing, WriteBody, WriteError};
+use crate::data::reserved::check_plain;
 use crate::{DecideError, Decided, Node, SessionToken, Shown};
 
 /// The maximum number of attempts to change a document that other writers on this node keep changing.
@@ -13,16 +18,48 @@ pub(crate) const TRIES_MAX: usize = 16;
 
 /// The result of a write.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct Receipt {
-    /// `<replica>:<seq>` of the last op. `None` if nothing had to change.
-    pub dot: Option<String>,
+    /// The id of the write. `None` if nothing had to change.
+    pub dot: Option<WriteId>,
     pub token: SessionToken,
     /// The durability that was reached.
-    pub durability: String,
+    pub durability: Durability,
     /// The number of decisions about the document so far. `None` if the write was not a decision.
     pub version: Option<u64>,
     /// True if an earlier request with the same idempotency key made the write.
     pub replayed: bool,
+}
+
+/// Identifies a write by its last op. It prints as `<replica>:<seq>`.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct WriteId {
+    replica: ReplicaId,
+    seq: u64,
+    /// The API prints the id of every write, and base58 is slow.
+    replica_text: Arc<str>,
+}
+
+impl WriteId {
+    pub(crate) fn new(replica: ReplicaId, seq: u64) -> Self {
+        Self { replica, seq, replica_text: replica.to_string().into() }
+    }
+
+    /// The replica that made the write.
+    pub fn replica(&self) -> ReplicaId {
+        self.replica
+    }
+
+    /// The number of the op. A later write of the same replica has a higher number.
+    pub fn seq(&self) -> u64 {
+        self.seq
+    }
+}
+
+impl fmt::Display for WriteId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.replica_text, self.seq)
+    }
 }
 
 impl Node {
@@ -30,14 +67,14 @@ impl Node {
     /// [table of the built-in collections](folkmoot_core::document::collections) does not allow.
     pub async fn write(&self, writes: Vec<DocumentWrite>, durability: Durability) -> Result<Receipt, WriteError> {
         for (index, write) in writes.iter().enumerate() {
-            self.check_plain(index, &write.address, (&write.body).into())?;
+            check_plain(self, index, &write.address, (&write.body).into())?;
         }
         if durability == Durability::Quorum {
             let [write] = &writes[..] else {
                 return Err(DecideError::Invalid("a quorum decides about one document at a time".to_owned()).into());
             };
-            let decided = self.decide(&write.address, &write.decision()?).await?;
-            return Ok(self.decided_receipt(&decided));
+            let decided = self.quorum().decide(&write.address, &write.decision()?).await?;
+            return Ok(decided_receipt(self, &decided));
         }
         self.write_as_owner(writes, durability).await
     }
@@ -105,20 +142,12 @@ impl Node {
             }
         };
         Ok(Receipt {
-            dot: written.map(|seq| [&self.inner.id_text, ":", &seq.to_string()].concat()),
+            dot: written.map(|seq| WriteId { replica: self.inner.id, seq, replica_text: self.inner.id_text.clone() }),
             token,
-            durability: durability.to_string(),
+            durability,
             version: None,
             replayed: false,
         })
-    }
-
-    /// The receipt of a decision. This node has already written the decision into the document. So a session that uses
-    /// the receipt's token sees the decision.
-    pub fn decided_receipt(&self, decided: &Decided) -> Receipt {
-        let token = self.written_token();
-        let durability = Durability::Quorum.to_string();
-        Receipt { dot: None, token, durability, version: Some(decided.version), replayed: false }
     }
 
     /// Creates a document as its owner. Returns `None` if it exists already.
@@ -156,4 +185,12 @@ impl Node {
         let detail = format!("other writers changed {address} {TRIES_MAX} times in a row");
         Err(WriteError::Busy { detail }.into())
     }
+}
+
+/// The receipt of a decision. This node has already written the decision into the document. So a session that uses
+/// the receipt's token sees the decision.
+pub fn decided_receipt(node: &Node, decided: &Decided) -> Receipt {
+    let token = node.written_token();
+    let durability = Durability::Quorum;
+    Receipt { dot: None, token, durability, version: Some(decided.version), replayed: false }
 }

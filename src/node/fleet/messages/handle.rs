@@ -42,6 +42,7 @@ pub enum InboxEvent {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum MessagesError {
     #[error("{0}; nothing was changed")]
     Message(#[from] MessageError),

@@ -19,6 +19,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::quoting::{of_conflict, of_contradiction};
+use crate::data::watch::{conflict_notes, watch_conflicts};
 use crate::runtime::sweep::turn;
 use crate::{Node, WatchEvent};
 
@@ -69,19 +70,19 @@ pub(crate) async fn send_reports(node: Node) {
 
 async fn follow_conflicts(node: &Node) {
     loop {
-        if let Ok(mut events) = node.watch_conflicts("", node.newest_position()) {
+        if let Ok(mut events) = watch_conflicts(node, "", node.newest_position()) {
             // The list has the conflicts from before the start of the watch.
             let mut after = String::new();
-            while let notes @ [.., (last, _)] = &node.conflict_notes(&after, 256)[..] {
+            while let notes @ [.., (last, _)] = &conflict_notes(node, &after, 256)[..] {
                 after.clone_from(&last.id);
                 for (note, _) in notes {
-                    node.queue_report(Subject::Conflict { id: note.id.clone() }, false);
+                    queue_report(node, Subject::Conflict { id: note.id.clone() }, false);
                 }
                 tokio::task::yield_now().await;
             }
             while let Some(event) = events.next().await {
                 if let WatchEvent::Conflict { note, ended: false, .. } = event {
-                    node.queue_report(Subject::Conflict { id: note.id }, true);
+                    queue_report(node, Subject::Conflict { id: note.id }, true);
                 }
                 tokio::task::coop::consume_budget().await;
             }
@@ -91,7 +92,7 @@ async fn follow_conflicts(node: &Node) {
 }
 
 async fn send_when_due(node: &Node) {
-    let (reports, started_ms) = (&node.inner.reports, node.wall_ms());
+    let (reports, started_ms) = (&node.inner.apps.reports, node.wall_ms());
     loop {
         let due = reports.waiting.lock().reports.first_key_value().map(|((due, _), _)| *due);
         match due {
@@ -99,7 +100,7 @@ async fn send_when_due(node: &Node) {
             Some(due) if due > Instant::now() => _ = tokio::time::timeout_at(due, reports.added.notified()).await,
             Some(_) => {
                 let Some((_, report)) = reports.waiting.lock().reports.pop_first() else { continue };
-                let (at_ms, mut letters) = node.letters_about(&report.subject).unwrap_or_default();
+                let (at_ms, mut letters) = letters_about(node, &report.subject).unwrap_or_default();
                 if !report.is_first || at_ms < started_ms {
                     letters.retain(|letter| !may_have_dropped(&node.inner.replica.read(), letter, KEPT_MAX, at_ms));
                 }
@@ -114,56 +115,52 @@ async fn send_when_due(node: &Node) {
     }
 }
 
-impl Node {
-    /// Reports that the item of knowledge `item` contradicts the item of `finding`.
-    pub(crate) fn report_contradiction(&self, item: &str, finding: &Finding) {
-        self.queue_report(Subject::Contradiction { item: item.to_owned(), finding: finding.clone() }, true);
-    }
+/// Reports that the item of knowledge `item` contradicts the item of `finding`.
+pub(crate) fn report_contradiction(node: &Node, item: &str, finding: &Finding) {
+    queue_report(node, Subject::Contradiction { item: item.to_owned(), finding: finding.clone() }, true);
+}
 
-    fn queue_report(&self, subject: Subject, is_new: bool) {
-        let turn = turn(&self.inner.replica.read());
-        if turn >= TURNS_MAX {
-            return;
-        }
-        let Waiting { reports: waiting, serial } = &mut *self.inner.reports.waiting.lock();
-        if waiting.len() >= WAITING_MAX {
-            return tracing::debug!(?subject, "too many reports wait, so this node leaves one out");
-        }
-        *serial += 1;
-        let report = Report { subject, is_first: is_new && turn == 0 };
-        waiting.insert((Instant::now() + FIRST_WAIT + TURN_WAIT * turn as u32, *serial), report);
-        if waiting.len() == WAITING_MAX {
-            tracing::warn!(
-                "{WAITING_MAX} conflicts and contradictions wait to be sent; this node sends no further ones"
-            );
-        }
-        self.inner.reports.added.notify_one();
+fn queue_report(node: &Node, subject: Subject, is_new: bool) {
+    let turn = turn(&node.inner.replica.read());
+    if turn >= TURNS_MAX {
+        return;
     }
+    let Waiting { reports: waiting, serial } = &mut *node.inner.apps.reports.waiting.lock();
+    if waiting.len() >= WAITING_MAX {
+        return tracing::debug!(?subject, "too many reports wait, so this node leaves one out");
+    }
+    *serial += 1;
+    let report = Report { subject, is_first: is_new && turn == 0 };
+    waiting.insert((Instant::now() + FIRST_WAIT + TURN_WAIT * turn as u32, *serial), report);
+    if waiting.len() == WAITING_MAX {
+        tracing::warn!("{WAITING_MAX} conflicts and contradictions wait to be sent; this node sends no further ones");
+    }
+    node.inner.apps.reports.added.notify_one();
+}
 
-    /// Returns the time of the subject's last write, and the letters. Returns `None` if the subject has ended or is too
-    /// old. A new or restarted node finds old subjects again, and their reports may have expired.
-    fn letters_about(&self, subject: &Subject) -> Option<(u64, Vec<Letter>)> {
-        let now = self.now();
-        let is_recent = |at_ms: u64| now.wall_ms.saturating_sub(at_ms) < TTL_MS_DEFAULT;
-        match subject {
-            Subject::Conflict { id } => {
-                let replica = self.inner.replica.read();
-                let conflict = replica.conflicts().get(id)?;
-                let cells = replica.state().document(&conflict.document).into_iter().flat_map(|it| it.cells());
-                let written_ms = || cells.flat_map(|cell| cell.valued()).map(|entry| entry.at.ms()).max();
-                let at_ms = conflict.siblings.iter().map(|sibling| sibling.at).max().or_else(written_ms);
-                let at_ms = at_ms.filter(|at_ms| is_recent(*at_ms))?;
-                let sources = self.inner.over_conflicts.sources(&replica, conflict);
-                Some((at_ms, of_conflict(conflict, &sources, &replica.view(&conflict.document)?)))
+/// Returns the time of the subject's last write, and the letters. Returns `None` if the subject has ended or is too
+/// old. A new or restarted node finds old subjects again, and their reports may have expired.
+fn letters_about(node: &Node, subject: &Subject) -> Option<(u64, Vec<Letter>)> {
+    let now = node.now();
+    let is_recent = |at_ms: u64| now.wall_ms.saturating_sub(at_ms) < TTL_MS_DEFAULT;
+    match subject {
+        Subject::Conflict { id } => {
+            let replica = node.inner.replica.read();
+            let conflict = replica.conflicts().get(id)?;
+            let cells = replica.state().document(&conflict.document).into_iter().flat_map(|it| it.cells());
+            let written_ms = || cells.flat_map(|cell| cell.valued()).map(|entry| entry.at.ms()).max();
+            let at_ms = conflict.siblings.iter().map(|sibling| sibling.at).max().or_else(written_ms);
+            let at_ms = at_ms.filter(|at_ms| is_recent(*at_ms))?;
+            let sources = node.inner.apps.conflicts.sources(&replica, conflict);
+            Some((at_ms, of_conflict(conflict, &sources, &replica.view(&conflict.document)?)))
+        }
+        Subject::Contradiction { item, finding } => match [item, &finding.id].map(|id| node.knowledge().get(id)) {
+            [Ok(one), Ok(other)]
+                if is_recent(one.at_ms.max(other.at_ms)) && node.knowledge().contradict(&one.id, &other.id) =>
+            {
+                Some((one.at_ms.max(other.at_ms), of_contradiction([one, other], finding)))
             }
-            Subject::Contradiction { item, finding } => match [item, &finding.id].map(|id| self.knowledge_item(id)) {
-                [Ok(one), Ok(other)]
-                    if is_recent(one.at_ms.max(other.at_ms)) && self.contradict(&one.id, &other.id) =>
-                {
-                    Some((one.at_ms.max(other.at_ms), of_contradiction([one, other], finding)))
-                }
-                _ => None,
-            },
-        }
+            _ => None,
+        },
     }
 }

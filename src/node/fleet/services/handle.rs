@@ -33,6 +33,10 @@ impl Default for CheckSettings {
     }
 }
 
+/// The settings that apply to the next check.
+#[derive(Debug, Default)]
+pub(crate) struct ActiveSettings(pub(super) parking_lot::Mutex<Arc<CheckSettings>>);
+
 /// The services of the cluster. See `docs/services.md`.
 #[derive(Clone, Debug)]
 pub struct Services {
@@ -40,6 +44,7 @@ pub struct Services {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ServicesError {
     #[error(transparent)]
     Service(#[from] ServiceError),
@@ -102,7 +107,7 @@ impl Services {
 
     /// Replaces the settings of this node. They apply from the next check. Returns the old settings.
     pub fn configure(&self, settings: CheckSettings) -> CheckSettings {
-        Arc::unwrap_or_clone(std::mem::replace(&mut *self.node.inner.checks.lock(), Arc::new(settings)))
+        Arc::unwrap_or_clone(std::mem::replace(&mut *self.node.inner.apps.checks.0.lock(), Arc::new(settings)))
     }
 
     pub(crate) fn figures(&self) -> Vec<Figure> {

@@ -10,6 +10,7 @@ mod prober;
 mod targets;
 
 pub use commands::NamedCommand;
+pub(crate) use handle::ActiveSettings;
 pub use handle::{CheckSettings, Services, ServicesError};
 pub(crate) use prober::check;
 pub use targets::CheckTarget;

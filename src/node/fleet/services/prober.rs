@@ -191,7 +191,7 @@ impl Resolve for Resolver {
 }
 
 fn settings(node: &Node) -> Arc<CheckSettings> {
-    node.inner.checks.lock().clone()
+    node.inner.apps.checks.0.lock().clone()
 }
 
 /// A redirect or a proxy would lead to an address that the resolver has not tested. Each check opens a new connection,

@@ -11,27 +11,25 @@ use super::CheckpointsError;
 use crate::Node;
 use crate::runtime::shared::beside_others;
 
-impl Node {
-    /// Reads the registers from a majority of the voters, waits up to `wait` for the writes of the members, and then
-    /// takes a snapshot of the changes since a mark. Without a valid mark, the snapshot is a full one. Without a
-    /// majority, it has no registers.
-    pub async fn capture(&self, since: Option<&Mark>, wait: Duration) -> Result<Snapshot, CheckpointsError> {
-        // The order matters: if a register says that a task is done, the snapshot needs the writes of its worker.
-        let registers = self.read_registers().await;
-        let at = self.inner.with_replica(Replica::checkpoint_stamp)?;
-        let missing = self.hear_members(at, wait).await;
-        let take = || self.inner.with_replica(|replica, now| replica.checkpoint(since, registers, now));
-        let mut snapshot = beside_others(take)??;
-        snapshot.header.missing = missing;
-        Ok(snapshot)
-    }
+/// Reads the registers from a majority of the voters, waits up to `wait` for the writes of the members, and then
+/// takes a snapshot of the changes since a mark. Without a valid mark, the snapshot is a full one. Without a
+/// majority, it has no registers.
+pub async fn capture(node: &Node, since: Option<&Mark>, wait: Duration) -> Result<Snapshot, CheckpointsError> {
+    // The order matters: if a register says that a task is done, the snapshot needs the writes of its worker.
+    let registers = read_registers(node).await;
+    let at = node.inner.with_replica(Replica::checkpoint_stamp)?;
+    let missing = node.history().hear_members(at, wait).await;
+    let take = || node.inner.with_replica(|replica, now| replica.checkpoint(since, registers, now));
+    let mut snapshot = beside_others(take)??;
+    snapshot.header.missing = missing;
+    Ok(snapshot)
+}
 
-    async fn read_registers(&self) -> Option<Arc<Registers>> {
-        // The voters do not answer if their set has just changed. The second attempt asks the new set.
-        let outcome = match self.inner.ask(Replica::read_registers).await {
-            Err(AskError::Unknown) => self.inner.ask(Replica::read_registers).await,
-            outcome => outcome,
-        };
-        if let Ok(AskReply::Registers(registers)) = outcome { Some(registers) } else { None }
-    }
+async fn read_registers(node: &Node) -> Option<Arc<Registers>> {
+    // The voters do not answer if their set has just changed. The second attempt asks the new set.
+    let outcome = match node.inner.ask(Replica::read_registers).await {
+        Err(AskError::Unknown) => node.inner.ask(Replica::read_registers).await,
+        outcome => outcome,
+    };
+    if let Ok(AskReply::Registers(registers)) = outcome { Some(registers) } else { None }
 }

@@ -63,6 +63,7 @@ mod tests {
     use folkmoot_core::engine::checkpoint::Checkpoint;
     use serde_json::{Map, json};
 
+    use super::super::capture::capture;
     use super::*;
     use crate::{DocumentWrite, Node, WriteBody};
 
@@ -76,7 +77,7 @@ mod tests {
         for first in [0, 50, 100, 150] {
             node.write((first..first + 50).map(put).collect(), Durability::Local).await.unwrap();
         }
-        let snapshot = node.capture(None, Duration::ZERO).await.unwrap();
+        let snapshot = capture(&node, None, Duration::ZERO).await.unwrap();
         let expected = snapshot.to_bytes();
         assert_eq!(Checkpoint::load(&[&expected]).unwrap().into_contents().documents("notes/").count(), 200);
 

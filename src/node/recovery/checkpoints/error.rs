@@ -7,6 +7,7 @@ use crate::{Broken, RunError};
 
 /// The reason why an operation on checkpoints failed. No error leaves a broken chain behind.
 #[derive(Debug, Clone, thiserror::Error)]
+#[non_exhaustive]
 pub enum CheckpointsError {
     /// The path or URL cannot be used, or does not say clearly which checkpoint it means.
     #[error("{0}")]

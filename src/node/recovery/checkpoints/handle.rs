@@ -11,7 +11,7 @@ use folkmoot_fleet::alerts::{CheckpointAge, Condition};
 use super::catalog::{file_name, series_of, unknown};
 use super::error::{CheckpointsError, Result};
 use super::retention::expired;
-use super::writer::Writer;
+use super::writer::{Writer, may_checkpoint};
 use crate::data::read::page;
 use crate::runtime::figures::{counter, gauge};
 use crate::runtime::shared::beside_others;
@@ -34,8 +34,8 @@ impl Checkpoints {
     /// `wait`. The result names the members that did not answer.
     pub async fn create(&self, full: bool, wait: Duration) -> Result<CheckpointView> {
         let (node, writer) = (self.node.clone(), self.writer()?.clone());
-        node.inner.wait_until(wait, || node.may_checkpoint().is_ok()).await;
-        node.may_checkpoint()?;
+        node.inner.wait_until(wait, || may_checkpoint(&node).is_ok()).await;
+        may_checkpoint(&node)?;
         let mut series = writer.series.clone().lock_owned().await;
         if full {
             series.chain = None;
@@ -125,7 +125,7 @@ impl Checkpoints {
 
     /// `None` if the node has no schedule.
     pub(crate) fn age(&self) -> Option<CheckpointAge> {
-        let (writer, now) = (self.node.inner.checkpoints.get()?, self.node.now());
+        let (writer, now) = (self.node.inner.apps.checkpoints.0.get()?, self.node.now());
         let age_ms = writer.health.lock().age().map_or(now.mono_ms(), |age| age.as_millis() as u64);
         Some(CheckpointAge { age_ms, every_ms: writer.every?.as_millis() as u64 })
     }
@@ -141,7 +141,7 @@ impl Checkpoints {
 
     fn writer(&self) -> Result<&Arc<Writer>> {
         let reason = "this node has no place for checkpoints: start it with a data directory or a destination";
-        self.node.inner.checkpoints.get().ok_or_else(|| CheckpointsError::Refused(reason.to_owned()))
+        self.node.inner.apps.checkpoints.0.get().ok_or_else(|| CheckpointsError::Refused(reason.to_owned()))
     }
 }
 

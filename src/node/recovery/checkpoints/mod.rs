@@ -30,10 +30,11 @@ mod source;
 mod threads;
 mod writer;
 
+pub use capture::capture;
 pub use catalog::is_id;
 pub use error::CheckpointsError;
 pub use handle::Checkpoints;
 pub use rescue::{Rescued, rescue};
 pub use source::Source;
 pub use writer::Schedule;
-pub(crate) use writer::Writer;
+pub(crate) use writer::{Writer, WriterSlot};

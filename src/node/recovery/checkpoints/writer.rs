@@ -8,6 +8,7 @@ use folkmoot_contract::{CheckpointView, KeepCheckpoints};
 use folkmoot_core::engine::checkpoint::Mark;
 use parking_lot::Mutex;
 
+use super::capture::capture;
 use super::catalog::{CHAIN_FILES_MAX, PARTIAL, VERIFIED, file_name, ids_in, new_id, new_series, parse_id, series_of};
 use super::destination::Destination;
 use super::encode::encode;
@@ -56,6 +57,10 @@ pub(crate) struct Writer {
     pub(super) series: Arc<tokio::sync::Mutex<Series>>,
     pub(super) health: Mutex<Health>,
 }
+
+/// Empty if the node has no place for checkpoints.
+#[derive(Debug, Default)]
+pub(crate) struct WriterSlot(pub(super) std::sync::OnceLock<Arc<Writer>>);
 
 /// This node's own checkpoints.
 #[derive(Debug, Default)]
@@ -112,7 +117,7 @@ impl Writer {
     /// Gives the writer to the node, and follows the schedule until the node stops.
     pub fn start(mut self, node: Node, keys: CheckpointKeys) {
         self.destination.keys = keys;
-        let writer = node.inner.checkpoints.get_or_init(|| Arc::new(self)).clone();
+        let writer = node.inner.apps.checkpoints.0.get_or_init(|| Arc::new(self)).clone();
         node.supervisor().clone().spawn("checkpoints", Ends::WhenDone, async move {
             tokio::select! {
                 () = writer.follow_schedule(&node) => {}
@@ -122,7 +127,7 @@ impl Writer {
     }
 
     async fn follow_schedule(&self, node: &Node) {
-        if node.checkpoint_series().is_ok()
+        if checkpoint_series(node).is_ok()
             && let Err(error) = self.survey(node, &mut *self.series.lock().await).await
         {
             self.on_failure(&error);
@@ -132,7 +137,7 @@ impl Writer {
         let mut pause = every.saturating_sub(self.health.lock().age().unwrap_or_default());
         loop {
             tokio::time::sleep(pause).await;
-            node.inner.wait_until(RETRY_AFTER, || node.may_checkpoint().is_ok()).await;
+            node.inner.wait_until(RETRY_AFTER, || may_checkpoint(node).is_ok()).await;
             let mut series = self.series.lock().await;
             let created = self.create(node, &mut series, MEMBERS_WAIT).await;
             pause = if created.is_ok() { every } else { every.min(RETRY_AFTER) };
@@ -159,14 +164,14 @@ impl Writer {
 
     async fn write(&self, node: &Node, series: &mut Series, wait: Duration) -> Result<CheckpointView> {
         let started = Instant::now();
-        node.may_checkpoint()?;
+        may_checkpoint(node)?;
         self.survey(node, series).await?;
         // If this attempt fails, the next checkpoint is full.
         let chain = series.chain.take();
-        let mut snapshot = node.capture(chain.as_ref().map(|chain| &chain.mark), wait).await?;
-        node.may_checkpoint()?;
+        let mut snapshot = capture(node, chain.as_ref().map(|chain| &chain.mark), wait).await?;
+        may_checkpoint(node)?;
         // Restore and retention take the highest id as the newest, even if an earlier writer's clock was ahead.
-        let id = new_id(snapshot.header.at_ms.max(series.next_ms), &node.checkpoint_series()?);
+        let id = new_id(snapshot.header.at_ms.max(series.next_ms), &checkpoint_series(node)?);
         snapshot.header.id.clone_from(&id);
         let (mark, bytes) = beside_others(move || (snapshot.mark(), self.destination.keys.encrypt(encode(snapshot))));
         let view = self.store(&id, bytes, started).await?;
@@ -197,7 +202,7 @@ impl Writer {
 
     /// Finds this node's checkpoints in the destination, and deletes the files that crashes left behind.
     pub(super) async fn survey(&self, node: &Node, series: &mut Series) -> Result<()> {
-        let (own, names) = (node.checkpoint_series()?, self.destination.names().await?);
+        let (own, names) = (checkpoint_series(node)?, self.destination.names().await?);
         for id in ids_in(&names, PARTIAL) {
             // Another node may still be writing its file.
             let is_left = parse_id(&id).is_some_and(|(ms, of)| of == own || node.wall_ms().saturating_sub(ms) > DAY_MS);
@@ -253,27 +258,25 @@ impl Series {
     }
 }
 
-impl Node {
-    pub(super) fn checkpoint_series(&self) -> Result<String> {
-        let series = self.inner.replica.read().cluster().map(|cluster| new_series(cluster, self.id()));
-        series.ok_or(CheckpointsError::NotReady("this node has no cluster yet; `folkmoot status` says why"))
-    }
+pub(super) fn checkpoint_series(node: &Node) -> Result<String> {
+    let series = node.inner.replica.read().cluster().map(|cluster| new_series(cluster, node.id()));
+    series.ok_or(CheckpointsError::NotReady("this node has no cluster yet; `folkmoot status` says why"))
+}
 
-    /// A restore takes the newest checkpoint. So a node must not write one with old or rejected data.
-    pub(super) fn may_checkpoint(&self) -> Result<()> {
-        let replica = self.inner.replica.read();
-        let reason = if !replica.has_caught_up() {
-            "this node has not caught up with its cluster since it started. Ask another node, or save this node's \
-             documents with `folkmoot export`"
-        } else if replica.check_fence(1).is_err() {
-            "this node is fenced; ask another node"
-        } else if self.inner.is_stopping() {
-            "this node is shutting down; ask another node"
-        } else {
-            return Ok(());
-        };
-        Err(CheckpointsError::NotReady(reason))
-    }
+/// A restore takes the newest checkpoint. So a node must not write one with old or rejected data.
+pub(super) fn may_checkpoint(node: &Node) -> Result<()> {
+    let replica = node.inner.replica.read();
+    let reason = if !replica.has_caught_up() {
+        "this node has not caught up with its cluster since it started. Ask another node, or save this node's \
+         documents with `folkmoot export`"
+    } else if replica.check_fence(1).is_err() {
+        "this node is fenced; ask another node"
+    } else if node.inner.is_stopping() {
+        "this node is shutting down; ask another node"
+    } else {
+        return Ok(());
+    };
+    Err(CheckpointsError::NotReady(reason))
 }
 
 #[cfg(test)]
@@ -296,7 +299,7 @@ mod tests {
         let schedule = Schedule { destination: Some(dir.path().display().to_string()), ..Schedule::default() };
         let node = Node::builder().checkpoints(schedule).start().await.unwrap();
         node.checkpoints().create(true, Duration::ZERO).await.unwrap();
-        node.set_clock_offset(DAY_MS as i64);
+        node.chaos().set_clock_offset(DAY_MS as i64);
         let age = node.checkpoints().age().unwrap();
         assert!(age.age_ms < age.every_ms, "{} ms", age.age_ms);
     }
@@ -306,7 +309,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let schedule = Schedule { destination: Some(dir.path().display().to_string()), ..Schedule::default() };
         let node = Node::builder().checkpoints(schedule).start().await.unwrap();
-        let old = new_id(1, &node.checkpoint_series().unwrap());
+        let old = new_id(1, &checkpoint_series(&node).unwrap());
         std::fs::create_dir(dir.path().join(file_name(&old).unwrap())).unwrap();
         node.checkpoints().create(true, Duration::ZERO).await.unwrap();
         let listed = node.checkpoints().list(None, 9).await.unwrap().items;

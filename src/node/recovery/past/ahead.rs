@@ -8,15 +8,15 @@ use folkmoot_core::clock::HybridTime;
 use folkmoot_core::history::archive::{Selection, View};
 
 use super::PastError;
-use crate::Node;
 use crate::runtime::shared::beside_others;
+use crate::{History, Node};
 
-impl Node {
+impl History {
     /// Returns the latest stamp that can be trusted. A write with a later stamp may really have been made before `at`.
     /// Call this function after the writes were read, so that new writes do not count.
     pub(super) fn last_trusted_stamp(&self, at: HybridTime) -> Result<HybridTime, PastError> {
-        let (present, wall_ms) = (self.present()?, self.wall_ms());
-        let skew_ms = self.inner.replica.read().config().max_clock_skew_ms;
+        let (present, wall_ms) = (self.present()?, self.node.wall_ms());
+        let skew_ms = self.node.inner.replica.read().config().max_clock_skew_ms;
         let [wall, plausible] = [wall_ms, wall_ms.saturating_add(skew_ms)].map(HybridTime::end_of_ms);
         // After the host's clock was set back, this node's stamps stay ahead. They are still in the right order. So if
         // `at` is such a stamp, each write with a later stamp was really made after `at`.

@@ -8,11 +8,11 @@ use folkmoot_core::document::Document;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::history::archive::{ArchiveError, Selection};
 
-use super::state::Documents;
+use super::state::{Documents, show_copy};
 use super::{Moment, PAGE_BYTES_MAX, PastError};
-use crate::Node;
 use crate::cluster::access::is_internal;
 use crate::runtime::shared::beside_others;
+use crate::{History, Node};
 
 /// The name of a document, and the document in two states. It is empty in a state that does not have it.
 type Pair = (String, [Document; 2]);
@@ -42,7 +42,7 @@ fn dots(document: &Document) -> impl Iterator<Item = Dot> {
     document.cells().flat_map(|cell| cell.valued()).map(|entry| entry.dot)
 }
 
-impl Node {
+impl History {
     /// Lists up to `limit` documents that differ between two moments. Fields without history are not compared.
     pub async fn diff(
         &self,
@@ -56,7 +56,7 @@ impl Node {
         let (from, to) = (from.reader(), to.reader());
         let fields = |name: &str, document: &Document| {
             let collection = collection_of(name);
-            let mut fields = self.show_copy(name, document)?.view.fields;
+            let mut fields = show_copy(&self.node, name, document)?.view.fields;
             fields.retain(|field, _| !from.omits(collection, field) && !to.omits(collection, field));
             Some(fields)
         };

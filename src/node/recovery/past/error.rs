@@ -9,6 +9,7 @@ use crate::{ImportError, WriteError};
 
 /// Only `Interrupted` can follow a write. After all other errors, nothing was written.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum PastError {
     #[error(transparent)]
     Name(#[from] AddressError),

@@ -19,9 +19,9 @@ mod versions;
 
 pub use error::PastError;
 pub use moment::{Moment, ParseMomentError};
-pub use state::{PastPage, selection};
-pub(crate) use state::{Reader, State};
-pub use versions::PastChange;
+pub use state::{History, PastPage, selection};
+pub(crate) use state::{Reader, State, show_copy};
+pub use versions::{PastChange, replay_of};
 
 /// A page or a batch ends when its values have this size.
 const PAGE_BYTES_MAX: usize = 2 << 20;

@@ -8,7 +8,7 @@ use folkmoot_core::history::archive::Selection;
 
 use super::PastError;
 use crate::runtime::shared::beside_others;
-use crate::{Broken, Node, SessionToken};
+use crate::{Broken, History, Node, SessionToken};
 
 /// A point in the history of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,6 +26,7 @@ pub enum Moment {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ParseMomentError {
     #[error(
         "`{0}` is not a time: give an ISO time such as 2026-03-01T14:03:00Z, an age such as -2h, now, a checkpoint \
@@ -65,29 +66,29 @@ fn token_of_dot(text: &str) -> Option<SessionToken> {
     Some(SessionToken::of_write(&replica.parse().ok()?, seq.parse().ok()?))
 }
 
-impl Node {
+impl History {
     /// The stamp of a moment. For [`Moment::Now`], all later writes of this node have a later stamp.
     pub async fn time_of(&self, moment: &Moment) -> Result<HybridTime, PastError> {
-        self.inner.supervisor.check()?;
+        self.node.inner.supervisor.check()?;
         match moment {
             Moment::Now => Ok(self.present()?),
             Moment::At(at) => Ok(*at),
-            Moment::Ago(ms) => Ok(HybridTime::end_of_ms(self.wall_ms().saturating_sub(*ms))),
+            Moment::Ago(ms) => Ok(HybridTime::end_of_ms(self.node.wall_ms().saturating_sub(*ms))),
             Moment::Checkpoint(id) => self.checkpoint_time(id).await,
             Moment::Writes(token) => {
                 let dots = self.dots_of(token).ok_or(PastError::NoWrite)?;
-                let view = self.history_view(&Selection::prefix(""), self.present()?).await?;
+                let view = self.view(&Selection::prefix(""), self.present()?).await?;
                 beside_others(|| view.stamp_of(&dots))?.ok_or(PastError::NoWrite)
             }
         }
     }
 
     async fn checkpoint_time(&self, id: &str) -> Result<HybridTime, PastError> {
-        let checkpoint = self.checkpoints().get(id).await.ok().filter(|view| view.unreadable.is_none());
+        let checkpoint = self.node.checkpoints().get(id).await.ok().filter(|view| view.unreadable.is_none());
         let checkpoint = checkpoint.ok_or_else(|| PastError::NoCheckpoint(id.to_owned()))?;
-        let cluster = self.inner.replica.read().cluster();
+        let cluster = self.node.inner.replica.read().cluster();
         if cluster.is_some_and(|cluster| cluster.to_string() != checkpoint.cluster) {
-            let view = self.history_view(&Selection::document(""), HybridTime(0)).await?;
+            let view = self.view(&Selection::document(""), HybridTime(0)).await?;
             let start = view.complete_from().filter(|start| *start > HybridTime(0)).map(Time);
             return Err(PastError::OtherCluster { id: id.to_owned(), start });
         }
@@ -95,16 +96,16 @@ impl Node {
     }
 
     pub(super) fn present(&self) -> Result<HybridTime, Broken> {
-        self.inner.with_replica(|replica, now| replica.next_stamp(now))
+        self.node.inner.with_replica(|replica, now| replica.next_stamp(now))
     }
 
     pub(super) fn is_future(&self, at: HybridTime) -> Result<bool, Broken> {
-        Ok(at.ms() > self.wall_ms() && at > self.present()?)
+        Ok(at.ms() > self.node.wall_ms() && at > self.present()?)
     }
 
     /// Returns `None` if this node lacks a write that the token names.
     fn dots_of(&self, token: &SessionToken) -> Option<Clock> {
-        let replica = self.inner.replica.read();
+        let replica = self.node.inner.replica.read();
         let dots = token.dots(&replica.state().replica_table).map(|dot| dot.map(|dot| (dot.slot(), dot.seq())));
         let dots: Clock = dots.collect::<Option<_>>()?;
         replica.state().clock.covers_all(&dots).then_some(dots)

@@ -8,10 +8,10 @@ use folkmoot_core::history::archive::Selection;
 
 use super::PastError;
 use super::restore::Restore;
-use super::state::{Documents, MEMBERS_WAIT, State, selection};
+use super::state::{Documents, MEMBERS_WAIT, State, live_documents, selection};
 use crate::cluster::membership::names_of;
 use crate::runtime::shared::beside_others;
-use crate::{Node, WriteError};
+use crate::{History, Node, WriteError};
 
 /// The members that a restore does not reach. They may run the same restore.
 #[derive(Default)]
@@ -21,16 +21,16 @@ pub(super) struct Unreached {
     pub are_many: bool,
 }
 
-impl Node {
+impl History {
     /// Writes the past values of documents again, and deletes documents that were created since. The writes are on this
     /// node's disk when the call returns. Once it writes, the restore continues even if the caller drops the future.
-    pub async fn restore_at(&self, request: &RestoreRequest) -> Result<RestoreReport, PastError> {
+    pub async fn restore(&self, request: &RestoreRequest) -> Result<RestoreReport, PastError> {
         let selection = Selection { after: request.after.clone(), ..selection(&request.documents)? };
         let moment = request.at.parse()?;
         let unreached = self.hear_live_members().await;
         let past = self.state_at(&selection, &moment).await?;
         beside_others(|| self.check_restore(request, &selection, &past))?;
-        let (node, dry_run, force) = (self.clone(), request.dry_run, request.force);
+        let (node, dry_run, force) = (self.node.clone(), request.dry_run, request.force);
         let work = move || {
             let restore = Restore { node, selection, state: &past, past: past.reader(), unreached, force };
             if dry_run { restore.preview() } else { restore.run() }
@@ -51,7 +51,7 @@ impl Node {
         }
         let reader = past.reader();
         let finds = |selection: &Selection| -> Result<bool, PastError> {
-            let live: Documents<'_> = Box::new(self.live_documents(selection).map(Ok));
+            let live: Documents<'_> = Box::new(live_documents(&self.node, selection).map(Ok));
             let mut both = live.chain(reader.documents(selection));
             Ok(both.find(|found| found.as_ref().map_or(true, |(_, it)| exists(it))).transpose()?.is_some())
         };
@@ -66,9 +66,9 @@ impl Node {
 
     /// A restore writes the difference to the live state. So it needs the members' writes up to now.
     async fn hear_live_members(&self) -> Unreached {
-        let now = HybridTime::end_of_ms(self.wall_ms());
+        let now = HybridTime::end_of_ms(self.node.wall_ms());
         self.hear_members(now, MEMBERS_WAIT).await;
-        let replica = self.inner.replica.read();
+        let replica = self.node.inner.replica.read();
         // In a large cluster, most members are not neighbours, so they were not asked.
         let is_silent =
             |node: &_| replica.liveness(node) != Liveness::Alive || replica.neighbours().any(|n| n == *node);

@@ -16,12 +16,14 @@ use tokio::runtime::Handle;
 
 use super::diff::differing;
 use super::request::Unreached;
-use super::state::{Reader, State};
+use super::state::{Reader, State, live_documents, show_copy};
 use super::target::{Comparison, Target};
 use super::{PAGE_BYTES_MAX, PastError};
 use crate::data::read::register_of;
-use crate::data::reserved::{Plain, rule_of};
+use crate::data::reserved::{Plain, check_plain, rule_of};
 use crate::recovery::import;
+use crate::recovery::import::fields_here;
+use crate::recovery::parts::write_whole;
 use crate::{DocumentWrite, IfMatch, ImportError, Missing, Node, WriteBody, WriteError};
 
 /// The documents of one transaction. Other writers wait while it is applied.
@@ -65,7 +67,7 @@ struct Step {
 impl Restore<'_> {
     pub fn preview(&self) -> Result<RestoreReport, PastError> {
         let mut report = self.empty_report();
-        let mut steps = self.steps(self.node.live_documents(&self.selection));
+        let mut steps = self.steps(live_documents(&self.node, &self.selection));
         let page = take(&mut steps, LISTED_MAX)?;
         report.next = page.last().filter(|_| steps.next().is_some()).map(|last| last.address.to_string());
         for step in page {
@@ -77,8 +79,8 @@ impl Restore<'_> {
 
     pub fn run(&self) -> Result<RestoreReport, PastError> {
         // Copy the live state first. Otherwise the restore could delete a document that is newer than `undo_at`.
-        let live: Vec<_> = self.node.live_documents(&self.selection).collect();
-        let (at, undo_at) = (self.state.coverage.at, Time(self.node.present()?));
+        let live: Vec<_> = live_documents(&self.node, &self.selection).collect();
+        let (at, undo_at) = (self.state.coverage.at, Time(self.node.history().present()?));
         tracing::info!(documents = ?self.selection.prefix, %at, %undo_at, "restore started");
         let mut report = RestoreReport { undo_at: Some(undo_at), ..self.empty_report() };
         if let Err(cause) = self.write_all(self.steps(live.into_iter()), &mut report) {
@@ -106,7 +108,7 @@ impl Restore<'_> {
 
     fn step(&self, name: &str, both: &[Document; 2]) -> Result<Option<Step>, PastError> {
         let Ok(address) = Address::parse(name) else { return Ok(None) };
-        let shown = both.each_ref().map(|document| self.node.show_copy(name, document));
+        let shown = both.each_ref().map(|document| show_copy(&self.node, name, document));
         let [past, live] = shown.each_ref().map(|shown| shown.as_ref().map(|shown| &shown.view));
         let schema = self.node.inner.replica.read().schema(address.collection()).0.clone();
         let names = schema.fields.keys().chain(live.into_iter().flat_map(|live| live.fields.keys()));
@@ -141,9 +143,9 @@ impl Restore<'_> {
         match rule_of(address)? {
             // A restore must be undoable. So it deletes no document that it cannot create again.
             (Writes::Never | Writes::OnlyDeletions, owner) => Some(format!("it can only be changed by {owner}")),
-            _ => {
-                Some(self.node.check_plain(0, address, target.map_or(Plain::Deletion, Plain::Whole)).err()?.to_string())
-            }
+            _ => Some(
+                check_plain(&self.node, 0, address, target.map_or(Plain::Deletion, Plain::Whole)).err()?.to_string(),
+            ),
         }
     }
 
@@ -152,7 +154,7 @@ impl Restore<'_> {
     fn is_ahead(&self, name: &str, live: &Document, omitted: &BTreeSet<String>) -> Result<bool, PastError> {
         let has_history = |cell: &CellRef<'_>| CellKey::decode(cell.key).is_none_or(|key| !omitted.contains(key.field));
         let stamps = live.cells().filter(has_history).flat_map(|cell| cell.entries()).map(|entry| entry.at);
-        let trusted = self.node.last_trusted_stamp(self.state.coverage.at.0)?;
+        let trusted = self.node.history().last_trusted_stamp(self.state.coverage.at.0)?;
         Ok(stamps.max().is_some_and(|latest| latest > trusted) || self.state.has_writes_ahead(name)?)
     }
 
@@ -196,10 +198,10 @@ impl Restore<'_> {
             self.node.apply(&[step.write()], Durability::Memory).await?;
             return Ok(Vec::new());
         };
-        self.node.write_whole(&step.address, target, &step.omitted, Some(&step.live)).await?;
+        write_whole(&self.node, &step.address, target, &step.omitted, Some(&step.live)).await?;
         let overwritten = self.overwrite_siblings(&step.address, target).await;
         overwritten.map_err(|error| ImportError::from(error).after_write(&step.address))?;
-        let mut kept = import::differing(target, &self.node.fields_here(&step.address));
+        let mut kept = import::differing(target, &fields_here(&self.node, &step.address));
         kept.retain(|field| !step.omitted.contains(field));
         Ok(kept)
     }
@@ -352,10 +354,10 @@ mod tests {
         for name in names {
             put(&node, name, json!({ "v": "bad" })).await;
         }
-        let state = node.state_at(&selection, &at.parse().unwrap()).await.unwrap();
+        let state = node.history().state_at(&selection, &at.parse().unwrap()).await.unwrap();
         let (past, unreached) = (state.reader(), Unreached::default());
         let restore = Restore { node: node.clone(), selection, state: &state, past, unreached, force: false };
-        let mut batch = take(&mut restore.steps(node.live_documents(&restore.selection)), 2).unwrap();
+        let mut batch = take(&mut restore.steps(live_documents(&node, &restore.selection)), 2).unwrap();
         put(&node, "c/busy", json!({ "v": "bad", "paid": true })).await;
         restore.write_batch(&mut batch).await.unwrap();
         assert_eq!(

@@ -59,7 +59,7 @@ impl State {
     /// True if this state lacks a write of the document, because the write has a stamp in the future.
     pub fn has_writes_ahead(&self, name: &str) -> Result<bool, PastError> {
         let Some(view) = self.view.as_ref().filter(|_| self.coverage.clock_ahead) else { return Ok(false) };
-        self.node.has_writes_ahead(view, &Selection::document(name), self.coverage.at.0)
+        self.node.history().has_writes_ahead(view, &Selection::document(name), self.coverage.at.0)
     }
 
     pub fn reader(&self) -> Reader<'_> {
@@ -78,7 +78,7 @@ impl Reader<'_> {
     pub fn documents<'a>(&'a self, selection: &'a Selection) -> Documents<'a> {
         match &self.past {
             Some(past) => Box::new(past.documents(selection)),
-            None => Box::new(self.node.live_documents(selection).map(Ok)),
+            None => Box::new(live_documents(self.node, selection).map(Ok)),
         }
     }
 
@@ -89,7 +89,7 @@ impl Reader<'_> {
 
     /// Reads a document of this state. Returns `None` if it is deleted.
     pub fn show(&self, name: &str, document: &Document) -> Option<Shown> {
-        if self.past.is_some() { self.node.show_past(name, document) } else { self.node.show_copy(name, document) }
+        if self.past.is_some() { show_past(self.node, name, document) } else { show_copy(self.node, name, document) }
     }
 
     /// Reads up to `limit` existing documents. The second result is true if more follow.
@@ -109,9 +109,22 @@ impl Reader<'_> {
     }
 }
 
+/// The past states of documents. All reads use today's schemas and policies.
+#[derive(Clone, Debug)]
+pub struct History {
+    pub(in crate::recovery) node: Node,
+}
+
 impl Node {
+    /// Reads, compares and restores past states of documents.
+    pub fn history(&self) -> History {
+        History { node: self.clone() }
+    }
+}
+
+impl History {
     /// Reads a document as it was at a moment. The first result is `None` if it did not exist then.
-    pub async fn read_at(&self, address: &Address, at: &Moment) -> Result<(Option<Shown>, Coverage), PastError> {
+    pub async fn read(&self, address: &Address, at: &Moment) -> Result<(Option<Shown>, Coverage), PastError> {
         let selection = Selection::document(address.as_str());
         let state = self.state_at(&selection, at).await?;
         let (mut items, _) = beside_others(|| state.reader().page(&selection, 1))?;
@@ -119,7 +132,7 @@ impl Node {
     }
 
     /// Like [`Node::list`], at a moment. Read the next pages at `coverage.at`, so that all show the same state.
-    pub async fn list_at(
+    pub async fn list(
         &self,
         collection: &str,
         prefix: &str,
@@ -140,13 +153,13 @@ impl Node {
         let at = Time(self.time_of(moment).await?);
         if *moment == Moment::Now {
             let coverage = Coverage { at, complete: true, complete_from: Some(at), ..Coverage::default() };
-            return Ok(State { node: self.clone(), view: None, coverage, has_gap: false });
+            return Ok(State { node: self.node.clone(), view: None, coverage, has_gap: false });
         }
         let (view, mut coverage) = self.view_at(selection, at.0, at.0).await?;
         let has_gap = !coverage.complete;
         coverage.clock_ahead = beside_others(|| self.has_writes_ahead(&view, selection, at.0))?;
         coverage.complete &= !coverage.clock_ahead;
-        Ok(State { node: self.clone(), view: Some(view), coverage, has_gap })
+        Ok(State { node: self.node.clone(), view: Some(view), coverage, has_gap })
     }
 
     /// The coverage describes the time `at`. A node without history looks for a peer whose history reaches `from`.
@@ -160,42 +173,42 @@ impl Node {
         // Wait for the members first, so that the view has all writes that they confirmed.
         let missing_members = self.hear_members(at, if future { Duration::ZERO } else { MEMBERS_WAIT }).await;
         // Before its first catch-up, a node knows neither the missing writes nor the missing members.
-        let has_data = self.lacks_data().is_none();
-        let mut view = self.history_view(selection, from).await?;
+        let has_data = self.node.lacks_data().is_none();
+        let mut view = self.view(selection, from).await?;
         view.trust_until(self.last_trusted_stamp(at)?);
         let complete = has_data && view.at(at).is_complete();
         let complete_from = view.complete_from().filter(|_| has_data).map(Time);
         Ok((view, Coverage { at: Time(at), complete, complete_from, missing_members, future, clock_ahead: false }))
     }
+}
 
-    /// Copies documents of the live state. A copy shares its pages with the original.
-    pub(super) fn live_documents(&self, selection: &Selection) -> impl Iterator<Item = (String, Document)> {
-        let prefix = selection.prefix.as_str();
-        let is_selected = move |name: &str| if selection.exact { name == prefix } else { name.starts_with(prefix) };
-        let mut after = selection.after.clone().filter(|after| after.as_str() >= prefix);
-        let pages = std::iter::from_fn(move || {
-            let replica = self.inner.replica.read();
-            let all = replica.state().names_from(after.as_deref().map_or(Bound::Included(prefix), Bound::Excluded));
-            let page = all.take_while(|(name, _)| is_selected(name)).take(COPIED_AT_ONCE);
-            let page: Vec<_> = page.map(|(name, document)| (name.to_string(), document.clone())).collect();
-            after = Some(page.last()?.0.clone());
-            Some(page)
-        });
-        pages.flatten()
-    }
+/// Copies documents of the live state. A copy shares its pages with the original.
+pub(super) fn live_documents(node: &Node, selection: &Selection) -> impl Iterator<Item = (String, Document)> {
+    let prefix = selection.prefix.as_str();
+    let is_selected = move |name: &str| if selection.exact { name == prefix } else { name.starts_with(prefix) };
+    let mut after = selection.after.clone().filter(|after| after.as_str() >= prefix);
+    let pages = std::iter::from_fn(move || {
+        let replica = node.inner.replica.read();
+        let all = replica.state().names_from(after.as_deref().map_or(Bound::Included(prefix), Bound::Excluded));
+        let page = all.take_while(|(name, _)| is_selected(name)).take(COPIED_AT_ONCE);
+        let page: Vec<_> = page.map(|(name, document)| (name.to_string(), document.clone())).collect();
+        after = Some(page.last()?.0.clone());
+        Some(page)
+    });
+    pages.flatten()
+}
 
-    /// Reads a document that is not part of the replica. Returns `None` if it is deleted.
-    pub(crate) fn show_copy(&self, name: &str, document: &Document) -> Option<Shown> {
-        let (now, replica) = (self.now(), self.inner.replica.read());
-        let Some(copied) = copy_if_large(&replica, name, document) else { return show(&replica, name, document, now) };
-        drop(replica);
-        self.inner.show_copied(&copied, now)
-    }
+/// Reads a document that is not part of the replica. Returns `None` if it is deleted.
+pub(crate) fn show_copy(node: &Node, name: &str, document: &Document) -> Option<Shown> {
+    let (now, replica) = (node.now(), node.inner.replica.read());
+    let Some(copied) = copy_if_large(&replica, name, document) else { return show(&replica, name, document, now) };
+    drop(replica);
+    node.inner.show_copied(&copied, now)
+}
 
-    /// Like [`Node::show_copy`], without the marks that describe the present.
-    pub(super) fn show_past(&self, name: &str, document: &Document) -> Option<Shown> {
-        let Shown { mut view, etag, .. } = self.show_copy(name, document)?;
-        view.ttl_ms.clear();
-        Some(Shown { view, etag, ..Shown::default() })
-    }
+/// Like [`show_copy`], without the marks that describe the present.
+pub(super) fn show_past(node: &Node, name: &str, document: &Document) -> Option<Shown> {
+    let Shown { mut view, etag, .. } = show_copy(node, name, document)?;
+    view.ttl_ms.clear();
+    Some(Shown { view, etag, ..Shown::default() })
 }

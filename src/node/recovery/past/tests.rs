@@ -9,6 +9,7 @@ use folkmoot_core::engine::Now;
 use futures::{FutureExt, StreamExt};
 use serde_json::{Value, json};
 
+use super::versions::replay_of;
 use super::{Moment, PastError};
 use crate::store::StoreKind;
 use crate::{DocumentWrite, Node, WriteBody};
@@ -27,17 +28,17 @@ pub fn fields(node: &Node, name: &str) -> Value {
 }
 
 pub fn now(node: &Node) -> String {
-    Time(node.present().unwrap()).to_string()
+    Time(node.history().present().unwrap()).to_string()
 }
 
 async fn read_at(node: &Node, name: &str, at: &str) -> (Value, Coverage) {
-    let (shown, coverage) = node.read_at(&name.parse().unwrap(), &at.parse().unwrap()).await.unwrap();
+    let (shown, coverage) = node.history().read(&name.parse().unwrap(), &at.parse().unwrap()).await.unwrap();
     (shown.map(|shown| shown.view.fields).into(), coverage)
 }
 
 async fn restore(node: &Node, documents: &str, at: &str, force: bool) -> Result<RestoreReport, PastError> {
     let (documents, at) = (documents.to_owned(), at.to_owned());
-    node.restore_at(&RestoreRequest { documents, at, force, ..RestoreRequest::default() }).await
+    node.history().restore(&RestoreRequest { documents, at, force, ..RestoreRequest::default() }).await
 }
 
 fn left_alone(report: &RestoreReport) -> Vec<&str> {
@@ -114,13 +115,17 @@ async fn a_gap_after_a_clock_that_was_ahead_blocks_only_the_documents_with_futur
     // The upkeep closes the gap in this way, after 10 s.
     node.write(Vec::new(), Durability::Local).await.unwrap();
     let snapshot = node.inner.replica.read().base_snapshot();
-    node.inner.effects.history.archive.add_base(snapshot, node.present().unwrap()).unwrap();
+    node.inner.effects.history.archive.add_base(snapshot, node.history().present().unwrap()).unwrap();
     let at = now(&node);
     put(&node, "c/other", json!({ "v": "mistake" })).await;
     assert!(read_at(&node, "c/other", &at).await.1.complete);
     for (prefix, is_complete) in [("c/other", true), ("c/ahead", false)] {
-        assert_eq!(node.replay(prefix, &at.parse().unwrap()).await.unwrap().1.complete, is_complete, "{prefix}");
-        let history = node.history(&prefix.parse().unwrap(), None, 10).await.unwrap();
+        assert_eq!(
+            node.history().replay(prefix, &at.parse().unwrap()).await.unwrap().1.complete,
+            is_complete,
+            "{prefix}"
+        );
+        let history = node.history().versions(&prefix.parse().unwrap(), None, 10).await.unwrap();
         assert_eq!(history.coverage.complete, is_complete, "{prefix}");
     }
     assert_eq!(left_alone(&restore(&node, "c/", &at, false).await.unwrap()), ["c/ahead"]);
@@ -145,8 +150,8 @@ async fn after_a_jump_of_the_clock_a_restore_deletes_no_older_document() {
 async fn a_node_that_has_not_met_its_cluster_gives_no_complete_answer() {
     let node = Node::builder().join("/ip4/127.0.0.1/tcp/1").start().await.unwrap();
     let (_, read) = read_at(&node, "c/x", "-1s").await;
-    let (_, replayed) = node.replay("c/", &Moment::Ago(1_000)).await.unwrap();
-    let listed = node.history(&Address::parse("c/x").unwrap(), None, 1).await.unwrap().coverage;
+    let (_, replayed) = node.history().replay("c/", &Moment::Ago(1_000)).await.unwrap();
+    let listed = node.history().versions(&Address::parse("c/x").unwrap(), None, 1).await.unwrap().coverage;
     for coverage in [read, replayed, listed] {
         assert_eq!((coverage.complete, coverage.complete_from), (false, None));
     }
@@ -175,11 +180,11 @@ async fn a_replay_shows_every_version_of_a_busy_document() {
     for fields in &versions {
         write(&node, "busy/a", fields.as_object().cloned().map_or(WriteBody::Delete, WriteBody::Put)).await;
     }
-    let (changes, _) = node.replay("busy/", &Moment::At(HybridTime(0))).await.unwrap();
+    let (changes, _) = node.history().replay("busy/", &Moment::At(HybridTime(0))).await.unwrap();
     let replayed = changes.map(|change| Value::from(change.unwrap().document.map(|shown| shown.view.fields)));
     assert_eq!(replayed.collect::<Vec<_>>().await, versions);
 
-    let (mut unwanted, _) = node.replay_of(|_| false, "busy/", &Moment::At(HybridTime(0))).await.unwrap();
+    let (mut unwanted, _) = replay_of(&node, |_| false, "busy/", &Moment::At(HybridTime(0))).await.unwrap();
     assert!(unwanted.next().now_or_never().is_none(), "the reader can end a replay that has no changes for it");
     assert!(unwanted.next().await.is_none());
     node.shutdown().await;

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use folkmoot_contract::{Coverage, DocumentDiff, DocumentVersion, History, Time};
+use folkmoot_contract::{Coverage, DocumentDiff, DocumentVersion, Time};
 use folkmoot_core::clock::HybridTime;
 use folkmoot_core::document::expiry::MARK_KEY;
 use folkmoot_core::document::view::EXISTENCE_KEY;
@@ -13,12 +13,13 @@ use futures::stream::BoxStream;
 use serde_json::{Map, Value};
 
 use super::ahead::note_base_ahead;
+use super::state::show_past;
 use super::{Moment, PAGE_BYTES_MAX, PastError};
 use crate::cluster::access::is_internal;
 use crate::cluster::membership::name_of;
 use crate::data::patch::text_bytes;
 use crate::runtime::shared::beside_others;
-use crate::{Node, Shown};
+use crate::{History, Node, Shown};
 
 /// The end of a range that includes the writes of hosts whose clocks are ahead.
 const LAST: HybridTime = HybridTime(u64::MAX);
@@ -37,13 +38,18 @@ pub struct PastChange {
     pub document: Option<Shown>,
 }
 
-impl Node {
+impl History {
     /// Lists up to `limit` versions of a document that are older than `before`, the newest first.
-    pub async fn history(&self, address: &Address, before: Option<Time>, limit: usize) -> Result<History, PastError> {
+    pub async fn versions(
+        &self,
+        address: &Address,
+        before: Option<Time>,
+        limit: usize,
+    ) -> Result<folkmoot_contract::History, PastError> {
         let selection = Selection::document(address.as_str());
         let (view, mut coverage) = self.view_at(&selection, HybridTime(0), self.present()?).await?;
         note_base_ahead(&mut coverage, &view, &selection)?;
-        let mut page = History { items: Vec::new(), next: None, coverage };
+        let mut page = folkmoot_contract::History { items: Vec::new(), next: None, coverage };
         let until = before.map_or(LAST, |before| previous(before.0));
         beside_others(|| self.add_versions(&mut page, &view, address.as_str(), until, limit))?;
         Ok(page)
@@ -51,7 +57,7 @@ impl Node {
 
     fn add_versions(
         &self,
-        page: &mut History,
+        page: &mut folkmoot_contract::History,
         view: &View,
         name: &str,
         mut until: HybridTime,
@@ -71,7 +77,7 @@ impl Node {
             bytes += fields.iter().chain(&written).flat_map(|fields| fields.values()).map(text_bytes).sum::<usize>();
             page.items.push(DocumentVersion {
                 at: Time(at),
-                by: writes.iter().map(|write| name_of(&self.inner.replica.read(), &write.writer.node)).collect(),
+                by: writes.iter().map(|write| name_of(&self.node.inner.replica.read(), &write.writer.node)).collect(),
                 diff,
                 written,
                 fields: std::mem::replace(&mut fields, older),
@@ -99,51 +105,51 @@ impl Node {
         prefix: &str,
         from: &Moment,
     ) -> Result<(BoxStream<'static, Result<PastChange, PastError>>, Coverage), PastError> {
-        self.replay_of(|_| true, prefix, from).await
-    }
-
-    /// Like [`Node::replay`], but reads a document only if `is_wanted` accepts its name.
-    pub async fn replay_of(
-        &self,
-        is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
-        prefix: &str,
-        from: &Moment,
-    ) -> Result<(BoxStream<'static, Result<PastChange, PastError>>, Coverage), PastError> {
-        let (node, selection, from) = (self.clone(), Selection::prefix(prefix), self.time_of(from).await?);
-        let (view, mut coverage) = self.view_at(&selection, from, from).await?;
-        // A replay needs every later time too.
-        coverage.complete = coverage.complete_from.is_some_and(|start| start.0 <= from);
-        note_base_ahead(&mut coverage, &view, &selection)?;
-        let changes = async_stream::try_stream! {
-            let mut next = Some(from);
-            while let Some(from) = next {
-                // If no document is wanted, this is the only point at which the reader can end the replay.
-                tokio::task::yield_now().await;
-                let mut changes = beside_others(|| view.changes(&selection, from..=LAST, REPLAYED_AT_ONCE, false))?;
-                next = changes.last().and_then(|last| last.at.0.checked_add(1)).map(HybridTime);
-                changes.retain(|change| !is_internal(&change.document) && is_wanted(&change.document));
-                let mut timelines = Timelines::new(&changes);
-                for Changed { at, document: name, .. } in changes {
-                    let Ok(address) = Address::parse(&name) else { continue };
-                    let document = beside_others(|| timelines.version(&node, &view, &name, at))?;
-                    yield PastChange { at: Time(at), address, document };
-                }
-            }
-        };
-        Ok((changes.boxed(), coverage))
+        replay_of(&self.node, |_| true, prefix, from).await
     }
 
     fn version(&self, view: &View, name: &str, at: HybridTime) -> Result<Option<Shown>, PastError> {
         let found = view.at(at).documents(&Selection::document(name)).next().transpose()?;
-        Ok(found.and_then(|(_, document)| self.show_past(name, &document)))
+        Ok(found.and_then(|(_, document)| show_past(&self.node, name, &document)))
     }
 
     /// The values that were written at this time. `None` if the write only removed values.
     fn written(&self, view: &View, name: &str, at: HybridTime) -> Result<Option<Map<String, Value>>, PastError> {
         let found = view.at(at).documents(&Selection::document(name)).next().transpose()?;
-        let shown = found.and_then(|(_, document)| self.show_past(name, &only_written_at(&document, at)));
+        let shown = found.and_then(|(_, document)| show_past(&self.node, name, &only_written_at(&document, at)));
         Ok(shown.map(|shown| shown.view.fields).filter(|fields| !fields.is_empty()))
     }
+}
+
+/// Like [`History::replay`], but reads a document only if `is_wanted` accepts its name.
+pub async fn replay_of(
+    node: &Node,
+    is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
+    prefix: &str,
+    from: &Moment,
+) -> Result<(BoxStream<'static, Result<PastChange, PastError>>, Coverage), PastError> {
+    let (node, selection, from) = (node.clone(), Selection::prefix(prefix), node.history().time_of(from).await?);
+    let (view, mut coverage) = node.history().view_at(&selection, from, from).await?;
+    // A replay needs every later time too.
+    coverage.complete = coverage.complete_from.is_some_and(|start| start.0 <= from);
+    note_base_ahead(&mut coverage, &view, &selection)?;
+    let changes = async_stream::try_stream! {
+        let mut next = Some(from);
+        while let Some(from) = next {
+            // If no document is wanted, this is the only point at which the reader can end the replay.
+            tokio::task::yield_now().await;
+            let mut changes = beside_others(|| view.changes(&selection, from..=LAST, REPLAYED_AT_ONCE, false))?;
+            next = changes.last().and_then(|last| last.at.0.checked_add(1)).map(HybridTime);
+            changes.retain(|change| !is_internal(&change.document) && is_wanted(&change.document));
+            let mut timelines = Timelines::new(&changes);
+            for Changed { at, document: name, .. } in changes {
+                let Ok(address) = Address::parse(&name) else { continue };
+                let document = beside_others(|| timelines.version(&node, &view, &name, at))?;
+                yield PastChange { at: Time(at), address, document };
+            }
+        }
+    };
+    Ok((changes.boxed(), coverage))
 }
 
 /// The busy documents among the changes that a replay has read at once.
@@ -161,15 +167,15 @@ impl Timelines {
         Self { busy: busy.map(|(name, _)| (name.to_owned(), None)).collect(), until }
     }
 
-    /// Like [`Node::version`]. The times must not go back.
+    /// Like [`History::version`]. The times must not go back.
     fn version(&mut self, node: &Node, view: &View, name: &str, at: HybridTime) -> Result<Option<Shown>, PastError> {
         let bytes_max = TIMELINE_BYTES_MAX / self.busy.len().max(1);
-        let Some(kept) = self.busy.get_mut(name) else { return node.version(view, name, at) };
+        let Some(kept) = self.busy.get_mut(name) else { return node.history().version(view, name, at) };
         let timeline = match kept.take().filter(|timeline| timeline.reaches(view, at)) {
             Some(timeline) => timeline,
             None => view.timeline(name, at, self.until, bytes_max)?,
         };
-        Ok(node.show_past(name, kept.insert(timeline).advance(at)))
+        Ok(show_past(node, name, kept.insert(timeline).advance(at)))
     }
 }
 

@@ -90,11 +90,6 @@ impl Alerts {
         self.alerting().outbox.configure(settings.webhook);
     }
 
-    /// Lets the rules use the metrics of an API, for as long as this API runs.
-    pub fn use_metrics(&self, metrics: &Metrics) {
-        *self.alerting().metrics.lock() = metrics.reader();
-    }
-
     /// Reports the last evaluation.
     pub(crate) fn figures(&self) -> Vec<Figure> {
         let state = self.alerting().state.lock();
@@ -127,7 +122,7 @@ impl Alerts {
     }
 
     fn alerting(&self) -> &Alerting {
-        &self.node.inner.alerts
+        &self.node.inner.apps.alerts
     }
 
     fn evaluate(&self) -> MutexGuard<'_, State> {
@@ -153,10 +148,10 @@ impl Alerts {
         let (node, inner) = (&self.node, &self.node.inner);
         // `cluster_key` takes the replica's lock, so it must run before this function takes the lock.
         let misses_members = !inner.replica.read().unreachable().is_empty();
-        let key = misses_members.then(|| node.cluster_key().ok()).flatten();
+        let key = misses_members.then(|| node.keys().status().ok()).flatten();
         let (storage_trouble, checkpoint) = (inner.storage_trouble(), node.checkpoints().age());
         let (replica, now) = (inner.replica.read(), node.now());
-        let locked_out = node.key_condition(&replica);
+        let locked_out = node.keys().condition(&replica);
         let unreachable = replica.unreachable().iter().copied();
         let missed = unreachable.filter(|id| key.as_ref().is_some_and(|key| key.is_missed_by(&id.to_string())));
         let facts = HostFacts {
@@ -166,7 +161,7 @@ impl Alerts {
             missed_rotation: missed.collect(),
         };
         let mut sample = sampler.sample(&replica, &facts, now);
-        let of_host = [locked_out, inner.second_cluster.condition(now), node.checkpoints().condition()];
+        let of_host = [locked_out, inner.apps.second_cluster.condition(now), node.checkpoints().condition()];
         sample.conditions.extend(of_host.into_iter().flatten().chain(name_conditions(&replica)));
         sample.conditions.extend(inner.effects.history.conditions(&inner.watchdog));
         (sample, replica.cluster())
@@ -199,6 +194,11 @@ impl Alerts {
         let value_of = |rule: &MetricRule| scrape.sum(&rule.name, rule.labels.iter());
         self.alerting().state.lock().evaluator.sample_metrics(value_of, self.node.now());
     }
+}
+
+/// Lets the rules use the metrics of an API, for as long as this API runs.
+pub fn use_metrics(node: &Node, metrics: &Metrics) {
+    *node.inner.apps.alerts.metrics.lock() = metrics.reader();
 }
 
 /// Evaluates the rules until the node stops.

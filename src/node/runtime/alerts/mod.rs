@@ -8,7 +8,7 @@ mod settings;
 mod views;
 mod webhook;
 
-pub use handle::Alerts;
 pub(crate) use handle::{Alerting, evaluate_regularly};
+pub use handle::{Alerts, use_metrics};
 pub use settings::{AlertSettings, AlertSettingsError, Webhook};
 pub(crate) use webhook::notify;

@@ -34,6 +34,7 @@ impl fmt::Debug for Webhook {
 
 /// The text never quotes the webhook's URL or its authorization.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum AlertSettingsError {
     #[error("cannot read the alerts file {}: {error}", path.display())]
     Unreadable { path: PathBuf, error: std::io::Error },

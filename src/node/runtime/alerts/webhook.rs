@@ -170,7 +170,7 @@ impl Queue {
 
 /// Sends notifications until the node stops.
 pub(crate) async fn notify(node: Node) {
-    let outbox = &node.inner.alerts.outbox;
+    let outbox = &node.inner.apps.alerts.outbox;
     let send_all = async {
         loop {
             outbox.deliver(&outbox.next().await).await;

@@ -10,6 +10,7 @@ use serde_json::{Map, Value as Json, json};
 
 use super::*;
 use crate::SessionToken;
+use crate::recovery::checkpoints::capture;
 use crate::recovery::past::tests::put;
 
 const LONG: Duration = Duration::from_secs(500);
@@ -56,7 +57,7 @@ async fn check(cause: &str, plant: impl FnOnce(&Node)) {
     assert_broken(node.wait_for(&SessionToken::default(), LONG).await);
     assert_broken(node.vms().get("a"));
     assert_broken(node.tasks().list(None, None, None, 1));
-    assert_broken(node.capture(None, Duration::ZERO).await);
+    assert_broken(capture(&node, None, Duration::ZERO).await);
     node.shutdown().await;
 
     let node = Node::builder().data_dir(dir.path()).start().await.unwrap();

@@ -61,7 +61,7 @@ async fn every_operation_that_honours_keys_replays_its_first_answer_and_writes_n
         let (method, path) = route.split('?').next().unwrap().split_once(' ').unwrap();
         tested.insert(routes::Route::of(path).operation(&method.parse().unwrap()).unwrap().id);
     }
-    let state = || server.node.cluster().state_digest;
+    let state = || server.node.cluster().status().state_digest;
     let before = state();
     for (n, (route, body)) in writes().into_iter().enumerate() {
         let repeat = send(&server, &format!("\"{n}\""), route, body).await;

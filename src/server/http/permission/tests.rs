@@ -81,7 +81,7 @@ impl Server {
             vec![Edit::Siblings { field: "note".into(), key: None, values }],
         );
         self.node.write(vec![write], Durability::Memory).await.unwrap();
-        let (conflicts, _) = self.node.conflicts(&Default::default(), 100).unwrap();
+        let (conflicts, _) = self.node.conflicts().list(&Default::default(), 100).unwrap();
         conflicts.into_iter().find(|conflict| conflict.document == name).unwrap().id
     }
 }
@@ -142,7 +142,7 @@ async fn every_operation_refuses_missing_and_invalid_tokens_and_foreign_pages() 
     assert_eq!(admin.ask("DELETE", "/v1/tokens/revoked", Value::Null).await.status, 200);
     while expired.get("/metrics").await.status == 200 {}
     let unknown = Holder { server: &server, id: String::new(), authorization: format!("{}x", admin.authorization) };
-    let before = server.node.cluster();
+    let before = server.node.cluster().status();
     for operation in operations() {
         let (method, path) = (operation.method.as_str(), path(operation, "things", "a"));
         let anonymous = server.json(method, &path, json!({})).await;
@@ -162,7 +162,7 @@ async fn every_operation_refuses_missing_and_invalid_tokens_and_foreign_pages() 
         server.ask(method, &path, &[token, ("origin", "https://evil.example")], b"{}").await.problem("foreign-origin");
     }
     server.get("/v1/nothing").await.problem("no-token");
-    assert_eq!(server.node.cluster().collections, before.collections);
+    assert_eq!(server.node.cluster().status().collections, before.collections);
 }
 
 /// Tries every way to read and write the document `name`.

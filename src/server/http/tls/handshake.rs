@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use folkmoot_node::Node;
+use folkmoot_node::cluster::keys::ca_seed;
 use folkmoot_node::runtime::metrics::{Figure, FigureKind};
 use rustls::pki_types::UnixTime;
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
@@ -56,7 +57,7 @@ impl Tls {
     /// The CA that signs the certificates of this node. `None` if the operator provides the certificate.
     pub fn authority(&self) -> Option<Result<Arc<Authority>, IssueError>> {
         match &self.source {
-            Source::Cluster(node, issuer) => Some(issuer.authority(&node.ca_seed())),
+            Source::Cluster(node, issuer) => Some(issuer.authority(&ca_seed(node))),
             Source::Files(_) => None,
         }
     }
@@ -116,7 +117,7 @@ impl Tls {
         match &self.source {
             Source::Files(files) => Some(files.certificate(now_s)),
             Source::Cluster(node, issuer) => issuer
-                .certificate(&node.ca_seed(), address, now_s)
+                .certificate(&ca_seed(node), address, now_s)
                 .inspect_err(|error| tracing::error!(%error, "the API has no certificate"))
                 .ok(),
         }

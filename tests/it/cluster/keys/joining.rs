@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
+use folkmoot_node::cluster::keys::ca_seed;
 use folkmoot_node::{JoinString, Node as Embedded, Rotate};
 use serde_json::{Value, json};
 
@@ -193,19 +194,19 @@ async fn no_error_and_no_setting_shows_a_join_string() {
 async fn members_share_the_ca_seed_and_only_a_rotation_with_ca_replaces_it() {
     let dir = tempfile::tempdir().unwrap();
     let alone = Embedded::builder().name("a").data_dir(dir.path()).start().await.unwrap();
-    let seed = alone.ca_seed();
+    let seed = ca_seed(&alone);
     alone.shutdown().await;
     let listen = format!("/ip4/0.0.0.0/tcp/{}", free_port());
     let first = Embedded::builder().name("a").data_dir(dir.path()).listen(listen).start().await.unwrap();
-    let string = first.invite().unwrap().reveal();
+    let string = first.keys().invite().unwrap().reveal();
     let builder = Embedded::builder().name("b").join(&string);
     assert!(!format!("{builder:?}").contains(secret_part(&string)));
     let second = builder.start().await.unwrap();
-    eventually("two members", async || first.cluster().members.len(), |members| *members == 2).await;
+    eventually("two members", async || first.cluster().status().members.len(), |members| *members == 2).await;
 
-    assert_eq!(first.rotate_key(Rotate::Key).await.unwrap().missed, [""; 0]);
-    assert_eq!((first.ca_seed(), second.ca_seed()), (seed, seed));
-    first.rotate_key(Rotate::KeyAndCa).await.unwrap();
-    assert!(first.ca_seed() != seed && first.ca_seed() == second.ca_seed());
+    assert_eq!(first.keys().rotate(Rotate::Key).await.unwrap().missed, [""; 0]);
+    assert_eq!((ca_seed(&first), ca_seed(&second)), (seed, seed));
+    first.keys().rotate(Rotate::KeyAndCa).await.unwrap();
+    assert!(ca_seed(&first) != seed && ca_seed(&first) == ca_seed(&second));
     tokio::join!(first.shutdown(), second.shutdown());
 }

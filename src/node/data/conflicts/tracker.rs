@@ -1,0 +1,50 @@
+//! What a node remembers about conflicts, outside the replica.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use folkmoot_core::conflict::Conflict;
+use folkmoot_core::engine::Replica;
+use folkmoot_fleet::vms::ONE_HOST;
+use tokio::sync::watch;
+
+use super::sources::{DataSources, OverConflicts};
+
+#[derive(Debug, Default)]
+pub(crate) struct Tracker {
+    over: OverConflicts,
+    /// True if some documents were not checked under the current rules yet.
+    is_behind: watch::Sender<bool>,
+    split_brains: AtomicU64,
+}
+
+impl Tracker {
+    pub fn sources(&self, replica: &Replica, conflict: &Conflict) -> DataSources {
+        self.over.sources(replica, conflict)
+    }
+
+    /// See [`OverConflicts::update`].
+    pub fn update(&self, replica: &Replica, conflict: &Conflict, ended: bool) -> DataSources {
+        self.over.update(replica, conflict, ended)
+    }
+
+    pub fn on_detected(&self, conflict: &Conflict) {
+        if conflict.rule.as_deref() == Some(ONE_HOST) {
+            self.split_brains.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    pub fn on_step(&self, replica: &Replica) {
+        let is_behind = replica.conflicts().is_behind();
+        self.is_behind.send_if_modified(|old| std::mem::replace(old, is_behind) != is_behind);
+    }
+
+    /// The number of VMs that were found running on two hosts at once, since the node started.
+    pub fn split_brains(&self) -> u64 {
+        self.split_brains.load(Ordering::Relaxed)
+    }
+
+    pub(super) async fn wait_until_current(&self, wait: Duration) -> bool {
+        tokio::time::timeout(wait, self.is_behind.subscribe().wait_for(|is_behind| !is_behind)).await.is_ok()
+    }
+}

@@ -1,0 +1,55 @@
+//! Faults that a test injects into a running node.
+
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use folkmoot_core::clock::NodeId;
+
+use crate::Node;
+
+/// Injects faults into one node, for tests.
+#[derive(Clone, Debug)]
+pub struct Chaos {
+    node: Node,
+}
+
+impl Node {
+    /// Cuts links and shifts the clock, for tests.
+    pub fn chaos(&self) -> Chaos {
+        Chaos { node: self.clone() }
+    }
+}
+
+impl Chaos {
+    pub fn is_enabled(&self) -> bool {
+        self.node.inner.apps.faults.is_enabled
+    }
+
+    /// Replaces the set of peers whose connections are closed and refused.
+    pub fn set_blocked(&self, peers: impl IntoIterator<Item = NodeId>) {
+        if let Some(net) = &self.node.inner.effects.net {
+            net.set_blocked(peers.into_iter().collect());
+        }
+    }
+
+    /// Makes the wall clock of this node wrong, for a test. Certificates and the log still use the clock of the host.
+    pub fn set_clock_offset(&self, offset_ms: i64) {
+        self.node.inner.apps.faults.clock_offset_ms.store(offset_ms, Ordering::Relaxed);
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Faults {
+    is_enabled: bool,
+    clock_offset_ms: AtomicI64,
+}
+
+impl Faults {
+    pub fn new(is_enabled: bool) -> Self {
+        Self { is_enabled, ..Self::default() }
+    }
+
+    /// The node adds this to the wall clock.
+    pub fn clock_offset_ms(&self) -> i64 {
+        self.clock_offset_ms.load(Ordering::Relaxed)
+    }
+}
