@@ -58,12 +58,16 @@ pub(crate) fn is_revocation(address: &Address, field: &str, fields: &Map<String,
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TokensError {
+    /// The request is not valid.
     #[error("{0}; no token was created")]
     Invalid(String),
+    /// The cluster has reached its limit of tokens.
     #[error("the cluster has {TOKENS_MAX} tokens, which is the limit: delete some with `folkmoot rm tokens/ID`")]
     TooMany,
+    /// No token has this name or id.
     #[error("this node knows no token with this name or id: `folkmoot token ls --all` lists the tokens")]
     NotFound,
+    /// The write failed. The cause says whether it was applied.
     #[error(transparent)]
     Write(#[from] WriteError),
 }
@@ -72,19 +76,25 @@ pub enum TokensError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TokenRefusal {
+    /// No token has this secret.
     #[error("this node does not know the token")]
     Unknown,
+    /// The token with this id has expired.
     #[error("the token {0} has expired")]
     Expired(String),
+    /// The token with this id was revoked.
     #[error("the token {0} was revoked")]
     Revoked(String),
+    /// The node does not have the tokens of its cluster yet.
     #[error("this node has not met its cluster yet, so it knows no tokens")]
     NotMet,
 }
 
 /// A new token and its secret.
 pub struct Issued {
+    /// The name and the rights of the token.
     pub token: AccessToken,
+    /// Clients send this text. The cluster stores only its hash.
     pub secret: String,
     /// The members that have not confirmed the token yet.
     pub missing: Vec<String>,
@@ -115,6 +125,7 @@ struct Grant {
 pub struct AccessTokens<'n>(&'n Node);
 
 impl Node {
+    /// The access tokens of the HTTP API.
     pub fn access_tokens(&self) -> AccessTokens<'_> {
         AccessTokens(self)
     }
@@ -175,6 +186,7 @@ impl AccessTokens<'_> {
         }
     }
 
+    /// The token with this id, even if it has expired or was revoked.
     pub fn get(self, id: &str) -> Option<AccessToken> {
         self.read(id).map(|(token, _)| token)
     }

@@ -22,36 +22,47 @@ const CONFIRM_MAX: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LeaveError {
+    /// The node is shutting down.
     #[error("this node is shutting down")]
     ShuttingDown,
+    /// The departure could not be written. The node is still a member.
     #[error("this node could not record its departure: {detail}; it is still a member")]
-    Storage { detail: String },
+    Storage {
+        /// What went wrong.
+        detail: String,
+    },
     /// The node keeps running, but the members may already know that it is leaving.
     #[error("this node has begun to leave, but could not save this on its disk: {0}. Try again when the disk works")]
     NotDurable(StorageTrouble),
+    /// The node is fenced, so it cannot write its departure.
     #[error("this node could not record its departure: {0}")]
     Fenced(String),
+    /// These voters are down, so the others would have no majority. The node is still a member.
     #[error(
         "the other members would have no majority of the voters, because this node cannot reach {}. Bring these members \
          back, or evict them first; this node is still a member",
         .0.join(", ")
     )]
     MembersDown(Vec<String>),
+    /// The node has begun to leave, but nobody has taken over its vote. It keeps running.
     #[error(
         "this node has begun to leave, but could not transfer its vote, so it keeps running. Reconnect the other \
          voters, or evict a lost voter. Then try again. If most voters are lost, read `folkmoot cluster recover --help`"
     )]
     StillNeeded,
+    /// No other member can take the latest writes. The node is still a member.
     #[error(
         "this node cannot reach any other member, or has not caught up yet. So its latest writes could be lost. Wait, \
          repair the network, or evict the lost members; this node is still a member"
     )]
     CutOff,
+    /// The node has begun to leave, but nobody has confirmed its latest writes. It keeps running.
     #[error(
         "this node has begun to leave, but no other member has confirmed its latest writes. So it keeps running: try \
          again when it can reach a member, or evict the members that are gone"
     )]
     Unconfirmed,
+    /// A bug has stopped the node.
     #[error(transparent)]
     Broken(#[from] Broken),
 }

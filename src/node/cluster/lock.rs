@@ -38,15 +38,18 @@ pub struct Lock {
     name: String,
 }
 
+/// A granted lock: its fencing token, and the end of its lease.
 pub type Grant = leases::Grant<Instant>;
 
 impl Node {
+    /// The cluster-wide lock with this name. This call does not acquire it.
     pub fn lock(&self, name: &str) -> Lock {
         Lock { node: self.clone(), name: name.to_owned() }
     }
 }
 
 impl Lock {
+    /// The name of the lock.
     pub fn name(&self) -> &str {
         &self.name
     }

@@ -26,36 +26,57 @@ use crate::{Broken, Cluster, Quorum};
 const NAME_RETRIES: u32 = 5;
 const NAME_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
+/// The reason why an eviction failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum EvictError {
+    /// The node is not a lost member.
     #[error(transparent)]
     NotLost(#[from] NotLost),
+    /// The voters did not confirm the decision.
     #[error(transparent)]
     Decide(#[from] DecideError),
+    /// The write failed. The cause says whether it was applied.
     #[error(transparent)]
     Write(#[from] WriteError),
 }
 
+/// The reason why the voters were not replaced. Nothing has changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoverError {
+    /// A majority still answers.
     #[error("the majority is not lost: this node reaches {reached} of the {voters} voters")]
-    NotLost { reached: usize, voters: usize },
+    NotLost {
+        /// The number of voters that this node reaches.
+        reached: usize,
+        /// The number of all voters.
+        voters: usize,
+    },
+    /// This node is not a voter, and a voter still runs.
     #[error(
         "this node is not a voter, so it does not know who holds the locks. Run the command on a voter that still \
          runs: `folkmoot voters` lists them"
     )]
     NotVoter,
+    /// The voters have changed since the caller read them.
     #[error("the voters have changed: their version is {now}, not {given}. Check them again")]
-    Changed { given: u64, now: u64 },
+    Changed {
+        /// The version in the request.
+        given: u64,
+        /// The current version.
+        now: u64,
+    },
+    /// The node has not joined its cluster yet.
     #[error("this node has not reached its cluster yet, and knows no voters")]
     NoCluster,
+    /// This node does not have the data of its cluster.
     #[error(
         "this node does not have the data of its cluster, so it would serve an empty cluster. Start a member that has \
          the data. If no member has it, read `folkmoot checkpoint rescue --help`, or restore a checkpoint"
     )]
     NoData,
+    /// A bug has stopped the node.
     #[error(transparent)]
     Broken(#[from] Broken),
 }

@@ -22,25 +22,45 @@ pub struct Replicas {
     node: Node,
 }
 
+/// The reason why a replica was not found, or a change of its fence failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FenceError {
+    /// No id begins with this text.
     #[error("no replica has an id that begins with `{0}`")]
     NoSuchReplica(String),
+    /// Several ids begin with the text.
     #[error("{count} replicas have an id that begins with `{id}`: give more digits")]
-    Ambiguous { id: String, count: usize },
+    Ambiguous {
+        /// The text in the request.
+        id: String,
+        /// The number of matching replicas.
+        count: usize,
+    },
+    /// A node cannot change its own fence.
     #[error("this replica belongs to this node, and a node cannot change its own fence. Ask another node")]
     Itself,
+    /// The state of the fence does not allow this change.
     #[error("{}; nothing was changed", not_from(*.now, *.next))]
-    State { now: Option<FenceState>, next: FenceState },
+    State {
+        /// The current state, if the replica has a fence.
+        now: Option<FenceState>,
+        /// The requested state.
+        next: FenceState,
+    },
+    /// This seq is too large.
     #[error("the seq {0} is larger than any that a replica can write; nothing was changed")]
     Seq(u64),
+    /// Another request changed the fence first.
     #[error("somebody else changed the fence of this replica at the same time: check it again; nothing was changed")]
     Changed,
+    /// A name is not valid.
     #[error(transparent)]
     Address(#[from] AddressError),
+    /// The voters did not confirm the decision.
     #[error(transparent)]
     Decide(#[from] DecideError),
+    /// The write failed. The cause says whether it was applied.
     #[error(transparent)]
     Write(#[from] WriteError),
 }
@@ -55,6 +75,7 @@ fn not_from(now: Option<FenceState>, next: FenceState) -> &'static str {
 }
 
 impl Node {
+    /// Lists and fences replicas.
     pub fn replicas(&self) -> Replicas {
         Replicas { node: self.clone() }
     }

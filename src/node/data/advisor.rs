@@ -28,25 +28,35 @@ const DOCUMENTS_MAX: usize = 100_000;
 /// ones are the training data.
 const LATER: f64 = 0.3;
 
+/// The reason why the advisor was not trained, or gave no answer.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AdvisorError {
+    /// There are too few decisions to learn from.
     #[error("{0}; nothing was changed")]
     TooFew(#[from] TooFew),
+    /// There is no model yet.
     #[error("there is no model yet. When there are enough decisions, train one with `folkmoot advisor train`")]
     Off,
+    /// No current conflict has this id.
     #[error("there is no conflict {0}: it may have been resolved")]
     NoConflict(String),
+    /// This conflict is a violated rule, and has no values to choose from.
     #[error("{0} is a violated rule: the advisor only knows conflicts between values")]
     OfRule(String),
+    /// Another training is running on this node.
     #[error("another training is running on this node: wait until it ends")]
     Busy,
+    /// The model has this many bytes, which is above the limit.
     #[error("the model has {0} bytes, more than a model may have: shorten the names of fields")]
     Large(usize),
+    /// The work ended without a result. This is a bug.
     #[error("the training ended without a result: this is a bug")]
     Lost,
+    /// A name is not valid.
     #[error(transparent)]
     Address(#[from] AddressError),
+    /// The write failed. The cause says whether it was applied.
     #[error(transparent)]
     Write(#[from] WriteError),
 }
@@ -69,6 +79,7 @@ impl Node {
 pub(crate) struct Training(tokio::sync::Mutex<()>);
 
 impl Advisor {
+    /// The active model, and how well it predicts the decisions of people.
     pub async fn status(&self) -> Result<folkmoot_contract::Advisor, AdvisorError> {
         let node = self.node.clone();
         tokio::task::spawn_blocking(move || node.advisor().read_status()).await.map_err(|_| AdvisorError::Lost)

@@ -42,22 +42,43 @@ pub type TypedEvents<T> = BoxStream<'static, Result<FilterEvent<Result<T, Collec
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CollectionError {
+    /// A name is not valid.
     #[error(transparent)]
     Address(#[from] AddressError),
+    /// The document does not fit the Rust type.
     #[error("{id} cannot be read as this type: {cause}")]
-    Shape { id: String, cause: serde_json::Error },
+    Shape {
+        /// The id of the document.
+        id: String,
+        /// What went wrong.
+        cause: serde_json::Error,
+    },
+    /// The value does not serialize to a JSON object.
     #[error("a document is an object of fields, and this value is not one: derive Serialize on a struct")]
     NotAnObject,
+    /// A number is infinite or NaN.
     #[error("{id}: `{field}` is infinite or NaN, and JSON has no such value: leave it out, or store it as text")]
-    NotFinite { id: String, field: String },
+    NotFinite {
+        /// The id of the document.
+        id: String,
+        /// The path of the number.
+        field: String,
+    },
+    /// The write failed. The cause says whether it was applied.
     #[error(transparent)]
     Write(#[from] WriteError),
+    /// A write with an idempotency key failed.
     #[error(transparent)]
     Idempotency(#[from] IdempotencyError),
+    /// The search failed.
     #[error(transparent)]
     Find(#[from] FindError),
+    /// The document does not exist.
     #[error("{id} does not exist")]
-    NotFound { id: String },
+    NotFound {
+        /// The id of the document.
+        id: String,
+    },
 }
 
 impl Node {
@@ -131,6 +152,7 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
         Ok(self.node.write_once(key, vec![write], self.durability).await?)
     }
 
+    /// Deletes the document. Fails if it does not exist.
     pub async fn delete(&self, id: &str) -> Result<Receipt, CollectionError> {
         self.write(id, WriteBody::Delete).await
     }

@@ -25,6 +25,7 @@ const LISTING_BYTES_MAX: usize = 16 << 20;
 /// A document as this node reads it.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Shown {
+    /// The fields and their siblings.
     pub view: DocumentView,
     /// A hash of the content, as 16 hex digits. Nodes with the same content have the same etag.
     pub etag: String,
@@ -34,6 +35,7 @@ pub struct Shown {
     pub stale: Vec<String>,
 }
 
+/// The result of [`Node::read`].
 #[derive(Debug, Clone)]
 pub struct Read {
     /// `None` if the document was deleted or is unknown to this node.
@@ -57,6 +59,7 @@ pub type Listed = (Vec<(String, Shown)>, Option<String>);
 #[error("{reason}")]
 #[non_exhaustive]
 pub struct Behind {
+    /// What went wrong.
     pub reason: String,
 }
 
@@ -156,6 +159,7 @@ pub(crate) fn copy_if_large(replica: &Replica, name: &str, document: &Document) 
 }
 
 impl Node {
+    /// Reads a document as this node knows it. No other node is asked.
     pub fn read(&self, address: &Address) -> Result<Read, Broken> {
         read_with(self, address, |read| read)
     }

@@ -104,6 +104,7 @@ pub struct Trial {
 }
 
 impl Trial {
+    /// Prepares `schema` as if it were declared for `collection`.
     pub fn new(collection: &str, schema: Schema) -> Self {
         let schema = Arc::new(builtin::in_force(collection, schema));
         Self { judge: Judge::of(&schema), schema }

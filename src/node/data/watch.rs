@@ -47,6 +47,7 @@ impl fmt::Display for Position {
     }
 }
 
+/// The text is not the position of a watch.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a watch position: send the position of an earlier answer unchanged")]
 pub struct ParsePositionError(String);
@@ -66,32 +67,45 @@ impl FromStr for Position {
 /// A changed document, as the watch read it. `document` is `None` if the document was deleted.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Change {
+    /// A watch can resume after this position.
     pub position: Position,
+    /// The name of the document.
     pub address: Address,
+    /// The state of the document, which may include later changes.
     pub document: Option<Shown>,
 }
 
+/// The reason why a watch cannot start or continue.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WatchError {
+    /// The node does not have the changes after the position.
     #[error(
         "this node no longer has the changes after this position, or the position is from another node or an \
              earlier run"
     )]
-    Expired { oldest: Option<Position> },
+    Expired {
+        /// The oldest position that still works.
+        oldest: Option<Position>,
+    },
+    /// The node has reached its limit of watches.
     #[error("this node already serves {WATCHES_MAX} watches, which is the limit")]
     TooMany,
+    /// The node cannot resume this filtered watch. Start a new one.
     #[error(
         "this node cannot resume this filtered watch: the position is too old, or is from another node, an earlier \
          run, another filter or another token"
     )]
     Forgotten,
+    /// The prefix of a filtered watch names no collection.
     #[error("a filtered watch needs the name of one collection, such as `vms`, or a prefix such as `vms/eu-`")]
     NoCollection,
+    /// The filtered watches of the node hold too many documents.
     #[error(
         "the filtered watches of this node are at or near their limit of {WATCHED_MAX} documents: use a narrower filter"
     )]
     TooLarge,
+    /// A bug has stopped the node.
     #[error(transparent)]
     Broken(#[from] Broken),
 }
@@ -99,8 +113,19 @@ pub enum WatchError {
 /// A change, or the start or end of a conflict.
 #[derive(Debug, Clone, PartialEq)]
 pub enum WatchEvent {
+    /// A document has changed.
     Change(Change),
-    Conflict { position: Position, note: ConflictNote, sources: DataSources, ended: bool },
+    /// A conflict has begun, changed or ended.
+    Conflict {
+        /// A watch can resume after this position.
+        position: Position,
+        /// A summary of the conflict.
+        note: ConflictNote,
+        /// The collections whose data the conflict shows.
+        sources: DataSources,
+        /// True if the conflict has ended.
+        ended: bool,
+    },
 }
 
 /// An entry of the ring: the name of a document, or a conflict note of about 400 bytes.
@@ -313,6 +338,7 @@ impl Node {
         watch_of(self, |_| true, prefix, since, conflicts)
     }
 
+    /// The position of the latest change. A watch from this position reports all later changes.
     pub fn newest_position(&self) -> Position {
         Position { run: self.inner.ring.run, count: self.inner.ring.count() }
     }

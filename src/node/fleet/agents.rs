@@ -19,21 +19,32 @@ use crate::runtime::handle::Node;
 /// The maximum number of agents to read for one task. Each side of a partition may have added [`AGENTS_MAX`] agents.
 const READ_MAX: usize = 2 * AGENTS_MAX;
 
+/// The agents that work on one task.
 #[derive(Clone, Debug)]
 pub struct Agents {
     node: Node,
     task: String,
 }
 
+/// The reason why an operation on an agent failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AgentsError {
+    /// The agent has not joined the task, as far as this node knows.
     #[error("task `{task}` has no agent `{agent}` on this node")]
-    NotFound { task: String, agent: String },
+    NotFound {
+        /// The id of the task.
+        task: String,
+        /// The name of the agent.
+        agent: String,
+    },
+    /// The name or the change is not valid.
     #[error(transparent)]
     Agent(#[from] AgentError),
+    /// The message was not sent.
     #[error(transparent)]
     Message(#[from] MessagesError),
+    /// The write failed. The cause says whether it was applied.
     #[error(transparent)]
     Write(#[from] WriteError),
 }

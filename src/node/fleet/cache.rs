@@ -21,6 +21,7 @@ workflows_on_node! {
 }
 
 impl Node {
+    /// The cache of tool results.
     pub fn cache(&self) -> Cache {
         Cache(cache::Cache::on(self.clone(), self.inner.apps.cache.clone()))
     }

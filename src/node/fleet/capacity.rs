@@ -31,6 +31,7 @@ workflows_on_node! {
 }
 
 impl Node {
+    /// Reserves the capacity of workers.
     pub fn capacity(&self) -> Capacities {
         Capacities(capacity::Capacities::on(self.clone()))
     }

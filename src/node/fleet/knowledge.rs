@@ -29,6 +29,7 @@ use crate::fleet::messages::report_contradiction;
 use crate::runtime::handle::Node;
 use crate::runtime::supervisor::run_blocking;
 
+/// The collection that stores the items.
 pub const COLLECTION: &str = "knowledge";
 
 /// The maximum number of items in the index. With items of one kilobyte, a full index takes 100 MB. Comparing an item
@@ -73,26 +74,36 @@ struct KnowledgeState {
 /// The result of adding an item.
 #[derive(Debug, Clone)]
 pub struct Added {
+    /// The id of the item.
     pub id: String,
+    /// The receipt of the write.
     pub receipt: Receipt,
+    /// The items that it repeats, contradicts or overlaps.
     pub findings: Vec<Finding>,
     /// The messages that a broadcast has dropped from its full mailbox.
     pub dropped: Vec<String>,
 }
 
+/// The reason why an item was not added, read or compared.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum KnowledgeError {
+    /// The item is not valid.
     #[error("{0}; nothing was written")]
     Invalid(#[from] Invalid),
+    /// No item has this id.
     #[error("there is no item {0}")]
     NotFound(String),
+    /// The work ended without a result. This is a bug.
     #[error("the check ended without a result: this is a bug")]
     Lost,
+    /// A name is not valid.
     #[error(transparent)]
     Address(#[from] AddressError),
+    /// The write failed. The cause says whether it was applied.
     #[error(transparent)]
     Write(#[from] WriteError),
+    /// The message with the item was not sent.
     #[error(transparent)]
     Broadcast(#[from] MessagesError),
 }
@@ -196,6 +207,7 @@ impl Knowledge {
         state.findings.iter().filter(asked).take(limit).cloned().collect()
     }
 
+    /// The number of items that this node compares, and whether it has read all of them.
     pub fn index_status(&self) -> KnowledgeIndex {
         let state = self.node.inner.apps.known.state.read();
         KnowledgeIndex { items: state.index.len(), left_out: state.left_out.len(), whole: state.whole }

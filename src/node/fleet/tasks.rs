@@ -31,14 +31,18 @@ workflows_on_node! {
     /// A task queue of the cluster.
     Queue: tasks::Queue<Node>
 }
+/// A task that a worker has claimed, with its fencing token and its lease.
 pub type Claim = tasks::Claim<Instant>;
+/// The result of renewing a claim.
 pub type Renewed = tasks::Renewed<Instant>;
 
 impl Node {
+    /// The tasks of all queues.
     pub fn tasks(&self) -> Tasks {
         Tasks(tasks::Tasks::on(self.clone()))
     }
 
+    /// The task queue with this name. You do not have to create it.
     pub fn queue(&self, name: &str) -> Queue {
         Queue(tasks::Queue::on(self.clone(), name))
     }

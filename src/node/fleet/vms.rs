@@ -21,15 +21,18 @@ workflows_on_node! {
     /// The VMs of the cluster.
     Vms: vms::Vms<Node>
 }
+/// The right of a host to run a VM, with its fencing token and its lease.
 pub type VmRun = vms::VmRun<Instant>;
 
 impl Node {
+    /// Virtual machines, and the hosts that run them.
     pub fn vms(&self) -> Vms {
         Vms(vms::Vms::on(self.clone()))
     }
 }
 
 impl Vms {
+    /// Creates a VM that no host runs yet. This needs no quorum.
     pub async fn create(&self, id: &str, spec: &VmSpec) -> Result<Receipt, VmsError> {
         let fields = spec.fields()?;
         self.host.create(address(id)?, fields).await?.ok_or_else(|| VmsError::Exists(id.to_owned()))
@@ -64,14 +67,17 @@ impl Vms {
         }
     }
 
+    /// Grows a disk. A disk never shrinks.
     pub async fn grow_disk(&self, id: &str, disk: &str, mb: u64) -> Result<Receipt, VmsError> {
         self.edit(id, self.get(id)?.grow(disk, mb)?).await
     }
 
+    /// Records that the VM has a snapshot with this name.
     pub async fn snapshot(&self, id: &str, name: &str) -> Result<Receipt, VmsError> {
         self.edit(id, self.get(id)?.snapshot(name)?).await
     }
 
+    /// Removes a snapshot from the list that readers see.
     pub async fn hide_snapshot(&self, id: &str, name: &str) -> Result<Receipt, VmsError> {
         self.edit(id, self.get(id)?.hide_snapshot(name)?).await
     }

@@ -22,28 +22,37 @@ use crate::runtime::handle::Node;
 /// far.
 pub const SCANNED_MAX: usize = 10_000;
 
+/// The workers of the cluster.
 #[derive(Clone, Debug)]
 pub struct Workers {
     node: Node,
 }
 
+/// Selects workers. The default selects all.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WorkerFilter {
+    /// Only workers with this status.
     pub status: Option<Status>,
     /// Only workers that are alive and take work.
     pub active: bool,
+    /// Only workers with these labels.
     pub labels: Selector,
 }
 
+/// The reason why an operation on a worker failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WorkersError {
+    /// This node knows no worker with this id.
     #[error("there is no worker `{0}` on this node")]
     NotFound(String),
+    /// The request is not valid for this worker.
     #[error(transparent)]
     Worker(#[from] WorkerError),
+    /// A name is not valid.
     #[error(transparent)]
     Address(#[from] AddressError),
+    /// The write failed. The cause says whether it was applied.
     #[error(transparent)]
     Write(#[from] WriteError),
 }
@@ -57,6 +66,7 @@ impl WorkerFilter {
 }
 
 impl Node {
+    /// Workers, their heartbeats and their metrics.
     pub fn workers(&self) -> Workers {
         Workers { node: self.clone() }
     }
@@ -108,10 +118,12 @@ impl Workers {
         Ok(metrics::summarize(&self.list(&filter, None, SCANNED_MAX)?.0))
     }
 
+    /// Stops assigning new work to a worker.
     pub async fn drain(&self, id: &str) -> Result<Receipt, WorkersError> {
         self.edit(id, |worker| worker.become_status(Status::Draining)).await
     }
 
+    /// Lets a drained worker take work again.
     pub async fn undrain(&self, id: &str) -> Result<Receipt, WorkersError> {
         self.edit(id, |worker| worker.become_status(Status::Active)).await
     }

@@ -30,14 +30,17 @@ pub struct Claim {
 pub type Claimed = Option<(Claim, IpAddr)>;
 
 impl Claim {
+    /// A claim of `cluster` for its member with this name.
     pub fn new(cluster: ClusterId, name: &str) -> Self {
         Self { cluster: hash(&cluster.0), name: hash(name.as_bytes()) }
     }
 
+    /// True if the claim names this cluster.
     pub fn is_from(&self, cluster: ClusterId) -> bool {
         self.cluster == hash(&cluster.0)
     }
 
+    /// True if the claim names this member.
     pub fn is_for(&self, name: &str) -> bool {
         self.name == hash(name.as_bytes())
     }

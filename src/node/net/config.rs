@@ -30,6 +30,7 @@ pub struct Config {
     pub mdns: bool,
     /// Find nodes beyond the local network through the nodes that are already connected.
     pub kademlia: bool,
+    /// The limits on messages and queues.
     pub limits: Limits,
 }
 
@@ -115,16 +116,38 @@ impl Default for Limits {
 /// The reason why the transport did not start. No part of the transport is left running.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    /// An address cannot be parsed.
     #[error("`{address}` is not a multiaddr ({reason}); write it like /ip4/10.0.0.7/tcp/7700")]
-    Address { address: String, reason: String },
+    Address {
+        /// The address in the settings.
+        address: String,
+        /// What went wrong.
+        reason: String,
+    },
+    /// A port cannot be opened.
     #[error("cannot listen on {address}: {reason}. Check that the port is free and that this host has the address")]
-    Listen { address: String, reason: String },
+    Listen {
+        /// The address in the settings.
+        address: String,
+        /// What went wrong.
+        reason: String,
+    },
+    /// This host does not have a listen address.
     #[error("cannot listen on {address}: this host does not have the address. Start its interface, or use another one")]
-    NoSuchAddress { address: String },
+    NoSuchAddress {
+        /// The address in the settings.
+        address: String,
+    },
+    /// The key of the node is not valid.
     #[error("the secret key is not an ed25519 seed")]
     SecretKey,
+    /// libp2p cannot build the transport.
     #[error("cannot set up the transport: {reason}")]
-    Setup { reason: String },
+    Setup {
+        /// What went wrong.
+        reason: String,
+    },
+    /// The caller has no tokio runtime.
     #[error("the transport needs a tokio runtime: call `start` from within one")]
     NoRuntime,
 }

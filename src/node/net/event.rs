@@ -12,16 +12,38 @@ pub enum Event {
     Listening,
     /// `address` is the peer's end of the connection. If the peer dialled, the address does not contain the peer's
     /// listening port.
-    LinkUp { peer: NodeId, link: LinkId, address: String },
+    LinkUp {
+        /// The other node.
+        peer: NodeId,
+        /// The link with that node.
+        link: LinkId,
+        /// The multiaddr of the peer's end.
+        address: String,
+    },
     /// Messages that were in flight are lost.
-    LinkDown { peer: NodeId, link: LinkId, reason: String },
+    LinkDown {
+        /// The other node.
+        peer: NodeId,
+        /// The link with that node.
+        link: LinkId,
+        /// What went wrong.
+        reason: String,
+    },
     /// A message, as the peer sent it.
-    Message { peer: NodeId, link: LinkId, bytes: Vec<u8> },
+    Message {
+        /// The other node.
+        peer: NodeId,
+        /// The link with that node.
+        link: LinkId,
+        /// The content of the message.
+        bytes: Vec<u8>,
+    },
 }
 
 /// The state of the connection with a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PeerState {
+    /// A link is open.
     Linked,
     /// A dial or its handshake is in progress.
     Dialling,
@@ -35,16 +57,22 @@ pub enum PeerState {
 /// A row of the table of peers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerInfo {
+    /// The other node.
     pub peer: NodeId,
+    /// The state of the link.
     pub state: PeerState,
     /// The version of the peer's program, as it was at the last connection.
     pub version: Option<String>,
+    /// True if a test has blocked the peer.
     pub blocked: bool,
+    /// The known addresses of the peer.
     pub addresses: Vec<String>,
     /// The total size of the messages received from this peer since this process started.
     pub bytes_in: u64,
+    /// The size of the messages to the peer.
     pub bytes_out: u64,
     /// Bytes that wait to be sent.
     pub queue_bytes: usize,
+    /// The reason for the last failure.
     pub last_error: Option<String>,
 }

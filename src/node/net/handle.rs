@@ -28,13 +28,26 @@ pub struct Handle {
 pub enum SendError {
     /// The link has ended. This error is harmless. The node has received or will receive `LinkDown`.
     #[error("that link with {peer} is not open")]
-    UnknownLink { peer: NodeId },
+    UnknownLink {
+        /// The other node.
+        peer: NodeId,
+    },
     /// The link is being closed; `LinkDown` follows.
     #[error("{queued} bytes already wait for {peer}, which is too slow; the link is closed, and catch-up starts over")]
-    QueueFull { peer: NodeId, queued: usize },
+    QueueFull {
+        /// The other node.
+        peer: NodeId,
+        /// The bytes that wait for the peer.
+        queued: usize,
+    },
     /// The caller passed a message above the size limit. The link stays open.
     #[error("a message of {bytes} bytes, where at most {max} can be sent; split it")]
-    TooLarge { bytes: usize, max: usize },
+    TooLarge {
+        /// The size of the message.
+        bytes: usize,
+        /// The limit, in bytes.
+        max: usize,
+    },
 }
 
 impl Handle {
@@ -182,6 +195,7 @@ impl Handle {
         self.shared.planner.lock().seeds()
     }
 
+    /// The counters since the transport started.
     pub fn statistics(&self) -> Statistics {
         self.shared.counters.snapshot()
     }

@@ -22,16 +22,32 @@ pub(super) fn keypair(seed: &[u8; 32]) -> Option<Keypair> {
 /// The reason why a swarm key file cannot be used. No message quotes a line, because it may be a secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SwarmKeyError {
+    /// The first line is wrong.
     #[error("line 1 of the swarm key must be `/key/swarm/psk/1.0.0/`")]
     Header,
+    /// The encoding is not hex.
     #[error("line 2 of the swarm key must be `/base16/` (other encodings are not read)")]
     Encoding,
+    /// The key has the wrong length.
     #[error("line 3 of the swarm key must be 64 hex digits; it has {digits} characters")]
-    Length { digits: usize },
+    Length {
+        /// The number of characters.
+        digits: usize,
+    },
+    /// A character is not a hex digit.
     #[error("line 3 of the swarm key: `{found}` at column {column} is not a hex digit")]
-    Digit { found: char, column: usize },
+    Digit {
+        /// The character.
+        found: char,
+        /// Its column.
+        column: usize,
+    },
+    /// Text follows the key.
     #[error("line {line} of the swarm key: nothing may follow the key on line 3")]
-    Trailing { line: usize },
+    Trailing {
+        /// The line of that text.
+        line: usize,
+    },
 }
 
 /// Reads a libp2p swarm key. Its three lines are `/key/swarm/psk/1.0.0/`, `/base16/`, and 32 bytes in hex.

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 /// A notice that the key is retired counts for this long. That is twice the longest wait between two dials.
 const NOTICE_LIFETIME: Duration = Duration::from_secs(60);
 
+/// A key of 256 bits.
 pub type Secret = [u8; 32];
 
 /// The pre-shared keys of a private network.

@@ -13,17 +13,23 @@ use folkmoot_core::history::audit::{Anchor, Imported, Page, Query, Window, rollb
 use crate::Broken;
 use crate::runtime::handle::Node;
 
+/// The reason why an audit cannot be read, exported or imported.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AuditError {
+    /// The id of the node is not valid.
     #[error(transparent)]
     Node(#[from] ParseIdError),
+    /// This node has no audit of the named node.
     #[error("this node has no audit of {0}: ask that node, or import its export")]
     NotHeld(String),
+    /// The export was refused.
     #[error(transparent)]
     Import(#[from] ChainImportError),
+    /// The audit cannot be exported.
     #[error(transparent)]
     Export(#[from] ExportError),
+    /// A bug has stopped the node.
     #[error(transparent)]
     Broken(#[from] Broken),
 }

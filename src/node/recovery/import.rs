@@ -22,20 +22,30 @@ use crate::fleet::capacity::EscrowError;
 use crate::recovery::parts::write_whole;
 use crate::runtime::handle::Node;
 
+/// The reason why a document was not imported completely.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ImportError {
+    /// The write failed. The cause says whether it was applied.
     #[error(transparent)]
     Write(#[from] WriteError),
+    /// The voters did not confirm the decision.
     #[error(transparent)]
     Decide(#[from] DecideError),
+    /// The limits of a worker were not restored.
     #[error(transparent)]
     Capacity(#[from] EscrowError),
+    /// Other writers keep changing this document.
     #[error("other writers keep changing {0}: import it again")]
     Contended(Address),
     /// An error after a write to the document. `cause` is `None` if the document needs too many slow parts.
     #[error("{address} is only partly written, and has old and new values. {}", next_step(.cause.as_deref()))]
-    Partial { address: Address, cause: Option<Box<ImportError>> },
+    Partial {
+        /// The name of the document.
+        address: Address,
+        /// What went wrong.
+        cause: Option<Box<ImportError>>,
+    },
 }
 
 impl ImportError {

@@ -70,6 +70,7 @@ impl std::fmt::Debug for SwarmKey {
 }
 
 impl Node {
+    /// Begins with the default settings. [`Builder::start`] starts the node.
     pub fn builder() -> Builder {
         let limits = net::Limits { message_bytes_max: MESSAGE_BYTES_MAX, ..net::Limits::default() };
         Builder {

@@ -20,6 +20,7 @@ impl Node {
 }
 
 impl Chaos {
+    /// True if clients of the HTTP API may inject faults. The methods of this handle always work.
     pub fn is_enabled(&self) -> bool {
         self.node.inner.apps.faults.is_enabled
     }

@@ -235,6 +235,7 @@ fn network_figures(net: &net::Statistics) -> Vec<Figure> {
     ]
 }
 
+/// Replaces the labels of a metric.
 pub fn labelled<const N: usize>(figure: Figure, labels: [(&'static str, &str); N]) -> Figure {
     Figure { labels: labels.map(|(label, value)| (label, value.to_owned())).into(), ..figure }
 }
@@ -243,10 +244,12 @@ fn flag(name: &'static str, help: &'static str, is_on: bool) -> Figure {
     gauge(name, help, f64::from(u8::from(is_on)))
 }
 
+/// A metric that can rise and fall.
 pub fn gauge(name: &'static str, help: &'static str, value: f64) -> Figure {
     Figure { name, help, kind: FigureKind::Gauge, labels: Vec::new(), value }
 }
 
+/// A metric that only rises.
 pub fn counter(name: &'static str, help: &'static str, value: u64) -> Figure {
     Figure { name, help, kind: FigureKind::Counter, labels: Vec::new(), value: value as f64 }
 }

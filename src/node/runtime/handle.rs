@@ -193,6 +193,7 @@ pub(crate) fn wall_ms() -> u64 {
 }
 
 impl Node {
+    /// The id of this node. It stays the same as long as the node keeps its data directory.
     pub fn id(&self) -> NodeId {
         self.inner.id.node
     }
@@ -202,6 +203,7 @@ impl Node {
         self.inner.id
     }
 
+    /// The human-readable name of this node.
     pub fn name(&self) -> &str {
         &self.inner.name
     }

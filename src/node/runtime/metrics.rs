@@ -21,13 +21,17 @@ use rustc_hash::FxHashMap;
 pub struct Figure {
     /// The name follows the rules of Prometheus. It ends with the unit, without `_total`, as in `folkmoot_sent_bytes`.
     pub name: &'static str,
+    /// One line that says what is measured.
     pub help: &'static str,
+    /// The Prometheus type.
     pub kind: FigureKind,
+    /// The name and the value of each label.
     pub labels: Vec<(&'static str, String)>,
     /// The value of the metric. For a histogram, this is the sum of all observed values.
     pub value: f64,
 }
 
+/// The Prometheus type of a metric.
 #[derive(Debug, Clone, PartialEq)]
 pub enum FigureKind {
     /// Only grows while the process lives.
@@ -36,7 +40,10 @@ pub enum FigureKind {
     Gauge,
     /// Each bucket is a pair of its upper bound and its number of observations. The last upper bound is
     /// [`f64::INFINITY`].
-    Histogram { buckets: Vec<(f64, u64)> },
+    Histogram {
+        /// The upper bound and the count of each bucket.
+        buckets: Vec<(f64, u64)>,
+    },
 }
 
 /// The registry behind `/metrics`. This handle is cheap to clone.
@@ -102,6 +109,7 @@ impl Metrics {
         render(&self.registry)
     }
 
+    /// A reader that does not keep the metrics alive.
     pub fn reader(&self) -> MetricsReader {
         MetricsReader(Arc::downgrade(&self.registry))
     }

@@ -100,7 +100,9 @@ pub struct NodeSettings {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
 pub enum Join {
+    /// The address of a member.
     Address(String),
+    /// A join string, which also has the cluster key.
     String(JoinString),
 }
 
@@ -126,7 +128,9 @@ impl std::str::FromStr for Join {
 /// The line that `folkmoot run --json` prints when the node is ready.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, serde::Deserialize)]
 pub struct Ready {
+    /// The id of the node.
     pub node: String,
+    /// The id of the replica that this start has created.
     pub replica: String,
     /// The URL of the API, with the port that was bound. It is `https://…` if clients on other hosts need TLS.
     pub api: String,
@@ -148,6 +152,7 @@ pub enum RunError {
     /// The data is damaged and peers cannot rebuild it.
     #[error("{0}")]
     Integrity(String),
+    /// Any other failure, for example of the disk.
     #[error("{0}")]
     Failed(String),
 }

@@ -19,12 +19,14 @@ pub struct Partitions {
 }
 
 impl Node {
+    /// The reports on finished network partitions.
     pub fn partitions(&self) -> Partitions {
         Partitions { node: self.clone() }
     }
 }
 
 impl Cluster {
+    /// The members, the size of the data and the firing alerts. This call visits every document.
     pub fn status(&self) -> ClusterView {
         let bytes = self.node.inner.replica.read().state().bytes() as u64;
         ClusterView { bytes, ..self.status_without_size() }
@@ -139,6 +141,7 @@ impl Partitions {
         partitions(&self.node.inner.replica.read()).into_iter().find(|partition| partition.is_called(id))
     }
 
+    /// The newest finished partition.
     pub fn last(&self) -> Option<Partition> {
         partitions(&self.node.inner.replica.read()).pop()
     }

@@ -15,6 +15,7 @@ use tokio::task::JoinHandle;
 use super::handle::{Inner, Node};
 use crate::Broken;
 
+/// Starts the tasks and threads of a node, and breaks the node if one of them fails.
 #[derive(Clone, Debug, Default)]
 pub struct Supervisor {
     /// The first failure. Each request reads it, so it has no lock.
@@ -26,7 +27,9 @@ pub struct Supervisor {
 /// When a task or a thread may end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ends {
+    /// An end before the node stops is a failure.
     WithNode,
+    /// Only a panic is a failure.
     WhenDone,
 }
 
@@ -67,6 +70,7 @@ impl Supervisor {
         thread::Builder::new().name(name.to_owned()).spawn(run)
     }
 
+    /// Fails if the node is broken.
     pub fn check(&self) -> Result<(), Broken> {
         self.failure.get().cloned().map_or(Ok(()), Err)
     }

@@ -1,8 +1,7 @@
 //! The limits, guarantees and errors of a store.
 
-use std::fmt;
-use std::io;
 use std::ops::ControlFlow;
+use std::{fmt, io};
 
 /// The maximum length of a record's key. With longer keys, sled would put its index pages into separate files, and
 /// never sync them.
@@ -30,22 +29,40 @@ pub enum Changed {
     Unknown,
 }
 
+/// The reason why a store failed to read or write.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// Reads still work. Writes work again as soon as there is free space. You do not have to reopen the store.
     #[error("the disk is full ({cause}); {changed}. Free some space on it and write again")]
-    Full { cause: String, changed: Changed },
+    Full {
+        /// What went wrong.
+        cause: String,
+        /// Whether the batch may have been written.
+        changed: Changed,
+    },
     /// The store cannot be trusted any more. Quarantine it and rebuild it from peers.
     #[error(
         "the store is damaged: {what}. Start this node with --join to rebuild the store from peers. It is unknown what \
          was written"
     )]
-    Damaged { what: String },
+    Damaged {
+        /// The damage that was found.
+        what: String,
+    },
+    /// The operating system reported an error.
     #[error("the disk failed: {cause}; {changed}. Check the disk and its mount, then write again")]
-    Io { cause: io::Error, changed: Changed },
+    Io {
+        /// What went wrong.
+        cause: io::Error,
+        /// Whether the batch may have been written.
+        changed: Changed,
+    },
     /// A mistake of the caller.
     #[error("a key has {len} bytes, but a store accepts at most {KEY_BYTES_MAX}; nothing was written. Hash the key")]
-    KeyTooLong { len: usize },
+    KeyTooLong {
+        /// The size of the key.
+        len: usize,
+    },
 }
 
 impl StoreError {

@@ -71,6 +71,7 @@ impl DataDir {
         self.cipher.as_ref()
     }
 
+    /// The path of the directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -155,22 +156,56 @@ impl DataDir {
 /// After any of these errors, nothing has changed, except that the directory may have been created.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
+    /// Another node uses the directory.
     #[error("{path} is in use by {holder}; stop it, or choose another data directory", path = path.display())]
-    Locked { path: PathBuf, holder: String },
+    Locked {
+        /// The file or directory.
+        path: PathBuf,
+        /// The process that has the lock.
+        holder: String,
+    },
+    /// Other users can read a key.
     #[error("{path} can be read by others (mode {mode:03o}); run `chmod 600 {path}`, and make a new key if someone may have read it", path = path.display())]
-    KeyIsOpen { path: PathBuf, mode: u32 },
+    KeyIsOpen {
+        /// The file or directory.
+        path: PathBuf,
+        /// The permissions of the file.
+        mode: u32,
+    },
+    /// The key of the node cannot be parsed.
     #[error("{path} is not a valid node key; restore it from a backup, or move it away to start as a new node", path = path.display())]
-    KeyIsDamaged { path: PathBuf },
+    KeyIsDamaged {
+        /// The file or directory.
+        path: PathBuf,
+    },
+    /// The cluster keys cannot be parsed.
     #[error("{path} is damaged. Move it away, run `folkmoot invite` on another member, and start this node with --join", path = path.display())]
-    ClusterKeysAreDamaged { path: PathBuf },
+    ClusterKeysAreDamaged {
+        /// The file or directory.
+        path: PathBuf,
+    },
+    /// The data key does not open a file.
     #[error("{path} is damaged, or does not belong to the file data.key beside it; restore both from one backup, or start with an empty --data-dir and --join", path = path.display())]
-    Undecryptable { path: PathBuf },
+    Undecryptable {
+        /// The file or directory.
+        path: PathBuf,
+    },
+    /// The encryption key does not fit the directory.
     #[error(transparent)]
     Encryption(#[from] KeyError),
+    /// The system gave no random bytes.
     #[error("the system gave no random bytes for a key: {0}; try again")]
     NoRandomness(String),
+    /// The operating system reported an error.
     #[error("cannot {what} {path}: {cause}; {}", advice(cause), path = path.display())]
-    Io { what: &'static str, path: PathBuf, cause: io::Error },
+    Io {
+        /// The operation that failed.
+        what: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// What went wrong.
+        cause: io::Error,
+    },
 }
 
 /// The unit of the package makes all other directories read-only. The owner and the permissions then look right.

@@ -19,10 +19,12 @@ const SMALL_FILE_BYTES: usize = 64 << 10;
 /// The number of damaged files that stay for an inspection. The retention does not delete them.
 const DAMAGED_FILES_MAX: usize = 8;
 
+/// The files of the history.
 #[derive(Debug)]
 pub struct HistoryDir(PathBuf, Option<Cipher>);
 
 impl HistoryDir {
+    /// The history in this data directory.
     pub fn of(data_dir: &Path, cipher: Option<&Cipher>) -> Self {
         Self(data_dir.join("history"), cipher.cloned())
     }

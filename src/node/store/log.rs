@@ -65,6 +65,7 @@ impl LogDir {
         Ok(files)
     }
 
+    /// Reads a whole file of the log.
     pub fn read(&self, first: u64) -> io::Result<Vec<u8>> {
         let path = self.path(first);
         fs::read(&path).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
@@ -75,6 +76,7 @@ impl LogDir {
         Watermark::open(&self.0).and_then(|watermark| watermark.read()).ok().flatten()
     }
 
+    /// Deletes the files whose commits the store already has.
     pub fn delete_below(&self, keep_from: u64) -> io::Result<()> {
         let mut old = self.files()?.into_iter().take_while(|first| *first < keep_from);
         old.try_for_each(|first| fs::remove_file(self.path(first)))
@@ -110,6 +112,7 @@ impl Log {
         Ok(Self { dir, watermark, current: None })
     }
 
+    /// The files of this log.
     pub fn dir(&self) -> &LogDir {
         &self.dir
     }

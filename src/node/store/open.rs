@@ -10,11 +10,10 @@
 //! `FORMAT` is written before the first file of the backend. So a directory that has files of the backend but no
 //! `FORMAT` is damaged.
 
-use std::fmt;
-use std::fs;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
+use std::{fmt, fs};
 
 use serde::{Deserialize, Serialize};
 
@@ -110,16 +109,20 @@ pub(super) fn backend(dir: &Path, kind: StoreKind) -> Result<Box<dyn Backend>, S
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum StoreKind {
+    /// sled, the default.
     #[default]
     Sled,
+    /// redb, which opens large stores faster.
     Redb,
     /// No store. All data is lost when the process ends.
     Memory,
 }
 
 impl StoreKind {
+    /// All kinds.
     pub const ALL: [Self; 3] = [Self::Sled, Self::Redb, Self::Memory];
 
+    /// The name in the setting `store`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Sled => "sled",
@@ -147,25 +150,60 @@ impl FromStr for StoreKind {
 /// The reason why a store does not open. Nothing was changed, unless a variant says otherwise.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
+    /// A newer version wrote the store.
     #[error("{dir} has the format {found}, but this version of folkmoot supports only formats up to {VERSION}; use \
              the newer version that wrote it", dir = dir.display())]
-    NewerFormat { dir: PathBuf, found: u32 },
+    NewerFormat {
+        /// The directory of the store.
+        dir: PathBuf,
+        /// What the directory has.
+        found: u32,
+    },
+    /// An older version wrote the store.
     #[error("{dir} has the format {found}, but this version of folkmoot needs the format {VERSION}; nothing was \
              changed. Start the older version, and save the data with `folkmoot export`. Then start this version with \
              an empty --data-dir, and run `folkmoot import`", dir = dir.display())]
-    OlderFormat { dir: PathBuf, found: u32 },
+    OlderFormat {
+        /// The directory of the store.
+        dir: PathBuf,
+        /// What the directory has.
+        found: u32,
+    },
+    /// The store has another kind.
     #[error("{dir} is a {found} store, not a {asked} store; use `--store {found}`, or choose another data directory", dir = dir.display())]
-    WrongKind { dir: PathBuf, found: StoreKind, asked: StoreKind },
+    WrongKind {
+        /// The directory of the store.
+        dir: PathBuf,
+        /// What the directory has.
+        found: StoreKind,
+        /// The kind in the settings.
+        asked: StoreKind,
+    },
+    /// The store does not belong to the data key.
     #[error("{dir} does not belong to the file data.key beside it; nothing was changed. Restore the whole data \
              directory from one backup, or start with an empty --data-dir and --join", dir = dir.display())]
-    WrongKey { dir: PathBuf },
+    WrongKey {
+        /// The directory of the store.
+        dir: PathBuf,
+    },
     /// The backend may have changed its files while it tried to recover.
     #[error("the store is damaged: {reason}; start this node with --join to rebuild the store from peers")]
-    Damaged { reason: String },
+    Damaged {
+        /// What went wrong.
+        reason: String,
+    },
+    /// The disk is full.
     #[error("the disk is too full to open the store ({cause}); free some space")]
-    Full { cause: String },
+    Full {
+        /// What went wrong.
+        cause: String,
+    },
+    /// The operating system reported an error.
     #[error("the store cannot be opened: {cause}; check the disk and the permissions of the data directory")]
-    Io { cause: io::Error },
+    Io {
+        /// What went wrong.
+        cause: io::Error,
+    },
 }
 
 impl From<StoreError> for OpenError {
@@ -182,13 +220,16 @@ impl From<StoreError> for OpenError {
 /// The contents of the file `FORMAT`.
 #[derive(Debug)]
 pub struct StoreFormat {
+    /// The number of the format.
     pub version: u32,
+    /// The backend.
     pub kind: StoreKind,
     /// The fingerprint of the data key, if the store is encrypted.
     key: Option<String>,
 }
 
 impl StoreFormat {
+    /// True if the rows are encrypted.
     pub fn is_encrypted(&self) -> bool {
         self.key.is_some()
     }

@@ -35,6 +35,7 @@ pub struct Options {
 /// The sockets on which the API accepts connections.
 #[derive(Debug)]
 pub struct Listeners {
+    /// The listener for HTTP and TLS.
     pub tcp: TcpListener,
     /// See [`SocketFile::bind`](crate::SocketFile::bind).
     pub unix: Option<UnixListener>,

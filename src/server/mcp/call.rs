@@ -18,19 +18,24 @@ use serde_json::{Value, json};
 
 /// Sends requests to the HTTP API, with the permissions of the MCP client.
 pub trait Gateway: Debug + Send + Sync {
+    /// Sends a request, and reads its whole answer.
     fn send(&self, request: Request) -> BoxFuture<'_, Result<Reply, Failure>>;
 
     /// Opens a stream of server-sent events.
     fn open(&self, path: String) -> BoxFuture<'_, Result<Events, Failure>>;
 }
 
+/// The events of a watch.
 pub type Events = BoxStream<'static, Result<Bytes, Failure>>;
 
+/// A request of a tool to the HTTP API.
 #[derive(Debug)]
 pub struct Request {
+    /// The HTTP method.
     pub method: Method,
     /// The encoded path, with its query.
     pub path: String,
+    /// The JSON body, if there is one.
     pub body: Option<Value>,
     /// The node must have these writes before it answers.
     pub clock: SessionToken,
@@ -39,9 +44,13 @@ pub struct Request {
 /// A successful answer.
 #[derive(Debug)]
 pub struct Reply {
+    /// The JSON body.
     pub body: Vec<u8>,
+    /// The etag of the document.
     pub etag: Option<String>,
+    /// The session token after the request.
     pub clock: SessionToken,
+    /// The node's warning about this answer.
     pub warning: Option<String>,
 }
 
@@ -51,10 +60,12 @@ pub struct Reply {
 pub struct Failure {
     /// The type of the API's problem, if the API refused a request.
     pub problem: Option<String>,
+    /// The text that the agent gets.
     pub message: String,
 }
 
 impl Failure {
+    /// A failure with this message.
     pub fn new(message: impl Into<String>) -> Self {
         Self { problem: None, message: message.into() }
     }
@@ -90,6 +101,7 @@ pub(super) struct Seen {
 }
 
 impl Call {
+    /// Prepares a call through this gateway.
     pub fn new(gateway: Arc<dyn Gateway>, memory: &str, clock: SessionToken) -> Self {
         let seen = Arc::new(Mutex::new(Seen { clock: clock.clone(), warning: None }));
         Self { gateway, memory: memory.to_owned(), clock, seen }

@@ -21,27 +21,36 @@ pub const ITEMS_MAX: usize = WRITES_MAX;
 /// The number of documents in one page of a scan: the most that the API allows.
 const SCAN_LEN: usize = 1_000;
 
+/// A node of the knowledge graph.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Entity {
+    /// The unique name.
     pub name: String,
+    /// The kind of thing, such as `person`.
     pub entity_type: String,
     /// One fact in each
     pub observations: Vec<String>,
 }
 
+/// A directed edge of the knowledge graph.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Relation {
+    /// The name of the entity at the start.
     pub from: String,
+    /// The name of the entity at the end.
     pub to: String,
+    /// The kind of relation, such as `works_at`.
     pub relation_type: String,
 }
 
 /// Entities and relations, in the order of their creation.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Graph {
+    /// The nodes.
     pub entities: Vec<Entity>,
+    /// The edges.
     pub relations: Vec<Relation>,
 }
 

@@ -11,27 +11,37 @@ pub(super) const ROTATED: &str = "the cluster key was rotated, and this node has
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeysError {
+    /// The cluster runs without a key.
     #[error(
         "this node has no cluster key, so other nodes join with its address. To create a key, restart it with --listen \
          /ip4/0.0.0.0/tcp/7118, and without --join, --allow and --insecure"
     )]
     NoKey,
+    /// The node has not joined its cluster yet.
     #[error("this node has not joined its cluster yet. Run the command on a member")]
     NoCluster,
+    /// No live member accepts connections.
     #[error("no live member accepts connections. Start one with --listen")]
     NoAddress,
+    /// This node has missed a rotation, and needs a new join string.
     #[error("{ROTATED}")]
     LockedOut,
+    /// Another rotation is running.
     #[error("another rotation is running. Wait for its end, and then check `folkmoot keys show`")]
     Busy,
+    /// These members did not answer, so the key stays.
     #[error("the key was not rotated, because these members did not answer: {}", .0.join(", "))]
     WouldMiss(Vec<String>),
+    /// The cluster has no quorum without the excluded member, so the key stays.
     #[error("the key was not rotated, because the cluster has no quorum without this member. Add members first")]
     NeedsVoter,
+    /// The lock for rotations was not granted.
     #[error(transparent)]
     Lock(LockError),
+    /// The key could not be saved.
     #[error("the cluster key was not stored: {0}")]
     Storage(String),
+    /// The node is shutting down.
     #[error("this node is shutting down")]
     ShuttingDown,
 }

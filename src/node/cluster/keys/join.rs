@@ -42,12 +42,16 @@ pub(crate) struct Target {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinStringError {
+    /// The text does not begin with `fm1`.
     #[error("this is not a join string. A join string begins with `fm1`, and `folkmoot invite` prints it")]
     Prefix,
+    /// The text is incomplete, or has a typing error.
     #[error("the join string is incomplete or has a typing error. Copy the whole line that `folkmoot invite` prints")]
     Damaged,
+    /// There are too few or too many addresses.
     #[error("give 2 to {ADDRESSES_MAX} different addresses. A single host needs no join string to create a cluster")]
     AddressCount,
+    /// The address with this number is not valid.
     #[error("address {0} is not valid: write it as /ip4/10.0.0.5/tcp/7118 or /dns/host/tcp/7118")]
     Address(usize),
 }
@@ -70,10 +74,12 @@ impl JoinString {
         Ok(Self { target, key: Key::generate(rand::random()) })
     }
 
+    /// The addresses that a new node dials.
     pub fn addresses(&self) -> &[String] {
         &self.target.addresses
     }
 
+    /// The number of the cluster key. Each rotation raises it.
     pub fn key_number(&self) -> u64 {
         self.key.number
     }

@@ -72,6 +72,7 @@ pub(crate) async fn keep(node: Node) {
 }
 
 impl Keys {
+    /// False if the cluster runs without a key, for example on loopback.
     pub fn has_key(&self) -> bool {
         self.node.inner.apps.keeper.ring.read().current.is_some()
     }

@@ -43,6 +43,7 @@ impl Conflicts {
         self.node.if_intact(|| conflicts_of(&self.node, |_| true, filter, limit))
     }
 
+    /// The current conflict with this id.
     pub fn get(&self, id: &str) -> Result<Option<Conflict>, Broken> {
         self.node.if_intact(|| conflict_with_sources(&self.node, id).map(|(conflict, _)| conflict))
     }
@@ -122,6 +123,7 @@ pub fn conflicts_of(
     page(listed.cloned(), limit, |conflict| &conflict.id)
 }
 
+/// A current conflict, and the collections whose data it shows.
 pub fn conflict_with_sources(node: &Node, id: &str) -> Option<(Conflict, DataSources)> {
     let replica = node.inner.replica.read();
     let conflict = replica.conflicts().get(id)?;

@@ -26,18 +26,25 @@ const PAGE_BYTES: usize = 4 << 20;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PartitionError {
+    /// No finished partition has this id.
     #[error("there is no finished partition `{0}`: `folkmoot partition ls` lists them")]
     NotFound(String),
+    /// The report shows only one side so far.
     #[error("the report shows only one side: wait until it is complete, or use `folkmoot conflicts resolve`")]
     OneSide,
+    /// The report does not show exactly one side with a quorum.
     #[error("the report does not show exactly one side with a quorum: keep `newest`, or name a side")]
     NoMajority,
+    /// This text names no side.
     #[error("`{0}` is not a side: use majority, newest, or a number or a node from `folkmoot partition report`")]
     NoSuchSide(String),
+    /// This node lacks a part of the partition's history.
     #[error("this node lacks a part of the partition's history: ask another node, or use `folkmoot conflicts resolve`")]
     Incomplete,
+    /// The history cannot be read.
     #[error(transparent)]
     Archive(#[from] ArchiveError),
+    /// The write failed. The cause says whether it was applied.
     #[error(transparent)]
     Write(#[from] WriteError),
 }

@@ -28,13 +28,16 @@ pub enum Resolution {
     Choose(String),
     /// A value that the person supplies.
     Value(Json),
+    /// The result of this resolver.
     With(Resolver),
 }
 
 /// The result of resolving a conflict, or of a dry run.
 #[derive(Debug, Clone)]
 pub struct Resolved {
+    /// The conflict before it was resolved.
     pub conflict: Conflict,
+    /// The chosen value.
     pub value: Json,
     /// `None` if this was a dry run and nothing was written.
     pub receipt: Option<Receipt>,

@@ -18,6 +18,7 @@ pub struct DataSources {
 }
 
 impl DataSources {
+    /// The one or two collections that the data comes from.
     pub fn collections(&self) -> impl Iterator<Item = &str> {
         std::iter::once(collection_of(&self.document)).chain(self.over.as_deref())
     }

@@ -33,9 +33,11 @@ const CHEAP_STEPS_MAX: u64 = STEPS_MAX / 50;
 pub struct Interest {
     /// Starts with a collection and a slash.
     pub prefix: String,
+    /// The condition that a document must meet.
     pub filter: Arc<Filter>,
     /// Names the reader and its permissions. Only the same reader can resume a watch.
     pub reader: String,
+    /// True if the reader may see the document with this name.
     pub may_read: Arc<dyn Fn(&str) -> bool + Send + Sync>,
 }
 

@@ -19,13 +19,31 @@ use crate::{Node, Position, Shown, WatchError};
 #[derive(Debug, Clone, PartialEq)]
 pub enum FilterEvent<T = Shown> {
     /// The document matches now. A new watch begins with this event for each matching document.
-    Enter { id: String, document: T },
+    Enter {
+        /// The id of the document.
+        id: String,
+        /// The current state of the document.
+        document: T,
+    },
     /// The fields or the siblings of the document have changed, and it still matches.
-    Update { id: String, document: T },
+    Update {
+        /// The id of the document.
+        id: String,
+        /// The current state of the document.
+        document: T,
+    },
     /// The document does not match anymore, or it was deleted.
-    Leave { id: String, deleted: bool },
+    Leave {
+        /// The id of the document.
+        id: String,
+        /// False if the document still exists.
+        deleted: bool,
+    },
     /// The watch has sent all documents that matched at its start. The reader holds this many documents.
-    Synced { documents: usize },
+    Synced {
+        /// The number of matching documents.
+        documents: usize,
+    },
 }
 
 /// Events with their positions. The stream ends after an error, or if another stream resumes the watch.

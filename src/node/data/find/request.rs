@@ -43,14 +43,17 @@ pub struct Query {
 }
 
 impl Query {
+    /// A query for the documents that match this filter.
     pub fn filter(filter: impl Into<String>) -> Self {
         Self { filter: Some(filter.into()), ..Self::default() }
     }
 
+    /// Sorts by these fields, such as `host,-memory_mb`.
     pub fn sort(self, fields: impl Into<String>) -> Self {
         Self { sort: Some(fields.into()), ..self }
     }
 
+    /// Returns at most this many results.
     pub fn limit(self, limit: usize) -> Self {
         Self { limit: Some(limit), ..self }
     }
@@ -90,6 +93,7 @@ pub struct Found {
     pub groups: Option<Vec<Group>>,
     /// Names a document for which the filter failed, or a wrong type that explains an empty result.
     pub warning: Option<String>,
+    /// How the node found the documents.
     pub explanation: Explanation,
     /// Present if the query has a moment. Read the next pages at `coverage.at`, so that all show the same state.
     pub coverage: Option<Coverage>,
@@ -101,32 +105,63 @@ pub struct Found {
 pub enum FindError {
     /// `part` is `where`, `sort`, `select` or `count_by`.
     #[error("error in `{part}`, {error}")]
-    Query { part: &'static str, error: QueryError },
+    Query {
+        /// The name of the parameter.
+        part: &'static str,
+        /// What went wrong.
+        error: QueryError,
+    },
+    /// Two parts of the query exclude each other.
     #[error("{0}")]
     Combination(&'static str),
+    /// The node no longer has the order of this list. Start again with the first page.
     #[error(
         "this node does not have the order of this sorted list: it expired, or the list began at another node or with \
          another query. Start again with the first page"
     )]
     CursorExpired,
+    /// Sorting would need too much memory.
     #[error("sorting these documents needs more than {} MiB: select fewer with a filter", SORT_BYTES_MAX >> 20)]
     TooManyToSort,
+    /// The counted field has too many different values.
     #[error("the field has more than {GROUPS_MAX} different values: count fewer documents, or by another field")]
     TooManyGroups,
+    /// A value of the counted field is too long.
     #[error("the field has a value of more than {KEY_TEXT_BYTES_MAX} bytes: count by a field with shorter values")]
     GroupTooLong,
+    /// A number or a length is outside its limits.
     #[error("{part} must be from {min} to {max}")]
-    OutOfRange { part: &'static str, min: usize, max: usize },
+    OutOfRange {
+        /// The name of the parameter.
+        part: &'static str,
+        /// The lowest valid value.
+        min: usize,
+        /// The highest valid value.
+        max: usize,
+    },
+    /// The vector of the query is not valid.
     #[error("the vector {0}")]
     Vector(VectorError),
+    /// The vector and the stored embeddings differ in length.
     #[error("the vector has {asked} dimensions, but the embedding of {document} has {stored}: use one model for both")]
-    Dimensions { asked: usize, document: String, stored: usize },
+    Dimensions {
+        /// The dimensions of the query's vector.
+        asked: usize,
+        /// A document with another length.
+        document: String,
+        /// The dimensions of that document's embedding.
+        stored: usize,
+    },
+    /// The results are too large for one answer.
     #[error("the results have more than {} MiB: lower the limit, or select fewer fields", RESULT_BYTES_MAX >> 20)]
     ResultTooLarge,
+    /// The search was cancelled.
     #[error("the search was stopped before it finished")]
     Stopped,
+    /// The past state cannot be read.
     #[error(transparent)]
     Past(#[from] PastError),
+    /// A bug has stopped the node.
     #[error(transparent)]
     Broken(#[from] Broken),
 }

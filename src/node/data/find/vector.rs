@@ -17,14 +17,19 @@ const SLACK: f64 = 1e-9;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum VectorError {
+    /// The value is neither an array of numbers nor Base64.
     #[error("is not an embedding: write an array of numbers, or little-endian 32-bit floats in Base64")]
     Malformed,
+    /// This number of dimensions is outside the limits.
     #[error("has {0} dimensions: use a model with 1 to {DIMENSIONS_MAX} dimensions")]
     Length(usize),
+    /// The number at this index is infinite or NaN.
     #[error("has NaN or infinity at index {0}: compute the embedding again")]
     NotFinite(usize),
+    /// All numbers are zero.
     #[error("has only zeros, so it has no direction: compute the embedding again")]
     Zero,
+    /// One field has embeddings of these two lengths.
     #[error("has embeddings with {0} and with {1} dimensions: use one model for all of them")]
     Mixed(usize, usize),
 }

@@ -24,29 +24,35 @@ const EMBEDDED: &str = "embedded node";
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum IdempotencyError {
+    /// The key was used for a different request.
     #[error(
         "this idempotency key was already used for a different request; nothing was written. Use a new key for a new \
          write, or repeat the first request unchanged"
     )]
     Reused,
+    /// The node has reached this limit of keys.
     #[error(
         "this node has reached its limit of {0} idempotency keys; nothing was written. Try again when old keys have \
          expired, raise the setting `idempotency_keys`, or lower `idempotency_age`"
     )]
     Full(usize),
+    /// The caller's access token holds this many keys, and may not have more.
     #[error(
         "this token holds {0} idempotency keys, and the node keeps the remaining keys for other callers; nothing was \
          written. Try again when old keys have expired, raise the setting `idempotency_keys`, or lower \
          `idempotency_age`"
     )]
     ShareUsed(usize),
+    /// A decision of the voters cannot have a key.
     #[error(
         "a write with the durability `quorum` cannot have an idempotency key; nothing was written. To make it safe to \
          repeat, send a JSON Patch that checks the old value with `test`"
     )]
     Quorum,
+    /// A name is not valid.
     #[error(transparent)]
     Address(#[from] AddressError),
+    /// The write failed. The cause says whether it was applied.
     #[error(transparent)]
     Write(#[from] WriteError),
 }
@@ -54,7 +60,9 @@ pub enum IdempotencyError {
 /// The outcome of a request with a key.
 #[derive(Debug)]
 pub enum Once<T> {
+    /// The key was new, so the request ran.
     First(T),
+    /// The key was known, so nothing was written.
     Repeat(Replay),
 }
 

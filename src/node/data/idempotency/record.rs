@@ -47,6 +47,7 @@ pub(crate) struct KeyedRequest {
 /// The outcome of an earlier request with the same key.
 #[derive(Debug)]
 pub struct Replay {
+    /// The receipt of the write.
     pub receipt: Receipt,
     /// The id of the task, message or item that the request created. Empty for other requests.
     pub created_id: String,

@@ -9,13 +9,18 @@ use serde_json::{Map, Value as Json};
 
 use crate::data::patch::text_bytes;
 
+/// The write of one document. [`Node::write`](crate::Node::write) applies several as one transaction.
 #[derive(Debug, Clone)]
 pub struct DocumentWrite {
+    /// The name of the document.
     pub address: Address,
+    /// The change.
     pub body: WriteBody,
+    /// Refuse the write unless the document meets this condition.
     pub if_match: Option<IfMatch>,
     /// Refuse the write if the document exists.
     pub create_only: bool,
+    /// What an edit does if the document does not exist.
     pub missing: Missing,
 }
 
@@ -56,23 +61,31 @@ impl DocumentWrite {
     }
 }
 
+/// The change that a write makes to its document.
 #[derive(Debug, Clone)]
 pub enum WriteBody {
+    /// Creates the document, or replaces all its fields.
     Put(Map<String, Json>),
     /// Replaces the fields. Only differences are written, and a concurrent deletion wins.
     Replace(Map<String, Json>),
     /// Restores the document from a backup. See [`Write::Restore`](folkmoot_core::document::Write::Restore).
     Restore(Map<String, Json>),
+    /// Changes single fields.
     Edits(Vec<Edit>),
+    /// Applies a JSON Patch (RFC 6902).
     JsonPatch(json_patch::Patch),
+    /// Applies a JSON Merge Patch (RFC 7396).
     MergePatch(Json),
+    /// Deletes the document.
     Delete,
 }
 
 /// The behaviour of an edit if the document does not exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Missing {
+    /// The write fails.
     Refuse,
+    /// The write creates the document.
     Create,
 }
 
@@ -80,7 +93,9 @@ pub enum Missing {
 /// conflict later.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IfMatch {
+    /// The document exists.
     Any,
+    /// The document has one of these etags.
     Tags(Vec<String>),
 }
 

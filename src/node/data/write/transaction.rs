@@ -22,6 +22,7 @@ pub(crate) const TRIES_MAX: usize = 16;
 pub struct Receipt {
     /// The id of the write. `None` if nothing had to change.
     pub dot: Option<WriteId>,
+    /// To read this write at another node, first pass the token to [`Node::wait_for`] there.
     pub token: SessionToken,
     /// The durability that was reached.
     pub durability: Durability,

@@ -18,6 +18,7 @@ use crate::data::watch::Open;
 use crate::data::watchers::Wants;
 use crate::{Broken, DataSources, DocumentWrite, Node, Receipt, WatchError, WriteBody, WriteError};
 
+/// Sends messages, and reads the inboxes of receivers.
 #[derive(Clone)]
 pub struct Messages {
     node: Node,
@@ -27,37 +28,46 @@ pub struct Messages {
 /// The result of a send.
 #[derive(Debug, Clone)]
 pub struct Sent {
+    /// The id of the message.
     pub id: String,
     /// The ids of older messages that the full mailbox has dropped, although a receiver may not have them yet.
     pub dropped: Vec<String>,
+    /// The receipt of the write.
     pub receipt: Receipt,
 }
 
 /// An event of [`Messages::subscribe`], with the position after it.
 #[derive(Debug, Clone, PartialEq)]
 pub enum InboxEvent {
+    /// A message, or a notice about dropped messages.
     Delivery(Delivery, Position),
     /// The subscription has delivered all messages that were waiting.
     Synced(Position),
 }
 
+/// The reason why an operation on messages failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MessagesError {
+    /// The request was refused. Nothing has changed.
     #[error("{0}; nothing was changed")]
     Message(#[from] MessageError),
+    /// This name must not begin with `group:`.
     #[error(
         "`{0}` cannot be the name of a group or a receiver: leave out `group:`. To read the messages to a group, give \
          your own name, and list the group in `groups`; nothing was changed"
     )]
     GroupPrefix(String),
+    /// The write failed. The cause says whether it was applied.
     #[error(transparent)]
     Write(#[from] WriteError),
+    /// The subscription cannot start.
     #[error(transparent)]
     Watch(#[from] WatchError),
 }
 
 impl Node {
+    /// Sends and receives messages.
     pub fn messages(&self) -> Messages {
         Messages { node: self.clone(), may_read: Arc::new(|_| true) }
     }

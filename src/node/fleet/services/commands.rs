@@ -26,9 +26,11 @@ const REAPS: (u32, Duration) = (100, Duration::from_millis(50));
 /// A command line for `/bin/sh`, and its name. As text, it is `NAME=COMMAND` or `NAME for SERVICES=COMMAND`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct NamedCommand {
+    /// The name that services use.
     pub name: String,
     /// The services that may use the command. A `*` at the end of a name matches any suffix.
     pub services: Vec<String>,
+    /// The command line.
     pub line: String,
 }
 

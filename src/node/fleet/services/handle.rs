@@ -43,16 +43,20 @@ pub struct Services {
     node: Node,
 }
 
+/// The reason why an operation on a service failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ServicesError {
+    /// The service does not exist, or its definition is not valid.
     #[error(transparent)]
     Service(#[from] ServiceError),
+    /// The write failed. The cause says whether it was applied.
     #[error(transparent)]
     Write(#[from] WriteError),
 }
 
 impl Node {
+    /// Services and their health checks.
     pub fn services(&self) -> Services {
         Services { node: self.clone() }
     }

@@ -12,11 +12,13 @@ pub enum CheckpointsError {
     /// The path or URL cannot be used, or does not say clearly which checkpoint it means.
     #[error("{0}")]
     Location(String),
+    /// The checkpoint does not exist.
     #[error("{0}")]
     NotFound(String),
     /// The state of this node is no safe copy of the cluster's state.
     #[error("no checkpoint was written: {0}")]
     NotReady(&'static str),
+    /// The request is unsafe, or the node has no destination.
     #[error("{0}")]
     Refused(String),
     /// A file is damaged, has a newer format, or lacks its parent.
@@ -25,14 +27,26 @@ pub enum CheckpointsError {
     /// A file is encrypted, and the key is missing or wrong.
     #[error("{0}")]
     NeedsKey(String),
+    /// The destination has no free space.
     #[error("{0}; free some space, for example with `folkmoot checkpoint forget`, or change --checkpoint-to")]
     Full(String),
+    /// The node may not write to this destination.
     #[error("cannot write to {0}: it is read-only for the node; {READ_ONLY_ADVICE}")]
     ReadOnly(String),
+    /// The destination did not answer in time.
     #[error("{0}; check the mount or the server that has the checkpoints")]
     NoAnswer(String),
+    /// The destination reported an error.
     #[error("cannot {action} {place}: {cause}; check that it exists and that this user has access to it")]
-    Io { action: &'static str, place: String, cause: String },
+    Io {
+        /// The operation that failed.
+        action: &'static str,
+        /// The path or URL.
+        place: String,
+        /// What went wrong.
+        cause: String,
+    },
+    /// A bug has stopped the node.
     #[error(transparent)]
     Broken(#[from] Broken),
 }

@@ -24,6 +24,7 @@ pub struct Checkpoints {
 }
 
 impl Node {
+    /// Writes, lists and verifies backups.
     pub fn checkpoints(&self) -> Checkpoints {
         Checkpoints { node: self.clone() }
     }
@@ -52,6 +53,7 @@ impl Checkpoints {
         Ok(CheckpointPage { items: destination.describe_all(&ids).await?, next })
     }
 
+    /// Describes a checkpoint without verifying it.
     pub async fn get(&self, id: &str) -> Result<CheckpointView> {
         self.writer()?.destination.describe_id(id).await
     }

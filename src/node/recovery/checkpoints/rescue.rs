@@ -17,6 +17,7 @@ use crate::store::{self, Cipher, DataDir, LogDir, OpenError};
 /// The readable data of a store.
 #[derive(Debug)]
 pub struct Rescued {
+    /// The state that could be read.
     pub snapshot: Snapshot,
     /// The snapshot lacks at least this many acknowledged commits. `None` if the watermark of the log is damaged.
     pub lost_commits: Option<u64>,

@@ -37,6 +37,7 @@ pub struct Schedule {
     /// The time between two checkpoints. A disaster loses the writes since the last one. With `None`, the node writes
     /// checkpoints only on demand.
     pub every: Option<Duration>,
+    /// The checkpoints that stay when the node deletes old ones.
     pub keep: KeepCheckpoints,
 }
 

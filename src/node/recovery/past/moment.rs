@@ -25,14 +25,17 @@ pub enum Moment {
     Writes(SessionToken),
 }
 
+/// The reason why a text names no moment.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ParseMomentError {
+    /// The text has none of the known forms.
     #[error(
         "`{0}` is not a time: give an ISO time such as 2026-03-01T14:03:00Z, an age such as -2h, now, a checkpoint \
          id, a write id (the `dot` from `put --json`), or a clock token"
     )]
     Unknown(String),
+    /// The session token names no write.
     #[error("this clock token does not identify a write: use the write id (the `dot` from `put --json`)")]
     EmptyToken,
 }

@@ -42,6 +42,7 @@ pub struct PastPage {
     pub items: Vec<(String, Shown)>,
     /// The value of `after` for the next page.
     pub next: Option<String>,
+    /// Says whether the history is complete at this moment.
     pub coverage: Coverage,
 }
 

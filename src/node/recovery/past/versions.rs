@@ -33,8 +33,11 @@ const TIMELINE_BYTES_MAX: usize = 16 << 20;
 /// A document after a past write. `document` is `None` if the document was deleted.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PastChange {
+    /// The time of the write.
     pub at: Time,
+    /// The name of the document.
     pub address: Address,
+    /// The state after the write.
     pub document: Option<Shown>,
 }
 

@@ -48,6 +48,7 @@ struct State {
 }
 
 impl Node {
+    /// The alerts and the health score of this node.
     pub fn alerts(&self) -> Alerts {
         Alerts { node: self.clone() }
     }
@@ -74,6 +75,7 @@ impl Alerts {
         firing.map(|alert| view(&alert, state.evaluator.rules())).collect()
     }
 
+    /// All rules, with their current values.
     pub fn rules(&self) -> AlertRules {
         let state = self.evaluate();
         let (evaluator, active) = (&state.evaluator, state.evaluator.active());

@@ -13,7 +13,9 @@ use serde::Deserialize;
 /// The default has the built-in alerts, and no webhook.
 #[derive(Debug, Clone, Default)]
 pub struct AlertSettings {
+    /// The conditions that raise alerts.
     pub rules: Rules,
+    /// The receiver of notifications.
     pub webhook: Option<Webhook>,
 }
 
@@ -36,10 +38,22 @@ impl fmt::Debug for Webhook {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AlertSettingsError {
+    /// The file cannot be read.
     #[error("cannot read the alerts file {}: {error}", path.display())]
-    Unreadable { path: PathBuf, error: std::io::Error },
+    Unreadable {
+        /// The file or directory.
+        path: PathBuf,
+        /// What went wrong.
+        error: std::io::Error,
+    },
+    /// The content of the file is not valid.
     #[error("{}: {cause}", path.display())]
-    Invalid { path: PathBuf, cause: String },
+    Invalid {
+        /// The file or directory.
+        path: PathBuf,
+        /// What went wrong.
+        cause: String,
+    },
 }
 
 #[derive(Default, Deserialize)]

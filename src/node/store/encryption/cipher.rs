@@ -46,6 +46,7 @@ pub(in crate::store) enum Place<'a> {
 }
 
 impl Cipher {
+    /// A cipher with this key.
     pub fn new(key: &[u8; 32]) -> Self {
         Self {
             messages: blake3::derive_key("folkmoot 2026-12-25 encryption at rest: messages", key),
@@ -53,6 +54,7 @@ impl Cipher {
         }
     }
 
+    /// A new key from the random source of the system.
     pub fn random_key() -> [u8; 32] {
         random()
     }

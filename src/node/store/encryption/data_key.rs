@@ -26,23 +26,28 @@ const FILE_BYTES_MAX: u64 = 256;
 /// The user's key does not fit the data directory. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
+    /// The directory is encrypted, and no key was given.
     #[error(
         "{0} is encrypted, but no key was given; nothing was changed. Give the key with --encryption-key-file, \
          $FOLKMOOT_ENCRYPTION_KEY, or the systemd credential folkmoot.key"
     )]
     Missing(PathBuf),
+    /// The directory is encrypted with another key.
     #[error(
         "{0} is encrypted with another key; nothing was changed. Give the right key. If it is lost, start with an \
          empty --data-dir and --join"
     )]
     Wrong(PathBuf),
+    /// A key was given for a plain directory.
     #[error(
         "an encryption key was given, but {0} is not encrypted; nothing was changed. Start without the key. To encrypt \
          this node, start it with an empty --data-dir, and with --join or --restore"
     )]
     NotEncrypted(PathBuf),
+    /// A plain directory has no key to change.
     #[error("{0} is not an encrypted data directory, so it has no key to change: check --data-dir")]
     NothingToChange(PathBuf),
+    /// The file with the data key is missing or damaged.
     #[error(
         "{0} is missing or damaged, so the data directory cannot be decrypted; nothing was changed. Restore this file \
          from a backup, or start with an empty --data-dir and --join"

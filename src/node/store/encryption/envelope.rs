@@ -27,10 +27,13 @@ pub struct CheckpointKeys {
 /// The reason why an encrypted checkpoint cannot be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EnvelopeError {
+    /// The file is encrypted, and no key was given.
     #[error("the file is encrypted: give its key with --encryption-key-file or $FOLKMOOT_ENCRYPTION_KEY")]
     NoKey,
+    /// The file is encrypted with another key.
     #[error("the file is encrypted with another key: give the key that its node had when it wrote the file")]
     WrongKey,
+    /// The file was changed after it was encrypted.
     #[error("the encrypted file is damaged or was changed: use an earlier checkpoint, or another copy of this one")]
     Damaged,
 }
@@ -41,6 +44,7 @@ impl CheckpointKeys {
         Self { user, data: data.cloned() }
     }
 
+    /// True if the file is an encrypted one.
     pub fn is_encrypted(start: &[u8]) -> bool {
         start.starts_with(MAGIC)
     }
@@ -50,6 +54,7 @@ impl CheckpointKeys {
         HEAD_BYTES + chunks::stored_range(0, len, usize::MAX).end
     }
 
+    /// Encrypts a file. Without a key, the file stays as it is.
     pub fn encrypt(&self, content: Vec<u8>) -> Vec<u8> {
         let Some(user) = &self.user else { return content };
         let (key, mut file) = (Cipher::random_key(), MAGIC.to_vec());
