@@ -10,9 +10,9 @@ use std::error::Error;
 use std::net::TcpListener;
 use std::time::Duration;
 
-use folkmoot_fleet::agents::AgentChange;
-use folkmoot_fleet::messages::{Delivery, Message, Position};
-use folkmoot_node::{InboxEvent, Node, SessionToken};
+use folkmoot::agents::AgentChange;
+use folkmoot::messages::{Delivery, InboxEvent, Message, Position};
+use folkmoot::{Node, SessionToken};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use serde_json::{Value, json};

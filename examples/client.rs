@@ -3,8 +3,9 @@
 //! Start a node with `folkmoot run`, then run `cargo run --example client`. If the API of the node does not have the
 //! default address, append its address to this command.
 
-use folkmoot_client::{API_DEFAULT, Client, WatchOptions, WriteOptions};
-use folkmoot_contract::{Event, Op};
+use folkmoot::Client;
+use folkmoot::client::{API_DEFAULT, WatchOptions, WriteOptions};
+use folkmoot::contract::{Event, Op};
 use serde_json::{Map, json};
 
 #[tokio::main]

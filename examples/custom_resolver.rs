@@ -13,10 +13,10 @@ use std::error::Error;
 use std::net::TcpListener;
 use std::time::Duration;
 
-use folkmoot_contract::{ConflictFilter, Durability};
-use folkmoot_core::conflict::Case;
-use folkmoot_core::document::{Address, Edit};
-use folkmoot_node::{Builder, DocumentWrite, Missing, Node, Resolution, WriteBody};
+use folkmoot::conflicts::{Case, ConflictFilter, Resolution};
+use folkmoot::document::Edit;
+use folkmoot::schemas::Schema;
+use folkmoot::{Builder, Durability, Node};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -96,14 +96,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 async fn declare(node: &Node) -> Result<(), Box<dyn Error>> {
     let left = json!({ "type": "contested", "resolver": "custom", "custom": "sold_on_both_sides", "keeps_base": true });
     let definition = json!({ "fields": { "left": left } });
-    let schema = DocumentWrite {
-        address: Address::new("schemas", "shelves")?,
-        body: WriteBody::Put([("definition".to_owned(), definition)].into_iter().collect()),
-        if_match: None,
-        create_only: false,
-        missing: Missing::Create,
-    };
-    node.write(vec![schema], Durability::Local).await?;
+    node.schemas().set("shelves", &Schema::from_json(&definition.to_string())?).await?;
     Ok(())
 }
 

@@ -12,8 +12,8 @@ use std::error::Error;
 use std::net::TcpListener;
 use std::time::Duration;
 
-use folkmoot_core::document::Edit;
-use folkmoot_node::{Collection, Node, SessionToken};
+use folkmoot::document::Edit;
+use folkmoot::{Collection, Node, SessionToken};
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use serde_json::json;

@@ -4,7 +4,8 @@
 
 use std::time::Duration;
 
-use folkmoot_node::{Grant, Node};
+use folkmoot::Node;
+use folkmoot::quorum::Grant;
 
 /// The resource that the lock protects. It remembers the highest token that it has seen, and refuses lower ones.
 #[derive(Debug, Default)]

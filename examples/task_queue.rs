@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use folkmoot_fleet::tasks::{Ended, TaskSpec, TaskState};
-use folkmoot_node::{Claim, Node, Queue, Tasks};
+use folkmoot::Node;
+use folkmoot::tasks::{Claim, Ended, Queue, TaskSpec, TaskState, Tasks};
 use serde_json::json;
 
 /// The system that the work writes to. It remembers the highest token of each task, and refuses lower ones.

@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use folkmoot_fleet::vms::VmSpec;
-use folkmoot_node::{Node, VmRun};
+use folkmoot::Node;
+use folkmoot::vms::{VmRun, VmSpec};
 
 /// The VM's disk. It remembers the highest token that it has seen, and refuses lower ones.
 #[derive(Debug, Default)]

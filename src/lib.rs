@@ -1,12 +1,12 @@
 //! Folkmoot: a replicated state store for fleets.
 //!
-//! A [`Node`](node::Node) stores documents on its host, and answers reads and writes without asking other nodes. The
+//! A `Node` stores documents on its host, and answers reads and writes without asking other nodes. The
 //! nodes exchange their changes until all have the same state. Concurrent writes are merged by the type of their field.
 //! If they cannot be merged, both values stay visible as siblings.
 //!
 //! ```
+//! use folkmoot::Node;
 //! use folkmoot::document::Edit;
-//! use folkmoot::node::Node;
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -32,42 +32,529 @@
 //! # }
 //! ```
 //!
-//! `examples/embed.rs` shows two nodes. The README explains the daemon and the HTTP API. Read ARCHITECTURE.md if you
-//! want to change Folkmoot.
+//! `examples/embed.rs` shows two nodes, and `examples/client.rs` shows a client. The README explains the daemon and the
+//! HTTP API. Read ARCHITECTURE.md if you want to change Folkmoot.
 //!
-//! # Layers
+//! # Handles
 //!
-//! The table starts with the lowest layer. Each layer imports only lower ones. The layers up to [`engine`] use no I/O,
-//! no clock, no randomness and no async. Together with the simulator, they are the crate `folkmoot-core`.
+//! A `Node` starts, stops, reads, writes and watches. Everything else has a handle, such as `node.tasks()`. A handle is
+//! cheap to create and to clone. The module of each handle has its types and an example.
 //!
-//! | | |
+//! # Features
+//!
+//! | feature | adds |
 //! |---|---|
-//! | [`clock`] | ids, dots, version vectors, hybrid time |
-//! | [`crdt`] | the field types |
-//! | [`document`] | cells, documents, schemas, batches, the codec |
-//! | [`conflict`] | rules that choose or merge concurrent values |
-//! | [`history`] | the ledger of overruled values, and the signed audit log of findings and decisions |
-//! | [`query`] | filters, sort keys and indexes |
-//! | [`engine`] | the replica: inputs and a time go in, outputs come out |
-//! | [`domain`] | workers, tasks, VMs, agents, capacity, knowledge, partitions, and their workflows |
-//! | [`sim`] | the simulator: it runs the replica in virtual time, injects faults, and checks the results |
-//! | [`store`], [`net`], [`telemetry`] | disks; links; logs and metrics |
-//! | [`node`] | a running node, and the handles that programs use |
-//! | [`contract`] | requests and responses of the HTTP API |
-//! | [`api`], [`client`] | the HTTP API, and a client of it |
-//! | [`terminal`], [`lab`], [`cli`] | output and exit codes; experiments; the commands |
+//! | `node` | `Node`: a node inside your program |
+//! | `client` | `Client`: a client of a node in another process |
+//! | `server` | the module `server`: the HTTP API of your node |
+//! | `sim` | the module `sim`: the deterministic simulator |
+//! | `s3`, `quic` | checkpoints in S3; links over QUIC |
+//! | `cli` | the program `folkmoot`. This is the default, so set `default-features = false` in a library |
+
+#![warn(missing_docs, unreachable_pub)]
 
 #[cfg(feature = "client")]
-pub use folkmoot_client as client;
+#[doc(inline)]
+pub use folkmoot_client::{self as client, Client};
+#[doc(inline)]
 pub use folkmoot_contract as contract;
-pub use folkmoot_core::{clock, conflict, crdt, document, engine, history, query};
-pub use folkmoot_fleet as domain;
+pub use folkmoot_contract::Durability;
+pub use folkmoot_core::engine::session::SessionToken;
+pub use folkmoot_fleet::write::{Broken, WriteError};
 #[cfg(feature = "node")]
-pub use folkmoot_node as node;
-#[cfg(feature = "server")]
-pub use folkmoot_server as api;
+pub use folkmoot_node::{Builder, Collection, CollectionError, Node, Receipt, RunError, WriteId};
 #[cfg(feature = "sim")]
+#[doc(inline)]
 pub use folkmoot_sim as sim;
+
+/// Reads and writes of documents as JSON. One write can change several documents.
+///
+/// ```
+/// use folkmoot::Durability;
+/// use folkmoot::document::{Address, DocumentWrite, WriteBody};
+///
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = folkmoot::Node::builder().start().await?;
+/// let address = Address::new("hosts", "ash")?;
+/// let body = WriteBody::Put(serde_json::from_str(r#"{"cpus": 8}"#)?);
+/// let receipt = node.write(vec![DocumentWrite::new(address.clone(), body)], Durability::Local).await?;
+/// assert_eq!(receipt.durability, Durability::Local);
+/// assert_eq!(receipt.dot.map(|id| id.replica()), Some(node.replica()));
+/// assert_eq!(node.read(&address)?.document.ok_or("not found")?.view.fields["cpus"], 8);
+/// # Ok(()) }
+/// ```
+pub mod document {
+    pub use folkmoot_contract::IdempotencyKey;
+    pub use folkmoot_core::document::{Address, AddressError, DocumentView, Edit, PlanError, Sibling};
+    pub use folkmoot_core::engine::session::{Dropped, ParseTokenError};
+    pub use folkmoot_fleet::write::{DefinitionError, Reserved, StorageTrouble};
+    #[cfg(feature = "node")]
+    pub use folkmoot_node::{
+        Behind, DocumentWrite, IdempotencyError, IfMatch, ImportError, Listed, Missing, Read, Shown, WriteBody,
+    };
+}
+
+/// Searches for documents by their values, or by their embeddings.
+///
+/// ```
+/// use folkmoot::find::Query;
+/// use serde_json::{Value, json};
+///
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = folkmoot::Node::builder().start().await?;
+/// let machines = node.collection::<Value>("machines")?;
+/// machines.put("web", &json!({ "host": "ash", "memory_mb": 2048 })).await?;
+/// let on_ash = machines.find(r#"host == "ash""#).await?;
+/// let largest = machines.find(Query::filter("memory_mb > 1024").sort("-memory_mb").limit(10)).await?;
+/// assert_eq!((on_ash.len(), largest[0].0.as_str()), (1, "web"));
+/// # Ok(()) }
+/// ```
+pub mod find {
+    pub use folkmoot_core::query::{Filter, QueryError};
+    #[cfg(feature = "node")]
+    pub use folkmoot_node::{FindError, Found, Nearest, Paging, Query, VectorError};
+}
+
+/// Streams of changes.
+///
+/// ```
+/// use futures::StreamExt;
+///
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = folkmoot::Node::builder().start().await?;
+/// let mut changes = node.watch("hosts/", None)?;
+/// node.collection("hosts")?.put("ash", &serde_json::json!({ "cpus": 8 })).await?;
+/// assert_eq!(changes.next().await.ok_or("the watch ended")?.address.id(), "ash");
+/// # Ok(()) }
+/// ```
+#[cfg(feature = "node")]
+pub mod watch {
+    pub use folkmoot_node::{
+        Change, DataSources, FilterEvent, FilterEvents, ParsePositionError, Position, TypedEvents, WatchError,
+        WatchEvent,
+    };
+}
+
+/// The types of fields, and the rules that documents must keep.
+///
+/// ```
+/// use folkmoot::schemas::{Origin, Schema};
+///
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = folkmoot::Node::builder().start().await?;
+/// let schema = Schema::from_json(r#"{"fields": {"tags": {"type": "orset"}}}"#)?;
+/// node.schemas().set("hosts", &schema).await?;
+/// assert_eq!(node.schemas().get("hosts").1, Origin::Declared);
+/// # Ok(()) }
+/// ```
+pub mod schemas {
+    pub use folkmoot_core::crdt::{FieldKind, Overflow};
+    pub use folkmoot_core::document::rule::{Class, Over, Rule};
+    pub use folkmoot_core::document::settings::{Criterion, Settings};
+    pub use folkmoot_core::document::{Field, Schema, SchemaError};
+    pub use folkmoot_core::engine::schemas::Origin;
+    #[cfg(feature = "node")]
+    pub use folkmoot_node::Schemas;
+}
+
+/// Concurrent writes that do not merge, their policies, and the advisor. See also `examples/custom_resolver.rs`.
+///
+/// ```
+/// use folkmoot::Durability;
+/// use folkmoot::conflicts::{ConflictFilter, Resolution};
+///
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = folkmoot::Node::builder().start().await?;
+/// let has_model = node.advisor().status().await?.on;
+/// let (page, _next) = node.conflicts().list(&ConflictFilter::default(), 100)?;
+/// for conflict in page.iter().filter(|conflict| !conflict.siblings.is_empty()) {
+///     if has_model {
+///         println!("the advisor recommends {:?}", node.advisor().explain(&conflict.id)?.advice);
+///     }
+///     let first = Resolution::Choose(conflict.siblings[0].dot.clone());
+///     node.conflicts().resolve(&conflict.id, &first, "ada", false, Durability::Local).await?;
+/// }
+/// # Ok(()) }
+/// ```
+pub mod conflicts {
+    pub use folkmoot_contract::ConflictFilter;
+    pub use folkmoot_core::conflict::advice::Advised;
+    pub use folkmoot_core::conflict::advisor::{Case as AdvisorCase, TooFew};
+    pub use folkmoot_core::conflict::policy::{Escalate, Rule, To};
+    pub use folkmoot_core::conflict::{Case, Class, Conflict, Policy, Status};
+    pub use folkmoot_core::crdt::{NoBase, Resolver};
+    pub use folkmoot_core::document::rule::Severity;
+    #[cfg(feature = "node")]
+    pub use folkmoot_node::{Advisor, AdvisorError, Conflicts, Resolution, ResolveError, Resolved};
+}
+
+/// The members of a cluster, its key, and the replicas that have written to it.
+///
+/// ```
+/// use folkmoot::Node;
+/// use folkmoot::cluster::Rotate;
+///
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let ash = Node::builder().name("ash").listen("/ip4/127.0.0.1/tcp/0").trust_loopback(false).start().await?;
+/// ash.keys().rotate(Rotate::Key).await?;
+/// let oak = Node::builder().name("oak").join(ash.keys().invite()?.reveal()).start().await?;
+/// oak.wait_for(&ash.written_token(), std::time::Duration::from_secs(30)).await?;
+/// assert!(oak.cluster().status().members.iter().any(|member| member.name == "ash"));
+/// assert_eq!(oak.replicas().list(Some("ash"), None, 10)?.0.len(), 1);
+/// # Ok(()) }
+/// ```
+pub mod cluster {
+    pub use folkmoot_core::clock::id::ParseIdError;
+    pub use folkmoot_core::clock::{Incarnation, NodeId, ReplicaId};
+    pub use folkmoot_core::engine::members::eviction::NotLost;
+    pub use folkmoot_core::engine::members::fence::{Fence, FenceState};
+    #[cfg(feature = "node")]
+    pub use folkmoot_node::{
+        Cluster, EvictError, FenceError, JoinString, JoinStringError, Keys, KeysError, LeaveError, Replicas, Rotate,
+    };
+}
+
+/// Reports on network partitions, and faults for tests. `examples/embed.rs` cuts and heals a cluster.
+///
+/// ```
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let other = folkmoot::Node::builder().start().await?;
+/// node.chaos().set_blocked([other.id()]); // cuts the link
+/// node.chaos().set_blocked([]); // heals it
+/// if let Some(report) = node.partitions().last() {
+///     println!("{} sides, {} conflicts", report.sides.len(), report.conflicts.len());
+/// }
+/// # Ok(()) }
+/// ```
+pub mod partitions {
+    pub use folkmoot_core::engine::partition::{Disputed, Lost, Moved};
+    pub use folkmoot_fleet::partitions::{Dispute, ObservationSummary, OneWay, Partition, Side};
+    #[cfg(feature = "node")]
+    pub use folkmoot_node::{Chaos, PartitionError, Partitions};
+}
+
+/// Locks and decided fields. They need a majority of the voters. See also `examples/fenced_resource.rs`.
+///
+/// ```
+/// use std::time::Duration;
+///
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = folkmoot::Node::builder().start().await?;
+/// let lock = node.lock("backup");
+/// let grant = lock.acquire("ash", Duration::from_secs(30), Duration::ZERO).await?;
+/// // Pass `grant.token` to the resource that the lock protects.
+/// lock.release(grant.token).await?;
+/// assert!(node.quorum().voters().is_voter);
+/// # Ok(()) }
+/// ```
+pub mod quorum {
+    pub use folkmoot_core::engine::consensus::lock::RequestId;
+    pub use folkmoot_core::engine::consensus::{AskError, Decision, LeaseState, Take};
+    pub use folkmoot_fleet::deciding::DecideError;
+    pub use folkmoot_fleet::leases::{LockError, Lost};
+    #[cfg(feature = "node")]
+    pub use folkmoot_node::{Decided, Grant, Lock, LockGuard, Quorum, RecoverError};
+}
+
+/// The access tokens of the HTTP API.
+///
+/// ```
+/// use folkmoot::contract::{NewToken, Role};
+///
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = folkmoot::Node::builder().start().await?;
+/// let request = NewToken { name: "ci".into(), role: Role::Read, collections: None, ttl_ms: None, rate: None };
+/// let issued = node.access_tokens().create(request).await?;
+/// assert_eq!(node.access_tokens().check(&issued.secret)?.name, "ci");
+/// # Ok(()) }
+/// ```
+#[cfg(feature = "node")]
+pub mod tokens {
+    pub use folkmoot_node::{AccessTokens, Issued, TokenRefusal, TokensError};
+}
+
+/// Past states of documents.
+///
+/// ```
+/// use folkmoot::document::Address;
+/// use folkmoot::history::Moment;
+///
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = folkmoot::Node::builder().start().await?;
+/// let hosts = node.collection("hosts")?;
+/// let receipt = hosts.put("ash", &serde_json::json!({ "cpus": 8 })).await?;
+/// hosts.delete("ash").await?;
+/// let (then, _coverage) = node.history().read(&Address::new("hosts", "ash")?, &Moment::Writes(receipt.token)).await?;
+/// assert_eq!(then.ok_or("not found")?.view.fields["cpus"], 8);
+/// # Ok(()) }
+/// ```
+pub mod history {
+    pub use folkmoot_core::clock::HybridTime;
+    pub use folkmoot_core::history::archive::{ArchiveError, Retention, Selection};
+    #[cfg(feature = "node")]
+    pub use folkmoot_node::{History, Moment, ParseMomentError, PastChange, PastError, PastPage};
+}
+
+/// The signed log of conflicts and decisions.
+///
+/// ```
+/// use folkmoot::audit::Query;
+///
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = folkmoot::Node::builder().start().await?;
+/// let page = node.audit().list(None, &Query { newest_first: true, limit: 10, ..Query::default() })?;
+/// for record in page.records {
+///     println!("{record:?}");
+/// }
+/// # Ok(()) }
+/// ```
+pub mod audit {
+    pub use folkmoot_core::engine::audit::{ChainImportError, Verified};
+    pub use folkmoot_core::history::audit::export::ExportError;
+    pub use folkmoot_core::history::audit::finding::Span;
+    pub use folkmoot_core::history::audit::mark::Summary;
+    pub use folkmoot_core::history::audit::patterns::{Count, FieldCount, Flapping, PairCount, Patterns};
+    pub use folkmoot_core::history::audit::{
+        Anchor, Base, Finding, Hash, Head, ImportError, Imported, Kind, Page, Query, Record, RecordLine, Report, Window,
+    };
+    #[cfg(feature = "node")]
+    pub use folkmoot_node::{Audit, AuditError};
+}
+
+/// The store of a node, and its backups.
+///
+/// ```
+/// use folkmoot::storage::StoreKind;
+///
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let dir = tempfile::tempdir()?;
+/// let node = folkmoot::Node::builder().data_dir(dir.path()).store(StoreKind::Redb).start().await?;
+/// let checkpoint = node.checkpoints().create(true, std::time::Duration::from_secs(5)).await?;
+/// node.checkpoints().verify(&checkpoint.id).await?;
+/// node.shutdown().await;
+/// # Ok(()) }
+/// ```
+#[cfg(feature = "node")]
+pub mod storage {
+    pub use folkmoot_node::store::StoreKind;
+    pub use folkmoot_node::{Checkpoints, CheckpointsError, KeyRetention, Schedule};
+}
+
+/// Alerts, the health score, and metrics.
+///
+/// ```
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = folkmoot::Node::builder().start().await?;
+/// println!("health: {} of 100", node.alerts().list().health.score);
+/// for alert in node.alerts().firing() {
+///     println!("{}: {}", alert.kind, alert.text);
+/// }
+/// # Ok(()) }
+/// ```
+#[cfg(feature = "node")]
+pub mod alerts {
+    pub use folkmoot_fleet::alerts::{RuleError, RuleSpec, Rules};
+    pub use folkmoot_node::{AlertSettings, AlertSettingsError, Alerts, Figure, FigureKind, Webhook};
+}
+
+/// Task queues. One worker at a time has a task. See also `examples/task_queue.rs`.
+///
+/// ```
+/// use std::time::Duration;
+/// use folkmoot::tasks::{TaskSpec, TaskState};
+///
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = folkmoot::Node::builder().start().await?;
+/// let queue = node.queue("mail");
+/// let (id, _receipt) = queue.push(&TaskSpec { payload: "ada".into(), ..TaskSpec::default() }).await?;
+/// let claim = queue.claim("ash", Duration::from_secs(30), Duration::ZERO).await?.ok_or("the queue is empty")?;
+/// assert_eq!(node.tasks().start(&id, claim.grant.token).await?.state, TaskState::Running);
+/// # Ok(()) }
+/// ```
+pub mod tasks {
+    pub use folkmoot_fleet::tasks::{Ended, Task, TaskError, TaskSpec, TaskState, TasksError};
+    #[cfg(feature = "node")]
+    pub use folkmoot_node::{Claim, Depth, Queue, Renewed, Tasks};
+}
+
+/// Virtual machines. One host at a time runs a VM. See also `examples/vm_failover.rs`.
+///
+/// ```
+/// use std::time::Duration;
+/// use folkmoot::vms::VmSpec;
+///
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = folkmoot::Node::builder().start().await?;
+/// let vms = node.vms();
+/// vms.create("web", &VmSpec { cpus: 2, memory_mb: 1024, ..VmSpec::default() }).await?;
+/// let run = vms.run("web", "ash", Duration::from_secs(30), Duration::ZERO).await?;
+/// assert_eq!(vms.get("web")?.host.as_deref(), Some("ash"));
+/// vms.stop("web", "ash", run.grant.token).await?;
+/// # Ok(()) }
+/// ```
+pub mod vms {
+    pub use folkmoot_fleet::vms::{Migration, Power, Size, Vm, VmError, VmSpec, VmStop, VmsError};
+    #[cfg(feature = "node")]
+    pub use folkmoot_node::{VmRun, Vms};
+}
+
+/// Workers, their heartbeats and metrics, and the choice of a worker for a job.
+///
+/// ```
+/// use folkmoot::workers::{Needs, Resources, WorkerSpec};
+///
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = folkmoot::Node::builder().start().await?;
+/// let spec = WorkerSpec { capacity: Some(Resources::new(8, 16_384)), ..WorkerSpec::default() };
+/// node.workers().register("ash", &spec).await?;
+/// let needs = Needs { needs: Resources::new(2, 2_048), ..Needs::default() };
+/// assert_eq!(node.workers().assign(&needs, 3)?.candidates.len(), 1);
+/// # Ok(()) }
+/// ```
+pub mod workers {
+    pub use folkmoot_fleet::workers::metrics::{Metric, Ranking, Summary};
+    pub use folkmoot_fleet::workers::{
+        Assignment, Candidate, Needs, Resources, Selector, Status, Worker, WorkerError, WorkerSpec,
+    };
+    #[cfg(feature = "node")]
+    pub use folkmoot_node::{WorkerFilter, Workers, WorkersError};
+}
+
+/// Reservations that never exceed the limits of a worker, even during a partition.
+///
+/// ```
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = folkmoot::Node::builder().start().await?;
+/// let (capacity, memory) = (node.capacity(), |mb| [("memory_mb", mb)].into_iter().collect());
+/// capacity.set_limits("ash", &memory(4096)).await?;
+/// capacity.place("ash", "jobs/1", &memory(3072)).await?;
+/// assert!(capacity.place("ash", "jobs/2", &memory(3072)).await.is_err());
+/// # Ok(()) }
+/// ```
+pub mod capacity {
+    pub use folkmoot_fleet::capacity::{
+        Amounts, Capacity, CapacityError, Escrow, EscrowError, Freed, Placed, Placement, Reclaimed, Released, Right,
+    };
+    #[cfg(feature = "node")]
+    pub use folkmoot_node::Capacities;
+}
+
+/// Health checks of services, with circuit breakers.
+///
+/// ```
+/// use folkmoot::services::{Check, ServiceSpec};
+///
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = folkmoot::Node::builder().start().await?;
+/// node.services().add("db", &ServiceSpec::new(Check::Tcp("127.0.0.1:5432".into()))).await?;
+/// println!("available: {}", node.services().get("db")?.is_available());
+/// # Ok(()) }
+/// ```
+pub mod services {
+    pub use folkmoot_fleet::services::{
+        BreakerState, Check, EventKind, Health, LastCheck, Service, ServiceError, ServiceEvent, ServiceSpec,
+    };
+    #[cfg(feature = "node")]
+    pub use folkmoot_node::{CheckSettings, CheckTarget, NamedCommand, Services, ServicesError};
+}
+
+/// Teams of agents that work on one task. See also `examples/agents.rs`.
+///
+/// ```
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = folkmoot::Node::builder().start().await?;
+/// let team = node.agents("build-7");
+/// team.join("ada", Some("lead")).await?;
+/// assert_eq!(team.list()?[0].agent, "ada");
+/// # Ok(()) }
+/// ```
+pub mod agents {
+    pub use folkmoot_fleet::agents::{Agent, AgentChange, AgentError};
+    #[cfg(feature = "node")]
+    pub use folkmoot_node::{Agents, AgentsError};
+}
+
+/// Messages between workers and agents.
+///
+/// ```
+/// use folkmoot::Durability;
+/// use folkmoot::messages::{Inbox, Letter, Position};
+///
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = folkmoot::Node::builder().start().await?;
+/// let (messages, inbox) = (node.messages(), Inbox::of("bob"));
+/// let hello = Letter { from: "ada".into(), to: "bob".into(), body: "hello".into(), ..Default::default() };
+/// messages.send(&hello, Durability::Local).await?;
+/// let page = messages.read(&inbox, &Position::default(), 10).await?;
+/// assert_eq!(page.messages().count(), 1);
+/// messages.acknowledge(&inbox, &page.next(), Durability::Local).await?;
+/// # Ok(()) }
+/// ```
+pub mod messages {
+    pub use folkmoot_fleet::messages::{
+        Delivery, Dropped, Inbox, Letter, Message, MessageError, Page, Position, Priority, Recipient,
+    };
+    #[cfg(feature = "node")]
+    pub use folkmoot_node::{InboxEvent, Messages, MessagesError, Sent};
+}
+
+/// The shared knowledge of agents, with its duplicates and contradictions.
+///
+/// ```
+/// use folkmoot::Durability;
+/// use folkmoot::knowledge::Class;
+///
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = folkmoot::Node::builder().start().await?;
+/// let fact = |content| serde_json::json!({ "type": "fact", "content": content });
+/// node.knowledge().add(None, &fact("Queue mail is paused"), Durability::Local).await?;
+/// let added = node.knowledge().add(None, &fact("Queue mail is not paused"), Durability::Local).await?;
+/// assert_eq!(added.findings[0].class, Class::Contradiction);
+/// # Ok(()) }
+/// ```
+pub mod knowledge {
+    pub use folkmoot_fleet::knowledge::{Class, Finding, Invalid, Item, Options, Why};
+    #[cfg(feature = "node")]
+    pub use folkmoot_node::{Added, Knowledge, KnowledgeError};
+}
+
+/// A cache for the results of tools.
+///
+/// ```
+/// use folkmoot::cache::{EntryOptions, Key};
+///
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = folkmoot::Node::builder().start().await?;
+/// let (cache, key, options) = (node.cache(), Key::new("search", "rust crdt")?, EntryOptions::default());
+/// let search = async |hits: u32| std::io::Result::Ok(hits);
+/// assert_eq!(cache.get_or_compute(&key, &options, || search(7)).await?, 7);
+/// assert_eq!(cache.get_or_compute(&key, &options, || search(8)).await?, 7);
+/// # Ok(()) }
+/// ```
+pub mod cache {
+    pub use folkmoot_fleet::cache::{
+        CacheError, CacheLimits, CacheStatistics, EntryOptions, FillLease, Hit, Invalidation, Key, Lookup, Stored,
+    };
+    #[cfg(feature = "node")]
+    pub use folkmoot_node::Cache;
+}
+
+/// Serves the HTTP API, the WebSocket, MCP and the dashboard of your node.
+///
+/// ```
+/// use folkmoot::server::{Options, serve};
+///
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = folkmoot::Node::builder().start().await?;
+/// let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+/// # node.shutdown().await;
+/// serve(node.clone(), listener, Options::default(), async move { node.stopping().await }).await?;
+/// # Ok(()) }
+/// ```
+#[cfg(feature = "server")]
+pub mod server {
+    pub use folkmoot_server::{ApiName, CertificateError, CertificateFiles, Listeners, Options, SocketFile, serve};
+}
 
 /// The pages with Rust examples. `cargo test --doc` compiles these examples.
 #[cfg(doctest)]

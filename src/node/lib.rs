@@ -1,30 +1,20 @@
 //! A node. It drives one [`Replica`](folkmoot_core::engine::Replica) with a real clock, disk and network. Programs use
 //! the replica through a [`Node`].
 //!
-//! Start with [`builder`], which starts a node, and [`handle`], which defines [`Node`]. The other files add methods
-//! to it.
+//! [`Builder`] starts a node. [`Node`] reads, writes and watches. Each application has a handle, such as [`Tasks`], and
+//! owns its state. Start reading in `runtime/builder.rs` and `runtime/handle.rs`.
 //!
-//! | topic | files |
-//! |---|---|
-//! | starting | [`builder`], [`settings`], [`open`] |
-//! | running | `driver` (outputs of the replica), `disk`, `shared` (the lock), `signatures`, `front_thread` |
-//! | failures | `supervisor` (panics), `watchdog` (a disk that hangs or is full) |
-//! | reading | [`read`], [`find`], [`collection`] (Rust values), [`SessionToken`] |
-//! | watching | [`watch`], [`filtered`], `watchers` (which watch a change wakes) |
-//! | writing | [`write`](mod@write), `plan` and `patch`, [`drafting`] (large writes), [`idempotency`], [`schemas`] |
-//! | deleting old documents | `expiry`, `sweep` |
-//! | conflicts | [`conflicts`], [`advisor`], [`audit`] |
-//! | the quorum | [`ballots`], [`lock`], [`decide`], `workflows` |
-//! | built-in collections | [`vms`], [`tasks`], [`workers`], [`host`], [`capacity`], [`agents`], [`knowledge`] |
-//! | protecting them | `reserved` |
-//! | messages | [`messages`] |
-//! | health checks | [`services`] |
-//! | memory | `huge_pages` |
-//! | history | `archive` (its thread), [`past`] (`get --at`, `diff`, `restore`) |
-//! | backups | [`checkpoints`], `disaster` (`run --restore`), [`import`], `parts` (large documents) |
-//! | members | [`membership`], `leave`, `second_cluster`, [`replicas`], [`keys`] (the cluster key) |
-//! | clients | [`access`] (their tokens) |
-//! | monitoring | [`status`], [`figures`], [`alerts`] |
+//! | folder | purpose | handles |
+//! |---|---|---|
+//! | [`runtime`] | the start, threads, supervision, metrics | [`Alerts`], [`Chaos`], [`Partitions`] |
+//! | [`data`] | reads, writes, watches | [`Collection`], [`Schemas`], [`Conflicts`], [`Advisor`] |
+//! | [`cluster`] | members and voters | [`Cluster`], [`Quorum`], [`Lock`], [`Keys`], [`Replicas`], [`AccessTokens`] |
+//! | [`recovery`] | ways to go back | [`History`], [`Audit`], [`Checkpoints`] |
+//! | [`fleet`] | the built-in applications | [`Tasks`], [`Vms`], [`Workers`], [`Messages`] and others |
+//! | [`store`], [`net`] | disks and links. They know nothing about the other folders | |
+//!
+//! The crate `folkmoot` exports these types with all their public methods, and has their examples. So an operation
+//! that only the server or the program needs is a free function, which that crate does not export.
 //!
 //! The replica has one lock. A write holds it for about a microsecond, and reads share it. No thread waits for a disk,
 //! a peer or a client while it holds the lock.
@@ -39,7 +29,7 @@ pub mod recovery;
 pub mod runtime;
 pub mod store;
 
-pub use cluster::access::{AccessTokens, TokenRefusal, TokensError};
+pub use cluster::access::{AccessTokens, Issued, TokenRefusal, TokensError};
 pub use cluster::ballots::Quorum;
 pub use cluster::decide::{DecideError, Decided, Decision, Take};
 pub use cluster::handle::Cluster;
@@ -51,12 +41,12 @@ pub use cluster::lock::{Grant, Lock, LockError, LockGuard, LockStatus, Lost};
 pub use cluster::membership::{EvictError, RecoverError};
 pub use cluster::replicas::{FenceError, Replicas};
 pub use data::advisor::{Advisor, AdvisorError};
-pub use data::collection::{Collection, CollectionError};
+pub use data::collection::{Collection, CollectionError, TypedEvents};
 pub use data::conflicts::{ConflictFilter, Conflicts, DataSources, PartitionError, Resolution, ResolveError, Resolved};
 pub use data::filtered::{FilterEvent, FilterEvents};
-pub use data::find::{FindError, Query};
+pub use data::find::{FindError, Found, Nearest, Paging, Query, VectorError};
 pub use data::idempotency::{IdempotencyError, IdempotencyKey, KeyRetention};
-pub use data::read::{Behind, Read, Shown};
+pub use data::read::{Behind, Listed, Read, Shown};
 pub use data::schemas::Schemas;
 pub use data::watch::{Change, ConflictNote, ParsePositionError, Position, WatchError, WatchEvent};
 pub use data::write::{
@@ -75,11 +65,11 @@ pub use folkmoot_core::engine::schemas::Origin as SchemaOrigin;
 pub use folkmoot_core::engine::session::{Dropped, ParseTokenError, SessionToken};
 pub use folkmoot_fleet::write::{Broken, DefinitionError, Reserved};
 pub use recovery::audit::{Audit, AuditError};
-pub use recovery::checkpoints::{Checkpoints, CheckpointsError};
+pub use recovery::checkpoints::{Checkpoints, CheckpointsError, Schedule};
 pub use recovery::disaster::was_restored;
 pub use recovery::import::ImportError;
-pub use recovery::past::{History, Moment, PastError};
-pub use runtime::alerts::{AlertSettings, AlertSettingsError, Alerts};
+pub use recovery::past::{History, Moment, ParseMomentError, PastChange, PastError, PastPage};
+pub use runtime::alerts::{AlertSettings, AlertSettingsError, Alerts, Webhook};
 pub use runtime::builder::Builder;
 pub use runtime::chaos::Chaos;
 pub use runtime::driver::FREE_BYTES_MIN;

@@ -1,18 +1,18 @@
-//! The HTTP API of a node.
+//! The HTTP API of a node. [`serve`] starts it.
 //!
-//! Each resource has a file, such as [`docs`]. The file lists its operations as data ([`operation::Operation`]). The
+//! Each resource has a file in `resources/`. The file lists its operations as data (`operation::Operation`). The
 //! signature of a handler defines the types of the request body and of the answer. The router, the checks and
-//! `/openapi.json` are all made from these lists ([`routes`]), so they cannot disagree.
+//! `/openapi.json` are all made from these lists (`routes`), so they cannot disagree.
 //!
-//! A request passes [`front`] (one thread for all connections) → [`connection`] (deadlines) → [`gate`] (host and size)
-//! → [`caller`] (token and rate) → [`operation`] ([`permission`], parameters, the session's clock, permits) → the
-//! handler. Every step reports errors as [`Problem`](problem::Problem)s.
-//! [`room`] limits what all clients together can use.
+//! In `http/`, a request passes `front` (one thread for all connections) → `connection` (deadlines) → `gate`
+//! (host and size) → `caller` (token and rate) → `operation` (`permission`, parameters, the session's
+//! clock, permits) → the handler. Every step reports errors as `Problem`s.
+//! `room` limits what all clients together can use.
 //!
-//! A connection is a [`stream`]: TCP with or without [`tls`], or a [`unix`] socket. A request can turn it into a
-//! WebSocket ([`socket`]). [`mcp`] offers the operations as tools for AI agents.
+//! A connection is a `stream`: TCP with or without `tls`, or a `unix` socket. A request can turn it into a
+//! WebSocket (`socket/`). [`mcp`] offers the operations as tools for AI agents.
 //!
-//! The API does not decide what a write means. The node does. To learn this layer, read [`docs`] first.
+//! The API does not decide what a write means. The node does. Read `resources/docs.rs` first.
 
 #![warn(missing_docs)]
 

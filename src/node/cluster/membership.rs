@@ -341,7 +341,7 @@ impl Quorum {
     /// Replaces a lost majority of the voters. From now on this node decides alone, until others become voters.
     /// `version` is the version of the voters that the operator saw. Decisions that only the lost voters knew are
     /// forgotten. New tokens are higher than all earlier ones. **If the other voters still run, both sides decide.**
-    pub fn recover_voters(&self, version: u64) -> Result<Voters, RecoverError> {
+    pub fn recover_voters(&self, version: u64) -> Result<folkmoot_contract::Voters, RecoverError> {
         self.node.inner.with_replica(|replica, now| {
             let known = replica.ballots().voters().cloned();
             let now_at = known.as_ref().map_or(0, |voters| voters.version);
@@ -363,7 +363,8 @@ impl Quorum {
                 return Err(RecoverError::NotVoter);
             }
             Ok(replica.recover_voters(now))
-        })?
+        })??;
+        Ok(self.voters())
     }
 }
 

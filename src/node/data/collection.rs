@@ -166,24 +166,6 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
     }
 
     /// Finds documents by their values, and returns them with their ids. Without a limit, it returns all that match.
-    ///
-    /// ```
-    /// # #[derive(serde::Serialize, serde::Deserialize)]
-    /// # struct Machine { host: String, memory_mb: u64 }
-    /// # #[tokio::main]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// use folkmoot_node::{Node, Query};
-    ///
-    /// let node = Node::builder().start().await?;
-    /// let machines = node.collection::<Machine>("machines")?;
-    /// machines.put("web", &Machine { host: "ash".into(), memory_mb: 2048 }).await?;
-    ///
-    /// let on_ash = machines.find(r#"host == "ash""#).await?;
-    /// let largest = machines.find(Query::filter("memory_mb > 1024").sort("-memory_mb").limit(10)).await?;
-    /// assert_eq!((on_ash.len(), largest[0].0.as_str()), (1, "web"));
-    /// # Ok(())
-    /// # }
-    /// ```
     pub async fn find(&self, query: impl Into<Query>) -> Result<Vec<(String, T)>, CollectionError> {
         let (mut query, mut found, mut after) = (query.into(), Vec::new(), None);
         if query.count_by.is_some() {

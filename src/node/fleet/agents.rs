@@ -1,4 +1,4 @@
-//! The Rust API for the agents of a task. [`domain::agents`](folkmoot_fleet::agents) describes how their documents
+//! The Rust API for the agents of a task. [`folkmoot_fleet::agents`] describes how their documents
 //! merge.
 //! Their messages are [`messages`](super::messages) in the mailboxes of the task.
 

@@ -1,4 +1,4 @@
-//! The Rust API for the cache of tool results. [`domain::cache`](folkmoot_fleet::cache) explains how it works.
+//! The Rust API for the cache of tool results. [`folkmoot_fleet::cache`] explains how it works.
 
 use std::time::Duration;
 

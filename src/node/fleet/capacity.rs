@@ -1,4 +1,4 @@
-//! The Rust API for the capacity of workers. [`domain::capacity`](folkmoot_fleet::capacity) explains how the limits are
+//! The Rust API for the capacity of workers. [`folkmoot_fleet::capacity`] explains how the limits are
 //! enforced.
 
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
 //! The Rust API for tasks and their queues. A quorum gives each task to one worker at a time. See
-//! [`domain::tasks`](folkmoot_fleet::tasks).
+//! [`folkmoot_fleet::tasks`].
 
 use std::time::Instant;
 

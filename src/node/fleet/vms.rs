@@ -1,4 +1,4 @@
-//! The Rust API for virtual machines. A quorum decides which host runs a VM. See [`domain::vms`](folkmoot_fleet::vms).
+//! The Rust API for virtual machines. A quorum decides which host runs a VM. See [`folkmoot_fleet::vms`].
 
 use std::time::{Duration, Instant};
 
@@ -67,7 +67,7 @@ impl Vms {
         }
     }
 
-    /// Grows a disk. A disk never shrinks.
+    /// Creates a disk, or makes it larger.
     pub async fn grow_disk(&self, id: &str, disk: &str, mb: u64) -> Result<Receipt, VmsError> {
         self.edit(id, self.get(id)?.grow(disk, mb)?).await
     }
@@ -77,7 +77,7 @@ impl Vms {
         self.edit(id, self.get(id)?.snapshot(name)?).await
     }
 
-    /// Removes a snapshot from the list that readers see.
+    /// Hides a snapshot. It is not removed, because somebody may be restoring it.
     pub async fn hide_snapshot(&self, id: &str, name: &str) -> Result<Receipt, VmsError> {
         self.edit(id, self.get(id)?.hide_snapshot(name)?).await
     }

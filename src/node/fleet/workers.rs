@@ -1,4 +1,4 @@
-//! The Rust API for workers. [`domain::workers`](folkmoot_fleet::workers) describes how their documents merge.
+//! The Rust API for workers. [`folkmoot_fleet::workers`] describes how their documents merge.
 //!
 //! Each host is a worker, and its node reports for it. A program can also be a worker. Such a program registers, and
 //! then sends a heartbeat every few seconds.

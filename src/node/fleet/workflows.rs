@@ -1,4 +1,4 @@
-//! Runs the workflows of [`domain`](folkmoot_fleet) with the engine of the node.
+//! Runs the workflows of [`folkmoot_fleet`] with the engine of the node.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex};

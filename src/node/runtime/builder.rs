@@ -136,13 +136,13 @@ impl Builder {
 
     /// Adds a multiaddr to listen on. If you call neither `listen` nor `join`, the node has no network.
     ///
-    /// If other hosts can reach the address, a node without a cluster key creates one. See [`Keys::invite`](crate::Keys::invite).
+    /// If other hosts can reach the address, a node without a cluster key creates one. See [`Node::keys`].
     pub fn listen(mut self, address: impl Into<String>) -> Self {
         self.network.listen.push(address.into());
         self
     }
 
-    /// Joins a cluster with a join string from [`Keys::invite`](crate::Keys::invite), or through the node at a multiaddr. If all nodes are
+    /// Joins a cluster with a join string from [`Node::keys`], or through the node at a multiaddr. If all nodes are
     /// new and have the same list of multiaddrs, they create one cluster.
     pub fn join(mut self, string_or_address: impl Into<String>) -> Self {
         self.join.push(string_or_address.into().parse());

@@ -119,7 +119,7 @@ pub(crate) async fn run_network(inner: Arc<Inner>, mut events: net::Events) {
             }
             net::Event::Listening => {
                 inner.moved();
-                Node { inner: inner.clone(), keyed: None }.announce_again();
+                Node { inner: inner.clone(), keyed: None }.cluster().announce_again();
             }
         }
     }

@@ -12,7 +12,7 @@ use crate::data::read::page;
 use crate::{Cluster, net};
 
 /// Reports on finished partitions. All nodes return the same report. See
-/// [`domain::partitions`](folkmoot_fleet::partitions).
+/// [`folkmoot_fleet::partitions`].
 #[derive(Clone, Debug)]
 pub struct Partitions {
     pub(crate) node: Node,

@@ -57,7 +57,7 @@ impl Step {
 
 /// Runs one step of a sweep. Returns [`Step::next`]. `select` gets the time up to which this node has the writes of
 /// its peers. So a node that is behind removes nothing that was renewed meanwhile.
-pub(crate) fn sweep(
+pub(crate) fn sweep_step(
     node: &Node,
     select: impl Fn(&Replica, Now) -> Step,
     remove: impl FnOnce(&mut Replica, &[Address], Now) -> Result<(), WriteError>,

@@ -104,8 +104,7 @@ async fn list(ask: Ask) -> Outcome<Locks> {
 
 async fn recover(ask: Ask, VotersVersion { version }: VotersVersion) -> Outcome<Voters> {
     let recovered = ask.node.quorum().recover_voters(version);
-    recovered.map_err(|error| Problem::new(Kind::NotLost, format!("{error}; nothing was changed")))?;
-    voters(ask).await
+    recovered.map_err(|error| Problem::new(Kind::NotLost, format!("{error}; nothing was changed")))
 }
 
 async fn voters(ask: Ask) -> Outcome<Voters> {

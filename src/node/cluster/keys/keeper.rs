@@ -82,7 +82,7 @@ impl Keys {
         // A broken node does not wait for the members, so its rotation must not continue.
         self.node.supervisor().check().map_err(|_| KeysError::ShuttingDown)?;
         let inner = self.node.inner.clone();
-        run_blocking(move || inner.keys().change_keys(edit)).await
+        run_blocking(move || inner.change_keys(edit)).await
     }
 
     async fn store_received_keys(&self) -> Result<(), KeysError> {

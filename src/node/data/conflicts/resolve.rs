@@ -85,7 +85,8 @@ impl Conflicts {
         let decision = json!({
             "status": "resolved", "document": conflict.document, "field": field, "class": conflict.class,
             "siblings": conflict.siblings, "value": value, "shown": conflict.value, "by": by,
-            "how": described(resolution), "at_ms": self.node.now().wall_ms, "contested": contested, "score": conflict.score,
+            "how": described(resolution), "at_ms": self.node.now().wall_ms, "contested": contested,
+            "score": conflict.score,
         });
         let settle = self.edit(&conflict.document, &field, Change::Set(value.clone()), etag)?;
         let receipt = self.node.write(vec![settle, decided(id, object(decision))?], durability).await?;

@@ -17,7 +17,7 @@ use folkmoot_core::document::expiry::marks;
 use folkmoot_core::engine::{Now, Replica};
 
 use crate::Node;
-use crate::runtime::sweep::{STEP_EVERY, Step, sweep, turn};
+use crate::runtime::sweep::{STEP_EVERY, Step, sweep_step, turn};
 
 /// A round takes at least this long. With other members, it takes about 5 s, because they send their clocks at this
 /// interval.
@@ -73,7 +73,7 @@ impl Cleanup {
                 marks(document).all(|mark| old.covers(mark.dot)) && !self.may_be_renewed(document)
             })
         };
-        self.after = sweep(node, select, Replica::clean_up_expired);
+        self.after = sweep_step(node, select, Replica::clean_up_expired);
     }
 
     /// True if a member that is away may know the document.

@@ -19,7 +19,7 @@ use super::ages::{Ages, note_pause};
 use super::messages;
 use crate::Node;
 use crate::data::schemas::check_ttl_delete;
-use crate::runtime::sweep::{STEP_EVERY, Step, held_ms, sweep, turn};
+use crate::runtime::sweep::{STEP_EVERY, Step, held_ms, sweep_step, turn};
 use crate::store::DataDir;
 
 /// The pause between two sweeps of a collection is a quarter of its shortest time to live, within these limits.
@@ -74,9 +74,9 @@ pub(crate) async fn mark_expired(node: Node, dir: Weak<DataDir>) {
                 let delay_ms = |replica: &Replica| delay_ms(replica, messages::PAUSE);
                 let select =
                     |replica: &Replica, now| messages::next_expired(replica, &ages, after, delay_ms(replica), now);
-                sweep(&node, select, messages::remove)
+                sweep_step(&node, select, messages::remove)
             } else {
-                sweep(&node, |replica, now| next_expired(replica, &ages, &collection, after, now), Replica::expire)
+                sweep_step(&node, |replica, now| next_expired(replica, &ages, &collection, after, now), Replica::expire)
             };
             sweep.due = if sweep.after.is_some() { now } else { now + sweep.pause };
         }

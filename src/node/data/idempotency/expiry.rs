@@ -17,7 +17,7 @@ use folkmoot_core::engine::{Awaited, Now, Replica};
 
 use super::record::{AT_MS, REQUEST};
 use crate::Node;
-use crate::runtime::sweep::{STEP_EVERY, Step, held_ms, sweep, turn};
+use crate::runtime::sweep::{STEP_EVERY, Step, held_ms, sweep_step, turn};
 
 /// The longest pause after the node has read all records.
 const PAUSE_MAX: Duration = Duration::from_secs(300);
@@ -54,7 +54,7 @@ pub(crate) async fn delete_expired(node: Node) {
             () = node.stopping() => return,
         }
         let select = |replica: &Replica, now| next_expired(replica, after.as_deref(), age, now);
-        after = sweep(&node, select, |replica, expired, now| {
+        after = sweep_step(&node, select, |replica, expired, now| {
             let deletions: Vec<_> = expired.iter().map(|address| (address.clone(), Write::Delete)).collect();
             replica.write(&deletions, Awaited::Here, now).map(drop)
         });

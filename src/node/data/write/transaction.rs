@@ -65,7 +65,7 @@ impl fmt::Display for WriteId {
 
 impl Node {
     /// Writes all documents or none. Returns when `durability` is reached. Refuses writes that the
-    /// [table of the built-in collections](folkmoot_core::document::collections) does not allow.
+    /// built-in collections do not allow.
     pub async fn write(&self, writes: Vec<DocumentWrite>, durability: Durability) -> Result<Receipt, WriteError> {
         for (index, write) in writes.iter().enumerate() {
             check_plain(self, index, &write.address, (&write.body).into())?;

@@ -199,7 +199,7 @@ fn check_no_prefix(name: &str) -> Result<(), MessagesError> {
     }
 }
 
-/// The plans of `domain::messages` only put and delete.
+/// The plans of `folkmoot_fleet::messages` only put and delete.
 fn document_write((address, write): (Address, Write)) -> DocumentWrite {
     DocumentWrite::new(address, if let Write::Put(fields) = write { WriteBody::Put(fields) } else { WriteBody::Delete })
 }

@@ -1,4 +1,4 @@
-//! Messages between workers and agents. [`domain::messages`](folkmoot_fleet::messages) explains how they are stored, and
+//! Messages between workers and agents. [`folkmoot_fleet::messages`] explains how they are stored, and
 //! why none is lost.
 //!
 //! | file | purpose |
@@ -7,7 +7,7 @@
 //! | `reports` | reports conflicts and contradictions to the affected receivers |
 //! | `quoting` | builds the messages that quote knowledge and conflicts |
 //!
-//! `node/expiry` removes expired messages.
+//! `data/expiry` removes expired messages.
 
 mod handle;
 mod quoting;

@@ -1,4 +1,4 @@
-//! Health checks of services on a real node. [`domain::services`](folkmoot_fleet::services) decides when a check runs
+//! Health checks of services on a real node. [`folkmoot_fleet::services`] decides when a check runs
 //! and what its result means. This module connects to the services, and starts the commands.
 //!
 //! Start with `handle`. `targets` decides which addresses a check may use.

@@ -1,4 +1,4 @@
-//! The alerts of a running node. See [`domain::alerts`](folkmoot_fleet::alerts) for the rules and the evaluator.
+//! The alerts of a running node. See [`folkmoot_fleet::alerts`] for the rules and the evaluator.
 //!
 //! `settings` reads the user's file. `handle` evaluates the rules, and `views` shows the results. `webhook` sends
 //! notifications.
