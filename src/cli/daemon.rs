@@ -114,7 +114,7 @@ pub async fn run(
                 }
             }
             () = node.stopping() => break Ok(()),
-            error = node.cluster().refused() => break Err(error),
+            error = async { node.cluster().refused().await } => break Err(error),
             ended = &mut serving => {
                 let error = ended.unwrap_or_else(|panic| Err(panic.into())).err();
                 let cause = error.map(|error| format!(": {error}")).unwrap_or_default();
