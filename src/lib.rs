@@ -228,6 +228,7 @@ pub mod cluster {
 /// ```
 pub mod partitions {
     pub use folkmoot_core::engine::partition::{Disputed, Lost, Moved};
+    pub use folkmoot_fleet::partitions::account::Counted;
     pub use folkmoot_fleet::partitions::{Dispute, ObservationSummary, OneWay, Partition, Side};
     #[cfg(feature = "node")]
     pub use folkmoot_node::{Chaos, PartitionError, Partitions};

@@ -114,7 +114,7 @@ impl Error {
                 | folkmoot_client::Error::Answer { .. }
                 | folkmoot_client::Error::TooLarge(_),
             )
-            | Self::Node(RunError::Failed(_))
+            | Self::Node(_)
             | Self::Failed(_)
             | Self::Stdout(_) => 1,
         }

@@ -13,7 +13,6 @@ use serde_json::Value as Json;
 use crate::Quorum;
 use crate::data::reserved;
 use crate::data::write::{DocumentWrite, WriteBody};
-use crate::runtime::handle::Node;
 
 /// The result of a decision about a document.
 pub type Decided = deciding::Decided<Instant>;

@@ -10,7 +10,7 @@ use folkmoot_core::engine::{Replica, write};
 use folkmoot_fleet::Host;
 
 use super::membership::names_of;
-use crate::runtime::handle::{Inner, Node, StorageTrouble};
+use crate::runtime::handle::{Inner, StorageTrouble};
 use crate::{Broken, Cluster};
 
 /// A voter that leaves waits up to this long until it is no longer a voter.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use folkmoot_core::clock::{ClusterId, NodeId};
 use folkmoot_core::engine::Replica;
-use folkmoot_core::engine::consensus::{Voter, Voters};
+use folkmoot_core::engine::consensus::Voter;
 use folkmoot_core::engine::members::detector::Liveness;
 use folkmoot_core::engine::members::eviction::{NotAgreed, NotLost, departure};
 use folkmoot_core::engine::message::Refusal;

@@ -9,7 +9,6 @@ use folkmoot_core::document;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::cold::{is_cold, load};
 use folkmoot_core::document::{Address, Document, DocumentView, Schema};
-use folkmoot_core::engine::schemas::Origin;
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::Host;
 use serde_json::{Map, Value as Json};

@@ -1,6 +1,7 @@
 //! Counts the traffic of the transport.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident,)*) => {
@@ -27,13 +28,19 @@ macro_rules! counters {
 counters! {
     /// The total size of the frames read from the streams. It excludes the overhead of Noise, yamux and TCP.
     bytes_in,
+    /// Bytes sent, after compression.
     bytes_out,
+    /// Frames received.
     frames_in,
+    /// Frames sent.
     frames_out,
+    /// Messages received.
     messages_in,
+    /// Messages sent.
     messages_out,
     /// Payload bytes of all frames sent, before compression: compare with `bytes_out`.
     payload_bytes_out,
+    /// Bytes of received messages, after decompression.
     payload_bytes_in,
     /// Frames that were compressed to see if they shrink.
     compression_tried,
@@ -43,17 +50,24 @@ counters! {
     compression_raw_bytes,
     /// The total size on the wire of the frames that were sent compressed.
     compression_wire_bytes,
+    /// Links opened.
     links_up,
+    /// Links ended.
     links_down,
+    /// Attempts to connect.
     dials,
+    /// Dials that failed.
     dials_failed,
     /// The number of refused inbound connections. The causes are a wrong key, a blocked peer, a peer that is not
     /// allowed, a connection limit, or an unknown protocol.
     refused,
     /// The number of invalid frames and greetings. The node closed the connection in each case.
     malformed,
+    /// Links closed because the peer was too slow.
     queue_overflows,
+    /// Links closed because the peer read nothing.
     write_stalls,
+    /// Restarts of the transport.
     restarts,
 }
 

@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 
 use crate::History;
 use crate::cluster::membership::names_of;
-use crate::runtime::handle::{Inner, Node};
+use crate::runtime::handle::Inner;
 use crate::runtime::settings::RunError;
 use crate::runtime::shared::beside_others;
 use crate::runtime::watchdog::{Operation, Watchdog};

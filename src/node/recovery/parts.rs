@@ -60,7 +60,7 @@ async fn write_in_parts(
     part_bytes: usize,
 ) -> Result<(), ImportError> {
     let known = copy_of(node, address);
-    let mut writer = Writer { node: node, address, stays, known, is_guarded: expected.is_some(), has_written: false };
+    let mut writer = Writer { node, address, stays, known, is_guarded: expected.is_some(), has_written: false };
     let here = writer.fields_of(&writer.known);
     if expected.is_some_and(|expected| has_changed(address, &writer.stays, expected, &here)) {
         return Err(ImportError::Contended(address.clone()));
@@ -105,7 +105,7 @@ impl Writer<'_> {
             if whole_writes > WHOLE_WRITES_MAX {
                 return Err(ImportError::Partial { address: address.clone(), cause: None });
             }
-            self.write(&edited(fields_here(&node, address), part)).await?;
+            self.write(&edited(fields_here(node, address), part)).await?;
         }
         self.write(wanted).await
     }

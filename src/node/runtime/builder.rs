@@ -9,10 +9,10 @@ use folkmoot_core::clock::{ClusterId, Incarnation, NodeId};
 use folkmoot_core::conflict::{Case, CustomResolvers};
 use folkmoot_core::engine::hooks::Hooks;
 use folkmoot_core::engine::keys::{Ed25519, Keys};
-use folkmoot_core::engine::message::{MESSAGE_BYTES_MAX, Refusal};
+use folkmoot_core::engine::message::MESSAGE_BYTES_MAX;
 use folkmoot_core::engine::{Config, Limits, Loaded, Now, Replica};
 use folkmoot_core::history::archive::Retention;
-use folkmoot_fleet::cache::{CacheLimits, CacheMemory};
+use folkmoot_fleet::cache::CacheLimits;
 use rand::random;
 
 use super::applications::Applications;

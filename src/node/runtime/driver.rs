@@ -11,7 +11,6 @@ use folkmoot_core::conflict::policy::To;
 use folkmoot_core::engine::io::Signed;
 use folkmoot_core::engine::keys::Keys;
 use folkmoot_core::engine::{Event, Input, Output, Replica};
-use folkmoot_fleet::vms::ONE_HOST;
 use tokio::sync::watch;
 
 use super::disk::{Disk, DiskThreads};

@@ -3,19 +3,15 @@
 use std::fmt;
 use std::panic::Location;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use folkmoot_contract::{CATCHING_UP, LACKS_DATA, NO_CLUSTER};
 use folkmoot_core::clock::{Clock, NodeId, ReplicaId};
-use folkmoot_core::engine::message::Refusal;
 use folkmoot_core::engine::{Now, Replica};
-use folkmoot_fleet::cache::CacheMemory;
-use folkmoot_fleet::capacity::Accounts;
-use folkmoot_fleet::tasks::queue_index::QueueIndex;
 pub use folkmoot_fleet::write::StorageTrouble;
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::time::Interval;
 
 use super::applications::Applications;
@@ -23,11 +19,8 @@ use super::driver::{Effects, FREE_BYTES_MIN};
 use super::shared::{Holder, Shared};
 use super::supervisor::Supervisor;
 use super::watchdog::{Operation, Watchdog};
-use crate::cluster::ballots::Asks;
-use crate::cluster::keys::Keeper;
-use crate::cluster::second_cluster::SecondCluster;
 use crate::data::drafting::Drafting;
-use crate::data::idempotency::{KeyRetention, KeyedRequest};
+use crate::data::idempotency::KeyedRequest;
 use crate::data::watch::Ring;
 use crate::{Broken, SessionToken};
 

@@ -23,7 +23,6 @@ use super::keeper::ca_seed;
 use super::key::{Key, KeyId};
 use crate::cluster::lock::LockError;
 use crate::cluster::membership::{EvictError, names_of};
-use crate::runtime::handle::Node;
 use crate::{Cluster, Keys};
 
 const LOCK: &str = "members/cluster-key";

@@ -15,7 +15,6 @@ use super::super::read::{Copied, register_of};
 use super::super::write::{DocumentWrite, Durability, IfMatch, Missing, WriteBody, WriteError};
 use super::{Resolution, ResolveError};
 use crate::Partitions;
-use crate::runtime::handle::Node;
 use crate::runtime::shared::beside_others;
 
 /// A page ends with the document that reaches this number of clashes, or this stored size.
@@ -296,6 +295,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::Node;
     use crate::recovery::past::tests::{jump, put};
 
     async fn until(what: &str, holds: impl Fn() -> bool) {

@@ -19,7 +19,6 @@ use super::list::missing_conflict;
 use super::note::{Decision, decided, object, shortened};
 use super::{COLLECTION, ResolveError};
 use crate::Conflicts;
-use crate::runtime::handle::Node;
 
 /// The way in which a person resolves a conflict.
 #[derive(Debug, Clone, PartialEq)]

@@ -146,7 +146,7 @@ pub async fn run_once<T, E: From<IdempotencyError>>(
         return Ok(Once::Repeat(replay));
     }
     room?;
-    let _counted = Counted { node: node, keyed };
+    let _counted = Counted { node, keyed };
     match request.await {
         Ok(answer) => Ok(Once::First(answer)),
         Err(error) if keyed.is_applied() => Err(error),

@@ -2,7 +2,6 @@
 //! copies of its documents, so that other requests do not wait.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
 
 use folkmoot_core::clock::Clock;
 use folkmoot_core::crdt::FieldKind;

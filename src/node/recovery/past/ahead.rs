@@ -8,8 +8,8 @@ use folkmoot_core::clock::HybridTime;
 use folkmoot_core::history::archive::{Selection, View};
 
 use super::PastError;
+use crate::History;
 use crate::runtime::shared::beside_others;
-use crate::{History, Node};
 
 impl History {
     /// Returns the latest stamp that can be trusted. A write with a later stamp may really have been made before `at`.

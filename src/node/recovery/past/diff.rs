@@ -10,9 +10,9 @@ use folkmoot_core::history::archive::{ArchiveError, Selection};
 
 use super::state::{Documents, show_copy};
 use super::{Moment, PAGE_BYTES_MAX, PastError};
+use crate::History;
 use crate::cluster::access::is_internal;
 use crate::runtime::shared::beside_others;
-use crate::{History, Node};
 
 /// The name of a document, and the document in two states. It is empty in a state that does not have it.
 type Pair = (String, [Document; 2]);

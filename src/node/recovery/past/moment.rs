@@ -8,7 +8,7 @@ use folkmoot_core::history::archive::Selection;
 
 use super::PastError;
 use crate::runtime::shared::beside_others;
-use crate::{Broken, History, Node, SessionToken};
+use crate::{Broken, History, SessionToken};
 
 /// A point in the history of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]

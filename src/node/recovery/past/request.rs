@@ -11,7 +11,7 @@ use super::restore::Restore;
 use super::state::{Documents, MEMBERS_WAIT, State, live_documents, selection};
 use crate::cluster::membership::names_of;
 use crate::runtime::shared::beside_others;
-use crate::{History, Node, WriteError};
+use crate::{History, WriteError};
 
 /// The members that a restore does not reach. They may run the same restore.
 #[derive(Default)]
