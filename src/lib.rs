@@ -218,6 +218,7 @@ pub mod cluster {
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = folkmoot::Node::builder().start().await?;
 /// # let other = folkmoot::Node::builder().start().await?;
 /// node.chaos().set_blocked([other.id()]); // cuts the link
 /// node.chaos().set_blocked([]); // heals it

@@ -346,7 +346,7 @@ async fn run_node(args: RunArgs, output: Output) -> Result<(), Error> {
     let signals = tokio::spawn(handle_signals(Signals::listen()?, args.settings, filter, orders));
     let on_ready = move |ready: &Ready, node: &Node| {
         // This task is older than the node, because a signal can arrive during the start.
-        Supervisor::of(&node).spawn("signals", Ends::WithNode, async { _ = signals.await });
+        Supervisor::of(node).spawn("signals", Ends::WithNode, async { _ = signals.await });
         announce(ready, node, output);
     };
     let ended = daemon::run(config, key, restore, on_ready, told).await;

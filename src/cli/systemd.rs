@@ -37,7 +37,7 @@ impl Reporter {
     pub fn start(node: &Node) -> Self {
         Self(std::env::var_os("NOTIFY_SOCKET").map(|_| {
             send(&status(node), Some(NotifyState::Ready));
-            Supervisor::of(&node).spawn("systemd", Ends::WithNode, report(node.clone()))
+            Supervisor::of(node).spawn("systemd", Ends::WithNode, report(node.clone()))
         }))
     }
 
