@@ -56,33 +56,45 @@ pub(crate) fn is_revocation(address: &Address, field: &str, fields: &Map<String,
 
 /// The reason why a token was not created or revoked.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum TokensError {
+    /// The request is not valid.
     #[error("{0}; no token was created")]
     Invalid(String),
+    /// The cluster has reached its limit of tokens.
     #[error("the cluster has {TOKENS_MAX} tokens, which is the limit: delete some with `folkmoot rm tokens/ID`")]
     TooMany,
+    /// No token has this name or id.
     #[error("this node knows no token with this name or id: `folkmoot token ls --all` lists the tokens")]
     NotFound,
+    /// The write failed. The cause says whether it was applied.
     #[error(transparent)]
     Write(#[from] WriteError),
 }
 
 /// The reason why a secret gives no access.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum TokenRefusal {
+    /// No token has this secret.
     #[error("this node does not know the token")]
     Unknown,
+    /// The token with this id has expired.
     #[error("the token {0} has expired")]
     Expired(String),
+    /// The token with this id was revoked.
     #[error("the token {0} was revoked")]
     Revoked(String),
+    /// The node does not have the tokens of its cluster yet.
     #[error("this node has not met its cluster yet, so it knows no tokens")]
     NotMet,
 }
 
 /// A new token and its secret.
 pub struct Issued {
+    /// The name and the rights of the token.
     pub token: AccessToken,
+    /// Clients send this text. The cluster stores only its hash.
     pub secret: String,
     /// The members that have not confirmed the token yet.
     pub missing: Vec<String>,
@@ -113,6 +125,7 @@ struct Grant {
 pub struct AccessTokens<'n>(&'n Node);
 
 impl Node {
+    /// The access tokens of the HTTP API.
     pub fn access_tokens(&self) -> AccessTokens<'_> {
         AccessTokens(self)
     }
@@ -173,6 +186,7 @@ impl AccessTokens<'_> {
         }
     }
 
+    /// The token with this id, even if it has expired or was revoked.
     pub fn get(self, id: &str) -> Option<AccessToken> {
         self.read(id).map(|(token, _)| token)
     }
@@ -220,7 +234,7 @@ impl AccessTokens<'_> {
         let seq = self.0.inner.replica.read().own_seq();
         let lacking = || {
             let lacks = move |member: &MemberView| !member.is_self && member.state != "left" && member.has_of_us < seq;
-            self.0.cluster_without_size().members.into_iter().filter(lacks)
+            self.0.cluster().status_without_size().members.into_iter().filter(lacks)
         };
         self.0.inner.wait_until(MEMBERS_WAIT, || lacking().all(|member| member.state != "alive")).await;
         lacking().map(|member| member.name).collect()
@@ -285,6 +299,7 @@ fn validate(NewToken { name, role, collections, ttl_ms, .. }: &NewToken) -> Resu
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::recovery::import::fields_here;
 
     fn request(name: &str) -> NewToken {
         NewToken { name: name.to_owned(), role: Role::Read, collections: None, ttl_ms: None, rate: None }
@@ -328,12 +343,12 @@ mod tests {
         let too_early = crate::recovery::past::tests::now(&node);
         let Issued { token, secret, .. } = tokens.create(request("ci")).await.unwrap();
         let address = address(&token.id).unwrap();
-        let (exported, at) = (node.fields_here(&address), crate::recovery::past::tests::now(&node));
+        let (exported, at) = (fields_here(&node, &address), crate::recovery::past::tests::now(&node));
         tokens.revoke("ci").await.unwrap();
         assert_eq!(node.import(&address, exported).await.unwrap(), [REVOKED]);
         let request = |at| serde_json::from_value(json!({ "documents": "tokens/", "at": at })).unwrap();
-        assert_eq!(node.restore_at(&request(too_early)).await.unwrap().deleted, 0);
-        assert_eq!(node.restore_at(&request(at)).await.unwrap().left_alone[0].fields, [REVOKED]);
+        assert_eq!(node.history().restore(&request(too_early)).await.unwrap().deleted, 0);
+        assert_eq!(node.history().restore(&request(at)).await.unwrap().left_alone[0].fields, [REVOKED]);
         assert_eq!(tokens.check(&secret), Err(TokenRefusal::Revoked(token.id)));
         node.shutdown().await;
     }

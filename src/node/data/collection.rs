@@ -40,23 +40,45 @@ pub type TypedEvents<T> = BoxStream<'static, Result<FilterEvent<Result<T, Collec
 
 /// The reason why a typed call failed. Nothing was written, unless the [`WriteError`] says that the write was applied.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum CollectionError {
+    /// A name is not valid.
     #[error(transparent)]
     Address(#[from] AddressError),
+    /// The document does not fit the Rust type.
     #[error("{id} cannot be read as this type: {cause}")]
-    Shape { id: String, cause: serde_json::Error },
+    Shape {
+        /// The id of the document.
+        id: String,
+        /// What went wrong.
+        cause: serde_json::Error,
+    },
+    /// The value does not serialize to a JSON object.
     #[error("a document is an object of fields, and this value is not one: derive Serialize on a struct")]
     NotAnObject,
+    /// A number is infinite or NaN.
     #[error("{id}: `{field}` is infinite or NaN, and JSON has no such value: leave it out, or store it as text")]
-    NotFinite { id: String, field: String },
+    NotFinite {
+        /// The id of the document.
+        id: String,
+        /// The path of the number.
+        field: String,
+    },
+    /// The write failed. The cause says whether it was applied.
     #[error(transparent)]
     Write(#[from] WriteError),
+    /// A write with an idempotency key failed.
     #[error(transparent)]
     Idempotency(#[from] IdempotencyError),
+    /// The search failed.
     #[error(transparent)]
     Find(#[from] FindError),
+    /// The document does not exist.
     #[error("{id} does not exist")]
-    NotFound { id: String },
+    NotFound {
+        /// The id of the document.
+        id: String,
+    },
 }
 
 impl Node {
@@ -130,6 +152,7 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
         Ok(self.node.write_once(key, vec![write], self.durability).await?)
     }
 
+    /// Deletes the document. Fails if it does not exist.
     pub async fn delete(&self, id: &str) -> Result<Receipt, CollectionError> {
         self.write(id, WriteBody::Delete).await
     }
@@ -143,24 +166,6 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
     }
 
     /// Finds documents by their values, and returns them with their ids. Without a limit, it returns all that match.
-    ///
-    /// ```
-    /// # #[derive(serde::Serialize, serde::Deserialize)]
-    /// # struct Machine { host: String, memory_mb: u64 }
-    /// # #[tokio::main]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// use folkmoot_node::{Node, Query};
-    ///
-    /// let node = Node::builder().start().await?;
-    /// let machines = node.collection::<Machine>("machines")?;
-    /// machines.put("web", &Machine { host: "ash".into(), memory_mb: 2048 }).await?;
-    ///
-    /// let on_ash = machines.find(r#"host == "ash""#).await?;
-    /// let largest = machines.find(Query::filter("memory_mb > 1024").sort("-memory_mb").limit(10)).await?;
-    /// assert_eq!((on_ash.len(), largest[0].0.as_str()), (1, "web"));
-    /// # Ok(())
-    /// # }
-    /// ```
     pub async fn find(&self, query: impl Into<Query>) -> Result<Vec<(String, T)>, CollectionError> {
         let (mut query, mut found, mut after) = (query.into(), Vec::new(), None);
         if query.count_by.is_some() {

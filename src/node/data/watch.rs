@@ -47,6 +47,7 @@ impl fmt::Display for Position {
     }
 }
 
+/// The text is not the position of a watch.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a watch position: send the position of an earlier answer unchanged")]
 pub struct ParsePositionError(String);
@@ -66,31 +67,45 @@ impl FromStr for Position {
 /// A changed document, as the watch read it. `document` is `None` if the document was deleted.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Change {
+    /// A watch can resume after this position.
     pub position: Position,
+    /// The name of the document.
     pub address: Address,
+    /// The state of the document, which may include later changes.
     pub document: Option<Shown>,
 }
 
+/// The reason why a watch cannot start or continue.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum WatchError {
+    /// The node does not have the changes after the position.
     #[error(
         "this node no longer has the changes after this position, or the position is from another node or an \
              earlier run"
     )]
-    Expired { oldest: Option<Position> },
+    Expired {
+        /// The oldest position that still works.
+        oldest: Option<Position>,
+    },
+    /// The node has reached its limit of watches.
     #[error("this node already serves {WATCHES_MAX} watches, which is the limit")]
     TooMany,
+    /// The node cannot resume this filtered watch. Start a new one.
     #[error(
         "this node cannot resume this filtered watch: the position is too old, or is from another node, an earlier \
          run, another filter or another token"
     )]
     Forgotten,
+    /// The prefix of a filtered watch names no collection.
     #[error("a filtered watch needs the name of one collection, such as `vms`, or a prefix such as `vms/eu-`")]
     NoCollection,
+    /// The filtered watches of the node hold too many documents.
     #[error(
         "the filtered watches of this node are at or near their limit of {WATCHED_MAX} documents: use a narrower filter"
     )]
     TooLarge,
+    /// A bug has stopped the node.
     #[error(transparent)]
     Broken(#[from] Broken),
 }
@@ -98,8 +113,19 @@ pub enum WatchError {
 /// A change, or the start or end of a conflict.
 #[derive(Debug, Clone, PartialEq)]
 pub enum WatchEvent {
+    /// A document has changed.
     Change(Change),
-    Conflict { position: Position, note: ConflictNote, sources: DataSources, ended: bool },
+    /// A conflict has begun, changed or ended.
+    Conflict {
+        /// A watch can resume after this position.
+        position: Position,
+        /// A summary of the conflict.
+        note: ConflictNote,
+        /// The collections whose data the conflict shows.
+        sources: DataSources,
+        /// True if the conflict has ended.
+        ended: bool,
+    },
 }
 
 /// An entry of the ring: the name of a document, or a conflict note of about 400 bytes.
@@ -309,105 +335,107 @@ impl Node {
         since: Option<Position>,
         conflicts: bool,
     ) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
-        self.watch_of(|_| true, prefix, since, conflicts)
+        watch_of(self, |_| true, prefix, since, conflicts)
     }
 
-    /// Like [`Node::watch_all`], but reads a changed document only if `is_wanted` accepts its name.
-    pub fn watch_of(
-        &self,
-        is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
-        prefix: &str,
-        since: Option<Position>,
-        conflicts: bool,
-    ) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
-        let wants = if conflicts { Wants::DocumentsAndConflicts } else { Wants::Documents };
-        self.watch_ring(is_wanted, prefix, since, wants)
-    }
-
-    /// Like [`Node::watch_all`], but reports only the conflicts.
-    pub fn watch_conflicts(&self, prefix: &str, since: Position) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
-        self.watch_ring(|_| true, prefix, Some(since), Wants::Conflicts)
-    }
-
-    /// Yields after a document under `prefix` has changed, if `is_wanted` accepts its name. One item stands for all
-    /// changes so far. The stream reads no document, and ends only if the node is broken.
-    pub fn watch_any(
-        &self,
-        prefix: &str,
-        is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
-    ) -> Result<BoxStream<'static, ()>, WatchError> {
-        let (open, mut count) = (Open::new(self, prefix, Wants::Documents)?, self.inner.ring.count());
-        let changes = async_stream::stream! {
-            while open.0.supervisor().check().is_ok() {
-                match open.next_document(&mut count) {
-                    Ok(None) => open.changed().await,
-                    Ok(Some(name)) if !is_wanted(&name) => tokio::task::coop::consume_budget().await,
-                    Ok(Some(_)) | Err(FellBehind) => {
-                        count = open.0.inner.ring.count();
-                        yield;
-                    }
-                }
-            }
-        };
-        Ok(changes.boxed())
-    }
-
-    /// The notes of the next `limit` current conflicts whose ids sort after `after`. They have no positions.
-    pub fn conflict_notes(&self, after: &str, limit: usize) -> Vec<(ConflictNote, DataSources)> {
-        let replica = self.inner.replica.read();
-        let conflicts = replica.conflicts().above(Some(after)).take(limit);
-        conflicts.map(|conflict| (note_of(conflict), self.inner.over_conflicts.sources(&replica, conflict))).collect()
-    }
-
-    fn watch_ring(
-        &self,
-        is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
-        prefix: &str,
-        since: Option<Position>,
-        wants: Wants,
-    ) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
-        let ring = &self.inner.ring;
-        let (oldest, newest) = ring.bounds();
-        let mut count = match since {
-            None => newest,
-            Some(at) if at.run == ring.run && (oldest..=newest).contains(&at.count) => at.count,
-            Some(_) => return Err(WatchError::Expired { oldest: Some(Position { run: ring.run, count: oldest }) }),
-        };
-        let open = Open::new(self, prefix, wants)?;
-        let told = async_stream::stream! {
-            let ring = &open.0.inner.ring;
-            while let (Ok(entry), Ok(())) = (ring.next(&mut count, &open.1), open.0.supervisor().check()) {
-                let position = Position { run: ring.run, count };
-                match entry {
-                    Some(Entry::Document(name)) if !is_wanted(&name) => {}
-                    Some(Entry::Document(name)) => {
-                        let Ok(address) = Address::parse(&name) else { continue };
-                        let Ok(Read { document, .. }) = open.0.read(&address) else { break };
-                        yield WatchEvent::Change(Change { position, address, document });
-                    }
-                    Some(Entry::Conflict { note, ended }) => {
-                        let (note, sources) = Arc::unwrap_or_clone(note);
-                        let note = ConflictNote { position: position.to_string(), ..note };
-                        yield WatchEvent::Conflict { position, note, sources, ended };
-                    }
-                    None => open.changed().await,
-                }
-            }
-        };
-        Ok(told.boxed())
-    }
-
+    /// The position of the latest change. A watch from this position reports all later changes.
     pub fn newest_position(&self) -> Position {
         Position { run: self.inner.ring.run, count: self.inner.ring.count() }
     }
 }
 
-impl Node {
-    /// Makes the ring drop all changes so far, for the tests of watches.
-    #[doc(hidden)]
-    pub fn overflow_ring(&self) {
-        self.inner.ring.push(&vec![Arc::from("other/1"); RING_MAX + 1]);
-    }
+/// Like [`Node::watch_all`], but reads a changed document only if `is_wanted` accepts its name.
+pub fn watch_of(
+    node: &Node,
+    is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
+    prefix: &str,
+    since: Option<Position>,
+    conflicts: bool,
+) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
+    let wants = if conflicts { Wants::DocumentsAndConflicts } else { Wants::Documents };
+    watch_ring(node, is_wanted, prefix, since, wants)
+}
+
+/// Like [`Node::watch_all`], but reports only the conflicts.
+pub fn watch_conflicts(
+    node: &Node,
+    prefix: &str,
+    since: Position,
+) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
+    watch_ring(node, |_| true, prefix, Some(since), Wants::Conflicts)
+}
+
+/// Yields after a document under `prefix` has changed, if `is_wanted` accepts its name. One item stands for all
+/// changes so far. The stream reads no document, and ends only if the node is broken.
+pub fn watch_any(
+    node: &Node,
+    prefix: &str,
+    is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
+) -> Result<BoxStream<'static, ()>, WatchError> {
+    let (open, mut count) = (Open::new(node, prefix, Wants::Documents)?, node.inner.ring.count());
+    let changes = async_stream::stream! {
+        while open.0.supervisor().check().is_ok() {
+            match open.next_document(&mut count) {
+                Ok(None) => open.changed().await,
+                Ok(Some(name)) if !is_wanted(&name) => tokio::task::coop::consume_budget().await,
+                Ok(Some(_)) | Err(FellBehind) => {
+                    count = open.0.inner.ring.count();
+                    yield;
+                }
+            }
+        }
+    };
+    Ok(changes.boxed())
+}
+
+/// The notes of the next `limit` current conflicts whose ids sort after `after`. They have no positions.
+pub fn conflict_notes(node: &Node, after: &str, limit: usize) -> Vec<(ConflictNote, DataSources)> {
+    let replica = node.inner.replica.read();
+    let conflicts = replica.conflicts().above(Some(after)).take(limit);
+    conflicts.map(|conflict| (note_of(conflict), node.inner.apps.conflicts.sources(&replica, conflict))).collect()
+}
+
+fn watch_ring(
+    node: &Node,
+    is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
+    prefix: &str,
+    since: Option<Position>,
+    wants: Wants,
+) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
+    let ring = &node.inner.ring;
+    let (oldest, newest) = ring.bounds();
+    let mut count = match since {
+        None => newest,
+        Some(at) if at.run == ring.run && (oldest..=newest).contains(&at.count) => at.count,
+        Some(_) => return Err(WatchError::Expired { oldest: Some(Position { run: ring.run, count: oldest }) }),
+    };
+    let open = Open::new(node, prefix, wants)?;
+    let told = async_stream::stream! {
+        let ring = &open.0.inner.ring;
+        while let (Ok(entry), Ok(())) = (ring.next(&mut count, &open.1), open.0.supervisor().check()) {
+            let position = Position { run: ring.run, count };
+            match entry {
+                Some(Entry::Document(name)) if !is_wanted(&name) => {}
+                Some(Entry::Document(name)) => {
+                    let Ok(address) = Address::parse(&name) else { continue };
+                    let Ok(Read { document, .. }) = open.0.read(&address) else { break };
+                    yield WatchEvent::Change(Change { position, address, document });
+                }
+                Some(Entry::Conflict { note, ended }) => {
+                    let (note, sources) = Arc::unwrap_or_clone(note);
+                    let note = ConflictNote { position: position.to_string(), ..note };
+                    yield WatchEvent::Conflict { position, note, sources, ended };
+                }
+                None => open.changed().await,
+            }
+        }
+    };
+    Ok(told.boxed())
+}
+
+/// Makes the ring drop all changes so far, for the tests of watches.
+pub fn overflow_ring(node: &Node) {
+    node.inner.ring.push(&vec![Arc::from("other/1"); RING_MAX + 1]);
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The Rust API for the cache of tool results. [`domain::cache`](folkmoot_fleet::cache) explains how it works.
+//! The Rust API for the cache of tool results. [`folkmoot_fleet::cache`] explains how it works.
 
 use std::time::Duration;
 
@@ -21,8 +21,9 @@ workflows_on_node! {
 }
 
 impl Node {
+    /// The cache of tool results.
     pub fn cache(&self) -> Cache {
-        Cache(cache::Cache::on(self.clone(), self.inner.cache.clone()))
+        Cache(cache::Cache::on(self.clone(), self.inner.apps.cache.clone()))
     }
 }
 

@@ -1,4 +1,4 @@
-//! The Rust API for the capacity of workers. [`domain::capacity`](folkmoot_fleet::capacity) explains how the limits are
+//! The Rust API for the capacity of workers. [`folkmoot_fleet::capacity`] explains how the limits are
 //! enforced.
 
 use std::collections::BTreeMap;
@@ -31,6 +31,7 @@ workflows_on_node! {
 }
 
 impl Node {
+    /// Reserves the capacity of workers.
     pub fn capacity(&self) -> Capacities {
         Capacities(capacity::Capacities::on(self.clone()))
     }
@@ -59,7 +60,7 @@ impl Capacities {
     }
 
     pub(crate) fn figures(&self) -> Vec<Figure> {
-        let unspent = self.host.inner.accounts.unspent();
+        let unspent = self.host.inner.apps.accounts.unspent();
         let rights = unspent.iter().map(|(resource, amount)| {
             let help = "The unused part of this node's share of worker capacity";
             labelled(gauge("folkmoot_capacity_escrow", help, amount as f64), [("resource", resource)])

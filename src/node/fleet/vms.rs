@@ -1,4 +1,4 @@
-//! The Rust API for virtual machines. A quorum decides which host runs a VM. See [`domain::vms`](folkmoot_fleet::vms).
+//! The Rust API for virtual machines. A quorum decides which host runs a VM. See [`folkmoot_fleet::vms`].
 
 use std::time::{Duration, Instant};
 
@@ -21,15 +21,18 @@ workflows_on_node! {
     /// The VMs of the cluster.
     Vms: vms::Vms<Node>
 }
+/// The right of a host to run a VM, with its fencing token and its lease.
 pub type VmRun = vms::VmRun<Instant>;
 
 impl Node {
+    /// Virtual machines, and the hosts that run them.
     pub fn vms(&self) -> Vms {
         Vms(vms::Vms::on(self.clone()))
     }
 }
 
 impl Vms {
+    /// Creates a VM that no host runs yet. This needs no quorum.
     pub async fn create(&self, id: &str, spec: &VmSpec) -> Result<Receipt, VmsError> {
         let fields = spec.fields()?;
         self.host.create(address(id)?, fields).await?.ok_or_else(|| VmsError::Exists(id.to_owned()))
@@ -51,7 +54,7 @@ impl Vms {
     /// quorum returns.
     pub(crate) async fn tidy(&self, quorum_for: Duration) {
         let is_due = |lease_ms: Option<u64>| lease_ms.is_some_and(|ms| Duration::from_millis(ms) < quorum_for);
-        let lapsed = self.host.lapsed(COLLECTION).into_iter().filter(|(_, lease_ms)| is_due(*lease_ms));
+        let lapsed = self.host.quorum().lapsed(COLLECTION).into_iter().filter(|(_, lease_ms)| is_due(*lease_ms));
         for (id, _) in lapsed.take(TIDIED_MAX) {
             match self.take_back(&id).await {
                 Ok(true) => {
@@ -64,14 +67,17 @@ impl Vms {
         }
     }
 
+    /// Creates a disk, or makes it larger.
     pub async fn grow_disk(&self, id: &str, disk: &str, mb: u64) -> Result<Receipt, VmsError> {
         self.edit(id, self.get(id)?.grow(disk, mb)?).await
     }
 
+    /// Records that the VM has a snapshot with this name.
     pub async fn snapshot(&self, id: &str, name: &str) -> Result<Receipt, VmsError> {
         self.edit(id, self.get(id)?.snapshot(name)?).await
     }
 
+    /// Hides a snapshot. It is not removed, because somebody may be restoring it.
     pub async fn hide_snapshot(&self, id: &str, name: &str) -> Result<Receipt, VmsError> {
         self.edit(id, self.get(id)?.hide_snapshot(name)?).await
     }

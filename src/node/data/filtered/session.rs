@@ -33,9 +33,11 @@ const CHEAP_STEPS_MAX: u64 = STEPS_MAX / 50;
 pub struct Interest {
     /// Starts with a collection and a slash.
     pub prefix: String,
+    /// The condition that a document must meet.
     pub filter: Arc<Filter>,
     /// Names the reader and its permissions. Only the same reader can resume a watch.
     pub reader: String,
+    /// True if the reader may see the document with this name.
     pub may_read: Arc<dyn Fn(&str) -> bool + Send + Sync>,
 }
 
@@ -87,7 +89,7 @@ pub(super) enum Progress {
 
 impl Session {
     pub fn new(node: &Node, interest: Interest, _weight: Arc<Weight>) -> Self {
-        let mirror = Mirror::new(node.inner.filtered.usage.clone());
+        let mirror = Mirror::new(node.inner.apps.filtered.usage.clone());
         let due = VecDeque::new();
         Self { interest, _weight, mirror, due, scan: Scan::Done, count: 0, rule_changes: None, resumes: 0, steps: 0 }
     }
@@ -166,7 +168,9 @@ impl Session {
             _ if before == hash => return Ok(None),
             None => FilterEvent::Leave { id, deleted },
             Some(document) if before.is_some() => FilterEvent::Update { id, document },
-            Some(document) if node.inner.filtered.make_room(self.mirror.len()) => FilterEvent::Enter { id, document },
+            Some(document) if node.inner.apps.filtered.make_room(self.mirror.len()) => {
+                FilterEvent::Enter { id, document }
+            }
             Some(_) => return Err(WatchError::TooLarge),
         };
         Ok(Some((self.mirror.set(name, hash), event)))

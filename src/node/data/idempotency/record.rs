@@ -15,7 +15,7 @@ use serde_json::{Map, Value as Json};
 
 use super::IdempotencyKey;
 use crate::SessionToken;
-use crate::data::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError};
+use crate::data::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError, WriteId};
 
 pub(super) const REQUEST: &str = "request";
 pub(super) const AT_MS: &str = "at_ms";
@@ -47,6 +47,7 @@ pub(crate) struct KeyedRequest {
 /// The outcome of an earlier request with the same key.
 #[derive(Debug)]
 pub struct Replay {
+    /// The receipt of the write.
     pub receipt: Receipt,
     /// The id of the task, message or item that the request created. Empty for other requests.
     pub created_id: String,
@@ -115,13 +116,8 @@ impl KeyedRequest {
         let dot = entries.max_by_key(|entry| (entry.at, entry.dot))?.dot;
         let writer = replica.state().replica_table.id(dot.slot());
         let token = SessionToken::of_write(writer, dot.seq());
-        let receipt = Receipt {
-            dot: Some(format!("{writer}:{}", dot.seq())),
-            token,
-            durability: durability.to_string(),
-            version: None,
-            replayed: true,
-        };
+        let receipt =
+            Receipt { dot: Some(WriteId::new(*writer, dot.seq())), token, durability, version: None, replayed: true };
         let replay = Replay { receipt, created_id: text(ANSWER).to_owned() };
         Some(Found { is_same_request: text(REQUEST) == self.fingerprint, dot, replay })
     }

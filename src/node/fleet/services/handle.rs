@@ -33,21 +33,30 @@ impl Default for CheckSettings {
     }
 }
 
+/// The settings that apply to the next check.
+#[derive(Debug, Default)]
+pub(crate) struct ActiveSettings(pub(super) parking_lot::Mutex<Arc<CheckSettings>>);
+
 /// The services of the cluster. See `docs/services.md`.
 #[derive(Clone, Debug)]
 pub struct Services {
     node: Node,
 }
 
+/// The reason why an operation on a service failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ServicesError {
+    /// The service does not exist, or its definition is not valid.
     #[error(transparent)]
     Service(#[from] ServiceError),
+    /// The write failed. The cause says whether it was applied.
     #[error(transparent)]
     Write(#[from] WriteError),
 }
 
 impl Node {
+    /// Services and their health checks.
     pub fn services(&self) -> Services {
         Services { node: self.clone() }
     }
@@ -102,7 +111,7 @@ impl Services {
 
     /// Replaces the settings of this node. They apply from the next check. Returns the old settings.
     pub fn configure(&self, settings: CheckSettings) -> CheckSettings {
-        Arc::unwrap_or_clone(std::mem::replace(&mut *self.node.inner.checks.lock(), Arc::new(settings)))
+        Arc::unwrap_or_clone(std::mem::replace(&mut *self.node.inner.apps.checks.0.lock(), Arc::new(settings)))
     }
 
     pub(crate) fn figures(&self) -> Vec<Figure> {
